@@ -170,6 +170,8 @@ fn add(
         }
         shape => {
             let Some(value) = value(shape, wire, depth)? else { return Ok(()) };
+            // `subresources.status` of a definition is a message without fields.
+            let value = if value.is_null() && field.name == "status" { json!({}) } else { value };
             // An unset target port of a Service means the same port.
             let zero_port = field.name == "targetPort" && value == json!(0);
             if zero_port || (!keep_zero && is_zero(&value)) {
@@ -214,9 +216,32 @@ fn value(shape: Shape, wire: Wire<'_>, depth: usize) -> Result<Option<Value>, De
         Shape::List(_) | Shape::Map(_) => {
             return Err(Malformed("a list stands directly in a list"));
         }
-        // Only schemas have these types, and are sent as JSON.
-        Shape::Number | Shape::Open(_) => return Err(Malformed("it holds a schema")),
+        Shape::Number => number(wire)?,
+        Shape::Open(schema) => schema_or_other(schema, wire.bytes()?, depth)?,
     }))
+}
+
+/// A `double`. Whole numbers have no fraction, as in Go's JSON.
+fn number(wire: Wire<'_>) -> Result<Value, DecodeError> {
+    let Wire::Fixed64(bits) = wire else { return Err(Malformed("a number is no double")) };
+    f64::from_bits(bits).to_string().parse().map_err(|_| Malformed("a number is not finite"))
+}
+
+/// The unions in a schema: `{1: bool, 2: schema}` and `{1: schema, 2: list}`.
+fn schema_or_other(
+    schema: &'static Struct,
+    bytes: &[u8],
+    depth: usize,
+) -> Result<Value, DecodeError> {
+    match (first(bytes, 1)?, first(bytes, 2)?) {
+        (Some(Wire::Varint(allows)), None) => Ok(json!(allows != 0)),
+        (Some(Wire::Varint(_)), Some(wire)) | (Some(wire), _) => {
+            Ok(value(Shape::Struct(schema), wire, depth)?.unwrap_or_default())
+        }
+        // Validation refuses the list forms, whatever their items.
+        (None, Some(_)) => Ok(json!([{}])),
+        (None, None) => Ok(Value::Null),
+    }
 }
 
 /// The value of a map entry with only a key.

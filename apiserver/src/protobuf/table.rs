@@ -72,8 +72,6 @@ fn block(
 mod tests {
     use std::collections::BTreeSet;
 
-    use skiff_api::shape::Struct;
-
     use super::*;
 
     fn names(numbers: &Numbers, into: &mut BTreeSet<&'static str>) {
@@ -88,9 +86,7 @@ mod tests {
 
     #[test]
     fn every_field_of_every_type_has_a_number() {
-        // Definitions of custom kinds are always sent as JSON.
-        let is_sent = |shape: &&Struct| !shape.name.starts_with("apiextensions.");
-        for shape in skiff_api::shape::types().filter(is_sent) {
+        for shape in skiff_api::shape::types() {
             let mut known = BTreeSet::new();
             names(numbers(shape.name).unwrap_or_else(|| panic!("{}", shape.name)), &mut known);
             let in_json = shape.fields.iter().map(|field| field.name);

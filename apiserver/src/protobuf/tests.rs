@@ -2,7 +2,8 @@ use super::*;
 
 /// Encodes a field with text or a message.
 fn bytes(number: u8, content: &[u8]) -> Vec<u8> {
-    let mut out = vec![number << 3 | 2];
+    let mut out =
+        if number < 16 { vec![number << 3 | 2] } else { vec![number << 3 | 0x82, number >> 4] };
     let mut length = content.len();
     while length >= 0x80 {
         out.push((length & 0x7f) as u8 | 0x80);
@@ -20,6 +21,20 @@ fn varint(number: u8, value: u8) -> Vec<u8> {
 fn envelope(version: &str, kind: &str, raw: &[u8]) -> Vec<u8> {
     let meta = [bytes(1, version.as_bytes()), bytes(2, kind.as_bytes())].concat();
     [MAGIC.to_vec(), bytes(1, &meta), bytes(2, raw), bytes(3, b""), bytes(4, b"")].concat()
+}
+
+#[test]
+fn definitions_have_schemas() {
+    let item = [bytes(5, b"number"), vec![11 << 3 | 1], 0f64.to_le_bytes().to_vec()].concat();
+    let list = [bytes(24, &bytes(1, &item)), bytes(8, &bytes(1, b"[1]"))].concat();
+    let map = bytes(30, &[varint(1, 1), bytes(2, &list)].concat());
+    let version = [bytes(4, &bytes(1, &map)), bytes(5, &bytes(1, b""))].concat();
+    let spec = bytes(2, &bytes(7, &version));
+    let read = decode(&envelope("apiextensions.k8s.io/v1", "CustomResourceDefinition", &spec));
+    let list = json!({"items": {"type": "number", "minimum": 0}, "default": [1]});
+    let expected = json!([{"subresources": {"status": {}},
+        "schema": {"openAPIV3Schema": {"additionalProperties": list}}}]);
+    assert_eq!(read.unwrap()["spec"]["versions"], expected);
 }
 
 #[test]
