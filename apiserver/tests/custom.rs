@@ -257,7 +257,7 @@ async fn a_webhook_converts_between_versions() {
     .await;
     let plain = |name: &str, storage: bool, field: &str| {
         let mut version = version(name, storage, json!({field: {"type": "string"}}));
-        version.as_object_mut().unwrap().remove("selectableFields");
+        version["selectableFields"] = json!([{"jsonPath": format!(".spec.{field}")}]);
         version
     };
     let mut kind = definition(
@@ -281,6 +281,8 @@ async fn a_webhook_converts_between_versions() {
         list["items"].as_array().unwrap().iter().map(|one| &one["spec"]).collect();
     assert_eq!(specs, [&json!({"new": "a"}), &json!({"new": "b"})]);
     assert_eq!(hook.calls(), before + 1, "a list is converted at once");
+    let selected = server.get(&format!("{newer}?fieldSelector=spec.new%3Db")).await.expect(200);
+    assert_eq!(selected["items"], json!([list["items"][1]]));
     // An admission webhook for `v1` gets objects of `v2` in its version.
     let guard = serve(|_, review| {
         let request = &review["request"];

@@ -198,7 +198,7 @@ pub struct ObjectDecl {
 }
 
 /// A declared field.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct FieldDecl {
     /// Name in the JSON.
     pub json_name: String,
@@ -241,10 +241,11 @@ impl Decl {
 
     /// The declared field that expressions call `name`.
     pub fn field(&self, name: &str) -> Option<&FieldDecl> {
-        match &self.kind {
-            DeclKind::Object(object) => object.fields.get(name),
-            _ => None,
-        }
+        let DeclKind::Object(ObjectDecl { fields, .. }) = &self.kind else { return None };
+        // Reserved words such as `namespace` need no escape after a dot.
+        fields
+            .get(name)
+            .or_else(|| fields.get(&format!("__{name}__")).filter(|field| field.json_name == name))
     }
 
     /// The type of a list's items or a map's values.

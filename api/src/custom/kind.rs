@@ -105,6 +105,20 @@ impl Kind {
         Cow::Owned(object)
     }
 
+    /// The definition's own warning, or one that names the best newer version.
+    fn deprecation_warning(&self) -> String {
+        let (Definition { group, names, versions, .. }, own) = (&*self.definition, self.version());
+        let usable = versions.iter().filter(|other| other.served && !other.deprecated);
+        let newer = usable.filter(|other| version::compare(&other.name, &own.name).is_lt());
+        let best = newer.min_by(|a, b| version::compare(&a.name, &b.name));
+        let named = |version: &Version| format!("{group}/{} {}", version.name, names.kind);
+        match (&own.deprecation_warning, best) {
+            (Some(warning), _) => warning.clone(),
+            (None, Some(best)) => format!("{} is deprecated; use {}", named(own), named(best)),
+            (None, None) => format!("{} is deprecated", named(own)),
+        }
+    }
+
     /// Converts an object to another version by the strategy `None`: only the version
     /// changes, and fields that it does not have are removed.
     fn rename(&self, object: &mut Value, to: &Version) {
@@ -490,11 +504,7 @@ impl Entries {
 
     fn entry(&mut self, kind: Kind) -> &'static Resource {
         let (definition, version) = (&kind.definition, kind.version());
-        let warning = version.deprecated.then(|| {
-            version.deprecation_warning.clone().unwrap_or_else(|| {
-                format!("{} {} is deprecated", kind.api_version(), definition.names.kind)
-            })
-        });
+        let warning = version.deprecated.then(|| kind.deprecation_warning());
         let key = Key {
             group: definition.group.clone(),
             version: version.name.clone(),

@@ -1,10 +1,17 @@
 //! OpenAPI schemas of custom kinds.
 
+use std::sync::LazyLock;
+
+use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::{Map, Value, json};
 
 use super::Kind;
 
-const META: &str = "#/$defs/io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+/// Schemas of `apiVersion`, `kind` and `metadata`, which are those of built-in kinds.
+static COMMON_FIELDS: LazyLock<[(&str, Value); 3]> = LazyLock::new(|| {
+    let built_in = schemars::schema_for!(ConfigMap).to_value();
+    ["apiVersion", "kind", "metadata"].map(|name| (name, built_in["properties"][name].clone()))
+});
 
 /// The schema of a kind with the fields that every object has, in the form of the
 /// generated schemas of built-in kinds.
@@ -16,6 +23,12 @@ pub(super) fn schema(kind: &Kind) -> Value {
     };
     add_metadata(&mut schema);
     embed(&mut schema);
+    let selectable = &kind.version().selectable_fields;
+    if !selectable.is_empty() {
+        let paths = selectable.iter().map(|field| field.json_path.trim_start_matches('.'));
+        schema["x-kubernetes-selectable-fields"] =
+            paths.map(|path| json!({"fieldPath": path})).collect();
+    }
     schema["$defs"] = json!({});
     schema
 }
@@ -34,12 +47,9 @@ fn add_metadata(schema: &mut Value) {
     if !properties.is_object() {
         *properties = json!({});
     }
-    properties["apiVersion"] = json!({
-        "type": "string",
-        "description": "Group and version of this object.",
-    });
-    properties["kind"] = json!({"type": "string", "description": "What this object is."});
-    properties["metadata"] = json!({"description": "Standard object metadata.", "$ref": META});
+    for (name, schema) in &*COMMON_FIELDS {
+        properties[name] = schema.clone();
+    }
 }
 
 /// Adds metadata to the schemas of embedded objects.

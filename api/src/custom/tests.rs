@@ -55,6 +55,16 @@ fn objects_are_read_by_their_schema() {
 }
 
 #[test]
+fn rules_read_fields_that_are_reserved_words() {
+    let target = json!({"type": "object", "properties": {"namespace": {"type": "string"}},
+        "x-kubernetes-validations": [{"rule": "self.namespace != 'a' && self.__namespace__ != 'b'"}]});
+    let widgets = entries(json!([version("v1", true, json!({"field": target}))]))[0];
+    let errors =
+        |name| widgets.behaviour.validate_create(&admitted(widgets, json!({"namespace": name})));
+    assert_eq!(["a", "b", "c"].map(|name| errors(name).len()), [1, 1, 0]);
+}
+
+#[test]
 fn versions_are_converted_by_name() {
     let old = version(
         "v1",
@@ -193,7 +203,38 @@ fn any_value() -> impl Strategy<Value = Value> {
     })
 }
 
+/// An object with `value` in `spec.field`, read as the body of a request.
+fn admitted(entry: &'static Resource, value: Value) -> Value {
+    let mut object = json!({"apiVersion": format!("a.example/{}", entry.version), "kind": "Widget",
+        "metadata": {"name": "w"}, "spec": {"field": value}});
+    entry.decode(&mut object).unwrap();
+    entry.behaviour.default(&mut object);
+    object
+}
+
 proptest! {
+    #[test]
+    fn an_object_that_is_read_can_be_written_back(schema in any_schema(), value in any_value()) {
+        let widgets = entries(json!([version("v1", true, json!({"field": schema}))]))[0];
+        let (written, kind) = (admitted(widgets, value), widgets.behaviour.custom().unwrap());
+        let mut read: Value = kind.to_storage(&written).to_string().parse().unwrap();
+        kind.default_stored(&mut read);
+        prop_assert_eq!(widgets.decode(&mut read).unwrap(), Vec::<String>::new());
+        prop_assert_eq!(read, written);
+    }
+
+    #[test]
+    fn conversion_there_and_back_loses_nothing(schema in any_schema(), value in any_value()) {
+        let fields = json!({"field": schema});
+        let v2 = entries(json!([version("v1", true, fields.clone()), version("v2", false, fields)]))[0];
+        let (written, kind) = (admitted(v2, value), v2.behaviour.custom().unwrap());
+        let mut read = kind.to_storage(&written).into_owned();
+        prop_assert_eq!(&read["apiVersion"], "a.example/v1");
+        kind.default_stored(&mut read);
+        kind.take_version(&mut read);
+        prop_assert_eq!(read, written);
+    }
+
     #[test]
     fn pruning_and_defaulting_are_idempotent(schema in any_schema(), value in any_value()) {
         let schema = schema::Schema::read(&schema);

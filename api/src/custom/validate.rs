@@ -93,7 +93,11 @@ impl Visit {
             return self.refuse(FieldReason::TypeInvalid, json!(got), rule);
         }
         if let Some(limits) = &schema.limits {
-            self.limits(value, old, limits);
+            let reported = self.errors.len();
+            self.limits(value, limits);
+            if self.errors.len() > reported && is_reordered(value, old, schema) {
+                self.errors.truncate(reported);
+            }
         }
         match value {
             Value::Object(map) => {
@@ -128,7 +132,7 @@ impl Visit {
         self.path.truncate(length);
     }
 
-    fn limits(&mut self, value: &Value, old: Option<&Value>, limits: &Limits) {
+    fn limits(&mut self, value: &Value, limits: &Limits) {
         match value {
             Value::String(text) => self.text(text, limits),
             Value::Number(number) => self.number(value, number.as_f64().unwrap_or(0.0), limits),
@@ -159,7 +163,7 @@ impl Visit {
             let detail = format!("supported values: {}", values.join(", "));
             self.refuse(FieldReason::NotSupported, value.clone(), detail);
         }
-        self.branches(value, old, limits);
+        self.branches(value, limits);
     }
 
     fn allows(&mut self, values: &[Value], value: &Value) -> bool {
@@ -232,7 +236,7 @@ impl Visit {
     }
 
     /// Checks `allOf`, `anyOf`, `oneOf` and `not`.
-    fn branches(&mut self, value: &Value, old: Option<&Value>, limits: &Limits) {
+    fn branches(&mut self, value: &Value, limits: &Limits) {
         let path = self.path.clone();
         let fail = |visit: &mut Self, rule: String| {
             if visit.errors.len() < MAX_REPORTED {
@@ -240,7 +244,7 @@ impl Visit {
                 visit.errors.push(error("<nil>", FieldReason::Invalid, json!(""), detail));
             }
         };
-        let failed = self.each(value, old, &limits.all_of);
+        let failed = self.each(value, &limits.all_of);
         if failed.iter().any(|errors| !errors.is_empty()) {
             let none = if failed.iter().all(|errors| !errors.is_empty()) {
                 ". None validated"
@@ -251,14 +255,14 @@ impl Visit {
             self.errors.extend(failed.into_iter().flatten());
         }
         if !limits.any_of.is_empty() {
-            let failed = self.each(value, old, &limits.any_of);
+            let failed = self.each(value, &limits.any_of);
             if let Some(best) = closest(failed) {
                 fail(self, "must validate at least one schema (anyOf)".into());
                 self.errors.extend(best);
             }
         }
         if !limits.one_of.is_empty() {
-            let failed = self.each(value, old, &limits.one_of);
+            let failed = self.each(value, &limits.one_of);
             let valid = failed.iter().filter(|errors| errors.is_empty()).count();
             let rule = "must validate one and only one schema (oneOf)";
             if valid > 1 {
@@ -269,24 +273,20 @@ impl Visit {
             }
         }
         if let Some(not) = &limits.not
-            && self.each(value, old, std::slice::from_ref(not)).concat().is_empty()
+            && self.each(value, std::slice::from_ref(not)).concat().is_empty()
         {
             fail(self, "must not validate the schema (not)".into());
         }
         self.errors.truncate(MAX_REPORTED);
     }
 
-    /// The errors of a value for each schema.
-    fn each(
-        &mut self,
-        value: &Value,
-        old: Option<&Value>,
-        schemas: &[Schema],
-    ) -> Vec<Vec<FieldError>> {
+    /// The errors of a value for each schema. Nothing is ratcheted here: an unchanged field
+    /// would fit every alternative.
+    fn each(&mut self, value: &Value, schemas: &[Schema]) -> Vec<Vec<FieldError>> {
         let before = std::mem::take(&mut self.errors);
         let mut failed = Vec::with_capacity(schemas.len());
         for schema in schemas {
-            self.value(value, old, schema);
+            self.value(value, None, schema);
             failed.push(std::mem::take(&mut self.errors));
         }
         self.errors = before;
@@ -372,6 +372,13 @@ impl<'a> Correlated<'a> {
             Self::ByKey(items, keys) => items.get(&key_of(item, keys)).copied(),
         }
     }
+}
+
+/// Whether a keyed list has the same items as before an update.
+fn is_reordered(value: &Value, old: Option<&Value>, schema: &Schema) -> bool {
+    let (Value::Array(items), Some(Value::Array(before))) = (value, old) else { return false };
+    let by_key = Correlated::of(old, schema);
+    items.len() == before.len() && items.iter().all(|item| by_key.find(item) == Some(item))
 }
 
 /// The key fields of a list's item as JSON.
@@ -531,6 +538,23 @@ mod tests {
         let fields: Vec<String> =
             validate(&new, Some(&old), &schema, "").into_iter().map(|e| e.field).collect();
         assert_eq!(fields, ["a", "l[0].v"]);
+    }
+
+    #[test]
+    fn an_update_keeps_its_alternative() {
+        let mode = |name: &str| json!({"properties": {"mode": {"enum": [name]}}});
+        let schema = Schema::read(&json!({"oneOf": [mode("a"), mode("b")], "not": mode("c")}));
+        let (old, new) = (json!({"mode": "a", "size": 1}), json!({"mode": "a", "size": 2}));
+        assert!(validate(&new, Some(&old), &schema, "").is_empty());
+    }
+
+    #[test]
+    fn a_reordered_list_with_keys_is_unchanged() {
+        let schema = Schema::read(&json!({"type": "array", "maxItems": 1,
+            "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"]}));
+        let errors = |new| validate(&new, Some(&json!([{"k": 1}, {"k": 2}])), &schema, "").len();
+        assert_eq!(errors(json!([{"k": 2}, {"k": 1}])), 0);
+        assert_eq!(errors(json!([{"k": 2}, {"k": 3}])), 1);
     }
 
     #[test]

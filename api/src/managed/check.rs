@@ -69,8 +69,8 @@ fn value(config: &Value, shape: Shape, list: ListType, path: &str, problems: &mu
         (Shape::List(_), other) => problem(format!("expected list, got {}", shown(other))),
         (Shape::Bool, Value::Bool(_)) => {}
         (Shape::Bool, other) => problem(format!("expected boolean, got {}", shown(other))),
-        (Shape::Int32 | Shape::Int64, Value::Number(_)) => {}
-        (Shape::Int32 | Shape::Int64, other) => {
+        (Shape::Int32 | Shape::Int64 | Shape::Number, Value::Number(_)) => {}
+        (Shape::Int32 | Shape::Int64 | Shape::Number, other) => {
             problem(format!("expected numeric (int or float), got {}", shown(other)));
         }
         (Shape::Quantity | Shape::IntOrString, Value::Number(_)) => {}
@@ -204,6 +204,15 @@ mod tests {
                 {"name": "c", "resources": {"limits": {"cpu": 1, "memory": "1Gi"}}, "args": ["a", "a"],
                  "ports": [{"containerPort": 53}, {"containerPort": 53, "protocol": "UDP"}]}]}}}});
         assert_eq!(check(&right, deployment), Ok(()));
+    }
+
+    #[test]
+    fn limits_in_a_definition_are_numbers() {
+        let definitions =
+            crate::catalogue::all().find(|one| one.kind == "CustomResourceDefinition");
+        let schema = json!({"openAPIV3Schema": {"minimum": 1, "multipleOf": 0.5}});
+        let config = json!({"spec": {"versions": [{"schema": schema}]}});
+        assert_eq!(check(&config, definitions.unwrap().behaviour.shape().unwrap()), Ok(()));
     }
 
     #[test]

@@ -89,9 +89,17 @@ impl Filter {
 
     /// Uses a cache of field values, for a watch.
     pub(super) fn with_cache(self, cache: &FieldCache) -> Self {
-        // Fields of old versions are rarely used, and not cached.
-        let cache = self.view.is_none().then(|| cache.clone());
+        // The cache holds the fields of one version.
+        let cache = (self.view.is_none() && !self.reads_custom_fields()).then(|| cache.clone());
         Self { cache, ..self }
+    }
+
+    /// Whether objects must be converted before they are matched: the selectable fields of
+    /// a custom kind belong to the version of the request.
+    pub(super) fn reads_custom_fields(&self) -> bool {
+        let mut fields = self.fields.requirements.iter();
+        fields.any(|one| !one.field.starts_with("metadata."))
+            && self.stored.behaviour.custom().is_some()
     }
 
     /// Whether all objects match.

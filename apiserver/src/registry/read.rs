@@ -91,6 +91,7 @@ impl Registry {
         let limit = if options.limit == 0 { usize::MAX } else { options.limit };
         let mut items: Vec<Arc<Entry>> = Vec::new();
         let mut last = None;
+        let converts = filter.reads_custom_fields();
         let mut entries = snapshot.range(&range);
         for (seen, entry) in entries.by_ref().enumerate() {
             if items.len() == limit {
@@ -102,6 +103,7 @@ impl Registry {
             if seen % BATCH == BATCH - 1 && !filter.is_everything() {
                 tokio::task::yield_now().await;
             }
+            let entry = if converts { &call.converter.entry(entry).await? } else { entry };
             if filter.matches(entry) {
                 items.push(entry.clone());
             }

@@ -43,7 +43,8 @@ pub(crate) struct Checked {
 const TYPE_NAMES: [&str; 10] =
     ["bool", "int", "uint", "double", "string", "bytes", "list", "map", "null_type", "type"];
 
-const TIME_TYPES: [&str; 2] = ["google.protobuf.Duration", "google.protobuf.Timestamp"];
+const LIBRARY_TYPES: [&str; 4] =
+    ["net.IP", "net.CIDR", "google.protobuf.Duration", "google.protobuf.Timestamp"];
 
 impl<'e> Checker<'e> {
     pub(crate) fn new(env: &'e Env) -> Self {
@@ -92,7 +93,7 @@ impl<'e> Checker<'e> {
             self.reads[index] = true;
             return Some(read(Node::Variable(index), self.env.variables[index].1.clone(), root));
         }
-        let is_type = TYPE_NAMES.contains(&name) || TIME_TYPES.contains(&name);
+        let is_type = TYPE_NAMES.contains(&name) || LIBRARY_TYPES.contains(&name);
         let constant = || Node::Constant(Constant::Type(name.into()));
         is_type.then(|| read(constant(), Type::Type, root))
     }
@@ -114,7 +115,9 @@ impl<'e> Checker<'e> {
         let Some((ty, decl)) = self.field(expr.at, &operand.operand, field) else {
             return checked(operand.node, Type::Dyn, Range::of(0));
         };
-        let ty = if optional { Type::optional(ty) } else { ty };
+        // A field of an optional object is optional already.
+        let wraps = optional && !matches!(operand.operand.ty, Type::Optional(_));
+        let ty = if wraps { Type::optional(ty) } else { ty };
         let charged = matches!(
             operand.operand.ty,
             Type::Map(_) | Type::Object(_) | Type::Record(_) | Type::Message(_) | Type::Optional(_)

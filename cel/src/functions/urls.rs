@@ -99,6 +99,7 @@ impl Url {
             return Err(fail("invalid control character in URL"));
         }
         let (scheme, rest) = split_scheme(text).ok_or_else(|| fail("missing protocol scheme"))?;
+        let rest = rest.split_once('#').map_or(rest, |(before, _fragment)| before);
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         if !rest.starts_with('/') {
             // `mailto:a` has no path; without a scheme this is no request URI.

@@ -3,6 +3,7 @@
 mod costs;
 mod errors;
 mod hostile;
+mod peer;
 mod results;
 
 use std::sync::Arc;

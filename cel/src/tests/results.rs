@@ -45,6 +45,7 @@ fn fields_and_keys() {
         "has(object.labels.app) && !has(object.labels.x) && has(object.none)",
         "object.none == null && object.?x.y.orValue(5) == 5 && object.?replicas.value() == 3",
         "object.labels[?'app'].orValue('') == 'web' && !object.labels[?'x'].hasValue()",
+        "{'a': {'b': 'c'}}.?a.?b.orValue('') == 'c' && {'a': {'b': 1}}.?x[?'b'].orValue(2) == 2",
         "object.items[?9].orValue({}) == {} && object.items[0].v == 1",
     ]);
 }
@@ -159,6 +160,7 @@ fn lists_and_sets() {
 #[test]
 fn libraries() {
     all_true(&[
+        "url('/a?k=v#part').getQuery() == {'k': ['v']} && type(ip('::1')) == net.IP",
         "'abc 123'.matches('^[a-z]+ \\\\d+$') && matches('abc', 'b')",
         "'abc 123'.find('[0-9]+') == '123' && 'abc'.find('x') == ''",
         "'123 abc 456'.findAll('[0-9]+') == ['123', '456'] && '1 2 3'.findAll('[0-9]', 1) == ['1']",

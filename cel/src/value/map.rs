@@ -138,9 +138,9 @@ impl<'a> Map<'a> {
     /// The value of a field, by the name that expressions use.
     pub(crate) fn field(&self, name: &'a str) -> Result<Option<Value<'a>>, Fault> {
         Ok(match self {
-            Map::Json(map, Decl { kind: DeclKind::Object(object), .. }) => {
+            Map::Json(map, decl @ Decl { kind: DeclKind::Object(_), .. }) => {
                 // A declared field that is null is as good as absent.
-                object.fields.get(name).and_then(|field| {
+                decl.field(name).and_then(|field| {
                     let value = map.get(&field.json_name).filter(|value| !value.is_null())?;
                     Some(Value::json(value, &field.decl))
                 })

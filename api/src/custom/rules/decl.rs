@@ -100,7 +100,12 @@ fn object(schema: Schema<'_>, is_root: bool) -> (DeclKind, u64, u64) {
         let field =
             |name: &str, decl| (name.to_owned(), FieldDecl { json_name: name.to_owned(), decl });
         let names = ["name", "generateName"].map(|name| field(name, text()));
-        let metadata = ObjectDecl { name: String::new(), fields: names.into() };
+        let mut metadata = ObjectDecl { name: String::new(), fields: names.into() };
+        if let Some(DeclKind::Object(declared)) =
+            object.fields.get("metadata").map(|field| &field.decl.kind)
+        {
+            metadata.fields.extend(declared.fields.clone());
+        }
         let metadata =
             Arc::new(Decl { kind: DeclKind::Object(metadata), max_size: 0, min_bytes: 2 });
         object.fields.extend([

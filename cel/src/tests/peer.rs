@@ -1,0 +1,56 @@
+//! Compares results of generated expressions with those of the crate `cel`.
+
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use proptest::sample::select;
+use serde_json::json;
+
+use super::evaluate;
+
+/// Literals and forms of a type. `I`, `B`, `T` and `L` stand for an integer, a boolean, a
+/// text and a list of integers.
+fn grammar(of: char) -> Option<[&'static str; 2]> {
+    Some(match of {
+        'I' => [
+            "0;1;2;-3;7;9223372036854775807",
+            "I + I;I - I * I;I / I;I % I;size(T);L.size();L[I];B ? I : I;int(string(I))",
+        ],
+        'B' => [
+            "true;false",
+            "B && B || B;!B;I < I;I == I;T <= T;L != L;I in L;T.contains(T);L.all(x, x > I)",
+        ],
+        'T' => ["'';'a';'ab';'b'", "T + T;string(I);B ? T : T;{'a': T, 'b': T}[T]"],
+        'L' => ["[0];[1, 2];[2, 7, 1]", "L + L;[I, I];L.map(x, x + I);L.filter(x, x != I)"],
+        _ => return None,
+    })
+}
+
+fn expression(of: char, depth: u32) -> BoxedStrategy<String> {
+    let Some([literals, forms]) = grammar(of) else { return Just(of.to_string()).boxed() };
+    let choices: Vec<&str> = if depth == 0 { literals } else { forms }.split(';').collect();
+    let parts = move |form: &str| -> Vec<_> {
+        form.chars().map(|part| expression(part, depth.saturating_sub(1))).collect()
+    };
+    select(choices).prop_flat_map(parts).prop_map(|parts| format!("({})", parts.concat())).boxed()
+}
+
+/// The peer's result as JSON text; `None` for an error.
+fn peer(source: &str) -> Option<String> {
+    let env = Arc::new(cel::Env::stdlib());
+    let program = env.compile(source).unwrap();
+    let value = program.execute(&cel::Context::with_env(env)).ok()?;
+    Some(value.json().unwrap().to_string())
+}
+
+proptest! {
+    #[test]
+    fn results_and_failures_are_the_peers(
+        source in (select(&['I', 'B', 'T', 'L'][..]), 1..4u32).prop_flat_map(|(of, depth)| expression(of, depth))
+    ) {
+        // The peer's parser needs a large stack in a debug build.
+        let (text, thread) = (source.clone(), std::thread::Builder::new().stack_size(64 << 20));
+        let expected = thread.spawn(move || peer(&text)).unwrap().join().unwrap();
+        prop_assert_eq!(evaluate(&source, &json!({})).0.ok(), expected);
+    }
+}
