@@ -9,7 +9,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skiff_tests::{Footprint, Lab, Output, Shared, containers_of, repository};
+use skiff_tests::{
+    Footprint, Lab, Master, Output, Shared, containers_of, repository, run, skiffctl,
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -235,4 +237,27 @@ fn bad_arguments_of_lab_are_refused() {
     assert!(lab(&["up", "--nodes", "1000"]).refused().contains("at most"));
     assert_eq!(lab(&["bogus"]).code, 2);
     lab(&["down"]).ok();
+}
+
+#[test]
+fn an_exported_lab_applies_to_another_cluster() {
+    let lab = Lab::up(1);
+    let kubectl = |line: &str| lab.kubectl(&line.split(' ').collect::<Vec<_>>()).ok();
+    kubectl("label node node-1 disk=ssd");
+    kubectl("apply -f ../examples/helm/crds -f ../examples/statefulset");
+    let note = "apiVersion: example.com/v1\nkind: Note\nmetadata: {name: one}\ntext: kept";
+    lab.kubectl_with(&["apply", "-f", "-"], note).ok();
+    kubectl("label note one app.kubernetes.io/name=notes");
+
+    let other = Master::up();
+    let folder = other.directory().join("exported");
+    lab.lab(&["export", "vagrant", folder.to_str().unwrap()]).ok();
+    let machines = std::fs::read_to_string(folder.join("machines.json")).unwrap();
+    assert!(machines.contains("ssd") && !machines.contains("hostname"), "{machines}");
+    let manifests = folder.join("manifests");
+    run(skiffctl(&other.kubeconfig(), &["apply", "-f", manifests.to_str().unwrap()]), None).ok();
+    let text = other.kubectl("get notes -l app.kubernetes.io/name -o jsonpath={.items[0].text}");
+    assert_eq!(text.ok(), "kept");
+    let sets = "get statefulsets -o jsonpath={.items[0].spec}";
+    assert_eq!(other.kubectl(sets).ok(), kubectl(sets));
 }

@@ -23,10 +23,12 @@ use super::token;
 const VAGRANTFILE: &str = include_str!("../../../vagrant/Vagrantfile");
 const PROVISION: &str = include_str!("../../../packaging/provision");
 
+const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+
 /// Collections with objects of users, in the order in which they are created again.
 const COLLECTIONS: [&str; 28] = [
     "/api/v1/namespaces",
-    "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+    DEFINITIONS,
     "/apis/scheduling.k8s.io/v1/priorityclasses",
     "/apis/storage.k8s.io/v1/storageclasses",
     "/api/v1/serviceaccounts",
@@ -55,9 +57,32 @@ const COLLECTIONS: [&str; 28] = [
     "/apis/networking.k8s.io/v1/networkpolicies",
 ];
 
-/// Domains of labels and annotations that the cluster sets.
-const OWN_DOMAINS: [&str; 6] =
-    ["kubernetes.io", "k8s.io", "skiff.dev", "controller-uid", "job-name", "pod-template-hash"];
+/// Collections that come after all others: their servers do not run yet in the new
+/// cluster, and would hold up other objects.
+const EXTENSIONS: [&str; 7] = [
+    "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies",
+    "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings",
+    "/apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicies",
+    "/apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicybindings",
+    "/apis/apiregistration.k8s.io/v1/apiservices",
+    "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations",
+    "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations",
+];
+
+/// Beginnings of the labels and annotations that a cluster or `kubectl` sets. Most others
+/// under `kubernetes.io`, such as `app.kubernetes.io/name`, are the user's.
+const OWN_KEYS: [&str; 10] = [
+    "batch.kubernetes.io/",
+    "controller-uid",
+    "deployment.kubernetes.io/",
+    "deprecated.daemonset.template.generation",
+    "job-name",
+    "kubectl.kubernetes.io/last-applied-configuration",
+    "kubernetes.io/metadata.name",
+    "pv.kubernetes.io/",
+    "volume.beta.kubernetes.io/storage-provisioner",
+    "volume.kubernetes.io/",
+];
 
 /// Writes the folder, which must not exist.
 pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
@@ -72,13 +97,17 @@ pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
         ("provision".to_owned(), PROVISION.to_owned()),
         ("machines.json".to_owned(), serde_json::to_string_pretty(&machines)?),
     ];
-    for (number, path) in COLLECTIONS.iter().enumerate() {
-        let objects = objects(&client, path).await?;
+    let definitions = list(&client, DEFINITIONS).await?;
+    let custom: Vec<String> = definitions.iter().filter_map(collection_of).collect();
+    let paths = COLLECTIONS.into_iter().chain(custom.iter().map(String::as_str)).chain(EXTENSIONS);
+    for (number, path) in paths.enumerate() {
+        let objects: Vec<Value> =
+            list(&client, path).await?.into_iter().filter_map(portable).collect();
         if !objects.is_empty() {
             let documents =
                 objects.iter().map(serde_yaml::to_string).collect::<Result<Vec<_>, _>>()?;
             let name = path.rsplit('/').next().unwrap_or_default();
-            files.push((format!("manifests/{number:02}-{name}.yaml"), documents.join("---\n")));
+            files.push((format!("manifests/{number:04}-{name}.yaml"), documents.join("---\n")));
         }
     }
     // Secrets are among the manifests.
@@ -104,7 +133,7 @@ fn machines(lab: &Lab, nodes: &[Node]) -> Value {
     let labels = |name: &str| -> BTreeMap<&String, &String> {
         let node = nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name));
         let labels = node.and_then(|node| node.metadata.labels.as_ref());
-        labels.into_iter().flatten().filter(|(key, _)| !is_own(key)).collect()
+        labels.into_iter().flatten().filter(|(key, _)| is_chosen_node_label(key)).collect()
     };
     // Hollow nodes are no machines.
     let machines = lab.plan.machines.iter().filter(|machine| machine.role != Role::Hollow);
@@ -115,8 +144,20 @@ fn machines(lab: &Lab, nodes: &[Node]) -> Value {
     machines.collect()
 }
 
-/// Objects of users in a collection. One that this server lacks is empty.
-async fn objects(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
+/// The collection of a custom kind, in a version that is served.
+fn collection_of(definition: &Value) -> Option<String> {
+    let spec = &definition["spec"];
+    let served = spec["versions"].as_array()?.iter().filter(|version| version["served"] == true);
+    let version = served.max_by_key(|version| version["storage"] == true)?["name"].as_str()?;
+    Some(format!(
+        "/apis/{}/{version}/{}",
+        spec["group"].as_str()?,
+        spec["names"]["plural"].as_str()?
+    ))
+}
+
+/// Objects in a collection, each with its kind. One that this server lacks is empty.
+async fn list(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
     let request = http::Request::get(path).body(Vec::new())?;
     let mut list: Value = match client.request(request).await {
         Err(kube::Error::Api(status)) if status.is_not_found() => return Ok(Vec::new()),
@@ -124,25 +165,36 @@ async fn objects(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
     };
     let version = list["apiVersion"].take();
     let kind = list["kind"].as_str().unwrap_or_default().trim_end_matches("List").to_owned();
-    let Value::Array(items) = list["items"].take() else { return Ok(Vec::new()) };
-    Ok(items.into_iter().filter_map(|item| portable(&version, &kind, item)).collect())
+    let Value::Array(mut items) = list["items"].take() else { return Ok(Vec::new()) };
+    for item in items.iter_mut().filter_map(Value::as_object_mut) {
+        item.entry("apiVersion").or_insert_with(|| version.clone());
+        item.entry("kind").or_insert_with(|| kind.as_str().into());
+    }
+    Ok(items)
 }
 
 /// Whether the cluster itself sets this label or annotation.
 fn is_own(key: &str) -> bool {
-    let domain = key.split('/').next().unwrap_or_default();
-    OWN_DOMAINS.iter().any(|own| domain == *own || domain.ends_with(&format!(".{own}")))
+    OWN_KEYS.iter().any(|own| key.starts_with(own))
+}
+
+/// Whether a label of a node is the user's, and one that its agent may set.
+fn is_chosen_node_label(key: &str) -> bool {
+    let domain = format!(".{}", key.split('/').next().unwrap_or_default());
+    domain == ".topology.kubernetes.io"
+        || ![".kubernetes.io", ".k8s.io", ".skiff.dev"].iter().any(|own| domain.ends_with(own))
 }
 
 /// The object as a manifest for another cluster; `None` if that makes it itself.
-fn portable(version: &Value, kind: &str, mut object: Value) -> Option<Value> {
+fn portable(mut object: Value) -> Option<Value> {
+    let kind = &*object["kind"].as_str()?.to_owned();
     let meta = object["metadata"].take();
     let text = |field: &str| meta[field].as_str().unwrap_or_default();
     let (name, namespace) = (text("name"), text("namespace"));
     let secret_type = object["type"].as_str().unwrap_or_default();
     let is_made = meta["ownerReferences"].is_array()
         || namespace.starts_with("kube-")
-        || name.starts_with("system")
+        || name.starts_with("system:")
         || meta["labels"]["kubernetes.io/bootstrapping"].is_string()
         || secret_type == "kubernetes.io/service-account-token"
         || match kind {
@@ -150,6 +202,8 @@ fn portable(version: &Value, kind: &str, mut object: Value) -> Option<Value> {
             "ServiceAccount" => name == "default",
             "ConfigMap" => name == "kube-root-ca.crt",
             "Service" => (namespace, name) == ("default", "kubernetes"),
+            "PriorityClass" => name.starts_with("system-"),
+            "APIService" => object["spec"]["service"].is_null(),
             _ => false,
         };
     if is_made {
@@ -172,8 +226,6 @@ fn portable(version: &Value, kind: &str, mut object: Value) -> Option<Value> {
     let fields = object.as_object_mut()?;
     fields.remove("status");
     fields.insert("metadata".to_owned(), kept.into());
-    fields.insert("apiVersion".to_owned(), version.clone());
-    fields.insert("kind".to_owned(), kind.into());
     if let Some(spec) = fields.get_mut("spec").and_then(Value::as_object_mut) {
         forget_choices(kind, spec);
     }
@@ -222,23 +274,27 @@ fn forget_choices(kind: &str, spec: &mut Map<String, Value>) {
 mod tests {
     use super::*;
 
+    fn exported(kind: &str, mut object: Value) -> Option<Value> {
+        object["kind"] = kind.into();
+        portable(object)
+    }
+
     #[test]
     fn objects_of_users_lose_what_the_cluster_chose() {
         let service = json!({
             "metadata": {"name": "web", "namespace": "shop", "uid": "1", "resourceVersion": "2",
-                "labels": {"app": "web"}, "annotations": {"deployment.kubernetes.io/revision": "1"}},
+                "labels": {"app.kubernetes.io/name": "web"}, "annotations": {"deployment.kubernetes.io/revision": "1"}},
             "spec": {"clusterIP": "10.96.0.7", "clusterIPs": ["10.96.0.7"], "ports": [{"port": 80}]},
             "status": {}
         });
         let expected = json!({
-            "apiVersion": "v1",
             "kind": "Service",
-            "metadata": {"name": "web", "namespace": "shop", "labels": {"app": "web"}},
+            "metadata": {"name": "web", "namespace": "shop", "labels": {"app.kubernetes.io/name": "web"}},
             "spec": {"ports": [{"port": 80}]}
         });
-        assert_eq!(portable(&json!("v1"), "Service", service), Some(expected));
+        assert_eq!(exported("Service", service), Some(expected));
         let headless = json!({"metadata": {"name": "db"}, "spec": {"clusterIP": "None"}});
-        let headless = portable(&json!("v1"), "Service", headless).unwrap();
+        let headless = exported("Service", headless).unwrap();
         assert_eq!(headless["spec"]["clusterIP"], "None");
     }
 
@@ -255,7 +311,7 @@ mod tests {
                 json!({"name": "view", "labels": {"kubernetes.io/bootstrapping": "x"}}),
             ),
         ] {
-            assert_eq!(portable(&json!("v1"), kind, json!({"metadata": meta})), None, "{kind}");
+            assert_eq!(exported(kind, json!({"metadata": meta})), None, "{kind}");
         }
     }
 
@@ -264,13 +320,13 @@ mod tests {
         let token = json!({"name": "kube-api-access-x"});
         let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n1", "volumes": [token],
             "containers": [{"name": "c", "volumeMounts": [token]}]}});
-        let spec = portable(&json!("v1"), "Pod", pod).unwrap()["spec"].take();
+        let spec = exported("Pod", pod).unwrap()["spec"].take();
         assert_eq!(spec, json!({"volumes": [], "containers": [{"name": "c", "volumeMounts": []}]}));
         let labels =
             json!({"job-name": "j", "batch.kubernetes.io/controller-uid": "1", "app": "a"});
         let job = json!({"metadata": {"name": "j"}, "spec": {"selector": {},
             "template": {"metadata": {"labels": labels}}}});
-        let spec = portable(&json!("batch/v1"), "Job", job).unwrap()["spec"].take();
+        let spec = exported("Job", job).unwrap()["spec"].take();
         assert_eq!(spec, json!({"template": {"metadata": {"labels": {"app": "a"}}}}));
     }
 }
