@@ -1,0 +1,50 @@
+//! Writes first inputs for the targets into `corpus/`, from the samples of the tests.
+//! Random bytes alone would hardly ever be an object.
+
+// It has the functions that the coverage counters call.
+use libfuzzer_sys as _;
+use serde_json::{Value, json};
+
+const SAMPLES: &str = include_str!("../apiserver/tests/catalogue/samples.yaml");
+const EXPRESSIONS: &str = include_str!("../cel/src/tests/results.rs");
+
+fn main() {
+    let mut count = 0;
+    let mut seed = |target: &str, parts: &[&[u8]]| {
+        count += 1;
+        std::fs::create_dir_all(format!("corpus/{target}")).expect("a directory");
+        std::fs::write(format!("corpus/{target}/seed-{count}"), parts.concat()).expect("a file");
+    };
+    for sample in serde_yaml::from_str::<Vec<Value>>(SAMPLES).expect("the samples are YAML") {
+        let (object, change) = (&sample["object"], &sample["change"]);
+        let mut changed = object.clone();
+        skiff_api::patch::apply_merge(&mut changed, change);
+        changed["status"] = sample["status"].clone();
+        let yaml = serde_yaml::to_string(object).expect("YAML");
+        let [old, new, patch] = [object, &changed, change].map(|one| one.to_string().into_bytes());
+        let entries = (0u16..).zip(skiff_api::catalogue::all());
+        for (number, entry) in entries.filter(|(_, entry)| object["kind"] == entry.kind) {
+            let kind = number.to_be_bytes();
+            seed("body", &[&[0], &kind, &old]);
+            seed("body", &[&[1], &kind, yaml.as_bytes()]);
+            seed("update", &[&kind, &old, &[0], &new]);
+            seed("apply", &[&kind, &old, &[0], &new]);
+            let path = format!("/apis/{}/{}/{}?limit=1", entry.group, entry.version, entry.plural);
+            seed("request", &[path.as_bytes()]);
+        }
+        seed("patch", &[&[0], &old, &[0], br#"[{"op":"move","from":"/kind","path":"/a"}]"#]);
+        seed("patch", &[&[2], &old, &[0], &patch]);
+    }
+    let texts = EXPRESSIONS.lines().map(|line| line.trim().trim_end_matches(','));
+    for text in texts.filter_map(|text| serde_json::from_str::<String>(text).ok()) {
+        text.split(" && ").for_each(|expression| seed("cel", &[expression.as_bytes()]));
+    }
+    for format in ["date-time", "duration", "cidr", "hostname", "email", "isbn", "uuid", "uri"] {
+        let item = json!({"type": "object", "required": ["a"], "properties": {
+            "a": {"type": "string", "format": format, "pattern": "^[0-9]+", "maxLength": 30},
+            "b": {"type": "integer", "default": 4, "multipleOf": 2, "oneOf": [{"minimum": 1}]}}});
+        let schema = json!({"type": "array", "items": item,
+            "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["a"]});
+        seed("schema", &[json!([schema, [{"a": "2026-01-01T00:00:00Z"}]]).to_string().as_bytes()]);
+    }
+}
