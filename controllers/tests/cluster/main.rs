@@ -6,6 +6,7 @@
 mod autoscaling;
 mod collection;
 mod cronjobs;
+mod faults;
 mod hollow;
 mod lab;
 mod nodes;
@@ -14,6 +15,7 @@ mod quota;
 mod statefulsets;
 mod workloads;
 
+use std::convert::identity;
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
@@ -36,6 +38,8 @@ struct Cluster {
     cancel: CancellationToken,
     controllers: JoinHandle<anyhow::Result<()>>,
     server: ApiServer,
+    /// Wraps the clients of controllers and scheduler when they start.
+    connection: fn(Client) -> Client,
     _dir: TempDir,
 }
 
@@ -57,13 +61,14 @@ impl Cluster {
         let advertise = IpAddr::from(Ipv4Addr::new(192, 0, 2, 1));
         let server = Config::new(dir.path(), (loopback, 0).into(), advertise);
         let server = skiff_apiserver::start(server, store.clone()).await.unwrap();
-        let (cancel, controllers) = run_controllers(&server, config);
+        let (cancel, controllers) = run_controllers(&server, identity, config);
         Self {
             client: server.client(UserInfo::loopback()),
             store,
             cancel,
             controllers,
             server,
+            connection: identity,
             _dir: dir,
         }
     }
@@ -84,7 +89,7 @@ impl Cluster {
     /// Starts the controllers again, as on the next leader.
     fn start_controllers(&mut self) {
         let config = skiff_controllers::Config::default();
-        (self.cancel, self.controllers) = run_controllers(&self.server, config);
+        (self.cancel, self.controllers) = run_controllers(&self.server, self.connection, config);
     }
 
     async fn stop(mut self) {
@@ -96,12 +101,13 @@ impl Cluster {
 /// Runs the controllers with the rights that they have in a cluster.
 fn run_controllers(
     server: &ApiServer,
+    connection: fn(Client) -> Client,
     config: skiff_controllers::Config,
 ) -> (CancellationToken, JoinHandle<anyhow::Result<()>>) {
     let manager = UserInfo::new("system:kube-controller-manager", ["system:authenticated"]);
     let cancel = CancellationToken::new();
     let config = skiff_controllers::Config { ca_pem: "a CA".into(), ..config };
-    let run = skiff_controllers::run(server.client(manager), config, cancel.clone());
+    let run = skiff_controllers::run(connection(server.client(manager)), config, cancel.clone());
     (cancel, tokio::spawn(run))
 }
 

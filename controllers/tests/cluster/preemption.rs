@@ -27,8 +27,8 @@ pub(crate) fn schedule(cluster: &Cluster) -> JoinHandle<()> {
         let explainer = explainer.clone();
         Box::pin(async move { explainer.explain(pod).await })
     })));
-    let client =
-        cluster.server.client(UserInfo::new("system:kube-scheduler", ["system:authenticated"]));
+    let user = UserInfo::new("system:kube-scheduler", ["system:authenticated"]);
+    let client = (cluster.connection)(cluster.server.client(user));
     let cancel = cluster.cancel.clone();
     tokio::spawn(async move {
         skiff_scheduler::run(client, questions, cancel).await.unwrap();
@@ -36,7 +36,7 @@ pub(crate) fn schedule(cluster: &Cluster) -> JoinHandle<()> {
 }
 
 /// Starts the scheduler, and two nodes with this much room.
-async fn start(cluster: &Cluster, room: &str) -> [JoinHandle<()>; 2] {
+pub(crate) async fn start(cluster: &Cluster, room: &str) -> [JoinHandle<()>; 2] {
     let scheduler = schedule(cluster);
     let (sight, nodes) = hollow::start(&cluster.client).await;
     sight.scheduled.store(true, Ordering::Relaxed);
@@ -49,13 +49,13 @@ async fn start(cluster: &Cluster, room: &str) -> [JoinHandle<()>; 2] {
     [scheduler, nodes]
 }
 
-async fn add_class(client: &Client, name: &str, value: i32) -> PriorityClass {
+pub(crate) async fn add_class(client: &Client, name: &str, value: i32) -> PriorityClass {
     let api: Api<PriorityClass> = Api::all(client.clone());
     let class = json!({ "metadata": { "name": name }, "value": value });
     api.create(&PostParams::default(), &serde_json::from_value(class).unwrap()).await.unwrap()
 }
 
-fn spec(class: &str, room: &str) -> Value {
+pub(crate) fn spec(class: &str, room: &str) -> Value {
     let room = json!({ ROOM: room });
     json!({
         "priorityClassName": class,
@@ -63,12 +63,12 @@ fn spec(class: &str, room: &str) -> Value {
     })
 }
 
-async fn add_pod(api: &Api<Pod>, name: &str, spec: Value, finalizers: &[&str]) {
+pub(crate) async fn add_pod(api: &Api<Pod>, name: &str, spec: Value, finalizers: &[&str]) {
     let pod = json!({ "metadata": { "name": name, "finalizers": finalizers }, "spec": spec });
     api.create(&PostParams::default(), &serde_json::from_value(pod).unwrap()).await.unwrap();
 }
 
-async fn node_of(api: &Api<Pod>, name: &str) -> String {
+pub(crate) async fn node_of(api: &Api<Pod>, name: &str) -> String {
     eventually(&format!("the node of {name}"), || async {
         api.get(name).await.unwrap().spec.unwrap().node_name
     })

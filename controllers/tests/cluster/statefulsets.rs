@@ -33,12 +33,12 @@ pub(crate) fn set(name: &str, replicas: i32) -> StatefulSet {
     .unwrap()
 }
 
-async fn patch(client: &Client, name: &str, patch: Value) {
+pub(crate) async fn patch(client: &Client, name: &str, patch: Value) {
     let api: Api<StatefulSet> = Api::namespaced(client.clone(), "default");
     api.patch(name, &PatchParams::default(), &Patch::Strategic(&patch)).await.unwrap();
 }
 
-fn image(image: &str) -> Value {
+pub(crate) fn image(image: &str) -> Value {
     json!({ "spec": { "template": { "spec": { "containers": [{ "name": "main", "image": image }] } } } })
 }
 

@@ -1,0 +1,135 @@
+//! Workloads and preemption over an unreliable connection: watches break, and writes
+//! time out after they took effect.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use http::{Method, Request};
+use http_body_util::{BodyStream, StreamBody};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::client::Body;
+use kube::{Api, Client, ResourceExt};
+use serde_json::{Value, json};
+
+use crate::preemption::{self, add_class, add_pod, node_of, spec};
+use crate::statefulsets::{image, patch, set, settled};
+use crate::{Cluster, eventually, hollow};
+
+const WATCH_LIFETIME: Duration = Duration::from_millis(1500);
+
+/// Loses the answer to the first and then every third write of each method and path,
+/// and ends each watch early.
+fn unreliable(client: Client) -> Client {
+    let writes = Arc::new(Mutex::new(HashMap::<String, usize>::new()));
+    let service = tower::service_fn(move |request: Request<Body>| {
+        let client = client.clone();
+        let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
+        let is_lost = request.method() != Method::GET && {
+            let key = format!("{} {}", request.method(), request.uri().path());
+            *writes.lock().unwrap().entry(key).and_modify(|count| *count += 1).or_default() % 3 == 0
+        };
+        async move {
+            let response = client.send(request).await?;
+            if is_lost {
+                let timed_out = std::io::Error::from(std::io::ErrorKind::TimedOut);
+                return Err(tower::BoxError::from(timed_out));
+            }
+            let end = tokio::time::sleep(if is_watch { WATCH_LIFETIME } else { Duration::MAX });
+            Ok(response.map(|body| StreamBody::new(BodyStream::new(body).take_until(end).boxed())))
+        }
+    });
+    Client::new(service, "default")
+}
+
+async fn start() -> Cluster {
+    let mut cluster = Cluster::start().await;
+    cluster.connection = unreliable;
+    cluster.change_leader().await;
+    cluster
+}
+
+fn template() -> Value {
+    json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "x"}]}})
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stateful_set_replaces_each_pod_once() {
+    let cluster = start().await;
+    let client = &cluster.client;
+    let (sight, nodes) = hollow::start(client).await;
+    let sets: Api<StatefulSet> = Api::default_namespaced(client.clone());
+    sets.create(&PostParams::default(), &set("db", 3)).await.unwrap();
+    settled(client, "db", 3).await;
+    sight.watch();
+    patch(client, "db", image("db:2")).await;
+    settled(client, "db", 3).await;
+    assert_eq!(sight.created.load(Ordering::Relaxed), 6);
+    assert_eq!(*sight.fewest.lock().unwrap(), Some(2), "one at a time");
+    nodes.abort();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_counts_each_pod_once_over_a_change_of_leader() {
+    let mut cluster = start().await;
+    let (sight, nodes) = hollow::start(&cluster.client).await;
+    sight.ending.store(true, Ordering::Relaxed);
+    let jobs: Api<Job> = Api::default_namespaced(cluster.client.clone());
+    let job = json!({"metadata": {"name": "sum"},
+        "spec": {"completions": 6, "parallelism": 2, "template": template()}});
+    jobs.create(&PostParams::default(), &serde_json::from_value(job).unwrap()).await.unwrap();
+    let created = || sight.created.load(Ordering::Relaxed);
+    eventually("half of the pods", || async { (created() >= 3).then_some(()) }).await;
+    cluster.change_leader().await;
+    let status = eventually("the job's end", || async {
+        jobs.get("sum").await.unwrap().status.filter(|status| status.completion_time.is_some())
+    })
+    .await;
+    assert_eq!((status.succeeded, status.failed, created()), (Some(6), None, 6));
+    nodes.abort();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cron_job_runs_once() {
+    let cluster = start().await;
+    let (sight, nodes) = hollow::start(&cluster.client).await;
+    sight.ending.store(true, Ordering::Relaxed);
+    let crons: Api<CronJob> = Api::default_namespaced(cluster.client.clone());
+    let cron = json!({"metadata": {"name": "yearly"},
+        "spec": {"schedule": "@yearly", "jobTemplate": {"spec": {"template": template()}}}});
+    crons.create(&PostParams::default(), &serde_json::from_value(cron).unwrap()).await.unwrap();
+    let overdue = Patch::Merge(json!({"status": {"lastScheduleTime": "2020-01-01T00:00:00Z"}}));
+    crons.patch_status("yearly", &PatchParams::default(), &overdue).await.unwrap();
+    eventually("the run's success", || async {
+        crons.get("yearly").await.unwrap().status?.last_successful_time
+    })
+    .await;
+    assert_eq!(sight.created.load(Ordering::Relaxed), 1);
+    nodes.abort();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_preemptor_takes_one_victim() {
+    let cluster = start().await;
+    let tasks = preemption::start(&cluster, "2").await;
+    add_class(&cluster.client, "low", 1).await;
+    add_class(&cluster.client, "high", 1000).await;
+    let pods: Api<Pod> = Api::default_namespaced(cluster.client.clone());
+    for (name, class) in [("a", "low"), ("b", "low"), ("c", "low"), ("d", "low"), ("e", "high")] {
+        add_pod(&pods, name, spec(class, "1"), &[]).await;
+        node_of(&pods, name).await;
+    }
+    let mut left = pods.list(&ListParams::default()).await.unwrap().items;
+    left.retain(|pod| pod.metadata.deletion_timestamp.is_none());
+    assert_eq!(left.len(), 4, "{:?}", left.iter().map(Pod::name_any).collect::<Vec<_>>());
+    tasks.iter().for_each(|task| task.abort());
+    cluster.stop().await;
+}
