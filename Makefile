@@ -20,9 +20,12 @@ packages: build ## Build target/packages/: .deb, .rpm and .tar.gz; IMAGES=1 adds
 	@scripts/install-deps --packages
 	@packaging/build $(if $(IMAGES),--images)
 
+box: IMAGES = 1
 box: packages ## Build the Vagrant boxes for libvirt and VirtualBox from Debian packages
 	@scripts/install-deps --box
 	@vagrant/make-box
+	@cp target/packages/skiff-images.tar.gz vagrant/
+	@[ -e vagrant/manifests ] || cp -r examples/guestbook vagrant/manifests
 
 demo: deps ## Build everything and walk through the guestbook on a new cluster
 	@scripts/demo
@@ -39,7 +42,7 @@ lint: ## Formatting, headers, dependencies, and clippy with warnings denied
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
 unit: ## Unit and integration tests of every crate but the end-to-end ones
-	$(CARGO) test --workspace --exclude skiff-tests --exclude skiff-bench
+	$(CARGO) test --workspace --exclude skiff-tests --exclude skiff-bench --exclude site-operator
 
 sim: ## Simulate groups of masters and their faults: make sim SEEDS=N [FROM=SEED]
 	SKIFF_SIM_SEEDS=$(or $(SEEDS),2000) SKIFF_SIM_FROM=$(or $(FROM),0) $(CARGO) test -p skiff-store --lib sim::no_seed -- --nocapture
@@ -53,7 +56,7 @@ etcd: ## The store's and the API server's tests on Debian's etcd-server
 	SKIFF_NEED_ETCD=1 SKIFF_TEST_STORE=etcd $(CARGO) test -p skiff-apiserver --tests
 
 e2e: build ## End-to-end tests: real binaries, real kubectl, real Docker
-	$(CARGO) test -p skiff-tests -- --test-threads=1
+	$(CARGO) test -p skiff-tests -p site-operator --no-fail-fast -- --test-threads=1
 
 doc: ## API documentation with warnings denied
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps
@@ -67,6 +70,7 @@ bench: test-deps images build ## Measure; bench/README.md says what and records 
 	$(CARGO) run --release -p skiff-bench --bin failover
 	$(CARGO) run --release -p skiff-bench --bin idle
 	$(CARGO) run --release -p skiff-bench --bin definitions
+	$(CARGO) run --release -p skiff-bench --bin webhook
 
 deps:
 	@scripts/install-deps

@@ -10,6 +10,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 
 use crate::client::{Connection, Target, get, write};
+use crate::custom;
 use crate::serve::Process;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -29,6 +30,8 @@ pub(crate) enum Work {
     Get,
     /// Updates the connection's own ConfigMap, with its last resource version.
     Update,
+    /// Creates custom objects with ten CEL rules.
+    CreateCustom,
 }
 
 impl Work {
@@ -37,6 +40,7 @@ impl Work {
             Self::Create => "create",
             Self::Get => "get",
             Self::Update => "update",
+            Self::CreateCustom => "create, CEL",
         }
     }
 }
@@ -83,6 +87,10 @@ pub(crate) async fn run(
             // It may exist from an earlier run.
             connection.send(&write("POST", MAPS, &map(&format!("read-{n}"), ""))).await?;
         }
+    }
+    if work == Work::CreateCustom {
+        let define = write("POST", custom::DEFINITIONS, &custom::definition());
+        Connection::open(target).await?.send(&define).await?;
     }
     let begin = Instant::now() + span / 5;
     let end = begin + span;
@@ -139,11 +147,10 @@ impl Worker {
 
     async fn ask(&mut self) -> anyhow::Result<()> {
         self.turn += 1;
+        let new_name = || format!("made-{}", NAMES.fetch_add(1, Ordering::Relaxed));
         let request = match self.work {
-            Work::Create => {
-                let name = format!("made-{}", NAMES.fetch_add(1, Ordering::Relaxed));
-                write("POST", MAPS, &map(&name, ""))
-            }
+            Work::Create => write("POST", MAPS, &map(&new_name(), "")),
+            Work::CreateCustom => write("POST", custom::WIDGETS, &custom::widget(&new_name())),
             Work::Get => get(&format!("{MAPS}/read-{}", self.turn % READ)),
             Work::Update => {
                 write("PUT", &format!("{MAPS}/{}", self.name), &map(&self.name, &self.version))

@@ -7,6 +7,7 @@
 //! of a request is the server's CPU time, which excludes the clients.
 
 mod client;
+mod custom;
 mod fanout;
 mod floor;
 mod load;
@@ -96,7 +97,7 @@ async fn measure(flags: &Flags) -> anyhow::Result<()> {
         "", "conns", "per s", "p50 us", "p99 us", "server us", "hello/s", "ratio to hello"
     );
     for &connections in &flags.connections {
-        for work in [Work::Create, Work::Get, Work::Update] {
+        for work in [Work::Create, Work::Get, Work::Update, Work::CreateCustom] {
             let bare = load::run(&floor, &hello, work, connections, span).await?;
             let measured = load::run(&target, &api, work, connections, span).await?;
             row(work, connections, &measured, &bare);

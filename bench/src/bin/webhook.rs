@@ -1,0 +1,46 @@
+//! Latency that a validating webhook adds to a write, on one machine.
+//!
+//! The webhook is the Python server of `examples/extension/` in a pod, called through
+//! its Service, so the figure includes that server's own time. Writes are dry runs, which
+//! leave the disk out. They alternate between a namespace that the webhook reviews and
+//! one that it does not.
+
+use std::time::Instant;
+
+use serde_json::json;
+use skiff_bench::report::{head, row, spread};
+use skiff_tests::{Cluster, client_of, deploy_extension};
+
+const WRITES: usize = 3000;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> anyhow::Result<()> {
+    let cluster = Cluster::up();
+    deploy_extension(&cluster.kubeconfig());
+    cluster.kubectl(&["delete", "mutatingwebhookconfigurations", "--all"]).ok();
+    let server = format!("https://127.0.0.1:{}", cluster.port());
+    let client = client_of(&cluster.kubeconfig(), &server).await;
+    let write = async |namespace: &str, key: &str| {
+        let map = json!({"metadata": {"name": "bench"}, "data": {key: "value"}});
+        let request =
+            http::Request::post(format!("/api/v1/namespaces/{namespace}/configmaps?dryRun=All"))
+                .header("content-type", "application/json")
+                .body(map.to_string().into_bytes())?;
+        let begun = Instant::now();
+        client.request_text(request).await?;
+        anyhow::Ok(begun.elapsed().as_secs_f64() * 1000.0)
+    };
+    anyhow::ensure!(write("default", "secret").await.is_err(), "the webhook is not called");
+    write("kube-system", "secret").await?;
+
+    let (mut reviewed, mut plain) = (Vec::new(), Vec::new());
+    for _ in 0..WRITES {
+        reviewed.push(write("default", "key").await?);
+        plain.push(write("kube-system", "key").await?);
+    }
+    let (reviewed, plain) = (spread(&mut reviewed).1, spread(&mut plain).1);
+    head();
+    let measured = format!("{:.2} ms ({reviewed:.2} against {plain:.2})", reviewed - plain);
+    row("median latency that a webhook on the same node adds", &measured, "1 ms");
+    Ok(())
+}

@@ -1,0 +1,2 @@
+image: skiff-example/busybox:latest
+text: first

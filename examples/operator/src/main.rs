@@ -1,0 +1,112 @@
+//! Example operator: runs a Deployment for each `Site`, and lists the sites of a
+//! namespace in the ConfigMap `sites`. It uses kube-rs and nothing of Skiff.
+//!
+//! The garbage collector deletes the Deployment with its site. The ConfigMap belongs
+//! to no single site, so a finalizer removes the entry.
+
+mod site;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::api::{Patch, PatchParams};
+use kube::runtime::controller::{Action, Controller};
+use kube::runtime::finalizer::{self, Event, finalizer};
+use kube::runtime::wait::{await_condition, conditions};
+use kube::runtime::watcher;
+use kube::{Api, Client, CustomResourceExt as _, Resource as _, ResourceExt as _};
+use serde_json::{Value, json};
+
+use crate::site::Site;
+
+const MANAGER: &str = "site-operator";
+
+/// Name of the ConfigMap that lists the sites.
+const DIRECTORY: &str = "sites";
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let client = Client::try_default().await?;
+    let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
+    definitions.patch(Site::crd_name(), &applied_by(MANAGER), &Patch::Apply(Site::crd())).await?;
+    await_condition(definitions, Site::crd_name(), conditions::is_crd_established()).await?;
+
+    Controller::new(Api::<Site>::all(client.clone()), watcher::Config::default())
+        .owns(Api::<Deployment>::all(client.clone()), watcher::Config::default())
+        .shutdown_on_signal()
+        .run(reconcile, |_, _, _| Action::requeue(Duration::from_secs(1)), Arc::new(client))
+        .for_each(|result| async move {
+            match result {
+                Ok((site, _)) => println!("reconciled {site}"),
+                Err(error) => eprintln!("{error:?}"),
+            }
+        })
+        .await;
+    Ok(())
+}
+
+async fn reconcile(
+    site: Arc<Site>,
+    client: Arc<Client>,
+) -> Result<Action, finalizer::Error<kube::Error>> {
+    let (namespace, name) = (site.namespace().unwrap_or_default(), site.name_any());
+    let sites: Api<Site> = Api::namespaced((*client).clone(), &namespace);
+    let deployments: Api<Deployment> = Api::namespaced((*client).clone(), &namespace);
+    let maps: Api<ConfigMap> = Api::namespaced((*client).clone(), &namespace);
+    finalizer(&sites, "example.com/directory", site, |event| async {
+        match event {
+            Event::Apply(site) => {
+                // Each site is a field manager, so that it leaves the other entries alone.
+                let entry = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {&name: site.spec.text}});
+                maps.patch(DIRECTORY, &applied_by(&name), &Patch::Apply(entry)).await?;
+                let desired = Patch::Apply(deployment(&site));
+                let observed = deployments.patch(&name, &applied_by(MANAGER), &desired).await?;
+                let ready = observed.status.and_then(|status| status.ready_replicas).unwrap_or(0);
+                let status = json!({"apiVersion": "example.com/v1", "kind": "Site", "status": {"ready": ready}});
+                sites.patch_status(&name, &applied_by(MANAGER), &Patch::Apply(status)).await?;
+            }
+            // The deletion of a namespace may remove the ConfigMap first.
+            Event::Cleanup(_) if maps.get_opt(DIRECTORY).await?.is_none() => {}
+            Event::Cleanup(_) => {
+                let nothing = json!({"apiVersion": "v1", "kind": "ConfigMap"});
+                maps.patch(DIRECTORY, &applied_by(&name), &Patch::Apply(nothing)).await?;
+            }
+        }
+        Ok(Action::await_change())
+    })
+    .await
+}
+
+fn applied_by(manager: &str) -> PatchParams {
+    PatchParams::apply(manager).force()
+}
+
+fn deployment(site: &Site) -> Value {
+    let labels = json!({"site": site.name_any()});
+    json!({
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"ownerReferences": [site.controller_owner_ref(&())]},
+        "spec": {
+            "replicas": site.spec.replicas,
+            "selector": {"matchLabels": labels},
+            "template": {
+                "metadata": {"labels": labels},
+                "spec": {
+                    "terminationGracePeriodSeconds": 1,
+                    "containers": [{
+                        "name": "web",
+                        "image": "skiff-example/busybox:latest",
+                        "imagePullPolicy": "IfNotPresent",
+                        "command": ["sh", "-c", "echo \"$TEXT\" >/tmp/index.html; exec httpd -f -h /tmp"],
+                        "env": [{"name": "TEXT", "value": site.spec.text}],
+                    }],
+                },
+            },
+        },
+    })
+}
