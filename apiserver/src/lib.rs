@@ -13,6 +13,7 @@ mod start;
 
 pub mod error;
 pub mod negotiate;
+mod pod_identity;
 mod request_handler;
 pub mod request_info;
 mod server;

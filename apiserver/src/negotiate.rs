@@ -22,6 +22,8 @@ pub enum Form {
     Table(&'static str),
     /// Only metadata, in this version of `meta.k8s.io`.
     Partial(&'static str),
+    /// The fields of a pod that NetworkPolicies refer to. The path selects this form.
+    PodIdentity,
     /// Aggregated discovery, in this version of `apidiscovery.k8s.io`.
     Discovery(&'static str),
 }

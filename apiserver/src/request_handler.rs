@@ -30,8 +30,9 @@ use crate::health::Health;
 use crate::in_flight::{InFlightLimits, Permit};
 use crate::members;
 use crate::metrics::Metrics;
-use crate::negotiate::Output;
+use crate::negotiate::{Form, Output};
 use crate::openapi::Documents;
+use crate::pod_identity;
 use crate::registry::{self, Call, Converter, Options, Registry};
 use crate::request_info::RequestInfo;
 use crate::resource_metrics;
@@ -257,7 +258,7 @@ impl State {
 
     async fn dispatch(
         self: &Arc<Self>,
-        info: RequestInfo,
+        mut info: RequestInfo,
         user: UserInfo,
         mut parts: http::request::Parts,
         body: Body,
@@ -274,6 +275,7 @@ impl State {
         if Scheduling::serves(&info) {
             return self.scheduling.answer(&self.registry, &info, &user).await;
         }
+        let identities = pod_identity::redirect(&mut info);
         if self.registry.kinds.find(&info.api_group, &info.api_version, &info.resource).is_none()
             && let Some(remote) = self.aggregation.find(&info.api_group, &info.api_version)
         {
@@ -283,6 +285,7 @@ impl State {
         let output = Output::negotiate(&parts.headers);
         // Streams have content types of their own.
         let output = match output {
+            _ if identities => Output { form: Form::PodIdentity, ..Output::JSON },
             Err(_) if is_stream(&info) => Output::JSON,
             output => output?,
         };

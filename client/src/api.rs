@@ -47,6 +47,13 @@ impl<K: Resource<DynamicType = ()>> Api<K> {
     }
 }
 
+impl Api<Value> {
+    /// The objects of all namespaces as JSON, for callers that keep only a few fields.
+    pub fn json(client: Client, resource: ApiResource) -> Self {
+        Self { client, resource, namespace: None, of: PhantomData }
+    }
+}
+
 impl<K> Api<K> {
     /// Converts to `kube`'s API for untyped objects.
     pub fn into_untyped(self) -> kube::Api<DynamicObject> {

@@ -9,6 +9,7 @@ use std::collections::{HashMap, HashSet};
 use serde_json::Value;
 
 use super::{Attributes, Decision};
+use crate::pod_identity;
 use crate::user::UserInfo;
 
 /// Group of all nodes.
@@ -177,6 +178,7 @@ fn every_node_may(asked: &Attributes<'_>) -> bool {
         ("", "services" | "namespaces", "") => &["get", "list", "watch"],
         ("discovery.k8s.io", "endpointslices", "") => &["get", "list", "watch"],
         ("networking.k8s.io", "networkpolicies", "") => &["get", "list", "watch"],
+        (pod_identity::GROUP, pod_identity::RESOURCE, "") => &["list", "watch"],
         ("", "nodes", "") => &["create", "get", "list", "watch", "update", "patch"],
         ("", "nodes", "status") => &["update", "patch"],
         ("", "pods", "") => &["create", "delete"],

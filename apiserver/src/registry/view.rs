@@ -17,6 +17,7 @@ use super::options::IncludeObject;
 use super::{Call, Reply, object, warn};
 use crate::error::{self, ApiError};
 use crate::negotiate::{Encoding, Form};
+use crate::pod_identity;
 
 /// Version and format of the objects in one response.
 #[derive(Clone, Copy)]
@@ -86,6 +87,7 @@ impl View {
     pub(crate) fn object_value(&self, stored: Value, headed: bool) -> Value {
         match self.form {
             Form::Object | Form::Discovery(_) => object::view(self.resource, stored),
+            Form::PodIdentity => pod_identity::of(&stored),
             Form::Partial(version) => partial(&stored, version),
             Form::Table(version) => {
                 let revision = object::meta(&stored, "resourceVersion").to_owned();
@@ -136,6 +138,12 @@ impl View {
                 let rows = values.into_iter().map(|value| self.row(value, version)).collect();
                 self.table(version, metadata, rows, true)
             }
+            Form::PodIdentity => json!({
+                "kind": "PodIdentityList",
+                "apiVersion": pod_identity::API_VERSION,
+                "metadata": metadata,
+                "items": values.iter().map(pod_identity::of).collect::<Vec<_>>(),
+            }),
             Form::Partial(version) => json!({
                 "kind": "PartialObjectMetadataList",
                 "apiVersion": format!("meta.k8s.io/{version}"),
@@ -192,7 +200,7 @@ fn table(columns: &[Column], version: &str, metadata: Value, rows: Vec<Value>) -
 /// A Scale as a response.
 pub(crate) fn scale(call: &Call, scale: Value) -> Result<Response<Body>, ApiError> {
     let shown = match call.output.form {
-        Form::Object | Form::Discovery(_) => scale,
+        Form::Object | Form::PodIdentity | Form::Discovery(_) => scale,
         Form::Partial(version) => partial(&scale, version),
         Form::Table(version) => {
             let cells = (SCALE.row)(&scale, Timestamp::now());

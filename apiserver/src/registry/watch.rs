@@ -28,6 +28,7 @@ use super::{Call, Registry, key, object};
 use crate::definitions::{self, Served};
 use crate::error::ApiError;
 use crate::negotiate::Form;
+use crate::pod_identity;
 
 /// Interval between bookmarks. They are only sent after a change.
 const BOOKMARK_PERIOD: Duration = Duration::from_secs(60);
@@ -359,6 +360,11 @@ impl Stream {
         let resource = self.view.resource;
         let object = match self.view.form {
             Form::Table(version) => self.view.table(version, metadata, Vec::new(), self.headed),
+            Form::PodIdentity => json!({
+                "kind": "PodIdentity",
+                "apiVersion": pod_identity::API_VERSION,
+                "metadata": metadata,
+            }),
             Form::Partial(version) => json!({
                 "kind": "PartialObjectMetadata",
                 "apiVersion": format!("meta.k8s.io/{version}"),

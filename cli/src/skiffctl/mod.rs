@@ -57,6 +57,7 @@ mod top;
 mod version;
 mod wait;
 mod why;
+mod why_connect;
 
 mod duration;
 mod go_template;

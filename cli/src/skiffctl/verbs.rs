@@ -104,7 +104,7 @@ verbs! {
     Events(events::EventsArgs) => events::run,
     /// Show the use of CPU and memory
     Top(top::TopArgs) => top::run,
-    /// Explain why a pod has its node, or none
+    /// Explain why a pod has its node or none, or why it can connect or not
     Why(why::WhyArgs) => why::run,
     /// Describe the fields of a type
     Explain(explain::ExplainArgs) => explain::run,

@@ -15,14 +15,16 @@ const SHOWN: usize = 50;
 const EXAMPLES: &str = "\
 Examples:
   skiffctl why web-0
-  skiffctl why deploy/web -o yaml";
+  skiffctl why deploy/web -o yaml
+  skiffctl why connect web-0 db:5432
+  skiffctl why connect deploy/web 192.0.2.53:53/udp";
 
 /// `why`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct WhyArgs {
-    /// POD, pod/POD, or TYPE/NAME of a workload: one of its pods
-    #[arg(required = true, num_args = 1..=2)]
+    /// POD, pod/POD, or TYPE/NAME of a workload: one of its pods. Or: connect POD HOST:PORT
+    #[arg(required = true, num_args = 1..=3)]
     target: Vec<String>,
     /// json or yaml
     #[arg(short, long, value_parser = ["json", "yaml"])]
@@ -30,6 +32,12 @@ pub(super) struct WhyArgs {
 }
 
 pub(super) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> {
+    if let [verb, words @ ..] = &args.target[..]
+        && verb == "connect"
+        && !words.is_empty()
+    {
+        return super::why_connect::run(session, words, args.output.as_deref()).await;
+    }
     let pod = target::pod(session, &args.target.join("/"), Purpose::Logs).await?;
     let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
     let pods = session.kinds().await?.find("pods")?;

@@ -17,7 +17,6 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "NetworkPolicy",
     plural: "networkpolicies",
     singular: "networkpolicy",
-    inert: true,
     warn: Some(warnings::network_policy),
     short_names: &["netpol"],
     behaviour: &Typed::<NetworkPolicy> {

@@ -1,0 +1,52 @@
+//! Serves `podidentities.network.skiff.dev`: pods, reduced to the fields that
+//! NetworkPolicies refer to.
+//!
+//! A node needs the labels and addresses of all pods, but must not read the commands,
+//! environment and annotations of other nodes' pods. The resource is authorized under
+//! its own name and then served as a list or watch of pods in another form. Discovery
+//! leaves it out, so that backup tools and the garbage collector do too.
+
+use serde_json::{Value, json};
+use skiff_api::pod::CONFIG_MIRROR;
+
+use crate::request_info::RequestInfo;
+
+pub(crate) const GROUP: &str = "network.skiff.dev";
+pub(crate) const RESOURCE: &str = "podidentities";
+pub(crate) const API_VERSION: &str = "network.skiff.dev/v1";
+
+/// Turns a list or watch of identities into one of pods. Returns whether it was one.
+pub(crate) fn redirect(info: &mut RequestInfo) -> bool {
+    let is_served = info.api_group == GROUP
+        && info.resource == RESOURCE
+        && info.subresource.is_empty()
+        && matches!(info.verb, "list" | "watch");
+    if is_served {
+        info.api_group.clear();
+        "pods".clone_into(&mut info.resource);
+    }
+    is_served
+}
+
+/// The identity of a pod. Fields keep their paths.
+pub(crate) fn of(pod: &Value) -> Value {
+    let mut metadata =
+        pick(&pod["metadata"], &["namespace", "name", "uid", "resourceVersion", "labels"]);
+    metadata["annotations"] = pick(&pod["metadata"]["annotations"], &[CONFIG_MIRROR]);
+    let mut spec = pick(&pod["spec"], &["nodeName", "hostNetwork"]);
+    for list in ["containers", "initContainers"] {
+        let containers = pod["spec"][list].as_array().into_iter().flatten();
+        spec[list] = containers.map(|container| pick(container, &["ports"])).collect();
+    }
+    json!({
+        "kind": "PodIdentity",
+        "apiVersion": API_VERSION,
+        "metadata": metadata,
+        "spec": spec,
+        "status": pick(&pod["status"], &["phase", "podIPs"]),
+    })
+}
+
+fn pick(object: &Value, keys: &[&str]) -> Value {
+    keys.iter().filter_map(|key| Some((*key, object.get(key)?.clone()))).collect()
+}

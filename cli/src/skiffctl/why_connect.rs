@@ -1,0 +1,284 @@
+//! `why connect`: names the NetworkPolicy rules that allow or deny a connection.
+//!
+//! Decides with the agents' own code, from objects that the user may read, and sends no
+//! packet. Counters come from the agents.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context, bail};
+use serde::Serialize;
+use serde_json::Value;
+use skiff_policy::{Connection, Direction, Kind, Name, Pod, Protocol, Verdict, View};
+use skiff_policy::{denied_counter, rule_counter};
+
+use super::connect::Session;
+use super::output::columns;
+use super::target::{self, Purpose};
+use super::yaml;
+
+/// `HOST:PORT[/PROTOCOL]`.
+#[derive(Debug, PartialEq, Eq)]
+struct Destination<'a> {
+    host: &'a str,
+    port: u16,
+    protocol: Protocol,
+}
+
+/// A server behind the destination.
+#[derive(Serialize)]
+struct Endpoint {
+    address: SocketAddr,
+    allowed: bool,
+    checks: Vec<Check>,
+}
+
+/// The decision of one pod's policies.
+#[derive(Serialize)]
+struct Check {
+    pod: String,
+    direction: String,
+    allowed: bool,
+    reason: String,
+    packets: Option<u64>,
+}
+
+struct Explainer<'a> {
+    session: &'a Session,
+    view: &'a View,
+    /// The counters of the nodes that were asked; null if one did not answer.
+    counters: BTreeMap<Box<str>, Value>,
+}
+
+pub(super) async fn run(
+    session: &Session,
+    words: &[String],
+    output: Option<&str>,
+) -> anyhow::Result<()> {
+    let [from, to] = words else { bail!("name pod and destination: why connect POD HOST:PORT") };
+    let destination =
+        parse(to).with_context(|| format!("{to:?} is not HOST:PORT[/tcp|udp|sctp]"))?;
+    let client = Pod::read(&target::pod(session, from, Purpose::Logs).await?);
+    let client = client.filter(|pod| !pod.addresses.is_empty()).with_context(|| {
+        format!("{from} has no pod address: it is not running, or uses its node's network")
+    })?;
+    let view = read_view(session).await?;
+    let mut explainer = Explainer { session, view: &view, counters: BTreeMap::new() };
+    let (dns, protocol) = (Pod::cluster_dns(), destination.protocol);
+    let mut endpoints = Vec::new();
+    if let Some(address) = cluster_dns(session, &destination).await {
+        endpoints.push(explainer.explain(&client, address, Some(&dns), protocol).await?);
+    } else {
+        for address in resolve(session, &view, &destination).await? {
+            let server = view.pods().find(|pod| pod.addresses.contains(&address.ip()));
+            endpoints.push(explainer.explain(&client, address, server, protocol).await?);
+        }
+    }
+    let answer = serde_json::json!({"endpoints": endpoints});
+    match output {
+        Some("yaml") => print!("{}", yaml::to_string(&answer)?),
+        Some(_) => println!("{}", serde_json::to_string_pretty(&answer)?),
+        None => print!("{}", render(&client.name, to, &endpoints)),
+    }
+    Ok(())
+}
+
+fn parse(text: &str) -> Option<Destination<'_>> {
+    let (host, port) = text.rsplit_once(':').filter(|(host, _)| !host.is_empty())?;
+    let (port, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
+    let host = host.trim_matches(['[', ']']);
+    Some(Destination { host, port: port.parse().ok()?, protocol: Protocol::parse(protocol)? })
+}
+
+async fn read_view(session: &Session) -> anyhow::Result<View> {
+    let mut view = View::default();
+    for (kind, path) in [
+        (Kind::Policy, "/apis/networking.k8s.io/v1/networkpolicies"),
+        (Kind::Namespace, "/api/v1/namespaces"),
+        (Kind::Pod, "/api/v1/pods"),
+    ] {
+        list(&session.get(path).await?["items"]).for_each(|object| view.put(kind, object));
+    }
+    Ok(view)
+}
+
+/// The address of cluster DNS, if that is the destination.
+async fn cluster_dns(session: &Session, to: &Destination<'_>) -> Option<SocketAddr> {
+    if to.port != 53 || to.protocol == Protocol::Sctp {
+        return None;
+    }
+    let service = session.get("/api/v1/namespaces/kube-system/services/kube-dns").await.ok()?;
+    let dns = addresses(&service).next()?;
+    let is_dns =
+        to.host.parse() == Ok(dns) || to.host.split('.').take(2).eq(["kube-dns", "kube-system"]);
+    is_dns.then_some(SocketAddr::new(dns, to.port))
+}
+
+/// The servers behind a Service's name or address, a pod's name, or any other address.
+async fn resolve(
+    session: &Session,
+    view: &View,
+    to: &Destination<'_>,
+) -> anyhow::Result<Vec<SocketAddr>> {
+    let mut labels = to.host.split('.');
+    let (name, namespace) = (labels.next().unwrap_or_default(), labels.next());
+    let name = format!("{}/{name}", namespace.unwrap_or(&session.namespace));
+    let address = to.host.parse::<IpAddr>().ok();
+    let services = session.get("/api/v1/services").await?;
+    let service = list(&services["items"]).find(|service| match address {
+        Some(ip) => addresses(service).any(|own| own == ip) && port_of(service, to).is_some(),
+        None => Name::of(service).to_string() == name,
+    });
+    if let Some(service) = service {
+        return endpoints_of(session, service, to).await;
+    }
+    let of_pod =
+        || view.pods().find(|pod| pod.name.to_string() == name)?.addresses.first().copied();
+    let address = address.or_else(of_pod).with_context(|| {
+        format!("{:?} is no Service or running pod; name other hosts by their address", to.host)
+    })?;
+    Ok(vec![SocketAddr::new(address, to.port)])
+}
+
+fn addresses(service: &Value) -> impl Iterator<Item = IpAddr> {
+    let balancers = list(&service["status"]["loadBalancer"]["ingress"]).map(|entry| &entry["ip"]);
+    let own = list(&service["spec"]["clusterIPs"]).chain(list(&service["spec"]["externalIPs"]));
+    own.chain(balancers).filter_map(|address| address.as_str()?.parse().ok())
+}
+
+fn port_of<'a>(service: &'a Value, to: &Destination<'_>) -> Option<&'a Value> {
+    list(&service["spec"]["ports"])
+        .find(|port| port["port"] == to.port && Protocol::of_port(port) == Some(to.protocol))
+}
+
+async fn endpoints_of(
+    session: &Session,
+    service: &Value,
+    to: &Destination<'_>,
+) -> anyhow::Result<Vec<SocketAddr>> {
+    let (namespace, name) =
+        (text(&service["metadata"]["namespace"]), text(&service["metadata"]["name"]));
+    // Clients of a headless Service connect to the pods themselves.
+    let port_name = match port_of(service, to) {
+        _ if service["spec"]["clusterIP"] == "None" => None,
+        Some(port) => Some(text(&port["name"])),
+        None => bail!("service {namespace}/{name} has no port {} of this protocol", to.port),
+    };
+    let path = format!(
+        "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices\
+         ?labelSelector=kubernetes.io%2Fservice-name%3D{name}"
+    );
+    let mut found = Vec::new();
+    for slice in list(&session.get(&path).await?["items"]) {
+        let port = port_name.map_or(Some(to.port), |name| {
+            let port = list(&slice["ports"]).find(|port| text(&port["name"]) == name)?;
+            port["port"].as_u64()?.try_into().ok()
+        });
+        let ready = list(&slice["endpoints"]).filter(|one| one["conditions"]["ready"] != false);
+        found.extend(ready.filter_map(|one| {
+            Some(SocketAddr::new(text(&one["addresses"][0]).parse().ok()?, port?))
+        }));
+    }
+    if let Ok(address) = to.host.parse::<IpAddr>() {
+        found.retain(|endpoint| endpoint.is_ipv4() == address.is_ipv4());
+    }
+    if found.is_empty() {
+        bail!("service {namespace}/{name} has no ready endpoint; check its selector and its pods");
+    }
+    Ok(found)
+}
+
+impl Explainer<'_> {
+    async fn explain(
+        &mut self,
+        client: &Pod,
+        address: SocketAddr,
+        server: Option<&Pod>,
+        protocol: Protocol,
+    ) -> anyhow::Result<Endpoint> {
+        let source = client.addresses.iter().find(|own| own.is_ipv4() == address.is_ipv4());
+        let source = *source.with_context(|| {
+            format!("pod {} has no address of the family of {address}", client.name)
+        })?;
+        let (direction, peer_address, port) = (Direction::Egress, address.ip(), address.port());
+        let egress =
+            Connection { pod: client, direction, peer_address, peer: server, protocol, port };
+        let mut checks = vec![self.check(&egress).await];
+        // Cluster DNS runs in no pod and has no ingress rules.
+        if let Some(pod) = server.filter(|pod| !pod.node.is_empty()) {
+            let (direction, peer) = (Direction::Ingress, Some(client));
+            let ingress = Connection { pod, direction, peer_address: source, peer, ..egress };
+            checks.push(self.check(&ingress).await);
+        }
+        Ok(Endpoint { address, allowed: checks.iter().all(|check| check.allowed), checks })
+    }
+
+    async fn check(&mut self, connection: &Connection<'_>) -> Check {
+        let &Connection { pod, direction, peer, .. } = connection;
+        let (allowed, reason, packets) = match self.view.decide(connection) {
+            _ if peer.is_some_and(|peer| peer.name == pod.name) => {
+                (true, "a pod always reaches itself".to_owned(), None)
+            }
+            Verdict::NotIsolated => (true, "no policy isolates the pod".to_owned(), None),
+            Verdict::Allowed(policy, index) => {
+                let packets = self.packets(pod, &rule_counter(&policy, direction, index)).await;
+                (true, format!("policy {policy}, rule spec.{direction}[{index}]"), packets)
+            }
+            Verdict::Denied(policies) => {
+                let packets = self.packets(pod, &denied_counter(&pod.name, direction)).await;
+                let policies: Vec<_> = policies.iter().map(Name::to_string).collect();
+                (false, format!("no rule matches in {}", policies.join(", ")), packets)
+            }
+        };
+        Check {
+            pod: pod.name.to_string(),
+            direction: direction.to_string(),
+            allowed,
+            reason,
+            packets,
+        }
+    }
+
+    async fn packets(&mut self, pod: &Pod, counter: &str) -> Option<u64> {
+        if !self.counters.contains_key(&pod.node) {
+            let path = format!("/api/v1/nodes/{}/proxy/networkPolicyCounters", pod.node);
+            let counters = self.session.get(&path).await.unwrap_or_else(|error| {
+                super::connect::warn(&format!("no counters from node {}: {error}", pod.node));
+                Value::Null
+            });
+            self.counters.insert(pod.node.clone(), counters);
+        }
+        self.counters.get(&pod.node)?[counter].as_u64()
+    }
+}
+
+fn render(client: &Name, to: &str, endpoints: &[Endpoint]) -> String {
+    let summary = match endpoints.iter().filter(|endpoint| endpoint.allowed).count() {
+        0 => "may not connect to".to_owned(),
+        all if all == endpoints.len() => "may connect to".to_owned(),
+        some => format!("may connect to {some} of {} endpoints of", endpoints.len()),
+    };
+    let head = ["ENDPOINT", "DIRECTION", "POD", "VERDICT", "PACKETS", "REASON"];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    for endpoint in endpoints {
+        rows.extend(endpoint.checks.iter().map(|check| {
+            vec![
+                endpoint.address.to_string(),
+                check.direction.clone(),
+                check.pod.clone(),
+                if check.allowed { "allowed" } else { "denied" }.to_owned(),
+                check.packets.map_or("-".to_owned(), |packets| packets.to_string()),
+                check.reason.clone(),
+            ]
+        }));
+    }
+    format!("Pod {client} {summary} {to}.\n\n{}", columns(&rows))
+}
+
+fn list(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}

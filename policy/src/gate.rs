@@ -1,0 +1,104 @@
+//! Holds a new pod back until the policies that select it are in the kernel.
+//!
+//! Pods and policies arrive through separate watches, so a pod can overtake a policy
+//! that was created before it. The gate therefore asks the API server for the newest
+//! policy in the pod's namespace, and waits until the main loop has loaded that one.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+use kube::Client;
+use serde_json::Value;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use crate::pod::Pod;
+use crate::{items, revision, text};
+
+/// Time-out of the list of policies. Without an answer the cached policies apply.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time-out for loading a pod's rules.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The pod must not be connected yet. Try again later.
+#[derive(Debug, thiserror::Error)]
+#[error("the pod's NetworkPolicies are not in force yet: {0}")]
+pub struct GateError(pub(crate) String);
+
+/// The agent's handle on the main loop.
+#[derive(Clone)]
+pub struct Gate {
+    pub(crate) client: Client,
+    pub(crate) requests_tx: mpsc::Sender<Request>,
+}
+
+pub(crate) enum Request {
+    Attach(Pod, Option<Waiter>),
+    Detach(String),
+}
+
+/// A pod that waits for the policies up to a revision.
+pub(crate) struct Waiter {
+    pub(crate) revision: u64,
+    pub(crate) loaded_tx: oneshot::Sender<Result<(), GateError>>,
+}
+
+impl Gate {
+    /// Returns when the pod's interface may be created.
+    pub async fn before_attach(&self, pod: &core::Pod) -> Result<(), GateError> {
+        let Some(pod) = read(pod) else { return Ok(()) };
+        let revision = match timeout(LIST_TIMEOUT, self.newest_policy(&pod.name.namespace)).await {
+            Ok(Ok(None)) => {
+                self.send(Request::Attach(pod, None)).await;
+                return Ok(());
+            }
+            Ok(Ok(Some(revision))) => revision,
+            Ok(Err(_)) | Err(_) => 0,
+        };
+        let (loaded_tx, loaded_rx) = oneshot::channel();
+        self.send(Request::Attach(pod, Some(Waiter { revision, loaded_tx }))).await;
+        match timeout(LOAD_TIMEOUT, loaded_rx).await {
+            Ok(Ok(loaded)) => loaded,
+            Ok(Err(_)) => Err(GateError("the agent is stopping".into())),
+            Err(_) => Err(GateError("the node is waiting for the API server".into())),
+        }
+    }
+
+    /// Makes the pod a known peer on this node, ahead of its status in the API.
+    pub async fn attached(&self, pod: &core::Pod, addresses: &[IpAddr]) {
+        let Some(mut pod) = read(pod) else { return };
+        pod.addresses = addresses.into();
+        self.send(Request::Attach(pod, None)).await;
+    }
+
+    /// Forgets a pod whose interface is gone.
+    pub async fn detached(&self, uid: &str) {
+        self.send(Request::Detach(uid.to_owned())).await;
+    }
+
+    async fn send(&self, request: Request) {
+        // The main loop ends only with the agent.
+        let _ = self.requests_tx.send(request).await;
+    }
+
+    /// The highest revision among the policies of a namespace.
+    async fn newest_policy(&self, namespace: &str) -> kube::Result<Option<u64>> {
+        let path = format!("/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies");
+        let request = http::Request::get(path)
+            .header("accept", "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1")
+            .body(Vec::new())
+            .map_err(kube::Error::HttpError)?;
+        let list: Value = self.client.request(request).await?;
+        Ok(items(&list["items"]).iter().map(revision).max())
+    }
+}
+
+fn read(pod: &core::Pod) -> Option<Pod> {
+    // The status may be that of an earlier sandbox.
+    let object = serde_json::json!({"metadata": pod.metadata, "spec": pod.spec});
+    let mut pod = Pod::read(&object)?;
+    // The interface is named after this UID, whatever annotations say.
+    pod.uid = text(&object["metadata"]["uid"]).into();
+    Some(pod)
+}

@@ -1,0 +1,63 @@
+//! Enforces NetworkPolicies for the pods of one node.
+//!
+//! Reads NetworkPolicies and, while any exists, Namespaces and the identities of all
+//! pods. Writes nothing to the API. Owns the nftables table `inet skiff-policy`, which
+//! exists only while a policy does, and stays when the agent stops.
+//!
+//! In reading order: `policy` and `pod` reduce objects to the fields that matter, and
+//! `view` caches them. `rules` plans the table and `table` loads the difference. `run`
+//! is the main loop; `gate` holds a new pod back until its rules are loaded. `explain`
+//! answers `skiffctl why connect` from the same view.
+//!
+//! Left out: pods in the host's network, which count as their node.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod policy;
+
+mod pod;
+
+mod view;
+
+mod rules;
+mod table;
+
+mod run;
+
+mod gate;
+
+mod explain;
+
+mod ranges;
+mod selector;
+mod watch;
+
+pub use explain::{Connection, Verdict};
+pub use gate::{Gate, GateError};
+pub use pod::Pod;
+pub use policy::{Direction, Protocol};
+pub use rules::{Node, denied_counter, rule_counter};
+pub use run::start;
+pub use table::{Table, counters, teardown};
+pub use view::{Kind, Name, View};
+
+use serde_json::Value;
+
+/// The items of a JSON list; none for other values.
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// A JSON string; empty for other values.
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn port_number(value: &Value) -> Option<u16> {
+    value.as_u64()?.try_into().ok()
+}
+
+/// The resource version of an object. Skiff's are numbers that grow with every write.
+fn revision(object: &Value) -> u64 {
+    text(&object["metadata"]["resourceVersion"]).parse().unwrap_or(0)
+}

@@ -1,0 +1,72 @@
+//! Pods, reduced to labels, addresses and named ports.
+
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+
+use crate::policy::Protocol;
+use crate::selector::Labels;
+use crate::view::Name;
+use crate::{items, port_number, text};
+
+/// A pod in the pod network.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Pod {
+    /// Namespace and name.
+    pub name: Name,
+    /// The name of its node.
+    pub node: Box<str>,
+    /// Its addresses; none before it is attached.
+    pub addresses: Box<[IpAddr]>,
+    /// The UID that its node knows: for a mirror pod, the static pod's.
+    pub(crate) uid: Box<str>,
+    pub(crate) is_mirror: bool,
+    pub(crate) labels: Labels,
+    ports: Box<[(Box<str>, Protocol, u16)]>,
+}
+
+impl Pod {
+    /// Reads a pod. `None` if it uses the host's network or has ended; the address of
+    /// an ended pod may belong to another one.
+    pub fn read(pod: &Value) -> Option<Self> {
+        let (metadata, spec, status) = (&pod["metadata"], &pod["spec"], &pod["status"]);
+        if spec["hostNetwork"] == true || matches!(text(&status["phase"]), "Succeeded" | "Failed") {
+            return None;
+        }
+        let containers = items(&spec["containers"]).iter().chain(items(&spec["initContainers"]));
+        let ports =
+            containers.flat_map(|container| items(&container["ports"])).filter_map(|port| {
+                let name = port["name"].as_str()?.into();
+                Some((name, Protocol::of_port(port)?, port_number(&port["containerPort"])?))
+            });
+        let addresses = items(&status["podIPs"]).iter().map(|entry| text(&entry["ip"]));
+        let mirrored = metadata["annotations"]["kubernetes.io/config.mirror"].as_str();
+        Some(Self {
+            name: Name::of(pod),
+            node: text(&spec["nodeName"]).into(),
+            addresses: addresses.filter_map(|address| address.parse().ok()).collect(),
+            uid: mirrored.unwrap_or(text(&metadata["uid"])).into(),
+            is_mirror: mirrored.is_some(),
+            labels: Labels::read(&metadata["labels"]),
+            ports: ports.collect(),
+        })
+    }
+
+    /// Cluster DNS as the pod that policies written for other clusters expect. In Skiff
+    /// each node answers queries itself.
+    pub fn cluster_dns() -> Self {
+        Self {
+            name: Name { namespace: "kube-system".into(), name: "kube-dns".into() },
+            labels: Labels::read(&json!({"k8s-app": "kube-dns"})),
+            ports: [("dns".into(), Protocol::Udp, 53), ("dns-tcp".into(), Protocol::Tcp, 53)]
+                .into(),
+            ..Self::default()
+        }
+    }
+
+    /// The numbers of its ports with this name.
+    pub(crate) fn ports(&self, protocol: Protocol, name: &str) -> impl Iterator<Item = u16> {
+        let named = self.ports.iter().filter(move |port| &*port.0 == name && port.1 == protocol);
+        named.map(|port| port.2)
+    }
+}

@@ -1,0 +1,92 @@
+//! Sets of addresses as disjoint ranges.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+use skiff_ip::Family;
+
+/// Addresses of both families, as first and last address of sorted, disjoint ranges.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Ranges(Box<[(IpAddr, IpAddr)]>);
+
+impl Ranges {
+    /// The union of networks, each without its own exceptions.
+    pub(crate) fn new(blocks: impl Iterator<Item = (IpNet, Vec<IpNet>)>) -> Self {
+        let mut ranges: Vec<_> = blocks.flat_map(|(net, holes)| subtract(net, holes)).collect();
+        ranges.sort();
+        ranges.dedup_by(|next, kept| {
+            let overlaps = next.0 <= kept.1;
+            if overlaps {
+                kept.1 = kept.1.max(next.1);
+            }
+            overlaps
+        });
+        Self(ranges.into())
+    }
+
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        self.0.iter().any(|(first, last)| (*first..=*last).contains(&address))
+    }
+
+    /// The ranges of one family in `nft` syntax, if there are any.
+    pub(crate) fn expression(&self, family: Family) -> Option<String> {
+        let ranges = self.0.iter().filter(|(first, _)| Family::of(*first) == family);
+        let show = |(first, last): &(IpAddr, IpAddr)| match first == last {
+            true => first.to_string(),
+            false => format!("{first}-{last}"),
+        };
+        let mut ranges: Vec<_> = ranges.map(show).collect();
+        if ranges.len() > 1 { Some(format!("{{ {} }}", ranges.join(", "))) } else { ranges.pop() }
+    }
+}
+
+fn subtract(net: IpNet, mut holes: Vec<IpNet>) -> Vec<(IpAddr, IpAddr)> {
+    holes.retain(|hole| net.contains(hole));
+    holes.sort_by_key(IpNet::network);
+    let mut ranges = Vec::new();
+    let mut first = net.network();
+    for hole in holes {
+        if first < hole.network() {
+            ranges.push((first, step(hole.network(), -1)));
+        }
+        if hole.broadcast() == net.broadcast() {
+            return ranges;
+        }
+        first = first.max(step(hole.broadcast(), 1));
+    }
+    ranges.push((first, net.broadcast()));
+    ranges
+}
+
+fn step(address: IpAddr, by: i32) -> IpAddr {
+    match address {
+        IpAddr::V4(ip) => Ipv4Addr::from(ip.to_bits().wrapping_add_signed(by)).into(),
+        IpAddr::V6(ip) => Ipv6Addr::from(ip.to_bits().wrapping_add_signed(by.into())).into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exceptions_apply_to_their_own_block() {
+        // Blocks are separated by commas; a block's exceptions follow its network.
+        let cases = [
+            ("10.0.0.7/24", Some("10.0.0.0-10.0.0.255")),
+            ("0.0.0.0/0 0.0.0.0/1 255.0.0.0/8", Some("128.0.0.0-254.255.255.255")),
+            ("10.0.0.0/30 10.0.0.1/32", Some("{ 10.0.0.0, 10.0.0.2-10.0.0.3 }")),
+            ("10.0.0.0/30 10.0.0.1/32,10.0.0.0/29", Some("10.0.0.0-10.0.0.7")),
+            ("10.0.0.0/29 10.0.0.0/30 10.0.0.1/32", Some("10.0.0.4-10.0.0.7")),
+            ("10.0.0.0/31 10.0.0.0/32 10.0.0.1/32", None),
+            ("::/0 10.0.0.0/8", None),
+        ];
+        for (blocks, expected) in cases {
+            let ranges = Ranges::new(blocks.split(',').map(|block| {
+                let mut nets = block.split(' ').map(|net| net.parse().unwrap());
+                (nets.next().unwrap(), nets.collect())
+            }));
+            assert_eq!(ranges.expression(Family::V4).as_deref(), expected, "{blocks}");
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Plans chains and sets for the policies that select pods of this node.
+//!
+//! The base chains in `base.nft` find a pod's chain by its interface, whose name is
+//! known before the pod has an address:
+//!
+//! ```text
+//! map ingress-pods { "skiff0a1b2c3d4e" : goto ingress-pod/skiff0a1b2c3d4e }
+//! chain ingress-pod/skiff0a1b2c3d4e {
+//!     iifname "skiff0a1b2c3d4e" oifname "skiff0a1b2c3d4e" accept
+//!     jump ingress/shop/db
+//!     counter goto deny comment "shop/db-0 ingress denied"
+//! }
+//! chain ingress/shop/db {
+//!     ct original ip saddr @pods-1-ip meta l4proto tcp ct reply proto-src 5432 counter accept comment "shop/db ingress[0]"
+//! }
+//! ```
+//!
+//! Rules match the packet's conntrack entry instead of its header: the client is the
+//! source of the original direction, the server the source of the reply direction. So
+//! they see the pod behind a Service, and one rule judges packets of both directions.
+//! Established connections have no shortcut, which ends them as soon as they are
+//! forbidden.
+
+mod groups;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use sha2::{Digest, Sha256};
+use skiff_hostnet::local::loopback;
+use skiff_ip::Family;
+
+use crate::explain::{Connection, Verdict};
+use crate::pod::Pod;
+use crate::policy::{Direction, Group, Peers, Policy, Port, Protocol, Rule};
+use crate::view::{Name, View};
+pub(crate) use groups::{Groups, Sets};
+
+/// Longest object name in a rule. nftables limits comments to 128 bytes.
+const LONGEST_NAME: usize = 100;
+
+/// The node whose pods are protected.
+#[derive(Debug, Clone)]
+pub struct Node {
+    /// Its name.
+    pub name: String,
+    /// Its addresses.
+    pub addresses: Vec<IpAddr>,
+    /// The address of cluster DNS.
+    pub cluster_dns: IpAddr,
+    /// Returns the name of a pod's interface on the node, given the pod's UID.
+    pub interface: fn(&str) -> String,
+}
+
+/// The table's content apart from the base chains, in `nft` syntax.
+#[derive(Debug, Default)]
+pub(crate) struct Ruleset {
+    /// The rules of each chain, one per line.
+    pub(crate) chains: BTreeMap<String, String>,
+    pub(crate) sets: Sets,
+    /// The chain of each isolated pod, by direction and interface.
+    pub(crate) pods: BTreeMap<(Direction, String), String>,
+}
+
+/// The name of the counter of packets that a policy's rule has allowed.
+pub fn rule_counter(policy: &Name, direction: Direction, index: usize) -> String {
+    format!("{} {direction}[{index}]", identifier(policy))
+}
+
+/// The name of the counter of a pod's denied packets.
+pub fn denied_counter(pod: &Name, direction: Direction) -> String {
+    format!("{} {direction} denied", identifier(pod))
+}
+
+pub(crate) fn plan_ruleset(view: &View, node: &Node, groups: &mut Groups) -> Ruleset {
+    let mut planner = Planner { view, node, groups, ruleset: Ruleset::default() };
+    for pod in view.local_pods(&node.name) {
+        let policies = view.selecting(pod);
+        for direction in [Direction::Ingress, Direction::Egress] {
+            if policies.iter().any(|(_, policy)| policy.rules(direction).is_some()) {
+                planner.add_pod(pod, direction, &policies);
+            }
+        }
+    }
+    Ruleset { sets: planner.groups.finish(), ..planner.ruleset }
+}
+
+struct Planner<'a> {
+    view: &'a View,
+    node: &'a Node,
+    groups: &'a mut Groups,
+    ruleset: Ruleset,
+}
+
+impl Planner<'_> {
+    fn add_pod(&mut self, pod: &Pod, direction: Direction, policies: &[(&Name, &Policy)]) {
+        let interface = (self.node.interface)(&pod.uid);
+        // A pod always reaches itself, also through a Service.
+        let mut lines = vec![format!("iifname \"{interface}\" oifname \"{interface}\" accept")];
+        if direction == Direction::Egress {
+            let protocols = [Protocol::Udp, Protocol::Tcp];
+            lines.extend(protocols.map(|protocol| self.dns_rule(pod, protocol, policies)));
+        }
+        for (name, policy) in policies {
+            let Some(rules @ [_, ..]) = policy.rules(direction) else { continue };
+            let chain = format!("{direction}/{}", identifier(name));
+            lines.push(format!("jump {chain}"));
+            if !self.ruleset.chains.contains_key(&chain) {
+                self.add_policy(chain, name, direction, rules);
+            }
+        }
+        lines.push(deny(&pod.name, direction));
+        let chain = format!("{direction}-pod/{interface}");
+        self.ruleset.chains.insert(chain.clone(), lines.join("\n"));
+        self.ruleset.pods.insert((direction, interface), chain);
+    }
+
+    /// Decides on cluster DNS in advance, because the proxy translates it to an address
+    /// and port of the node that no policy names.
+    fn dns_rule(&self, pod: &Pod, protocol: Protocol, policies: &[(&Name, &Policy)]) -> String {
+        let (direction, peer_address) = (Direction::Egress, self.node.cluster_dns);
+        let dns = Pod::cluster_dns();
+        let query =
+            Connection { pod, direction, peer_address, peer: Some(&dns), protocol, port: 53 };
+        let verdict = match self.view.decide_by(policies, &query) {
+            Verdict::Allowed(policy, index) => accept(&policy, direction, index),
+            Verdict::Denied(_) | Verdict::NotIsolated => deny(&pod.name, direction),
+        };
+        format!(
+            "ct original {} daddr {peer_address} meta l4proto {} ct original proto-dst 53 {verdict}",
+            Family::of(peer_address).nft(),
+            protocol.keyword(),
+        )
+    }
+
+    fn add_policy(&mut self, chain: String, name: &Name, direction: Direction, rules: &[Rule]) {
+        let mut lines = Vec::new();
+        for (index, rule) in rules.iter().enumerate() {
+            let any = || vec![String::new()];
+            let peers = rule.peers.as_ref().map_or_else(any, |peers| self.peers(peers, direction));
+            let ports = rule.ports.as_ref().map_or_else(any, |ports| self.ports(ports));
+            let accept = accept(name, direction, index);
+            let mut endings: Vec<_> = ports.iter().map(|port| format!("{port} {accept}")).collect();
+            // Several ports get their own chain, so that the number of rules is the sum
+            // of peers and ports instead of their product. So do named ports, whose sets
+            // may be of another family than the peer's.
+            if ports.len() > 1 || ports.iter().any(|port| port.contains('@')) {
+                let ports_chain = format!("{chain}/{index}");
+                let jump = vec![format!("jump {ports_chain}")];
+                let rules = std::mem::replace(&mut endings, jump).join("\n");
+                self.ruleset.chains.insert(ports_chain, rules);
+            }
+            for ending in endings {
+                lines.extend(peers.iter().map(|peer| format!("{peer} {ending}")));
+            }
+        }
+        self.ruleset.chains.insert(chain, lines.join("\n"));
+    }
+
+    /// Matches, one of which holds for each of the peers.
+    fn peers(&mut self, peers: &Peers, direction: Direction) -> Vec<String> {
+        let tuple = if direction == Direction::Ingress { "original" } else { "reply" };
+        let peer = |family: Family| format!("ct {tuple} {} saddr", family.nft());
+        let mut matches = Vec::new();
+        if let Some(group) = &peers.pods {
+            let sets = self.groups.sets(self.view, group);
+            matches.extend(sets.map(|(family, set)| format!("{} @{set}", peer(family))));
+        }
+        for family in Family::ALL {
+            let Some(ranges) = peers.blocks.expression(family) else { continue };
+            let peer = peer(family);
+            if direction == Direction::Ingress {
+                matches.push(format!("{peer} {ranges}"));
+                continue;
+            }
+            // The proxy leads to an API server on this node through the loopback, which
+            // stands for the node's address here.
+            let loopback = loopback(family).trunc();
+            matches.push(format!("{peer} {ranges} {peer} != {loopback}"));
+            let mut own = self.node.addresses.iter().filter(|own| Family::of(**own) == family);
+            if own.any(|own| peers.blocks.contains(*own)) {
+                matches.push(format!("{peer} {loopback}"));
+            }
+        }
+        matches
+    }
+
+    /// Matches, one of which holds for each of the ports.
+    fn ports(&mut self, ports: &[(Protocol, Port)]) -> Vec<String> {
+        let mut matches = Vec::new();
+        for (protocol, port) in ports {
+            let l4 = format!("meta l4proto {}", protocol.keyword());
+            match port {
+                Port::Numbers(numbers) => matches.push(match (*numbers.start(), *numbers.end()) {
+                    (0, u16::MAX) => l4,
+                    (first, last) if first == last => format!("{l4} ct reply proto-src {first}"),
+                    (first, last) => format!("{l4} ct reply proto-src {first}-{last}"),
+                }),
+                Port::Named(name) => {
+                    let group = Group::WithPort(*protocol, name.clone());
+                    matches.extend(self.groups.sets(self.view, &group).map(|(family, set)| {
+                        let ip = family.nft();
+                        format!("{l4} ct reply {ip} saddr . ct reply proto-src @{set}")
+                    }));
+                }
+            }
+        }
+        matches
+    }
+}
+
+fn accept(policy: &Name, direction: Direction, index: usize) -> String {
+    format!("counter accept comment \"{}\"", rule_counter(policy, direction, index))
+}
+
+fn deny(pod: &Name, direction: Direction) -> String {
+    format!("counter goto deny comment \"{}\"", denied_counter(pod, direction))
+}
+
+/// An object's name for chains and comments, the only text from users in the table.
+/// Long or unusual names are cut and end with their hash.
+fn identifier(name: &Name) -> String {
+    let is_plain = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '/');
+    let name = name.to_string();
+    if name.len() <= LONGEST_NAME && name.chars().all(|c| is_plain(&c)) {
+        return name;
+    }
+    let start: String = name.chars().filter(is_plain).take(LONGEST_NAME - 33).collect();
+    format!("{start}_{:.32x}", Sha256::digest(&name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_stay_short_distinct_and_free_of_syntax() {
+        let of = |name: &str| identifier(&Name { namespace: "shop".into(), name: name.into() });
+        assert_eq!(of("db.v1-a"), "shop/db.v1-a");
+        assert_eq!(of(&"a".repeat(253)).len(), LONGEST_NAME);
+        assert_ne!(of(&"a".repeat(253)), of(&"a".repeat(252)));
+        assert!(of("a\"; b\n").starts_with("shop/ab_"));
+    }
+}

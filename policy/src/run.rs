@@ -1,0 +1,141 @@
+//! Main loop: applies each batch of changes in one transaction, releases waiting pods,
+//! and restores the table when another program removes it.
+
+use std::io;
+use std::time::Duration;
+
+use kube::Client;
+use skiff_client::chain;
+use skiff_hostnet::notices::{TableNotices, Touched};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, warn};
+
+use crate::gate::{Gate, GateError, Request, Waiter};
+use crate::rules::Node;
+use crate::table::{self, Table};
+use crate::view::View;
+use crate::watch::Watches;
+
+/// Capacity of the queue of requests. When it is full, pod workers wait.
+const REQUESTS: usize = 256;
+/// Delay after a failed transaction.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Least time between two repairs. It does not grow, because pods are unprotected
+/// meanwhile.
+const REPAIR_PAUSE: Duration = Duration::from_millis(250);
+
+/// Returns the gate for new pods, and the task that enforces policies until cancelled.
+pub fn start(
+    node: Node,
+    client: Client,
+    cancel: CancellationToken,
+) -> (Gate, impl Future<Output = ()>) {
+    let (requests_tx, requests_rx) = mpsc::channel(REQUESTS);
+    let enforcer = Enforcer {
+        view: View::default(),
+        watches: Watches::new(client.clone()),
+        table: Table::new(node),
+        waiters: Vec::new(),
+        notices: None,
+        next_repair: Instant::now(),
+        not_before: None,
+    };
+    let task = async move {
+        if let Err(error) = enforcer.run(requests_rx, cancel).await {
+            error!(%error, "cannot listen for changed nftables tables");
+        }
+    };
+    (Gate { client, requests_tx }, task)
+}
+
+struct Enforcer {
+    view: View,
+    watches: Watches,
+    table: Table,
+    waiters: Vec<Waiter>,
+    /// Subscribed only while the table is loaded.
+    notices: Option<TableNotices>,
+    next_repair: Instant,
+    /// Time before which nothing is loaded.
+    not_before: Option<Instant>,
+}
+
+impl Enforcer {
+    async fn run(
+        mut self,
+        mut requests_rx: mpsc::Receiver<Request>,
+        cancel: CancellationToken,
+    ) -> io::Result<()> {
+        let mut requests = Vec::new();
+        loop {
+            let notice = async { Some(self.notices.as_mut()?.changed().await) };
+            let due = self.not_before.unwrap_or_else(Instant::now);
+            // Every arm is cancel-safe. A pass, once begun, finishes.
+            tokio::select! {
+                () = cancel.cancelled() => return Ok(()),
+                () = self.watches.update(&mut self.view) => {}
+                1.. = requests_rx.recv_many(&mut requests, REQUESTS) => {
+                    requests.drain(..).for_each(|request| self.take(request));
+                }
+                Some(touched) = notice => self.take_notice(touched?).await?,
+                () = sleep_until(due), if self.not_before.is_some() => self.not_before = None,
+            }
+            self.waiters.retain(|waiter| !waiter.loaded_tx.is_closed());
+            if self.watches.is_server_too_old() {
+                // Such a cluster has never enforced policies, and its pods must start.
+                self.waiters.drain(..).for_each(|waiter| drop(waiter.loaded_tx.send(Ok(()))));
+            } else if self.watches.is_complete() && self.not_before.is_none() {
+                self.pass().await?;
+            }
+        }
+    }
+
+    fn take(&mut self, request: Request) {
+        match request {
+            Request::Attach(pod, waiter) => {
+                self.view.attach(pod);
+                self.waiters.extend(waiter);
+            }
+            Request::Detach(uid) => self.view.detach(&uid),
+        }
+    }
+
+    async fn take_notice(&mut self, touched: Touched) -> io::Result<()> {
+        // A delayed pass replaces the whole table anyway.
+        if !touched.own || self.not_before.is_some() {
+            return Ok(());
+        }
+        // A new socket drops the remaining notifications of the same transaction.
+        self.notices = Some(TableNotices::subscribe(table::NAME)?);
+        // Any large transaction, ours included, overflows the socket, which then reports
+        // all tables.
+        if !touched.others || !table::has_rules().await {
+            self.table.distrust();
+            warn!("another program removed rules of NetworkPolicies, loading them again");
+            let at = self.next_repair.max(Instant::now());
+            self.next_repair = at + REPAIR_PAUSE;
+            self.not_before = Some(at);
+        }
+        Ok(())
+    }
+
+    async fn pass(&mut self) -> io::Result<()> {
+        if !self.view.has_policies() {
+            self.notices = None;
+        } else if self.notices.is_none() {
+            self.notices = Some(TableNotices::subscribe(table::NAME)?);
+        }
+        let loaded = self.table.sync(&mut self.view).await.map_err(|err| chain(&err));
+        if let Err(error) = &loaded {
+            warn!(error, "cannot load NetworkPolicies, will load them all again");
+            self.not_before = Some(Instant::now() + RETRY_DELAY);
+        }
+        for waiter in self.waiters.extract_if(.., |one| self.watches.has_reached(one.revision)) {
+            // The pod may have stopped waiting.
+            let _ = waiter.loaded_tx.send(loaded.clone().map_err(GateError));
+        }
+        Ok(())
+    }
+}

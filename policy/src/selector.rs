@@ -1,0 +1,58 @@
+//! Labels and label selectors in a compact form, because every node holds those of all
+//! pods and policies.
+
+use serde_json::Value;
+
+use crate::{items, text};
+
+/// The labels of an object, sorted by key.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Labels(Box<[(Box<str>, Box<str>)]>);
+
+impl Labels {
+    pub(crate) fn read(labels: &Value) -> Self {
+        let pairs = labels.as_object().into_iter().flatten();
+        let mut pairs: Box<[_]> =
+            pairs.map(|(key, value)| (key.as_str().into(), text(value).into())).collect();
+        pairs.sort();
+        Self(pairs)
+    }
+
+    fn get(&self, key: &str) -> Option<&str> {
+        let at = self.0.binary_search_by(|(known, _)| (**known).cmp(key)).ok()?;
+        Some(&self.0[at].1)
+    }
+}
+
+/// Requirements that must all hold. Without any it selects everything.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Selector(Box<[Requirement]>);
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Requirement {
+    key: Box<str>,
+    /// Empty for `Exists` and `DoesNotExist`.
+    values: Box<[Box<str>]>,
+    negated: bool,
+}
+
+impl Selector {
+    pub(crate) fn read(selector: &Value) -> Self {
+        let labels = Labels::read(&selector["matchLabels"]).0.into_iter();
+        let labels =
+            labels.map(|(key, value)| Requirement { key, values: [value].into(), negated: false });
+        let expressions = items(&selector["matchExpressions"]).iter().map(|one| Requirement {
+            key: text(&one["key"]).into(),
+            values: items(&one["values"]).iter().map(|value| text(value).into()).collect(),
+            negated: matches!(text(&one["operator"]), "NotIn" | "DoesNotExist"),
+        });
+        Self(labels.chain(expressions).collect())
+    }
+
+    pub(crate) fn matches(&self, labels: &Labels) -> bool {
+        self.0.iter().all(|Requirement { key, values, negated }| {
+            let is_listed = |value| values.is_empty() || values.iter().any(|one| &**one == value);
+            labels.get(key).is_some_and(is_listed) != *negated
+        })
+    }
+}

@@ -1,0 +1,161 @@
+//! Loads the difference between two rulesets into the kernel, in one transaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::net::IpAddr;
+
+use skiff_hostnet::nft::{self, NftError};
+
+use crate::items;
+use crate::rules::{Groups, Node, Ruleset, plan_ruleset};
+use crate::view::View;
+
+pub(crate) const NAME: &str = "skiff-policy";
+const TABLE: &str = "inet skiff-policy";
+/// The `add` allows the `delete` where there is no table.
+const DELETE: &str = "add table inet skiff-policy\ndelete table inet skiff-policy\n";
+const BASE: &str = include_str!("rules/base.nft");
+
+/// The policy table in the network namespace of the calling thread.
+#[derive(Debug)]
+pub struct Table {
+    node: Node,
+    groups: Groups,
+    observed: Observed,
+}
+
+#[derive(Debug, Default)]
+enum Observed {
+    /// Left by an earlier agent, or changed by another program.
+    #[default]
+    Unknown,
+    Absent,
+    Loaded(Ruleset),
+}
+
+impl Table {
+    /// Changes nothing yet: the rules of an earlier agent apply until the first sync.
+    pub fn new(node: Node) -> Self {
+        Self { node, groups: Groups::default(), observed: Observed::Unknown }
+    }
+
+    /// Brings the kernel up to date with `view`. After an error the earlier rules stay,
+    /// and the next call replaces the whole table.
+    pub async fn sync(&mut self, view: &mut View) -> Result<(), NftError> {
+        let changes = std::mem::take(&mut view.changes);
+        if !view.has_policies() {
+            self.groups = Groups::default();
+            if !matches!(std::mem::take(&mut self.observed), Observed::Absent) {
+                teardown().await?;
+            }
+            self.observed = Observed::Absent;
+            return Ok(());
+        }
+        let is_affected = self.groups.invalidate(view, &changes)
+            || changes.policies
+            || changes.all_pods
+            || changes.pods.iter().any(|pod| *pod.node == *self.node.name);
+        if !is_affected && matches!(self.observed, Observed::Loaded(_)) {
+            return Ok(());
+        }
+        let desired = plan_ruleset(view, &self.node, &mut self.groups);
+        let script = match std::mem::take(&mut self.observed) {
+            Observed::Loaded(observed) => plan_script(String::new(), &desired, &observed),
+            _ => plan_script([DELETE, BASE].concat(), &desired, &Ruleset::default()),
+        };
+        nft::apply_script(&script).await?;
+        self.observed = Observed::Loaded(desired);
+        Ok(())
+    }
+
+    /// Makes the next sync replace the whole table.
+    pub(crate) fn distrust(&mut self) {
+        self.observed = Observed::Unknown;
+    }
+}
+
+/// Removes the table, if it exists.
+pub async fn teardown() -> Result<(), NftError> {
+    let tables = nft::observe(&["list", "tables", "inet"]).await?.unwrap_or_default();
+    let exists = nft::objects(&tables).any(|object| object["table"]["name"] == NAME);
+    if exists { nft::apply_script(DELETE).await } else { Ok(()) }
+}
+
+/// Numbers of packets by the name of their counter.
+pub async fn counters() -> Result<BTreeMap<String, u64>, NftError> {
+    let table = nft::observe(&["--terse", "list", "table", "inet", NAME]).await?;
+    let mut counters = BTreeMap::new();
+    for rule in table.iter().flat_map(nft::objects).map(|object| &object["rule"]) {
+        let packets =
+            items(&rule["expr"]).iter().find_map(|one| one["counter"]["packets"].as_u64());
+        if let Some((name, packets)) = rule["comment"].as_str().zip(packets) {
+            *counters.entry(name.to_owned()).or_default() += packets;
+        }
+    }
+    Ok(counters)
+}
+
+/// Whether the table was neither deleted nor flushed.
+pub(crate) async fn has_rules() -> bool {
+    let chain = nft::observe(&["list", "chain", "inet", NAME, "deny"]).await;
+    chain.iter().flatten().flat_map(nft::objects).any(|object| object["rule"].is_object())
+}
+
+/// Appends the commands that turn `observed` into `desired`. Objects are added before
+/// anything refers to them, and deleted after the last reference.
+fn plan_script(mut script: String, desired: &Ruleset, observed: &Ruleset) -> String {
+    macro_rules! command {
+        ($($words:tt)+) => {{
+            // Writing to a string cannot fail.
+            let _ = writeln!(script, $($words)+);
+        }};
+    }
+    let empty = BTreeSet::new();
+    for (name, set) in changed(&desired.sets, &observed.sets) {
+        let old = observed.sets.get(name).map_or(&empty, |old| &old.elements);
+        command!("add set {TABLE} {name} {{ type {}; }}", set.type_);
+        for (verb, from, without) in [("add", &set.elements, old), ("delete", old, &set.elements)] {
+            let elements: Vec<_> = from.difference(without).map(element).collect();
+            if !elements.is_empty() {
+                command!("{verb} element {TABLE} {name} {{ {} }}", elements.join(", "));
+            }
+        }
+    }
+    let chains: Vec<_> = changed(&desired.chains, &observed.chains).collect();
+    for (name, _) in &chains {
+        let verb = if observed.chains.contains_key(*name) { "flush" } else { "add" };
+        command!("{verb} chain {TABLE} {name}");
+    }
+    for (name, rules) in chains {
+        rules.lines().for_each(|rule| command!("add rule {TABLE} {name} {rule}"));
+    }
+    for ((direction, interface), chain) in changed(&desired.pods, &observed.pods) {
+        command!("add element {TABLE} {direction}-pods {{ \"{interface}\" : goto {chain} }}");
+    }
+    for (direction, interface) in removed(&desired.pods, &observed.pods) {
+        command!("delete element {TABLE} {direction}-pods {{ \"{interface}\" }}");
+    }
+    let chains: Vec<_> = removed(&desired.chains, &observed.chains).collect();
+    chains.iter().for_each(|name| command!("flush chain {TABLE} {name}"));
+    chains.iter().for_each(|name| command!("delete chain {TABLE} {name}"));
+    removed(&desired.sets, &observed.sets).for_each(|name| command!("delete set {TABLE} {name}"));
+    script
+}
+
+fn changed<'a, K: Ord, V: Eq>(
+    desired: &'a BTreeMap<K, V>,
+    observed: &BTreeMap<K, V>,
+) -> impl Iterator<Item = (&'a K, &'a V)> {
+    desired.iter().filter(|(key, value)| observed.get(key) != Some(value))
+}
+
+fn removed<'a, K: Ord, V>(
+    desired: &BTreeMap<K, V>,
+    observed: &'a BTreeMap<K, V>,
+) -> impl Iterator<Item = &'a K> {
+    observed.keys().filter(|key| !desired.contains_key(key))
+}
+
+fn element((address, port): &(IpAddr, Option<u16>)) -> String {
+    port.map_or_else(|| address.to_string(), |port| format!("{address} . {port}"))
+}

@@ -1,0 +1,215 @@
+//! Cache of policies, namespaces and pods, with a record of its changes.
+//!
+//! Pods come from the API and from the agent. The agent knows a pod's address earlier,
+//! and still runs a pod for a moment after its forced deletion from the API.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+use crate::pod::Pod;
+use crate::policy::{Group, Namespaces, Policy};
+use crate::selector::Labels;
+use crate::text;
+
+/// Most changes that are recorded one by one. Beyond it, everything is planned again.
+const RECORDED: usize = 256;
+
+/// Namespace and name of an object.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Name {
+    pub(crate) namespace: Box<str>,
+    pub(crate) name: Box<str>,
+}
+
+impl Name {
+    /// The name in an object's metadata.
+    pub fn of(object: &Value) -> Self {
+        let field = |name: &str| text(&object["metadata"][name]).into();
+        Self { namespace: field("namespace"), name: field("name") }
+    }
+}
+
+impl std::fmt::Display for Name {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// The kinds in a view.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// NetworkPolicy.
+    Policy,
+    /// Namespace.
+    Namespace,
+    /// Pod.
+    Pod,
+}
+
+/// The objects that decide which connections are allowed.
+#[derive(Debug, Default)]
+pub struct View {
+    policies: BTreeMap<Name, Policy>,
+    namespaces: BTreeMap<Box<str>, Labels>,
+    pods: BTreeMap<Name, Pod>,
+    /// The pods that this node's agent has announced, by UID.
+    attached: BTreeMap<Box<str>, Pod>,
+    pub(crate) changes: Changes,
+}
+
+/// Changes since the last plan.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    pub(crate) policies: bool,
+    /// The old and the new state of each changed pod.
+    pub(crate) pods: Vec<Pod>,
+    /// Whether any pod may have joined or left any group.
+    pub(crate) all_pods: bool,
+}
+
+impl Changes {
+    fn record(&mut self, old: Option<Pod>, new: Option<Pod>) {
+        self.all_pods |= self.pods.len() >= RECORDED;
+        if !self.all_pods && old != new {
+            self.pods.extend(old.into_iter().chain(new));
+        }
+    }
+}
+
+impl View {
+    /// Adds or updates an object.
+    pub fn put(&mut self, kind: Kind, object: &Value) {
+        let name = Name::of(object);
+        match kind {
+            Kind::Policy => {
+                self.policies.insert(name, Policy::read(object));
+                self.changes.policies = true;
+            }
+            Kind::Namespace => {
+                let labels = Labels::read(&object["metadata"]["labels"]);
+                let old = self.namespaces.insert(name.name, labels.clone());
+                self.changes.all_pods |= old != Some(labels);
+            }
+            Kind::Pod => {
+                let Some(pod) = Pod::read(object) else { return self.remove(kind, &name) };
+                let attached = self.attached.get(&pod.uid).cloned();
+                self.changes.record(self.pods.insert(name, pod.clone()), Some(pod));
+                if let Some(attached) = attached {
+                    self.attach(attached);
+                }
+            }
+        }
+    }
+
+    /// Removes an object.
+    pub fn remove(&mut self, kind: Kind, name: &Name) {
+        match kind {
+            Kind::Policy => self.changes.policies |= self.policies.remove(name).is_some(),
+            Kind::Namespace => {
+                self.changes.all_pods |= self.namespaces.remove(&name.name).is_some()
+            }
+            Kind::Pod => self.changes.record(self.pods.remove(name), None),
+        }
+    }
+
+    /// Removes the objects that are missing in a new list.
+    pub(crate) fn retain(&mut self, kind: Kind, listed: &BTreeSet<Name>) {
+        let unscoped = |name: &str| Name { name: name.into(), ..Name::default() };
+        match kind {
+            Kind::Policy => self.policies.retain(|name, _| listed.contains(name)),
+            Kind::Namespace => self.namespaces.retain(|name, _| listed.contains(&unscoped(name))),
+            Kind::Pod => self.pods.retain(|name, _| listed.contains(name)),
+        }
+        self.changes.all_pods = true;
+    }
+
+    /// Adds a pod of this node. Its labels follow the API's.
+    pub(crate) fn attach(&mut self, mut pod: Pod) {
+        if let Some(known) = self.pods.get(&pod.name).filter(|known| known.uid == pod.uid) {
+            pod.labels = known.labels.clone();
+        }
+        self.changes.record(self.attached.insert(pod.uid.clone(), pod.clone()), Some(pod));
+    }
+
+    pub(crate) fn detach(&mut self, uid: &str) {
+        self.changes.record(self.attached.remove(uid), None);
+    }
+
+    pub(crate) fn has_policies(&self) -> bool {
+        !self.policies.is_empty()
+    }
+
+    /// All pods. Those of this node may appear twice.
+    pub fn pods(&self) -> impl Iterator<Item = &Pod> {
+        self.pods.values().chain(self.attached.values())
+    }
+
+    /// The pods of this node, one for each UID.
+    pub(crate) fn local_pods(&self, node: &str) -> Vec<&Pod> {
+        let mut listed: Vec<_> = self.pods.values().filter(|pod| &*pod.node == node).collect();
+        // Later entries win. A mirror's UID is only an annotation, which must not
+        // replace the rules of another pod.
+        listed.sort_by_key(|pod| !pod.is_mirror);
+        let mut by_uid = BTreeMap::new();
+        by_uid.extend(listed.into_iter().chain(self.attached.values()).map(|pod| (&pod.uid, pod)));
+        by_uid.into_values().collect()
+    }
+
+    /// The policies that select a pod, in the order of their names.
+    pub(crate) fn selecting(&self, pod: &Pod) -> Vec<(&Name, &Policy)> {
+        let first = Name { namespace: pod.name.namespace.clone(), ..Name::default() };
+        let policies = self.policies.range(first..);
+        let policies = policies.take_while(|(name, _)| name.namespace == pod.name.namespace);
+        policies.filter(|(_, policy)| policy.pods.matches(&pod.labels)).collect()
+    }
+
+    pub(crate) fn is_member(&self, group: &Group, pod: &Pod) -> bool {
+        let is_in = |namespaces: &Namespaces| match namespaces {
+            Namespaces::Named(name) => *name == pod.name.namespace,
+            Namespaces::Selected(selector) => {
+                self.namespaces.get(&pod.name.namespace).is_some_and(|own| selector.matches(own))
+            }
+        };
+        match group {
+            Group::Selected(pairs) => pairs
+                .iter()
+                .any(|(namespaces, pods)| is_in(namespaces) && pods.matches(&pod.labels)),
+            Group::WithPort(protocol, name) => pod.ports(*protocol, name).next().is_some(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pod(name: &str, app: &str) -> Value {
+        let metadata = json!({"namespace": "a", "name": name, "uid": name, "labels": {"app": app}});
+        json!({"metadata": metadata, "spec": {"nodeName": "here"}})
+    }
+
+    #[test]
+    fn a_deleted_pod_keeps_its_last_labels_until_it_is_detached() {
+        let mut view = View::default();
+        view.attach(Pod::read(&pod("web", "old")).unwrap());
+        let relabelled = pod("web", "new");
+        view.put(Kind::Pod, &relabelled);
+        view.remove(Kind::Pod, &Name::of(&relabelled));
+        assert_eq!(view.local_pods("here"), [&Pod::read(&relabelled).unwrap()]);
+        view.detach("web");
+        assert!(view.local_pods("here").is_empty());
+    }
+
+    #[test]
+    fn a_mirror_annotation_does_not_replace_another_pod() {
+        let (mut view, web) = (View::default(), pod("web", "web"));
+        let mut other = pod("x", "other");
+        other["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "web"});
+        view.put(Kind::Pod, &web);
+        view.put(Kind::Pod, &other);
+        assert_eq!(view.local_pods("here"), [&Pod::read(&web).unwrap()]);
+    }
+}

@@ -1,0 +1,162 @@
+//! The main loop and its gate, beside a fake API server whose watches lag.
+
+use std::convert::Infallible;
+use std::net::UdpSocket;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use k8s_openapi::api::core::v1::Pod;
+use kube::client::Body;
+use serde_json::{Value, json};
+use skiff_policy::Gate;
+use tokio_util::sync::CancellationToken;
+
+use crate::network::{Namespace, addresses, is_root, node};
+
+const WATCH_LAG: Duration = Duration::from_millis(100);
+const ALLOWED: u16 = 7;
+const FORBIDDEN: u16 = 9;
+
+#[tokio::test]
+async fn no_first_packet_of_a_thousand_pods_slips_out() {
+    if !is_root() {
+        return;
+    }
+    let (router, outside) = (Namespace::router(), Namespace::new());
+    router.connect("uplink", &outside, &[0]);
+    let [allowed, forbidden] =
+        [ALLOWED, FORBIDDEN].map(|port| UdpSocket::bind(("::", port)).unwrap());
+    allowed.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    forbidden.set_nonblocking(true).unwrap();
+    let (server, gate) = Server::start(false);
+    for batch in 0..20 {
+        router.enter();
+        // Each policy is created just before its pods, which overtake it.
+        let (namespace, hosts) = (format!("batch-{batch}"), batch * 50 + 1..=batch * 50 + 50);
+        server.isolate(&namespace);
+        let pods: Vec<_> = hosts.clone().map(|host| pod(&namespace, host)).collect();
+        try_join_all(pods.iter().map(|pod| gate.before_attach(pod))).await.unwrap();
+        // The main loop shares this thread, so it loads nothing from here on.
+        let mut running = Vec::new();
+        for host in hosts {
+            let sandbox = Namespace::new();
+            router.connect(&format!("skiff{host}"), &sandbox, &[host]);
+            for (own, to) in addresses(host).into_iter().zip(addresses(0)) {
+                let socket = UdpSocket::bind((own, 0)).unwrap();
+                socket.send_to(b"x", (to, FORBIDDEN)).unwrap();
+                socket.send_to(b"x", (to, ALLOWED)).unwrap();
+                assert_eq!(allowed.recv_from(&mut [0]).unwrap().1.ip().to_canonical(), own);
+            }
+            assert!(forbidden.recv(&mut [0]).is_err(), "a packet of pod {host} arrived");
+            running.push(sandbox);
+        }
+    }
+    router.enter();
+    let counters = skiff_policy::counters().await.unwrap();
+    let denied =
+        counters.iter().filter(|(name, packets)| name.ends_with("denied") && **packets >= 2);
+    assert_eq!(denied.count(), 1000);
+    skiff_policy::teardown().await.unwrap();
+    assert!(skiff_policy::counters().await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn a_pod_sends_only_from_its_own_address() {
+    if !is_root() {
+        return;
+    }
+    let (outside, sandbox, router) = (Namespace::new(), Namespace::new(), Namespace::router());
+    let (server, gate) = Server::start(false);
+    server.isolate("a");
+    gate.before_attach(&pod("a", 1)).await.unwrap();
+    router.connect("uplink", &outside, &[0]);
+    let listener = UdpSocket::bind(("::", ALLOWED)).unwrap();
+    listener.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    router.connect("skiff1", &sandbox, &[1]);
+    let [v4, v6] = addresses(2);
+    sandbox.ip(&format!("address add {v4} dev eth0\naddress add {v6} dev eth0 nodad\n"));
+    for family in 0..2 {
+        let [to, own, other] = [0, 1, 2].map(|host| addresses(host)[family]);
+        for source in [other, own] {
+            UdpSocket::bind((source, 0)).unwrap().send_to(b"x", (to, ALLOWED)).unwrap();
+        }
+        assert_eq!(listener.recv_from(&mut [0]).unwrap().1.ip().to_canonical(), own);
+    }
+}
+
+#[tokio::test]
+async fn pods_start_beside_an_older_master() {
+    if !is_root() {
+        return;
+    }
+    let _node = Namespace::new();
+    let (server, gate) = Server::start(true);
+    gate.before_attach(&pod("a", 1)).await.unwrap();
+    tokio::time::sleep(WATCH_LAG * 2).await;
+    let paths = server.paths.lock().unwrap().clone();
+    assert!(paths.iter().all(|path| path.ends_with("networkpolicies")), "no policy: {paths:?}");
+    server.isolate("a");
+    gate.before_attach(&pod("a", 2)).await.unwrap();
+    assert!(skiff_policy::counters().await.unwrap().is_empty());
+}
+
+fn pod(namespace: &str, host: usize) -> Pod {
+    let metadata =
+        json!({"namespace": namespace, "name": format!("p{host}"), "uid": host.to_string()});
+    serde_json::from_value(json!({"metadata": metadata, "spec": {"nodeName": "here"}})).unwrap()
+}
+
+#[derive(Default)]
+struct Server {
+    is_old: bool,
+    /// A policy's revision is its position, counted from 1.
+    policies: Mutex<Vec<Value>>,
+    paths: Mutex<Vec<String>>,
+}
+
+impl Server {
+    fn start(is_old: bool) -> (Arc<Self>, Gate) {
+        let server = Arc::new(Self { is_old, ..Self::default() });
+        let shared = Arc::clone(&server);
+        let service = tower::service_fn(move |request: http::Request<Body>| {
+            let (server, uri) = (Arc::clone(&shared), request.uri().clone());
+            async move {
+                let (code, text) = server.answer(&uri).await;
+                let response = http::Response::builder().status(code);
+                Ok::<_, Infallible>(response.body(Body::from(text.into_bytes())).unwrap())
+            }
+        });
+        let client = kube::Client::new(service, "default");
+        let (gate, task) = skiff_policy::start(node("here"), client, CancellationToken::new());
+        tokio::spawn(task);
+        (server, gate)
+    }
+
+    fn isolate(&self, namespace: &str) {
+        let mut policies = self.policies.lock().unwrap();
+        let revision = (policies.len() + 1).to_string();
+        let rule = json!({"ports": [{"protocol": "UDP", "port": ALLOWED}]});
+        policies.push(json!({
+            "metadata": {"namespace": namespace, "name": "only", "resourceVersion": revision},
+            "spec": {"policyTypes": ["Egress"], "egress": [rule]},
+        }));
+    }
+
+    async fn answer(&self, uri: &http::Uri) -> (u16, String) {
+        self.paths.lock().unwrap().push(uri.path().to_owned());
+        if self.is_old && uri.path().ends_with("podidentities") {
+            return (403, json!({"status": "Failure", "code": 403}).to_string());
+        }
+        let mut items = self.policies.lock().unwrap().clone();
+        items.retain(|_| uri.path().ends_with("networkpolicies"));
+        let mut query = uri.query().unwrap_or_default().split('&');
+        let Some(seen) = query.find_map(|pair| pair.strip_prefix("resourceVersion=")) else {
+            let metadata = json!({"resourceVersion": items.len().to_string()});
+            return (200, json!({"metadata": metadata, "items": items}).to_string());
+        };
+        tokio::time::sleep(WATCH_LAG).await;
+        let new = items.iter().skip(seen.parse().unwrap());
+        (200, new.map(|one| json!({"type": "ADDED", "object": one}).to_string() + "\n").collect())
+    }
+}

@@ -1,0 +1,9 @@
+//! Policies against real packets, in network namespaces that end with the test.
+
+#![allow(clippy::unwrap_used)]
+
+mod gate;
+mod generate;
+mod model;
+mod network;
+mod truth_table;

@@ -1,0 +1,207 @@
+//! Compares the kernel and `View::decide` with the model, for generated policies, nine
+//! pods on two nodes, and one host outside.
+//!
+//! TCP completes a handshake. UDP needs an echo and keeps its ports, so its connections
+//! stay open from one set of policies to the next. SCTP sends an INIT through a raw
+//! socket, since kernels often lack SCTP sockets.
+
+use std::collections::BTreeSet;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::time::{Duration, Instant};
+
+use rand::SeedableRng;
+use skiff_policy::{Connection, Direction, Kind, Name, Pod, Protocol, Table, Verdict, View};
+use socket2::{Domain, Socket, Type};
+
+use crate::generate::{Generator, NAMESPACES, NODES, PODS, PORTS, PROTOCOLS};
+use crate::model::{Cluster, Probe};
+use crate::network::{Namespace, addresses, is_root, node};
+
+const SETS: usize = 200;
+
+#[tokio::test]
+async fn packets_follow_the_specification() {
+    if !is_root() {
+        return;
+    }
+    let (routers, hosts) = build_network();
+    let mut tables = NODES.map(|name| Table::new(node(name)));
+    let mut views = NODES.map(|_| View::default());
+    let mut random = Generator(SeedableRng::seed_from_u64(1));
+    let mut cluster = Cluster {
+        namespaces: (0..NAMESPACES.len()).map(|index| random.namespace(index)).collect(),
+        pods: (0..PODS).map(|host| random.pod(host)).collect(),
+        policies: Vec::new(),
+    };
+    let (mut allowed, mut all) = (0, 0);
+    for set in 0..SETS {
+        let old = std::mem::replace(&mut cluster.policies, random.policies());
+        for view in &mut views {
+            old.iter().for_each(|policy| view.remove(Kind::Policy, &Name::of(policy)));
+            cluster.policies.iter().for_each(|policy| view.put(Kind::Policy, policy));
+        }
+        // After every second set a change of labels follows in a transaction of its own.
+        for step in 0..=set % 2 {
+            match (step, random.below(PODS + NAMESPACES.len())) {
+                (0, _) => {}
+                (_, host @ ..PODS) => cluster.pods[host] = random.pod(host),
+                (_, index) => cluster.namespaces[index - PODS] = random.namespace(index - PODS),
+            }
+            for ((router, table), view) in routers.iter().zip(&mut tables).zip(&mut views) {
+                cluster.namespaces.iter().for_each(|one| view.put(Kind::Namespace, one));
+                cluster.pods.iter().for_each(|pod| view.put(Kind::Pod, pod));
+                router.enter();
+                table.sync(view).await.unwrap();
+            }
+        }
+        let pods: Vec<_> = cluster.pods.iter().filter_map(Pod::read).collect();
+        for (from, family) in (0..=PODS).flat_map(|from| [(from, 0), (from, 1)]) {
+            let probes = probes(from, family);
+            let expected: BTreeSet<_> =
+                probes.iter().copied().filter(|one| cluster.allows(*one)).collect();
+            let decided = probes.iter().copied().filter(|one| decide(&views[0], &pods, *one));
+            for (who, got) in
+                [("decide", decided.collect()), ("kernel", send(&hosts, &probes, &expected))]
+            {
+                assert!(
+                    got == expected,
+                    "set {set}: {who} allows {:?} and denies {:?} under {}",
+                    &got - &expected,
+                    &expected - &got,
+                    serde_json::json!([cluster.policies, cluster.pods, cluster.namespaces]),
+                );
+            }
+            (allowed, all) = (allowed + expected.len(), all + probes.len());
+        }
+    }
+    println!("{allowed} of {all} probes allowed");
+    assert!((all / 4..all * 3 / 4).contains(&allowed), "both verdicts are frequent");
+}
+
+/// The nodes followed by the router between them, and all hosts.
+fn build_network() -> ([Namespace; 3], Vec<Host>) {
+    let routers = [(); 3].map(|()| Namespace::router());
+    for (index, name) in NODES.iter().enumerate() {
+        routers[2].connect(name, &routers[index], &Vec::from_iter((index..PODS).step_by(2)));
+    }
+    let hosts = (0..=PODS).map(|host| {
+        let (namespace, router) = (Namespace::new(), if host < PODS { host % 2 } else { 2 });
+        routers[router].connect(&format!("skiff{host}"), &namespace, &[host]);
+        Host { namespace, sockets: addresses(host).map(Sockets::open) }
+    });
+    let hosts = hosts.collect();
+    (routers, hosts)
+}
+
+fn probes(from: usize, family: usize) -> Vec<Probe> {
+    let to_host =
+        |to| PROTOCOLS.map(|protocol| PORTS.map(|port| Probe { from, to, family, protocol, port }));
+    (0..=PODS).filter(|to| *to != from).flat_map(to_host).flatten().collect()
+}
+
+fn decide(view: &View, pods: &[Pod], probe: Probe) -> bool {
+    let Probe { from, to, family, port, .. } = probe;
+    let protocol = Protocol::parse(probe.protocol).unwrap();
+    let sides = [(Direction::Egress, from, to), (Direction::Ingress, to, from)];
+    sides.into_iter().all(|(direction, own, other)| {
+        let Some(pod) = pods.get(own) else { return true };
+        let (peer, peer_address) = (pods.get(other), addresses(other)[family]);
+        let connection = Connection { pod, direction, peer, peer_address, protocol, port };
+        !matches!(view.decide(&connection), Verdict::Denied(_))
+    })
+}
+
+struct Host {
+    namespace: Namespace,
+    sockets: [Sockets; 2],
+}
+
+struct Sockets {
+    tcp: [TcpListener; 3],
+    udp: [UdpSocket; 3],
+    udp_client: UdpSocket,
+    raw_sctp: UdpSocket,
+}
+
+impl Sockets {
+    fn open(address: std::net::IpAddr) -> Self {
+        let bound = |type_: Type, protocol: i32, port| {
+            let at = SocketAddr::new(address, port);
+            let socket =
+                Socket::new(Domain::for_address(at), type_.nonblocking(), Some(protocol.into()))
+                    .unwrap();
+            socket.bind(&at.into()).unwrap();
+            if type_ == Type::STREAM {
+                socket.listen(64).unwrap();
+            }
+            socket
+        };
+        Self {
+            tcp: PORTS.map(|port| bound(Type::STREAM, 0, port).into()),
+            udp: PORTS.map(|port| bound(Type::DGRAM, 0, port).into()),
+            udp_client: bound(Type::DGRAM, 0, 4000).into(),
+            raw_sctp: bound(Type::RAW, nix::libc::IPPROTO_SCTP, 0).into(),
+        }
+    }
+}
+
+/// Sends the probes of one client and family, and returns those that got through. The
+/// kernel delivers during the sender's call; only expected probes get more time.
+fn send(hosts: &[Host], probes: &[Probe], expected: &BTreeSet<Probe>) -> BTreeSet<Probe> {
+    let Probe { from, family, .. } = probes[0];
+    hosts[from].namespace.enter();
+    let client = &hosts[from].sockets[family];
+    let mut streams = Vec::new();
+    // Datagrams end with the index of their probe.
+    for (index, probe) in (0_u8..).zip(probes) {
+        let to = SocketAddr::new(addresses(probe.to)[family], probe.port);
+        match probe.protocol {
+            "UDP" => drop(client.udp_client.send_to(&[index], to).unwrap()),
+            "SCTP" => {
+                client.raw_sctp.send_to(&sctp_init(probe.port, index), (to.ip(), 0)).unwrap();
+            }
+            _ => {
+                let stream =
+                    Socket::new(Domain::for_address(to), Type::STREAM.nonblocking(), None).unwrap();
+                stream.set_linger(Some(Duration::ZERO)).unwrap();
+                // In progress.
+                let _ = stream.connect(&to.into());
+                streams.push((*probe, stream));
+            }
+        }
+    }
+    let receive = |socket: &UdpSocket| {
+        let mut buffer = [0; 128];
+        let (length, from) = socket.recv_from(&mut buffer).ok()?;
+        Some((buffer[length - 1], from))
+    };
+    let probe = |index: u8| probes[usize::from(index)];
+    let (mut passed, began) = (BTreeSet::new(), Instant::now());
+    loop {
+        for server in hosts.iter().map(|host| &host.sockets[family]) {
+            server.tcp.iter().for_each(|listener| while listener.accept().is_ok() {});
+            for socket in &server.udp {
+                while let Some((index, from)) = receive(socket) {
+                    // A forbidden datagram counts even if its echo is dropped.
+                    passed.extend(Some(probe(index)).filter(|one| !expected.contains(one)));
+                    socket.send_to(&[index], from).unwrap();
+                }
+            }
+            while let Some((index, _)) = receive(&server.raw_sctp) {
+                passed.insert(probe(index));
+            }
+        }
+        passed.extend(std::iter::from_fn(|| receive(&client.udp_client)).map(|echo| probe(echo.0)));
+        passed.extend(streams.iter().filter(|one| one.1.peer_addr().is_ok()).map(|one| one.0));
+        if passed.is_superset(expected) || began.elapsed() > Duration::from_secs(10) {
+            return passed;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// An INIT from port 4000, with `last` as its first sequence number.
+fn sctp_init(port: u16, last: u8) -> Vec<u8> {
+    let chunk = [1, 0, 0, 20, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, last];
+    [&4000_u16.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], &chunk].concat()
+}
