@@ -10,6 +10,7 @@ pub mod field;
 pub mod indexes;
 pub mod jsonpath;
 mod kinds;
+pub mod load_balancer;
 pub mod managed;
 pub mod meta;
 pub mod node;

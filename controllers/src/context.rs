@@ -136,6 +136,9 @@ caches! {
     claims: PersistentVolumeClaim,
     /// StorageClasses.
     storage_classes: StorageClass,
+    /// The settings of load balancers.
+    balancer_settings: ConfigMap
+        where "metadata.namespace=kube-system,metadata.name=skiff-load-balancer",
     /// The ServiceAccount `default` of every namespace.
     default_accounts: ServiceAccount where "metadata.name=default",
     /// The ConfigMap `kube-root-ca.crt` of every namespace.

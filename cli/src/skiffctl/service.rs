@@ -124,7 +124,10 @@ fn urls(service: &Value, node: Option<&str>, scheme: &str) -> Vec<(String, Strin
             (None, None, Some(address)) => Some((address, number)),
             _ => None,
         };
-        let url = place.map(|(host, port)| format!("{scheme}://{host}:{port}"));
+        let url = place.map(|(host, port)| match host.contains(':') {
+            true => format!("{scheme}://[{host}]:{port}"),
+            false => format!("{scheme}://{host}:{port}"),
+        });
         (shown, url.filter(|_| port["protocol"] != "UDP").unwrap_or_default())
     };
     ports.iter().map(of_port).collect()
@@ -141,6 +144,11 @@ mod tests {
         let service = |spec: Value, status: Value| json!({"spec": spec, "status": status});
         let ports = json!([{"name": "http", "port": 80, "nodePort": 30080}]);
         let cases = [
+            (
+                json!({"clusterIP": "fd00::1", "ports": [{"port": 80}]}),
+                json!({}),
+                "http://[fd00::1]:80",
+            ),
             (
                 json!({"clusterIP": "10.0.0.1", "ports": [{"port": 80}]}),
                 json!({}),

@@ -1,0 +1,94 @@
+//! Contract between the load balancer controller and the nodes.
+//!
+//! The controller states in a condition of each Service where its address comes from.
+//! Nodes then announce the address of the pool, or reserve the Service's ports on their
+//! own addresses and list them in an annotation of their Node.
+
+use std::net::{IpAddr, SocketAddr};
+
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+
+/// Type of the condition on every Service that Skiff balances.
+pub const CONDITION: &str = "skiff.dev/AddressAssigned";
+/// Reason of the condition for a Service that uses the pool.
+pub const FROM_POOL: &str = "AddressPool";
+/// Reason of the condition for a Service that uses the nodes' addresses.
+pub const FROM_NODES: &str = "NodeAddresses";
+/// Annotation of a Node with the frontends that it has reserved, separated by commas.
+pub const RESERVED: &str = "skiff.dev/load-balancer-ports";
+/// Suffix of a frontend in that annotation which the node could not reserve.
+pub const UNAVAILABLE: &str = " unavailable";
+
+const EXCLUDE: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+/// Address, port and protocol at which clients reach a Service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Frontend {
+    /// Address and port.
+    pub socket: SocketAddr,
+    /// `TCP`, `UDP` or `SCTP`.
+    pub protocol: String,
+}
+
+impl std::fmt::Display for Frontend {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.socket, self.protocol)
+    }
+}
+
+/// The frontends that a Service needs on `address`.
+pub fn frontends(service: &Service, address: IpAddr) -> Vec<Frontend> {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    let frontends = ports.filter_map(|port| {
+        let socket = SocketAddr::new(address, port.port.try_into().ok()?);
+        Some(Frontend { socket, protocol: port.protocol.as_deref().unwrap_or("TCP").to_owned() })
+    });
+    frontends.collect()
+}
+
+/// The Service's condition of type [`CONDITION`].
+pub fn condition(service: &Service) -> Option<&Condition> {
+    service.status.as_ref()?.conditions.as_ref()?.iter().find(|one| one.type_ == CONDITION)
+}
+
+/// The addresses in the Service's status.
+pub fn assigned(service: &Service) -> Vec<IpAddr> {
+    let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let entries = status.into_iter().flat_map(|status| status.ingress.iter().flatten());
+    entries.filter_map(|entry| entry.ip.as_ref()?.parse().ok()).collect()
+}
+
+/// The address in `spec.loadBalancerIP`.
+pub fn requested(service: &Service) -> Option<IpAddr> {
+    service.spec.as_ref()?.load_balancer_ip.as_ref()?.parse().ok()
+}
+
+/// Whether `ipFamilies` and `loadBalancerIP` of the Service permit `address`.
+pub fn accepts(service: &Service, address: IpAddr) -> bool {
+    let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
+    let families = service.spec.as_ref().and_then(|spec| spec.ip_families.as_ref());
+    families.map_or(address.is_ipv4(), |families| families.iter().any(|one| one == family))
+        && requested(service).is_none_or(|ip| ip == address || ip.is_ipv4() != address.is_ipv4())
+}
+
+/// Whether the Service has `externalTrafficPolicy: Local`.
+pub fn is_local(service: &Service) -> bool {
+    service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local")
+}
+
+/// Whether a label excludes the node from load balancers.
+pub fn is_excluded(node: &Node) -> bool {
+    node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE))
+}
+
+/// The node's InternalIPs.
+pub fn node_addresses(node: &Node) -> Vec<IpAddr> {
+    let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    all.filter(|one| one.type_ == "InternalIP").filter_map(|one| one.address.parse().ok()).collect()
+}
+
+/// The node's annotation [`RESERVED`]; empty without one.
+pub fn reserved(node: &Node) -> &str {
+    node.metadata.annotations.as_ref().and_then(|all| all.get(RESERVED)).map_or("", String::as_str)
+}

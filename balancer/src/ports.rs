@@ -1,0 +1,122 @@
+//! Reserves ports of the node's own addresses, and reports them in the Node.
+//!
+//! The proxy's rules would silently take a port from a server on the host. Binding a
+//! socket proves that there is none, and makes a later one fail with a clear error. The
+//! socket never listens.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use kube::Client;
+use kube::api::{Patch, PatchParams};
+use nix::libc;
+use serde_json::json;
+use skiff_api::load_balancer::{Frontend, RESERVED, UNAVAILABLE};
+use skiff_client::{Api, chain};
+use socket2::{Domain, Socket, Type};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::{debug, warn};
+
+use crate::sleep_until;
+use crate::view::Duties;
+
+/// Most ports on one node. Each takes a file descriptor and room in the annotation.
+const MOST_PORTS: usize = 256;
+/// Delay before a busy port is tried again. The kernel does not report freed ports.
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+
+/// Keeps reservations and annotation equal to the duties.
+pub(crate) async fn keep(node_name: &str, client: Client, mut duties_rx: watch::Receiver<Duties>) {
+    let nodes = Api::<Node>::all(client);
+    let mut reservations = Reservations::default();
+    let mut retry = None;
+    loop {
+        tokio::select! {
+            Ok(()) = duties_rx.changed() => {}
+            () = sleep_until(retry) => {}
+        }
+        let duties = duties_rx.borrow_and_update().clone();
+        let report = reservations.ensure(&duties.frontends);
+        let mut is_done = !report.contains(UNAVAILABLE);
+        if report != duties.reported {
+            let report = (!report.is_empty()).then_some(report);
+            let patch = Patch::Merge(json!({"metadata": {"annotations": {RESERVED: report}}}));
+            if let Err(err) = nodes.patch(node_name, &PatchParams::default(), &patch).await {
+                warn!(error = chain(&err), "cannot report the ports of load balancers, will retry");
+                is_done = false;
+            }
+        }
+        retry = (!is_done).then(|| Instant::now() + RETRY_DELAY);
+    }
+}
+
+#[derive(Default)]
+struct Reservations(BTreeMap<Frontend, Option<Socket>>);
+
+impl Reservations {
+    /// Reserves the desired ports, releases others, and returns the annotation.
+    fn ensure(&mut self, desired: &BTreeSet<Frontend>) -> String {
+        self.0.retain(|frontend, _| desired.contains(frontend));
+        let missing: Vec<_> = desired.iter().filter(|one| !self.0.contains_key(one)).collect();
+        let room = MOST_PORTS - self.0.len();
+        if missing.len() > room {
+            warn!("load balancers want more than {MOST_PORTS} ports; configure an address pool");
+        }
+        let mut busy = Vec::new();
+        for frontend in missing.into_iter().take(room) {
+            match bind(frontend) {
+                Ok(socket) => drop(self.0.insert(frontend.clone(), socket)),
+                Err(error) => {
+                    debug!(%frontend, %error, "cannot reserve a port");
+                    busy.push(format!("{frontend}{UNAVAILABLE}"));
+                }
+            }
+        }
+        self.0.keys().map(Frontend::to_string).chain(busy).collect::<Vec<_>>().join(",")
+    }
+}
+
+/// A socket on the port; `None` if the kernel lacks the protocol, so that no server can
+/// use it either.
+fn bind(frontend: &Frontend) -> io::Result<Option<Socket>> {
+    let (type_, protocol) = match frontend.protocol.as_str() {
+        "UDP" => (Type::DGRAM, libc::IPPROTO_UDP),
+        "SCTP" => (Type::STREAM, libc::IPPROTO_SCTP),
+        _ => (Type::STREAM, libc::IPPROTO_TCP),
+    };
+    let socket =
+        match Socket::new(Domain::for_address(frontend.socket), type_, Some(protocol.into())) {
+            Err(err) if err.raw_os_error() == Some(libc::EPROTONOSUPPORT) => return Ok(None),
+            other => other?,
+        };
+    // On for the bind, so that closed connections do not count as a use; then off, so
+    // that nobody can share the port.
+    socket.set_reuse_address(type_ == Type::STREAM)?;
+    socket.bind(&frontend.socket.into())?;
+    socket.set_reuse_address(false)?;
+    Ok(Some(socket))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_port_belongs_to_its_first_user() {
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = server.local_addr().unwrap();
+        let desired = BTreeSet::from([Frontend { socket, protocol: "TCP".into() }]);
+        let mut reservations = Reservations::default();
+        assert_eq!(reservations.ensure(&desired), format!("{socket}/TCP unavailable"));
+        drop(server);
+        assert_eq!(reservations.ensure(&desired), format!("{socket}/TCP"));
+        assert_eq!(TcpListener::bind(socket).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(reservations.ensure(&BTreeSet::new()), "");
+        TcpListener::bind(socket).unwrap();
+    }
+}

@@ -1,0 +1,86 @@
+//! Runs an election on each interface whose network contains addresses of the pool.
+
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::net::IpAddr;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use ipnet::IpNet;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::libc;
+use nix::net::if_::InterfaceFlags;
+use nix::sys::socket::{LinkAddr, SockaddrStorage};
+use skiff_hostnet::notices::{Interest, RouteNotices};
+use tokio::sync::watch;
+use tracing::warn;
+
+use crate::link::Link;
+use crate::view::Duties;
+
+/// Announces the addresses in the duties. Without any it has no socket and no timer.
+pub(crate) async fn run(mut duties_rx: watch::Receiver<Duties>) -> io::Result<()> {
+    let mut links: HashMap<LinkAddr, Link> = HashMap::new();
+    let mut notices: Option<RouteNotices> = None;
+    loop {
+        let notice = async { Some(notices.as_mut()?.changed().await) };
+        let serve = async {
+            links.values_mut().map(Link::step).collect::<FuturesUnordered<_>>().next().await
+        };
+        tokio::select! {
+            Ok(()) = duties_rx.changed() => {}
+            Some(changed) = notice => changed?,
+            Some(()) = serve => continue,
+            else => return Ok(()),
+        }
+        let addresses = duties_rx.borrow_and_update().addresses.clone();
+        if addresses.is_empty() {
+            (links, notices) = Default::default();
+            continue;
+        }
+        if notices.is_none() {
+            let comes_and_goes = |name: &str| name.starts_with("skiff");
+            let interest = Interest { protocol: 0, networks: Vec::new(), comes_and_goes };
+            notices = Some(RouteNotices::subscribe(interest)?);
+        }
+        let mut earlier = std::mem::take(&mut links);
+        for (interface, addresses) in by_interface(&addresses)? {
+            let link = earlier.remove(&interface).map_or_else(|| Link::open(&interface), Ok);
+            match link.and_then(|mut link| link.stand_for(&addresses).map(|()| link)) {
+                Ok(link) => drop(links.insert(interface, link)),
+                Err(error) => warn!(%error, ?addresses, "cannot announce load balancers"),
+            }
+        }
+    }
+}
+
+/// Groups addresses by the Ethernet interface in whose network they are.
+fn by_interface(addresses: &BTreeSet<IpAddr>) -> io::Result<HashMap<LinkAddr, BTreeSet<IpAddr>>> {
+    let entries: Vec<_> =
+        getifaddrs()?.filter(|one| one.flags.contains(InterfaceFlags::IFF_UP)).collect();
+    let ethernet = |name: &str| {
+        let mut named = entries.iter().filter(|entry| entry.interface_name == name);
+        let link = named.find_map(|entry| entry.address.as_ref()?.as_link_addr().copied());
+        link.filter(|link| link.hatype() == libc::ARPHRD_ETHER)
+    };
+    let networks: Vec<_> = entries
+        .iter()
+        .filter_map(|one| Some((network(one)?, ethernet(&one.interface_name)?)))
+        .collect();
+    let mut grouped = HashMap::<_, BTreeSet<_>>::new();
+    for address in addresses {
+        match networks.iter().find(|(network, _)| network.contains(address)) {
+            Some((_, interface)) => drop(grouped.entry(*interface).or_default().insert(*address)),
+            None => warn!(%address, "a load balancer is in no network of this node; not announced"),
+        }
+    }
+    Ok(grouped)
+}
+
+fn network(entry: &InterfaceAddress) -> Option<IpNet> {
+    let ip = |address: SockaddrStorage| match address.as_sockaddr_in() {
+        Some(address) => Some(IpAddr::V4(address.ip())),
+        None => Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())),
+    };
+    IpNet::with_netmask(ip(entry.address?)?, ip(entry.netmask?)?).ok()
+}

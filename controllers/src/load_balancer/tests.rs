@@ -1,0 +1,110 @@
+//! Tables for the plan of load balancers.
+
+use serde_json::{Value, from_value};
+use skiff_api::load_balancer::{CONDITION, RESERVED};
+
+use super::*;
+
+fn settings(key: &str, value: &str) -> Result<Settings, String> {
+    Settings::read([(&key.to_owned(), &value.to_owned())].into_iter())
+}
+
+/// A load balancer on port 80, with `extra` in its spec.
+fn service(extra: Value) -> Value {
+    let mut spec = json!({"type": "LoadBalancer", "ipFamilies": ["IPv4"], "ports": [{"port": 80}]});
+    spec.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+    json!({"metadata": {"namespace": "a", "name": "web"}, "spec": spec})
+}
+
+fn holding(ip: &str) -> Value {
+    let mut service = service(json!({}));
+    service["status"] = json!({
+        "conditions": [{"type": CONDITION, "lastTransitionTime": "2026-01-01T00:00:00Z"}],
+        "loadBalancer": {"ingress": [{"ip": ip, "ports": [{"port": 80, "protocol": "TCP"}]}]},
+    });
+    service
+}
+
+/// Asserts a part of each Service's addresses and message, on one node without endpoints.
+#[track_caller]
+fn check(settings: &Settings, cases: &[(Value, &str)]) {
+    let reserved = "192.0.2.1:80/TCP,192.0.2.1:81/TCP,192.0.2.1:22/TCP unavailable";
+    let node = json!({"metadata": {"name": "n", "annotations": {RESERVED: reserved}}, "status": {
+        "addresses": [{"type": "InternalIP", "address": "192.0.2.1"}],
+        "conditions": [{"type": "Ready", "status": "True"}],
+    }});
+    let pod = json!({"spec": {"nodeName": "n", "containers": [{"ports": [{"hostPort": 81}]}]}});
+    let cluster = Cluster {
+        services: cases.iter().map(|case| from_value(case.0.clone()).unwrap()).collect(),
+        nodes: vec![from_value(node).unwrap()],
+        pods: vec![from_value(pod).unwrap()],
+    };
+    let plan = plan_addresses(&cluster, settings, &|_, _| false);
+    for (service, (_, expected)) in cluster.services.iter().zip(cases) {
+        let outcome = match plan.iter().find(|entry| std::ptr::eq(entry.0, &**service)) {
+            None => "untouched".to_owned(),
+            Some((_, None)) => "released".to_owned(),
+            Some((_, Some(one))) => {
+                let status = from_value(plan_status(service, Some(one), meta::now()).unwrap());
+                let written = Service { status: status.unwrap(), ..(**service).clone() };
+                assert_eq!(plan_status(&written, Some(one), meta::now()), None, "written twice");
+                format!("{:?} {}", one.addresses, one.message())
+            }
+        };
+        assert!(outcome.contains(expected), "{outcome:?} lacks {expected:?}");
+    }
+}
+
+#[test]
+fn the_pool_serves_holders_then_requests_then_the_rest() {
+    let pool = settings("addresses", "192.0.2.1-192.0.2.4, 2001:db8::/32").unwrap();
+    let cases = [
+        (service(json!({"ipFamilies": ["IPv6", "IPv4"]})), "[2001:db8::, 192.0.2.4]"),
+        (service(json!({"loadBalancerIP": "192.0.2.2"})), "is in use"),
+        (service(json!({"loadBalancerIP": "192.0.2.3"})), "[192.0.2.3]"),
+        (service(json!({"loadBalancerIP": "192.0.2.9"})), "not in the pool"),
+        (holding("192.0.2.2"), "[192.0.2.2]"),
+        (holding("192.0.2.2"), "no free IPv4 address"),
+    ];
+    check(&pool, &cases);
+}
+
+#[test]
+fn nodes_lend_only_free_ports() {
+    let on = |port: u16| service(json!({"ports": [{"port": port}]}));
+    let cases = [
+        (on(80), "used by service a/web"),
+        (holding("192.0.2.1"), "[192.0.2.1]"),
+        (on(22), "used by the host"),
+        (on(81), "used by a pod's hostPort"),
+        (on(82), "[] Waiting"),
+        (on(30080), "nodePort"),
+        (service(json!({"type": "NodePort", "ports": [{"nodePort": 30080}]})), "untouched"),
+        (service(json!({"externalTrafficPolicy": "Local"})), "without a ready endpoint"),
+        (service(json!({"loadBalancerIP": "192.0.2.9"})), "belongs to no node"),
+    ];
+    check(&Settings::default(), &cases);
+}
+
+#[test]
+fn services_of_other_programs_are_left_alone() {
+    let class = |name: &str| service(json!({"loadBalancerClass": name}));
+    let mut foreign = holding("192.0.2.9");
+    foreign["status"]["conditions"] = json!([]);
+    check(&Settings::default(), &[(foreign, "untouched"), (class("a.test/b"), "untouched")]);
+    let cases = [
+        (service(json!({})), "untouched"),
+        (holding("192.0.2.1"), "released"),
+        (class("skiff.dev/load-balancer"), "[192.0.2.1]"),
+    ];
+    check(&settings("requireClass", "true").unwrap(), &cases);
+}
+
+#[test]
+fn invalid_settings_are_refused() {
+    for pool in ["x", "192.0.2.9-192.0.2.1", "192.0.2.1-2001:db8::1", "127.0.0.1", "::/0"] {
+        assert!(settings("addresses", pool).unwrap_err().contains(pool));
+    }
+    assert!(settings("adresses", "192.0.2.1").is_err());
+    assert!(settings("requireClass", "yes").is_err());
+}

@@ -1,0 +1,127 @@
+//! Load balancers on several nodes. The master runs no proxy, so it is an outside client.
+
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use skiff_tests::{Lab, Sandbox, fetch, step};
+
+use crate::{LIMIT, SERVE, apply, balancer, dual_stack_lab, pod, skiffctl, until, words};
+
+const POOL: [&str; 2] = ["172.29.200.1", "fd00:172:29::200:1"];
+
+#[test]
+fn addresses_come_from_nodes_and_from_the_pool() {
+    let lab = dual_stack_lab(3);
+    let client = namespace_of(&lab, "master-1");
+    apply(&lab, &[pod("web-1", "node-1", SERVE)]);
+    Sandbox::of(&lab, "web-1");
+
+    step("nodes lend their addresses, except where the host uses the port");
+    let server = inside(&namespace_of(&lab, "node-3"), || TcpListener::bind("[::]:80").unwrap());
+    let foreign = balancer("foreign", json!({"loadBalancerClass": "example.test/other"}));
+    apply(&lab, &[foreign, balancer("web", json!({}))]);
+    let lent = "172.29.1.1 172.29.1.2 fd00:172:29::1:1 fd00:172:29::1:2";
+    has_addresses(&lab, "web", lent);
+    lent.split(' ').for_each(|ip| until(ip, || answer(&client, ip).is_some()));
+    has_message(&lab, "web", "on node node-3 is used by the host");
+    apply(
+        &lab,
+        &[balancer(
+            "second",
+            json!({"loadBalancerIP": "172.29.1.1", "ipFamilyPolicy": "SingleStack"}),
+        )],
+    );
+    has_message(&lab, "second", "used by service default/web");
+    drop(server);
+    until("the freed port", || answer(&client, "172.29.1.3").is_some());
+
+    step("a pool takes over");
+    // Only nodes without the pod are candidates, so that the pod outlives the holder.
+    lab.kubectl(&words(
+        "label node node-1 node.kubernetes.io/exclude-from-external-load-balancers=",
+    ))
+    .ok();
+    let pool = format!("--from-literal=addresses={}-172.29.200.9,{}", POOL[0], POOL[1]);
+    lab.kubectl(&words(&format!("-n kube-system create configmap skiff-load-balancer {pool}")))
+        .ok();
+    has_addresses(&lab, "web", &POOL.join(" "));
+    has_message(&lab, "second", "not in the pool");
+    assert_eq!(skiffctl(&lab, "service web --url").ok(), "http://172.29.200.1:80");
+    assert!(skiffctl(&lab, "service list").ok().contains("http://172.29.200.1:80"));
+    POOL.iter().for_each(|ip| until(ip, || answer(&client, ip).is_some()));
+    // Without cached announcements the client has to ask.
+    lab.exec("master-1", &words("ip neigh flush dev eth0")).ok();
+    POOL.iter().for_each(|ip| until(ip, || answer(&client, ip).is_some()));
+    let node = namespace_of(&lab, "node-2");
+    until("ports are released", || inside(&node, || TcpListener::bind("[::]:80").is_ok()));
+
+    step("externalTrafficPolicy: Local follows the pod");
+    let spec = json!({
+        "externalTrafficPolicy": "Local", "loadBalancerIP": "172.29.200.7", "selector": {"app": "near"},
+    });
+    apply(&lab, &[balancer("near", spec)]);
+    for (name, node) in [("near-2", "node-2"), ("near-3", "node-3")] {
+        apply(&lab, &[pod(name, node, SERVE)]);
+        until(name, || answer(&client, "172.29.200.7").is_some_and(|page| page.contains(name)));
+        assert_eq!(holder(&lab, "172.29.200.7"), node);
+        lab.kubectl(&["delete", "pod", name]).ok();
+    }
+    lab.kubectl(&words(r#"patch service near -p {"spec":{"type":"ClusterIP"}}"#)).ok();
+    for name in ["near", "foreign"] {
+        let line = format!("get service {name} -o jsonpath={{.status}}");
+        lab.wait(name, LIMIT, &words(&line), |status| status == r#"{"loadBalancer":{}}"#);
+    }
+
+    step("addresses leave a lost node, even without the API server");
+    lab.lab(&words("kill master-1")).ok();
+    for ip in POOL {
+        until(ip, || answer(&client, ip).is_some());
+        let lost = holder(&lab, ip);
+        lab.lab(&["partition", lost]).ok();
+        let began = Instant::now();
+        until("moved", || answer(&client, ip).is_some());
+        println!("{ip} left {lost} after {:?}", began.elapsed());
+        assert_ne!(holder(&lab, ip), lost);
+        lab.lab(&["heal"]).ok();
+    }
+}
+
+#[track_caller]
+fn has_addresses(lab: &Lab, service: &str, expected: &str) {
+    let line = format!("get service {service} -o jsonpath={{.status.loadBalancer.ingress[*].ip}}");
+    lab.wait(expected, LIMIT, &words(&line), |said| said == expected);
+}
+
+#[track_caller]
+fn has_message(lab: &Lab, service: &str, part: &str) {
+    let line = format!("get service {service} -o jsonpath={{.status.conditions[0].message}}");
+    lab.wait(part, LIMIT, &words(&line), |said| said.contains(part));
+}
+
+/// The node to which the client sends packets for an address.
+fn holder(lab: &Lab, address: &str) -> &'static str {
+    let entry = lab.exec("master-1", &["ip", "neigh", "show", address]).ok();
+    let mac = entry.split(' ').skip_while(|word| *word != "lladdr").nth(1).unwrap();
+    let has_mac = |node: &&str| lab.exec(node, &words("ip link show eth0")).ok().contains(mac);
+    ["node-2", "node-3"].into_iter().find(has_mac).unwrap()
+}
+
+/// The page on port 80 of an address, for a client in this network namespace.
+pub(crate) fn answer(namespace: &str, address: &str) -> Option<String> {
+    let to = (address.parse::<IpAddr>().unwrap(), 80).into();
+    inside(namespace, || {
+        TcpStream::connect_timeout(&to, Duration::from_millis(100)).ok()?;
+        fetch(to, "/").ok()
+    })
+}
+
+pub(crate) fn inside<T: Send>(namespace: &str, work: impl FnOnce() -> T + Send) -> T {
+    let entered = || skiff_lab::netns::enter(namespace).map(|()| work()).unwrap();
+    std::thread::scope(|scope| scope.spawn(entered).join().unwrap())
+}
+
+fn namespace_of(lab: &Lab, machine: &str) -> String {
+    let machine = lab.machines().into_iter().find(|one| one["name"] == machine).unwrap();
+    machine["namespace"].as_str().unwrap().to_owned()
+}

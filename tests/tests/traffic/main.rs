@@ -1,0 +1,78 @@
+//! NetworkPolicies and load balancers, on dual-stack labs and on one machine.
+
+#![allow(clippy::unwrap_used)]
+
+mod load_balancers;
+mod one_machine;
+mod policies;
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use skiff_tests::{Lab, Output, run};
+
+const LIMIT: Duration = Duration::from_secs(60);
+/// A command that serves the pod's name on port 8080.
+const SERVE: &str = "mkdir /www; hostname > /www/index.html; exec httpd -f -p 8080 -h /www";
+
+fn dual_stack_lab(nodes: u32) -> Lab {
+    let mut lab = Lab::planned();
+    lab.set("SKIFF_CLUSTER_CIDR", "10.244.0.0/16,fd00:10:244::/56");
+    lab.begin(1, nodes);
+    lab
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn skiffctl(lab: &Lab, line: &str) -> Output {
+    run(skiff_tests::skiffctl(&lab.kubeconfig(), &words(line)), None)
+}
+
+#[track_caller]
+fn apply(lab: &Lab, objects: &[Value]) {
+    lab.kubectl_with(&words("apply -f -"), &list(objects)).ok();
+}
+
+fn list(objects: &[Value]) -> String {
+    json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()
+}
+
+/// A pod whose label `app` is its name up to the first dash.
+fn pod(name: &str, node: &str, script: &str) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": name, "labels": {"app": name.split('-').next()}},
+        "spec": {"nodeName": node, "terminationGracePeriodSeconds": 0, "containers": [{
+            "name": "main", "image": "skiff-example/busybox:latest",
+            "imagePullPolicy": "IfNotPresent", "command": ["sh", "-c", script],
+        }]},
+    })
+}
+
+/// A policy for the pods with this label `app`, for `Ingress` or `Egress`.
+fn policy(app: &str, type_: &str, rules: Value) -> Value {
+    json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": app},
+        "spec": {
+            "podSelector": {"matchLabels": {"app": app}},
+            "policyTypes": [type_], type_.to_lowercase(): rules,
+        },
+    })
+}
+
+/// A load balancer on port 80 for the pods `web`, with `extra` in its spec.
+fn balancer(name: &str, extra: Value) -> Value {
+    let mut spec = json!({
+        "type": "LoadBalancer", "ipFamilyPolicy": "PreferDualStack",
+        "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}],
+    });
+    spec.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec})
+}
+
+#[track_caller]
+fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    skiff_tests::eventually(what, LIMIT, || holds().then_some(()).ok_or_else(String::new));
+}

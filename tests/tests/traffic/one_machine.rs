@@ -1,0 +1,67 @@
+//! `skiff up` in a network namespace, where the node itself is load balancer, DNS server
+//! and API server.
+
+use std::process::Command;
+
+use serde_json::json;
+use skiff_lab::netns;
+use skiff_tests::{Cluster, run, step};
+
+use crate::load_balancers::{answer, inside};
+use crate::{SERVE, balancer, list, pod, policy, until, words};
+
+const ADDRESS: &str = "192.0.2.10";
+
+struct Machine(String);
+
+impl Machine {
+    fn shell(&self, script: &str) -> String {
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]);
+        inside(&self.0, || run(command, None)).ok()
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        netns::remove(&self.0).unwrap_or_else(|error| eprintln!("clean-up failed: {error}"));
+    }
+}
+
+#[test]
+fn the_node_serves_balancers_and_obeys_egress_rules() {
+    let machine = Machine(format!("skifft-traffic-{}", std::process::id()));
+    netns::ensure(&machine.0).unwrap();
+    machine.shell(&format!(
+        "ip link add eth0 type veth peer name end0
+         for link in lo end0 eth0; do ip link set $link up; done
+         ip address add {ADDRESS}/24 dev eth0; ip route add default dev eth0"
+    ));
+    let mut cluster = Cluster::up_in(&machine.0);
+    let apply = |objects: &[_]| cluster.kubectl_with(&words("apply -f -"), &list(objects)).ok();
+    apply(&[pod("web", "solo", SERVE), balancer("web", json!({}))]);
+    until("the node's address", || answer(&machine.0, ADDRESS).is_some());
+
+    let reaches =
+        |to: &str| cluster.kubectl(&words(&format!("exec web -- nc -w 1 {to} -e true"))).code == 0;
+    let node = format!("{ADDRESS}/32");
+    // Rules, and whether they allow the API server and DNS.
+    let cases = [
+        (json!([]), [false, false]),
+        (
+            json!([{"to": [{"ipBlock": {"cidr": node}}], "ports": [{"port": cluster.port()}]}]),
+            [true, false],
+        ),
+        (json!([{"to": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": [node]}}]}]), [false, true]),
+    ];
+    for (rules, expected) in cases {
+        step(&format!("egress {rules}"));
+        apply(&[policy("web", "Egress", rules)]);
+        until("in force", || ["10.96.0.1 443", "10.96.0.10 53"].map(reaches) == expected);
+        assert!(reaches(&format!("{ADDRESS} 80")), "a pod reaches itself through its Service");
+        assert!(answer(&machine.0, ADDRESS).is_some(), "replies to the node pass");
+    }
+
+    cluster.down().ok();
+    assert_eq!(machine.shell("nft list tables"), "");
+}
