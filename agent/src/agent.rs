@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use skiff_ip::Cidrs;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
@@ -138,13 +139,21 @@ async fn run_on(
     let (Some(sandbox_image), Some(pod_cidr)) = (image, pod_cidr) else {
         return shut_down(tasks, &cancel).await;
     };
-    let network = open_network(&config, &ips, &pod_cidr).await?;
+    let network = open_network(&config, pod_cidr).await?;
     let devices = detect_devices(&config, runtime.as_ref()).await;
     node.set_devices(devices.clone());
     let allocatable = node.allocatable();
     network_tx.send_replace(None);
     let routes = keep_routes(network.clone(), client.clone(), cancel.clone());
     tasks.spawn(named("routes", routes));
+    let protected = skiff_policy::Node {
+        name: config.node_name.clone(),
+        addresses: ips.clone(),
+        cluster_dns: config.cluster_dns,
+        interface: network::interface_name,
+    };
+    let (policies, enforcing) = skiff_policy::start(protected, client.clone(), cancel.clone());
+    tasks.spawn(named("network policies", enforcing));
 
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let engine = daemon::process(&config.docker_socket);
@@ -154,6 +163,7 @@ async fn run_on(
         client,
         runtime,
         network,
+        policies: Some(policies),
         images,
         image_users: ImageUsersCache::default(),
         single_pod_claims: ReadWriteOncePodClaims::default(),
@@ -236,7 +246,7 @@ async fn serve(
         ca_pem: config.server_ca_pem.clone(),
         node_name: config.node_name.clone(),
         data_dir: config.data_dir.clone(),
-        addresses: vec![config.node_ip],
+        addresses: config.node_ips.iter().collect(),
     };
     Ok(async move {
         if let Err(error) = server::run(listener, settings, client, Arc::new(backend), cancel).await
@@ -307,25 +317,11 @@ async fn sandbox_image_ready(
     }
 }
 
-async fn open_network(
-    config: &Config,
-    ips: &[std::net::IpAddr],
-    pod_cidr: &str,
-) -> anyhow::Result<Arc<PodNetwork>> {
-    let node_ip = match ips.first() {
-        Some(std::net::IpAddr::V4(ip)) => *ip,
-        other => {
-            anyhow::bail!("the pod network needs an IPv4 address of the node, it has {other:?}")
-        }
-    };
+async fn open_network(config: &Config, pod_cidr: Cidrs) -> anyhow::Result<Arc<PodNetwork>> {
     let settings = network::Config {
-        node_ip,
-        pod_cidr: pod_cidr
-            .parse()
-            .with_context(|| format!("the node's podCIDR {pod_cidr} is not an IPv4 network"))?,
-        cluster_cidr: config.cluster_cidr.parse().with_context(|| {
-            format!("the cluster CIDR {} is not an IPv4 network", config.cluster_cidr)
-        })?,
+        node_ips: config.node_ips,
+        pod_cidr,
+        cluster_cidr: config.cluster_cidr,
         data_dir: config.data_dir.clone(),
     };
     Ok(Arc::new(PodNetwork::open(settings).await.context("cannot open the pod network")?))

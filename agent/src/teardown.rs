@@ -105,6 +105,9 @@ pub async fn teardown(
         if let Err(error) = network::teardown(data_dir).await {
             failures.push(skiff_client::chain(&error));
         }
+        if let Err(error) = skiff_policy::teardown().await {
+            failures.push(skiff_client::chain(&error));
+        }
     }
     let config = Config::new("", data_dir);
     if let Err(error) = shutdown::teardown(config.logind_conf_dir.clone(), &config.instance).await {

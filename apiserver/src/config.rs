@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use skiff_ip::Cidrs;
 
 /// Configuration of one API server.
 #[derive(Debug, Clone)]
@@ -19,14 +20,16 @@ pub struct Config {
     /// Additional host names and addresses in the server's certificate.
     pub names: Vec<String>,
     /// Pod addresses. Default 10.244.0.0/16.
-    pub cluster_cidr: IpNet,
+    pub cluster_cidr: Cidrs,
     /// Service addresses. Default 10.96.0.0/12; the first address is the API
-    /// server's, the tenth the cluster DNS's.
-    pub service_cidr: IpNet,
+    /// server's, the tenth the cluster DNS's, both in the primary family.
+    pub service_cidr: Cidrs,
     /// DNS domain of the cluster. Default `cluster.local`.
     pub cluster_domain: String,
     /// Range of node ports for Services. Default 30000–32767.
     pub node_port_range: RangeInclusive<u16>,
+    /// Whether Services are refused new `externalIPs`. Default false.
+    pub deny_service_external_ips: bool,
     /// Read requests in flight, without watches and streams; more get a 429. One
     /// user can have half of them. Nodes and the control plane have a second limit
     /// of the same size. Default 400, as upstream.
@@ -54,7 +57,7 @@ pub struct Config {
 /// An invalid configuration.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ConfigError {
-    /// The service CIDR holds too few addresses, or the two overlap.
+    /// A CIDR holds too few addresses, or the two overlap or differ in their families.
     #[error("{0}")]
     Cidr(String),
     /// The node-port range is empty or starts in the privileged ports.
@@ -74,10 +77,11 @@ impl Config {
             bind,
             advertise,
             names: Vec::new(),
-            cluster_cidr: IpNet::V4(ipnet::Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16)),
-            service_cidr: IpNet::V4(ipnet::Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 12)),
+            cluster_cidr: IpNet::new_assert([10, 244, 0, 0].into(), 16).into(),
+            service_cidr: IpNet::new_assert([10, 96, 0, 0].into(), 12).into(),
             cluster_domain: "cluster.local".to_owned(),
             node_port_range: 30000..=32767,
+            deny_service_external_ips: false,
             max_reading: 400,
             max_writing: 200,
             request_timeout: Duration::from_secs(60),
@@ -91,16 +95,12 @@ impl Config {
     /// Checks ranges, and settings that depend on each other.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let (service, cluster) = (self.service_cidr, self.cluster_cidr);
-        if service.max_prefix_len() - service.prefix_len() < 4 {
+        if !service.families().eq(cluster.families()) {
             return Err(ConfigError::Cidr(format!(
-                "service CIDR {service} is too small: it needs at least 16 addresses"
+                "service CIDR {service} and cluster CIDR {cluster} must have the same IP families in the same order"
             )));
         }
-        if service.contains(&cluster) || cluster.contains(&service) {
-            return Err(ConfigError::Cidr(format!(
-                "service CIDR {service} and cluster CIDR {cluster} overlap"
-            )));
-        }
+        service.iter().zip(cluster.iter()).try_for_each(validate_ranges)?;
         let (first, last) = (*self.node_port_range.start(), *self.node_port_range.end());
         if first < 1024 || first > last {
             return Err(ConfigError::NodePorts(first, last));
@@ -113,13 +113,33 @@ impl Config {
 
     /// The address of service default/kubernetes.
     pub fn api_service_ip(&self) -> IpAddr {
-        nth_address(&self.service_cidr, 1)
+        nth_address(&self.service_cidr.primary(), 1)
     }
 
     /// The address of service kube-system/kube-dns.
     pub fn dns_service_ip(&self) -> IpAddr {
-        nth_address(&self.service_cidr, 10)
+        nth_address(&self.service_cidr.primary(), 10)
     }
+}
+
+/// Checks the ranges of one family.
+fn validate_ranges((service, cluster): (IpNet, IpNet)) -> Result<(), ConfigError> {
+    if service.max_prefix_len() - service.prefix_len() < 4 {
+        return Err(ConfigError::Cidr(format!(
+            "service CIDR {service} is too small: it needs at least 16 addresses"
+        )));
+    }
+    if service.contains(&cluster) || cluster.contains(&service) {
+        return Err(ConfigError::Cidr(format!(
+            "service CIDR {service} and cluster CIDR {cluster} overlap"
+        )));
+    }
+    if cluster.prefix_len() > 112 {
+        return Err(ConfigError::Cidr(format!(
+            "cluster CIDR {cluster} is too small: IPv6 needs at least a /112"
+        )));
+    }
+    Ok(())
 }
 
 /// The `n`th address after a network's own.
@@ -148,6 +168,8 @@ mod tests {
         assert!(small.validate().is_err());
         let overlap = Config { service_cidr: "10.244.8.0/24".parse().unwrap(), ..good.clone() };
         assert!(overlap.validate().is_err());
+        let mixed = Config { service_cidr: "fd00::/112".parse().unwrap(), ..good.clone() };
+        assert!(mixed.validate().is_err());
         let half = Config { audit_log_path: Some("-".into()), ..good.clone() };
         assert_eq!(half.validate(), Err(ConfigError::Audit));
         let ports = Config { node_port_range: 80..=90, ..good };

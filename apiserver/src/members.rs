@@ -106,9 +106,9 @@ pub struct JoinAnswer {
     /// Files of the key store, by name.
     pub keys: Vec<(String, String)>,
     /// Addresses of pods.
-    pub cluster_cidr: ipnet::IpNet,
+    pub cluster_cidr: skiff_ip::Cidrs,
     /// Addresses of services.
-    pub service_cidr: ipnet::IpNet,
+    pub service_cidr: skiff_ip::Cidrs,
 }
 
 /// The files that all masters share.

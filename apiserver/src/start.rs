@@ -160,7 +160,8 @@ pub async fn serve(
         store,
         authenticator: Arc::clone(&authenticator),
         authorizer: Arc::clone(&authorizer),
-        admission: Chain::new(objects, Arc::clone(&policy_cache), Arc::clone(&services)),
+        admission: Chain::new(objects, Arc::clone(&policy_cache), Arc::clone(&services))
+            .with_optional(&config),
         services,
         streams,
         allocator: Allocator::new(config.service_cidr, config.node_port_range.clone()),

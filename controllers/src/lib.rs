@@ -43,6 +43,8 @@ mod autoscaler;
 
 mod endpoints;
 
+mod load_balancer;
+
 mod namespace;
 
 mod gc;
@@ -80,10 +82,10 @@ mod triggers;
 #[cfg(test)]
 mod testing;
 
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
+use skiff_ip::Cidrs;
 
 pub use self::supervisor::run;
 
@@ -91,8 +93,8 @@ pub use self::supervisor::run;
 #[derive(Debug, Clone)]
 pub struct Config {
     /// CIDR of the pod network. Default `10.244.0.0/16`.
-    pub cluster_cidr: Ipv4Net,
-    /// Prefix length of each node's pod CIDR. Default 24.
+    pub cluster_cidr: Cidrs,
+    /// Prefix length of each node's IPv4 pod CIDR. Default 24.
     pub node_cidr_mask: u8,
     /// The cluster's CA in PEM, published in every namespace as the ConfigMap
     /// `kube-root-ca.crt`. Empty (the default) publishes nothing.
@@ -108,7 +110,7 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            cluster_cidr: Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16),
+            cluster_cidr: IpNet::new_assert([10, 244, 0, 0].into(), 16).into(),
             node_cidr_mask: 24,
             ca_pem: String::new(),
             terminated_pods_kept: 12_500,

@@ -21,6 +21,7 @@ use crate::events;
 use crate::expiry::Expiry;
 use crate::gc::Collector;
 use crate::job::Jobs;
+use crate::load_balancer::LoadBalancers;
 use crate::namespace::{NamespaceDefaults, Namespaces};
 use crate::node::{NodeAddresses, NodeLifecycle, TaintEvictions};
 use crate::podgc::PodCollector;
@@ -37,8 +38,10 @@ use crate::volume::{ClaimProtection, EphemeralVolumes, VolumeBinder, VolumeProte
 ///
 /// A controller that ends without being cancelled stops all of them with an error.
 pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> anyhow::Result<()> {
-    let (cluster, mask) = (config.cluster_cidr, config.node_cidr_mask);
-    if mask < cluster.prefix_len() || mask > 30 {
+    let mask = config.node_cidr_mask;
+    if let Some(cluster) = config.cluster_cidr.get(skiff_ip::Family::V4)
+        && (mask < cluster.prefix_len() || mask > 30)
+    {
         bail!("the node CIDR mask is {mask}, it must be from {} to 30", cluster.prefix_len());
     }
     // The child token stops every task when one fails; the caller's token stops them
@@ -98,6 +101,7 @@ fn controllers(context: &Context, cancel: &CancellationToken) -> Vec<Start> {
         start(Slices::new(context), cancel),
         start(LegacyEndpoints::new(context), cancel),
         start(Mirror::new(context), cancel),
+        start(LoadBalancers::new(context), cancel),
         start(Namespaces::new(context), cancel),
         start(NamespaceDefaults::new(context), cancel),
         start(NodeAddresses::new(context), cancel),

@@ -8,17 +8,18 @@
 //! client's next packet is translated by the current rules.
 //!
 //! This needs only two types of ctnetlink messages, which are implemented here: dump
-//! all IPv4 flows, and delete one.
+//! all flows of a family, and delete one.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use nix::libc;
-use rtnetlink::sys::{Socket, SocketAddr};
+use rtnetlink::sys::{self, Socket};
+use skiff_ip::Family;
 
-use crate::messages::{attribute, encode, encode_attribute, messages};
+use crate::messages::{address, attribute, encode, encode_attribute, messages};
 
 const GET_FLOW: u16 = (libc::NFNL_SUBSYS_CTNETLINK as u16) << 8 | 1;
 const DELETE_FLOW: u16 = (libc::NFNL_SUBSYS_CTNETLINK as u16) << 8 | 2;
@@ -30,6 +31,8 @@ const TUPLE_ADDRESSES: u16 = 1;
 const TUPLE_PORTS: u16 = 2;
 const ADDRESS_SOURCE: u16 = 1;
 const ADDRESS_DESTINATION: u16 = 2;
+const ADDRESS_SOURCE_V6: u16 = 3;
+const ADDRESS_DESTINATION_V6: u16 = 4;
 const PORT_PROTOCOL: u16 = 1;
 const PORT_SOURCE: u16 = 2;
 const PORT_DESTINATION: u16 = 3;
@@ -39,37 +42,39 @@ const PORT_DESTINATION: u16 = 3;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Judged {
     /// Frontends with their own address.
-    pub addresses: HashMap<SocketAddrV4, BTreeSet<SocketAddrV4>>,
+    pub addresses: HashMap<SocketAddr, BTreeSet<SocketAddr>>,
     /// Ports on all addresses of this machine.
-    pub node_ports: HashMap<u16, BTreeSet<SocketAddrV4>>,
+    pub node_ports: HashMap<u16, BTreeSet<SocketAddr>>,
     /// A network without other frontends than those in `addresses`.
-    pub network: Option<Ipv4Net>,
+    pub network: Option<IpNet>,
 }
 
 /// One direction of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Tuple {
     protocol: u8,
-    source: SocketAddrV4,
-    destination: SocketAddrV4,
+    source: SocketAddr,
+    destination: SocketAddr,
 }
 
 /// Deletes flows to these frontends whose endpoint is not valid. Returns their number.
 /// Does not block the runtime.
-pub async fn forget(judged: Judged) -> io::Result<usize> {
+pub async fn forget(family: Family, judged: Judged) -> io::Result<usize> {
     if judged == Judged::default() {
         return Ok(0);
     }
-    tokio::task::spawn_blocking(move || forget_now(&judged)).await.map_err(io::Error::other)?
+    tokio::task::spawn_blocking(move || forget_now(family, &judged))
+        .await
+        .map_err(io::Error::other)?
 }
 
-fn forget_now(judged: &Judged) -> io::Result<usize> {
-    let local = local_addresses()?;
+fn forget_now(family: Family, judged: &Judged) -> io::Result<usize> {
+    let local = crate::local::addresses()?.into_iter().map(|(_, ip)| ip).collect();
     let mut socket = Socket::new(libc::NETLINK_NETFILTER as isize)?;
     socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
+    socket.connect(&sys::SocketAddr::new(0, 0))?;
     let flags = libc::NLM_F_REQUEST | libc::NLM_F_DUMP;
-    socket.send(&request(GET_FLOW, flags, &[]), 0)?;
+    socket.send(&request(family, GET_FLOW, flags, &[]), 0)?;
     let mut stale = Vec::new();
     'dump: loop {
         let (datagram, _) = socket.recv_from_full()?;
@@ -82,7 +87,10 @@ fn forget_now(judged: &Judged) -> io::Result<usize> {
         }
     }
     for original in &stale {
-        socket.send(&request(DELETE_FLOW, libc::NLM_F_REQUEST | libc::NLM_F_ACK, original), 0)?;
+        socket.send(
+            &request(family, DELETE_FLOW, libc::NLM_F_REQUEST | libc::NLM_F_ACK, original),
+            0,
+        )?;
         let (datagram, _) = socket.recv_from_full()?;
         for message in messages(&datagram) {
             let err = error_of(message.payload);
@@ -95,13 +103,8 @@ fn forget_now(judged: &Judged) -> io::Result<usize> {
     Ok(stale.len())
 }
 
-fn local_addresses() -> io::Result<BTreeSet<Ipv4Addr>> {
-    let all = nix::ifaddrs::getifaddrs()?;
-    Ok(all.filter_map(|one| Some(one.address?.as_sockaddr_in()?.ip())).collect())
-}
-
 /// The attribute with the original tuple, if the flow in `payload` must be deleted.
-fn stale_flow(payload: &[u8], judged: &Judged, local: &BTreeSet<Ipv4Addr>) -> Option<Vec<u8>> {
+fn stale_flow(payload: &[u8], judged: &Judged, local: &BTreeSet<IpAddr>) -> Option<Vec<u8>> {
     // The attributes follow a four-byte header of all netfilter messages.
     let attributes = payload.get(4..)?;
     let original = attribute(attributes, FLOW_ORIGINAL)?;
@@ -114,40 +117,40 @@ fn stale_flow(payload: &[u8], judged: &Judged, local: &BTreeSet<Ipv4Addr>) -> Op
 
 /// Whether a flow to `asked`, translated to `answered`, has a wrong destination.
 fn is_stale(
-    asked: SocketAddrV4,
-    answered: SocketAddrV4,
+    asked: SocketAddr,
+    answered: SocketAddr,
     judged: &Judged,
-    local: &BTreeSet<Ipv4Addr>,
+    local: &BTreeSet<IpAddr>,
 ) -> bool {
-    let is_local = || asked.ip().is_loopback() || local.contains(asked.ip());
+    let is_local = || asked.ip().is_loopback() || local.contains(&asked.ip());
     let node_port = || judged.node_ports.get(&asked.port()).filter(|_| is_local());
     match judged.addresses.get(&asked).or_else(node_port) {
         Some(endpoints) => !endpoints.contains(&answered),
-        None => judged.network.is_some_and(|network| network.contains(asked.ip())),
+        None => judged.network.is_some_and(|network| network.contains(&asked.ip())),
     }
 }
 
 fn tuple(bytes: &[u8]) -> Option<Tuple> {
     let addresses = attribute(bytes, TUPLE_ADDRESSES)?;
     let ports = attribute(bytes, TUPLE_PORTS)?;
-    let ip = |kind| {
-        let octets: [u8; 4] = attribute(&addresses, kind)?.try_into().ok()?;
-        Some(Ipv4Addr::from(octets))
-    };
+    let ip = |v4, v6| address(&addresses, v4).or_else(|| address(&addresses, v6));
     let port = |kind| {
         let number: [u8; 2] = attribute(&ports, kind)?.try_into().ok()?;
         Some(u16::from_be_bytes(number))
     };
     Some(Tuple {
         protocol: *attribute(&ports, PORT_PROTOCOL)?.first()?,
-        source: SocketAddrV4::new(ip(ADDRESS_SOURCE)?, port(PORT_SOURCE)?),
-        destination: SocketAddrV4::new(ip(ADDRESS_DESTINATION)?, port(PORT_DESTINATION)?),
+        source: SocketAddr::new(ip(ADDRESS_SOURCE, ADDRESS_SOURCE_V6)?, port(PORT_SOURCE)?),
+        destination: SocketAddr::new(
+            ip(ADDRESS_DESTINATION, ADDRESS_DESTINATION_V6)?,
+            port(PORT_DESTINATION)?,
+        ),
     })
 }
 
-/// A request with the netfilter header for IPv4.
-fn request(kind: u16, flags: i32, attributes: &[u8]) -> Vec<u8> {
-    let header = [libc::AF_INET as u8, 0, 0, 0];
+/// A request with the netfilter header.
+fn request(family: Family, kind: u16, flags: i32, attributes: &[u8]) -> Vec<u8> {
+    let header = [family.pick(libc::AF_INET, libc::AF_INET6) as u8, 0, 0, 0];
     encode(kind, flags as u16, 0, &[&header, attributes].concat())
 }
 
@@ -162,15 +165,15 @@ fn error_of(payload: &[u8]) -> io::Error {
 mod tests {
     use super::*;
 
-    fn at(text: &str) -> SocketAddrV4 {
+    fn at(text: &str) -> SocketAddr {
         text.parse().unwrap()
     }
 
     #[test]
     fn flows_to_invalid_endpoints_are_stale() {
         let (vip, pod, other) = (at("10.96.0.9:53"), at("10.244.1.9:5353"), at("10.244.1.8:5353"));
-        let local = BTreeSet::from([Ipv4Addr::new(192, 0, 2, 10)]);
-        let judged = |endpoints: &[SocketAddrV4]| {
+        let local = BTreeSet::from([IpAddr::from([192, 0, 2, 10])]);
+        let judged = |endpoints: &[SocketAddr]| {
             let endpoints: BTreeSet<_> = endpoints.iter().copied().collect();
             Judged {
                 addresses: HashMap::from([(vip, endpoints.clone())]),
@@ -199,10 +202,14 @@ mod tests {
 
     #[test]
     fn flows_are_parsed_from_messages() {
-        let tuple_of = |from: SocketAddrV4, to: SocketAddrV4| {
+        let octets = |at: SocketAddr| match at.ip() {
+            IpAddr::V4(ip) => ip.octets().to_vec(),
+            IpAddr::V6(ip) => ip.octets().to_vec(),
+        };
+        let tuple_of = |from: SocketAddr, to: SocketAddr| {
             let addresses = [
-                encode_attribute(ADDRESS_SOURCE, &from.ip().octets()),
-                encode_attribute(ADDRESS_DESTINATION, &to.ip().octets()),
+                encode_attribute(ADDRESS_SOURCE, &octets(from)),
+                encode_attribute(ADDRESS_DESTINATION, &octets(to)),
             ];
             let ports = [
                 encode_attribute(PORT_PROTOCOL, &[libc::IPPROTO_UDP as u8]),

@@ -4,6 +4,8 @@
 //! - [`notices`] reports other programs' changes to tables, routes and links.
 //! - [`pace`] delays repairs that another program keeps undoing.
 //! - [`flows`] deletes conntrack entries of UDP flows to removed endpoints.
+//! - [`local`] lists the addresses of this machine.
+//! - [`route`] builds and reads routes of both IP families.
 //! - [`setting`] changes kernel settings and restores their earlier values.
 //!
 //! Everything applies to the network namespace of the calling thread. Left out: the
@@ -12,8 +14,10 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod flows;
+pub mod local;
 mod messages;
 pub mod nft;
 pub mod notices;
 pub mod pace;
+pub mod route;
 pub mod setting;

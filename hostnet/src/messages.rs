@@ -1,5 +1,7 @@
 //! Parses and encodes netlink messages.
 
+use std::net::IpAddr;
+
 use rtnetlink::packet_core::NlasIterator;
 
 /// A netlink message.
@@ -33,6 +35,12 @@ pub(crate) fn attribute(bytes: &[u8], kind: u16) -> Option<Vec<u8>> {
         .filter_map(Result::ok)
         .find(|attribute| attribute.kind() == kind)
         .map(|attribute| attribute.value().to_vec())
+}
+
+/// The IPv4 or IPv6 address in the first attribute of this type.
+pub(crate) fn address(bytes: &[u8], kind: u16) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(attribute(bytes, kind)?).map(IpAddr::from);
+    v4.or_else(|value| <[u8; 16]>::try_from(value).map(IpAddr::from)).ok()
 }
 
 /// Encodes a message with header, payload and padding.

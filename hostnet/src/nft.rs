@@ -1,4 +1,4 @@
-//! Runs `nft` with JSON input, one process per transaction.
+//! Runs `nft` as one process per transaction.
 //!
 //! A change is effective about 3 ms after it was planned. `nft` itself takes up to 20
 //! ms to exit after a transaction with deletions, because closing its socket waits
@@ -62,8 +62,21 @@ pub async fn apply(commands: Vec<Json>) -> Result<(), NftError> {
     let count = commands.len();
     let payload = json!({"nftables": commands}).to_string();
     drop(commands);
+    transact(&["-j", "-f", "-"], &payload, count).await
+}
+
+/// Like [`apply`], for commands in `nft`'s own syntax. They must contain no unchecked
+/// text from users.
+pub async fn apply_script(script: &str) -> Result<(), NftError> {
+    if script.is_empty() {
+        return Ok(());
+    }
+    transact(&["-f", "-"], script, script.lines().count()).await
+}
+
+async fn transact(arguments: &[&str], payload: &str, count: usize) -> Result<(), NftError> {
     let mut nft = Command::new("nft")
-        .args(["-j", "-f", "-"])
+        .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())

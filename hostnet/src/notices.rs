@@ -6,15 +6,20 @@
 
 use std::io;
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use nix::libc;
+use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
 
-use crate::messages::{Message, attribute, messages};
+use crate::messages::{Message, address, attribute, messages};
 use crate::nft;
 
 /// The attribute with the table's name.
 const TABLE_NAME: u16 = 1;
+
+/// Limit of queued notifications about tables; only queued ones take memory. Loading
+/// 10,000 services must fit, or the overflow would cause the next load.
+const TABLE_BUFFER_BYTES: usize = 64 << 20;
 
 /// The interface index for settings of all interfaces.
 const ALL_INTERFACES: i32 = -1;
@@ -31,14 +36,16 @@ pub struct Touched {
     /// Something was removed from the table given to [`TableNotices::subscribe`].
     /// Additions by others, such as rules for tracing, are ignored.
     pub own: bool,
-    /// Chains or rules changed in another table that filters IPv4 packets.
+    /// Chains or rules changed in another table that filters IP packets.
     pub others: bool,
 }
 
 impl TableNotices {
-    /// Subscribes to changes of the table `ip OWN` and of other tables.
+    /// Subscribes to changes of the tables named `own`, in any IP family, and of other tables.
     pub fn subscribe(own: &'static str) -> io::Result<Self> {
         let socket = listen(libc::NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32])?;
+        // Without the privilege the default stays, and an overflow costs a reload.
+        let _ = setsockopt(socket.socket_ref(), RcvBufForce, &TABLE_BUFFER_BYTES);
         Ok(Self { socket, own })
     }
 
@@ -61,12 +68,14 @@ fn touched(datagram: &[u8], own: &str, is_own: impl Fn(u32) -> bool) -> Touched 
     for message in messages(datagram) {
         let Some((family, attributes)) = message.payload.split_at_checked(4) else { continue };
         let family = i32::from(family[0]);
-        if !matches!(family, libc::NFPROTO_IPV4 | libc::NFPROTO_INET) || is_own(message.sender) {
+        if !matches!(family, libc::NFPROTO_IPV4 | libc::NFPROTO_IPV6 | libc::NFPROTO_INET)
+            || is_own(message.sender)
+        {
             continue;
         }
         let Some(name) = attribute(attributes, TABLE_NAME) else { continue };
         let name = name.strip_suffix(&[0]).unwrap_or(&name);
-        if family == libc::NFPROTO_IPV4 && name == own.as_bytes() {
+        if name == own.as_bytes() {
             touched.own |= matches!(
                 i32::from(message.kind & 0xff),
                 libc::NFT_MSG_DELTABLE
@@ -88,8 +97,9 @@ fn touched(datagram: &[u8], own: &str, is_own: impl Fn(u32) -> bool) -> Touched 
 pub struct Interest {
     /// Protocol number of the subscriber's routes.
     pub protocol: u8,
-    /// Destination networks of its routes.
-    pub networks: Vec<Ipv4Net>,
+    /// Destination networks of its routes. If all are IPv4, changes of IPv6 are
+    /// ignored; without any, both families count.
+    pub networks: Vec<IpNet>,
     /// Whether an interface with this name is created and deleted regularly. Such
     /// interfaces matter only when they are set down.
     pub comes_and_goes: fn(&str) -> bool,
@@ -104,12 +114,20 @@ pub struct RouteNotices {
 impl RouteNotices {
     /// Subscribes to relevant changes.
     pub fn subscribe(interest: Interest) -> io::Result<Self> {
-        let groups = [
+        let mut groups = vec![
             libc::RTNLGRP_LINK,
             libc::RTNLGRP_IPV4_IFADDR,
             libc::RTNLGRP_IPV4_ROUTE,
             libc::RTNLGRP_IPV4_NETCONF,
         ];
+        let networks = &interest.networks;
+        if networks.is_empty() || networks.iter().any(|net| net.addr().is_ipv6()) {
+            groups.extend([
+                libc::RTNLGRP_IPV6_IFADDR,
+                libc::RTNLGRP_IPV6_ROUTE,
+                libc::RTNLGRP_IPV6_NETCONF,
+            ]);
+        }
         Ok(Self { socket: listen(libc::NETLINK_ROUTE, &groups)?, interest })
     }
 
@@ -160,10 +178,9 @@ fn concerns(message: &Message<'_>, interest: &Interest) -> bool {
             }
             // Another route replaced ours.
             let replaced = i32::from(message.flags) & libc::NLM_F_REPLACE != 0;
-            let to = payload.get(12..).and_then(|rest| attribute(rest, libc::RTA_DST));
-            let to: Option<[u8; 4]> = to.and_then(|bytes| bytes.try_into().ok());
-            let to = to.and_then(|ip| Ipv4Net::new(ip.into(), prefix_length).ok());
-            let inside = |to: Ipv4Net| interest.networks.iter().any(|net| net.contains(&to));
+            let to = payload.get(12..).and_then(|rest| address(rest, libc::RTA_DST));
+            let to = to.and_then(|ip| IpNet::new(ip, prefix_length).ok());
+            let inside = |to: IpNet| interest.networks.iter().any(|net| net.contains(&to));
             !ours && replaced && to.is_some_and(inside)
         }
         // Forwarding was changed for all interfaces.
@@ -218,9 +235,9 @@ mod tests {
             ("an element removed from ours", ours.clone(), (true, false)),
             ("a rule added to ours", on_table(rule, ip, "ours", 1), (false, false)),
             ("the filter table", on_table(rule, ip, "filter", 1), (false, true)),
-            ("of our name in another family", on_table(rule, inet, "ours", 1), (false, true)),
+            ("of our name in another family", on_table(table, inet, "ours", 1), (true, false)),
             ("an element of another's set", on_table(element, inet, "f2b", 1), (false, false)),
-            ("IPv6", on_table(rule, ip6, "filter", 1), (false, false)),
+            ("IPv6", on_table(rule, ip6, "filter", 1), (false, true)),
             ("both", [ours, on_table(rule, ip, "filter", 1)].concat(), (true, true)),
             ("cut short", on_table(rule, ip, "filter", 1)[..18].to_vec(), (false, false)),
         ];

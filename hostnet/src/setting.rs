@@ -36,8 +36,9 @@ impl Setting {
     /// may come from nftables rules, which other programs can write.
     pub fn parse(text: &str) -> Option<Self> {
         let (name, value) = text.split_once('=')?;
-        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-        let safe = name.starts_with("net.") && name.chars().all(plain) && !name.contains("..");
+        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
+        let is_word = |word: &str| !word.is_empty() && word.chars().all(plain);
+        let safe = name.starts_with("net.") && name.split(['.', '/']).all(is_word);
         safe.then(|| Self::new(name, value))
     }
 
@@ -55,11 +56,14 @@ impl Setting {
         if Self::observe(&self.name)?.value == self.value {
             return Ok(false);
         }
+        self.write().map(|()| true)
+    }
+
+    /// Writes the setting, whatever its value is. One of `all` then reaches every
+    /// interface.
+    pub fn write(&self) -> Result<(), SettingError> {
         let path = path_of(&self.name);
-        match fs::write(&path, &self.value) {
-            Ok(()) => Ok(true),
-            Err(source) => Err(SettingError { path, source }),
-        }
+        fs::write(&path, &self.value).map_err(|source| SettingError { path, source })
     }
 }
 
@@ -69,8 +73,10 @@ impl std::fmt::Display for Setting {
     }
 }
 
+/// As in `sysctl`, a slash stands for a dot in the name of an interface.
 fn path_of(name: &str) -> String {
-    format!("/proc/sys/{}", name.replace('.', "/"))
+    let parts: Vec<_> = name.split('.').map(|part| part.replace('/', ".")).collect();
+    format!("/proc/sys/{}", parts.join("/"))
 }
 
 /// Stores earlier settings in `file`, with the current boot and network namespace.
@@ -107,6 +113,8 @@ mod tests {
     fn only_network_settings_are_parsed() {
         let cases = [
             ("net.ipv4.ip_forward=0", true),
+            ("net.ipv6.conf.eth0/100.accept_ra=1", true),
+            ("net.//.kernel.panic=1", false),
             ("kernel.panic=1", false),
             ("net.ipv4.ip_forward", false),
             ("net...kernel.panic=1", false),

@@ -117,6 +117,11 @@ impl Lab {
         if let Some(socket) = socket {
             self.plan.docker_socket = socket.to_owned();
         }
+        self.save()
+    }
+
+    /// Writes the plan to `lab.json`.
+    pub fn save(&self) -> Result<(), LabError> {
         let text = serde_json::to_vec_pretty(&self.plan).map_err(io::Error::from);
         let file = self.plan.dir.join("lab.json");
         doing("write lab.json", text.and_then(|text| fs::write(file, text)))
@@ -203,6 +208,8 @@ impl Lab {
             Role::Master => {
                 command.args(["server", "--api-port", &API_PORT.to_string()]);
                 command.args(["--master-name", &machine.name]);
+                command.args(self.plan.cluster_cidr.map(|cidr| format!("--cluster-cidr={cidr}")));
+                command.args(self.plan.service_cidr.map(|cidr| format!("--service-cidr={cidr}")));
                 if token.is_some() {
                     command.args(["--join", &self.join_url()]);
                 }
@@ -214,7 +221,7 @@ impl Lab {
             }
         }
         doing(format!("make {}", data_dir.display()), fs::create_dir_all(&data_dir))?;
-        command.args(["--node-ip", &machine.address.to_string(), "--data-dir"]).arg(&data_dir);
+        command.args(["--node-ip", &machine.ips().to_string(), "--data-dir"]).arg(&data_dir);
         command.args(["--node-lease-seconds", NODE_LEASE_SECONDS]);
         // As a variable, because every user can see arguments.
         command.env_remove("SKIFF_TOKEN").envs(token.map(|token| ("SKIFF_TOKEN", token)));
@@ -274,7 +281,7 @@ impl Lab {
 
     /// URL of a master, in the lab's network.
     pub fn url(&self, master: &Machine) -> String {
-        format!("https://{}:{API_PORT}", master.address)
+        format!("https://{}", SocketAddr::new(master.address, API_PORT))
     }
 
     /// Log file of a machine's process.

@@ -2,18 +2,17 @@
 //! size, and saved in `DIR/lab.json`.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use skiff_ip::{Cidrs, Family, Ips};
 
 /// The lab's network, which exists only in its namespaces. It differs from the
 /// networks of Docker, Vagrant and home routers.
 const NETWORK: [u8; 2] = [172, 29];
-/// Length of the network's prefix.
-pub const PREFIX_LEN: u8 = 16;
-/// Address of the switch, from which the front proxy connects to the masters.
-pub const SWITCH_ADDRESS: Ipv4Addr = Ipv4Addr::new(NETWORK[0], NETWORK[1], 255, 1);
+/// The same for IPv6.
+const NETWORK_V6: [u16; 3] = [0xfd00, 0x172, 0x29];
 
 /// Maximum number of masters. Larger Raft groups only have more latency.
 pub const MAX_MASTERS: u32 = 5;
@@ -62,10 +61,20 @@ pub struct Machine {
     pub name: String,
     /// Its role.
     pub role: Role,
-    /// Its address on the switch.
-    pub address: Ipv4Addr,
+    /// Its address on the switch, in the primary family.
+    pub address: IpAddr,
+    /// Its other address in a dual-stack lab.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second_address: Option<IpAddr>,
     /// Its network namespace, as `ip netns` lists it.
     pub namespace: String,
+}
+
+impl Machine {
+    /// All its addresses.
+    pub fn ips(&self) -> Ips {
+        Ips::from(self.address).with(self.second_address)
+    }
 }
 
 /// A lab, as saved in `DIR/lab.json`.
@@ -86,6 +95,10 @@ pub struct Plan {
     /// Number of hollow nodes.
     #[serde(default)]
     pub hollow: u32,
+    /// `--cluster-cidr` of the masters.
+    pub cluster_cidr: Option<Cidrs>,
+    /// `--service-cidr` of the masters.
+    pub service_cidr: Option<Cidrs>,
     /// Masters first, then nodes, then the machine of the hollow nodes.
     pub machines: Vec<Machine>,
 }
@@ -130,8 +143,14 @@ impl Plan {
             };
             // The maximum is checked above, so the number fits the last byte.
             let last = u8::try_from(number).unwrap_or(u8::MAX);
-            let address = Ipv4Addr::new(NETWORK[0], NETWORK[1], third, last);
-            Machine { namespace: format!("skiff-{id}-{name}"), name, role, address }
+            let address = address(Family::V4, [third, last]);
+            Machine {
+                namespace: format!("skiff-{id}-{name}"),
+                name,
+                role,
+                address,
+                second_address: None,
+            }
         };
         let machines = (1..=masters)
             .map(|number| machine(Role::Master, number))
@@ -145,8 +164,30 @@ impl Plan {
             port,
             docker_socket: default_docker_socket(),
             hollow,
+            cluster_cidr: None,
+            service_cidr: None,
             machines,
         })
+    }
+
+    /// Sets the cluster's ranges, and gives the machines addresses of their families.
+    pub fn set_ranges(&mut self, cluster_cidr: Cidrs, service_cidr: Cidrs) {
+        (self.cluster_cidr, self.service_cidr) = (Some(cluster_cidr), Some(service_cidr));
+        for machine in &mut self.machines {
+            let host = match machine.address {
+                IpAddr::V4(ip) => [ip.octets()[2], ip.octets()[3]],
+                IpAddr::V6(ip) => [ip.octets()[13], ip.octets()[15]],
+            };
+            machine.address = address(cluster_cidr.family(), host);
+            machine.second_address =
+                cluster_cidr.secondary().map(|net| address(Family::of(net), host));
+        }
+    }
+
+    /// Addresses of the switch, from which the front proxy connects to the masters.
+    pub fn switch_ips(&self) -> Vec<IpAddr> {
+        let families = self.machines.iter().take(1).flat_map(|first| first.ips().families());
+        families.map(|family| address(family, [255, 1])).collect()
     }
 
     /// The machine called `name`.
@@ -189,6 +230,18 @@ impl Plan {
         let place = self.machines.iter().position(|other| other == machine).unwrap_or_default();
         format!("skiffp{place}")
     }
+}
+
+/// Length of the prefix of the lab's network.
+pub fn prefix_len(family: Family) -> u8 {
+    family.pick(16, 64)
+}
+
+/// 172.29.GROUP.NUMBER or fd00:172:29::GROUP:NUMBER.
+fn address(family: Family, [group, number]: [u8; 2]) -> IpAddr {
+    let [a, b, c] = NETWORK_V6;
+    let v6 = Ipv6Addr::new(a, b, c, 0, 0, 0, group.into(), number.into());
+    family.pick(Ipv4Addr::new(NETWORK[0], NETWORK[1], group, number).into(), v6.into())
 }
 
 /// Returns six hex digits that differ between directories (FNV-1a, not for

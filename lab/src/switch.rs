@@ -5,14 +5,16 @@
 
 use std::fs::File;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 
 use futures::TryStreamExt;
+use netlink_packet_route::address::AddressHeaderFlags;
 use rtnetlink::{Handle, LinkBridge, LinkUnspec, LinkVeth};
+use skiff_ip::Family;
 
 use crate::netns;
-use crate::plan::{Machine, PREFIX_LEN, Plan, SWITCH_ADDRESS};
+use crate::plan::{Machine, Plan, prefix_len};
 
 /// Bridge of all machines that are not partitioned.
 const BRIDGE: &str = "skiffbr0";
@@ -23,7 +25,8 @@ const CARD: &str = "eth0";
 /// them.
 pub fn ensure(plan: &Plan) -> io::Result<()> {
     netns::ensure(&plan.switch)?;
-    netns::run_in(&plan.switch, || async {
+    let ips = plan.switch_ips();
+    netns::run_in(&plan.switch, move || async move {
         let handle = connect()?;
         up(&handle, "lo").await?;
         if index(&handle, BRIDGE).await?.is_none() {
@@ -33,8 +36,8 @@ pub fn ensure(plan: &Plan) -> io::Result<()> {
                 .execute()
                 .await
                 .map_err(io::Error::other)?;
-            add_address(&handle, BRIDGE, SWITCH_ADDRESS).await?;
         }
+        ensure_addresses(&handle, BRIDGE, &ips).await?;
         up(&handle, BRIDGE).await
     })?;
     for machine in &plan.machines {
@@ -69,19 +72,18 @@ fn ensure_machine(plan: &Plan, machine: &Machine) -> io::Result<()> {
         set(&handle, moved).await?;
         Ok(true)
     })?;
-    if !wired {
-        return Ok(());
-    }
     let far = format!("{}c", plan.port_name(machine));
-    let address = machine.address;
+    let ips = Vec::from_iter(machine.ips().iter());
     netns::run_in(&machine.namespace, move || async move {
         let handle = connect()?;
         up(&handle, "lo").await?;
-        let index = index(&handle, &far)
-            .await?
-            .ok_or_else(|| io::Error::other("the network card is missing"))?;
-        set(&handle, LinkUnspec::new_with_index(index).name(CARD).build()).await?;
-        add_address(&handle, CARD, address).await?;
+        if wired {
+            let index = index(&handle, &far)
+                .await?
+                .ok_or_else(|| io::Error::other("the network card is missing"))?;
+            set(&handle, LinkUnspec::new_with_index(index).name(CARD).build()).await?;
+        }
+        ensure_addresses(&handle, CARD, &ips).await?;
         up(&handle, CARD).await
     })
 }
@@ -163,13 +165,21 @@ async fn up(handle: &Handle, name: &str) -> io::Result<()> {
     set(handle, LinkUnspec::new_with_name(name).up().build()).await
 }
 
-async fn add_address(handle: &Handle, name: &str, address: Ipv4Addr) -> io::Result<()> {
+async fn ensure_addresses(handle: &Handle, name: &str, ips: &[IpAddr]) -> io::Result<()> {
     let index =
         index(handle, name).await?.ok_or_else(|| io::Error::other(format!("{name} is missing")))?;
-    handle
-        .address()
-        .add(index, IpAddr::V4(address), PREFIX_LEN)
-        .execute()
-        .await
-        .map_err(io::Error::other)
+    for ip in ips {
+        if ip.is_ipv6() {
+            // Like an IPv4 address, it works at once and outlasts a link that goes down.
+            for (key, value) in
+                [("disable_ipv6", "0"), ("accept_dad", "0"), ("keep_addr_on_down", "1")]
+            {
+                std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/{key}"), value)?;
+            }
+        }
+        let mut request = handle.address().add(index, *ip, prefix_len(Family::of(*ip))).replace();
+        request.message_mut().header.flags.set(AddressHeaderFlags::Nodad, ip.is_ipv6());
+        request.execute().await.map_err(io::Error::other)?;
+    }
+    Ok(())
 }

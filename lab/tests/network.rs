@@ -23,7 +23,7 @@ fn pings(plan: &Plan, from: &str, to: &str) -> bool {
     let (from, to) = (plan.machine(from).unwrap(), plan.machine(to).unwrap());
     // A refused connection proves that packets pass in both directions;
     // otherwise the attempt times out.
-    let address = std::net::SocketAddr::new(to.address.into(), 9);
+    let address = std::net::SocketAddr::new(to.address, 9);
     netns::run_in(&from.namespace, move || async move {
         let attempt = tokio::net::TcpStream::connect(address);
         Ok(match tokio::time::timeout(std::time::Duration::from_millis(700), attempt).await {

@@ -3,6 +3,9 @@
 //! ```text
 //! 10.96.0.0/16 dev lo proto 116 scope link src NODE_IP
 //! net.ipv4.conf.all.route_localnet = 1
+//!
+//! fd00:10:96::/112 dev eth0 proto 116 src NODE_IP
+//! local fd73:6b69:6666::1 dev lo proto 116
 //! ```
 //!
 //! **The route.** When a local process connects to a VIP, the kernel routes the packet
@@ -11,32 +14,33 @@
 //! machine if it is not translated. Over `lo` the packet is always routable and gets
 //! the node's address. After the translation it is routed again; without one the output
 //! filter rejects it. (`unreachable` would fail the connection before any hook sees the
-//! packet.)
+//! packet.) IPv6 treats a route over `lo` as `unreachable`, so its route uses the
+//! interface with the node's address, without a gateway.
 //!
 //! Other programs can remove both: systemd-networkd, `ip route flush`, or the removal
 //! of an address with its routes. Netlink reports that, and the route is restored.
 //!
 //! **The setting** allows the kernel to route 127.0.0.0/8 on other interfaces than
-//! `lo`; see [`crate::rules::base`] for the reason and the guard rules.
+//! `lo`; see [`crate::rules::base`] for the reason and the guard rules. In IPv6 the
+//! `local` route has its role.
 
 use std::io;
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::TryStreamExt;
-use ipnet::Ipv4Net;
-use rtnetlink::packet_route::AddressFamily;
+use ipnet::IpNet;
+use rtnetlink::Handle;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope,
+    RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
-use rtnetlink::{Handle, RouteMessageBuilder};
 use skiff_client::chain;
-use skiff_hostnet::nft;
 use skiff_hostnet::notices::{Interest, RouteNotices};
 use skiff_hostnet::pace::Pace;
 use skiff_hostnet::setting::{Setting, SettingError, note_former, noted_former};
+use skiff_hostnet::{local, nft, route};
+use skiff_ip::{Cidrs, Family, Ips};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -80,34 +84,56 @@ fn connect() -> Result<Handle, HostError> {
     Ok(handle)
 }
 
-/// Adds the route to the service range.
-pub async fn ensure_service_route(
-    service_cidr: Ipv4Net,
-    node_ip: Ipv4Addr,
-) -> Result<(), HostError> {
+/// Adds the missing routes for one service range. Returns whether any was missing.
+/// Does nothing while the node's address is missing; netlink reports when it returns.
+pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, HostError> {
     let handle = connect()?;
-    let route = RouteMessageBuilder::<Ipv4Addr>::new()
-        .destination_prefix(service_cidr.network(), service_cidr.prefix_len())
-        .output_interface(LOOPBACK)
-        .pref_source(node_ip)
-        .scope(RouteScope::Link)
-        .protocol(RouteProtocol::Other(ROUTE_PROTOCOL))
-        .build();
-    let laid = handle.route().add(route).replace().execute().await;
-    laid.map_err(|source| HostError::Route { action: "lay", source })
+    let observed = observe_routes(&handle, Family::of(service_cidr)).await?;
+    let mut missing = desired_routes(service_cidr, node_ips).map_err(HostError::Socket)?;
+    missing.retain(|desired| {
+        !observed.iter().any(|route| {
+            route::destination(route) == route::destination(desired)
+                && desired.attributes.iter().all(|wanted| route.attributes.contains(wanted))
+        })
+    });
+    for route in &missing {
+        let added = handle.route().add(route.clone()).replace().execute().await;
+        added.map_err(|source| HostError::Route { action: "add", source })?;
+    }
+    Ok(!missing.is_empty())
 }
 
-/// Restores the route to the service range until cancelled.
-pub async fn keep_service_route(
-    service_cidr: Ipv4Net,
-    node_ip: Ipv4Addr,
+fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMessage>> {
+    let family = Family::of(service_cidr);
+    let to = |network, link| route::to(network, None, ROUTE_PROTOCOL).output_interface(link);
+    let mut routes = Vec::new();
+    if family == Family::V6 {
+        routes.push(to(local::loopback(family), LOOPBACK).kind(RouteType::Local).build());
+    }
+    let source = node_ips.get(family);
+    if let Some(uplink) = local::interface_with(source.unwrap_or(node_ips.primary()))? {
+        let link = match family {
+            Family::V4 => LOOPBACK,
+            Family::V6 => nix::net::if_::if_nametoindex(uplink.as_str())?,
+        };
+        let mut route = to(service_cidr, link).scope(RouteScope::Link).build();
+        route.attributes.extend(source.map(|ip| RouteAttribute::PrefSource(ip.into())));
+        routes.push(route);
+    }
+    Ok(routes)
+}
+
+/// Restores the routes of the service ranges until cancelled.
+pub async fn keep_routes(
+    service_cidr: Cidrs,
+    node_ips: Ips,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    // The route uses the loopback, so other interfaces are irrelevant.
+    // The interfaces of pods and containers are irrelevant.
     let interest = Interest {
         protocol: ROUTE_PROTOCOL,
-        networks: vec![service_cidr],
-        comes_and_goes: |name| name != "lo",
+        networks: service_cidr.iter().collect(),
+        comes_and_goes: |name| name.starts_with("skiff") || name.starts_with("veth"),
     };
     let mut notices = RouteNotices::subscribe(interest).context("cannot listen for routes")?;
     let mut pace = Pace::new("the route to the service range");
@@ -125,55 +151,33 @@ pub async fn keep_service_route(
             }
             () = sleep_until(due) => due = None,
         }
-        match mend_service_route(service_cidr, node_ip).await {
-            Ok(false) => {}
-            Ok(true) => pace.repaired(Instant::now()),
-            Err(err) => {
-                warn!(error = chain(&err), "this host has no way to service addresses");
-                due = Some(Instant::now() + RETRY_DELAY);
+        let mut repaired = false;
+        for range in service_cidr.iter() {
+            match ensure_routes(range, node_ips).await {
+                Ok(missing) => repaired |= missing,
+                Err(err) => {
+                    warn!(error = chain(&err), %range, "this host has no way to service addresses");
+                    due = Some(Instant::now() + RETRY_DELAY);
+                }
             }
+        }
+        if repaired {
+            pace.repaired(Instant::now());
         }
     }
 }
 
-/// Restores a missing route. Returns whether it was missing. This fails while its
-/// source address is missing, and netlink reports when that returns.
-async fn mend_service_route(service_cidr: Ipv4Net, node_ip: Ipv4Addr) -> Result<bool, HostError> {
-    let handle = connect()?;
-    let is_it = |route: &RouteMessage| {
-        let has = |wanted: &RouteAttribute| route.attributes.contains(wanted);
-        route.header.destination_prefix_length == service_cidr.prefix_len()
-            && has(&RouteAttribute::Destination(RouteAddress::Inet(service_cidr.network())))
-            && has(&RouteAttribute::PrefSource(RouteAddress::Inet(node_ip)))
-    };
-    if observe_routes(&handle).await?.iter().any(is_it) {
-        return Ok(false);
-    }
-    if !has_address(node_ip)? {
-        return Ok(false);
-    }
-    ensure_service_route(service_cidr, node_ip).await?;
-    Ok(true)
-}
-
-fn has_address(wanted: Ipv4Addr) -> Result<bool, HostError> {
-    let all = nix::ifaddrs::getifaddrs().map_err(|errno| HostError::Socket(errno.into()))?;
-    let mut ips = all.filter_map(|one| Some(one.address?.as_sockaddr_in()?.ip()));
-    Ok(ips.any(|ip| ip == wanted))
-}
-
-async fn observe_routes(handle: &Handle) -> Result<Vec<RouteMessage>, HostError> {
-    let every = RouteMessageBuilder::<Ipv4Addr>::new().build();
+async fn observe_routes(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, HostError> {
     let routes: Vec<RouteMessage> = handle
         .route()
-        .get(every)
+        .get(route::every(family))
         .execute()
         .try_collect()
         .await
         .map_err(|source| HostError::Route { action: "look for", source })?;
     let is_ours = |route: &RouteMessage| {
         route.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
-            && route.header.address_family == AddressFamily::Inet
+            && route::destination(route).map(Family::of) == Some(family)
     };
     Ok(routes.into_iter().filter(is_ours).collect())
 }
@@ -181,9 +185,11 @@ async fn observe_routes(handle: &Handle) -> Result<Vec<RouteMessage>, HostError>
 /// Removes our routes.
 pub async fn remove_service_routes() -> Result<(), HostError> {
     let handle = connect()?;
-    for route in observe_routes(&handle).await? {
-        let removed = handle.route().del(route).execute().await;
-        removed.map_err(|source| HostError::Route { action: "remove", source })?;
+    for family in Family::ALL {
+        for route in observe_routes(&handle, family).await? {
+            let removed = handle.route().del(route).execute().await;
+            removed.map_err(|source| HostError::Route { action: "remove", source })?;
+        }
     }
     Ok(())
 }

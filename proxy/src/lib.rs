@@ -1,15 +1,16 @@
 //! Service proxy with nftables, and cluster DNS.
 //!
-//! Reads Services and EndpointSlices, one watch each. Writes nothing to the
-//! API. Owns, in the network namespace it runs in: the nftables table
-//! `ip skiff-proxy`, the route to the service range (protocol 116), and a DNS
-//! server on the loopback behind the cluster's DNS address.
+//! Reads Services, EndpointSlices and the labels of its Node, one watch each. Writes
+//! nothing to the API. Owns, in the network namespace it runs in: an nftables table
+//! `skiff-proxy` and a route to the service range (protocol 116) for each IP family, a
+//! DNS server on the loopback behind the cluster's DNS address, and the health check
+//! node ports.
 //!
 //! In reading order: [`view`] caches Services and endpoints; [`rules`] converts them to
 //! a ruleset, `applied` computes the difference to the current one, and [`sync`]
 //! applies it; [`dns`] answers queries from the same view.
 //!
-//! Left out: IPv6, health check node ports, topology hints, and requests to Docker.
+//! Left out: requests to Docker.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -23,22 +24,24 @@ pub mod sync;
 pub mod host;
 
 pub mod dns;
+mod health;
 mod watch;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock};
 
 use anyhow::Context as _;
-use ipnet::Ipv4Net;
 use kube::Client;
 use serde_json::json;
 use skiff_hostnet::nft;
+use skiff_ip::{Cidrs, Family, Ips};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use dns::DnsServer;
 use dns::answer::Zone;
+use health::HealthChecks;
 use rules::TABLE;
 use rules::base::BaseConfig;
 use rules::service::NodeContext;
@@ -50,12 +53,12 @@ use view::View;
 pub struct Config {
     /// This node's name, which identifies local endpoints.
     pub node_name: String,
-    /// This node's addresses, the InternalIP first.
-    pub node_ips: Vec<IpAddr>,
+    /// This node's InternalIPs.
+    pub node_ips: Ips,
     /// The network all pods live in (default 10.244.0.0/16).
-    pub cluster_cidr: Ipv4Net,
+    pub cluster_cidr: Cidrs,
     /// The network all cluster IPs come from (default 10.96.0.0/16).
-    pub service_cidr: Ipv4Net,
+    pub service_cidr: Cidrs,
     /// The cluster's DNS address (default 10.96.0.10).
     pub cluster_dns: IpAddr,
     /// The cluster's domain (default `cluster.local`).
@@ -76,38 +79,19 @@ pub async fn run(
     ready: tokio::sync::watch::Sender<bool>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let is_v4 = |ip: &IpAddr| match ip {
-        IpAddr::V4(ip) => Some(*ip),
-        IpAddr::V6(_) => None,
-    };
-    let node_ip = config.node_ips.iter().find_map(is_v4).context("the node has no IPv4 address")?;
-    let cluster_dns = is_v4(&config.cluster_dns).context("cluster DNS has no IPv4 address")?;
-
     let view = Arc::new(RwLock::new(View::default()));
-    let zone =
-        Zone::new(&config.cluster_domain, cluster_dns, config.cluster_cidr, config.service_cidr);
-    let server =
-        DnsServer::bind(zone, Arc::clone(&view)).await.context("cannot start the DNS server")?;
-    let base = BaseConfig {
-        cluster_cidr: config.cluster_cidr,
-        service_cidr: config.service_cidr,
-        cluster_dns,
-        dns_server: server.address(),
-        saved: host::former_settings(&config.data_dir).await?,
-    };
-    let node = NodeContext {
-        node_name: config.node_name,
-        ips: config.node_ips.iter().filter_map(is_v4).collect(),
-        cluster_cidr: config.cluster_cidr,
-        service_cidr: config.service_cidr,
-        cluster_dns,
-        agent_port: config.agent_port,
-    };
-    let rules = Rules::new(base, node);
-    rules.apply_base().await.context("cannot load the proxy's rules")?;
-    // The table that was just loaded has the guard rules for this setting.
-    host::open_loopback()?;
-    host::ensure_service_route(config.service_cidr, node_ip).await?;
+    let zone = Zone::new(
+        &config.cluster_domain,
+        config.cluster_dns,
+        config.cluster_cidr,
+        config.service_cidr,
+    );
+    let server = DnsServer::bind(zone, Arc::clone(&view)).context("cannot start the DNS server")?;
+    let mut tables = Vec::new();
+    for family in config.service_cidr.families() {
+        tables.push(start_family(&config, family, server.address()).await?);
+    }
+    let health = HealthChecks::new(&config.node_name, config.service_cidr);
     info!(service_cidr = %config.service_cidr, dns = %server.address(), "proxy started");
 
     // If one part ends, all end: a node without DNS or without updates should restart.
@@ -118,12 +102,14 @@ pub async fn run(
         ended
     };
     let packets = async {
-        let ended = watch::run(rules, view, client, ready, cancel.clone()).await;
+        let ended =
+            watch::run(&config.node_name, tables, health, view, client, ready, cancel.clone())
+                .await;
         cancel.cancel();
         ended
     };
     let route = async {
-        let kept = host::keep_service_route(config.service_cidr, node_ip, cancel.clone()).await;
+        let kept = host::keep_routes(config.service_cidr, config.node_ips, cancel.clone()).await;
         cancel.cancel();
         kept
     };
@@ -131,7 +117,43 @@ pub async fn run(
     names.and(packets).and(route)
 }
 
-/// Removes the table and the route, and restores the kernel settings from before the
+/// Loads the base rules and adds the routes of one IP family.
+async fn start_family(
+    config: &Config,
+    family: Family,
+    dns_server: SocketAddr,
+) -> anyhow::Result<Rules> {
+    let ranges = config.cluster_cidr.get(family).zip(config.service_cidr.get(family));
+    let (cluster_cidr, service_cidr) = ranges
+        .with_context(|| format!("the cluster has {family} services but no {family} pods"))?;
+    let saved = match family {
+        Family::V4 => host::former_settings(&config.data_dir).await?,
+        Family::V6 => Vec::new(),
+    };
+    let cluster_dns = config.cluster_dns;
+    let base = BaseConfig { cluster_cidr, service_cidr, cluster_dns, dns_server, saved };
+    let node = NodeContext {
+        node_name: config.node_name.clone(),
+        zone: None,
+        ips: config.node_ips.iter().collect(),
+        cluster_cidr,
+        service_cidr,
+        cluster_dns,
+        agent_port: config.agent_port,
+    };
+    let rules = Rules::new(base, node);
+    rules.apply_base().await.context("cannot load the proxy's rules")?;
+    let routed = host::ensure_routes(service_cidr, config.node_ips).await;
+    // An IPv6 route fails during duplicate address detection; `keep_routes` retries.
+    if family == Family::V4 {
+        routed?;
+        // The table that was just loaded has the guard rules for this setting.
+        host::open_loopback()?;
+    }
+    Ok(rules)
+}
+
+/// Removes the tables and the routes, and restores the kernel settings from before the
 /// proxy with this data directory. Does nothing if they are missing.
 pub async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     let route = host::remove_service_routes().await.context("the service route stays");
@@ -141,9 +163,11 @@ pub async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
 
 async fn remove_rules(data_dir: &Path) -> anyhow::Result<()> {
     host::restore_settings(data_dir).await?;
-    if nft::observe(&["list", "chain", "ip", TABLE, "saved"]).await?.is_none() {
-        return Ok(());
+    for family in Family::ALL.map(Family::nft) {
+        if nft::observe(&["list", "chain", family, TABLE, "saved"]).await?.is_some() {
+            nft::apply(vec![json!({"delete": {"table": {"family": family, "name": TABLE}}})])
+                .await?;
+        }
     }
-    let table = json!({"delete": {"table": {"family": "ip", "name": TABLE}}});
-    nft::apply(vec![table]).await.map_err(Into::into)
+    Ok(())
 }

@@ -10,6 +10,7 @@ use std::sync::{PoisonError, RwLock};
 use skiff_client::chain;
 use skiff_hostnet::flows::{self, Judged};
 use skiff_hostnet::nft::{self, NftError};
+use skiff_ip::Family;
 use tracing::{debug, warn};
 
 use crate::applied::{Applied, judge_all, plan_all};
@@ -18,7 +19,7 @@ use crate::rules::service::NodeContext;
 use crate::rules::{Chain, Fragment, SetType, TABLE, plan_changes, plan_reload, plan_replacement};
 use crate::view::{ObjectName, View};
 
-/// The desired table and the last applied one.
+/// The desired table of one IP family and the last applied one.
 #[derive(Debug)]
 pub struct Rules {
     base: BaseConfig,
@@ -44,6 +45,19 @@ impl Rules {
         self.applied.is_none()
     }
 
+    /// The IP family of the table.
+    pub fn family(&self) -> Family {
+        self.node.family()
+    }
+
+    /// Sets the node's zone. A change makes the next pass load everything.
+    pub fn set_zone(&mut self, zone: Option<String>) {
+        if self.node.zone != zone {
+            self.node.zone = zone;
+            self.distrust();
+        }
+    }
+
     /// Makes the next pass load everything.
     pub fn distrust(&mut self) {
         self.applied = None;
@@ -53,16 +67,17 @@ impl Rules {
     /// are rejected. A table from an earlier run stays in place; only its rules for the
     /// DNS server are updated.
     pub async fn apply_base(&self) -> Result<(), NftError> {
+        let family = self.node.family();
         let base = plan_base(&self.base);
-        if nft::observe(&["list", "chain", "ip", TABLE, "dns"]).await?.is_none() {
-            return nft::apply(plan_replacement(&base)).await;
+        if nft::observe(&["list", "chain", family.nft(), TABLE, "dns"]).await?.is_none() {
+            return nft::apply(plan_replacement(family, &base)).await;
         }
         let only_dns = |rules| Fragment {
             chains: BTreeMap::from([("dns".to_owned(), rules)]),
             ..Fragment::default()
         };
         let desired = only_dns(base.chains.get("dns").cloned().unwrap_or_default());
-        nft::apply(plan_changes(&only_dns(Chain::default()), &desired)).await
+        nft::apply(plan_changes(family, &only_dns(Chain::default()), &desired)).await
     }
 
     /// Applies changes of the services in `dirty`, or loads everything if the current
@@ -83,32 +98,34 @@ impl Rules {
             }
             None => {
                 let (whole, applied) = plan_all(&lock(), &self.base, &self.node);
-                load(&whole).await?;
+                load(self.node.family(), &whole).await?;
                 (applied, judge_all(&whole, &self.node))
             }
         };
         self.applied = Some(applied);
-        forget(judged).await;
+        forget(self.node.family(), judged).await;
         Ok(())
     }
 }
 
 /// Loads the whole table. Session affinity from an earlier table is kept.
-async fn load(whole: &Fragment) -> Result<(), NftError> {
+async fn load(family: Family, whole: &Fragment) -> Result<(), NftError> {
     let remembers = whole.sets.values().any(|set| matches!(set, SetType::Clients(_)));
-    if remembers && let Some(earlier) = nft::observe(&["-t", "list", "table", "ip", TABLE]).await? {
-        match nft::apply(plan_reload(whole, &earlier)).await {
+    if remembers
+        && let Some(earlier) = nft::observe(&["-t", "list", "table", family.nft(), TABLE]).await?
+    {
+        match nft::apply(plan_reload(family, whole, &earlier)).await {
             Ok(()) => return Ok(()),
             // For example a set of an earlier version with another type.
             Err(err) => warn!(error = chain(&err), "session affinity is reset"),
         }
     }
-    nft::apply(plan_replacement(whole)).await
+    nft::apply(plan_replacement(family, whole)).await
 }
 
 /// Best effort: a remaining flow only costs its client a time-out.
-async fn forget(judged: Judged) {
-    match flows::forget(judged).await {
+async fn forget(family: Family, judged: Judged) {
+    match flows::forget(family, judged).await {
         Ok(0) => {}
         Ok(count) => debug!(count, "deleted outdated UDP flows"),
         Err(err) => warn!(error = chain(&err), "cannot delete outdated UDP flows"),

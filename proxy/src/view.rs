@@ -6,10 +6,14 @@
 //! the status, affect none.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1 as discovery;
+use skiff_ip::Family;
+
+const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 /// Namespace and name of an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -84,15 +88,21 @@ pub struct Service {
     /// port, the older one gets it.
     pub created_at: i64,
     /// `clusterIPs`; empty for headless and ExternalName.
-    pub cluster_ips: Vec<Ipv4Addr>,
+    pub cluster_ips: Vec<IpAddr>,
     /// `clusterIP: None`.
     pub headless: bool,
     /// The CNAME's target of an ExternalName service.
     pub external_name: Option<String>,
     /// Its ports.
     pub ports: Vec<ServicePort>,
-    /// `externalIPs` and the load balancer's ingress addresses.
-    pub external_ips: BTreeSet<Ipv4Addr>,
+    /// `externalIPs`.
+    pub external_ips: BTreeSet<IpAddr>,
+    /// The load balancer's ingress addresses.
+    pub balancer_ips: BTreeSet<IpAddr>,
+    /// The clients that may use `balancer_ips`; `None` for all.
+    pub source_ranges: Option<Vec<IpNet>>,
+    /// `healthCheckNodePort`.
+    pub health_check_port: Option<u16>,
     /// Session affinity time-out in seconds.
     pub affinity_seconds: Option<u32>,
     /// `internalTrafficPolicy: Local`.
@@ -103,6 +113,22 @@ pub struct Service {
     pub publish_not_ready: bool,
     /// Another proxy serves it; this one only answers its DNS name.
     pub foreign_proxy: bool,
+}
+
+impl Service {
+    /// Whether it is served in this family, which its cluster IPs decide.
+    pub fn has_family(&self, family: Family) -> bool {
+        self.cluster_ips.is_empty() || self.cluster_ips.iter().any(|ip| Family::of(*ip) == family)
+    }
+}
+
+/// Topology hints: the clients that should use an endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Hints {
+    /// `forZones`.
+    pub zones: Vec<String>,
+    /// `forNodes`.
+    pub nodes: Vec<String>,
 }
 
 /// An endpoint with its state.
@@ -120,6 +146,8 @@ pub struct Endpoint {
     pub node: Option<String>,
     /// Its host name within a headless service.
     pub hostname: Option<String>,
+    /// Its topology hints; boxed, because most endpoints have none.
+    pub hints: Option<Box<Hints>>,
 }
 
 /// An EndpointSlice.
@@ -147,7 +175,7 @@ pub struct View {
     /// The service of each slice, which may change with the slice's label.
     owners: BTreeMap<ObjectName, ObjectName>,
     /// The services at each cluster IP, for reverse lookups.
-    by_cluster_ip: BTreeMap<Ipv4Addr, ObjectName>,
+    by_cluster_ip: BTreeMap<IpAddr, ObjectName>,
     /// The headless services with an endpoint at each address.
     by_endpoint_ip: BTreeMap<IpAddr, BTreeMap<ObjectName, u32>>,
     /// Number of services by namespace.
@@ -166,7 +194,7 @@ impl View {
     }
 
     /// The service that has this cluster IP.
-    pub fn at_cluster_ip(&self, ip: Ipv4Addr) -> Option<&ObjectName> {
+    pub fn at_cluster_ip(&self, ip: IpAddr) -> Option<&ObjectName> {
         self.by_cluster_ip.get(&ip)
     }
 
@@ -292,7 +320,7 @@ impl View {
     }
 }
 
-/// Extracts the used fields of a Service. Skips addresses other than IPv4.
+/// Extracts the used fields of a Service.
 pub fn read_service(service: &core::Service) -> Service {
     let Some(spec) = &service.spec else { return Service::default() };
     let type_ = spec.type_.as_deref().unwrap_or("ClusterIP");
@@ -300,7 +328,7 @@ pub fn read_service(service: &core::Service) -> Service {
         return Service { external_name: spec.external_name.clone(), ..Service::default() };
     }
     let cluster_ip = spec.cluster_ip.iter();
-    let cluster_ips: BTreeSet<Ipv4Addr> = spec
+    let cluster_ips: BTreeSet<IpAddr> = spec
         .cluster_ips
         .iter()
         .flatten()
@@ -316,7 +344,8 @@ pub fn read_service(service: &core::Service) -> Service {
         .flatten()
         // `Proxy` means that packets must pass the load balancer.
         .filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"))
-        .filter_map(|ingress| ingress.ip.as_ref());
+        .filter(|ingress| has_all_ports(ingress, spec))
+        .filter_map(|ingress| ingress.ip.as_ref()?.parse().ok());
     let timeout = spec
         .session_affinity_config
         .as_ref()
@@ -331,13 +360,13 @@ pub fn read_service(service: &core::Service) -> Service {
         cluster_ips: cluster_ips.into_iter().collect(),
         external_name: None,
         ports: spec.ports.iter().flatten().filter_map(read_service_port).collect(),
-        external_ips: spec
-            .external_ips
-            .iter()
-            .flatten()
-            .chain(ingress)
-            .filter_map(|ip| ip.parse().ok())
-            .collect(),
+        external_ips: spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok()).collect(),
+        balancer_ips: ingress.filter(|_| type_ == "LoadBalancer").collect(),
+        source_ranges: read_source_ranges(service, spec),
+        health_check_port: spec
+            .health_check_node_port
+            .and_then(|port| u16::try_from(port).ok())
+            .filter(|port| *port != 0),
         affinity_seconds: sticky
             .then(|| timeout.and_then(|seconds| u32::try_from(seconds).ok()).unwrap_or(10_800)),
         internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
@@ -346,6 +375,27 @@ pub fn read_service(service: &core::Service) -> Service {
         foreign_proxy: labels
             .is_some_and(|labels| labels.contains_key("service.kubernetes.io/service-proxy-name")),
     }
+}
+
+/// Whether an address was granted for the current ports. It may be a node's own, so a
+/// changed port must wait for the controller. An entry without ports has all.
+fn has_all_ports(ingress: &core::LoadBalancerIngress, spec: &core::ServiceSpec) -> bool {
+    let granted: BTreeSet<_> =
+        ingress.ports.iter().flatten().map(|port| (port.port, port.protocol.as_str())).collect();
+    let is_granted = |port: &core::ServicePort| {
+        granted.contains(&(port.port, port.protocol.as_deref().unwrap_or("TCP")))
+    };
+    granted.is_empty() || spec.ports.iter().flatten().all(is_granted)
+}
+
+/// `loadBalancerSourceRanges`, or the older annotation. An invalid range admits nobody.
+fn read_source_ranges(service: &core::Service, spec: &core::ServiceSpec) -> Option<Vec<IpNet>> {
+    let ranges = match spec.load_balancer_source_ranges.as_deref().unwrap_or_default() {
+        [] => service.metadata.annotations.as_ref()?.get(SOURCE_RANGES)?.clone(),
+        ranges => ranges.join(","),
+    };
+    let parsed = ranges.split(',').filter_map(|range| range.trim().parse().ok());
+    (!ranges.trim().is_empty()).then(|| parsed.collect())
 }
 
 fn read_service_port(port: &core::ServicePort) -> Option<ServicePort> {
@@ -382,6 +432,12 @@ fn read_endpoint(endpoint: &discovery::Endpoint) -> Endpoint {
         terminating: conditions.and_then(|conditions| conditions.terminating).unwrap_or(false),
         node: endpoint.node_name.clone(),
         hostname: endpoint.hostname.clone(),
+        hints: endpoint.hints.as_ref().map(|hints| {
+            Box::new(Hints {
+                zones: hints.for_zones.iter().flatten().map(|zone| zone.name.clone()).collect(),
+                nodes: hints.for_nodes.iter().flatten().map(|node| node.name.clone()).collect(),
+            })
+        }),
     }
 }
 
@@ -397,6 +453,7 @@ mod tests {
             terminating: false,
             node: None,
             hostname: None,
+            hints: None,
         };
         Slice { ports: BTreeMap::new(), endpoints: vec![endpoint] }
     }
@@ -440,15 +497,14 @@ mod tests {
             },
             "status": {"loadBalancer": {"ingress": [
                 {"ip": "192.0.2.8"}, {"ip": "192.0.2.9", "ipMode": "Proxy"},
+                {"ip": "192.0.2.10", "ports": [{"port": 80, "protocol": "TCP"}]},
             ]}},
         }))
         .unwrap();
         let read = read_service(&service);
-        assert_eq!(read.cluster_ips, [Ipv4Addr::new(10, 96, 0, 7)]);
-        assert_eq!(
-            read.external_ips,
-            BTreeSet::from([[192, 0, 2, 7], [192, 0, 2, 8]].map(Into::into))
-        );
+        assert_eq!(read.cluster_ips, [IpAddr::from([10, 96, 0, 7])]);
+        assert_eq!(read.external_ips, BTreeSet::from([[192, 0, 2, 7].into()]));
+        assert_eq!(read.balancer_ips, BTreeSet::from([[192, 0, 2, 8].into()]));
         assert_eq!(read.affinity_seconds, Some(10_800));
         assert!(read.external_local && !read.internal_local);
         let ports: Vec<_> = read.ports.iter().map(|p| (p.protocol, p.port, p.node_port)).collect();

@@ -12,20 +12,25 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::future::join_all;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::core::PartialObjectMeta;
 use kube::runtime::watcher::{self, Event};
 use kube::{Client, ResourceExt};
 use serde::de::DeserializeOwned;
 use skiff_client::{Api, chain};
+use skiff_hostnet::nft::NftError;
 use skiff_hostnet::notices::TableNotices;
 use skiff_hostnet::pace::Pace;
+use skiff_ip::Family;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::health::HealthChecks;
 use crate::host::{self, QUIET, sleep_until};
 use crate::rules::TABLE;
 use crate::sync::Rules;
@@ -39,7 +44,11 @@ const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum number of events in a batch.
 const BATCH: usize = 4096;
 
+/// Label of a node with its zone.
+const ZONE: &str = "topology.kubernetes.io/zone";
+
 enum Change {
+    Node(Box<Event<PartialObjectMeta<Node>>>),
     Service(Box<Event<Service>>),
     Slice(Box<Event<EndpointSlice>>),
 }
@@ -58,6 +67,7 @@ struct Intake {
     services: Listing,
     slices: Listing,
     dirty: BTreeSet<ObjectName>,
+    zone: Option<String>,
 }
 
 impl Intake {
@@ -65,6 +75,11 @@ impl Intake {
         let view = Arc::clone(&self.view);
         let mut view = view.write().unwrap_or_else(PoisonError::into_inner);
         match change {
+            Change::Node(event) => {
+                if let Event::Apply(node) | Event::InitApply(node) = *event {
+                    self.zone = node.labels().get(ZONE).cloned();
+                }
+            }
             Change::Service(event) => self.take_service(&mut view, *event),
             Change::Slice(event) => self.take_slice(&mut view, *event),
         }
@@ -134,21 +149,29 @@ fn name_of<K: kube::Resource>(object: &K) -> ObjectName {
 
 /// Runs until cancelled.
 pub(crate) async fn run(
-    mut rules: Rules,
+    node_name: &str,
+    mut tables: Vec<Rules>,
+    mut health: HealthChecks,
     view: Arc<RwLock<View>>,
     client: Client,
     ready: tokio::sync::watch::Sender<bool>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let services = watch(client.clone(), Change::Service);
-    let slices = watch(client, Change::Slice);
-    let mut batches = Box::pin(stream::select(services, slices).ready_chunks(BATCH));
+    let all = watcher::Config::default;
+    let node =
+        watch(client.clone(), all().fields(&format!("metadata.name={node_name}")), Change::Node);
+    let services = watch(client.clone(), all(), Change::Service);
+    let slices = watch(client, all(), Change::Slice);
+    let changes = stream::select(node, stream::select(services, slices));
+    let mut batches = Box::pin(changes.ready_chunks(BATCH));
+    let has_ipv4 = tables.iter().any(|rules| rules.family() == Family::V4);
 
     let mut intake = Intake {
         view: Arc::clone(&view),
         services: Listing::default(),
         slices: Listing::default(),
         dirty: BTreeSet::new(),
+        zone: None,
     };
     let mut notices = TableNotices::subscribe(TABLE).context("cannot listen for changed tables")?;
     let mut pace = Pace::new("rules of table skiff-proxy");
@@ -169,6 +192,7 @@ pub(crate) async fn run(
                         Err(err) => warn!(error = chain(&err), "a watch broke, will resume"),
                     }
                 }
+                tables.iter_mut().for_each(|rules| rules.set_zone(intake.zone.clone()));
             }
             touched = notices.changed() => {
                 if !touched.context("the kernel no longer tells of changed tables")?.own {
@@ -176,33 +200,41 @@ pub(crate) async fn run(
                 }
                 // The guard rules may be missing, so the setting that needs them is
                 // reverted first.
-                host::close_loopback()?;
-                rules.distrust();
+                if has_ipv4 {
+                    host::close_loopback()?;
+                }
+                tables.iter_mut().for_each(Rules::distrust);
                 removed = true;
                 let now = Instant::now();
                 not_before = not_before.max(Some(pace.next(now).max(now + QUIET)));
             }
             () = sleep_until(not_before) => not_before = None,
         }
-        let wanted = intake.is_complete() && (!intake.dirty.is_empty() || rules.is_stale());
+        let wanted = intake.is_complete()
+            && (!intake.dirty.is_empty() || tables.iter().any(Rules::is_stale));
         if not_before.is_some() || !(wanted || removed) {
             continue;
         }
         let started = Instant::now();
-        let applied = match intake.is_complete() {
-            true => rules.apply(&view, std::mem::take(&mut intake.dirty)).await,
-            false => rules.apply_base().await,
-        };
+        let dirty = intake.is_complete().then(|| std::mem::take(&mut intake.dirty));
+        // Concurrently, so that one family does not wait for the other's `nft` to exit.
+        let passes = tables.iter_mut().map(|rules| apply(rules, &view, dirty.clone()));
+        let applied: Result<(), _> =
+            join_all(passes.collect::<Vec<_>>()).await.into_iter().collect();
+        // After the rules, so that a load balancer sends no packet before they exist.
+        health.update(&view.read().unwrap_or_else(PoisonError::into_inner), dirty.iter().flatten());
         if let Err(err) = applied {
             warn!(error = chain(&err), "cannot apply the rules, will load them all again");
-            rules.distrust();
+            tables.iter_mut().for_each(Rules::distrust);
             not_before = Some(Instant::now() + retry_delay);
             retry_delay = (retry_delay * 2).min(LONGEST_RETRY_DELAY);
             continue;
         }
         retry_delay = RETRY_DELAY;
         if std::mem::take(&mut removed) {
-            host::open_loopback()?;
+            if has_ipv4 {
+                host::open_loopback()?;
+            }
             pace.repaired(Instant::now());
         }
         if intake.is_complete() && !ready.send_replace(true) {
@@ -211,14 +243,27 @@ pub(crate) async fn run(
     }
 }
 
+/// Applies the changed services, or only the base while they are unknown.
+async fn apply(
+    rules: &mut Rules,
+    view: &RwLock<View>,
+    dirty: Option<BTreeSet<ObjectName>>,
+) -> Result<(), NftError> {
+    match dirty {
+        Some(dirty) => rules.apply(view, dirty).await,
+        None => rules.apply_base().await,
+    }
+}
+
 /// Watches objects of one kind in all namespaces.
 fn watch<K>(
     client: Client,
+    config: watcher::Config,
     wrap: fn(Box<Event<K>>) -> Change,
 ) -> BoxStream<'static, watcher::Result<Change>>
 where
     K: kube::Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
 {
-    let events = skiff_client::watch(Api::all(client), watcher::Config::default());
+    let events = skiff_client::watch(Api::all(client), config);
     events.map_ok(move |event| wrap(Box::new(event))).boxed()
 }

@@ -118,7 +118,7 @@ fn web_slice(version: u32, ip: &str) -> Value {
 fn config(data_dir: &Path) -> Config {
     Config {
         node_name: "here".to_owned(),
-        node_ips: vec![[192, 0, 2, 10].into()],
+        node_ips: "192.0.2.10".parse().unwrap(),
         cluster_cidr: "10.244.0.0/16".parse().unwrap(),
         service_cidr: "10.96.0.0/16".parse().unwrap(),
         cluster_dns: [10, 96, 0, 10].into(),

@@ -24,7 +24,7 @@ fn put(view: &mut View, number: u32, endpoints: u32) -> ObjectName {
     let port =
         ServicePort { name: "http".into(), protocol: Protocol::Tcp, port: 80, node_port: None };
     let service = Service {
-        cluster_ips: vec![address(0x0a60_0100, number)],
+        cluster_ips: vec![address(0x0a60_0100, number).into()],
         ports: vec![port],
         ..Service::default()
     };
@@ -35,6 +35,7 @@ fn put(view: &mut View, number: u32, endpoints: u32) -> ObjectName {
         terminating: false,
         node: None,
         hostname: None,
+        hints: None,
     };
     let ports = BTreeMap::from([(("http".to_owned(), Protocol::Tcp), 8080)]);
     view.put_service(&name, service);

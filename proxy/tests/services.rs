@@ -7,7 +7,7 @@ mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::Path;
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
@@ -53,7 +53,7 @@ impl Scene {
         };
         scene.node.block_on(|| async {
             host::open_loopback().unwrap();
-            host::ensure_service_route(base().service_cidr, NODE).await.unwrap();
+            host::ensure_routes(base().service_cidr, IpAddr::V4(NODE).into()).await.unwrap();
         });
         scene.sync(&[]);
         scene
@@ -116,6 +116,7 @@ fn pod(last: u8) -> Endpoint {
         terminating: false,
         node: Some("here".to_owned()),
         hostname: None,
+        hints: None,
     }
 }
 
@@ -340,7 +341,7 @@ fn teardown_restores_the_host() {
     let before = scene.node.dump();
     scene.node.block_on(|| async {
         host::open_loopback().unwrap();
-        host::ensure_service_route(base().service_cidr, NODE).await.unwrap();
+        host::ensure_routes(base().service_cidr, IpAddr::V4(NODE).into()).await.unwrap();
     });
     *scene.rules.blocking_lock() = Rules::new(base(), context());
     let sticky = Service { affinity_seconds: Some(60), ..service() };

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 use skiff_api::quantity::Quantity;
+use skiff_ip::{Cidrs, Ips};
 
 use grace_periods::GracePeriods;
 use thresholds::Thresholds;
@@ -19,8 +20,8 @@ use thresholds::Thresholds;
 pub struct Config {
     /// Name of the Node object. Default of the CLI: the host name.
     pub node_name: String,
-    /// The node's address for other nodes; see [`crate::address`]. Default: loopback.
-    pub node_ip: IpAddr,
+    /// The node's addresses, the primary first; see [`crate::address`]. Default: loopback.
+    pub node_ips: Ips,
     /// Data directory. Pod files are in `pods/UID`.
     pub data_dir: PathBuf,
     /// Identifies this installation's containers on a shared Docker; see
@@ -35,7 +36,7 @@ pub struct Config {
     /// Domain of the cluster DNS. Default: `cluster.local`.
     pub cluster_domain: String,
     /// Network of all pods. Default: 10.244.0.0/16.
-    pub cluster_cidr: String,
+    pub cluster_cidr: Cidrs,
     /// Additional labels of the Node object.
     pub node_labels: BTreeMap<String, String>,
     /// Taints of the Node object when it is created, as `key=value:Effect`.
@@ -97,14 +98,14 @@ impl Config {
         let data_dir = data_dir.into();
         Self {
             node_name: node_name.into(),
-            node_ip: IpAddr::V4(Ipv4Addr::LOCALHOST),
+            node_ips: IpAddr::V4(Ipv4Addr::LOCALHOST).into(),
             instance: instance_of(&data_dir),
             data_dir,
             docker_socket: PathBuf::from("/var/run/docker.sock"),
             listen: SocketAddr::from(([0, 0, 0, 0], 10250)),
             cluster_dns: IpAddr::from([10, 96, 0, 10]),
             cluster_domain: "cluster.local".into(),
-            cluster_cidr: "10.244.0.0/16".into(),
+            cluster_cidr: ipnet::IpNet::new_assert([10, 244, 0, 0].into(), 16).into(),
             node_labels: BTreeMap::new(),
             register_taints: Vec::new(),
             static_pods: None,

@@ -9,16 +9,19 @@
 //! interfaces and routes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
+
+/// Maximum number of addresses in a pool; an IPv6 podCIDR has 2^64.
+const MOST: usize = 4096;
 
 /// Addresses of one podCIDR: assigned ones by key, free ones in order of assignment.
 #[derive(Debug)]
 pub(super) struct AddressPool {
-    cidr: Ipv4Net,
-    held: BTreeMap<String, Ipv4Addr>,
-    free: VecDeque<Ipv4Addr>,
+    cidr: IpNet,
+    held: BTreeMap<String, IpAddr>,
+    free: VecDeque<IpAddr>,
 }
 
 impl AddressPool {
@@ -27,9 +30,9 @@ impl AddressPool {
     /// Excludes the network address, which is the node's end of the VXLAN tunnel.
     /// Assignment starts after the highest adopted address, since lower ones were
     /// probably in use more recently.
-    pub(super) fn new(cidr: Ipv4Net, adopted: BTreeMap<String, Ipv4Addr>) -> Self {
+    pub(super) fn new(cidr: IpNet, adopted: BTreeMap<String, IpAddr>) -> Self {
         let mut free: VecDeque<_> =
-            cidr.hosts().filter(|ip| !adopted.values().any(|held| held == ip)).collect();
+            hosts(cidr).filter(|ip| !adopted.values().any(|held| held == ip)).collect();
         if let Some(highest) = adopted.values().max() {
             let before = free.iter().filter(|ip| *ip < highest).count();
             free.rotate_left(before);
@@ -39,7 +42,7 @@ impl AddressPool {
 
     /// The address of `key`, or the one that has been free for longest. `None` when all
     /// are assigned.
-    pub(super) fn assign(&mut self, key: &str) -> Option<Ipv4Addr> {
+    pub(super) fn assign(&mut self, key: &str) -> Option<IpAddr> {
         if let Some(ip) = self.held.get(key) {
             return Some(*ip);
         }
@@ -49,7 +52,7 @@ impl AddressPool {
     }
 
     /// The address of `key`, if it has one.
-    pub(super) fn held(&self, key: &str) -> Option<Ipv4Addr> {
+    pub(super) fn held(&self, key: &str) -> Option<IpAddr> {
         self.held.get(key).copied()
     }
 
@@ -57,18 +60,22 @@ impl AddressPool {
     pub(super) fn release(&mut self, key: &str) {
         let Some(ip) = self.held.remove(key) else { return };
         // An adopted address of an earlier podCIDR must not be assigned again.
-        if self.cidr.hosts().any(|host| host == ip) {
+        if hosts(self.cidr).any(|host| host == ip) {
             self.free.push_back(ip);
         }
     }
+}
+
+fn hosts(cidr: IpNet) -> impl Iterator<Item = IpAddr> {
+    cidr.hosts().filter(move |ip| *ip != cidr.network()).take(MOST)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ip(last: u8) -> Ipv4Addr {
-        Ipv4Addr::new(10, 244, 1, last)
+    fn ip(last: u8) -> IpAddr {
+        IpAddr::from([10, 244, 1, last])
     }
 
     fn pool(prefix: &str, adopted: &[(&str, u8)]) -> AddressPool {

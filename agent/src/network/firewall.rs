@@ -8,6 +8,8 @@
 //!     chain DOCKER-USER {                  # or FORWARD, where there is no Docker
 //!         iifname "skiff*" accept comment "skiff"
 //!         oifname "skiff*" accept comment "skiff"
+//!         ip saddr 10.244.0.0/16 accept comment "skiff"      # with other nodes
+//!         ip daddr 10.244.0.0/16 accept comment "skiff"
 //!     }
 //!     chain INPUT {
 //!         iifname "skiff*" ip daddr 127.0.0.0/8 accept comment "skiff"
@@ -16,7 +18,9 @@
 //! ```
 //!
 //! **FORWARD.** Docker and ufw set its policy to drop. Docker leaves the chain
-//! `DOCKER-USER` to other programs.
+//! `DOCKER-USER` to other programs. A connection from outside to a node port, with its
+//! endpoint on another node, passes none of our interfaces. The rules with addresses
+//! accept this transit; a single node does not get them.
 //!
 //! **INPUT.** ufw drops incoming packets. Pods reach the node's DNS server and API
 //! server through Service addresses, which the proxy translates to loopback addresses.
@@ -24,7 +28,7 @@
 //! nothing else. It uses only matches that old versions of `iptables` can read, since
 //! they would refuse to list the table otherwise.
 //!
-//! The agent looks for such chains in all tables of the families `ip` and `inet`: those
+//! The agent looks for such chains in all tables of the cluster's IP families: those
 //! with a drop policy, or with a last rule that drops or rejects all remaining packets.
 //!
 //! Left out: `iptables-legacy`, whose rules nft cannot reach, and tables that
@@ -34,11 +38,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use serde_json::{Value, json};
+use skiff_hostnet::local;
 use skiff_hostnet::nft::{self, objects};
+use skiff_ip::{Cidrs, Family};
 use tracing::warn;
 
 use super::NetworkError;
-use super::rules::{ip, matches, meta};
+use super::rules::{ip, matches, meta, prefix};
 
 /// Comment that marks Skiff's rules in foreign tables.
 const COMMENT: &str = "skiff";
@@ -47,10 +53,10 @@ const COMMENT: &str = "skiff";
 const DOCKER_USER: &str = "DOCKER-USER";
 
 /// Adds missing accept rules. Returns whether any were missing.
-pub(super) async fn ensure_accepts() -> Result<bool, NetworkError> {
+pub(super) async fn ensure_accepts(cluster: Cidrs, transit: bool) -> Result<bool, NetworkError> {
     let mut commands = Vec::new();
-    for table in observe_filters().await? {
-        let planned = plan_accepts(&table);
+    for table in observe_filters(&Vec::from_iter(cluster.families())).await? {
+        let planned = plan_accepts(&table, cluster, transit);
         if !planned.is_empty() && is_owned(&table) {
             warn!(
                 "the host's firewall lets nobody else change its rules and may drop the pods' packets; with firewalld, add the cluster's networks to the zone `trusted`"
@@ -66,7 +72,7 @@ pub(super) async fn ensure_accepts() -> Result<bool, NetworkError> {
 
 /// Removes Skiff's rules from foreign tables.
 pub(super) async fn remove_accepts() -> Result<(), NetworkError> {
-    let tables = observe_filters().await?;
+    let tables = observe_filters(&Family::ALL).await?;
     Ok(nft::apply(tables.iter().flat_map(plan_cleanup).collect()).await?)
 }
 
@@ -79,14 +85,17 @@ pub(super) fn has_legacy_filter() -> io::Result<bool> {
     }
 }
 
-/// Listings of all foreign tables that filter forwarded or incoming IPv4 packets.
-async fn observe_filters() -> Result<Vec<Value>, NetworkError> {
+/// Listings of all foreign tables that filter forwarded or incoming packets of
+/// these families.
+async fn observe_filters(families: &[Family]) -> Result<Vec<Value>, NetworkError> {
     let Some(chains) = nft::observe(&["list", "chains"]).await? else { return Ok(Vec::new()) };
     let filters =
         objects(&chains).map(|object| &object["chain"]).filter(|chain| hook(chain).is_some());
     let tables: BTreeSet<_> = filters
         .filter_map(|chain| Some((chain["family"].as_str()?, chain["table"].as_str()?)))
-        .filter(|(family, table)| matches!(*family, "ip" | "inet") && !table.starts_with("skiff-"))
+        .filter(|(family, table)| {
+            families.iter().any(|ours| sees(family, *ours)) && !table.starts_with("skiff-")
+        })
         .collect();
     let mut listings = Vec::new();
     for (family, table) in tables {
@@ -96,6 +105,11 @@ async fn observe_filters() -> Result<Vec<Value>, NetworkError> {
     Ok(listings)
 }
 
+/// Whether tables of this nftables family see packets of an IP family.
+fn sees(table_family: &str, family: Family) -> bool {
+    table_family == "inet" || table_family == family.nft()
+}
+
 fn hook(chain: &Value) -> Option<&str> {
     let hook = chain["hook"].as_str().filter(|hook| matches!(*hook, "forward" | "input"))?;
     (chain["type"] == "filter").then_some(hook)
@@ -103,18 +117,21 @@ fn hook(chain: &Value) -> Option<&str> {
 
 /// Commands that add accept rules to a table's closed chains. Empty when no chain drops
 /// packets or all rules are present.
-fn plan_accepts(table: &Value) -> Vec<Value> {
-    let desired = desired_accepts(table);
+fn plan_accepts(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
+    let desired = |transit| desired_accepts(table, cluster, transit);
     let mut observed: BTreeMap<&str, usize> = BTreeMap::new();
     for (_, rule) in our_rules(table) {
         *observed.entry(rule["chain"].as_str().unwrap_or_default()).or_default() += 1;
     }
-    if observed == desired.iter().map(|(chain, rules)| (*chain, rules.len())).collect() {
+    let counts =
+        |transit| desired(transit).iter().map(|(chain, rules)| (*chain, rules.len())).collect();
+    // Transit rules stay, because a starting agent does not know the other nodes yet.
+    if observed == counts(transit) || observed == counts(true) {
         return Vec::new();
     }
     let mut commands = plan_cleanup(table);
     let (family, name) = identity(table);
-    for (chain, rules) in desired {
+    for (chain, rules) in desired(transit) {
         for mut expr in rules {
             expr.push(json!({"accept": null}));
             // insert rule ip filter DOCKER-USER iifname "skiff*" accept comment "skiff"
@@ -127,12 +144,29 @@ fn plan_accepts(table: &Value) -> Vec<Value> {
 }
 
 /// The accept rules that each chain needs, as their matches.
-fn desired_accepts(table: &Value) -> BTreeMap<&str, Vec<Vec<Value>>> {
+fn desired_accepts(
+    table: &Value,
+    cluster: Cidrs,
+    transit: bool,
+) -> BTreeMap<&str, Vec<Vec<Value>>> {
     let chains = || objects(table).filter_map(|object| object.get("chain"));
     let pods = |side: &str| matches(meta(side), "==", json!("skiff*"));
-    let forward = || vec![vec![pods("iifname")], vec![pods("oifname")]];
-    let loopback = json!({"prefix": {"addr": "127.0.0.0", "len": 8}});
-    let input = || vec![vec![pods("iifname"), matches(ip("daddr"), "==", loopback.clone())]];
+    let table_family = identity(table).0.as_str().unwrap_or_default();
+    let networks = || cluster.iter().filter(|net| sees(table_family, Family::of(*net)));
+    let within = |side, net| matches(ip(Family::of(net), side), "==", prefix(net));
+    let forward = || {
+        let passing = networks()
+            .filter(|_| transit)
+            .flat_map(|net| [within("saddr", net), within("daddr", net)]);
+        [pods("iifname"), pods("oifname")]
+            .into_iter()
+            .chain(passing)
+            .map(|only| vec![only])
+            .collect()
+    };
+    let to_loopback =
+        |net| vec![pods("iifname"), within("daddr", local::loopback(Family::of(net)))];
+    let input = || networks().map(to_loopback).collect();
     let docker = chains().any(|chain| chain["name"] == DOCKER_USER);
     let mut desired = BTreeMap::new();
     if docker {
@@ -204,6 +238,10 @@ mod tests {
         json!({"nftables": objects})
     }
 
+    fn cluster() -> Cidrs {
+        "10.244.0.0/16,fd00::/56".parse().unwrap()
+    }
+
     fn base(name: &str, hook: &str, policy: &str) -> Value {
         json!({"chain": {"name": name, "type": "filter", "hook": hook, "policy": policy}})
     }
@@ -235,7 +273,7 @@ mod tests {
             ),
         ];
         for (name, objects, chains) in cases {
-            let planned = plan_accepts(&listing(objects));
+            let planned = plan_accepts(&listing(objects), cluster(), false);
             let planned: Vec<_> =
                 planned.iter().map(|command| &command["insert"]["rule"]["chain"]).collect();
             assert_eq!(planned, chains, "{name}");
@@ -250,7 +288,7 @@ mod tests {
             {"rule": {"chain": "FORWARD", "handle": 8, "comment": "skiff"}},
             {"rule": {"chain": "FORWARD", "handle": 9}},
         ]));
-        let planned = plan_accepts(&filter);
+        let planned = plan_accepts(&filter, cluster(), false);
         assert_eq!(planned[0]["delete"]["rule"]["handle"], 7);
         assert_eq!(planned[1]["delete"]["rule"]["handle"], 8);
         assert_eq!(planned.len(), 4);

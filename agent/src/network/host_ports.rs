@@ -24,17 +24,19 @@
 //! The kernel keeps the translation of a UDP flow while packets continue. When a port's
 //! pod changes, the agent deletes these conntrack entries.
 //!
-//! Left out: IPv6.
+//! Each IP family has these chains in its table. Left out: `::1`, whose packets cannot
+//! leave the loopback.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use k8s_openapi::api::core::v1::{ContainerPort, PodSpec};
 use serde_json::{Value, json};
 use skiff_hostnet::flows::Judged;
 use skiff_hostnet::nft::objects;
+use skiff_ip::Family;
 
 use super::rules::{TABLE, ip, matches};
 
@@ -45,7 +47,7 @@ const CHAIN: &str = "host-ports";
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
     /// The node's address; `None` for all.
-    pub address: Option<Ipv4Addr>,
+    pub address: Option<IpAddr>,
     /// The node's port.
     pub port: u16,
     /// `tcp`, `udp` or `sctp`.
@@ -63,10 +65,10 @@ impl HostPort {
         ports.filter_map(Self::of).collect()
     }
 
-    /// `None` for a port without a host port, and for addresses other than IPv4.
+    /// `None` for a port without a host port, and for an invalid address.
     fn of(port: &ContainerPort) -> Option<Self> {
         let address = match port.host_ip.as_deref().unwrap_or_default() {
-            "" | "0.0.0.0" => None,
+            "" | "0.0.0.0" | "::" => None,
             text => Some(text.parse().ok()?),
         };
         Some(Self {
@@ -88,13 +90,13 @@ pub(super) struct Forward {
     /// The key of the pod's veth pair.
     pub(super) key: String,
     pub(super) port: HostPort,
-    pub(super) pod: Ipv4Addr,
+    pub(super) pod: IpAddr,
 }
 
 impl fmt::Display for Forward {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let HostPort { address, port, protocol, pod_port } = &self.port;
-        let address = address.unwrap_or(Ipv4Addr::UNSPECIFIED);
+        let address = address.unwrap_or(Family::of(self.pod).unspecified());
         write!(f, "{} {address} {port} {protocol} {} {pod_port}", self.key, self.pod)
     }
 }
@@ -105,7 +107,7 @@ impl FromStr for Forward {
     fn from_str(text: &str) -> Result<Self, ()> {
         let words: Vec<&str> = text.split(' ').collect();
         let [key, address, port, name, pod, pod_port] = words.as_slice() else { return Err(()) };
-        let address: Ipv4Addr = address.parse().map_err(drop)?;
+        let address: IpAddr = address.parse().map_err(drop)?;
         Ok(Self {
             key: (*key).to_owned(),
             port: HostPort {
@@ -139,9 +141,9 @@ pub(super) fn judge_flows<'a>(
     changed: impl Iterator<Item = &'a Forward>,
 ) -> Judged {
     let mut judged = Judged::default();
-    let mut judge = |port: &HostPort, endpoint: Option<SocketAddrV4>| {
+    let mut judge = |port: &HostPort, endpoint: Option<SocketAddr>| {
         let endpoints = match port.address {
-            Some(ip) => judged.addresses.entry(SocketAddrV4::new(ip, port.port)).or_default(),
+            Some(ip) => judged.addresses.entry(SocketAddr::new(ip, port.port)).or_default(),
             None => judged.node_ports.entry(port.port).or_default(),
         };
         endpoints.extend(endpoint);
@@ -152,15 +154,15 @@ pub(super) fn judge_flows<'a>(
         // precedence.
         let same = |port: &HostPort| port.protocol == "udp" && port.port == changed.port;
         for forward in forwards.values().flatten().filter(|forward| same(&forward.port)) {
-            judge(&forward.port, Some(SocketAddrV4::new(forward.pod, forward.port.pod_port)));
+            judge(&forward.port, Some(SocketAddr::new(forward.pod, forward.port.pod_port)));
         }
     }
     judged
 }
 
 /// Commands that add these chains to a table without them.
-pub(super) fn plan_chains(forwards: &Forwards) -> Vec<Value> {
-    let chain = |name: &str| json!({"family": "ip", "table": TABLE, "name": name});
+pub(super) fn plan_chains(family: Family, forwards: &Forwards) -> Vec<Value> {
+    let chain = |name: &str| json!({"family": family.nft(), "table": TABLE, "name": name});
     let mut commands = vec![json!({"add": {"chain": chain(CHAIN)}})];
     for hook in ["prerouting", "output"] {
         let mut base = chain(hook);
@@ -171,9 +173,11 @@ pub(super) fn plan_chains(forwards: &Forwards) -> Vec<Value> {
         commands.push(json!({"add": {"chain": base}}));
         // fib daddr type local jump host-ports
         let local = json!({"fib": {"flags": ["daddr"], "result": "type"}});
+        let mut expr = vec![matches(local, "==", json!("local"))];
+        expr.extend(family.pick(None, Some(matches(ip(family, "daddr"), "!=", json!("::1")))));
+        expr.push(json!({"jump": {"target": CHAIN}}));
         commands.push(json!({"add": {"rule": {
-            "family": "ip", "table": TABLE, "chain": hook,
-            "expr": [matches(local, "==", json!("local")), {"jump": {"target": CHAIN}}],
+            "family": family.nft(), "table": TABLE, "chain": hook, "expr": expr,
         }}}));
     }
     commands.extend(plan_rules(forwards));
@@ -181,8 +185,8 @@ pub(super) fn plan_chains(forwards: &Forwards) -> Vec<Value> {
 }
 
 /// Commands that replace the content of the chain by `forwards`.
-pub(super) fn plan_forwards(forwards: &Forwards) -> Vec<Value> {
-    let chain = json!({"family": "ip", "table": TABLE, "name": CHAIN});
+pub(super) fn plan_forwards(family: Family, forwards: &Forwards) -> Vec<Value> {
+    let chain = json!({"family": family.nft(), "table": TABLE, "name": CHAIN});
     let mut commands = vec![json!({"flush": {"chain": chain}})];
     commands.extend(plan_rules(forwards));
     commands
@@ -196,14 +200,16 @@ fn plan_rules(forwards: &Forwards) -> impl Iterator<Item = Value> {
 
 /// `ip daddr ADDRESS tcp dport PORT dnat to POD:PORT comment "…"`
 fn rule(forward: &Forward) -> Value {
+    let family = Family::of(forward.pod);
     let HostPort { address, port, protocol, pod_port } = &forward.port;
     let dport = json!({"payload": {"protocol": protocol, "field": "dport"}});
-    let of_address = address.map(|address| matches(ip("daddr"), "==", json!(address.to_string())));
+    let of_address =
+        address.map(|address| matches(ip(family, "daddr"), "==", json!(address.to_string())));
     let mut expr: Vec<Value> = of_address.into_iter().collect();
     expr.push(matches(dport, "==", json!(port)));
     expr.push(json!({"dnat": {"addr": forward.pod.to_string(), "port": pod_port}}));
     json!({"add": {"rule": {
-        "family": "ip", "table": TABLE, "chain": CHAIN, "expr": expr,
+        "family": family.nft(), "table": TABLE, "chain": CHAIN, "expr": expr,
         "comment": forward.to_string(),
     }}})
 }
@@ -243,6 +249,7 @@ mod tests {
             port(None, 20, "tcp", 2),
             port(Some([127, 0, 0, 1]), 40, "udp", 4),
             port(None, 50, "tcp", 5),
+            HostPort { address: "fd00::1".parse().ok(), ..port(None, 60, "tcp", 6) },
         ];
         assert_eq!(HostPort::all_of(&spec), expected);
     }
@@ -260,7 +267,7 @@ mod tests {
     #[test]
     fn udp_flows_are_checked_against_all_pods_of_a_port() {
         let (all, one) = (forward(None, 53), forward(Some([192, 0, 2, 1]), 53));
-        let pod: SocketAddrV4 = "10.244.1.7:53".parse().unwrap();
+        let pod: SocketAddr = "10.244.1.7:53".parse().unwrap();
         let forwards = Forwards::from([("0a1b2c3d4e".into(), vec![one.clone()])]);
         let judged = judge_flows(&forwards, [&all].into_iter());
         assert!(judged.node_ports[&53].is_empty(), "its pod has gone");
@@ -276,7 +283,7 @@ mod tests {
             "0a1b2c3d4e".into(),
             vec![forward(None, 53), forward(Some([192, 0, 2, 1]), 53)],
         )]);
-        let planned = plan_forwards(&forwards);
+        let planned = plan_forwards(Family::V4, &forwards);
         let rules: Vec<&Value> = planned[1..].iter().map(|one| &one["add"]["rule"]).collect();
         assert_eq!(rules[0]["expr"].as_array().unwrap().len(), 3);
         assert_eq!(rules[1]["expr"].as_array().unwrap().len(), 2);

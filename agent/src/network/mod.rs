@@ -1,8 +1,8 @@
 //! Pod network: an address and a veth pair for every pod, and routes between nodes.
 //!
 //! Owns these objects in the agent's network namespace: the interfaces `skiff<10 hex>`
-//! (one per pod, `veth`) and `skiffvx0`, the routes with protocol 115 (`routes`), the
-//! nftables table `skiff-network` (`rules`), and rules with the comment `skiff` in the
+//! (one per pod, `veth`) and those of `tunnel`, the routes with protocol 115 (`routes`), the
+//! nftables tables `skiff-network` (`rules`), and rules with the comment `skiff` in the
 //! host's own firewall (`firewall`). `reconcile` restores what other programs remove.
 //! Reads Nodes. Writes nothing to the API, and to disk only the earlier values of
 //! kernel settings.
@@ -14,7 +14,9 @@
 //! Strict reverse path filtering works: packets arrive on the interface that replies
 //! leave by.
 //!
-//! Left out: IPv6, network policies, and the service range, which the proxy owns.
+//! Addresses, routes and rules exist once for each IP family of the cluster (`stack`).
+//!
+//! Left out: network policies, and the service range, which the proxy owns.
 
 mod address;
 mod delete_batch;
@@ -25,50 +27,46 @@ mod nodes;
 mod reconcile;
 mod routes;
 mod rules;
+mod stack;
+mod sysctl;
 #[cfg(test)]
 mod tests;
+mod tunnel;
 mod veth;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use rtnetlink::Handle;
 use skiff_client::chain;
-use skiff_hostnet::flows;
-use skiff_hostnet::nft::{self, NftError};
-use skiff_hostnet::setting::{Setting, SettingError, note_former, noted_former};
+use skiff_hostnet::nft::NftError;
+use skiff_hostnet::setting::SettingError;
+use skiff_ip::{Cidrs, Family, Ips};
 use tracing::{info, warn};
 
-use address::AddressPool;
 use delete_batch::DeleteBatch;
 use firewall::{ensure_accepts, has_legacy_filter, remove_accepts};
-use host_ports::{Forward, Forwards, judge_flows, observed_forwards, plan_forwards};
-use netlink::{
-    addresses, connect, delete_link, delete_route, destination, link_named, links, our_routes,
-    output_interface,
-};
+use netlink::{addresses, connect, delete_link, delete_route, link_named, links, our_routes};
 use routes::ensure_catch_all;
-use rules::{Desired, TABLE, plan_table, saved_settings};
-use veth::{VethPair, address_in_alias, ensure_veth_pair};
+use stack::{Stack, remove_rules};
+use veth::{PodNamespace, VethPair, ensure_veth_pair};
 
 pub use host_ports::HostPort;
-
-/// Kernel setting that allows forwarding, which pods need.
-const IP_FORWARD: &str = "net.ipv4.ip_forward";
+pub use routes::pod_cidrs;
 
 /// Configuration of one node's pod network.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The node's InternalIP.
-    pub node_ip: Ipv4Addr,
-    /// The node's part of the cluster network (`spec.podCIDR` of its Node).
-    pub pod_cidr: Ipv4Net,
+    /// The node's InternalIPs, that of the primary family first.
+    pub node_ips: Ips,
+    /// The node's part of the cluster network (`spec.podCIDRs` of its Node).
+    pub pod_cidr: Cidrs,
     /// The network of all pods.
-    pub cluster_cidr: Ipv4Net,
+    pub cluster_cidr: Cidrs,
     /// The node's data directory.
     pub data_dir: PathBuf,
 }
@@ -88,7 +86,7 @@ pub enum NetworkError {
     #[error("every address of {pod_cidr} is in use")]
     NoAddress {
         /// The node's podCIDR.
-        pod_cidr: Ipv4Net,
+        pod_cidr: IpNet,
     },
     /// An interface disappeared while it was being set up.
     #[error("interface {name} vanished while it was being set up")]
@@ -137,13 +135,13 @@ pub enum NetworkError {
 pub struct PodNetwork {
     config: Config,
     node: Handle,
-    /// The MTU of the interface that carries `node_ip`.
+    /// The MTU of the interface that carries the first InternalIP.
     mtu: u32,
-    /// Held only to look up or change an entry, never across an await.
-    pool: Mutex<AddressPool>,
-    /// Content of our nftables table. Locked during a change, so that changes are
-    /// serialized.
-    table: tokio::sync::Mutex<Desired>,
+    /// The primary family first.
+    stacks: Vec<Stack>,
+    /// The namespaces of attached pods by UID, to connect them again. Never held across
+    /// an await.
+    attached: Mutex<BTreeMap<String, PodNamespace>>,
     /// Read-locked while a pod is attached or detached, write-locked to look for veth
     /// pairs without a route.
     plugging: tokio::sync::RwLock<()>,
@@ -154,84 +152,85 @@ impl PodNetwork {
     /// Sets up interfaces, routes and rules, and adopts the attached pods.
     pub async fn open(config: Config) -> Result<Self, NetworkError> {
         let node = connect()?;
-        let mtu = uplink_mtu(&node, config.node_ip).await?;
-        let adopted = observe_pods(&node).await?;
-        info!(pod_cidr = %config.pod_cidr, adopted = adopted.len(), mtu, "pod network open");
-        let table = ensure_rules(&config, &adopted).await?;
+        let mtu = uplink_mtu(&node, config.node_ips.primary()).await?;
+        let mut stacks = Vec::new();
+        for cluster_cidr in config.cluster_cidr.iter() {
+            if let Some(pod_cidr) = config.pod_cidr.get(Family::of(cluster_cidr)) {
+                stacks.push(Stack::open(&node, &config, pod_cidr, cluster_cidr).await?);
+            }
+        }
+        if has_legacy_filter().map_err(|source| NetworkError::Socket { source })? {
+            warn!(
+                "iptables-legacy has a filter table here; if it drops FORWARD or INPUT, pods are cut off"
+            );
+        }
+        ensure_accepts(config.cluster_cidr, false).await?;
         ensure_catch_all(&node, config.cluster_cidr).await?;
-        let pool = Mutex::new(AddressPool::new(config.pod_cidr, adopted));
+        info!(pod_cidr = %config.pod_cidr, mtu, "pod network open");
         Ok(Self {
             config,
             node,
             mtu,
-            pool,
-            table: tokio::sync::Mutex::new(table),
+            stacks,
+            attached: Mutex::default(),
             plugging: tokio::sync::RwLock::default(),
             delete_batch: DeleteBatch::default(),
         })
     }
 
-    /// Assigns an address to the pod, connects its sandbox, and forwards the node's
-    /// `ports` to it. A pod keeps its address; a new sandbox is connected in place of
+    /// Assigns addresses to the pod, connects its sandbox, and forwards the node's
+    /// `ports` to it. A pod keeps its addresses; a new sandbox is connected in place of
     /// the old one.
     pub async fn attach(
         &self,
         pod_uid: &str,
         sandbox_pid: u32,
         ports: &[HostPort],
-    ) -> Result<IpAddr, NetworkError> {
+    ) -> Result<Ips, NetworkError> {
         let pair = VethPair::of(pod_uid);
         let _plugging = self.plugging.read().await;
-        let ip = self
-            .pool()
-            .assign(&pair.key)
-            .ok_or(NetworkError::NoAddress { pod_cidr: self.config.pod_cidr })?;
-        // After a failure the pod keeps its address for the next attempt; `detach`
-        // releases it.
-        ensure_veth_pair(&self.node, &pair, pod_uid, sandbox_pid, ip, self.mtu).await?;
-        let lead = |port: &HostPort| Forward { key: pair.key.clone(), port: port.clone(), pod: ip };
-        self.forward(&pair.key, ports.iter().map(lead).collect()).await?;
-        Ok(IpAddr::V4(ip))
-    }
-
-    /// Replaces the host ports of one pod.
-    async fn forward(&self, key: &str, mut wanted: Vec<Forward>) -> Result<(), NetworkError> {
-        wanted.sort();
-        let mut table = self.table.lock().await;
-        if table.forwards.get(key).map_or(&[][..], Vec::as_slice) == wanted {
-            return Ok(());
+        // After a failure the pod keeps its addresses for the next attempt; `detach`
+        // releases them.
+        for stack in &self.stacks {
+            stack
+                .pool()
+                .assign(&pair.key)
+                .ok_or(NetworkError::NoAddress { pod_cidr: stack.pod_cidr })?;
         }
-        let mut changed = table.clone();
-        let before = match wanted.is_empty() {
-            true => changed.forwards.remove(key),
-            false => changed.forwards.insert(key.to_owned(), wanted.clone()),
-        };
-        if let Err(err) = nft::apply(plan_forwards(&changed.forwards)).await {
-            // Another program may have removed the table.
-            warn!(error = chain(&err), "cannot change host ports alone, loading the whole table");
-            nft::apply(plan_table(&changed)).await?;
+        let pod_cidr = self.config.pod_cidr.primary();
+        let ips = self.held(&pair.key).ok_or(NetworkError::NoAddress { pod_cidr })?;
+        let (namespace, file) = PodNamespace::open(sandbox_pid)?;
+        ensure_veth_pair(&self.node, &pair, pod_uid, file, ips, self.mtu).await?;
+        self.attached().insert(pod_uid.to_owned(), namespace);
+        for stack in &self.stacks {
+            stack.forward(&pair.key, ports).await?;
         }
-        *table = changed;
-        let ports = before.iter().flatten().chain(&wanted);
-        forget_flows(&table.forwards, ports).await;
-        Ok(())
+        Ok(ips)
     }
 
     /// Disconnects the pod and releases its address. Safe to repeat.
     pub async fn detach(&self, pod_uid: &str) -> Result<(), NetworkError> {
         let pair = VethPair::of(pod_uid);
         let _plugging = self.plugging.read().await;
-        self.forward(&pair.key, Vec::new()).await?;
+        self.attached().remove(pod_uid);
+        for stack in &self.stacks {
+            stack.forward(&pair.key, &[]).await?;
+        }
         if let Some(link) = link_named(&self.node, &pair.name).await? {
             self.delete_batch.delete(&self.node, link).await?;
         }
         // Released last: an address must not be reassigned while a veth pair has it.
-        self.pool().release(&pair.key);
+        self.stacks.iter().for_each(|stack| stack.pool().release(&pair.key));
         Ok(())
     }
 
-    fn pool(&self) -> std::sync::MutexGuard<'_, AddressPool> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The addresses of the pod with this key.
+    fn held(&self, key: &str) -> Option<Ips> {
+        Ips::first_of(self.stacks.iter().filter_map(|stack| stack.pool().held(key)))
+    }
+
+    fn attached(&self) -> MutexGuard<'_, BTreeMap<String, PodNamespace>> {
+        self.attached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -254,16 +253,18 @@ pub async fn teardown(data_dir: &Path) -> Result<(), NetworkError> {
         }
         Err(err) => note(Err(err)),
     }
-    match our_routes(&node).await {
-        Ok(routes) => {
-            for route in routes {
-                note(delete_route(&node, route).await);
-            }
-        }
-        Err(err) => note(Err(err)),
-    }
     note(remove_accepts().await);
-    note(remove_rules(data_dir).await);
+    for family in Family::ALL {
+        match our_routes(&node, family).await {
+            Ok(routes) => {
+                for route in routes {
+                    note(delete_route(&node, route).await);
+                }
+            }
+            Err(err) => note(Err(err)),
+        }
+        note(remove_rules(family, data_dir).await);
+    }
     if failures.is_empty() { Ok(()) } else { Err(NetworkError::Teardown { failures }) }
 }
 
@@ -272,95 +273,17 @@ pub async fn is_plugged_in(pod_uid: &str) -> Result<bool, NetworkError> {
     Ok(link_named(&connect()?, &VethPair::of(pod_uid).name).await?.is_some())
 }
 
+/// The name of the node's side of the veth pair of the pod with this UID.
+pub fn interface_name(pod_uid: &str) -> String {
+    VethPair::of(pod_uid).name
+}
+
 fn is_ours(name: &str) -> bool {
-    name == routes::TUNNEL || VethPair::key_in_name(name).is_some()
+    [tunnel::TUNNEL, tunnel::HOST_INTERFACE].contains(&name)
+        || VethPair::key_in_name(name).is_some()
 }
 
-/// Loads our rules and returns their content. Keeps the host ports of attached pods
-/// from an earlier run.
-async fn ensure_rules(
-    config: &Config,
-    adopted: &BTreeMap<String, Ipv4Addr>,
-) -> Result<Desired, NetworkError> {
-    // Read before the stored note, which may be older.
-    let earlier = nft::observe(&["list", "table", "ip", TABLE]).await?;
-    let former = former_file(&config.data_dir);
-    let saved = match earlier.as_ref().map(saved_settings).or_else(|| noted_former(&former)) {
-        Some(saved) => saved,
-        None => vec![Setting::observe(IP_FORWARD)?],
-    };
-    note_former(&former, &saved).map_err(|source| NetworkError::Note { path: former, source })?;
-    let before = earlier.as_ref().map(observed_forwards).unwrap_or_default();
-    let mut forwards = before.clone();
-    forwards.retain(|key, _| adopted.contains_key(key));
-    forwards.values_mut().for_each(|list| list.sort());
-    let nodes = BTreeSet::from([config.node_ip]);
-    let Config { pod_cidr, cluster_cidr, .. } = *config;
-    let desired = Desired { pod_cidr, cluster_cidr, nodes, saved, forwards };
-    nft::apply(plan_table(&desired)).await?;
-    forget_flows(&desired.forwards, before.values().flatten()).await;
-    Setting::new(IP_FORWARD, "1").apply()?;
-    if has_legacy_filter().map_err(|source| NetworkError::Socket { source })? {
-        warn!(
-            "iptables-legacy has a filter table here; if it drops FORWARD or INPUT, pods are cut off"
-        );
-    }
-    ensure_accepts().await?;
-    Ok(desired)
-}
-
-/// Deletes conntrack entries of UDP flows to changed host ports. Best effort: a
-/// remaining entry costs its client a time-out.
-async fn forget_flows(forwards: &Forwards, changed: impl Iterator<Item = &Forward>) {
-    if let Err(err) = flows::forget(judge_flows(forwards, changed)).await {
-        warn!(error = chain(&err), "UDP clients of a host port may stay with a pod that is gone");
-    }
-}
-
-/// Removes our table and restores kernel settings.
-async fn remove_rules(data_dir: &Path) -> Result<(), NetworkError> {
-    let table = nft::observe(&["list", "table", "ip", TABLE]).await?;
-    let former = former_file(data_dir);
-    let saved = table.as_ref().map(saved_settings).or_else(|| noted_former(&former));
-    for setting in saved.into_iter().flatten() {
-        setting.apply()?;
-    }
-    if table.is_some() {
-        let table = serde_json::json!({"family": "ip", "name": TABLE});
-        nft::apply(vec![serde_json::json!({"delete": {"table": table}})]).await?;
-    }
-    match std::fs::remove_file(&former) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(NetworkError::Note { path: former, source })
-        }
-        _ => Ok(()),
-    }
-}
-
-/// File with earlier values of kernel settings. The table has them as well, but other
-/// programs can remove it.
-fn former_file(data_dir: &Path) -> PathBuf {
-    data_dir.join("network").join("agent-former-settings")
-}
-
-/// Attached pods with their addresses. Interfaces of early versions have no alias;
-/// there the route has the address.
-async fn observe_pods(node: &Handle) -> Result<BTreeMap<String, Ipv4Addr>, NetworkError> {
-    let routes = our_routes(node).await?;
-    let routed = |link: u32| {
-        let route = routes.iter().find(|route| output_interface(route) == Some(link))?;
-        Some(destination(route)?.addr())
-    };
-    let links = links(node).await?;
-    let pods = links.iter().filter_map(|link| {
-        let key = VethPair::key_in_name(&link.name)?;
-        let ip = routed(link.index).or_else(|| address_in_alias(&link.alias))?;
-        Some((key.to_owned(), ip))
-    });
-    Ok(pods.collect())
-}
-
-async fn uplink_mtu(node: &Handle, node_ip: Ipv4Addr) -> Result<u32, NetworkError> {
+async fn uplink_mtu(node: &Handle, node_ip: IpAddr) -> Result<u32, NetworkError> {
     let carriers = addresses(node).await?;
     let carrier = carriers.iter().find(|address| address.net.addr() == node_ip);
     let links = links(node).await?;

@@ -3,26 +3,28 @@
 
 use std::fs::File;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::thread;
 
 use futures::TryStreamExt;
-use ipnet::Ipv4Net;
-use netlink_packet_route::AddressFamily;
-use netlink_packet_route::address::AddressAttribute;
+use ipnet::IpNet;
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags};
 use netlink_packet_route::link::{
     InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
+    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
 };
 use nix::sched::{CloneFlags, setns};
 use rtnetlink::{Handle, LinkDelRequest, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
+use skiff_hostnet::route::{self, destination};
+use skiff_hostnet::setting::Setting;
+use skiff_ip::Family;
 
 use super::NetworkError;
 
 /// Protocol number of all routes of the pod network (`ip route` shows `proto 115`).
-pub(super) const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL_NUMBER);
+const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL_NUMBER);
 
 /// The protocol number.
 pub(super) const ROUTE_PROTOCOL_NUMBER: u8 = 115;
@@ -41,14 +43,14 @@ pub(super) struct Link {
     /// Index of the peer, in the peer's namespace.
     pub(super) peer: Option<u32>,
     /// Local address of a VXLAN tunnel.
-    pub(super) tunnel_local: Option<Ipv4Addr>,
+    pub(super) tunnel_local: Option<IpAddr>,
 }
 
-/// An IPv4 address on an interface.
+/// An address on an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct InterfaceAddress {
     pub(super) link: u32,
-    pub(super) net: Ipv4Net,
+    pub(super) net: IpNet,
 }
 
 /// Opens a netlink connection in the calling thread's network namespace. Its task ends
@@ -64,8 +66,11 @@ pub(super) fn connect() -> Result<Handle, NetworkError> {
 ///
 /// A socket stays in the namespace in which it was created, so only its creation needs
 /// a thread there. That thread then ends: in a shared pool it would keep the pod's
-/// namespace.
-pub(super) async fn connect_in(namespace: File) -> Result<Handle, NetworkError> {
+/// namespace. It also applies `setting` there.
+pub(super) async fn connect_in(
+    namespace: File,
+    setting: Option<Setting>,
+) -> Result<Handle, NetworkError> {
     let runtime = tokio::runtime::Handle::current();
     let (made_tx, made_rx) = tokio::sync::oneshot::channel();
     thread::Builder::new()
@@ -74,6 +79,9 @@ pub(super) async fn connect_in(namespace: File) -> Result<Handle, NetworkError> 
             let _entered = runtime.enter();
             let made = setns(&namespace, CloneFlags::CLONE_NEWNET)
                 .map_err(io::Error::from)
+                .and_then(|()| {
+                    setting.iter().try_for_each(Setting::write).map_err(io::Error::other)
+                })
                 .and_then(|()| rtnetlink::new_connection());
             // The receiver was cancelled; the socket closes here.
             drop(made_tx.send(made));
@@ -145,17 +153,18 @@ fn describe_link(message: LinkMessage) -> Link {
     link
 }
 
-fn tunnel_local(infos: Vec<LinkInfo>) -> Option<Ipv4Addr> {
+fn tunnel_local(infos: Vec<LinkInfo>) -> Option<IpAddr> {
     infos.into_iter().find_map(|info| match info {
         LinkInfo::Data(InfoData::Vxlan(data)) => data.into_iter().find_map(|one| match one {
-            InfoVxlan::Local(address) => Some(address),
+            InfoVxlan::Local(address) => Some(address.into()),
+            InfoVxlan::Local6(address) => Some(address.into()),
             _ => None,
         }),
         _ => None,
     })
 }
 
-/// All IPv4 addresses of this namespace.
+/// All addresses of this namespace.
 pub(super) async fn addresses(handle: &Handle) -> Result<Vec<InterfaceAddress>, NetworkError> {
     let messages: Vec<_> =
         handle.address().get().execute().try_collect().await.map_err(failed("list addresses"))?;
@@ -163,18 +172,23 @@ pub(super) async fn addresses(handle: &Handle) -> Result<Vec<InterfaceAddress>, 
         .iter()
         .filter_map(|message| {
             let local = message.attributes.iter().find_map(|attribute| match attribute {
-                AddressAttribute::Local(IpAddr::V4(ip)) => Some(*ip),
+                AddressAttribute::Local(ip) | AddressAttribute::Address(ip @ IpAddr::V6(_)) => {
+                    Some(*ip)
+                }
                 _ => None,
             })?;
-            let net = Ipv4Net::new(local, message.header.prefix_len).ok()?;
+            let net = IpNet::new(local, message.header.prefix_len).ok()?;
             Some(InterfaceAddress { link: message.header.index, net })
         })
         .collect())
 }
 
-/// All IPv4 routes with our protocol number.
-pub(super) async fn our_routes(handle: &Handle) -> Result<Vec<RouteMessage>, NetworkError> {
-    let every = RouteMessageBuilder::<Ipv4Addr>::new().build();
+/// All routes of a family with our protocol number.
+pub(super) async fn our_routes(
+    handle: &Handle,
+    family: Family,
+) -> Result<Vec<RouteMessage>, NetworkError> {
+    let every = route::every(family);
     let routes: Vec<_> =
         handle.route().get(every).execute().try_collect().await.map_err(failed("list routes"))?;
     Ok(routes
@@ -182,9 +196,37 @@ pub(super) async fn our_routes(handle: &Handle) -> Result<Vec<RouteMessage>, Net
         .filter(|route| {
             route.header.protocol == ROUTE_PROTOCOL
                 && route.header.table == RouteHeader::RT_TABLE_MAIN
-                && route.header.address_family == AddressFamily::Inet
+                && destination(route).map(Family::of) == Some(family)
         })
         .collect())
+}
+
+/// Adds a single address to an interface. Duplicate address detection would only delay
+/// it, because the agent assigns each address once.
+pub(super) async fn ensure_address(
+    handle: &Handle,
+    link: u32,
+    ip: IpAddr,
+) -> Result<(), NetworkError> {
+    let mut request = handle.address().add(link, ip, IpNet::from(ip).prefix_len()).replace();
+    request.message_mut().header.flags.set(AddressHeaderFlags::Nodad, ip.is_ipv6());
+    request.execute().await.map_err(failed(&format!("add the address {ip}")))
+}
+
+/// `ip neighbour replace IP lladdr MAC dev LINK nud permanent`
+pub(super) async fn ensure_neighbour(
+    handle: &Handle,
+    link: u32,
+    ip: IpAddr,
+    mac: &[u8],
+) -> Result<(), NetworkError> {
+    let request = handle.neighbours().add(link, ip).link_layer_address(mac).replace();
+    request.execute().await.map_err(failed(&format!("set the neighbour {ip}")))
+}
+
+/// `NETWORK via GATEWAY proto 115`
+pub(super) fn route_to(network: IpNet, gateway: Option<IpAddr>) -> RouteMessageBuilder<IpAddr> {
+    route::to(network, gateway, ROUTE_PROTOCOL_NUMBER)
 }
 
 /// Adds or replaces a route.
@@ -202,15 +244,6 @@ pub(super) async fn delete_route(handle: &Handle, route: RouteMessage) -> Result
     }
 }
 
-/// The destination of a route.
-pub(super) fn destination(route: &RouteMessage) -> Option<Ipv4Net> {
-    let address = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(ip)) => Some(*ip),
-        _ => None,
-    })?;
-    Ipv4Net::new(address, route.header.destination_prefix_length).ok()
-}
-
 /// Whether a route is of type `unreachable`.
 pub(super) fn is_unreachable(route: &RouteMessage) -> bool {
     route.header.kind == RouteType::Unreachable
@@ -220,14 +253,6 @@ pub(super) fn is_unreachable(route: &RouteMessage) -> bool {
 pub(super) fn output_interface(route: &RouteMessage) -> Option<u32> {
     route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Oif(index) => Some(*index),
-        _ => None,
-    })
-}
-
-/// The next hop of a route.
-pub(super) fn gateway(route: &RouteMessage) -> Option<Ipv4Addr> {
-    route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Gateway(RouteAddress::Inet(ip)) => Some(*ip),
         _ => None,
     })
 }

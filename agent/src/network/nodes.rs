@@ -1,19 +1,20 @@
 //! Cache of node addresses and podCIDRs for routing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
+use skiff_ip::{Family, Ips};
 
-use super::routes::{Peer, internal_ip};
+use super::routes::{Peer, internal_ips};
 
 /// A Node's data for routing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Seen {
     /// `None` until the node has a podCIDR and an address.
     peer: Option<Peer>,
-    address: Option<Ipv4Addr>,
+    ips: Option<Ips>,
 }
 
 /// All Nodes, updated by a watch.
@@ -32,7 +33,7 @@ impl NodeView {
     pub(super) fn observe(&mut self, event: Event<Node>) -> bool {
         let entry = |node: &Node| {
             let name = node.metadata.name.clone().unwrap_or_default();
-            (name, Seen { peer: Peer::of(node), address: internal_ip(node) })
+            (name, Seen { peer: Peer::of(node), ips: internal_ips(node) })
         };
         match event {
             Event::Init => {
@@ -66,9 +67,9 @@ impl NodeView {
         self.nodes.values().filter_map(|seen| seen.peer).collect()
     }
 
-    /// The addresses of all nodes.
-    pub(super) fn addresses(&self) -> BTreeSet<Ipv4Addr> {
-        self.nodes.values().filter_map(|seen| seen.address).collect()
+    /// The addresses of all nodes in one family.
+    pub(super) fn addresses(&self, family: Family) -> BTreeSet<IpAddr> {
+        self.nodes.values().filter_map(|seen| seen.ips?.get(family)).collect()
     }
 }
 

@@ -10,35 +10,35 @@
 //! changes.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::fs::File;
 use std::time::Duration;
 
 use futures::{Stream, TryStreamExt};
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::runtime::watcher::{self, Event};
-use netlink_packet_route::route::RouteMessage;
 use skiff_client::{Api, chain, watch};
 use skiff_hostnet::nft;
 use skiff_hostnet::notices::{Interest, RouteNotices, TableNotices};
 use skiff_hostnet::pace::Pace;
-use skiff_hostnet::setting::Setting;
+use skiff_hostnet::route::destination;
+use skiff_ip::{Family, Ips};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::firewall::ensure_accepts;
 use super::netlink::{
-    Link, ROUTE_PROTOCOL_NUMBER, addresses, destination, is_unreachable, links, our_routes,
+    InterfaceAddress, Link, ROUTE_PROTOCOL_NUMBER, addresses, is_unreachable, links, our_routes,
 };
 use super::nodes::NodeView;
-use super::routes::{
-    NextHop, apply_step, ensure_catch_all, ensure_tunnel, plan_next_hops, plan_routes,
-};
+use super::routes::{NextHop, apply_step, ensure_catch_all, plan_next_hops, plan_routes};
 use super::rules::{TABLE, plan_nodes, plan_table};
-use super::veth::{VethPair, repair_veth_pair};
-use super::{IP_FORWARD, NetworkError, PodNetwork};
+use super::stack::Stack;
+use super::tunnel::{ensure_host_address, ensure_tunnel};
+use super::veth::{VethPair, ensure_veth_pair, repair_veth_pair};
+use super::{NetworkError, PodNetwork, sysctl};
 use crate::time::after;
 
 /// Delay between the first change of a burst and the pass.
@@ -116,20 +116,24 @@ impl PodNetwork {
         let socket = |source| NetworkError::Socket { source };
         let interest = Interest {
             protocol: ROUTE_PROTOCOL_NUMBER,
-            networks: vec![self.config.cluster_cidr],
+            networks: self.config.cluster_cidr.iter().collect(),
             comes_and_goes: |name| VethPair::key_in_name(name).is_some(),
         };
         let mut route_notices = RouteNotices::subscribe(interest).map_err(socket)?;
         let mut table_notices = TableNotices::subscribe(TABLE).map_err(socket)?;
         let mut events = std::pin::pin!(events);
         let mut view = NodeView::default();
+        let mut transit = false;
         let mut laid = BTreeMap::new();
         let mut routes = Keeping::new("routes of the pod network");
         let mut table = Keeping::new("rules of table skiff-network");
         let mut firewall = Keeping::new("the pods' accept rules in the host's firewall");
         // The table was loaded at the start, but may have been removed.
-        if nft::observe(&["list", "chain", "ip", TABLE, "saved"]).await?.is_some() {
-            table.due = None;
+        table.due = None;
+        for family in self.config.cluster_cidr.families() {
+            if nft::observe(&["list", "chain", family.nft(), TABLE, "saved"]).await?.is_none() {
+                table.notice();
+            }
         }
         loop {
             let next = [routes.due, table.due, firewall.due].into_iter().flatten().min();
@@ -165,23 +169,30 @@ impl PodNetwork {
                 let synced = self.sync_routes(&view, &mut laid).await;
                 // Changes caused by nodes do not count as repairs.
                 routes.end(synced.map(|_| false));
+                if !transit && view.peers().len() > 1 {
+                    transit = true;
+                    firewall
+                        .end(ensure_accepts(self.config.cluster_cidr, true).await.map(|_| false));
+                }
             }
             if routes.begin() {
                 routes.end(self.sync_routes(&view, &mut laid).await);
             }
             if table.begin() {
-                table.end(self.reload_table().await);
+                table.end(self.reload_tables().await);
             }
             if firewall.begin() {
-                firewall.end(ensure_accepts().await);
+                firewall.end(ensure_accepts(self.config.cluster_cidr, transit).await);
             }
         }
     }
 
-    /// Loads our table again.
-    async fn reload_table(&self) -> Result<bool, NetworkError> {
-        let table = self.table.lock().await;
-        nft::apply(plan_table(&table)).await?;
+    /// Loads our tables again.
+    async fn reload_tables(&self) -> Result<bool, NetworkError> {
+        for stack in &self.stacks {
+            let table = stack.table.lock().await;
+            nft::apply(plan_table(&table)).await?;
+        }
         Ok(true)
     }
 
@@ -189,95 +200,130 @@ impl PodNetwork {
     pub(super) async fn sync_routes(
         &self,
         view: &NodeView,
-        laid: &mut BTreeMap<Ipv4Net, NextHop>,
+        laid: &mut BTreeMap<IpNet, NextHop>,
     ) -> Result<bool, NetworkError> {
-        let cluster_cidr = self.config.cluster_cidr;
-        let observed = our_routes(&self.node).await?;
-        let is_catch_all =
-            |route| destination(route) == Some(cluster_cidr.trunc()) && is_unreachable(route);
-        let mut mended = !observed.iter().any(is_catch_all);
-        if mended {
-            ensure_catch_all(&self.node, cluster_cidr).await?;
-        }
-        mended |= Setting::new(IP_FORWARD, "1").apply()?;
         let links = links(&self.node).await?;
-        mended |= self.repair_veth_pairs(&links, &observed).await?;
-
+        // One pod or family that fails must not affect the others.
+        let mut outcome = self.repair_veth_pairs(&links).await;
         // Only addresses of links that are up can be used.
         let is_up = |index| links.iter().any(|link: &Link| link.index == index && link.up);
         let mut local = addresses(&self.node).await?;
         local.retain(|address| is_up(address.link));
+        for stack in &self.stacks {
+            let mended = self.sync_family(stack, view, &local, laid).await;
+            outcome = outcome.and_then(|earlier| Ok(earlier | mended?));
+        }
+        outcome
+    }
+
+    async fn sync_family(
+        &self,
+        stack: &Stack,
+        view: &NodeView,
+        local: &[InterfaceAddress],
+        laid: &mut BTreeMap<IpNet, NextHop>,
+    ) -> Result<bool, NetworkError> {
+        let Stack { family, cluster_cidr, .. } = *stack;
+        let (node, own) = (&self.node, self.config.node_ips);
+        let observed = our_routes(node, family).await?;
+        let is_catch_all =
+            |route| destination(route) == Some(cluster_cidr.trunc()) && is_unreachable(route);
+        let mut mended = !observed.iter().any(is_catch_all);
+        if mended {
+            ensure_catch_all(node, cluster_cidr.into()).await?;
+        }
+        mended |= sysctl::forwarding(family).apply()?;
+        if own.get(family).is_none() {
+            ensure_host_address(node, stack.pod_cidr, local).await?;
+        }
         // Without its address or link this node reaches no other node. Netlink reports
         // when either returns.
-        let is_here = local.iter().any(|address| address.net.addr() == self.config.node_ip);
-        if !view.is_listed() || !is_here {
+        let needed = own.get(family).unwrap_or(own.primary());
+        if !view.is_listed() || !local.iter().any(|address| address.net.addr() == needed) {
             return Ok(mended);
         }
-        let desired = plan_next_hops(&view.peers(), &local);
-        let tunnel =
-            match desired.values().any(|next_hop| matches!(next_hop, NextHop::Tunnel { .. })) {
-                true => {
-                    let Self { node, config, mtu, .. } = self;
-                    let end = ensure_tunnel(node, config.node_ip, config.pod_cidr, *mtu, &local);
-                    Some(end.await?)
-                }
-                false => None,
-            };
+        let mut desired = plan_next_hops(family, &view.peers(), own, local);
+        // The own Node may still show an earlier address.
+        desired.remove(&stack.pod_cidr);
+        let mut tunnel = None;
+        if desired.values().any(|next_hop| matches!(next_hop, NextHop::Tunnel(_))) {
+            let pod_cidr = self.config.pod_cidr;
+            tunnel = Some(ensure_tunnel(node, own.primary(), pod_cidr, self.mtu, local).await?);
+        }
         let steps = plan_routes(&desired, &observed, laid, cluster_cidr);
         mended |= !steps.is_empty();
         let mut first_failure = Ok(());
         for step in steps {
             // One unreachable node must not affect the others.
-            let applied = apply_step(&self.node, step, tunnel.as_ref()).await;
-            first_failure = first_failure.and(applied);
+            first_failure = first_failure.and(apply_step(node, step, tunnel.as_ref()).await);
         }
-        let mut addresses = view.addresses();
-        addresses.insert(self.config.node_ip);
-        let mut table = self.table.lock().await;
+        let mut addresses = view.addresses(family);
+        addresses.extend(own.get(family));
+        let mut table = stack.table.lock().await;
         if table.nodes != addresses {
-            nft::apply(plan_nodes(&addresses)).await?;
+            nft::apply(plan_nodes(family, &addresses)).await?;
             table.nodes = addresses;
         }
         first_failure?;
-        *laid = desired;
+        laid.retain(|net, _| Family::of(*net) != family);
+        laid.extend(desired);
         Ok(mended)
     }
 
-    /// Restores the node's side of veth pairs without a route. Returns whether there
-    /// were any.
-    async fn repair_veth_pairs(
-        &self,
-        links: &[Link],
-        routes: &[RouteMessage],
-    ) -> Result<bool, NetworkError> {
-        if self.unrouted_veth_pairs(links, routes).is_empty() {
+    /// Restores veth pairs that are deleted or lack a route. Returns whether there were
+    /// any.
+    async fn repair_veth_pairs(&self, links: &[Link]) -> Result<bool, NetworkError> {
+        if self.unrouted_veth_pairs(links).await?.is_empty()
+            && self.deleted_veth_pairs(links).is_empty()
+        {
             return Ok(false);
         }
-        // A pair that is being attached or detached has no route either.
+        // A pair that is being attached or detached looks the same.
         let _nobody_plugs = self.plugging.write().await;
         let links = super::netlink::links(&self.node).await?;
-        let loose = self.unrouted_veth_pairs(&links, &our_routes(&self.node).await?);
-        for (link, key, ip) in &loose {
-            repair_veth_pair(&self.node, key, link, *ip).await?;
+        let mut outcome = Ok(false);
+        for (link, key, ips) in self.unrouted_veth_pairs(&links).await? {
+            let repaired = repair_veth_pair(&self.node, key, link, ips).await;
+            outcome = outcome.and(repaired).map(|()| true);
         }
-        Ok(!loose.is_empty())
+        for (uid, namespace, ips) in self.deleted_veth_pairs(&links) {
+            warn!(pod = uid, "the pod's interface was deleted, creating it again");
+            let pair = VethPair::of(&uid);
+            let created = ensure_veth_pair(&self.node, &pair, &uid, namespace, ips, self.mtu).await;
+            outcome = outcome.and(created).map(|()| true);
+        }
+        outcome
     }
 
     /// Pairs of attached pods without a route, with keys and addresses.
-    fn unrouted_veth_pairs(
+    async fn unrouted_veth_pairs<'a>(
         &self,
-        links: &[Link],
-        routes: &[RouteMessage],
-    ) -> Vec<(Link, String, Ipv4Addr)> {
-        let has_route =
-            |ip| routes.iter().any(|route| destination(route) == Some(Ipv4Net::from(ip)));
-        let pool = self.pool();
+        links: &'a [Link],
+    ) -> Result<Vec<(&'a Link, &'a str, Ips)>, NetworkError> {
+        let mut routed = Vec::new();
+        for stack in &self.stacks {
+            routed
+                .extend(our_routes(&self.node, stack.family).await?.iter().filter_map(destination));
+        }
         let loose = links.iter().filter_map(|link| {
             let key = VethPair::key_in_name(&link.name)?;
-            let ip = pool.held(key).filter(|ip| !has_route(*ip))?;
-            Some((link.clone(), key.to_owned(), ip))
+            let ips = self.held(key)?;
+            ips.iter().any(|ip| !routed.contains(&ip.into())).then_some((link, key, ips))
         });
-        loose.collect()
+        Ok(loose.collect())
+    }
+
+    /// Attached pods whose sandbox runs without a pair: UID, namespace and addresses.
+    fn deleted_veth_pairs(&self, links: &[Link]) -> Vec<(String, File, Ips)> {
+        let attached = self.attached();
+        let deleted = attached.iter().filter_map(|(uid, namespace)| {
+            let pair = VethPair::of(uid);
+            if links.iter().any(|link| link.name == pair.name) {
+                return None;
+            }
+            Some((uid.clone(), namespace.reopen()?, self.held(&pair.key)?))
+        });
+        deleted.collect()
     }
 }
 

@@ -10,91 +10,85 @@
 //! unreachable 10.244.0.0/16 proto 115
 //! ```
 //!
-//! The tunnel needs neither learning nor messages between nodes: its remote address is
-//! the first address of the podCIDR, the MAC is derived from that, and the outer
-//! destination is the node's InternalIP. The unreachable route catches packets for pods
-//! of unknown nodes, which would otherwise leave by the default route.
+//! Each IP family has its own routes. The unreachable route catches packets for pods of
+//! unknown nodes, which would otherwise leave by the default route.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use netlink_packet_route::AddressFamily;
-use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags};
-use netlink_packet_route::route::{RouteMessage, RouteScope, RouteType};
-use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVxlan, RouteMessageBuilder};
+use netlink_packet_route::route::{RouteMessage, RouteType};
+use rtnetlink::Handle;
+use skiff_hostnet::route::{destination, gateway};
+use skiff_ip::{Cidrs, Family, Ips};
 
 use super::NetworkError;
 use super::netlink::{
-    InterfaceAddress, Link, ROUTE_PROTOCOL, delete_link, delete_route, destination, ensure_route,
-    failed, gateway, link_named, output_interface,
+    InterfaceAddress, Link, delete_route, ensure_route, output_interface, route_to,
 };
+use super::tunnel::{TUNNEL, TunnelEnd, ensure_remote_end};
 
-/// The tunnel interface.
-pub(super) const TUNNEL: &str = "skiffvx0";
-
-/// Linux's default UDP port for VXLAN.
-const TUNNEL_PORT: u16 = 8472;
-
-/// The VXLAN network identifier, equal on all nodes.
-const TUNNEL_ID: u32 = 115;
-
-/// Bytes per packet for the outer IP, UDP, VXLAN and inner Ethernet headers.
-const TUNNEL_OVERHEAD: u32 = 50;
-
-/// Another node with its podCIDR and address.
+/// Another node with its podCIDRs and addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Peer {
-    pub(super) pod_cidr: Ipv4Net,
-    pub(super) address: Ipv4Addr,
+    pub(super) pod_cidr: Cidrs,
+    pub(super) ips: Ips,
 }
 
 impl Peer {
     /// Reads a Node. `None` while it lacks a podCIDR or an InternalIP.
     pub(super) fn of(node: &Node) -> Option<Self> {
-        let pod_cidr = node.spec.as_ref()?.pod_cidr.as_ref()?.parse().ok()?;
-        Some(Self { pod_cidr, address: internal_ip(node)? })
+        Some(Self { pod_cidr: pod_cidrs(node)?, ips: internal_ips(node)? })
     }
 }
 
-/// The node's first IPv4 InternalIP.
-pub(super) fn internal_ip(node: &Node) -> Option<Ipv4Addr> {
+/// The node's podCIDR of each family.
+pub fn pod_cidrs(node: &Node) -> Option<Cidrs> {
+    let spec = node.spec.as_ref()?;
+    let all = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
+    Cidrs::first_of(all.filter_map(|cidr| cidr.parse().ok()))
+}
+
+/// The node's first InternalIP of each family.
+pub(super) fn internal_ips(node: &Node) -> Option<Ips> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
-    addresses
-        .iter()
-        .filter(|address| address.type_ == "InternalIP")
-        .find_map(|address| address.address.parse().ok())
+    let internal = addresses.iter().filter(|address| address.type_ == "InternalIP");
+    Ips::first_of(internal.filter_map(|address| address.address.parse().ok()))
 }
 
 /// The next hop to a peer's pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextHop {
     /// Directly, through the interface with this index.
-    Direct { link: u32, address: Ipv4Addr },
+    Direct { link: u32, address: IpAddr },
     /// Through the tunnel to this node.
-    Tunnel { node: Ipv4Addr },
+    Tunnel(TunnelEnd),
 }
 
-/// The next hop to every peer's pods. `local` are this node's addresses.
+/// The next hop to every peer's pods of one family. `own` are this node's InternalIPs,
+/// `local` all its addresses. If either node has no InternalIP of the family, both use
+/// the tunnel.
 pub(super) fn plan_next_hops(
+    family: Family,
     peers: &BTreeSet<Peer>,
+    own: Ips,
     local: &[InterfaceAddress],
-) -> BTreeMap<Ipv4Net, NextHop> {
+) -> BTreeMap<IpNet, NextHop> {
     let is_local = |ip| local.iter().any(|address| address.net.addr() == ip);
+    let direct = |peer: &Peer| {
+        let address = own.get(family).and(peer.ips.get(family))?;
+        let near = local.iter().filter(|at| at.net.contains(&address));
+        Some(NextHop::Direct { link: near.max_by_key(|at| at.net.prefix_len())?.link, address })
+    };
+    let tunnel = |peer: &Peer| {
+        Some(NextHop::Tunnel(TunnelEnd::new(peer.ips.get(own.family())?, peer.pod_cidr)))
+    };
     peers
         .iter()
-        .filter(|peer| !is_local(peer.address))
-        .map(|peer| {
-            let nearest = local
-                .iter()
-                .filter(|address| address.net.contains(&peer.address))
-                .max_by_key(|address| address.net.prefix_len());
-            let next_hop = match nearest {
-                Some(at) => NextHop::Direct { link: at.link, address: peer.address },
-                None => NextHop::Tunnel { node: peer.address },
-            };
-            (peer.pod_cidr, next_hop)
+        .filter(|peer| !is_local(peer.ips.primary()))
+        .filter_map(|peer| {
+            Some((peer.pod_cidr.get(family)?, direct(peer).or_else(|| tunnel(peer))?))
         })
         .collect()
 }
@@ -102,7 +96,7 @@ pub(super) fn plan_next_hops(
 /// A change to the routing table.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    Ensure(Ipv4Net, NextHop),
+    Ensure(IpNet, NextHop),
     Delete(RouteMessage),
 }
 
@@ -110,25 +104,27 @@ pub(super) enum Step {
 /// to single pods and the catch-all for `cluster_cidr` stay. `laid` are the next hops
 /// that this process has set: a route through the tunnel does not show the remote node.
 pub(super) fn plan_routes(
-    desired: &BTreeMap<Ipv4Net, NextHop>,
+    desired: &BTreeMap<IpNet, NextHop>,
     observed: &[RouteMessage],
-    laid: &BTreeMap<Ipv4Net, NextHop>,
-    cluster_cidr: Ipv4Net,
+    laid: &BTreeMap<IpNet, NextHop>,
+    cluster_cidr: IpNet,
 ) -> Vec<Step> {
-    let is_as_desired = |net: &Ipv4Net, next_hop: &NextHop| {
+    let is_as_desired = |net: &IpNet, next_hop: &NextHop| {
         observed.iter().filter(|route| destination(route) == Some(*net)).any(|route| match next_hop
         {
             NextHop::Direct { link, address } => {
                 output_interface(route) == Some(*link) && gateway(route) == Some(*address)
             }
-            NextHop::Tunnel { .. } => {
-                gateway(route) == Some(net.network()) && laid.get(net) == Some(next_hop)
+            NextHop::Tunnel(end) => {
+                gateway(route) == Some(end.gateway(*net)) && laid.get(net) == Some(next_hop)
             }
         })
     };
     let stale = observed.iter().filter(|route| {
         destination(route).is_some_and(|net| {
-            net.prefix_len() < 32 && net != cluster_cidr.trunc() && !desired.contains_key(&net)
+            net.prefix_len() < net.max_prefix_len()
+                && net != cluster_cidr.trunc()
+                && !desired.contains_key(&net)
         })
     });
     let mut steps: Vec<_> = stale.map(|route| Step::Delete(route.clone())).collect();
@@ -148,27 +144,18 @@ pub(super) async fn apply_step(
     step: Step,
     tunnel: Option<&Link>,
 ) -> Result<(), NetworkError> {
-    let route = RouteMessageBuilder::<Ipv4Addr>::new().protocol(ROUTE_PROTOCOL);
     match step {
         Step::Delete(route) => delete_route(handle, route).await,
         Step::Ensure(net, NextHop::Direct { link, address }) => {
-            let route = route
-                .destination_prefix(net.network(), net.prefix_len())
-                .gateway(address)
-                .output_interface(link);
-            ensure_route(handle, route.build()).await
+            ensure_route(handle, route_to(net, Some(address)).output_interface(link).build()).await
         }
-        Step::Ensure(net, NextHop::Tunnel { node }) => {
+        Step::Ensure(net, NextHop::Tunnel(end)) => {
             let Some(tunnel) = tunnel else {
                 return Err(NetworkError::Vanished { name: TUNNEL.to_owned() });
             };
-            ensure_tunnel_end(handle, tunnel, net.network(), node).await?;
-            let route = route
-                .destination_prefix(net.network(), net.prefix_len())
-                .gateway(net.network())
-                .output_interface(tunnel.index)
-                .onlink();
-            ensure_route(handle, route.build()).await
+            ensure_remote_end(handle, tunnel, end, net).await?;
+            let route = route_to(net, Some(end.gateway(net))).output_interface(tunnel.index);
+            ensure_route(handle, route.onlink().build()).await
         }
     }
 }
@@ -176,129 +163,52 @@ pub(super) async fn apply_step(
 /// `unreachable CLUSTER_CIDR`
 pub(super) async fn ensure_catch_all(
     handle: &Handle,
-    cluster_cidr: Ipv4Net,
+    cluster_cidr: Cidrs,
 ) -> Result<(), NetworkError> {
-    let route = RouteMessageBuilder::<Ipv4Addr>::new()
-        .destination_prefix(cluster_cidr.network(), cluster_cidr.prefix_len())
-        .kind(RouteType::Unreachable)
-        .scope(RouteScope::Universe)
-        .protocol(ROUTE_PROTOCOL)
-        .build();
-    ensure_route(handle, route).await
-}
-
-/// Creates this node's end of the tunnel: `ip link add skiffvx0 type vxlan id 115 local
-/// NODE_IP dstport 8472 nolearning`. Replaces an interface with another MAC, which has
-/// an earlier podCIDR, or with another local address. `local` are the addresses of
-/// links that are up.
-pub(super) async fn ensure_tunnel(
-    handle: &Handle,
-    node_ip: Ipv4Addr,
-    pod_cidr: Ipv4Net,
-    uplink_mtu: u32,
-    local: &[InterfaceAddress],
-) -> Result<Link, NetworkError> {
-    let address = pod_cidr.network();
-    let mac = tunnel_mac(address);
-    if let Some(link) = link_named(handle, TUNNEL).await? {
-        if link.mac == mac && link.tunnel_local == Some(node_ip) {
-            let own = InterfaceAddress { link: link.index, net: Ipv4Net::from(address) };
-            if !local.contains(&own) {
-                // Another program set it down or removed its address.
-                bring_tunnel_up(handle, &link, address).await?;
-            }
-            return Ok(link);
-        }
-        delete_link(handle, &link).await?;
+    for net in cluster_cidr.iter() {
+        ensure_route(handle, route_to(net, None).kind(RouteType::Unreachable).build()).await?;
     }
-    let message = LinkMessageBuilder::<LinkVxlan>::new(TUNNEL)
-        .id(TUNNEL_ID)
-        .local(node_ip)
-        .port(TUNNEL_PORT)
-        .learning(false)
-        .address(mac.to_vec())
-        .mtu(uplink_mtu.saturating_sub(TUNNEL_OVERHEAD))
-        .up()
-        .build();
-    handle.link().add(message).execute().await.map_err(failed("create the tunnel skiffvx0"))?;
-    let Some(link) = link_named(handle, TUNNEL).await? else {
-        return Err(NetworkError::Vanished { name: TUNNEL.to_owned() });
-    };
-    // The kernel ignores the up flag when it creates a VXLAN interface.
-    bring_tunnel_up(handle, &link, address).await?;
-    Ok(link)
-}
-
-async fn bring_tunnel_up(
-    handle: &Handle,
-    link: &Link,
-    address: Ipv4Addr,
-) -> Result<(), NetworkError> {
-    let up = LinkMessageBuilder::<LinkUnspec>::new().index(link.index).up().build();
-    handle.link().set(up).execute().await.map_err(failed("bring skiffvx0 up"))?;
-    handle
-        .address()
-        .add(link.index, IpAddr::V4(address), 32)
-        .replace()
-        .execute()
-        .await
-        .map_err(failed("give skiffvx0 its address"))
-}
-
-/// Sets the remote node for `end`, the first address of a podCIDR: `ip neighbour
-/// replace END lladdr MAC dev skiffvx0 nud permanent` and `bridge fdb replace MAC dev
-/// skiffvx0 dst NODE self permanent`.
-async fn ensure_tunnel_end(
-    handle: &Handle,
-    tunnel: &Link,
-    end: Ipv4Addr,
-    node: Ipv4Addr,
-) -> Result<(), NetworkError> {
-    let mac = tunnel_mac(end);
-    handle
-        .neighbours()
-        .add(tunnel.index, IpAddr::V4(end))
-        .link_layer_address(&mac)
-        .replace()
-        .execute()
-        .await
-        .map_err(failed(&format!("set the tunnel's neighbour {end}")))?;
-    let mut forward =
-        handle.neighbours().add_bridge(tunnel.index, &mac).flags(NeighbourFlags::Own).replace();
-    let message = forward.message_mut();
-    message.header.family = AddressFamily::Bridge;
-    message.attributes.push(NeighbourAttribute::Destination(NeighbourAddress::Inet(node)));
-    forward.execute().await.map_err(failed(&format!("set the tunnel's forwarding to {node}")))
-}
-
-/// The MAC address of the tunnel end for the podCIDR that starts with `end`.
-fn tunnel_mac(end: Ipv4Addr) -> [u8; 6] {
-    let [a, b, c, d] = end.octets();
-    [0x0e, 0x58, a, b, c, d]
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn net(text: &str) -> Ipv4Net {
+    fn net(text: &str) -> IpNet {
         text.parse().unwrap()
     }
 
     fn peers(list: &[(&str, [u8; 4])]) -> BTreeSet<Peer> {
         list.iter()
-            .map(|(cidr, ip)| Peer { pod_cidr: net(cidr), address: Ipv4Addr::from(*ip) })
+            .map(|(cidr, ip)| Peer { pod_cidr: net(cidr).into(), ips: IpAddr::from(*ip).into() })
             .collect()
     }
 
     fn route(cidr: &str, next_hop: [u8; 4], link: u32) -> RouteMessage {
-        let net = net(cidr);
-        RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(net.network(), net.prefix_len())
-            .gateway(next_hop.into())
-            .output_interface(link)
-            .protocol(ROUTE_PROTOCOL)
-            .build()
+        route_to(net(cidr), Some(next_hop.into())).output_interface(link).build()
+    }
+
+    fn tunnel(node: [u8; 4]) -> NextHop {
+        NextHop::Tunnel(TunnelEnd::new(node.into(), net("10.244.3.0/24").into()))
+    }
+
+    #[test]
+    fn a_family_that_either_node_lacks_takes_the_tunnel() {
+        let local =
+            ["192.0.2.1/24", "fd00::1/64"].map(|at| InterfaceAddress { link: 2, net: net(at) });
+        let direct = NextHop::Direct { link: 2, address: "fd00::3".parse().unwrap() };
+        let cases = [
+            ("192.0.2.1,fd00::1", "192.0.2.3,fd00::3", direct),
+            ("192.0.2.1,fd00::1", "192.0.2.3", tunnel([192, 0, 2, 3])),
+            ("192.0.2.1", "192.0.2.3,fd00::3", tunnel([192, 0, 2, 3])),
+        ];
+        for (own, other, expected) in cases {
+            let pod_cidr = "10.244.3.0/24,fd01::/64".parse().unwrap();
+            let peers = BTreeSet::from([Peer { pod_cidr, ips: other.parse().unwrap() }]);
+            let planned = plan_next_hops(Family::V6, &peers, own.parse().unwrap(), &local);
+            assert_eq!(planned, BTreeMap::from([(net("fd01::/64"), expected)]), "{own} {other}");
+        }
     }
 
     #[test]
@@ -308,12 +218,14 @@ mod tests {
             InterfaceAddress { link: 3, net: net("192.168.0.1/16") },
         ];
         let next_hops = plan_next_hops(
+            Family::V4,
             &peers(&[
                 ("10.244.0.0/24", [192, 168, 56, 10]),
                 ("10.244.1.0/24", [192, 168, 56, 11]),
                 ("10.244.2.0/24", [192, 168, 7, 7]),
                 ("10.244.3.0/24", [172, 16, 0, 9]),
             ]),
+            "192.168.56.10".parse().unwrap(),
             &local,
         );
         let direct = |link, ip: [u8; 4]| NextHop::Direct { link, address: ip.into() };
@@ -322,7 +234,7 @@ mod tests {
             BTreeMap::from([
                 (net("10.244.1.0/24"), direct(2, [192, 168, 56, 11])),
                 (net("10.244.2.0/24"), direct(3, [192, 168, 7, 7])),
-                (net("10.244.3.0/24"), NextHop::Tunnel { node: [172, 16, 0, 9].into() }),
+                (net("10.244.3.0/24"), tunnel([172, 16, 0, 9])),
             ]),
             "our own pods need no next hop"
         );
@@ -350,8 +262,7 @@ mod tests {
         let planned = plan_routes(&moved, &[first], &nothing, cluster);
         assert_eq!(planned, [Step::Ensure(net("10.244.1.0/24"), direct([192, 168, 56, 77]))]);
 
-        let far =
-            BTreeMap::from([(net("10.244.3.0/24"), NextHop::Tunnel { node: [9, 9, 9, 9].into() })]);
+        let far = BTreeMap::from([(net("10.244.3.0/24"), tunnel([9, 9, 9, 9]))]);
         let laid = [route("10.244.3.0/24", [10, 244, 3, 0], 5)];
         assert_eq!(plan_routes(&far, &laid, &far, cluster), [], "laid by us and still there");
         assert_eq!(plan_routes(&far, &laid, &nothing, cluster).len(), 1, "after a restart");

@@ -13,6 +13,8 @@
 //! }
 //! ```
 //!
+//! IPv6 has the same rules in `ip6 skiff-network`.
+//!
 //! The first rule masquerades connections from pods to addresses outside the cluster,
 //! which have no route back to pods. Nodes have one. The second rule keeps replies in
 //! the tunnel: a reply to the node's own address would take the direct route, and the
@@ -22,24 +24,25 @@
 //! last as long as the settings: until teardown or reboot.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use serde_json::{Value, json};
 use skiff_hostnet::nft::objects;
 use skiff_hostnet::setting::Setting;
+use skiff_ip::Family;
 
 use super::host_ports::{self, Forwards};
 
-/// Our table in the `ip` family.
+/// The name of our tables.
 pub(super) const TABLE: &str = "skiff-network";
 
 /// Parameters of the table's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Desired {
-    pub(super) pod_cidr: Ipv4Net,
-    pub(super) cluster_cidr: Ipv4Net,
-    pub(super) nodes: BTreeSet<Ipv4Addr>,
+    pub(super) pod_cidr: IpNet,
+    pub(super) cluster_cidr: IpNet,
+    pub(super) nodes: BTreeSet<IpAddr>,
     pub(super) saved: Vec<Setting>,
     pub(super) forwards: Forwards,
 }
@@ -47,10 +50,12 @@ pub(super) struct Desired {
 /// Commands that replace the table by the desired one. They run in one transaction, so
 /// no packet meets a partial table.
 pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
-    let table = json!({"family": "ip", "name": TABLE});
-    let chain = |name: &str| json!({"family": "ip", "table": TABLE, "name": name});
+    let family = Family::of(desired.pod_cidr);
+    let table = json!({"family": family.nft(), "name": TABLE});
+    let chain = |name: &str| json!({"family": family.nft(), "table": TABLE, "name": name});
     let rule = |chain: &str, expr: Value, comment: Option<&str>| {
-        let mut rule = json!({"family": "ip", "table": TABLE, "chain": chain, "expr": expr});
+        let mut rule =
+            json!({"family": family.nft(), "table": TABLE, "chain": chain, "expr": expr});
         if let Some(comment) = comment {
             rule["comment"] = json!(comment);
         }
@@ -69,16 +74,16 @@ pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
         json!({"delete": {"table": table}}),
         json!({"add": {"table": table}}),
         json!({"add": {"set": {
-            "family": "ip", "table": TABLE, "name": "nodes", "type": "ipv4_addr",
+            "family": family.nft(), "table": TABLE, "name": "nodes", "type": family.nft_address(),
         }}}),
         json!({"add": {"chain": postrouting}}),
         // ip saddr POD_CIDR ip daddr != CLUSTER_CIDR ip daddr != @nodes oifname != "skiff*" masquerade
         rule(
             "postrouting",
             json!([
-                matches(ip("saddr"), "==", prefix(desired.pod_cidr)),
-                matches(ip("daddr"), "!=", prefix(desired.cluster_cidr)),
-                matches(ip("daddr"), "!=", json!("@nodes")),
+                matches(ip(family, "saddr"), "==", prefix(desired.pod_cidr)),
+                matches(ip(family, "daddr"), "!=", prefix(desired.cluster_cidr)),
+                matches(ip(family, "daddr"), "!=", json!("@nodes")),
                 matches(meta("oifname"), "!=", json!("skiff*")),
                 masquerade,
             ]),
@@ -88,8 +93,8 @@ pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
         rule(
             "postrouting",
             json!([
-                matches(meta("oifname"), "==", json!(super::routes::TUNNEL)),
-                matches(ip("saddr"), "!=", prefix(desired.cluster_cidr)),
+                matches(meta("oifname"), "==", json!(super::tunnel::TUNNEL)),
+                matches(ip(family, "saddr"), "!=", prefix(desired.cluster_cidr)),
                 masquerade,
             ]),
             None,
@@ -99,24 +104,24 @@ pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
     for setting in &desired.saved {
         commands.push(rule("saved", json!([{"return": null}]), Some(&setting.to_string())));
     }
-    commands.extend(plan_node_elements(&desired.nodes));
-    commands.extend(host_ports::plan_chains(&desired.forwards));
+    commands.extend(plan_node_elements(family, &desired.nodes));
+    commands.extend(host_ports::plan_chains(family, &desired.forwards));
     commands
 }
 
 /// Commands that replace the elements of the set `nodes`.
-pub(super) fn plan_nodes(nodes: &BTreeSet<Ipv4Addr>) -> Vec<Value> {
-    let set = json!({"family": "ip", "table": TABLE, "name": "nodes"});
+pub(super) fn plan_nodes(family: Family, nodes: &BTreeSet<IpAddr>) -> Vec<Value> {
+    let set = json!({"family": family.nft(), "table": TABLE, "name": "nodes"});
     let mut commands = vec![json!({"flush": {"set": set}})];
-    commands.extend(plan_node_elements(nodes));
+    commands.extend(plan_node_elements(family, nodes));
     commands
 }
 
-fn plan_node_elements(nodes: &BTreeSet<Ipv4Addr>) -> Option<Value> {
-    let elements: Vec<_> = nodes.iter().map(Ipv4Addr::to_string).collect();
+fn plan_node_elements(family: Family, nodes: &BTreeSet<IpAddr>) -> Option<Value> {
+    let elements: Vec<_> = nodes.iter().map(IpAddr::to_string).collect();
     (!elements.is_empty()).then(|| {
         json!({"add": {"element": {
-            "family": "ip", "table": TABLE, "name": "nodes", "elem": elements,
+            "family": family.nft(), "table": TABLE, "name": "nodes", "elem": elements,
         }}})
     })
 }
@@ -134,15 +139,15 @@ pub(super) fn matches(left: Value, op: &str, right: Value) -> Value {
     json!({"match": {"left": left, "op": op, "right": right}})
 }
 
-pub(super) fn ip(field: &str) -> Value {
-    json!({"payload": {"protocol": "ip", "field": field}})
+pub(super) fn ip(family: Family, field: &str) -> Value {
+    json!({"payload": {"protocol": family.nft(), "field": field}})
 }
 
 pub(super) fn meta(key: &str) -> Value {
     json!({"meta": {"key": key}})
 }
 
-fn prefix(net: Ipv4Net) -> Value {
+pub(super) fn prefix(net: IpNet) -> Value {
     json!({"prefix": {"addr": net.network().to_string(), "len": net.prefix_len()}})
 }
 

@@ -178,7 +178,7 @@ fn is_root() -> bool {
 
 fn config(node_ip: [u8; 4], pod_cidr: &str) -> Config {
     Config {
-        node_ip: node_ip.into(),
+        node_ips: IpAddr::from(node_ip).into(),
         pod_cidr: pod_cidr.parse().unwrap(),
         cluster_cidr: "10.244.0.0/16".parse().unwrap(),
         data_dir: data_dir(),
@@ -206,7 +206,7 @@ fn node_object(name: &str, config: &Config) -> Node {
     serde_json::from_value(serde_json::json!({
         "metadata": {"name": name},
         "spec": {"podCIDR": config.pod_cidr.to_string()},
-        "status": {"addresses": [{"type": "InternalIP", "address": config.node_ip.to_string()}]},
+        "status": {"addresses": [{"type": "InternalIP", "address": config.node_ips.to_string()}]},
     }))
     .unwrap()
 }
@@ -237,7 +237,7 @@ impl Kept {
         let (there, child) = (Arc::clone(node), cancel.clone());
         let work = move || async move {
             let network = PodNetwork::open(own).await.unwrap();
-            pod_tx.send(network.attach("pod", pid, &[]).await.unwrap()).unwrap();
+            pod_tx.send(network.attach("pod", pid, &[]).await.unwrap().primary()).unwrap();
             let events = stream::iter(events.into_iter().map(Ok)).chain(stream::pending());
             network.keep_for(events, child).await.unwrap();
         };
@@ -280,7 +280,7 @@ fn bring_up(node: &Namespace, own: &Config, configs: &[Config], sandbox: &Sandbo
             view.observe(event);
         }
         network.sync_routes(&view, &mut BTreeMap::new()).await.unwrap();
-        network.attach("pod", pid, &[]).await.unwrap()
+        network.attach("pod", pid, &[]).await.unwrap().primary()
     })
 }
 
@@ -310,10 +310,14 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     let (a_pid, b_pid) = (a.pid(), b.pid());
     let (a_ip, b_ip) = node.block_on(move || async move {
         let network = PodNetwork::open(config([192, 0, 2, 10], "10.244.1.0/24")).await.unwrap();
-        let a_ip = network.attach("a", a_pid, &[]).await.unwrap();
-        assert_eq!(network.attach("a", a_pid, &[]).await.unwrap(), a_ip, "attach is idempotent");
+        let a_ip = network.attach("a", a_pid, &[]).await.unwrap().primary();
+        assert_eq!(
+            network.attach("a", a_pid, &[]).await.unwrap().primary(),
+            a_ip,
+            "attach is idempotent"
+        );
         let started = Instant::now();
-        let b_ip = network.attach("b", b_pid, &[]).await.unwrap();
+        let b_ip = network.attach("b", b_pid, &[]).await.unwrap().primary();
         println!("attach took {:?}", started.elapsed());
         (a_ip, b_ip)
     });
@@ -338,8 +342,8 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     let a2_pid = a2.pid();
     let a2_ip = node.block_on(move || async move {
         let network = PodNetwork::open(config([192, 0, 2, 10], "10.244.1.0/24")).await.unwrap();
-        assert_eq!(network.attach("b", b_pid, &[]).await.unwrap(), b_ip);
-        let a2_ip = network.attach("a", a2_pid, &[]).await.unwrap();
+        assert_eq!(network.attach("b", b_pid, &[]).await.unwrap().primary(), b_ip);
+        let a2_ip = network.attach("a", a2_pid, &[]).await.unwrap().primary();
         network.detach("b").await.unwrap();
         network.detach("b").await.unwrap();
         a2_ip
@@ -409,8 +413,8 @@ fn host_ports_lead_to_their_pods() {
     let (a_port, b_port) = (port(None), port(Some([192, 0, 2, 10])));
     let (a_ip, b_ip) = node.block_on(move || async move {
         let network = PodNetwork::open(own()).await.unwrap();
-        let a_ip = network.attach("a", a_pid, &[a_port]).await.unwrap();
-        (a_ip, network.attach("b", b_pid, &[]).await.unwrap())
+        let a_ip = network.attach("a", a_pid, &[a_port]).await.unwrap().primary();
+        (a_ip, network.attach("b", b_pid, &[]).await.unwrap().primary())
     });
     a.namespace.serve(a_ip);
     let at = IpAddr::from([192, 0, 2, 10]);
@@ -667,7 +671,7 @@ fn udp_clients_of_a_host_port_reach_the_next_pod() {
         let attach = move || async move {
             let own = config([192, 0, 2, 10], "10.244.1.0/24");
             let port = HostPort { address: None, port: 8080, protocol: "udp", pod_port: 8080 };
-            PodNetwork::open(own).await.unwrap().attach(name, pid, &[port]).await.unwrap()
+            PodNetwork::open(own).await.unwrap().attach(name, pid, &[port]).await.unwrap().primary()
         };
         node.block_on(attach);
         let server = pod.namespace.enter(|| UdpSocket::bind("0.0.0.0:8080").unwrap());

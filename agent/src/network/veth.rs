@@ -9,28 +9,33 @@
 //!
 //! There is no bridge: the node routes every packet of a pod, so the proxy's rules see
 //! all of them. 169.254.1.1 does not exist; permanent neighbour entries on both sides
-//! resolve it, which saves an ARP round trip and needs no `proxy_arp`.
+//! resolve it, which saves an ARP round trip and needs no `proxy_arp`. IPv6 works in
+//! the same way, with a /128 and the gateway fe80::1.
 //!
 //! Names and MAC addresses are derived from the pod's UID, so a restarted agent
 //! recognizes existing pairs without a file. The alias of the node's side stores the
 //! pod's address, because other programs may remove the route.
 
-use std::fs::{self, File};
-use std::net::{IpAddr, Ipv4Addr};
+use std::fs::File;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::unix::fs::MetadataExt;
 
+use ipnet::IpNet;
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth};
 use netlink_packet_route::route::RouteScope;
-use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth};
 use sha2::{Digest, Sha256};
-use skiff_hostnet::setting::SettingError;
+use skiff_ip::{Family, Ips};
 
-use super::NetworkError;
 use super::netlink::{
-    Link, ROUTE_PROTOCOL, connect_in, delete_link, ensure_route, failed, is_gone, link_named,
+    Link, connect_in, delete_link, ensure_address, ensure_neighbour, ensure_route, failed, is_gone,
+    link_named, route_to,
 };
+use super::{NetworkError, sysctl};
 
 /// The default gateway of all pods.
-pub(super) const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
+const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
 /// The pod side's name, as in every Kubernetes pod.
 const POD_INTERFACE: &str = "eth0";
@@ -77,8 +82,30 @@ impl VethPair {
     }
 }
 
-/// The pod's address in the alias of the node's side.
-pub(super) fn address_in_alias(alias: &str) -> Option<Ipv4Addr> {
+/// The network namespace of a pod. No descriptor is kept, which would keep it alive.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PodNamespace {
+    pid: u32,
+    inode: u64,
+}
+
+impl PodNamespace {
+    /// Opens the namespace of a sandbox's process.
+    pub(super) fn open(pid: u32) -> Result<(Self, File), NetworkError> {
+        let gone = |source| NetworkError::Sandbox { pid, source };
+        let file = File::open(format!("/proc/{pid}/ns/net")).map_err(gone)?;
+        Ok((Self { pid, inode: file.metadata().map_err(gone)?.ino() }, file))
+    }
+
+    /// Opens it again, unless the sandbox has ended; process ids are reused.
+    pub(super) fn reopen(self) -> Option<File> {
+        let (now, file) = Self::open(self.pid).ok()?;
+        (now.inode == self.inode).then_some(file)
+    }
+}
+
+/// The pod's addresses in the alias of the node's side.
+pub(super) fn addresses_in_alias(alias: &str) -> Option<Ips> {
     alias.strip_prefix("skiff pod ")?.split(' ').nth(1)?.parse().ok()
 }
 
@@ -88,7 +115,7 @@ pub(super) async fn repair_veth_pair(
     node: &Handle,
     key: &str,
     end: &Link,
-    ip: Ipv4Addr,
+    ips: Ips,
 ) -> Result<(), NetworkError> {
     let Some(pair) = VethPair::of_key(key) else { return Ok(()) };
     let up = LinkMessageBuilder::<LinkUnspec>::new().index(end.index).up().build();
@@ -96,22 +123,23 @@ pub(super) async fn repair_veth_pair(
         Err(err) if is_gone(&err) => return Ok(()),
         other => other.map_err(failed(&format!("bring {} up", pair.name)))?,
     }
-    lead_to_pod(node, &pair, end, ip).await
+    lead_to_pod(node, &pair, end, ips).await
 }
 
-/// Connects the sandbox `sandbox_pid` and gives the pod the address `ip`. Safe to
+/// Connects a sandbox's `namespace` and gives the pod its addresses. Safe to
 /// repeat; a pair to an earlier sandbox is replaced.
 pub(super) async fn ensure_veth_pair(
     node: &Handle,
     pair: &VethPair,
     pod_uid: &str,
-    sandbox_pid: u32,
-    ip: Ipv4Addr,
+    namespace: File,
+    ips: Ips,
     mtu: u32,
 ) -> Result<(), NetworkError> {
-    let sandbox_gone = |source| NetworkError::Sandbox { pid: sandbox_pid, source };
-    let namespace = File::open(format!("/proc/{sandbox_pid}/ns/net")).map_err(sandbox_gone)?;
-    let pod = connect_in(namespace.try_clone().map_err(sandbox_gone)?).await?;
+    // Docker turns IPv6 off in a container without a network.
+    let ipv6 = ips.get(Family::V6).map(|_| sysctl::of_interface("all", "disable_ipv6", "0"));
+    let copy = namespace.try_clone().map_err(|source| NetworkError::Socket { source })?;
+    let pod = connect_in(copy, ipv6).await?;
 
     let mut node_end = link_named(node, &pair.name).await?;
     let mut pod_end = link_named(&pod, POD_INTERFACE).await?;
@@ -126,8 +154,8 @@ pub(super) async fn ensure_veth_pair(
     let (Some(node_end), Some(pod_end)) = (node_end, pod_end) else {
         return Err(NetworkError::Vanished { name: pair.name.clone() });
     };
-    configure_node_end(node, pair, pod_uid, &node_end, ip).await?;
-    configure_pod_end(&pod, pair, &pod_end, ip).await
+    configure_node_end(node, pair, pod_uid, &node_end, ips).await?;
+    configure_pod_end(&pod, pair, &pod_end, ips).await
 }
 
 /// Whether both ends exist and are peers.
@@ -169,25 +197,20 @@ async fn configure_node_end(
     pair: &VethPair,
     pod_uid: &str,
     end: &Link,
-    ip: Ipv4Addr,
+    ips: Ips,
 ) -> Result<(), NetworkError> {
-    // Without this setting the kernel would advertise a link-local address to the pod
-    // and answer its multicast. A kernel without IPv6 lacks the file.
-    let ipv6_switch = format!("/proc/sys/net/ipv6/conf/{}/disable_ipv6", pair.name);
-    match fs::write(&ipv6_switch, "1") {
-        Err(err) if err.kind() != std::io::ErrorKind::NotFound => {
-            return Err(SettingError { path: ipv6_switch, source: err }.into());
-        }
-        _ => {}
+    match ips.get(Family::V6) {
+        Some(_) => sysctl::enable_ipv6(&pair.name)?,
+        None => sysctl::disable_ipv6(&pair.name)?,
     }
     let up = LinkMessageBuilder::<LinkUnspec>::new()
         .index(end.index)
-        .alias(format!("skiff pod {pod_uid} {ip}"))
+        .alias(format!("skiff pod {pod_uid} {ips}"))
         .up()
         .build();
     let what = format!("bring {} up", pair.name);
     node.link().set(up).execute().await.map_err(failed(&what))?;
-    lead_to_pod(node, pair, end, ip).await
+    lead_to_pod(node, pair, end, ips).await
 }
 
 /// Adds the node's neighbour entry and route for a pod.
@@ -195,59 +218,36 @@ async fn lead_to_pod(
     node: &Handle,
     pair: &VethPair,
     end: &Link,
-    ip: Ipv4Addr,
+    ips: Ips,
 ) -> Result<(), NetworkError> {
-    ensure_neighbour(node, end.index, ip, &pair.pod_mac).await?;
-    let route = RouteMessageBuilder::<Ipv4Addr>::new()
-        .destination_prefix(ip, 32)
-        .output_interface(end.index)
-        .scope(RouteScope::Link)
-        .protocol(ROUTE_PROTOCOL)
-        .build();
-    ensure_route(node, route).await
+    for ip in ips.iter() {
+        ensure_neighbour(node, end.index, ip, &pair.pod_mac).await?;
+        let route = route_to(ip.into(), None).output_interface(end.index).scope(RouteScope::Link);
+        ensure_route(node, route.build()).await?;
+    }
+    Ok(())
 }
 
 async fn configure_pod_end(
     pod: &Handle,
     pair: &VethPair,
     end: &Link,
-    ip: Ipv4Addr,
+    ips: Ips,
 ) -> Result<(), NetworkError> {
     // Index 1 is `lo` in every network namespace.
     for index in [1, end.index] {
         let up = LinkMessageBuilder::<LinkUnspec>::new().index(index).up().build();
         pod.link().set(up).execute().await.map_err(failed("bring the pod's interfaces up"))?;
     }
-    pod.address()
-        .add(end.index, IpAddr::V4(ip), 32)
-        .replace()
-        .execute()
-        .await
-        .map_err(failed(&format!("give the pod {ip}")))?;
-    ensure_neighbour(pod, end.index, GATEWAY, &pair.node_mac).await?;
-    let default = RouteMessageBuilder::<Ipv4Addr>::new()
-        .gateway(GATEWAY)
-        .output_interface(end.index)
-        .onlink()
-        .protocol(ROUTE_PROTOCOL)
-        .build();
-    ensure_route(pod, default).await
-}
-
-async fn ensure_neighbour(
-    handle: &Handle,
-    link: u32,
-    ip: Ipv4Addr,
-    mac: &[u8],
-) -> Result<(), NetworkError> {
-    handle
-        .neighbours()
-        .add(link, IpAddr::V4(ip))
-        .link_layer_address(mac)
-        .replace()
-        .execute()
-        .await
-        .map_err(failed(&format!("set the neighbour {ip}")))
+    for ip in ips.iter() {
+        let family = Family::of(ip);
+        let gateway: IpAddr = family.pick(GATEWAY.into(), GATEWAY_V6.into());
+        ensure_address(pod, end.index, ip).await?;
+        ensure_neighbour(pod, end.index, gateway, &pair.node_mac).await?;
+        let default = route_to(IpNet::new_assert(family.unspecified(), 0), Some(gateway));
+        ensure_route(pod, default.output_interface(end.index).onlink().build()).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -268,12 +268,13 @@ mod tests {
     #[test]
     fn the_alias_stores_the_pods_address() {
         let cases = [
-            ("skiff pod 0d5a7b2e 10.244.1.7", Some([10, 244, 1, 7])),
+            ("skiff pod 0d5a7b2e 10.244.1.7", Some("10.244.1.7")),
+            ("skiff pod 0d5a7b2e 10.244.1.7,fd00::7", Some("10.244.1.7,fd00::7")),
             ("skiff pod 0d5a7b2e", None),
             ("", None),
         ];
         for (alias, ip) in cases {
-            assert_eq!(address_in_alias(alias), ip.map(Ipv4Addr::from), "{alias}");
+            assert_eq!(addresses_in_alias(alias), ip.map(|ips| ips.parse().unwrap()), "{alias}");
         }
     }
 

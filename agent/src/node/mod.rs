@@ -99,7 +99,7 @@ pub struct NodeAgent {
     /// The devices for pods, once they are detected.
     devices: OnceLock<Arc<Devices>>,
     /// The node's podCIDR.
-    pod_cidr: OnceLock<String>,
+    pod_cidr: OnceLock<skiff_ip::Cidrs>,
     /// The node's addresses, the preferred one first.
     pub ips: Vec<IpAddr>,
 }
@@ -112,7 +112,7 @@ impl NodeAgent {
         runtime: Arc<dyn Runtime>,
         recorder: Recorder,
     ) -> anyhow::Result<Self> {
-        let ips = vec![config.node_ip];
+        let ips = config.node_ips.iter().collect();
         let machine =
             Machine::read(&config.data_dir).context("cannot read the machine's resources")?;
         let pressures_tx = watch::Sender::default();
@@ -398,6 +398,10 @@ impl NodeAgent {
         let mut patch = json!({"status": status});
         for name in withdrawn {
             patch["status"]["allocatable"][name] = json!(null);
+        }
+        // Addresses are merged by type, but a dual-stack node has two InternalIPs.
+        if let Some(addresses) = patch["status"]["addresses"].as_array_mut() {
+            addresses.push(json!({"$patch": "replace"}));
         }
         let patch = Patch::Strategic(patch);
         nodes.patch_status(&self.config.node_name, &PatchParams::default(), &patch).await

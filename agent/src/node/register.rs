@@ -11,11 +11,13 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::runtime::WatchStreamExt;
 use serde_json::{Value, json};
 use skiff_api::volume::LOCAL_VOLUMES_DIR;
+use skiff_ip::Cidrs;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use super::{NodeAgent, features};
 use crate::events::Severity;
+use crate::network::pod_cidrs;
 use crate::runtime::sandbox_image;
 use crate::volume::persistent::volumes_dir;
 use skiff_client::{Api, chain};
@@ -97,19 +99,19 @@ impl NodeAgent {
     /// for the same podCIDR: with another one, routes to its pods would be wrong, and
     /// its addresses could be assigned to another node.
     fn spec(&self) -> NodeSpec {
-        let pod_cidr = self.pod_cidr.get().cloned();
+        let pod_cidr = self.pod_cidr.get();
         NodeSpec {
             taints: self.taints(),
-            pod_cidrs: pod_cidr.clone().map(|cidr| vec![cidr]),
-            pod_cidr,
+            pod_cidrs: pod_cidr.map(|all| all.iter().map(|cidr| cidr.to_string()).collect()),
+            pod_cidr: pod_cidr.map(|all| all.primary().to_string()),
             ..NodeSpec::default()
         }
     }
 
     /// Logs if the new Node has another podCIDR nevertheless.
     pub(super) fn report_lost_addresses(&self, node: &Node) {
-        let given = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_ref());
-        let Some(own) = self.pod_cidr.get().filter(|own| given.is_some_and(|given| given != *own))
+        let given = pod_cidrs(node);
+        let Some(own) = self.pod_cidr.get().filter(|own| given.is_some_and(|given| given != **own))
         else {
             return;
         };
@@ -157,8 +159,8 @@ impl NodeAgent {
         (!taints.is_empty()).then_some(taints)
     }
 
-    /// Waits for the node's podCIDR. `None` when cancelled.
-    pub async fn pod_cidr(&self, cancel: &CancellationToken) -> Option<String> {
+    /// Waits for the node's podCIDR in every family of the cluster. `None` when cancelled.
+    pub async fn pod_cidr(&self, cancel: &CancellationToken) -> Option<Cidrs> {
         let mut stream = self.watch_self().applied_objects();
         loop {
             let node = tokio::select! {
@@ -167,9 +169,12 @@ impl NodeAgent {
             };
             match node {
                 Ok(node) => {
-                    if let Some(cidr) = node.spec.and_then(|spec| spec.pod_cidr) {
+                    let families = self.config.cluster_cidr.families();
+                    let all: Option<Vec<_>> =
+                        families.map(|family| pod_cidrs(&node)?.get(family)).collect();
+                    if let Some(cidr) = all.and_then(Cidrs::first_of) {
                         // The agent keeps the first one.
-                        let _ = self.pod_cidr.set(cidr.clone());
+                        let _ = self.pod_cidr.set(cidr);
                         return Some(cidr);
                     }
                 }
@@ -242,7 +247,7 @@ mod tests {
         let mut given = api.get(path).unwrap();
         given["spec"]["podCIDR"] = json!("10.244.7.0/24");
         api.put(path, given);
-        assert_eq!(node.pod_cidr(&cancel).await.as_deref(), Some("10.244.7.0/24"));
+        assert_eq!(node.pod_cidr(&cancel).await.unwrap().to_string(), "10.244.7.0/24");
         api.remove(path);
         node.register(&cancel).await.unwrap();
         let spec = &api.get(path).unwrap()["spec"];

@@ -97,6 +97,11 @@ fn status_patch(pod: &Pod, status: &PodStatus) -> Result<Value, String> {
     {
         ips.push(json!({"$patch": "replace"}));
     }
+    if let Some(Value::Array(ips)) = body.get_mut("hostIPs")
+        && old.is_some_and(|old| old.host_ips.is_some() && old.host_ips != status.host_ips)
+    {
+        ips.push(json!({"$patch": "replace"}));
+    }
     // Our conditions that no longer apply must be deleted explicitly.
     let is_kept =
         |kind: &str| status.conditions.iter().flatten().any(|condition| condition.type_ == kind);

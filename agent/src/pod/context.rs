@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use skiff_ip::Ips;
 use tokio::sync::{Semaphore, watch};
 use tracing::debug;
 
@@ -41,25 +42,15 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 #[async_trait]
 pub trait Network: Send + Sync {
     /// Connects the pod's sandbox, forwards the node's `ports` to it, and returns the
-    /// pod's address. Safe to repeat with the same sandbox.
-    async fn attach(
-        &self,
-        uid: &str,
-        sandbox_pid: i32,
-        ports: &[HostPort],
-    ) -> Result<IpAddr, String>;
+    /// pod's addresses. Safe to repeat with the same sandbox.
+    async fn attach(&self, uid: &str, sandbox_pid: i32, ports: &[HostPort]) -> Result<Ips, String>;
     /// Disconnects the pod.
     async fn detach(&self, uid: &str) -> Result<(), String>;
 }
 
 #[async_trait]
 impl Network for PodNetwork {
-    async fn attach(
-        &self,
-        uid: &str,
-        sandbox_pid: i32,
-        ports: &[HostPort],
-    ) -> Result<IpAddr, String> {
+    async fn attach(&self, uid: &str, sandbox_pid: i32, ports: &[HostPort]) -> Result<Ips, String> {
         let pid = u32::try_from(sandbox_pid).map_err(|error| error.to_string())?;
         Self::attach(self, uid, pid, ports).await.map_err(|error| chain(&error))
     }
@@ -79,6 +70,8 @@ pub struct Context {
     pub runtime: Arc<dyn Runtime>,
     /// The pod network.
     pub network: Arc<dyn Network>,
+    /// Enforces NetworkPolicies; absent beside a fake network.
+    pub policies: Option<skiff_policy::Gate>,
     /// Cgroups of pods with pod-level limits.
     pub cgroups: Arc<dyn PodCgroups>,
     /// Finds and pulls images.
@@ -128,6 +121,15 @@ impl Context {
     /// The owner of the pod's containers.
     pub fn owner<'a>(&'a self, pod: &'a Pod) -> Owner<'a> {
         Owner { instance: &self.config.instance, node: &self.config.node_name, pod }
+    }
+
+    /// Disconnects the pod, and then releases the rules of its NetworkPolicies.
+    pub async fn detach(&self, pod: &Pod) -> Result<(), String> {
+        self.network.detach(uid(pod)).await?;
+        if let Some(policies) = &self.policies {
+            policies.detached(uid(pod)).await;
+        }
+        Ok(())
     }
 
     /// Admits a new pod and allocates its devices, or returns the reason for a refusal.

@@ -290,6 +290,7 @@ fn router(backend: Node, reviewer: token_access::Shared) -> Router {
         .route("/logs/", get(system_logs::list))
         .route("/logs/{*path}", get(system_logs::serve))
         .route("/images", get(images::list).post(images::load).delete(images::remove))
+        .route("/networkPolicyCounters", get(policy_counters))
         .route("/localVolumes/{name}", delete(volumes::remove))
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn(only_the_api_server));
@@ -306,6 +307,13 @@ fn router(backend: Node, reviewer: token_access::Shared) -> Router {
 
 async fn running_pods(State(node): State<Node>) -> Result<Json<Value>, BackendError> {
     node.running_pods().await.map(Json)
+}
+
+async fn policy_counters() -> Response {
+    match skiff_policy::counters().await {
+        Ok(counters) => Json(Value::from_iter(counters)).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
 }
 
 async fn only_the_api_server(

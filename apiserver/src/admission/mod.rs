@@ -22,6 +22,7 @@ mod affinity_keys;
 mod certificates;
 pub(crate) mod conditions;
 mod expressions;
+mod external_ips;
 mod limit_ranger;
 pub(crate) mod matching;
 mod namespace_lifecycle;
@@ -221,6 +222,8 @@ pub struct Chain {
     pub(crate) policy_cache: Arc<PolicyCache>,
     /// Serialize creations under quota, which is part of the commit.
     pub(crate) quota_locks: resource_quota::QuotaLocks,
+    /// Validating plug-ins that the configuration turns on.
+    optional: Vec<&'static dyn Plugin>,
     policies: policy::Policies,
     webhooks: webhook::Webhooks,
 }
@@ -235,7 +238,22 @@ impl Chain {
     ) -> Self {
         let webhooks = webhook::Webhooks::new(services);
         let policies = policy::Policies::new();
-        Self { objects, policy_cache, quota_locks: Default::default(), policies, webhooks }
+        Self {
+            objects,
+            policy_cache,
+            quota_locks: Default::default(),
+            optional: Vec::new(),
+            policies,
+            webhooks,
+        }
+    }
+
+    /// Adds the plug-ins that `config` turns on.
+    pub(crate) fn with_optional(mut self, config: &crate::Config) -> Self {
+        if config.deny_service_external_ips {
+            self.optional.push(&external_ips::DenyServiceExternalIps);
+        }
+        self
     }
 
     /// Lets every plug-in and webhook edit the object. Returns whether a webhook has
@@ -284,7 +302,7 @@ impl Chain {
 
     /// Lets every plug-in refuse the object, without webhooks.
     pub fn check(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        PLUGINS.iter().try_for_each(|plugin| plugin.validate(request, object))
+        self.optional.iter().chain(PLUGINS).try_for_each(|plugin| plugin.validate(request, object))
     }
 
     /// Lets the webhooks edit and refuse an object that is only sent: a Binding, a

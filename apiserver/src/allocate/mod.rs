@@ -5,6 +5,7 @@
 //! repair loop is necessary. The `plan_*` functions fill in a Service and return the
 //! keys to write and delete; nothing here writes.
 
+mod families;
 mod ranges;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -13,10 +14,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use ipnet::IpNet;
 use serde_json::{Value, json};
 use skiff_api::catalogue::{FieldError, FieldReason, Resource};
 use skiff_api::untyped::Place as _;
+use skiff_ip::Cidrs;
 use skiff_store::{Compare, Draft, Entry, Key, KeyRange, Snapshot, Write};
 
 use crate::error::ApiError;
@@ -29,7 +30,7 @@ const PORTS: &str = "/~allocations/nodeports/";
 /// Allocates addresses and ports.
 #[derive(Debug, Clone)]
 pub(crate) struct Allocator {
-    addresses: Addresses,
+    networks: Cidrs,
     ports: Ports,
 }
 
@@ -41,9 +42,9 @@ pub(crate) struct Plan {
 }
 
 impl Allocator {
-    /// Allocates from a network and a range of ports.
-    pub(crate) fn new(network: IpNet, ports: RangeInclusive<u16>) -> Self {
-        Self { addresses: Addresses::new(network), ports: Ports::new(ports) }
+    /// Allocates from a network per IP family and a range of ports.
+    pub(crate) fn new(networks: Cidrs, ports: RangeInclusive<u16>) -> Self {
+        Self { networks, ports: Ports::new(ports) }
     }
 
     /// Whether objects of a kind have allocations.
@@ -57,7 +58,7 @@ impl Allocator {
         snapshot: &Snapshot,
         service: &mut Value,
     ) -> Result<Plan, ApiError> {
-        self.plan(snapshot, service, &BTreeSet::new())
+        self.plan(snapshot, service, &Value::Null)
     }
 
     /// Fills in the allocations of a changed Service, after [`carry_over`].
@@ -67,7 +68,7 @@ impl Allocator {
         service: &mut Value,
         old: &Value,
     ) -> Result<Plan, ApiError> {
-        self.plan(snapshot, service, &held(old))
+        self.plan(snapshot, service, old)
     }
 
     /// Releases the allocations of a Service.
@@ -91,11 +92,12 @@ impl Allocator {
         &self,
         snapshot: &Snapshot,
         service: &mut Value,
-        before: &BTreeSet<String>,
+        old: &Value,
     ) -> Result<Plan, ApiError> {
+        let before = &held(old);
         let mut taken = before.clone();
-        let mut errors = self.check_families(service);
-        self.fill_address(snapshot, service, &mut taken, &mut errors);
+        let mut errors =
+            self.fill_addresses(snapshot, service, old, before).err().unwrap_or_default();
         self.fill_ports(snapshot, service, &mut taken, &mut errors);
         if !errors.is_empty() {
             return Err(ApiError::invalid("", "Service", text(service, "/metadata/name"), errors));
@@ -119,81 +121,53 @@ impl Allocator {
         Ok(plan)
     }
 
-    fn fill_address(
+    /// Fills in the families, and an address of each. `own` are the keys of `old`.
+    fn fill_addresses(
         &self,
         snapshot: &Snapshot,
         service: &mut Value,
-        taken: &mut BTreeSet<String>,
-        errors: &mut Vec<FieldError>,
-    ) {
+        old: &Value,
+        own: &BTreeSet<String>,
+    ) -> Result<(), Vec<FieldError>> {
         if text(service, "/spec/type") == "ExternalName" {
-            return;
+            return Ok(());
         }
-        let asked = match text(service, "/spec/clusterIP") {
-            "" => text(service, "/spec/clusterIPs/0"),
-            asked => asked,
-        }
-        .to_owned();
-        let free = |address: &IpAddr| {
-            let key = address_key(address);
-            taken.contains(&key) || snapshot.get(&key).is_none()
-        };
-        let given = match asked.as_str() {
-            "None" => "None".to_owned(),
-            "" => match self.addresses.pick(free) {
-                Some(address) => address.to_string(),
-                None => {
-                    let why = "failed to allocate a serviceIP: range is full";
-                    errors.push(invalid("spec.clusterIPs", json!([]), why));
-                    return;
-                }
-            },
-            asked => {
-                if let Err(why) = self.addresses.check(asked, free) {
-                    let why = format!("failed to allocate IP {asked}: {why}");
-                    errors.push(invalid("spec.clusterIPs", json!([asked]), &why));
-                    return;
-                }
-                asked.to_owned()
-            }
-        };
         let spec = service.place(&["spec"]);
-        if let Ok(address) = given.parse::<IpAddr>() {
-            taken.insert(address_key(&address));
+        let families = families::plan(spec, &old["spec"], self.networks)?;
+        let mut ips: Vec<String> = cluster_ips(spec).into_iter().map(str::to_owned).collect();
+        let headless = ips == ["None"];
+        let networks = families.iter().filter_map(|family| self.networks.get(*family));
+        for (at, addresses) in networks.filter(|_| !headless).map(Addresses::new).enumerate() {
+            let free = |address: &IpAddr| {
+                let key = address_key(address);
+                own.contains(&key) || snapshot.get(&key).is_none()
+            };
+            let failed = |what: &str, why: &str| {
+                vec![invalid(
+                    "spec.clusterIPs",
+                    json!(ips),
+                    &format!("failed to allocate {what}: {why}"),
+                )]
+            };
+            match ips.get(at) {
+                Some(asked) => addresses
+                    .check(asked, free)
+                    .map_err(|why| failed(&format!("IP {asked}"), &why))?,
+                None => {
+                    let picked = addresses
+                        .pick(free)
+                        .ok_or_else(|| failed("a serviceIP", "range is full"))?;
+                    ips.push(picked.to_string());
+                }
+            }
         }
-        spec.put(&["clusterIP"], json!(given));
-        if spec["clusterIPs"].as_array().is_none_or(Vec::is_empty) {
-            spec.put(&["clusterIPs"], json!([given]));
-        }
-        if !spec["ipFamilies"].is_array() {
-            spec.put(&["ipFamilies"], json!([self.addresses.family()]));
-        }
+        spec.put(&["clusterIP"], json!(ips.first()));
+        spec.put(&["clusterIPs"], json!(ips));
+        spec.put(&["ipFamilies"], Value::from_iter(families.iter().map(|family| family.as_str())));
         if !spec["ipFamilyPolicy"].is_string() {
             spec.put(&["ipFamilyPolicy"], json!("SingleStack"));
         }
-    }
-
-    /// Refuses a Service that requires the second address family, which the cluster
-    /// does not have. `PreferDualStack` is allowed, and so are headless Services without
-    /// a selector, whose endpoints the user writes.
-    fn check_families(&self, service: &Value) -> Vec<FieldError> {
-        let (spec, family) = (&service["spec"], self.addresses.family());
-        let selects = spec["selector"].as_object().is_some_and(|selector| !selector.is_empty());
-        if spec["type"] == "ExternalName" || (spec["clusterIP"] == "None" && !selects) {
-            return Vec::new();
-        }
-        let mut errors = Vec::new();
-        if spec["ipFamilyPolicy"] == "RequireDualStack" {
-            let why = "this cluster is not configured for dual-stack services";
-            errors.push(invalid("spec.ipFamilyPolicy", json!("RequireDualStack"), why));
-        }
-        for (at, asked) in spec["ipFamilies"].as_array().into_iter().flatten().enumerate() {
-            if *asked != json!(family) {
-                let field = format!("spec.ipFamilies[{at}]");
-                errors.push(invalid(&field, asked.clone(), "not configured on this cluster"));
-            }
-        }
-        errors
+        Ok(())
     }
 
     fn fill_ports(
@@ -312,20 +286,7 @@ pub(crate) fn carry_over(service: &mut Value, old: &Value) {
     let spec = service.place(&["spec"]);
     let before = &old["spec"];
     if has_address(&was) && has_address(&is) {
-        if spec["clusterIP"].as_str().is_none_or(str::is_empty) && !spec["clusterIPs"].is_array() {
-            for field in ["clusterIP", "clusterIPs"] {
-                if let Some(value) = before.get(field) {
-                    spec.put(&[field], value.clone());
-                }
-            }
-        }
-        for field in ["ipFamilies", "ipFamilyPolicy"] {
-            if spec[field].is_null()
-                && let Some(value) = before.get(field)
-            {
-                spec.put(&[field], value.clone());
-            }
-        }
+        families::carry_over(spec, before);
     }
     if has_address(&was) && !has_address(&is) && spec["clusterIP"] == before["clusterIP"] {
         for field in
@@ -390,10 +351,11 @@ fn carry_node_ports(ports: &mut Value, before: &Value, needed: bool) {
 /// The keys of a Service's allocations.
 fn held(service: &Value) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
-    if text(service, "/spec/type") != "ExternalName"
-        && let Ok(address) = text(service, "/spec/clusterIP").parse::<IpAddr>()
-    {
-        keys.insert(address_key(&address));
+    if text(service, "/spec/type") != "ExternalName" {
+        let ips = cluster_ips(&service["spec"]).into_iter().filter_map(|ip| ip.parse().ok());
+        // Services from before dual stack may list a second address without having it.
+        let families = texts(&service["spec"]["ipFamilies"]).len().max(1);
+        keys.extend(ips.take(families).map(|ip| address_key(&ip)));
     }
     if takes_node_ports(service) {
         let ports = service["spec"]["ports"].as_array().into_iter().flatten();
@@ -407,6 +369,19 @@ fn held(service: &Value) -> BTreeSet<String> {
         }
     }
     keys
+}
+
+/// `clusterIPs`, or else `clusterIP`.
+fn cluster_ips(spec: &Value) -> Vec<&str> {
+    let mut ips = texts(&spec["clusterIPs"]);
+    if ips.is_empty() {
+        ips.extend(spec["clusterIP"].as_str().filter(|ip| !ip.is_empty()));
+    }
+    ips
+}
+
+fn texts(list: &Value) -> Vec<&str> {
+    list.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
 fn takes_node_ports(service: &Value) -> bool {

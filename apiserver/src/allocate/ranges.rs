@@ -25,11 +25,6 @@ impl Addresses {
         Self { network }
     }
 
-    /// `IPv4` or `IPv6`.
-    pub(super) fn family(&self) -> &'static str {
-        if self.network.addr().is_ipv4() { "IPv4" } else { "IPv6" }
-    }
-
     /// Number of usable addresses.
     fn size(&self) -> u32 {
         let bits = self.network.max_prefix_len() - self.network.prefix_len();

@@ -210,3 +210,74 @@ async fn dual_stack_is_allowed_as_preference_only() {
         assert_eq!(fields, refused, "{spec}");
     }
 }
+
+const DUAL: &str = "10.96.0.0/16,fd00::/112";
+
+/// The families of a planned Service, or the fields of its errors.
+fn outcome(planned: &Result<Plan, ApiError>, service: &Value) -> String {
+    let Err(error) = planned else { return texts(&service["spec"]["ipFamilies"]).join(" ") };
+    let status = error.to_value();
+    let causes = status["details"]["causes"].as_array().unwrap();
+    causes.iter().map(|cause| text(cause, "/field")).collect::<Vec<_>>().join(" ")
+}
+
+#[tokio::test]
+async fn families_follow_the_policy_and_the_cluster() {
+    let store = Store::memory().await.unwrap();
+    let (single, prefer, require) = ("SingleStack", "PreferDualStack", "RequireDualStack");
+    let cases = [
+        (DUAL, single, json!({}), "IPv4"),
+        ("fd00::/112,10.96.0.0/16", prefer, json!({}), "IPv6 IPv4"),
+        ("fd00::/112", prefer, json!({}), "IPv6"),
+        ("fd00::/112", single, json!({"ipFamilies": ["IPv4"]}), "spec.ipFamilies[0]"),
+        (DUAL, single, json!({"clusterIP": "fd00::7"}), "IPv6"),
+        (DUAL, require, json!({"ipFamilies": ["IPv6"]}), "IPv6 IPv4"),
+        (DUAL, single, json!({"ipFamilies": ["IPv4", "IPv6"]}), "spec.ipFamilyPolicy"),
+        (DUAL, require, json!({"clusterIPs": ["10.96.0.7", "10.96.0.8"]}), "spec.clusterIPs[1]"),
+        (DUAL, require, json!({"clusterIPs": ["10.96.0.7", "fd01::7"]}), "spec.clusterIPs"),
+        (
+            DUAL,
+            single,
+            json!({"clusterIP": "fd00::7", "ipFamilies": ["IPv4"]}),
+            "spec.clusterIPs[0]",
+        ),
+    ];
+    for (cluster, policy, mut spec, expected) in cases {
+        spec["ipFamilyPolicy"] = json!(policy);
+        let mut made = service(spec.clone());
+        let allocator = Allocator::new(cluster.parse().unwrap(), 30000..=32767);
+        let planned = allocator.plan_create(&store.snapshot(), &mut made);
+        assert_eq!(outcome(&planned, &made), expected, "{cluster} {spec}");
+        if let Ok(plan) = planned {
+            assert_eq!(plan.writes.len(), expected.split(' ').count(), "{cluster} {spec}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_second_address_comes_and_goes_with_the_policy() {
+    let store = Store::memory().await.unwrap();
+    let allocator = Allocator::new(DUAL.parse().unwrap(), 30000..=32767);
+    let mut old = service(json!({"clusterIP": "10.96.0.7"}));
+    commit(&store, allocator.plan_create(&store.snapshot(), &mut old).unwrap()).await;
+    // The update, its outcome, and the allocations after it.
+    let steps = [
+        (json!({"ipFamilyPolicy": "PreferDualStack"}), "IPv4 IPv6", 2),
+        (json!({"clusterIP": "10.96.0.7"}), "IPv4 IPv6", 2),
+        (json!({"clusterIPs": ["10.96.0.7", "fd00::2"]}), "spec.clusterIPs[1]", 2),
+        (json!({"clusterIPs": ["10.96.0.7"]}), "spec.ipFamilyPolicy", 2),
+        (json!({"ipFamilyPolicy": "SingleStack"}), "IPv4", 1),
+    ];
+    for (spec, expected, allocations) in steps {
+        let mut new = service(spec.clone());
+        carry_over(&mut new, &old);
+        let planned = allocator.plan_update(&store.snapshot(), &mut new, &old);
+        assert_eq!(outcome(&planned, &new), expected, "{spec}");
+        if let Ok(plan) = planned {
+            commit(&store, plan).await;
+            old = new;
+        }
+        assert_eq!(Allocator::plan_release(&store.snapshot(), "n/s").writes.len(), allocations);
+        assert_eq!(old["spec"]["clusterIP"], "10.96.0.7");
+    }
+}

@@ -46,6 +46,13 @@ pub(crate) async fn ensure(
     for desired in plan(config, masters).into_iter().chain(trust) {
         apply(client, &desired).await?;
     }
+    if config.service_cidr.secondary().is_some() {
+        match apply(client, &Desired { once: false, ..service_range(config) }).await {
+            // The object has other ranges, which cannot change.
+            Err(kube::Error::Api(status)) if status.code == 422 => {}
+            other => other?,
+        }
+    }
     api_services::ensure(client).await
 }
 
@@ -137,11 +144,11 @@ fn kubernetes_service(config: &Config, masters: &[SocketAddr]) -> Vec<Desired> {
     ]
 }
 
-/// The range of service addresses. It is never updated, because ranges are immutable.
+/// The range of service addresses. Ranges are immutable; only a second one can be added.
 fn service_range(config: &Config) -> Desired {
     let range = json!({
         "metadata": {"name": "kubernetes"},
-        "spec": {"cidrs": [config.service_cidr.to_string()]},
+        "spec": {"cidrs": Vec::from_iter(config.service_cidr.iter())},
     });
     Desired { once: true, ..Desired::new("/apis/networking.k8s.io/v1/servicecidrs", range) }
 }

@@ -22,9 +22,9 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     let lock = preflight::lock_namespace(&args.node)?;
     let servers = server_addresses(&args.server)?;
     let Some(server) = servers.first().copied() else { bail!("--server names no master") };
-    let address = match args.common.node_ip {
-        Some(address) => address,
-        None => address::towards(server)?,
+    let known = match args.common.node_ip {
+        Some(given) => given,
+        None => address::towards(server)?.into(),
     };
     let name = node_name::choose(&args.node, &args.common.data_dir).await?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
@@ -65,7 +65,8 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
         joined.renewal.run(cancel).await;
         Ok(())
     });
-    let machine = node::Machine { lock, name: name.clone(), address };
+    let ips = address::of_node(known, cluster.info.cluster_cidr)?;
+    let machine = node::Machine { lock, name: name.clone(), ips };
     let mut proxied =
         node::start(machine, &data_dir.path, &args.common, &args.node, cluster, &mut supervisor);
     let joined = async {
@@ -76,7 +77,7 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     let ended = match supervisor.wait_until(joined).await {
         Ok(Some(())) => {
             let pick = || address::towards(server);
-            supervisor.serve(args.common.node_ip, address, pick).await
+            supervisor.serve(args.common.node_ip, known.with(ips.iter()), pick).await
         }
         Ok(None) => Ok(Next::Exit),
         Err(error) => Err(error),

@@ -2,11 +2,10 @@
 //! (`--config`) or a variable `SKIFF_…`. The flag takes precedence over the
 //! variable, and the variable over the file.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-use ipnet::Ipv4Net;
+use skiff_ip::{Cidrs, Ips};
 
 use super::etcd_url::EtcdUrl;
 use super::resource_args::ResourceArgs;
@@ -95,9 +94,9 @@ pub struct CommonArgs {
         default_value = "info,hickory_server=warn,raft_engine=warn"
     )]
     pub log: String,
-    /// Address of this machine [default: the one that routes to the others]
+    /// Address of this machine, or one of each IP family [default: the one that routes to the others]
     #[arg(long, value_name = "IP", env = "SKIFF_NODE_IP")]
-    pub node_ip: Option<IpAddr>,
+    pub node_ip: Option<Ips>,
     /// Seconds that a node may be silent before its pods are moved
     #[arg(long, value_name = "SECONDS", env = "SKIFF_NODE_LEASE_SECONDS", default_value_t = 40,
           value_parser = clap::value_parser!(u32).range(4..))]
@@ -110,14 +109,12 @@ pub struct ClusterArgs {
     /// Port of the API server
     #[arg(long, value_name = "PORT", env = "SKIFF_API_PORT", default_value_t = 6443)]
     pub api_port: u16,
-    /// Addresses of pods; every node gets a /24 of it [default: the cluster's own, 10.244.0.0/16
-    /// for a new one]
-    #[arg(long, value_name = "CIDR", env = "SKIFF_CLUSTER_CIDR")]
-    pub cluster_cidr: Option<Ipv4Net>,
-    /// Addresses of services; the tenth is the cluster DNS [default: the cluster's own,
-    /// 10.96.0.0/12 for a new one]
-    #[arg(long, value_name = "CIDR", env = "SKIFF_SERVICE_CIDR")]
-    pub service_cidr: Option<Ipv4Net>,
+    /// The ranges' flags.
+    #[command(flatten)]
+    pub ranges: RangeArgs,
+    /// Refuse new externalIPs in Services (the admission plug-in DenyServiceExternalIPs)
+    #[arg(long, env = "SKIFF_DENY_SERVICE_EXTERNAL_IPS")]
+    pub deny_service_external_ips: bool,
     /// Further names and addresses that the server's certificate carries
     #[arg(long, value_name = "NAME", env = "SKIFF_TLS_SAN", value_delimiter = ',')]
     pub tls_san: Vec<String>,
@@ -130,6 +127,19 @@ pub struct ClusterArgs {
     /// The store's flags.
     #[command(flatten)]
     pub store: StoreArgs,
+}
+
+/// Address ranges of a cluster.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct RangeArgs {
+    /// Addresses of pods: IPv4, IPv6, or both with a comma; every node gets a /24 or /64 of them
+    /// [default: the cluster's own, 10.244.0.0/16 for a new one]
+    #[arg(long, value_name = "CIDR", env = "SKIFF_CLUSTER_CIDR")]
+    pub cluster_cidr: Option<Cidrs>,
+    /// Addresses of services, in the same families; the tenth is the cluster DNS [default: the
+    /// cluster's own, 10.96.0.0/12 for a new one]
+    #[arg(long, value_name = "CIDR", env = "SKIFF_SERVICE_CIDR")]
+    pub service_cidr: Option<Cidrs>,
 }
 
 /// Location of the cluster's state.
@@ -474,6 +484,9 @@ pub enum LabCommand {
         /// Docker's socket; {node} in it is each node's name [default: the machine's Docker]
         #[arg(long, value_name = "PATH", env = "SKIFF_DOCKER_SOCKET")]
         docker_socket: Option<String>,
+        /// The ranges' flags.
+        #[command(flatten)]
+        ranges: RangeArgs,
     },
     /// Show the machines
     Status {

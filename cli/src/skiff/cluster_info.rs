@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::StreamExt;
-use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use kube::Client;
@@ -22,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skiff_client::{Api, chain};
 use skiff_files::Access;
+use skiff_ip::Cidrs;
 use skiff_store::Store;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -41,9 +41,9 @@ const PATIENCE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_
 #[serde(rename_all = "camelCase")]
 pub(super) struct ClusterInfo {
     /// Addresses of pods.
-    pub(super) cluster_cidr: Ipv4Net,
+    pub(super) cluster_cidr: Cidrs,
     /// Addresses of services.
-    pub(super) service_cidr: Ipv4Net,
+    pub(super) service_cidr: Cidrs,
     /// Address of the cluster DNS.
     pub(super) cluster_dns: IpAddr,
     /// Domain of the cluster DNS.

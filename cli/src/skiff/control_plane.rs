@@ -1,14 +1,16 @@
 //! Control plane of a master: store, API server, and the leader's tasks.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use kube::Client;
+use skiff_agent::address;
 use skiff_apiserver::ApiServer;
 use skiff_apiserver::user::UserInfo;
+use skiff_ip::{Family, Ips};
 use skiff_store::{Contact, Leadership, PeerConfig, Store, StoreConfig};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -21,6 +23,21 @@ use super::ranges::Ranges;
 use super::recovery_hint::RecoveryHint;
 use super::store_marker::{self, store_dir};
 use super::supervise::Supervisor;
+
+/// File in the data directory of a master whose cluster has IPv6 as its primary family.
+/// The store knows that too, but opens only with the master's address.
+const IPV6_MARKER: &str = "primary-ipv6";
+
+/// The addresses of a master, that of the cluster's primary family first. `named` is
+/// that family according to the command line.
+pub(super) fn own_ips(common: &CommonArgs, named: Option<Family>) -> anyhow::Result<Ips> {
+    let noted = common.data_dir.join(IPV6_MARKER).exists().then_some(Family::V6);
+    let family = named.or(noted).unwrap_or(Family::V4);
+    Ok(match common.node_ip {
+        Some(given) => given.get(family).map_or(given, |first| Ips::from(first).with(given.iter())),
+        None => address::own_in(family)?.into(),
+    })
+}
 
 /// A running control plane.
 pub(super) struct ControlPlane {
@@ -53,16 +70,17 @@ impl ControlPlane {
         cluster: &ClusterArgs,
         supervisor: &mut Supervisor,
     ) -> anyhow::Result<Self> {
-        let ranges = Ranges::plan(cluster, None, address);
+        let ranges = Ranges::plan(cluster.ranges, None, address)?;
         let mut config = skiff_apiserver::Config {
             names: cluster.tls_san.clone(),
-            cluster_cidr: ranges.cluster.into(),
-            service_cidr: ranges.service.into(),
+            cluster_cidr: ranges.cluster,
+            service_cidr: ranges.service,
+            deny_service_external_ips: cluster.deny_service_external_ips,
             audit_policy_file: cluster.audit_policy_file.clone(),
             audit_log_path: cluster.audit_log_path.clone(),
             ..skiff_apiserver::Config::new(
                 data_dir,
-                SocketAddr::from((Ipv4Addr::UNSPECIFIED, cluster.api_port)),
+                SocketAddr::from((Family::of(address).unspecified(), cluster.api_port)),
                 address,
             )
         };
@@ -101,10 +119,21 @@ impl ControlPlane {
                 () = cancel.cancelled() => Ok(()),
             }
         });
-        let ranges = Ranges::plan(cluster, cluster_info::stored(&store).as_ref(), address);
+        let kept = cluster_info::stored(&store)
+            .map(|kept| Ranges { cluster: kept.cluster_cidr, service: kept.service_cidr });
+        let ranges = Ranges::plan(cluster.ranges, kept, address)?;
+        if ranges.service.family() == Family::V6 {
+            // The endpoints of the Service `kubernetes` are the masters' addresses.
+            anyhow::ensure!(
+                address.is_ipv6(),
+                "the cluster's primary family is IPv6, but this master has {address}; give an IPv6 address with --node-ip"
+            );
+            store_marker::write_durably(&data_dir.join(IPV6_MARKER), b"")
+                .context("cannot note the cluster's primary family")?;
+        }
         let before = config.api_service_ip();
-        config.cluster_cidr = ranges.cluster.into();
-        config.service_cidr = ranges.service.into();
+        config.cluster_cidr = ranges.cluster;
+        config.service_cidr = ranges.service;
         if config.api_service_ip() != before {
             // The certificate includes that address.
             pki = skiff_apiserver::open_pki(&config)?;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 use skiff_apiserver::members::{JOIN_PATH, JoinAnswer, JoinRequest, save_keys};
+use skiff_ip::Cidrs;
 
 use super::args::{ClusterArgs, ServerArgs};
 use super::store_marker;
@@ -30,8 +31,8 @@ const RETRY: Duration = Duration::from_millis(200);
 pub(super) struct Membership {
     /// Id that the group assigned to it.
     pub(super) id: u64,
-    cluster_cidr: ipnet::IpNet,
-    service_cidr: ipnet::IpNet,
+    cluster_cidr: Cidrs,
+    service_cidr: Cidrs,
 }
 
 impl Membership {
@@ -83,15 +84,12 @@ impl Membership {
     }
 
     /// Replaces this master's flags by the cluster's settings, which must be
-    /// equal on all masters.
-    pub(super) fn adjust(&self, cluster: &mut ClusterArgs) -> anyhow::Result<()> {
-        let v4 = |net: ipnet::IpNet| match net {
-            ipnet::IpNet::V4(net) => Ok(net),
-            ipnet::IpNet::V6(net) => bail!("the cluster's addresses {net} are not IPv4"),
-        };
-        cluster.cluster_cidr = Some(v4(self.cluster_cidr)?);
-        cluster.service_cidr = Some(v4(self.service_cidr)?);
-        Ok(())
+    /// equal on all masters. The flags can only add a second IP family.
+    pub(super) fn adjust(&self, cluster: &mut ClusterArgs) {
+        let flags = &mut cluster.ranges;
+        let extend = |own: Cidrs, flag: Option<Cidrs>| own.with(flag.and_then(Cidrs::secondary));
+        flags.cluster_cidr = Some(extend(self.cluster_cidr, flags.cluster_cidr));
+        flags.service_cidr = Some(extend(self.service_cidr, flags.service_cidr));
     }
 }
 
@@ -146,7 +144,7 @@ mod tests {
         std::fs::write(dir.path().join(FILE), text).unwrap();
         let membership = ensure(&join).await.unwrap().unwrap();
         let mut cluster = join.cluster.clone();
-        membership.adjust(&mut cluster).unwrap();
-        assert_eq!((membership.id, cluster.cluster_cidr), (3, "10.1.0.0/16".parse().ok()));
+        membership.adjust(&mut cluster);
+        assert_eq!((membership.id, cluster.ranges.cluster_cidr), (3, "10.1.0.0/16".parse().ok()));
     }
 }

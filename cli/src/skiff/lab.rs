@@ -21,8 +21,9 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::args::{LabArgs, LabCommand, Machines};
+use super::args::{LabArgs, LabCommand, Machines, RangeArgs};
 use super::loadbalancer::LoadBalancer;
+use super::ranges::Ranges;
 use super::{hollow, lab_export, member, preflight, ready, token};
 
 /// Number of nodes unless the command line names one.
@@ -38,11 +39,12 @@ const TOKEN_TTL: Duration = Duration::from_secs(3600);
 pub(super) fn run(args: LabArgs) -> anyhow::Result<ExitCode> {
     preflight::need_root("skiff lab")?;
     let program = std::env::current_exe().context("cannot find my own program file")?;
-    if let LabCommand::Up { masters, nodes, hollow, docker_socket } = args.command {
+    if let LabCommand::Up { masters, nodes, hollow, docker_socket, ranges } = args.command {
         preflight::need_nft()?;
         let nodes = nodes.unwrap_or(if hollow > 0 { 0 } else { DEFAULT_NODES });
         let size = Size { masters, nodes, hollow };
-        let lab = Lab::create(&args.dir, size, docker_socket.as_deref(), &program)?;
+        let mut lab = Lab::create(&args.dir, size, docker_socket.as_deref(), &program)?;
+        choose_ranges(&mut lab, ranges)?;
         let sockets: BTreeSet<_> =
             lab.plan.nodes().map(|node| lab.plan.docker_socket(node)).collect();
         sockets.iter().try_for_each(|socket| preflight::need_docker(socket))?;
@@ -83,6 +85,17 @@ pub(super) fn run(args: LabArgs) -> anyhow::Result<ExitCode> {
         LabCommand::Hollow => super::wait_for("info", hollow::run(lab))?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Notes the ranges that flags name. Without flags a lab keeps its own.
+fn choose_ranges(lab: &mut Lab, flags: RangeArgs) -> anyhow::Result<()> {
+    let Some(founder) = lab.founder().filter(|_| flags.family().is_some()) else { return Ok(()) };
+    let noted =
+        RangeArgs { cluster_cidr: lab.plan.cluster_cidr, service_cidr: lab.plan.service_cidr };
+    let kept = lab.has_joined(founder).then_some(Ranges::plan(noted, None, founder.address)?);
+    let ranges = Ranges::plan(flags, kept, founder.address)?;
+    lab.plan.set_ranges(ranges.cluster, ranges.service);
+    Ok(lab.save()?)
 }
 
 async fn up(lab: Lab) -> anyhow::Result<()> {
@@ -184,8 +197,7 @@ async fn forget(kubeconfig: &Path, master: &Machine) -> anyhow::Result<()> {
 }
 
 fn is_at(member: &Member, machine: &Machine) -> bool {
-    let host = member.address.rsplit_once(':').map(|(host, _)| host);
-    host == Some(machine.address.to_string().as_str())
+    member.address.parse().is_ok_and(|at: SocketAddr| at.ip() == machine.address)
 }
 
 fn voters(group: &Group) -> usize {
@@ -217,7 +229,7 @@ fn write_private(path: &Path, text: &str) -> anyhow::Result<()> {
 struct Row<'a> {
     name: &'a str,
     role: Role,
-    address: std::net::Ipv4Addr,
+    address: std::net::IpAddr,
     namespace: &'a str,
     pid: Option<u32>,
     leader: bool,
@@ -324,8 +336,9 @@ async fn status(lab: &Lab, json: bool) -> anyhow::Result<()> {
         println!("{}", serde_json::to_string_pretty(&serde_json::json!({"machines": rows}))?);
         return Ok(());
     }
+    let width = rows.iter().map(|row| row.address.to_string().len()).fold(13, usize::max);
     println!(
-        "{:<10} {:<7} {:<13} {:<8} {:<6} {:<7} NAMESPACE",
+        "{:<10} {:<7} {:<width$} {:<8} {:<6} {:<7} NAMESPACE",
         "NAME", "ROLE", "ADDRESS", "PID", "READY", "LEADER"
     );
     for row in rows {
@@ -336,7 +349,7 @@ async fn status(lab: &Lab, json: bool) -> anyhow::Result<()> {
         };
         let pid = row.pid.map_or("-".into(), |pid| pid.to_string());
         println!(
-            "{:<10} {role:<7} {:<13} {pid:<8} {:<6} {:<7} {}",
+            "{:<10} {role:<7} {:<width$} {pid:<8} {:<6} {:<7} {}",
             row.name, row.address, row.ready, row.leader, row.namespace
         );
     }

@@ -1,12 +1,13 @@
 //! Starts a node: the agent for pods, and the proxy for services.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use kube::Client;
 use skiff_agent::NamespaceLock;
+use skiff_ip::{Family, Ips};
 use tokio::sync::watch;
 
 use super::args::{CommonArgs, NodeArgs};
@@ -29,8 +30,8 @@ pub(super) struct Machine {
     pub(super) lock: NamespaceLock,
     /// The node's name.
     pub(super) name: String,
-    /// Address for other machines.
-    pub(super) address: IpAddr,
+    /// Addresses for other machines.
+    pub(super) ips: Ips,
 }
 
 /// Starts agent and proxy. The receiver becomes true when service addresses and
@@ -43,15 +44,17 @@ pub(super) fn start(
     cluster: Cluster,
     supervisor: &mut Supervisor,
 ) -> watch::Receiver<bool> {
-    let Machine { lock, name, address } = machine;
+    let Machine { lock, name, ips } = machine;
+    // An IPv6 socket accepts both families.
+    let any = ips.get(Family::V6).map_or(Family::V4, Family::of).unspecified();
     let default = skiff_agent::Config::new(&name, data_dir);
     let agent = skiff_agent::Config {
-        node_ip: address,
+        node_ips: ips,
         docker_socket: node.docker_socket.clone(),
-        listen: SocketAddr::from(([0, 0, 0, 0], node.agent_port)),
+        listen: SocketAddr::from((any, node.agent_port)),
         cluster_dns: cluster.info.cluster_dns,
         cluster_domain: cluster.info.cluster_domain.clone(),
-        cluster_cidr: cluster.info.cluster_cidr.to_string(),
+        cluster_cidr: cluster.info.cluster_cidr,
         static_pods: node.static_pods.clone(),
         node_labels: node.node_labels.iter().cloned().collect::<BTreeMap<_, _>>(),
         extended_resources: node.resources.extended_resource.iter().cloned().collect(),
@@ -71,8 +74,8 @@ pub(super) fn start(
         ..default
     };
     let proxy = skiff_proxy::Config {
-        node_name: name,
-        node_ips: vec![address],
+        node_name: name.clone(),
+        node_ips: ips,
         cluster_cidr: cluster.info.cluster_cidr,
         service_cidr: cluster.info.service_cidr,
         cluster_dns: cluster.info.cluster_dns,
@@ -85,6 +88,8 @@ pub(super) fn start(
         "node agent",
         skiff_agent::run(lock, agent, cluster.client.clone(), supervisor.cancel.clone()),
     );
+    let (client, cancel) = (cluster.client.clone(), supervisor.cancel.clone());
+    supervisor.spawn("load balancers", skiff_balancer::run(name, client, ready_rx.clone(), cancel));
     supervisor.spawn(
         "proxy",
         skiff_proxy::run(proxy, cluster.client, ready_tx, supervisor.cancel.clone()),

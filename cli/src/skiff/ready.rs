@@ -14,6 +14,7 @@ use kube::runtime::watcher::{Config, Event};
 use sd_notify::NotifyState;
 use skiff_api::node::is_ready;
 use skiff_client::{Api, watch};
+use skiff_ip::Family;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use tracing::warn;
@@ -51,7 +52,8 @@ pub(super) async fn dns(server: IpAddr, domain: &str) -> anyhow::Result<()> {
     let name = Name::from_str(&format!("kubernetes.default.svc.{domain}."))
         .context("the cluster domain is not a name")?;
     let mut question = Message::query();
-    question.add_query(Query::query(name, RecordType::A));
+    question
+        .add_query(Query::query(name, Family::of(server).pick(RecordType::A, RecordType::AAAA)));
     let question = question.to_vec()?;
     loop {
         if let Ok(Ok(true)) = timeout(ASK_AGAIN, ask(server, &question)).await {
@@ -62,7 +64,7 @@ pub(super) async fn dns(server: IpAddr, domain: &str) -> anyhow::Result<()> {
 }
 
 async fn ask(server: IpAddr, question: &[u8]) -> anyhow::Result<bool> {
-    let socket = UdpSocket::bind(("0.0.0.0", 0)).await?;
+    let socket = UdpSocket::bind((Family::of(server).unspecified(), 0)).await?;
     socket.connect(SocketAddr::new(server, 53)).await?;
     socket.send(question).await?;
     let mut answer = [0; 512];

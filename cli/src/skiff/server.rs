@@ -3,9 +3,10 @@
 use std::net::SocketAddr;
 
 use skiff_agent::address;
+use skiff_ip::Family;
 
 use super::args::ServerArgs;
-use super::control_plane::{ControlPlane, Identity};
+use super::control_plane::{ControlPlane, Identity, own_ips};
 use super::join::Membership;
 use super::supervise::{Next, Supervisor};
 use super::{preflight, ready};
@@ -15,13 +16,16 @@ pub(super) async fn run(mut args: ServerArgs) -> anyhow::Result<Next> {
     // All checks come before the first change.
     preflight::need_unused(&args.common.data_dir)?;
     preflight::need_free_port(args.cluster.api_port)?;
-    let address = args.common.node_ip.map_or_else(address::own, Ok)?;
+    let joins_by_ipv6 = args.join.as_ref().is_some_and(|url| url.contains('['));
+    let family = args.cluster.ranges.family().or(joins_by_ipv6.then_some(Family::V6));
+    let ips = own_ips(&args.common, family)?;
+    let address = ips.primary();
     let name = args.master_name.clone().map_or_else(preflight::host_name, Ok)?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
     let serving = SocketAddr::new(address, args.cluster.api_port);
     let membership = Membership::ensure(&args, &data_dir.path, &name, serving).await?;
     if let Some(membership) = &membership {
-        membership.adjust(&mut args.cluster)?;
+        membership.adjust(&mut args.cluster);
     }
     let identity = Identity {
         name,
@@ -39,7 +43,7 @@ pub(super) async fn run(mut args: ServerArgs) -> anyhow::Result<Next> {
                 "serving on https://{serving}, kubeconfig {}",
                 data_dir.path.join("admin.kubeconfig").display()
             ));
-            supervisor.serve(args.common.node_ip, address, address::own).await
+            supervisor.serve(args.common.node_ip, ips, || address::own_in(ips.family())).await
         }
         Ok(None) => Ok(Next::Exit),
         Err(error) => Err(error),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use skiff_agent::address;
+use skiff_ip::{Family, Ips};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -119,18 +120,31 @@ impl Supervisor {
     }
 
     /// Waits for a signal, the end of a task, or a new address of the machine.
-    /// `given` is an address set by the user, which never changes.
+    /// `given` are addresses set by the user, which never change. `pick` finds the first
+    /// address; the second is on the same interface.
     pub(super) async fn serve(
         &mut self,
-        given: Option<IpAddr>,
-        current: IpAddr,
+        given: Option<Ips>,
+        current: Ips,
         pick: impl Fn() -> anyhow::Result<IpAddr>,
     ) -> anyhow::Result<Next> {
-        if given.is_some() {
-            self.wait_until(pending::<anyhow::Result<()>>()).await?;
-            return Ok(Next::Exit);
-        }
-        let Some(address) = self.wait_until(address::moved(current, pick)).await? else {
+        let first = current.primary();
+        let moved = async |ip: Option<IpAddr>| {
+            let is_given =
+                |ip: &IpAddr| given.is_some_and(|given| given.iter().any(|own| own == *ip));
+            let Some(ip) = ip.filter(|ip| !is_given(ip)) else { return pending().await };
+            let beside = || {
+                address::beside(first, Family::of(ip)).ok_or_else(|| anyhow::anyhow!("no address"))
+            };
+            address::moved(ip, || if ip == first { pick() } else { beside() }).await
+        };
+        let either = async {
+            tokio::select! {
+                address = moved(Some(first)) => address,
+                address = moved(current.secondary()) => address,
+            }
+        };
+        let Some(address) = self.wait_until(either).await? else {
             return Ok(Next::Exit);
         };
         warn!(%current, %address, "this machine has another address, restarting with it");

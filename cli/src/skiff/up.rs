@@ -7,7 +7,7 @@ use skiff_agent::address;
 use skiff_apiserver::user::UserInfo;
 
 use super::args::UpArgs;
-use super::control_plane::{ControlPlane, Identity};
+use super::control_plane::{ControlPlane, Identity, own_ips};
 use super::supervise::{Next, Supervisor};
 use super::{node, node_name, preflight, ready};
 
@@ -20,7 +20,8 @@ pub(super) async fn run(args: UpArgs) -> anyhow::Result<Next> {
     preflight::need_unused(&args.common.data_dir)?;
     preflight::need_free_port(args.cluster.api_port)?;
     let lock = preflight::lock_namespace(&args.node)?;
-    let address = args.common.node_ip.map_or_else(address::own, Ok)?;
+    let known = own_ips(&args.common, args.cluster.ranges.family())?;
+    let address = known.primary();
     let name = node_name::choose(&args.node, &args.common.data_dir).await?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
@@ -46,7 +47,8 @@ pub(super) async fn run(args: UpArgs) -> anyhow::Result<Next> {
         ca_pem: control_plane.api.pki().ca_pem().to_owned(),
         info: control_plane.info.clone(),
     };
-    let machine = node::Machine { lock, name: name.clone(), address };
+    let ips = address::of_node(known, cluster.info.cluster_cidr)?;
+    let machine = node::Machine { lock, name: name.clone(), ips };
     let mut proxied =
         node::start(machine, &data_dir.path, &args.common, &args.node, cluster, &mut supervisor);
 
@@ -67,7 +69,11 @@ pub(super) async fn run(args: UpArgs) -> anyhow::Result<Next> {
                 started.elapsed().as_secs_f64(),
                 kubeconfig.display()
             ));
-            supervisor.serve(args.common.node_ip, address, address::own).await
+            supervisor
+                .serve(args.common.node_ip, known.with(ips.iter()), || {
+                    address::own_in(known.family())
+                })
+                .await
         }
         Ok(None) => Ok(Next::Exit),
         Err(error) => Err(error),

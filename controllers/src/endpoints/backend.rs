@@ -4,40 +4,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ContainerPort, Node, ObjectReference, Pod, Service, ServicePort};
+use k8s_openapi::api::discovery::v1::EndpointHints;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use skiff_ip::Family;
 
 use crate::meta;
 use crate::pods;
 
 /// Label of a node: its failure zone.
-const ZONE: &str = "topology.kubernetes.io/zone";
-
-/// An address family in the spelling of EndpointSlices.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Family {
-    /// `IPv4`
-    V4,
-    /// `IPv6`
-    V6,
-}
-
-impl Family {
-    /// `IPv4` or `IPv6`.
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::V4 => "IPv4",
-            Self::V6 => "IPv6",
-        }
-    }
-
-    fn of(address: &str) -> Option<Self> {
-        match address.parse() {
-            Ok(IpAddr::V4(_)) => Some(Self::V4),
-            Ok(IpAddr::V6(_)) => Some(Self::V6),
-            Err(_) => None,
-        }
-    }
-}
+pub(super) const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// A port of a backend, by the name of the service's port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -69,6 +44,8 @@ pub(crate) struct Backend {
     pub(crate) node: Option<String>,
     /// The zone of its node.
     pub(crate) zone: Option<String>,
+    /// The clients that should prefer it.
+    pub(crate) hints: Option<EndpointHints>,
     /// The pod.
     pub(crate) target: ObjectReference,
 }
@@ -125,6 +102,7 @@ fn backend(
         hostname: spec.hostname.clone().filter(|hostname| in_subdomain && !hostname.is_empty()),
         node: node_name,
         zone,
+        hints: None,
         target: ObjectReference {
             kind: Some("Pod".into()),
             namespace: pod.metadata.namespace.clone(),
@@ -135,13 +113,17 @@ fn backend(
     })
 }
 
+fn family_of(address: &str) -> Option<Family> {
+    address.parse::<IpAddr>().ok().map(Family::of)
+}
+
 fn addresses(pod: &Pod) -> Vec<(Family, String)> {
     let Some(status) = &pod.status else { return Vec::new() };
     let all: Vec<&str> = match &status.pod_ips {
         Some(ips) if !ips.is_empty() => ips.iter().map(|ip| ip.ip.as_str()).collect(),
         _ => status.pod_ip.iter().map(String::as_str).collect(),
     };
-    all.into_iter().filter_map(|ip| Family::of(ip).map(|family| (family, ip.to_owned()))).collect()
+    all.into_iter().filter_map(|ip| family_of(ip).map(|family| (family, ip.to_owned()))).collect()
 }
 
 /// The service's ports on this pod. A named target port may have another number on
@@ -201,7 +183,7 @@ pub(crate) fn families(service: &Service) -> Vec<Family> {
     if !named.is_empty() {
         return named;
     }
-    vec![spec.cluster_ip.as_deref().and_then(Family::of).unwrap_or(Family::V4)]
+    vec![spec.cluster_ip.as_deref().and_then(family_of).unwrap_or(Family::V4)]
 }
 
 /// Whether the service has no virtual address.

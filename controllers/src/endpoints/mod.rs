@@ -5,6 +5,7 @@
 //! selector, `mirror` copies hand-made Endpoints to EndpointSlices.
 
 mod backend;
+mod hints;
 mod legacy;
 mod mirror;
 mod slices;
@@ -30,7 +31,7 @@ pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
 /// Index term of the EndpointSlices of a service.
-fn service_term(namespace: &str, service: &str) -> String {
+pub(crate) fn service_term(namespace: &str, service: &str) -> String {
     format!("{namespace}/{service}")
 }
 
@@ -41,7 +42,7 @@ pub(crate) fn index_slice(slice: &EndpointSlice) -> Vec<String> {
 }
 
 /// Key of the service that an EndpointSlice belongs to.
-fn service_of(slice: &EndpointSlice) -> Option<Key> {
+pub(crate) fn service_of(slice: &EndpointSlice) -> Option<Key> {
     let service = meta::labels(&slice.metadata).get(SERVICE_NAME)?;
     Some(Key::new(meta::namespace(&slice.metadata), service))
 }

@@ -9,7 +9,7 @@
 //! slice they are in, new ones fill slices that change anyway before others,
 //! and slices are never rebalanced.
 //!
-//! Left out: topology hints. Hand-made Endpoints are `mirror`'s.
+//! `hints` adds topology hints. Hand-made Endpoints are `mirror`'s.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -19,9 +19,10 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, PostParams};
 use skiff_client::Api;
+use skiff_ip::Family;
 
-use super::backend::{Backend, Family, Port, families, is_headless};
-use super::{HEADLESS, SERVICE_NAME, backends_of, service_term};
+use super::backend::{Backend, Port, families, is_headless};
+use super::{HEADLESS, SERVICE_NAME, backends_of, hints, service_term};
 use crate::context::Context;
 use crate::error::{Doing, Error, ignore_not_found, is_namespace_terminating};
 use crate::expectations::Expectations;
@@ -47,6 +48,7 @@ impl Slices {
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = super::queue(context);
         super::owns_slices(&queue, context, is_ours);
+        hints::watch_nodes(&queue, context);
         (Arc::new(Self { context: context.clone(), expectations: Expectations::new() }), queue)
     }
 }
@@ -72,7 +74,8 @@ impl Controller for Slices {
         if meta::is_deleting(&service.metadata) {
             return Ok(Next::OnChange);
         }
-        let Some(backends) = backends_of(caches, &service) else { return Ok(Next::OnChange) };
+        let Some(mut backends) = backends_of(caches, &service) else { return Ok(Next::OnChange) };
+        hints::add(&service, &mut backends, || caches.nodes.all());
         let plan = plan_slices(&service, &backends, observed);
         apply(&self.context, &self.expectations, key, plan).await?;
         Ok(Next::OnChange)
@@ -254,6 +257,7 @@ fn endpoint(service: &Service, backend: &Backend, address: &str) -> Endpoint {
         hostname: backend.hostname.clone(),
         node_name: backend.node.clone(),
         zone: backend.zone.clone(),
+        hints: backend.hints.clone(),
         target_ref: Some(backend.target.clone()),
         ..Endpoint::default()
     }

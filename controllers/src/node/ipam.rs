@@ -1,4 +1,4 @@
-//! Node IPAM: assigns each node a pod CIDR from the cluster CIDR.
+//! Node IPAM: assigns each node a pod CIDR from the cluster CIDR of each IP family.
 //!
 //! Reads and writes `spec.podCIDR` and `spec.podCIDRs` of Nodes, nothing else.
 //!
@@ -11,11 +11,13 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
+use skiff_api::node::is_hollow;
 use skiff_client::Api;
+use skiff_ip::{Cidrs, Family};
 use tracing::info;
 
 use crate::context::Context;
@@ -24,6 +26,9 @@ use crate::events::Severity::Warning;
 use crate::meta;
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};
+
+/// Limit of the search for a free part; an IPv6 CIDR can have billions.
+const MOST_PARTS: usize = 1 << 16;
 
 /// The node IPAM controller.
 pub(crate) struct NodeAddresses {
@@ -35,7 +40,7 @@ pub(crate) struct NodeAddresses {
 /// A CIDR that was chosen for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Given {
-    block: Ipv4Net,
+    block: Cidrs,
     /// Whether the server has confirmed it.
     written: bool,
 }
@@ -44,8 +49,9 @@ impl NodeAddresses {
     /// The controller and its queue, which has only one key.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
         let queue = Queue::new();
-        queue.watches(&context.caches.nodes, |old, new| match new {
-            Some(node) => block_of(node).is_none().then_some(()),
+        let cluster = context.config.cluster_cidr;
+        queue.watches(&context.caches.nodes, move |old, new| match new {
+            Some(node) => lacks_block(node, cluster).then_some(()),
             // Another node may wait for the CIDR that is free now.
             None => old.map(|_| ()),
         });
@@ -62,9 +68,10 @@ impl Controller for NodeAddresses {
         let given = {
             let mut given = self.given();
             given.retain(|uid, _| {
-                nodes
-                    .iter()
-                    .any(|node| meta::uid(&node.metadata) == uid && block_of(node).is_none())
+                nodes.iter().any(|node| {
+                    meta::uid(&node.metadata) == uid
+                        && lacks_block(node, self.context.config.cluster_cidr)
+                })
             });
             given.clone()
         };
@@ -94,12 +101,13 @@ impl Controller for NodeAddresses {
 }
 
 impl NodeAddresses {
-    async fn give(&self, node: &Node, block: Ipv4Net) -> Result<(), Error> {
+    async fn give(&self, node: &Node, block: Cidrs) -> Result<(), Error> {
         let (name, uid) = (meta::name(&node.metadata), meta::uid(&node.metadata));
         self.given().insert(uid.to_owned(), Given { block, written: false });
+        let all: Vec<_> = block.iter().map(|net| net.to_string()).collect();
         let patch = json!({
             "metadata": { "uid": uid },
-            "spec": { "podCIDR": block.to_string(), "podCIDRs": [block.to_string()] },
+            "spec": { "podCIDR": block.primary().to_string(), "podCIDRs": all },
         });
         let api: Api<Node> = Api::all(self.context.client.clone());
         let patched = api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;
@@ -114,33 +122,61 @@ impl NodeAddresses {
     }
 }
 
-fn block_of(node: &Node) -> Option<Ipv4Net> {
-    node.spec.as_ref()?.pod_cidr.as_ref()?.parse().ok()
+fn block_of(node: &Node) -> Option<Cidrs> {
+    let spec = node.spec.as_ref()?;
+    let all = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
+    Cidrs::first_of(all.filter_map(|cidr| cidr.parse().ok()))
+}
+
+/// Whether the node lacks a family. Hollow nodes bring all the addresses that they use.
+fn lacks_block(node: &Node, cluster: Cidrs) -> bool {
+    let lacks = |block: Cidrs| cluster.families().any(|family| block.get(family).is_none());
+    block_of(node).is_none_or(|block| lacks(block) && !is_hollow(node))
+}
+
+/// The free parts of a cluster CIDR in order. An IPv6 part is a /64, or one of 256 if the
+/// CIDR is smaller than a /56.
+fn free_parts(cluster: IpNet, ipv4_prefix: u8, used: &[Cidrs]) -> impl Iterator<Item = IpNet> {
+    let prefix = Family::of(cluster).pick(ipv4_prefix, (cluster.prefix_len() + 8).max(64));
+    let used = || used.iter().flat_map(|block| block.iter());
+    // A prefix that is too short for the cluster CIDR yields no parts.
+    let parts = cluster.subnets(prefix).into_iter().flatten().take(MOST_PARTS);
+    parts.filter(move |part| !used().any(|used| used.contains(part) || part.contains(&used)))
 }
 
 /// A CIDR from `cluster` for each node without one, the lowest free first; `None`
 /// when none is left. Older nodes come first, and a node whose assignment was not
 /// confirmed gets the same again.
 fn plan_blocks(
-    cluster: Ipv4Net,
+    cluster: Cidrs,
     prefix: u8,
     nodes: &[Arc<Node>],
     given: &BTreeMap<String, Given>,
-) -> Vec<(Arc<Node>, Option<Ipv4Net>)> {
-    let mut used: Vec<Ipv4Net> = nodes.iter().filter_map(|node| block_of(node)).collect();
+) -> Vec<(Arc<Node>, Option<Cidrs>)> {
+    let mut used: Vec<Cidrs> = nodes.iter().filter_map(|node| block_of(node)).collect();
     used.extend(given.values().map(|given| given.block));
     let known = |node: &Node| given.get(meta::uid(&node.metadata)).copied();
     let mut wanting: Vec<&Arc<Node>> = nodes
         .iter()
-        .filter(|node| block_of(node).is_none() && !meta::is_deleting(&node.metadata))
+        .filter(|node| lacks_block(node, cluster) && !meta::is_deleting(&node.metadata))
         .filter(|node| known(node).is_none_or(|given| !given.written))
         .collect();
     wanting.sort_by_key(|node| node.metadata.creation_timestamp.clone());
-    // A prefix that is too short for the cluster CIDR yields no parts.
-    let parts = cluster.subnets(prefix).into_iter().flatten();
-    let mut free =
-        parts.filter(|part| !used.iter().any(|used| used.contains(part) || part.contains(used)));
-    let mut block = |node: &Arc<Node>| known(node).map(|given| given.block).or_else(|| free.next());
+    let mut free: Vec<_> =
+        cluster.iter().map(|net| (Family::of(net), free_parts(net, prefix, &used))).collect();
+    // A node keeps the CIDR that it has, and gains the missing family.
+    let mut complete = |has: Option<Cidrs>| {
+        let mut all: Vec<_> = has.into_iter().flat_map(Cidrs::iter).collect();
+        for (family, parts) in &mut free {
+            if has.and_then(|has| has.get(*family)).is_none() {
+                all.push(parts.next()?);
+            }
+        }
+        Cidrs::first_of(all)
+    };
+    let mut block = |node: &Arc<Node>| {
+        known(node).map(|given| given.block).or_else(|| complete(block_of(node)))
+    };
     wanting.into_iter().map(|node| (Arc::clone(node), block(node))).collect()
 }
 
@@ -207,6 +243,23 @@ mod tests {
                 vec![node("a", None), node("b", None)],
                 &unwritten,
                 vec![("a", Some("10.244.1.0/24")), ("b", Some("10.244.0.0/24"))],
+            ),
+            (
+                "a second family",
+                "10.244.0.0/16,fd00::/56",
+                vec![node("a", Some("10.244.0.0/24")), node("b", None)],
+                &none,
+                vec![
+                    ("a", Some("10.244.0.0/24,fd00::/64")),
+                    ("b", Some("10.244.1.0/24,fd00:0:0:1::/64")),
+                ],
+            ),
+            (
+                "a small IPv6 range",
+                "fd00::/64",
+                vec![node("a", None)],
+                &none,
+                vec![("a", Some("fd00::/72"))],
             ),
             (
                 "none left",

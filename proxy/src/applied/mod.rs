@@ -5,10 +5,11 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap};
-use std::net::SocketAddrV4;
+use std::net::SocketAddr;
 
 use serde_json::Value as Json;
 use skiff_hostnet::flows::Judged;
+use skiff_ip::Family;
 use tracing::debug;
 
 use crate::rules::base::{BaseConfig, plan_base};
@@ -28,7 +29,7 @@ pub(crate) struct Applied {
     /// Services with a frontend that an older Service has. They are planned again with
     /// every change, since it may be free.
     contested: BTreeSet<ObjectName>,
-    masters: BTreeSet<SocketAddrV4>,
+    masters: BTreeSet<SocketAddr>,
 }
 
 /// A change as nft commands, and the UDP flows to check after it.
@@ -99,7 +100,7 @@ impl Applied {
             self.observe_masters(view, &mut dirty);
         }
         dirty.extend(self.contested.iter().cloned());
-        self.add_younger_owners(view, &mut dirty);
+        self.add_younger_owners(view, node.family(), &mut dirty);
         let mut observed = Fragment::default();
         for name in &dirty {
             let Some(fragment) = self.services.remove(name) else { continue };
@@ -114,7 +115,7 @@ impl Applied {
             self.shared.replace(observed.targets(), desired.targets(), node.cluster_cidr);
         observed.merge(dropped);
         desired.merge(added);
-        Change { commands: plan_changes(&observed, &desired), judged }
+        Change { commands: plan_changes(node.family(), &observed, &desired), judged }
     }
 
     /// Updates the API server addresses, and adds Services that must give one up. If
@@ -126,7 +127,7 @@ impl Applied {
         }
         self.masters = masters;
         for master in &self.masters {
-            let address = Key::Address(*master.ip(), Protocol::Tcp, master.port());
+            let address = Key::Address(master.ip(), Protocol::Tcp, master.port());
             let node_port = Key::NodePort(Protocol::Tcp, master.port());
             let holders = [address, node_port].into_iter().filter_map(|key| self.owners.get(&key));
             dirty.extend(holders.cloned());
@@ -134,13 +135,13 @@ impl Applied {
     }
 
     /// Adds the owners of frontends that an older Service in `dirty` wants.
-    fn add_younger_owners(&self, view: &View, dirty: &mut BTreeSet<ObjectName>) {
+    fn add_younger_owners(&self, view: &View, family: Family, dirty: &mut BTreeSet<ObjectName>) {
         let mut younger = Vec::new();
         for name in dirty.iter() {
             let Some(service) = view.entry(name).and_then(|entry| entry.service.as_ref()) else {
                 continue;
             };
-            let owners = claims(service).filter_map(|(key, _)| self.owners.get(&key));
+            let owners = claims(service, family).filter_map(|(key, _)| self.owners.get(&key));
             let is_younger =
                 |owner: &&ObjectName| !dirty.contains(*owner) && age(view, name) < age(view, owner);
             younger.extend(owners.filter(is_younger).cloned());
@@ -178,10 +179,10 @@ fn judge_changed(observed: &Fragment, desired: &Fragment) -> Judged {
     judged
 }
 
-fn judge(judged: &mut Judged, key: &Key, endpoints: &BTreeSet<SocketAddrV4>) {
+fn judge(judged: &mut Judged, key: &Key, endpoints: &BTreeSet<SocketAddr>) {
     match key {
         Key::Address(ip, _, port) => {
-            judged.addresses.insert(SocketAddrV4::new(*ip, *port), endpoints.clone());
+            judged.addresses.insert(SocketAddr::new(*ip, *port), endpoints.clone());
         }
         Key::NodePort(_, port) => {
             judged.node_ports.insert(*port, endpoints.clone());

@@ -18,7 +18,7 @@ fn put_created(
     created_at: i64,
 ) -> ObjectName {
     let name = ObjectName::new("a", name);
-    let external: SocketAddrV4 = external.parse().unwrap();
+    let external: SocketAddr = external.parse().unwrap();
     let port = |protocol| ServicePort {
         name: String::new(),
         protocol,
@@ -28,7 +28,7 @@ fn put_created(
     let service = Service {
         created_at,
         ports: vec![port(Protocol::Udp), port(Protocol::Tcp)],
-        external_ips: BTreeSet::from([*external.ip()]),
+        external_ips: BTreeSet::from([external.ip()]),
         ..Service::default()
     };
     view.put_service(&name, service);
@@ -44,6 +44,7 @@ fn put_endpoints(view: &mut View, name: &ObjectName, count: u16, port: u16) {
         terminating: false,
         node: None,
         hostname: None,
+        hints: None,
     };
     let protocols = [Protocol::Udp, Protocol::Tcp];
     let slice = Slice {
@@ -59,8 +60,8 @@ fn update(applied: &mut Applied, view: &View, names: &[&ObjectName]) -> Change {
 }
 
 fn owner<'a>(applied: &'a Applied, frontend: &str) -> Option<&'a str> {
-    let at: SocketAddrV4 = frontend.parse().unwrap();
-    let owner = applied.owners.get(&Key::Address(*at.ip(), Protocol::Tcp, at.port()));
+    let at: SocketAddr = frontend.parse().unwrap();
+    let owner = applied.owners.get(&Key::Address(at.ip(), Protocol::Tcp, at.port()));
     owner.map(|name| name.name.as_str())
 }
 
@@ -82,7 +83,7 @@ fn changes_affect_only_their_service() {
 #[test]
 fn flows_are_checked_after_endpoint_changes() {
     let (mut view, mut applied) = (View::default(), Applied::default());
-    let frontend: SocketAddrV4 = "192.0.2.1:80".parse().unwrap();
+    let frontend: SocketAddr = "192.0.2.1:80".parse().unwrap();
     // Number of endpoints, and number of valid destinations.
     let steps = [
         ("none yet", 0, None),
@@ -141,6 +142,7 @@ fn api_server_addresses_are_released_by_services() {
         terminating: false,
         node: None,
         hostname: None,
+        hints: None,
     };
     let slice = Slice {
         ports: BTreeMap::from([(("https".to_owned(), Protocol::Tcp), 6443)]),

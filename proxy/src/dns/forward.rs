@@ -6,7 +6,7 @@
 //! applies when too many queries are pending.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -79,11 +79,11 @@ struct Upstream {
 
 impl Forwarder {
     /// A forwarder that never sends queries to `cluster_dns` or `own`.
-    pub fn new(cluster_dns: Ipv4Addr, own: Vec<SocketAddrV4>) -> Self {
-        let own = own.into_iter().chain([SocketAddrV4::new(cluster_dns, 53)]);
+    pub fn new(cluster_dns: IpAddr, own: Vec<SocketAddr>) -> Self {
+        let own = own.into_iter().chain([SocketAddr::new(cluster_dns, 53)]);
         Self {
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
-            own: own.map(SocketAddr::V4).collect(),
+            own: own.collect(),
             upstream: Mutex::default(),
             places: Places::default(),
         }
@@ -166,7 +166,7 @@ fn build_resolver(servers: Vec<IpAddr>) -> Option<TokioResolver> {
 mod tests {
     use super::*;
 
-    const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 244, 0, 7));
+    const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 244, 0, 7));
 
     #[test]
     fn own_addresses_are_no_upstreams() {

@@ -10,7 +10,7 @@ pub mod forward;
 mod places;
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -21,6 +21,9 @@ use hickory_server::net::runtime::Time;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
 use skiff_client::chain;
+use skiff_hostnet::local;
+use skiff_ip::Family;
+use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -46,22 +49,23 @@ const MAX_PAYLOAD: u16 = 1232;
 pub struct DnsServer {
     udp: UdpSocket,
     tcp: TcpListener,
-    address: SocketAddrV4,
+    address: SocketAddr,
     handler: Handler,
 }
 
 impl DnsServer {
     /// Binds a loopback port for both UDP and TCP.
-    pub async fn bind(zone: Zone, view: Arc<RwLock<View>>) -> io::Result<Self> {
+    pub fn bind(zone: Zone, view: Arc<RwLock<View>>) -> io::Result<Self> {
+        let ip = local::loopback(Family::of(zone.cluster_dns)).addr();
         let handler = |port| {
-            let own = [SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)];
+            let own = [SocketAddr::new(ip, port)];
             let forwarder = Forwarder::new(zone.cluster_dns, own.into());
             Handler { zone: zone.clone(), view: Arc::clone(&view), forwarder }
         };
         let mut last_error = None;
         // The port may be free only for UDP; then another one is tried.
         for port in [PREFERRED_PORT, 0, 0, 0, 0] {
-            match bind_both(port).await {
+            match bind_both(SocketAddr::new(ip, port)) {
                 Ok((udp, tcp, address)) => {
                     let handler = handler(address.port());
                     return Ok(Self { udp, tcp, address, handler });
@@ -73,7 +77,7 @@ impl DnsServer {
     }
 
     /// The server's address.
-    pub fn address(&self) -> SocketAddrV4 {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
@@ -90,11 +94,23 @@ impl DnsServer {
     }
 }
 
-async fn bind_both(port: u16) -> io::Result<(UdpSocket, TcpListener, SocketAddrV4)> {
-    let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).await?;
-    let port = udp.local_addr()?.port();
-    let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
-    Ok((udp, tcp, SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)))
+fn bind_both(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener, SocketAddr)> {
+    let udp = UdpSocket::from_std(bind(address, Type::DGRAM)?.into())?;
+    let address = udp.local_addr()?;
+    let tcp = bind(address, Type::STREAM)?;
+    tcp.listen(nix::libc::SOMAXCONN)?;
+    Ok((udp, TcpListener::from_std(tcp.into())?, address))
+}
+
+fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
+    socket.set_reuse_address(kind == Type::STREAM)?;
+    if address.is_ipv6() {
+        // A route makes the address local; no interface has it.
+        socket.set_freebind_v6(true)?;
+    }
+    socket.bind(&address.into())?;
+    Ok(socket)
 }
 
 struct Handler {

@@ -4,7 +4,9 @@
 //! table ip skiff-proxy {
 //!     chain prerouting  { type nat hook prerouting priority dstnat;  jump dispatch }
 //!     chain output      { type nat hook output priority dstnat;      jump dispatch }
+//!     chain check-source { ip daddr . meta l4proto . th dport vmap @source-ranges }
 //!     chain dispatch {
+//!         jump check-source
 //!         ip daddr . meta l4proto . th dport vmap @services
 //!         fib daddr type local meta l4proto . th dport vmap @node-ports
 //!     }
@@ -55,12 +57,18 @@
 //! must route 127.0.0.0/8 on other interfaces than `lo` (`route_localnet`). That alone
 //! would expose the host's loopback services to pods and neighbours; `loopback-guard`
 //! drops all such packets before the translation.
+//!
+//! **IPv6** has the same chains in `ip6 skiff-proxy`, with [`local::loopback`] in place
+//! of 127.0.0.0/8. Only the table of the primary family leads to the DNS server.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
+use nix::libc::{IPPROTO_ICMP, IPPROTO_ICMPV6};
 use serde_json::json;
+use skiff_hostnet::local;
+use skiff_ip::Family;
 
 use super::expr::{
     dnat, fib, frontend, goto, has_ports, ip, jump, mark, marked, masquerade, matches, meta,
@@ -74,13 +82,13 @@ use crate::view::Protocol;
 #[derive(Debug, Clone)]
 pub struct BaseConfig {
     /// The network all pods live in.
-    pub cluster_cidr: Ipv4Net,
+    pub cluster_cidr: IpNet,
     /// The network all cluster IPs come from.
-    pub service_cidr: Ipv4Net,
+    pub service_cidr: IpNet,
     /// The address of cluster DNS.
-    pub cluster_dns: Ipv4Addr,
+    pub cluster_dns: IpAddr,
     /// The address of this node's DNS server.
-    pub dns_server: SocketAddrV4,
+    pub dns_server: SocketAddr,
     /// Earlier values of kernel settings, as `net.…=VALUE`.
     pub saved: Vec<String>,
 }
@@ -101,18 +109,25 @@ impl BaseConfig {
 
 /// The chains above, including the translation to the DNS server.
 pub fn plan_base(config: &BaseConfig) -> Fragment {
+    let family = Family::of(config.service_cidr);
+    let has_dns = Family::of(config.cluster_dns) == family;
     let mut fragment = Fragment::default();
     let hook = |kind, hook, priority| Some(Hook { kind, hook, priority });
     let mut add = |name: &str, hook: Option<Hook>, rules: Vec<Rule>| {
         fragment.chains.insert(name.to_owned(), Chain { hook, rules });
     };
-    let loopback = json!({"prefix": {"addr": "127.0.0.0", "len": 8}});
+    let loopback = prefix(local::loopback(family));
     let service_cidr = || prefix(config.service_cidr);
 
     add("prerouting", hook("nat", "prerouting", -100), vec![vec![jump("dispatch")].into()]);
     add("output", hook("nat", "output", -100), vec![vec![jump("dispatch")].into()]);
-    add("dispatch", None, dispatch_rules());
-    add("dns", None, dns_rules(config.dns_server));
+    add("dispatch", None, dispatch_rules(family));
+    add(
+        "check-source",
+        None,
+        vec![vec![vmap(family, Scope::Address, MapName::SourceRanges)].into()],
+    );
+    add("dns", None, if has_dns { dns_rules(config.dns_server) } else { Vec::new() });
     add("hairpin", hook("filter", "prerouting", -99), hairpin_rules());
     add(
         "postrouting",
@@ -121,15 +136,15 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
             vec![translated(), marked(), masquerade()].into(),
             vec![
                 translated(),
-                matches(ip("saddr"), "==", loopback.clone()),
+                matches(ip(family, "saddr"), "==", loopback.clone()),
                 matches(meta("oifname"), "!=", "lo"),
                 masquerade(),
             ]
             .into(),
             vec![
                 translated(),
-                matches(original_daddr(), "==", service_cidr()),
-                matches(ip("saddr"), "!=", prefix(config.cluster_cidr)),
+                matches(original_daddr(family), "==", service_cidr()),
+                matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr)),
                 matches(fib(&["saddr"], "type"), "!=", "local"),
                 masquerade(),
             ]
@@ -137,35 +152,30 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
         ],
     );
     add("forward", hook("filter", "forward", 0), vec![vec![jump("refuse")].into()]);
-    add(
-        "output-filter",
-        hook("filter", "output", 0),
-        vec![
-            vec![
-                matches(meta("l4proto"), "==", "icmp"),
-                matches(original_daddr(), "==", config.cluster_dns.to_string()),
-                json!({"drop": null}),
-            ]
-            .into(),
-            vec![jump("refuse")].into(),
-        ],
-    );
+    let dns_error = vec![
+        matches(meta("l4proto"), "==", family.pick(IPPROTO_ICMP, IPPROTO_ICMPV6)),
+        matches(original_daddr(family), "==", config.cluster_dns.to_string()),
+        json!({"drop": null}),
+    ];
+    let output = has_dns.then_some(dns_error).into_iter().chain([vec![jump("refuse")]]);
+    add("output-filter", hook("filter", "output", 0), output.map(Rule::from).collect());
     add(
         "refuse",
         None,
         vec![
-            vec![matches(ip("daddr"), "==", service_cidr()), goto("reject")].into(),
-            vec![matches(frontend(Scope::Address), "==", "@refused"), goto("reject")].into(),
+            vec![matches(ip(family, "daddr"), "==", service_cidr()), goto("reject")].into(),
+            vec![matches(frontend(family, Scope::Address), "==", "@refused"), goto("reject")]
+                .into(),
         ],
     );
-    add("reject", None, reject_rules());
+    add("reject", None, reject_rules(family));
     add(
         "loopback-guard",
         hook("filter", "prerouting", -300),
         vec![
             vec![
                 matches(meta("iifname"), "!=", "lo"),
-                matches(ip("daddr"), "==", loopback),
+                matches(ip(family, "daddr"), "==", loopback),
                 json!({"drop": null}),
             ]
             .into(),
@@ -182,6 +192,10 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
         fragment.sets.insert(name, SetType::Verdicts(scope));
     }
     fragment.sets.insert(MapName::Refused.to_string(), SetType::Frontends);
+    fragment.sets.insert(MapName::SourceRanges.to_string(), SetType::Verdicts(Scope::Address));
+    if !has_dns {
+        return fragment;
+    }
     for protocol in [Protocol::Udp, Protocol::Tcp] {
         let key = Key::Address(config.cluster_dns, protocol, 53);
         let comment = Some("the node's DNS server".to_owned());
@@ -194,19 +208,18 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
     fragment
 }
 
-fn dispatch_rules() -> Vec<Rule> {
-    vec![
-        vec![vmap(Scope::Address, MapName::Frontends(Scope::Address))].into(),
-        vec![
-            matches(fib(&["daddr"], "type"), "==", "local"),
-            vmap(Scope::NodePort, MapName::Frontends(Scope::NodePort)),
-        ]
-        .into(),
-    ]
+fn dispatch_rules(family: Family) -> Vec<Rule> {
+    let look_up = |scope| vmap(family, scope, MapName::Frontends(scope));
+    let mut node_ports = vec![matches(fib(&["daddr"], "type"), "==", "local")];
+    // Packets from ::1 cannot leave `lo`. A refusal lets clients of `localhost` go on
+    // with 127.0.0.1 at once.
+    node_ports.extend(family.pick(None, Some(matches(ip(family, "daddr"), "!=", "::1"))));
+    node_ports.push(look_up(Scope::NodePort));
+    vec![vec![jump("check-source")].into(), vec![look_up(Scope::Address)].into(), node_ports.into()]
 }
 
 /// The rules of the chain `dns`.
-pub fn dns_rules(server: SocketAddrV4) -> Vec<Rule> {
+pub fn dns_rules(server: SocketAddr) -> Vec<Rule> {
     vec![vec![has_ports(), dnat(server)].into()]
 }
 
@@ -223,11 +236,12 @@ fn hairpin_rules() -> Vec<Rule> {
     ]
 }
 
-fn reject_rules() -> Vec<Rule> {
+fn reject_rules(family: Family) -> Vec<Rule> {
+    let icmp = family.pick("icmp", "icmpv6");
     vec![
         vec![matches(meta("l4proto"), "==", "tcp"), json!({"reject": {"type": "tcp reset"}})]
             .into(),
-        vec![json!({"reject": {"type": "icmp", "expr": "port-unreachable"}})].into(),
+        vec![json!({"reject": {"type": icmp, "expr": "port-unreachable"}})].into(),
     ]
 }
 

@@ -1,9 +1,10 @@
-//! Builders for nft's JSON expressions.
+//! Builders for nft's JSON expressions. The comments show IPv4; IPv6 has `ip6` for `ip`.
 
-use std::net::SocketAddrV4;
+use std::net::SocketAddr;
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use serde_json::{Value as Json, json};
+use skiff_ip::Family;
 
 use super::{MASQUERADE_MARK, MapName, Scope};
 
@@ -13,8 +14,8 @@ pub(super) fn matches(left: Json, op: &str, right: impl Into<Json>) -> Json {
 }
 
 /// `ip FIELD`
-pub(super) fn ip(field: &str) -> Json {
-    json!({"payload": {"protocol": "ip", "field": field}})
+pub(super) fn ip(family: Family, field: &str) -> Json {
+    json!({"payload": {"protocol": family.nft(), "field": field}})
 }
 
 /// `meta KEY`
@@ -33,32 +34,42 @@ pub(super) fn translated() -> Json {
 }
 
 /// `ct original ip daddr`
-pub(super) fn original_daddr() -> Json {
-    json!({"ct": {"key": "ip daddr", "dir": "original"}})
+pub(super) fn original_daddr(family: Family) -> Json {
+    json!({"ct": {"key": format!("{} daddr", family.nft()), "dir": "original"}})
 }
 
 /// `10.96.0.0/16`
-pub(super) fn prefix(net: Ipv4Net) -> Json {
+pub(super) fn prefix(net: IpNet) -> Json {
     json!({"prefix": {"addr": net.network().to_string(), "len": net.prefix_len()}})
 }
 
+/// `ip saddr NETWORK`
+pub(super) fn comes_from(net: IpNet) -> Json {
+    matches(ip(Family::of(net), "saddr"), "==", prefix(net))
+}
+
 /// `ip daddr . meta l4proto . th dport`, or without the address.
-pub(super) fn frontend(scope: Scope) -> Json {
+pub(super) fn frontend(family: Family, scope: Scope) -> Json {
     let dport = json!({"payload": {"protocol": "th", "field": "dport"}});
     match scope {
-        Scope::Address => json!({"concat": [ip("daddr"), meta("l4proto"), dport]}),
+        Scope::Address => json!({"concat": [ip(family, "daddr"), meta("l4proto"), dport]}),
         Scope::NodePort => json!({"concat": [meta("l4proto"), dport]}),
     }
 }
 
 /// `FRONTEND vmap @MAP`
-pub(super) fn vmap(scope: Scope, map: MapName) -> Json {
-    json!({"vmap": {"key": frontend(scope), "data": format!("@{map}")}})
+pub(super) fn vmap(family: Family, scope: Scope, map: MapName) -> Json {
+    json!({"vmap": {"key": frontend(family, scope), "data": format!("@{map}")}})
 }
 
 /// `dnat to FRONTEND map @ADDRESSES : FRONTEND map @PORTS`
-pub(super) fn dnat_to_maps(scope: Scope, addresses: MapName, ports: MapName) -> Json {
-    let map = |map| json!({"map": {"key": frontend(scope), "data": format!("@{map}")}});
+pub(super) fn dnat_to_maps(
+    family: Family,
+    scope: Scope,
+    addresses: MapName,
+    ports: MapName,
+) -> Json {
+    let map = |map| json!({"map": {"key": frontend(family, scope), "data": format!("@{map}")}});
     json!({"dnat": {"addr": map(addresses), "port": map(ports)}})
 }
 
@@ -89,7 +100,7 @@ pub(super) fn has_ports() -> Json {
 }
 
 /// `dnat to ADDRESS:PORT`
-pub(super) fn dnat(to: SocketAddrV4) -> Json {
+pub(super) fn dnat(to: SocketAddr) -> Json {
     json!({"dnat": {"addr": to.ip().to_string(), "port": to.port()}})
 }
 

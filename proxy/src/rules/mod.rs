@@ -1,6 +1,7 @@
 //! The ruleset: which packets go where, as data.
 //!
-//! One table, `ip skiff-proxy`. A packet for a Service costs the same with ten
+//! One table for each IP family of the cluster: `ip skiff-proxy` and `ip6 skiff-proxy`.
+//! The same code plans both. A packet for a Service costs the same with ten
 //! services or ten thousand, and a change to a Service touches that Service's
 //! elements and nothing else. In `nft` words, for a Service with three
 //! endpoints:
@@ -44,9 +45,10 @@ pub mod service;
 pub mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value as Json, json};
+use skiff_ip::Family;
 
 use crate::view::Protocol;
 
@@ -54,7 +56,7 @@ use crate::view::Protocol;
 /// are served without affinity. Needs 8 MiB of kernel memory.
 const REMEMBERED_CLIENTS: u32 = 65_536;
 
-/// Our table in the `ip` family.
+/// The name of our tables.
 pub const TABLE: &str = "skiff-proxy";
 
 /// Bit of the packet mark that requests masquerading; the same as in Kubernetes.
@@ -89,6 +91,8 @@ pub enum MapName {
     EndpointPort(Scope, u16),
     /// Frontends outside the service range that have no endpoint.
     Refused,
+    /// Chains that check the clients of load balancer addresses, by frontend.
+    SourceRanges,
 }
 
 impl std::fmt::Display for MapName {
@@ -99,6 +103,7 @@ impl std::fmt::Display for MapName {
             Self::EndpointAddress(scope, index) => write!(f, "{}-address-{index}", scope.prefix()),
             Self::EndpointPort(scope, index) => write!(f, "{}-port-{index}", scope.prefix()),
             Self::Refused => f.write_str("refused"),
+            Self::SourceRanges => f.write_str("source-ranges"),
         }
     }
 }
@@ -107,7 +112,7 @@ impl std::fmt::Display for MapName {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
     /// `ip daddr . meta l4proto . th dport`
-    Address(Ipv4Addr, Protocol, u16),
+    Address(IpAddr, Protocol, u16),
     /// `meta l4proto . th dport`
     NodePort(Protocol, u16),
 }
@@ -137,7 +142,7 @@ pub enum Value {
     /// `goto CHAIN`
     Verdict(shared::Target),
     /// An endpoint's address.
-    Address(Ipv4Addr),
+    Address(IpAddr),
     /// An endpoint's port.
     Port(u16),
     /// Member of a set, without a value.
@@ -169,24 +174,24 @@ pub enum SetType {
 }
 
 impl SetType {
-    fn to_json(self, name: &str) -> Json {
+    fn to_json(self, family: Family, name: &str) -> Json {
         let key = |scope| match scope {
-            Scope::Address => json!(["ipv4_addr", "inet_proto", "inet_service"]),
+            Scope::Address => json!([family.nft_address(), "inet_proto", "inet_service"]),
             Scope::NodePort => json!(["inet_proto", "inet_service"]),
         };
         let map = |scope, data| {
             let key = key(scope);
-            json!({"map": {"family": "ip", "table": TABLE, "name": name, "type": key, "map": data}})
+            json!({"map": {"family": family.nft(), "table": TABLE, "name": name, "type": key, "map": data}})
         };
         match self {
             Self::Verdicts(scope) => map(scope, "verdict"),
-            Self::Addresses(scope) => map(scope, "ipv4_addr"),
+            Self::Addresses(scope) => map(scope, family.nft_address()),
             Self::Ports(scope) => map(scope, "inet_service"),
             Self::Frontends => json!({"set": {
-                "family": "ip", "table": TABLE, "name": name, "type": key(Scope::Address),
+                "family": family.nft(), "table": TABLE, "name": name, "type": key(Scope::Address),
             }}),
             Self::Clients(seconds) => json!({"set": {
-                "family": "ip", "table": TABLE, "name": name, "type": "ipv4_addr",
+                "family": family.nft(), "table": TABLE, "name": name, "type": family.nft_address(),
                 "flags": ["timeout"], "timeout": seconds, "size": REMEMBERED_CLIENTS,
             }}),
         }
@@ -246,7 +251,7 @@ pub struct Fragment {
     pub elements: BTreeMap<(MapName, Key), Element>,
     /// Endpoints of every UDP frontend, including those without any. This is not a
     /// rule: conntrack entries are compared with it.
-    pub datagrams: BTreeMap<Key, BTreeSet<SocketAddrV4>>,
+    pub datagrams: BTreeMap<Key, BTreeSet<SocketAddr>>,
 }
 
 impl Fragment {
@@ -268,21 +273,21 @@ impl Fragment {
 }
 
 /// Commands that replace our table.
-pub fn plan_replacement(desired: &Fragment) -> Vec<Json> {
-    let table = json!({"table": {"family": "ip", "name": TABLE}});
+pub fn plan_replacement(family: Family, desired: &Fragment) -> Vec<Json> {
+    let table = json!({"table": {"family": family.nft(), "name": TABLE}});
     let mut commands = vec![
         // The first `add` allows the `delete` where there is no table.
         json!({"add": table}),
         json!({"delete": table}),
         json!({"add": table}),
     ];
-    commands.extend(plan_changes(&Fragment::default(), desired));
+    commands.extend(plan_changes(family, &Fragment::default(), desired));
     commands
 }
 
 /// Commands that replace our table but keep the clients of session affinity. `listing`
 /// is the current table in nft's JSON.
-pub fn plan_reload(desired: &Fragment, listing: &Json) -> Vec<Json> {
+pub fn plan_reload(family: Family, desired: &Fragment, listing: &Json) -> Vec<Json> {
     let objects = || listing["nftables"].as_array().into_iter().flatten();
     let names = |kind: &'static str| {
         objects().filter_map(move |object| object[kind]["name"].as_str()).map(str::to_owned)
@@ -290,7 +295,10 @@ pub fn plan_reload(desired: &Fragment, listing: &Json) -> Vec<Json> {
     let is_kept = |name: &String| matches!(desired.sets.get(name), Some(SetType::Clients(_)));
     let (kept, sets): (Vec<_>, Vec<_>) = names("set").partition(is_kept);
     let chains: Vec<_> = names("chain").collect();
-    let command = |verb: &str, kind: &str, name: &String| json!({verb: {kind: {"family": "ip", "table": TABLE, "name": name}}});
+    let command = |verb: &str, kind: &str, name: &String| {
+        let object = json!({"family": family.nft(), "table": TABLE, "name": name});
+        json!({verb: {kind: object}})
+    };
     // Rules refer to sets, and elements of maps to chains.
     let mut commands: Vec<_> = chains.iter().map(|name| command("flush", "chain", name)).collect();
     commands.extend(sets.iter().map(|name| command("delete", "set", name)));
@@ -298,24 +306,24 @@ pub fn plan_reload(desired: &Fragment, listing: &Json) -> Vec<Json> {
     commands.extend(chains.iter().map(|name| command("delete", "chain", name)));
     let kept = kept.into_iter().filter_map(|name| Some((name.clone(), *desired.sets.get(&name)?)));
     let observed = Fragment { sets: kept.collect(), ..Fragment::default() };
-    commands.extend(plan_changes(&observed, desired));
+    commands.extend(plan_changes(family, &observed, desired));
     commands
 }
 
 /// Commands that change `observed` to `desired`, ordered so that references are always
 /// valid. Equal parts need no command.
-pub fn plan_changes(observed: &Fragment, desired: &Fragment) -> Vec<Json> {
+pub fn plan_changes(family: Family, observed: &Fragment, desired: &Fragment) -> Vec<Json> {
     let mut commands = Vec::new();
-    let table = |name: &str| json!({"family": "ip", "table": TABLE, "name": name});
+    let table = |name: &str| json!({"family": family.nft(), "table": TABLE, "name": name});
 
     for (name, set) in &desired.sets {
         if !observed.sets.contains_key(name) {
-            commands.push(json!({"add": set.to_json(name)}));
+            commands.push(json!({"add": set.to_json(family, name)}));
         }
     }
     for (name, chain) in &desired.chains {
         if !observed.chains.contains_key(name) {
-            commands.push(json!({"add": {"chain": chain_json(name, chain)}}));
+            commands.push(json!({"add": {"chain": chain_json(family, name, chain)}}));
         }
     }
     let changed = |name: &String, chain: &Chain| observed.chains.get(name) != Some(chain);
@@ -323,17 +331,19 @@ pub fn plan_changes(observed: &Fragment, desired: &Fragment) -> Vec<Json> {
         if observed.chains.contains_key(name) {
             commands.push(json!({"flush": {"chain": table(name)}}));
         }
-        commands.extend(chain.rules.iter().map(|rule| rule_json(name, rule)));
+        commands.extend(chain.rules.iter().map(|rule| rule_json(family, name, rule)));
     }
 
     let gone = observed.elements.iter().filter(|(at, element)| {
         desired.elements.get(at).is_none_or(|desired| desired.value != element.value)
     });
-    commands.extend(element_commands("delete", gone, |(_, key), _| key.to_json()));
+    commands.extend(element_commands(family, "delete", gone, |(_, key), _| key.to_json()));
     let new = desired.elements.iter().filter(|(at, element)| {
         observed.elements.get(at).is_none_or(|observed| observed.value != element.value)
     });
-    commands.extend(element_commands("add", new, |(_, key), element| element_json(key, element)));
+    commands.extend(element_commands(family, "add", new, |(_, key), element| {
+        element_json(key, element)
+    }));
 
     // Flushed first, since they may refer to each other.
     let unused: Vec<_> =
@@ -347,6 +357,7 @@ pub fn plan_changes(observed: &Fragment, desired: &Fragment) -> Vec<Json> {
 
 /// One command per map, with all its elements.
 fn element_commands<'a>(
+    family: Family,
     verb: &'static str,
     elements: impl Iterator<Item = (&'a (MapName, Key), &'a Element)>,
     to_json: impl Fn(&(MapName, Key), &Element) -> Json,
@@ -357,7 +368,7 @@ fn element_commands<'a>(
     }
     let command = |(map, elements): (MapName, Vec<Json>)| {
         json!({verb: {"element": {
-            "family": "ip", "table": TABLE, "name": map.to_string(), "elem": elements,
+            "family": family.nft(), "table": TABLE, "name": map.to_string(), "elem": elements,
         }}})
     };
     by_map.into_iter().map(command).collect()
@@ -376,8 +387,8 @@ fn element_json(key: &Key, element: &Element) -> Json {
     }
 }
 
-fn chain_json(name: &str, chain: &Chain) -> Json {
-    let mut object = json!({"family": "ip", "table": TABLE, "name": name});
+fn chain_json(family: Family, name: &str, chain: &Chain) -> Json {
+    let mut object = json!({"family": family.nft(), "table": TABLE, "name": name});
     if let Some(Hook { kind, hook, priority }) = chain.hook {
         object["type"] = json!(kind);
         object["hook"] = json!(hook);
@@ -387,9 +398,9 @@ fn chain_json(name: &str, chain: &Chain) -> Json {
     object
 }
 
-fn rule_json(chain: &str, rule: &Rule) -> Json {
+fn rule_json(family: Family, chain: &str, rule: &Rule) -> Json {
     let mut object =
-        json!({"family": "ip", "table": TABLE, "chain": chain, "expr": rule.statements});
+        json!({"family": family.nft(), "table": TABLE, "chain": chain, "expr": rule.statements});
     if let Some(comment) = &rule.comment {
         object["comment"] = json!(comment);
     }
@@ -402,7 +413,7 @@ mod tests {
     use super::*;
 
     fn at(last: u8) -> (MapName, Key) {
-        let key = Key::Address(Ipv4Addr::new(10, 96, 0, last), Protocol::Tcp, 80);
+        let key = Key::Address(IpAddr::from([10, 96, 0, last]), Protocol::Tcp, 80);
         (MapName::Frontends(Scope::Address), key)
     }
 
@@ -426,7 +437,7 @@ mod tests {
     fn equal_rulesets_need_no_commands() {
         let fragment =
             Fragment { elements: BTreeMap::from([(at(1), element("a"))]), ..Fragment::default() };
-        assert_eq!(plan_changes(&fragment, &fragment), Vec::<Json>::new());
+        assert_eq!(plan_changes(Family::V4, &fragment, &fragment), Vec::<Json>::new());
     }
 
     #[test]
@@ -451,7 +462,7 @@ mod tests {
             ..Fragment::default()
         };
         assert_eq!(
-            verbs(&plan_changes(&observed, &desired)),
+            verbs(&plan_changes(Family::V4, &observed, &desired)),
             [
                 "add set new-set",
                 "add chain new",
@@ -472,7 +483,7 @@ mod tests {
             elements: BTreeMap::from([(at(1), element("a")), (at(2), element("b"))]),
             ..Fragment::default()
         };
-        let commands = plan_changes(&Fragment::default(), &desired);
+        let commands = plan_changes(Family::V4, &Fragment::default(), &desired);
         assert_eq!(commands.len(), 1);
         assert_eq!(commands[0]["add"]["element"]["elem"].as_array().unwrap().len(), 2);
     }

@@ -4,10 +4,13 @@
 //! API server's address and port as external address, no node could reach the API
 //! server, nor learn that the Service was deleted. The same applies to the agents'
 //! port, by which the API server reaches nodes, and to the service range, whose
-//! addresses belong to the Services with that cluster IP.
+//! addresses belong to the Services with that cluster IP. With an address of the pod
+//! network or the loopback, a Service would intercept connections to somebody else.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddrV4;
+use std::net::SocketAddr;
+
+use skiff_hostnet::local;
 
 use super::Key;
 use super::service::NodeContext;
@@ -19,16 +22,13 @@ pub fn api_service() -> ObjectName {
 }
 
 /// Addresses of the API servers, from the endpoints of that Service.
-pub fn observe_masters(view: &View) -> BTreeSet<SocketAddrV4> {
+pub fn observe_masters(view: &View) -> BTreeSet<SocketAddr> {
     let Some(entry) = view.entry(&api_service()) else { return BTreeSet::new() };
     let mut masters = BTreeSet::new();
     for slice in entry.slices.values() {
         let ips = || slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
         for port in slice.ports.values() {
-            masters.extend(ips().filter_map(|ip| match ip {
-                std::net::IpAddr::V4(ip) => Some(SocketAddrV4::new(*ip, *port)),
-                std::net::IpAddr::V6(_) => None,
-            }));
+            masters.extend(ips().map(|ip| SocketAddr::new(*ip, *port)));
         }
     }
     masters
@@ -40,19 +40,21 @@ pub fn is_reserved(
     key: &Key,
     external: bool,
     node: &NodeContext,
-    masters: &BTreeSet<SocketAddrV4>,
+    masters: &BTreeSet<SocketAddr>,
 ) -> bool {
     match key {
         Key::Address(ip, _, 53) if *ip == node.cluster_dns => true,
         Key::Address(ip, protocol, port) => {
             let is_agent = *protocol == Protocol::Tcp && *port == node.agent_port;
             let is_master =
-                *protocol == Protocol::Tcp && masters.contains(&SocketAddrV4::new(*ip, *port));
-            external && (node.service_cidr.contains(ip) || is_agent || is_master)
+                *protocol == Protocol::Tcp && masters.contains(&SocketAddr::new(*ip, *port));
+            let inside = [node.service_cidr, node.cluster_cidr, local::loopback(node.family())];
+            let is_inside = ip.is_loopback() || inside.iter().any(|net| net.contains(ip));
+            external && (is_inside || is_agent || is_master)
         }
         Key::NodePort(Protocol::Tcp, port) => {
             let is_here =
-                |master: &SocketAddrV4| master.port() == *port && node.ips.contains(master.ip());
+                |master: &SocketAddr| master.port() == *port && node.ips.contains(&master.ip());
             *port == node.agent_port || masters.iter().any(is_here)
         }
         Key::NodePort(..) => false,
@@ -80,6 +82,8 @@ mod tests {
             ("any node's agent", at([192, 0, 2, 77], 10250), true, true),
             ("a cluster IP with that port", at([10, 96, 0, 7], 10250), false, false),
             ("somebody's cluster IP", at([10, 96, 0, 1], 443), true, true),
+            ("a pod", at([10, 244, 1, 7], 80), true, true),
+            ("the loopback", at([127, 0, 0, 1], 80), true, true),
             ("cluster DNS", at([10, 96, 0, 10], 53), false, true),
             ("its metrics", at([10, 96, 0, 10], 9153), false, false),
             ("an address outside", at([203, 0, 113, 7], 443), true, false),

@@ -8,10 +8,11 @@
 
 use std::collections::BTreeMap;
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use serde_json::json;
+use skiff_ip::Family;
 
-use super::expr::{dnat_to_maps, fib, goto, has_ports, ip, mark, matches, prefix, random};
+use super::expr::{comes_from, dnat_to_maps, fib, goto, has_ports, mark, matches, random};
 use super::{Chain, Fragment, MapName, Rule, Scope, SetType};
 
 /// A range in a frontend's list of endpoints.
@@ -108,7 +109,7 @@ impl Target {
     }
 
     /// Its chain's rules.
-    fn rules(&self, cluster_cidr: Ipv4Net) -> Vec<Rule> {
+    fn rules(&self, cluster_cidr: IpNet) -> Vec<Rule> {
         match self {
             Self::Dns | Self::Own(_) => Vec::new(),
             Self::Pick(scope, span) => {
@@ -144,7 +145,7 @@ impl SharedChains {
         &mut self,
         dropped: impl Iterator<Item = &'a Target>,
         added: impl Iterator<Item = &'a Target>,
-        cluster_cidr: Ipv4Net,
+        cluster_cidr: IpNet,
     ) -> (Fragment, Fragment) {
         let (mut before, mut after) = (Fragment::default(), Fragment::default());
         // Added first, so that chains in both lists stay.
@@ -154,7 +155,7 @@ impl SharedChains {
                 continue;
             }
             if let Target::Pick(scope, span) = &target {
-                self.add_endpoints(&mut after, *scope, span.end());
+                self.add_endpoints(&mut after, Family::of(cluster_cidr), *scope, span.end());
             }
             let chain = Chain::regular(target.rules(cluster_cidr));
             after.chains.insert(target.to_string(), chain);
@@ -172,13 +173,13 @@ impl SharedChains {
     }
 
     /// Adds missing chains and maps for endpoints up to `count`.
-    fn add_endpoints(&mut self, fragment: &mut Fragment, scope: Scope, count: u16) {
+    fn add_endpoints(&mut self, fragment: &mut Fragment, family: Family, scope: Scope, count: u16) {
         let known = self.endpoints.entry(scope).or_default();
         for index in *known..count {
             let address = MapName::EndpointAddress(scope, index);
             let port = MapName::EndpointPort(scope, index);
             // meta l4proto { tcp, udp, sctp } dnat to FRONTEND map @service-address-0 : FRONTEND map @service-port-0
-            let rule = vec![has_ports(), dnat_to_maps(scope, address, port)].into();
+            let rule = vec![has_ports(), dnat_to_maps(family, scope, address, port)].into();
             fragment.chains.insert(endpoint_chain(scope, index), Chain::regular(vec![rule]));
             fragment.sets.insert(address.to_string(), SetType::Addresses(scope));
             fragment.sets.insert(port.to_string(), SetType::Ports(scope));
@@ -192,14 +193,14 @@ impl SharedChains {
 /// fib saddr type local goto service-pick-0-3
 /// goto service-pick-0-1                     # drop, where there is none
 /// ```
-fn local_rules(scope: Scope, local: Span, all: Span, cluster_cidr: Ipv4Net) -> Vec<Rule> {
+fn local_rules(scope: Scope, local: Span, all: Span, cluster_cidr: IpNet) -> Vec<Rule> {
     let pick_all = goto(&Target::Pick(scope, all).to_string());
     let outside = match local.count {
         0 => json!({"drop": null}),
         _ => goto(&Target::Pick(scope, local).to_string()),
     };
     vec![
-        vec![matches(ip("saddr"), "==", prefix(cluster_cidr)), mark(), pick_all.clone()].into(),
+        vec![comes_from(cluster_cidr), mark(), pick_all.clone()].into(),
         vec![matches(fib(&["saddr"], "type"), "==", "local"), pick_all].into(),
         vec![outside].into(),
     ]

@@ -36,6 +36,7 @@ pub(crate) fn base() -> BaseConfig {
 pub(crate) fn context() -> NodeContext {
     NodeContext {
         node_name: "here".to_owned(),
+        zone: None,
         ips: vec![[192, 0, 2, 10].into()],
         cluster_cidr: base().cluster_cidr,
         service_cidr: base().service_cidr,

@@ -78,9 +78,16 @@ pub async fn set_up(
                 "the sandbox ended right after its start",
             ));
         };
+        if let Some(policies) = &ctx.policies {
+            let loaded = policies.before_attach(pod).await;
+            loaded.map_err(|error| Failed::new("FailedCreatePodSandBox", error))?;
+        }
         let ports = HostPort::all_of(spec(pod));
         let attached = ctx.network.attach(uid(pod), pid, &ports).await;
-        ips.push(attached.map_err(|error| Failed::new("FailedCreatePodSandBox", error))?);
+        ips.extend(attached.map_err(|error| Failed::new("FailedCreatePodSandBox", error))?.iter());
+        if let Some(policies) = &ctx.policies {
+            policies.attached(pod, &ips).await;
+        }
     }
     ensure_files(ctx, pod, &ips)
         .await
@@ -218,7 +225,7 @@ pub async fn release_sandbox(
     sandbox: Option<Attempt>,
 ) -> Result<(), String> {
     if spec(pod).host_network != Some(true) {
-        ctx.network.detach(uid(pod)).await?;
+        ctx.detach(pod).await?;
     }
     if let Some(sandbox) = sandbox {
         ctx.runtime.kill_now(&sandbox.container).await;

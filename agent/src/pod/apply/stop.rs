@@ -224,7 +224,7 @@ pub async fn clean_up(ctx: &Context, pod: &Pod, sandbox: Option<Attempt>) -> Res
         }
         Err(error) => failures.push(error.to_string()),
     }
-    failures.extend(ctx.network.detach(uid(pod)).await.err());
+    failures.extend(ctx.detach(pod).await.err());
     if failures.is_empty() {
         failures.extend(ctx.cgroups.remove(uid(pod)).await.err());
     }

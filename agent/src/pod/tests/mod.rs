@@ -69,14 +69,14 @@ impl Network for FakeNetwork {
         _uid: &str,
         _sandbox_pid: i32,
         _ports: &[HostPort],
-    ) -> Result<IpAddr, String> {
+    ) -> Result<skiff_ip::Ips, String> {
         let panics = self.panics.load(Ordering::Relaxed);
         if panics > 0 {
             self.panics.store(panics - 1, Ordering::Relaxed);
             panic!("asked to");
         }
         self.attached.fetch_add(1, Ordering::Relaxed);
-        Ok(IpAddr::from([10, 244, 0, 9]))
+        Ok(IpAddr::from([10, 244, 0, 9]).into())
     }
 
     async fn detach(&self, _uid: &str) -> Result<(), String> {
@@ -186,6 +186,7 @@ impl<R: Runtime> TestNode<R> {
         let shutdown = shutdown.on_bus(bus.map_or("unix:path=/nonexistent", String::as_str));
         tasks.spawn(shutdown.run(cancel.clone()));
         let ctx = Arc::new(Context {
+            policies: None,
             config: self.config(),
             client,
             runtime: runtime.clone(),

@@ -54,14 +54,18 @@ fn validate(node: &Node) -> Vec<FieldError> {
     check_create(&node.metadata, META, |errors| node_rules(errors, node))
 }
 
-/// Checks an update of a Node. Its pod CIDRs are immutable once set.
+/// Checks an update of a Node. Its pod CIDRs are immutable once set. One of the other
+/// family may be added, so that a running cluster can become dual-stack.
 fn validate_update(new: &Node, old: &Node, _part: Part) -> Vec<FieldError> {
     check_update(&new.metadata, &old.metadata, |errors| {
         node_rules(errors, new);
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         let path = Path::root("spec");
         let assigned = pod_cidrs(&old);
-        if !assigned.is_empty() && pod_cidrs(&new) != assigned {
+        let wanted = pod_cidrs(&new);
+        let adds_family = matches!((&assigned[..], &wanted[..]), ([only], [first, second])
+            if only == first && first.contains(':') != second.contains(':'));
+        if !assigned.is_empty() && wanted != assigned && !adds_family {
             let detail = "node updates may not change podCIDR except from \"\" to valid";
             errors.forbidden(&path.child("podCIDRs"), detail);
         }

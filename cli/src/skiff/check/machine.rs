@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use serde_json::Value;
 
 use super::finding::Finding;
@@ -46,9 +46,9 @@ pub(super) struct Machine {
     /// Address for other machines.
     pub(super) address: Result<IpAddr, String>,
     /// Networks of its interfaces, but for Skiff's own.
-    pub(super) networks: Vec<(String, Ipv4Net)>,
+    pub(super) networks: Vec<(String, IpNet)>,
     /// Address ranges of pods and services.
-    pub(super) ranges: [(&'static str, Ipv4Net); 2],
+    pub(super) ranges: [(&'static str, IpNet); 2],
     pub(super) memory_mib: u64,
     /// Free part of the disk with the data directory, in percent.
     pub(super) disk_percent: u64,
@@ -180,7 +180,7 @@ fn addresses(machine: &Machine) -> Vec<Finding> {
         Err(why) => Finding::error("address", why, "give the machine's address with --node-ip"),
     };
     let overlaps = machine.networks.iter().flat_map(|(interface, network)| {
-        let inside = move |range: &Ipv4Net| range.contains(network) || network.contains(range);
+        let inside = move |range: &IpNet| range.contains(network) || network.contains(range);
         machine.ranges.iter().filter(move |(_, range)| inside(range)).map(move |(flag, range)| {
             Finding::error(
                 format!("interface {interface}"),

@@ -9,16 +9,19 @@
 //! dns-version.cluster.local               TXT  1.1.0
 //! ```
 //!
+//! IPv6 addresses have AAAA records, and PTR records below `ip6.arpa`.
+//!
 //! A name that exists without records of the requested type gets an empty response
 //! (`NoData`), an unknown name gets NXDOMAIN: resolvers stop searching after the first,
 //! and continue after the second. Names in the cluster's domain and addresses of the
 //! cluster are never forwarded.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use ipnet::Ipv4Net;
+use skiff_ip::Cidrs;
 
 use crate::view::{Endpoint, Entry, ObjectName, Protocol, Service, View};
 
@@ -35,18 +38,18 @@ pub struct Zone {
     /// The cluster's domain in lower case, without leading or trailing dot.
     domain: String,
     /// The address of cluster DNS.
-    pub cluster_dns: Ipv4Addr,
-    cluster_cidr: Ipv4Net,
-    service_cidr: Ipv4Net,
+    pub cluster_dns: IpAddr,
+    cluster_cidr: Cidrs,
+    service_cidr: Cidrs,
 }
 
 impl Zone {
     /// The zone of a cluster.
     pub fn new(
         domain: &str,
-        cluster_dns: Ipv4Addr,
-        cluster_cidr: Ipv4Net,
-        service_cidr: Ipv4Net,
+        cluster_dns: IpAddr,
+        cluster_cidr: Cidrs,
+        service_cidr: Cidrs,
     ) -> Self {
         let domain = domain.trim_matches('.').to_ascii_lowercase();
         Self { domain, cluster_dns, cluster_cidr, service_cidr }
@@ -100,8 +103,8 @@ pub enum Answer {
 /// Resolves a query with the view.
 pub fn answer(name: &Name, kind: RecordType, zone: &Zone, view: &View) -> Answer {
     let text = name.to_ascii().trim_end_matches('.').to_ascii_lowercase();
-    if let Some(reversed) = text.strip_suffix(".in-addr.arpa") {
-        return answer_reverse(name, reversed, kind, zone, view);
+    if let Some(ip) = parse_reversed(&text) {
+        return answer_reverse(name, ip, kind, zone, view);
     }
     let labels = match text.strip_suffix(&zone.domain) {
         Some("") => return answer_apex(name, kind, zone),
@@ -111,7 +114,7 @@ pub fn answer(name: &Name, kind: RecordType, zone: &Zone, view: &View) -> Answer
     let labels: Vec<&str> = labels.split('.').collect();
     match labels.as_slice() {
         ["dns-version"] => one(name, kind, RData::TXT(TXT::new(vec!["1.1.0".to_owned()]))),
-        ["ns", "dns"] => one(name, kind, RData::A(A(zone.cluster_dns))),
+        ["ns", "dns"] => one(name, kind, address_data(zone.cluster_dns)),
         ["svc" | "pod" | "dns"] => Answer::NoData,
         [namespace, "svc" | "pod"] if view.has_namespace(namespace) => Answer::NoData,
         [address, _, "pod"] => match parse_dashed(address) {
@@ -220,6 +223,8 @@ fn answer_port(
         name == port_name && !name.is_empty() && proto.as_str() == protocol
     };
     let mut targets: Vec<(u16, Name, Vec<IpAddr>)> = Vec::new();
+    // A pod with a host name is one target, but has an endpoint for each family.
+    let mut places = BTreeMap::new();
     if service.headless {
         for slice in entry.slices.values() {
             let port = slice.ports.iter().find(|((name, proto), _)| is_asked(name, *proto));
@@ -227,7 +232,11 @@ fn answer_port(
             for endpoint in slice.endpoints.iter().filter(|e| is_published(e, service)) {
                 let Some(host) = host_of(endpoint) else { continue };
                 let target = zone.name(&format!("{host}.{}.{}.svc", at.name, at.namespace));
-                targets.push((*number, target, endpoint.addresses.clone()));
+                let place = *places.entry((*number, host)).or_insert(targets.len());
+                match targets.get_mut(place) {
+                    Some((_, _, addresses)) => addresses.extend(&endpoint.addresses),
+                    None => targets.push((*number, target, endpoint.addresses.clone())),
+                }
             }
         }
     } else {
@@ -252,31 +261,24 @@ fn answer_port(
 }
 
 /// PTR records: the Service at a cluster IP, or the names of an endpoint.
-fn answer_reverse(
-    name: &Name,
-    reversed: &str,
-    kind: RecordType,
-    zone: &Zone,
-    view: &View,
-) -> Answer {
-    let octets: Vec<&str> = reversed.split('.').rev().collect();
-    let Ok(ip) = octets.join(".").parse::<Ipv4Addr>() else { return Answer::Elsewhere };
+fn answer_reverse(name: &Name, ip: IpAddr, kind: RecordType, zone: &Zone, view: &View) -> Answer {
     let mut names = Vec::new();
     if let Some(service) = view.at_cluster_ip(ip) {
         names.push(zone.service_name(service));
     }
-    for at in view.at_endpoint_ip(IpAddr::V4(ip)) {
+    for at in view.at_endpoint_ip(ip) {
         let Some(entry) = view.entry(at) else { continue };
         let Some(service) = entry.service.as_ref().filter(|service| service.headless) else {
             continue;
         };
-        let here = |e: &&Endpoint| e.addresses.contains(&IpAddr::V4(ip));
+        let here = |e: &&Endpoint| e.addresses.contains(&ip);
         let hosts = ready_endpoints(entry, service).filter(here).filter_map(host_of);
         let full = |host| zone.name(&format!("{host}.{}.{}.svc", at.name, at.namespace));
         names.extend(hosts.map(full));
     }
     if names.is_empty() {
-        let ours = zone.cluster_cidr.contains(&ip) || zone.service_cidr.contains(&ip);
+        let ours =
+            zone.cluster_cidr.iter().chain(zone.service_cidr.iter()).any(|net| net.contains(&ip));
         return if ours { Answer::NoName } else { Answer::Elsewhere };
     }
     if kind != RecordType::PTR {
@@ -289,7 +291,7 @@ fn answer_reverse(
 /// The addresses for a Service's own name.
 fn service_addresses(entry: &Entry, service: &Service) -> Vec<IpAddr> {
     if !service.headless {
-        return service.cluster_ips.iter().copied().map(IpAddr::V4).collect();
+        return service.cluster_ips.clone();
     }
     let mut addresses: Vec<_> =
         ready_endpoints(entry, service).flat_map(|e| e.addresses.iter().copied()).collect();
@@ -314,6 +316,17 @@ fn is_published(endpoint: &Endpoint, service: &Service) -> bool {
 fn host_of(endpoint: &Endpoint) -> Option<String> {
     let dashed = |ip: &IpAddr| ip.to_string().replace(['.', ':'], "-");
     endpoint.hostname.clone().or_else(|| endpoint.addresses.first().map(dashed))
+}
+
+/// The address in a name below `in-addr.arpa` or `ip6.arpa`.
+fn parse_reversed(name: &str) -> Option<IpAddr> {
+    if let Some(octets) = name.strip_suffix(".in-addr.arpa") {
+        return octets.rsplit('.').collect::<Vec<_>>().join(".").parse().map(IpAddr::V4).ok();
+    }
+    let nibbles: Vec<_> = name.strip_suffix(".ip6.arpa")?.rsplit('.').collect();
+    let complete = nibbles.len() == 32 && nibbles.iter().all(|nibble| nibble.len() == 1);
+    let number = u128::from_str_radix(&nibbles.concat(), 16).ok().filter(|_| complete)?;
+    Some(IpAddr::V6(number.into()))
 }
 
 fn parse_dashed(label: &str) -> Option<IpAddr> {

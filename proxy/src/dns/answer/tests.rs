@@ -22,6 +22,7 @@ fn endpoint(last: u8, hostname: Option<&str>, ready: bool) -> Endpoint {
         terminating: false,
         node: None,
         hostname: hostname.map(str::to_owned),
+        hints: None,
     }
 }
 

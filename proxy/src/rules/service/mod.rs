@@ -5,9 +5,11 @@
 //! that each traffic policy uses one contiguous part of it. `sync` loads the plan into
 //! the kernel.
 //!
-//! **Endpoints.** The list contains the ready ones, or if there are none, those that
-//! terminate but still serve. Removing an endpoint does not break its connections,
-//! because the kernel stores the translation of each one.
+//! **Source ranges** of a load balancer are a chain that its addresses pass first:
+//!
+//! ```text
+//! chain sources/shop/web { ip saddr 192.0.2.0/24 return; drop }
+//! ```
 //!
 //! **Session affinity** needs a set of clients per endpoint, so such a port has its own
 //! chains:
@@ -28,71 +30,57 @@
 //! `update` is in a separate rule: it ends the rule when the set is full, but the
 //! client must still be served.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+mod choice;
 
-use ipnet::Ipv4Net;
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
 use serde_json::json;
+use skiff_ip::Family;
 
-use super::expr::{dnat, fib, goto, has_ports, ip, mark, matches, prefix, random};
-use super::shared::{Span, Target};
+use super::expr::{comes_from, dnat, fib, goto, has_ports, ip, mark, matches, random};
+use super::shared::Target;
 use super::{Chain, Element, Fragment, Key, MapName, Rule, SetType, Value, reserved};
 use crate::view::{Entry, ObjectName, Protocol, Service, ServicePort};
+use choice::{Choice, choose};
 
 /// Parameters of the node for planning Services.
 #[derive(Debug, Clone)]
 pub struct NodeContext {
     /// This node's name.
     pub node_name: String,
+    /// This node's label `topology.kubernetes.io/zone`.
+    pub zone: Option<String>,
     /// This node's own addresses.
-    pub ips: Vec<Ipv4Addr>,
+    pub ips: Vec<IpAddr>,
     /// The network all pods live in.
-    pub cluster_cidr: Ipv4Net,
+    pub cluster_cidr: IpNet,
     /// The network all cluster IPs come from.
-    pub service_cidr: Ipv4Net,
+    pub service_cidr: IpNet,
     /// The DNS address, whose port 53 the node itself serves.
-    pub cluster_dns: Ipv4Addr,
+    pub cluster_dns: IpAddr,
     /// The agents' port on every node.
     pub agent_port: u16,
 }
 
-#[cfg(test)]
 impl NodeContext {
+    /// The IP family of the table that is planned.
+    pub fn family(&self) -> Family {
+        Family::of(self.service_cidr)
+    }
+
     /// `here`, 192.0.2.10, with the default networks.
+    #[cfg(test)]
     pub(crate) fn example() -> Self {
         Self {
             node_name: "here".to_owned(),
-            ips: vec![Ipv4Addr::new(192, 0, 2, 10)],
+            zone: None,
+            ips: vec![IpAddr::from([192, 0, 2, 10])],
             cluster_cidr: "10.244.0.0/16".parse().unwrap(),
             service_cidr: "10.96.0.0/16".parse().unwrap(),
-            cluster_dns: Ipv4Addr::new(10, 96, 0, 10),
+            cluster_dns: IpAddr::from([10, 96, 0, 10]),
             agent_port: 10250,
         }
-    }
-}
-
-/// The endpoints of one port.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Choice {
-    /// All endpoints that any frontend may use, in order.
-    pub endpoints: Vec<SocketAddrV4>,
-    local: std::ops::Range<usize>,
-    all: std::ops::Range<usize>,
-}
-
-impl Choice {
-    /// Replaces the address of an API server on this node by the loopback, as for the
-    /// DNS server. If the host's firewall drops incoming packets, a single rule of the
-    /// pod network then allows both, and no other service of the host.
-    fn lead_to_loopback(&mut self, own: &[Ipv4Addr]) {
-        for endpoint in self.endpoints.iter_mut().filter(|to| own.contains(to.ip())) {
-            endpoint.set_ip(Ipv4Addr::LOCALHOST);
-        }
-    }
-
-    fn span(range: &std::ops::Range<usize>) -> Span {
-        let number = |value: usize| u16::try_from(value).unwrap_or(u16::MAX);
-        Span { from: number(range.start), count: number(range.len()) }
     }
 }
 
@@ -116,8 +104,8 @@ impl Policy {
 }
 
 /// The frontends that a Service requests, and whether their address is in its spec.
-pub fn claims(service: &Service) -> impl Iterator<Item = (Key, bool)> {
-    let of_port = |port| frontends(service, port).into_iter();
+pub fn claims(service: &Service, family: Family) -> impl Iterator<Item = (Key, bool)> {
+    let of_port = move |port| frontends(service, port, family).into_iter();
     service.ports.iter().flat_map(of_port).map(|(key, policy)| (key, policy.is_external()))
 }
 
@@ -133,16 +121,20 @@ pub fn plan_service(
     let Some(service) = entry.service.as_ref().filter(|service| !service.foreign_proxy) else {
         return fragment;
     };
+    if !service.has_family(node.family()) {
+        return fragment;
+    }
     for port in &service.ports {
-        let mut choice = choose(entry, service, port, &node.node_name);
+        let mut choice = choose(entry, service, port, node);
         if *name == reserved::api_service() {
             choice.lead_to_loopback(&node.ips);
         }
         let sticky = service.affinity_seconds.map(|seconds| Sticky::new(name, port, seconds));
         let offer = Offer { owner: format!("{name}:{}", port.name), choice, sticky };
-        for (key, policy) in frontends(service, port) {
+        for (key, policy) in frontends(service, port, node.family()) {
             if is_free(key, policy.is_external()) {
                 offer.add_frontend(&mut fragment, key, policy);
+                check_sources(&mut fragment, name, service, key);
             }
         }
         if let Some(sticky) = &offer.sticky {
@@ -152,58 +144,37 @@ pub fn plan_service(
     fragment
 }
 
-/// All frontends of this port with their policies.
-fn frontends(service: &Service, port: &ServicePort) -> Vec<(Key, Policy)> {
-    let at = |ip: &Ipv4Addr| Key::Address(*ip, port.protocol, port.port);
-    let internal = if service.internal_local { Policy::InternalLocal } else { Policy::Internal };
-    let external = if service.external_local { Policy::ExternalLocal } else { Policy::External };
-    let cluster_ips = service.cluster_ips.iter().map(|ip| (at(ip), internal));
-    let external_ips = service.external_ips.iter().map(|ip| (at(ip), external));
-    let node_port = port.node_port.map(|number| (Key::NodePort(port.protocol, number), external));
-    cluster_ips.chain(external_ips).chain(node_port).collect()
+/// Restricts a load balancer address to the Service's source ranges. Ranges of the
+/// other family alone admit nobody.
+fn check_sources(fragment: &mut Fragment, name: &ObjectName, service: &Service, key: Key) {
+    let (Key::Address(ip, ..), Some(ranges)) = (key, &service.source_ranges) else { return };
+    if !service.balancer_ips.contains(&ip) {
+        return;
+    }
+    let chain = format!("sources/{name}");
+    fragment.chains.entry(chain.clone()).or_insert_with(|| {
+        let ranges = ranges.iter().filter(|range| Family::of(**range) == Family::of(ip));
+        let admit = ranges.map(|range| vec![comes_from(*range), json!({"return": null})]);
+        Chain::regular(admit.chain([vec![json!({"drop": null})]]).map(Rule::from).collect())
+    });
+    let element = Element { value: Value::Verdict(Target::Own(chain)), comment: None };
+    fragment.elements.insert((MapName::SourceRanges, key), element);
 }
 
-/// Selects the usable endpoints of a port, those on this node first.
-pub fn choose(entry: &Entry, service: &Service, port: &ServicePort, node_name: &str) -> Choice {
-    struct Candidate {
-        ready: bool,
-        leaving: bool,
-        local: bool,
-    }
-    let mut candidates: BTreeMap<SocketAddrV4, Candidate> = BTreeMap::new();
-    for slice in entry.slices.values() {
-        let Some(number) = slice.ports.get(&(port.name.clone(), port.protocol)) else { continue };
-        for endpoint in &slice.endpoints {
-            // All addresses of an endpoint lead to the same pod.
-            let Some(IpAddr::V4(ip)) = endpoint.addresses.first() else { continue };
-            let candidate = candidates
-                .entry(SocketAddrV4::new(*ip, *number))
-                .or_insert(Candidate { ready: false, leaving: false, local: false });
-            // An endpoint may be in two slices while it moves between them.
-            candidate.ready |= endpoint.ready;
-            candidate.leaving |= endpoint.serving && endpoint.terminating;
-            candidate.local |= endpoint.node.as_deref() == Some(node_name);
-        }
-    }
-    let select = |wanted: &dyn Fn(&Candidate) -> bool| -> Vec<SocketAddrV4> {
-        candidates.iter().filter(|(_, c)| wanted(c)).map(|(address, _)| *address).collect()
-    };
-    let mut local = select(&|c| c.local && c.ready);
-    let mut remote = select(&|c| !c.local && c.ready);
-    if local.is_empty() && remote.is_empty() {
-        local = select(&|c| c.local && c.leaving);
-        remote = select(&|c| !c.local && c.leaving);
-    }
-    let wants_local = service.internal_local || service.external_local;
-    let last_resort = match wants_local && local.is_empty() {
-        true => select(&|c| c.local && c.leaving),
-        false => Vec::new(),
-    };
-    let skip = last_resort.len();
-    let local_range = if skip > 0 { 0..skip } else { 0..local.len() };
-    let all = skip..skip + local.len() + remote.len();
-    let endpoints = last_resort.into_iter().chain(local).chain(remote).collect();
-    Choice { endpoints, local: local_range, all }
+/// All frontends of this port in one family, with their policies.
+fn frontends(service: &Service, port: &ServicePort, family: Family) -> Vec<(Key, Policy)> {
+    let in_family = |ip: &&IpAddr| Family::of(**ip) == family;
+    let at = |ip: &IpAddr| Key::Address(*ip, port.protocol, port.port);
+    let internal = if service.internal_local { Policy::InternalLocal } else { Policy::Internal };
+    let external = if service.external_local { Policy::ExternalLocal } else { Policy::External };
+    let cluster_ips = service.cluster_ips.iter().filter(in_family).map(|ip| (at(ip), internal));
+    let external_ips = service
+        .external_ips
+        .union(&service.balancer_ips)
+        .filter(in_family)
+        .map(|ip| (at(ip), external));
+    let node_port = port.node_port.map(|number| (Key::NodePort(port.protocol, number), external));
+    cluster_ips.chain(external_ips).chain(node_port).collect()
 }
 
 /// Data for all frontends of a port.
@@ -253,7 +224,7 @@ impl Offer {
         for (index, endpoint) in (0..u16::MAX).zip(&self.choice.endpoints) {
             let plain = |value| Element { value, comment: None };
             let address = (MapName::EndpointAddress(scope, index), key);
-            fragment.elements.insert(address, plain(Value::Address(*endpoint.ip())));
+            fragment.elements.insert(address, plain(Value::Address(endpoint.ip())));
             let port = (MapName::EndpointPort(scope, index), key);
             fragment.elements.insert(port, plain(Value::Port(endpoint.port())));
         }
@@ -284,21 +255,22 @@ impl Sticky {
         format!("sticky/{}{suffix}", self.id)
     }
 
-    fn endpoint_chain(&self, endpoint: &SocketAddrV4) -> String {
-        format!("sticky/{}/{}/{}", self.id, endpoint.ip(), endpoint.port())
+    fn endpoint_chain(&self, endpoint: &SocketAddr) -> String {
+        format!("sticky/{}/{}", self.id, in_name(endpoint))
     }
 
     /// The time-out is part of the name, because it cannot be changed for an existing
     /// set.
-    fn clients(&self, endpoint: &SocketAddrV4) -> String {
-        format!("clients/{}/{}/{}/{}", self.id, self.seconds, endpoint.ip(), endpoint.port())
+    fn clients(&self, endpoint: &SocketAddr) -> String {
+        format!("clients/{}/{}/{}", self.id, self.seconds, in_name(endpoint))
     }
 
-    fn add_chains(&self, fragment: &mut Fragment, choice: &Choice, cluster_cidr: Ipv4Net) {
+    fn add_chains(&self, fragment: &mut Fragment, choice: &Choice, cluster_cidr: IpNet) {
         let mut add = |name: String, rules| fragment.chains.insert(name, Chain::regular(rules));
         for endpoint in &choice.endpoints {
             let client = json!({"set": {
-                "op": "update", "elem": ip("saddr"), "set": format!("@{}", self.clients(endpoint)),
+                "op": "update", "elem": ip(Family::of(cluster_cidr), "saddr"),
+                "set": format!("@{}", self.clients(endpoint)),
             }});
             let rules = vec![vec![client].into(), vec![has_ports(), dnat(*endpoint)].into()];
             add(self.endpoint_chain(endpoint), rules);
@@ -313,7 +285,7 @@ impl Sticky {
         let external = vec![vec![mark(), goto(&pick_all)].into()];
         add(self.entry(Policy::External), external);
         let external_local = vec![
-            vec![matches(ip("saddr"), "==", prefix(cluster_cidr)), mark(), goto(&pick_all)].into(),
+            vec![comes_from(cluster_cidr), mark(), goto(&pick_all)].into(),
             vec![matches(fib(&["saddr"], "type"), "==", "local"), goto(&pick_all)].into(),
             vec![goto(&pick_local)].into(),
         ];
@@ -323,11 +295,11 @@ impl Sticky {
     }
 
     /// Known clients go to their endpoint, others to any.
-    fn pick_rules(&self, endpoints: &[SocketAddrV4]) -> Vec<Rule> {
-        let known = |endpoint| {
+    fn pick_rules(&self, endpoints: &[SocketAddr]) -> Vec<Rule> {
+        let known = |endpoint: &SocketAddr| {
             let clients = format!("@{}", self.clients(endpoint));
             let to = goto(&self.endpoint_chain(endpoint));
-            Rule::from(vec![matches(ip("saddr"), "==", clients), to])
+            Rule::from(vec![matches(ip(Family::of(endpoint.ip()), "saddr"), "==", clients), to])
         };
         let mut rules: Vec<Rule> = endpoints.iter().map(known).collect();
         let chains: Vec<_> = endpoints.iter().map(|e| self.endpoint_chain(e)).collect();
@@ -337,6 +309,11 @@ impl Sticky {
         });
         rules
     }
+}
+
+/// An endpoint as part of a name. The syntax of `nft` allows no colons there.
+fn in_name(endpoint: &SocketAddr) -> String {
+    format!("{}/{}", endpoint.ip(), endpoint.port()).replace(':', "-")
 }
 
 #[cfg(test)]

@@ -1,8 +1,10 @@
 //! Tests the chains and map elements for a Service.
 
+use std::collections::BTreeMap;
+
 use super::*;
 use crate::rules::Scope;
-use crate::view::{Endpoint, Protocol, Slice};
+use crate::view::{Endpoint, Hints, Protocol, Slice};
 
 const READY: (bool, bool, bool) = (true, true, false);
 const LEAVING: (bool, bool, bool) = (false, true, true);
@@ -16,6 +18,7 @@ fn endpoint(last: u8, node: &str, (ready, serving, terminating): (bool, bool, bo
         terminating,
         node: Some(node.to_owned()),
         hostname: None,
+        hints: None,
     }
 }
 
@@ -51,6 +54,54 @@ fn describe(key: &Key) -> String {
         Key::Address(ip, protocol, port) => format!("{ip}:{port}/{}", protocol.as_str()),
         Key::NodePort(protocol, port) => format!("{port}/{}", protocol.as_str()),
     }
+}
+
+fn last_byte(endpoint: &SocketAddr) -> u8 {
+    let IpAddr::V4(ip) = endpoint.ip() else { panic!("{endpoint} is of the other family") };
+    ip.octets()[3]
+}
+
+#[test]
+fn hints_narrow_the_endpoints_of_cluster_policies() {
+    let hinted = |last, on, zones: &str, nodes: &str| {
+        let names = |text: &str| text.split_whitespace().map(str::to_owned).collect();
+        let hints = Hints { zones: names(zones), nodes: names(nodes) };
+        Endpoint { hints: Some(Box::new(hints)), ..endpoint(last, on, READY) }
+    };
+    let (near, far) = (|| hinted(2, "near", "a", "near"), || hinted(3, "far", "b", "far"));
+    // Endpoints; those for the policies `Cluster` and `Local`.
+    let cases = [
+        ("this node", vec![hinted(1, "here", "a", "here"), near(), far()], vec![1], vec![1]),
+        ("else this zone", vec![near(), far()], vec![2], vec![]),
+        ("else any", vec![far()], vec![3], vec![]),
+        ("one without", vec![near(), far(), endpoint(4, "far", READY)], vec![2, 3, 4], vec![]),
+        ("an unready one", vec![near(), far(), endpoint(4, "far", STARTING)], vec![2], vec![]),
+        ("lent to another zone", vec![hinted(1, "here", "b", ""), near()], vec![2], vec![1]),
+    ];
+    let node = NodeContext { zone: Some("a".into()), ..NodeContext::example() };
+    let service = Service { external_local: true, ..service() };
+    for (name, endpoints, all, local) in cases {
+        let choice = choose(&entry(service.clone(), endpoints), &service, &service.ports[0], &node);
+        let chosen: Vec<_> = choice.endpoints.iter().map(last_byte).collect();
+        assert_eq!((&chosen[choice.all], &chosen[choice.local]), (&all[..], &local[..]), "{name}");
+    }
+}
+
+#[test]
+fn a_table_has_only_services_of_its_family() {
+    let mut exposed = Service { cluster_ips: vec!["fd00::7".parse().unwrap()], ..service() };
+    exposed.ports[0].node_port = Some(30080);
+    let v6 = Endpoint { addresses: vec!["fd01::1".parse().unwrap()], ..endpoint(1, "here", READY) };
+    let endpoints = vec![endpoint(1, "here", READY), v6];
+    assert_eq!(plan(exposed.clone(), endpoints.clone()), Fragment::default());
+    exposed.cluster_ips.push([10, 96, 0, 7].into());
+    assert_eq!(
+        verdicts(&plan(exposed, endpoints)),
+        [
+            "services 10.96.0.7:80/tcp service-pick-0-1",
+            "node-ports 30080/tcp node-port-external-0-1"
+        ]
+    );
 }
 
 #[test]
@@ -98,8 +149,8 @@ fn usable_endpoints_are_selected_and_ordered() {
     ];
     for (name, service, endpoints, order, local, all) in cases {
         let entry = entry(service.clone(), endpoints);
-        let choice = choose(&entry, &service, &service.ports[0], "here");
-        let chosen: Vec<_> = choice.endpoints.iter().map(|e| e.ip().octets()[3]).collect();
+        let choice = choose(&entry, &service, &service.ports[0], &NodeContext::example());
+        let chosen: Vec<_> = choice.endpoints.iter().map(last_byte).collect();
         assert_eq!((chosen, choice.local, choice.all), (order, local, all), "{name}");
     }
 }
@@ -195,7 +246,7 @@ fn the_longest_names_fit_the_kernel() {
     let port =
         ServicePort { name: String::new(), protocol: Protocol::Sctp, port: 65535, node_port: None };
     let sticky = Sticky::new(&ObjectName::new(&label, &label), &port, 86_400);
-    let endpoint = "255.255.255.255:65535".parse().unwrap();
+    let endpoint = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap();
     for name in [sticky.clients(&endpoint), sticky.endpoint_chain(&endpoint)] {
         assert!(name.len() < 256, "{name}");
     }

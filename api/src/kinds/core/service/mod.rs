@@ -96,9 +96,8 @@ fn session_affinity(spec: &mut ServiceSpec) {
     }
 }
 
-/// Fills in IP families, and `clusterIPs` from `clusterIP`. The cluster has one
-/// family, IPv4. Only headless Services without selector can have both, since
-/// their endpoints come from elsewhere.
+/// Fills in the IP family policy, and `clusterIPs` from `clusterIP`. The families
+/// depend on the cluster, so the API server fills them in with the addresses.
 fn default_addresses(spec: &mut ServiceSpec) {
     if let Some(ip) = spec.cluster_ip.as_ref().filter(|ip| !ip.is_empty())
         && spec.cluster_ips.as_ref().is_none_or(Vec::is_empty)
@@ -109,14 +108,6 @@ fn default_addresses(spec: &mut ServiceSpec) {
     let selects = spec.selector.as_ref().is_some_and(|selector| !selector.is_empty());
     let both = headless && !selects;
     fill_text(&mut spec.ip_family_policy, if both { "RequireDualStack" } else { "SingleStack" });
-    if spec.ip_families.as_ref().is_none_or(Vec::is_empty) {
-        let ipv6 = spec.cluster_ip.as_ref().is_some_and(|ip| ip.contains(':'));
-        let mut families = vec![if ipv6 { "IPv6" } else { "IPv4" }.to_owned()];
-        if both && spec.ip_family_policy.as_deref() != Some("SingleStack") {
-            families.push("IPv6".to_owned());
-        }
-        spec.ip_families = Some(families);
-    }
 }
 
 const META: MetaRules = MetaRules::namespaced(names::service_name);

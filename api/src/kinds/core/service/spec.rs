@@ -209,6 +209,9 @@ fn external_ips(errors: &mut Errors, ips: &[String]) {
             std::net::IpAddr::V4(address) if address.is_link_local() => {
                 "may not be in the link-local range (169.254.0.0/16, fe80::/10)"
             }
+            std::net::IpAddr::V6(address) if address.is_unicast_link_local() => {
+                "may not be in the link-local range (169.254.0.0/16, fe80::/10)"
+            }
             address if address.is_multicast() => {
                 "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)"
             }

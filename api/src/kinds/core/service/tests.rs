@@ -16,7 +16,6 @@ fn fills_in_a_minimal_service() {
     let spec = filled(json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
     let expected = json!({
         "internalTrafficPolicy": "Cluster",
-        "ipFamilies": ["IPv4"],
         "ipFamilyPolicy": "SingleStack",
         "ports": [{"port": 80, "protocol": "TCP", "targetPort": 80}],
         "selector": {"app": "web"},

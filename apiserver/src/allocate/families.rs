@@ -1,0 +1,106 @@
+//! Chooses the IP families of a Service from `ipFamilyPolicy`, `ipFamilies`,
+//! `clusterIPs` and the families of the cluster.
+//!
+//! The first family and its address never change. The second comes and goes with the
+//! policy. A headless Service without a selector may have any family, because the user
+//! writes its endpoints.
+
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+use skiff_api::catalogue::FieldError;
+use skiff_api::untyped::Place as _;
+use skiff_ip::{Cidrs, Family};
+
+use super::{cluster_ips, invalid, texts};
+
+/// The families of a validated spec. `old` is the stored spec, or null.
+pub(super) fn plan(
+    spec: &Value,
+    old: &Value,
+    cluster: Cidrs,
+) -> Result<Vec<Family>, Vec<FieldError>> {
+    let mut errors = Vec::new();
+    let policy = spec["ipFamilyPolicy"].as_str().unwrap_or("SingleStack");
+    let wrong_policy = |why| invalid("spec.ipFamilyPolicy", json!(policy), why);
+    let (mut families, old_families) = (named(spec), named(old));
+    let (ips, old_ips) = (cluster_ips(spec), cluster_ips(old));
+    // Status updates and finalizers must pass, whatever rules an object was stored under.
+    // `PreferDualStack` also keeps its one family when the cluster gains another.
+    let is_same = |field: &&str| spec[field] == old[field];
+    if !old_ips.is_empty()
+        && !families.is_empty()
+        && FIELDS.iter().chain(&["selector"]).all(is_same)
+    {
+        return Ok(families);
+    }
+
+    let is_single = policy == "SingleStack";
+    if !is_single && (ips.len() < old_ips.len() || families.len() < old_families.len()) {
+        errors.push(wrong_policy("must be 'SingleStack' to release the secondary IP family"));
+    }
+    if ips.get(1).zip(old_ips.get(1)).is_some_and(|(new, old)| new != old) {
+        errors.push(invalid("spec.clusterIPs[1]", json!(ips), "may not change once set"));
+    }
+    for (at, ip) in ips.iter().enumerate() {
+        let Ok(family) = ip.parse::<IpAddr>().map(Family::of) else { continue };
+        let expected = families.get(at).copied().or(families.first().map(|first| first.other()));
+        if let Some(expected) = expected.filter(|expected| *expected != family) {
+            let why = format!("expected an {expected} value as indicated by `ipFamilies[{at}]`");
+            errors.push(invalid(&format!("spec.clusterIPs[{at}]"), json!(ip), &why));
+        } else if at == families.len() {
+            families.push(family);
+        }
+    }
+    if is_single && families.len() > 1 {
+        errors.push(wrong_policy(
+            "must be 'RequireDualStack' or 'PreferDualStack' for two IP families",
+        ));
+    }
+
+    let selects = spec["selector"].as_object().is_some_and(|selector| !selector.is_empty());
+    let may_have = |family| (ips == ["None"] && !selects) || cluster.get(family).is_some();
+    let has_both = Family::ALL.into_iter().all(may_have);
+    if policy == "RequireDualStack" && !has_both {
+        errors.push(wrong_policy("this cluster is not configured for dual-stack services"));
+    }
+    for (at, family) in families.iter().enumerate().filter(|(_, family)| !may_have(**family)) {
+        let field = format!("spec.ipFamilies[{at}]");
+        errors.push(invalid(&field, json!(family.as_str()), "not configured on this cluster"));
+    }
+    if !errors.is_empty() {
+        return Err(errors);
+    }
+    let first = families.first().copied().unwrap_or(cluster.family());
+    Ok(if has_both && !is_single { vec![first, first.other()] } else { vec![first] })
+}
+
+/// The fields that decide families and addresses.
+const FIELDS: [&str; 4] = ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"];
+
+/// Completes an update: copies omitted fields, and drops the second family if the policy
+/// has become `SingleStack`.
+pub(super) fn carry_over(spec: &mut Value, old: &Value) {
+    let is_omitted = |value: &Value| value.is_null() || *value == "" || *value == json!([]);
+    for field in FIELDS {
+        // With another `clusterIP` the old list would only add a misleading error.
+        let fits = field != "clusterIPs" || spec["clusterIP"] == old["clusterIP"];
+        if let Some(value) = old.get(field).filter(|_| fits && is_omitted(&spec[field])) {
+            spec.put(&[field], value.clone());
+        }
+    }
+    if spec["ipFamilyPolicy"] == "SingleStack" {
+        for field in ["clusterIPs", "ipFamilies"] {
+            if spec[field] == old[field]
+                && let Some(Value::Array(list)) = spec.get_mut(field)
+            {
+                list.truncate(1);
+            }
+        }
+    }
+}
+
+fn named(spec: &Value) -> Vec<Family> {
+    let parse = |name| Family::ALL.into_iter().find(|family| family.as_str() == name);
+    texts(&spec["ipFamilies"]).into_iter().filter_map(parse).collect()
+}

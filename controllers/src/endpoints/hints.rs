@@ -1,0 +1,157 @@
+//! Topology hints: name the zone or node whose clients should use an endpoint.
+//!
+//! `spec.trafficDistribution` names the endpoint's own zone, and its node for
+//! `PreferSameNode`. The annotation `service.kubernetes.io/topology-mode: Auto` takes
+//! precedence. It shares the endpoints among the zones in proportion to their CPUs, and
+//! gives no hints if that would overload an endpoint.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::{EndpointHints, ForNode, ForZone};
+use skiff_api::node::is_ready;
+use skiff_api::quantity::Quantity;
+
+use super::backend::{Backend, ZONE};
+use crate::context::Context;
+use crate::meta::{self, Key};
+use crate::queue::Queue;
+
+/// The annotations that ask for proportional hints; the older one takes precedence.
+const MODES: [&str; 2] =
+    ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
+
+/// Labels of nodes whose CPUs do not count.
+const CONTROL_PLANE: [&str; 2] =
+    ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
+
+/// Highest expected load of an endpoint, in percent of an even share.
+const MOST_LOAD: u128 = 120;
+
+/// Queues the Services with hints when the zone or the weight of a node changes.
+pub(super) fn watch_nodes(queue: &Queue<Key>, context: &Context) {
+    fn view(node: &Arc<Node>) -> impl PartialEq {
+        (zone(node), counts(node), cpu_milli(node))
+    }
+    let services = context.caches.services.clone();
+    queue.watches(&context.caches.nodes, move |old, new| {
+        if old.map(view) == new.map(view) {
+            return Vec::new();
+        }
+        (services.all().iter())
+            .filter(|service| is_auto(service) || distribution(service).is_some())
+            .map(|service| {
+                Key::new(meta::namespace(&service.metadata), meta::name(&service.metadata))
+            })
+            .collect()
+    });
+}
+
+/// Sets the hints of the ready backends.
+pub(super) fn add(
+    service: &Service,
+    backends: &mut [Backend],
+    nodes: impl FnOnce() -> Vec<Arc<Node>>,
+) {
+    let ready = backends.iter_mut().filter(|backend| backend.is_ready(service));
+    if is_auto(service) {
+        let ready: Vec<_> = ready.collect();
+        let homes: Option<Vec<_>> = ready.iter().map(|backend| backend.zone.clone()).collect();
+        let zones = homes.and_then(|homes| plan_zones(homes, &zone_cpus(&nodes())?));
+        for (backend, zone) in ready.into_iter().zip(zones.unwrap_or_default()) {
+            backend.hints = hints(Some(zone), None);
+        }
+    } else if let Some(distribution) = distribution(service) {
+        for backend in ready {
+            let node = backend.node.clone().filter(|_| distribution == "PreferSameNode");
+            backend.hints = hints(backend.zone.clone(), node);
+        }
+    }
+}
+
+/// The zone to serve for each endpoint, given its own zone. An endpoint serves its own,
+/// unless another zone has too few. `None` if there are not enough for all zones.
+fn plan_zones(mut zones: Vec<String>, cpus: &BTreeMap<&str, u128>) -> Option<Vec<String>> {
+    let (count, total) = (zones.len() as u128, cpus.values().sum::<u128>());
+    let least = |cpu: u128| (count * cpu * 100).div_ceil(total * MOST_LOAD);
+    let mut lacking: BTreeMap<_, _> = cpus.iter().map(|(zone, cpu)| (*zone, least(*cpu))).collect();
+    if cpus.len() < 2 || lacking.values().sum::<u128>() > count {
+        return None;
+    }
+    let mut spare = Vec::new();
+    for zone in &mut zones {
+        match lacking.get_mut(zone.as_str()) {
+            Some(lacks) if *lacks > 0 => *lacks -= 1,
+            _ => spare.push(zone),
+        }
+    }
+    let wanted = lacking.into_iter().flat_map(|(zone, lacks)| (0..lacks).map(move |_| zone));
+    for (lent, zone) in spare.into_iter().zip(wanted) {
+        zone.clone_into(lent);
+    }
+    Some(zones)
+}
+
+/// The CPUs of each zone, all above zero. `None` if a node lacks its zone or its CPUs.
+fn zone_cpus(nodes: &[Arc<Node>]) -> Option<BTreeMap<&str, u128>> {
+    let mut cpus = BTreeMap::new();
+    for node in nodes.iter().filter(|node| counts(node)) {
+        *cpus.entry(zone(node)?).or_default() += cpu_milli(node)?;
+    }
+    Some(cpus)
+}
+
+fn counts(node: &Node) -> bool {
+    is_ready(node)
+        && !CONTROL_PLANE.iter().any(|role| meta::labels(&node.metadata).contains_key(*role))
+}
+
+fn zone(node: &Node) -> Option<&str> {
+    meta::labels(&node.metadata).get(ZONE).map(String::as_str).filter(|zone| !zone.is_empty())
+}
+
+fn cpu_milli(node: &Node) -> Option<u128> {
+    let cpu: Quantity = node.status.as_ref()?.allocatable.as_ref()?.get("cpu")?.0.parse().ok()?;
+    u128::try_from(cpu.millis()).ok().filter(|milli| *milli > 0)
+}
+
+fn is_auto(service: &Service) -> bool {
+    let mode = MODES.iter().find_map(|name| service.metadata.annotations.as_ref()?.get(*name));
+    mode.is_some_and(|mode| mode.eq_ignore_ascii_case("auto"))
+}
+
+fn distribution(service: &Service) -> Option<&str> {
+    service.spec.as_ref()?.traffic_distribution.as_deref().filter(|name| !name.is_empty())
+}
+
+fn hints(zone: Option<String>, node: Option<String>) -> Option<EndpointHints> {
+    let for_zones = zone.filter(|name| !name.is_empty()).map(|name| vec![ForZone { name }]);
+    let for_nodes = node.map(|name| vec![ForNode { name }]);
+    (for_zones.is_some() || for_nodes.is_some()).then_some(EndpointHints { for_zones, for_nodes })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zones_get_endpoints_in_proportion_to_their_cpus() {
+        // A letter is an endpoint in that zone; the CPUs are those of a, b and c.
+        let cases = [
+            ("even", "abc", &[4, 4, 4][..], Some("abc")),
+            ("lent", "aaab", &[4, 4], Some("aabb")),
+            ("a large zone", "aabb", &[12, 4], Some("aaba")),
+            ("within the tolerance", "aaaaaaabbbbb", &[4, 4], Some("aaaaaaabbbbb")),
+            ("overloaded", "aab", &[4, 4], None),
+            ("fewer than zones", "ab", &[4, 4, 4], None),
+            ("one zone", "aa", &[4], None),
+            ("no node", "aa", &[], None),
+        ];
+        for (name, homes, cpus, expected) in cases {
+            let cpus = ["a", "b", "c"].into_iter().zip(cpus.iter().copied()).collect();
+            let planned = plan_zones(homes.chars().map(String::from).collect(), &cpus);
+            assert_eq!(planned.map(|zones| zones.concat()).as_deref(), expected, "{name}");
+        }
+    }
+}
