@@ -23,6 +23,8 @@ pub struct Cluster {
     namespace: Option<String>,
     port: u16,
     process: Option<Child>,
+    /// Environment variables of its next start, such as `SKIFF_CLUSTER_CIDR`.
+    pub variables: Vec<(&'static str, String)>,
     /// The line that it printed when it was ready.
     pub ready_line: String,
 }
@@ -30,15 +32,16 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster in a directory of its own.
     pub fn up() -> Self {
-        Self::up_where(None)
+        Self::up_where(None, Vec::new())
     }
 
     /// Starts a cluster in a network namespace (`ip netns`).
     pub fn up_in(namespace: &str) -> Self {
-        Self::up_where(Some(namespace.to_owned()))
+        Self::up_where(Some(namespace.to_owned()), Vec::new())
     }
 
-    fn up_where(namespace: Option<String>) -> Self {
+    /// Starts a cluster with environment variables.
+    pub fn up_where(namespace: Option<String>, variables: Vec<(&'static str, String)>) -> Self {
         crate::need_root();
         let dir =
             tempfile::Builder::new().prefix("skiff-e2e-").tempdir().expect("a temporary directory");
@@ -47,7 +50,7 @@ impl Cluster {
             .expect("a free port")
             .port();
         let ready_line = String::new();
-        let mut cluster = Self { dir, namespace, port, process: None, ready_line };
+        let mut cluster = Self { dir, namespace, port, process: None, variables, ready_line };
         cluster.start();
         cluster
     }
@@ -91,7 +94,8 @@ impl Cluster {
     }
 
     /// `command` in the cluster's network namespace.
-    fn within(&self, command: Command) -> Command {
+    fn within(&self, mut command: Command) -> Command {
+        command.envs(self.variables.iter().cloned());
         let Some(namespace) = &self.namespace else { return command };
         let mut entered = Command::new("nsenter");
         entered.arg(format!("--net=/run/netns/{namespace}"));

@@ -15,6 +15,7 @@ mod load;
 mod master;
 mod namespace;
 mod registry;
+mod sandbox;
 mod shared;
 
 pub use client::client_of;
@@ -27,6 +28,7 @@ pub use load::{Load, fetch};
 pub use master::Master;
 pub use namespace::Namespace;
 pub use registry::Registry;
+pub use sandbox::Sandbox;
 pub use shared::{InUse, Shared};
 
 use std::path::PathBuf;

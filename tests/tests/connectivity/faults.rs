@@ -1,0 +1,106 @@
+//! Faults after which the matrix must hold again. They hit node-1, which in the lab has
+//! a routed peer and one behind the tunnel.
+
+use nix::sys::signal::Signal;
+
+use crate::matrix::holds;
+use crate::probe;
+use crate::world::{OUTSIDE, World, open};
+
+/// Routes between the lab's network and that of a moved node. They stand for a router:
+/// the agent sees a peer outside its own networks.
+const ROUTES: &str =
+    "for to in 172.28.0.0/14 fd00:172::/32; do ip route replace $to dev eth0; done";
+
+const INTERFACES: &str = "$(ip -o link | grep -oE '^[0-9]+: skiff[0-9a-z]+' | cut -d' ' -f2)";
+
+/// Enables ufw with the ports that the documentation names. Its files are private copies.
+const UFW: &str = "unshare --mount sh -ec '
+    mount -t tmpfs none /run; cp -a /etc/ufw /run/etc; mount --bind /run/etc /etc/ufw
+    ufw logging off; ufw allow 10250/tcp; ufw allow 8472/udp; ufw --force enable'";
+
+pub(crate) fn each(world: &mut World) {
+    restart_agent(world);
+    holds(world, "agent killed");
+
+    world.lab.docker(1).stop();
+    world.lab.docker(1).start();
+    holds(world, "Docker restarted");
+
+    let containers = "get pods -o jsonpath={..podIPs}{..containerID}";
+    let before = world.kubectl(containers).ok();
+    let flush = "for f in -4 -6; do for p in 115 116; do ip $f route flush proto $p; done; done";
+    let flap = "do ip link set $l down; ip link set $l up; done";
+    let scripts = [
+        ("rules flushed", "nft flush ruleset".to_owned()),
+        ("routes flushed", flush.to_owned()),
+        ("links down and up", format!("for l in eth0 {INTERFACES}; {flap}; {ROUTES}")),
+        ("interfaces deleted", format!("for l in {INTERFACES}; do ip link delete $l; done")),
+    ];
+    for (what, script) in scripts {
+        world.sh("node-1", &format!("set -e; {script}"));
+        holds(world, what);
+    }
+
+    world.lab.lab(&["partition", "node-1"]).ok();
+    let agent = (world.named("node-1").address, 10250).into();
+    let cut_off = world
+        .network(OUTSIDE)
+        .run(|| std::net::TcpStream::connect_timeout(&agent, probe::PATIENCE));
+    assert!(cut_off.is_err());
+    world.lab.lab(&["heal"]).ok();
+    holds(world, "partition healed");
+
+    world.sh("node-1", UFW);
+    let policies = world.sh("node-1", "iptables -S; ip6tables -S");
+    for closed in ["-P INPUT DROP", "-P FORWARD DROP"] {
+        assert_eq!(policies.matches(closed).count(), 2, "{policies}");
+    }
+    holds(world, "ufw enabled");
+    assert_eq!(world.kubectl(containers).ok(), before, "no repair restarts or renumbers a pod");
+}
+
+fn restart_agent(world: &mut World) {
+    let Some(cluster) = &mut world.alone else { return restart_node(world) };
+    cluster.end(Signal::SIGKILL);
+    cluster.start();
+}
+
+pub(crate) fn restart_node(world: &World) {
+    world.lab.lab(&["kill", "node-1"]).ok();
+    world.lab.lab(&["start", "node-1"]).ok();
+}
+
+/// Gives node-3 addresses of another network.
+pub(crate) fn move_behind_a_router(world: &mut World) {
+    world.lab.lab(&["stop", "node-3"]).ok();
+    let node = world.plan.machines.last_mut().unwrap();
+    for ip in [&mut node.address].into_iter().chain(&mut node.second_address) {
+        *ip = ip.to_string().replace("29", "30").parse().unwrap();
+    }
+    readdress(world, "node-3");
+    for machine in &world.plan.machines {
+        world.sh(&machine.name, ROUTES);
+    }
+    world.lab.lab(&["start", "node-3"]).ok();
+}
+
+/// Gives the only machine another IPv6 address, which the running daemon must notice.
+pub(crate) fn renumber(world: &mut World) {
+    let address = "fd00:172:29::1:77";
+    world.plan.machines.last_mut().unwrap().address = address.parse().unwrap();
+    readdress(world, "node-1");
+    world.route_outer_ips();
+    skiff_tests::eventually("the new address", crate::matrix::LIMIT, || {
+        let said = world.kubectl("get pod a -o jsonpath={.status.hostIPs[*].ip}").result()?;
+        if said == address { Ok(()) } else { Err(said) }
+    });
+}
+
+fn readdress(world: &World, machine: &str) {
+    world.sh(machine, "ip address flush dev eth0 scope global");
+    let mut lab = open(&world.lab);
+    lab.plan = world.plan.clone();
+    lab.ensure_network().unwrap();
+    lab.save().unwrap();
+}

@@ -1,0 +1,103 @@
+//! Connectivity matrix: pods, nodes and a machine outside reach every kind of address,
+//! over TCP and UDP in both IP families, before and after each fault.
+//!
+//! Every node has its own Docker, with Docker's firewall rules. Clients and servers are
+//! sockets that the test opens in the network namespaces, so a whole matrix takes a
+//! fraction of a second.
+
+#![allow(clippy::unwrap_used)]
+
+mod faults;
+mod matrix;
+mod probe;
+mod services;
+mod world;
+
+use nix::sys::signal::Signal;
+use skiff_tests::step;
+
+use world::World;
+
+const DUAL: &str = "10.244.0.0/16,fd00:10:244::/56";
+const IPV6: &str = "fd00:10:244::/56";
+
+#[test]
+fn three_nodes_in_both_families() {
+    three_nodes(DUAL);
+}
+
+#[test]
+#[ignore = "the same again with VXLAN over IPv6, for changes of the tunnel"]
+fn three_nodes_with_ipv6_first() {
+    three_nodes("fd00:10:244::/56,10.244.0.0/16");
+}
+
+fn three_nodes(cluster_cidr: &str) {
+    let mut world = World::lab(cluster_cidr);
+    matrix::holds(&world, "routed");
+    services::check(&world);
+    faults::move_behind_a_router(&mut world);
+    matrix::holds(&world, "another address, and VXLAN");
+    for family in ["-4", "-6"] {
+        let routes = world.sh("node-1", &format!("ip {family} route show proto 115"));
+        assert!(routes.contains("dev eth0") && routes.contains("dev skiffvx0"), "{routes}");
+    }
+    faults::each(&mut world);
+}
+
+#[test]
+fn one_node_with_ipv6_only() {
+    let mut world = World::machine(IPV6);
+    let footprint = |world: &World| {
+        let settings = "cd /proc/sys/net/ipv6/conf; grep . all/forwarding eth0/accept_ra";
+        let ours =
+            "ip -6 route show table all | grep 'proto 11[56]'; nft list ruleset | grep skiff";
+        world.sh("node-1", &format!("{ours}; {settings}"))
+    };
+    let before = footprint(&world);
+    world.start_alone(IPV6);
+    matrix::holds(&world, "at first");
+    let advertisements = world.sh("node-1", "cat /proc/sys/net/ipv6/conf/eth0/accept_ra");
+    assert_eq!(advertisements, "2", "the host keeps the default route of its router");
+    // A restart needs no flags.
+    world.alone.as_mut().unwrap().variables.retain(|(name, _)| !name.contains("CIDR"));
+    faults::renumber(&mut world);
+    matrix::holds(&world, "another address");
+    faults::each(&mut world);
+    world.alone.as_mut().unwrap().down().ok();
+    assert_eq!(footprint(&world), before);
+}
+
+#[test]
+fn a_running_cluster_gains_ipv6_on_a_machine_without_it() {
+    let mut world = World::machine("10.244.0.0/16");
+    let ipv6 = "cd /proc/sys/net/ipv6/conf; grep -s . all/* default/* eth0/*; nft list tables ip6";
+    let before = world.sh("node-1", ipv6);
+    world.start_alone("10.244.0.0/16");
+    matrix::holds(&world, "IPv4");
+    assert_eq!(world.sh("node-1", ipv6), before, "IPv4 leaves IPv6 alone");
+    let pods = "get pods -o jsonpath={..podIP}{..containerID}";
+    let running = world.kubectl(pods).ok();
+
+    step("restart with both families");
+    let cluster = world.alone.as_mut().unwrap();
+    cluster.end(Signal::SIGTERM);
+    cluster.variables.push(("SKIFF_CLUSTER_CIDR", DUAL.into()));
+    cluster.variables.push(("SKIFF_DENY_SERVICE_EXTERNAL_IPS", "true".into()));
+    cluster.start();
+    world.families = 2;
+    world.kubectl(r#"patch service a b -p {"spec":{"ipFamilyPolicy":"RequireDualStack"}}"#).ok();
+    matrix::holds(&world, "dual stack");
+    assert_eq!(world.kubectl(pods).ok(), running);
+    assert_eq!(
+        world.get("servicecidr kubernetes").unwrap()["spec"]["cidrs"][1],
+        "fd00:10:96::/112"
+    );
+
+    step("external IPs can only be removed");
+    let set = |ips: &str| {
+        world.kubectl(&format!(r#"patch service a -p {{"spec":{{"externalIPs":[{ips}]}}}}"#))
+    };
+    assert!(set(r#""172.29.9.99""#).refused().contains("denies new external IPs"));
+    set("").ok();
+}

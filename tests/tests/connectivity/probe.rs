@@ -1,0 +1,83 @@
+//! Servers that answer with their name and the client's address, and their clients.
+//! Clients run on a thread in the network namespace that asks.
+
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use hickory_proto::op::{Message, MessageType, OpCode, Query};
+use hickory_proto::rr::{Name, RecordType};
+use skiff_tests::Sandbox;
+use tokio::io::AsyncWriteExt;
+use tokio::runtime::Runtime;
+
+pub(crate) const PORT: u16 = 8080;
+
+/// Time-out of one attempt. Callers repeat failed ones.
+pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
+
+/// Answers TCP and UDP in each pod, until the runtime is dropped.
+pub(crate) fn serve<'a>(pods: impl Iterator<Item = (&'static str, &'a Sandbox)>) -> Runtime {
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    for (name, pod) in pods {
+        let bind = async {
+            let tcp = tokio::net::TcpListener::bind(("::", PORT)).await.unwrap();
+            (tcp, tokio::net::UdpSocket::bind(("::", PORT)).await.unwrap())
+        };
+        let (tcp, udp) = pod.run(|| runtime.block_on(bind));
+        let answer = move |client: SocketAddr| format!("{name} {}", client.ip().to_canonical());
+        runtime.spawn(async move {
+            while let Ok((mut stream, client)) = tcp.accept().await {
+                // Full-sized packets find a wrong MTU. The client reports failures.
+                let _ = stream.write_all(format!("{:4000}", answer(client)).as_bytes()).await;
+            }
+        });
+        runtime.spawn(async move {
+            while let Ok((_, client)) = udp.recv_from(&mut [0]).await {
+                let _ = udp.send_to(answer(client).as_bytes(), client).await;
+            }
+        });
+    }
+    runtime
+}
+
+pub(crate) fn tcp(to: SocketAddr) -> io::Result<String> {
+    request(to, "")
+}
+
+pub(crate) fn request(to: SocketAddr, text: &str) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&to, PATIENCE)?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.write_all(text.as_bytes())?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer)?;
+    Ok(answer.trim_end().to_owned())
+}
+
+pub(crate) fn udp(to: SocketAddr) -> io::Result<String> {
+    Ok(String::from_utf8(exchange(&udp_client(to)?, b"?")?).unwrap())
+}
+
+pub(crate) fn udp_client(to: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.connect(to)?;
+    Ok(socket)
+}
+
+pub(crate) fn exchange(socket: &UdpSocket, question: &[u8]) -> io::Result<Vec<u8>> {
+    socket.send(question)?;
+    let mut answer = [0; 1500];
+    let length = socket.recv(&mut answer)?;
+    Ok(answer[..length].to_vec())
+}
+
+/// The answers of cluster DNS.
+pub(crate) fn resolve(server: IpAddr, name: Name, kind: RecordType) -> io::Result<Vec<String>> {
+    let mut question = Message::new(7, MessageType::Query, OpCode::Query);
+    question.add_query(Query::query(name, kind));
+    let answer = exchange(&udp_client((server, 53).into())?, &question.to_vec().unwrap())?;
+    let answer = Message::from_vec(&answer).unwrap();
+    Ok(answer.answers.iter().map(|record| record.data.to_string()).collect())
+}

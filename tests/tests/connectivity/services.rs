@@ -1,0 +1,187 @@
+//! Fields of Services on three nodes, each in both families. The pods a and b run on
+//! node-1, c on node-2, and d on node-3.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+
+use hickory_proto::rr::RecordType;
+use serde_json::json;
+use skiff_tests::{Sandbox, eventually, step};
+use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::faults::restart_node;
+use crate::matrix::{LIMIT, holds};
+use crate::probe::{self, PATIENCE, PORT};
+use crate::world::{OUTSIDE, World, cluster_ips, outer_ips};
+
+pub(crate) fn check(world: &World) {
+    let pods = world.pod_networks().unwrap();
+    let serve = || probe::serve(world.pods().map(|pod| pod.name).zip(&pods));
+    let servers = serve();
+    topology(world, &pods);
+    local_balancer(world, &pods);
+    terminating(world, &pods);
+    headless(world, &pods);
+    sctp(world, &pods);
+
+    step("session affinity outlasts the agent");
+    let spec = json!({"selector": {"app": "all"}, "sessionAffinity": "ClientIP"});
+    let ips = cluster_ips(&world.service("sticky", None, spec));
+    let chosen = || {
+        let of = |pod: &Sandbox, ip| eventually("affinity", LIMIT, || answering(pod, ip));
+        Vec::from_iter(ips.iter().flat_map(|ip| pods[..2].iter().map(move |pod| of(pod, *ip))))
+    };
+    let before = chosen();
+    assert!(before.iter().all(|names| names.len() == 1), "{before:?}");
+    drop(servers);
+    restart_node(world);
+    holds(world, "agent restarted");
+    let _servers = serve();
+    // A new Service shows that the new agent has loaded its tables.
+    let later = world.service("later", None, json!({"selector": {"pod": "a"}}));
+    reaches(&pods[0], &cluster_ips(&later), "a");
+    assert_eq!(chosen(), before);
+}
+
+/// The names of the pods that answer forty connections.
+fn answering(client: &Sandbox, ip: IpAddr) -> Result<String, String> {
+    let name = |_| Ok(probe::tcp((ip, 80).into())?.chars().next());
+    let names: std::io::Result<BTreeSet<_>> = client.run(|| (0..40).map(name).collect());
+    Ok(names.map_err(|error| error.to_string())?.into_iter().flatten().collect())
+}
+
+#[track_caller]
+fn reaches(client: &Sandbox, ips: &[IpAddr], expected: &str) {
+    for ip in ips {
+        eventually(&format!("{ip} leads to {expected}"), LIMIT, || {
+            let names = answering(client, *ip)?;
+            if names == expected { Ok(()) } else { Err(names) }
+        });
+    }
+}
+
+fn topology(world: &World, pods: &[Sandbox]) {
+    step("traffic distribution");
+    let create = |name, distribution| {
+        let spec = json!({"selector": {"app": "all"}, "trafficDistribution": distribution});
+        cluster_ips(&world.service(name, None, spec))
+    };
+    let (zone, node) = (create("zone", "PreferSameZone"), create("node", "PreferSameNode"));
+    reaches(&pods[2], &node, "c");
+    reaches(&pods[2], &zone, "abcd");
+    world.kubectl("label node node-1 node-2 topology.kubernetes.io/zone=east").ok();
+    world.kubectl("label node node-3 topology.kubernetes.io/zone=west").ok();
+    reaches(&pods[2], &zone, "abc");
+    reaches(&pods[3], &zone, "d");
+    // Four endpoints cannot be shared two to one.
+    world.kubectl("annotate service node service.kubernetes.io/topology-mode=Auto").ok();
+    reaches(&pods[2], &node, "abcd");
+    world.kubectl("label node node-1 node-role.kubernetes.io/control-plane=").ok();
+    reaches(&pods[3], &node, "cd");
+}
+
+fn local_balancer(world: &World, pods: &[Sandbox]) {
+    step("source ranges and the health check node port");
+    let outside = world.network(OUTSIDE);
+    let spec = json!({
+        "selector": {"pod": "a"}, "externalTrafficPolicy": "Local", "healthCheckNodePort": 30021,
+        "loadBalancerSourceRanges": ["172.29.0.0/24", "fd00:172:29::/112"],
+    });
+    let ips = outer_ips(20);
+    world.balancer("local", 30020, ips, spec);
+    reaches(&outside, &ips, "a");
+    for ip in ips {
+        let seen = eventually("an answer", LIMIT, || {
+            outside.run(|| probe::tcp((ip, 80).into())).map_err(|error| error.to_string())
+        });
+        assert!(outside.addresses.contains(&seen[2..].parse().unwrap()), "{seen}");
+        assert!(answering(&pods[1], ip).is_err(), "a client outside the ranges");
+    }
+    let health = |node, expected: &str| {
+        for ip in world.named(node).ips().iter() {
+            eventually(expected, LIMIT, || {
+                let said = outside
+                    .run(|| probe::request((ip, 30021).into(), "GET /healthz HTTP/1.1\r\n\r\n"));
+                let said = said.unwrap_or_else(|error| error.to_string());
+                if said.contains(expected) { Ok(()) } else { Err(said) }
+            });
+        }
+    };
+    health("node-1", r#""localEndpoints":1"#);
+    health("node-2", "HTTP/1.1 503");
+    world.kubectl(r#"patch service local -p {"spec":{"selector":{"pod":"c"}}}"#).ok();
+    health("node-1", "HTTP/1.1 503");
+    health("node-2", "HTTP/1.1 200");
+    world.kubectl("delete service local").ok();
+    health("node-2", "refused");
+}
+
+fn terminating(world: &World, pods: &[Sandbox]) {
+    step("a terminating endpoint serves until another is ready, then UDP flows move");
+    for (at, ip) in cluster_ips(&world.service("manual", None, json!({}))).into_iter().enumerate() {
+        let add = |pod: &Sandbox, ready: bool| {
+            let slice = json!({
+                "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+                "metadata": {"generateName": "m-", "labels": {"kubernetes.io/service-name": "manual"}},
+                "addressType": if ip.is_ipv4() { "IPv4" } else { "IPv6" },
+                "ports": [{"name": "tcp", "port": PORT}, {"name": "udp", "protocol": "UDP", "port": PORT}],
+                "endpoints": [{
+                    "addresses": [pod.addresses[at]],
+                    "conditions": {"ready": ready, "serving": true, "terminating": !ready},
+                }],
+            });
+            world.send("create --validate=false -f -", &slice).ok();
+        };
+        let flow = pods[0].run(|| probe::udp_client((ip, 80).into())).unwrap();
+        for (pod, name, ready) in [(&pods[2], "c", false), (&pods[3], "d", true)] {
+            add(pod, ready);
+            reaches(&pods[0], &[ip], name);
+            eventually("the flow", LIMIT, || match probe::exchange(&flow, b"?") {
+                Ok(answer) if answer.starts_with(name.as_bytes()) => Ok(()),
+                other => Err(format!("{other:?}")),
+            });
+        }
+    }
+}
+
+fn headless(world: &World, pods: &[Sandbox]) {
+    step("a headless Service names each pod once per family");
+    world.service("headless", None, json!({"selector": {"app": "all"}, "clusterIP": "None"}));
+    let dns = cluster_ips(&world.get("service kube-dns -n kube-system").unwrap())[0];
+    for (prefix, kind) in
+        [("", RecordType::A), ("", RecordType::AAAA), ("_tcp._tcp.", RecordType::SRV)]
+    {
+        let name = format!("{prefix}headless.default.svc.cluster.local.");
+        eventually(&name, LIMIT, || {
+            match pods[0].run(|| probe::resolve(dns, name.parse().unwrap(), kind)) {
+                Ok(records) if records.len() == pods.len() => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+    }
+}
+
+/// Raw sockets stand for client and server, because many kernels have no SCTP sockets.
+fn sctp(world: &World, pods: &[Sandbox]) {
+    step("an SCTP INIT reaches the target port");
+    // From port 5000 to port 80, with its CRC32c.
+    let init = [0x13880050_00000000_27642e9c_01000014, 0x00000001_00010000_00010001_00000001]
+        .map(u128::to_be_bytes)
+        .concat();
+    for ip in cluster_ips(&world.get("service c").unwrap()) {
+        let to = SocketAddr::new(ip, 0);
+        let open = || {
+            UdpSocket::from(
+                Socket::new(Domain::for_address(to), Type::RAW, Some(Protocol::SCTP)).unwrap(),
+            )
+        };
+        let (client, server) = (pods[0].run(open), pods[2].run(open));
+        server.set_read_timeout(Some(PATIENCE)).unwrap();
+        let mut packet = [0; 100];
+        let length = eventually("the INIT", LIMIT, || {
+            client.send_to(&init, to).unwrap();
+            server.recv(&mut packet).map_err(|error| error.to_string())
+        });
+        assert_eq!(packet[length - init.len()..][2..4], PORT.to_be_bytes());
+    }
+}

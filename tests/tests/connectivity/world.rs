@@ -1,0 +1,232 @@
+//! The machines, pods and Services of the matrix.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use serde_json::{Value, json};
+use skiff_lab::{Machine, Plan, netns};
+use skiff_tests::{Cluster, Dockers, Output, Sandbox};
+
+use crate::probe::PORT;
+
+const IMAGE: &str = "skiff-example/busybox:latest";
+
+/// The machine that runs no pods and has no rules: a client outside the cluster.
+pub(crate) const OUTSIDE: &str = "master-1";
+
+/// A lab, or one `skiff up` on a lab's machine.
+pub(crate) struct World {
+    // Dropped first, because it needs its Docker.
+    pub(crate) alone: Option<Cluster>,
+    pub(crate) lab: Dockers,
+    pub(crate) plan: Plan,
+    /// Number of IP families of pods and Services.
+    pub(crate) families: usize,
+}
+
+/// A pod, with the Service of the same name that selects only it.
+pub(crate) struct Pod {
+    pub(crate) name: &'static str,
+    pub(crate) node: &'static str,
+    pub(crate) number: u16,
+}
+
+const PODS: [Pod; 4] = [
+    Pod { name: "a", node: "node-1", number: 1 },
+    Pod { name: "b", node: "node-1", number: 2 },
+    Pod { name: "c", node: "node-2", number: 3 },
+    Pod { name: "d", node: "node-3", number: 4 },
+];
+
+impl Pod {
+    pub(crate) fn node_port(&self) -> u16 {
+        30000 + self.number
+    }
+
+    pub(crate) fn host_port(&self) -> u16 {
+        9000 + self.number
+    }
+
+    pub(crate) fn external_ips(&self) -> [IpAddr; 2] {
+        outer_ips(self.number)
+    }
+
+    pub(crate) fn balancer_ips(&self) -> [IpAddr; 2] {
+        outer_ips(self.number + 10)
+    }
+}
+
+/// Addresses that the machine outside routes to node-1.
+pub(crate) fn outer_ips(number: u16) -> [IpAddr; 2] {
+    [format!("172.29.9.{number}"), format!("fd00:172:29::9:{number}")].map(|ip| ip.parse().unwrap())
+}
+
+impl World {
+    /// A running lab of three nodes.
+    pub(crate) fn lab(cluster_cidr: &str) -> Self {
+        let mut world = Self::planned(3, cluster_cidr);
+        world.lab.set("SKIFF_CLUSTER_CIDR", cluster_cidr);
+        world.lab.begin(1, 3);
+        world.plan = open(&world.lab).plan;
+        world.deploy();
+        world
+    }
+
+    /// One machine, with addresses of only these families.
+    pub(crate) fn machine(families: &str) -> Self {
+        let mut world = Self::planned(1, families);
+        world.sh("node-1", "ip -4 address flush dev eth0");
+        let mut lab = open(&world.lab);
+        lab.plan.set_ranges(families.parse().unwrap(), families.parse().unwrap());
+        lab.ensure_network().unwrap();
+        world.plan = lab.plan;
+        world
+    }
+
+    fn planned(nodes: usize, cluster_cidr: &str) -> Self {
+        let mut lab = Dockers::planned(&vec![false; nodes], None);
+        (1..=nodes).for_each(|number| lab.docker(number).give(IMAGE));
+        Self { alone: None, plan: open(&lab).plan, lab, families: cluster_cidr.split(',').count() }
+    }
+
+    /// Runs `skiff up` on the machine.
+    pub(crate) fn start_alone(&mut self, cluster_cidr: &str) {
+        let variables = vec![
+            ("SKIFF_DOCKER_SOCKET", self.docker_socket("node-1")),
+            ("SKIFF_CLUSTER_CIDR", cluster_cidr.to_owned()),
+        ];
+        let namespace = self.named("node-1").namespace.clone();
+        self.alone = Some(Cluster::up_where(Some(namespace), variables));
+        self.deploy();
+    }
+
+    fn deploy(&self) {
+        for pod in self.pods() {
+            let ports = ["TCP", "UDP"].map(|protocol| json!({"protocol": protocol, "containerPort": PORT, "hostPort": pod.host_port()}));
+            let object = json!({
+                "apiVersion": "v1", "kind": "Pod",
+                "metadata": {"name": pod.name, "labels": {"pod": pod.name, "app": "all"}},
+                "spec": {
+                    "nodeName": if self.alone.is_some() { "solo" } else { pod.node },
+                    "hostname": pod.name, "subdomain": "headless",
+                    "containers": [{
+                        "name": "main", "image": IMAGE, "imagePullPolicy": "Never", "ports": ports,
+                        "command": ["sh", "-c", "trap 'exit 0' TERM; sleep 3600 & wait"],
+                    }],
+                },
+            });
+            self.send("create --validate=false -f -", &object).ok();
+            let spec = json!({"selector": {"pod": pod.name}, "externalIPs": pod.external_ips()});
+            self.balancer(pod.name, pod.node_port(), pod.balancer_ips(), spec);
+        }
+        self.route_outer_ips();
+    }
+
+    /// Creates a Service for port 80 in all protocols and families.
+    pub(crate) fn service(&self, name: &str, node_port: Option<u16>, mut spec: Value) -> Value {
+        spec["ipFamilyPolicy"] = json!("PreferDualStack");
+        spec["ports"] = Value::from_iter(["TCP", "UDP", "SCTP"].map(|protocol| {
+            json!({
+                "name": protocol.to_lowercase(), "protocol": protocol,
+                "port": 80, "targetPort": PORT, "nodePort": node_port,
+            })
+        }));
+        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
+        self.send("create --raw /api/v1/namespaces/default/services -f -", &service)
+            .ok()
+            .parse()
+            .unwrap()
+    }
+
+    /// Creates a LoadBalancer Service, and assigns `ips` as its controller would.
+    pub(crate) fn balancer(
+        &self,
+        name: &str,
+        node_port: u16,
+        ips: [IpAddr; 2],
+        mut spec: Value,
+    ) -> Value {
+        spec["type"] = json!("LoadBalancer");
+        spec["loadBalancerClass"] = json!("example.com/test");
+        let mut service = self.service(name, Some(node_port), spec);
+        service["status"] = json!({"loadBalancer": {"ingress": ips.map(|ip| json!({"ip": ip}))}});
+        let path = format!("/api/v1/namespaces/default/services/{name}/status");
+        self.send(&format!("replace --raw {path} -f -"), &service).ok();
+        service
+    }
+
+    pub(crate) fn route_outer_ips(&self) {
+        for ip in self.named("node-1").ips().iter() {
+            let network = if ip.is_ipv4() { "172.29.9.0/24" } else { "fd00:172:29::9:0/112" };
+            self.sh(OUTSIDE, &format!("ip route replace {network} via {ip}"));
+        }
+    }
+
+    pub(crate) fn pods(&self) -> impl Iterator<Item = &'static Pod> {
+        PODS.iter().filter(|pod| self.plan.machine(pod.node).is_some())
+    }
+
+    pub(crate) fn named(&self, machine: &str) -> &Machine {
+        self.plan.machine(machine).unwrap()
+    }
+
+    /// The network of a machine.
+    pub(crate) fn network(&self, machine: &str) -> Sandbox {
+        let machine = self.named(machine);
+        Sandbox::at(netns::path(&machine.namespace), machine.ips().iter().collect()).unwrap()
+    }
+
+    /// The networks of all pods, if they run and have all their addresses.
+    pub(crate) fn pod_networks(&self) -> Result<Vec<Sandbox>, String> {
+        let list = self.get("pods")?;
+        let network = |(pod, object): (&Pod, &Value)| {
+            let status = &object["status"];
+            let ips = status["podIPs"].as_array().filter(|ips| ips.len() == self.families)?;
+            let id = status["containerStatuses"][0]["containerID"]
+                .as_str()?
+                .strip_prefix("docker://")?;
+            let mut inspect = std::process::Command::new("docker");
+            inspect.arg(format!("--host=unix://{}", self.docker_socket(pod.node)));
+            inspect.args(["inspect", "-f", "/proc/{{.State.Pid}}/ns/net", id]);
+            let ips = ips.iter().map(|one| one["ip"].as_str().unwrap().parse().unwrap());
+            Sandbox::at(skiff_tests::run(inspect, None).result().ok()?, ips.collect()).ok()
+        };
+        let objects = list["items"].as_array().unwrap();
+        assert_eq!(objects.len(), self.pods().count());
+        let networks: Option<_> = self.pods().zip(objects).map(network).collect();
+        networks.ok_or_else(|| "a pod does not run, or lacks an address".to_owned())
+    }
+
+    fn docker_socket(&self, node: &str) -> String {
+        self.plan.docker_socket(self.named(node)).display().to_string()
+    }
+
+    #[track_caller]
+    pub(crate) fn sh(&self, machine: &str, script: &str) -> String {
+        self.lab.exec(machine, &["sh", "-c", script]).ok()
+    }
+
+    pub(crate) fn get(&self, what: &str) -> Result<Value, String> {
+        Ok(self.kubectl(&format!("get {what} -o json")).result()?.parse().unwrap())
+    }
+
+    pub(crate) fn kubectl(&self, line: &str) -> Output {
+        self.send(line, &Value::Null)
+    }
+
+    pub(crate) fn send(&self, line: &str, input: &Value) -> Output {
+        let words: Vec<_> = line.split(' ').collect();
+        match &self.alone {
+            Some(cluster) => cluster.kubectl_with(&words, &input.to_string()),
+            None => self.lab.kubectl_with(&words, &input.to_string()),
+        }
+    }
+}
+
+pub(crate) fn open(lab: &Dockers) -> skiff_lab::Lab {
+    skiff_lab::Lab::open(&lab.path(), Path::new("skiff")).unwrap()
+}
+
+pub(crate) fn cluster_ips(service: &Value) -> Vec<IpAddr> {
+    serde_json::from_value(service["spec"]["clusterIPs"].clone()).unwrap()
+}
