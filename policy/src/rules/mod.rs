@@ -6,8 +6,8 @@
 //! ```text
 //! map ingress-pods { "skiff0a1b2c3d4e" : goto ingress-pod/skiff0a1b2c3d4e }
 //! chain ingress-pod/skiff0a1b2c3d4e {
+//!     meta l4proto tcp jump ingress/shop/db
 //!     iifname "skiff0a1b2c3d4e" oifname "skiff0a1b2c3d4e" accept
-//!     jump ingress/shop/db
 //!     counter goto deny comment "shop/db-0 ingress denied"
 //! }
 //! chain ingress/shop/db {
@@ -22,6 +22,7 @@
 //! forbidden.
 
 mod groups;
+mod jumps;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -95,20 +96,23 @@ struct Planner<'a> {
 impl Planner<'_> {
     fn add_pod(&mut self, pod: &Pod, direction: Direction, policies: &[(&Name, &Policy)]) {
         let interface = (self.node.interface)(&pod.uid);
-        // A pod always reaches itself, also through a Service.
-        let mut lines = vec![format!("iifname \"{interface}\" oifname \"{interface}\" accept")];
+        let mut lines = Vec::new();
         if direction == Direction::Egress {
             let protocols = [Protocol::Udp, Protocol::Tcp];
             lines.extend(protocols.map(|protocol| self.dns_rule(pod, protocol, policies)));
         }
+        let mut chains = Vec::new();
         for (name, policy) in policies {
             let Some(rules @ [_, ..]) = policy.rules(direction) else { continue };
             let chain = format!("{direction}/{}", identifier(name));
-            lines.push(format!("jump {chain}"));
+            chains.push((chain.clone(), rules));
             if !self.ruleset.chains.contains_key(&chain) {
                 self.add_policy(chain, name, direction, rules);
             }
         }
+        lines.extend(jumps::plan_jumps(&chains));
+        // A pod always reaches itself, also through a Service.
+        lines.push(format!("iifname \"{interface}\" oifname \"{interface}\" accept"));
         lines.push(deny(&pod.name, direction));
         let chain = format!("{direction}-pod/{interface}");
         self.ruleset.chains.insert(chain.clone(), lines.join("\n"));

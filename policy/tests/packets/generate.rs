@@ -40,7 +40,20 @@ impl Generator {
     pub(crate) fn policies(&mut self) -> Vec<Value> {
         let names = ["1st".to_owned(), "accept".into(), "a.b-c".into(), "n".repeat(253)];
         let names = names.into_iter().chain((0..).map(|number| format!("policy-{number}")));
-        names.take(self.below(10)).map(|name| self.policy(&name)).collect()
+        let mut policies: Vec<_> =
+            names.take(self.below(10)).map(|name| self.policy(&name)).collect();
+        // Some sets have many policies with one port each on the same pods.
+        if self.below(4) == 0 {
+            for policy in &mut policies {
+                policy["metadata"]["namespace"] = json!(NAMESPACES[0]);
+                for (rules, peers) in [("ingress", "from"), ("egress", "to")] {
+                    let port = json!({"protocol": self.pick(PROTOCOLS), "port": self.pick(PORTS)});
+                    policy["spec"][rules] =
+                        json!([{peers: self.some(Self::peer), "ports": [port]}]);
+                }
+            }
+        }
+        policies
     }
 
     pub(crate) fn below(&mut self, limit: usize) -> usize {

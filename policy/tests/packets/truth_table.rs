@@ -54,6 +54,8 @@ async fn packets_follow_the_specification() {
                 table.sync(view).await.unwrap();
             }
         }
+        // `nft` must also be able to list what it has loaded.
+        skiff_policy::counters().await.unwrap();
         let pods: Vec<_> = cluster.pods.iter().filter_map(Pod::read).collect();
         for (from, family) in (0..=PODS).flat_map(|from| [(from, 0), (from, 1)]) {
             let probes = probes(from, family);

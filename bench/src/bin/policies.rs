@@ -1,0 +1,188 @@
+//! Cost of NetworkPolicies: the rate of new connections, the time until a change is in
+//! force, and time and memory for loading many.
+//!
+//! A lab of one node runs a client and a server pod. All policies are in their namespace,
+//! and `--selecting` of them select the server; the one that allows the client comes last.
+
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Parser;
+use futures::{StreamExt, TryStreamExt};
+use nix::sys::socket::{setsockopt, sockopt};
+use serde_json::{Value, json};
+use skiff_bench::report::{head, megabytes, row, spread};
+use skiff_bench::{IMAGE, process};
+use skiff_tests::{Lab, Sandbox, client_of};
+
+const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
+const PORT: u16 = 9000;
+
+#[derive(Parser)]
+struct Args {
+    /// Directory of the binaries
+    #[arg(long, default_value = "target/release")]
+    binaries: PathBuf,
+    /// Number of policies for the rate and the changes
+    #[arg(long, default_value_t = 1000)]
+    policies: usize,
+    /// Number of policies for loading
+    #[arg(long, default_value_t = 10_000)]
+    loaded: usize,
+    /// Number of policies that select the server
+    #[arg(long, default_value_t = 10)]
+    selecting: usize,
+}
+
+fn main() -> Result<()> {
+    let args = Args::parse();
+    let binaries = args.binaries.canonicalize().context("build the binaries first")?;
+    // SAFETY: there is no other thread yet.
+    unsafe { std::env::set_var("TEST_BINARIES", binaries) };
+    // The second lab has no policies. Rates are measured in both by turns.
+    let (bench, plain) = (Bench::start()?, Bench::start()?);
+    let idle = bench.resident()?;
+    bench.create(0..args.policies, args.selecting)?;
+    bench.change(false)?;
+    bench.change(true)?;
+    head();
+    let among =
+        format!("{} policies, {} on the pod", args.policies, args.selecting.min(args.policies));
+
+    let ratios = (0..101).map(|_| Ok(plain.connect()? / bench.connect()?));
+    let (_, ratio, _) = spread(&mut ratios.collect::<Result<Vec<_>>>()?);
+    row(&format!("new connections ÷ no policies, {among}"), &format!("{ratio:.3}"), "0.95");
+
+    let times = (0..40).map(|turn| bench.change(turn % 2 == 1));
+    let (_, median, most) = spread(&mut times.collect::<Result<Vec<_>>>()?);
+    let measured = format!("{median:.1} ms, at most {most:.1} ms");
+    row(&format!("write → in force on an open connection, {among}"), &measured, "10 ms");
+
+    bench.lab.lab(&["stop", "node-1"]).ok();
+    bench.create(args.policies..args.loaded, args.selecting)?;
+    bench.write(false)?;
+    let took = std::thread::scope(|scope| {
+        scope.spawn(|| bench.lab.lab(&["start", "node-1"]).ok());
+        bench.wait(false)
+    })?;
+    row(
+        &format!("agent's start → {} policies in force", args.loaded),
+        &format!("{took:.2?}"),
+        "2 s",
+    );
+    std::thread::sleep(Duration::from_secs(2));
+    let more = megabytes(bench.resident()?.saturating_sub(idle));
+    row("their memory in the agent", &format!("{more:.1} MB"), "20 MB");
+    Ok(())
+}
+
+struct Bench {
+    api: kube::Client,
+    runtime: tokio::runtime::Runtime,
+    client: Sandbox,
+    listener: TcpListener,
+    /// The client's and the server's end of a UDP connection.
+    datagrams: (UdpSocket, UdpSocket),
+    lab: Lab,
+}
+
+impl Bench {
+    fn start() -> Result<Self> {
+        let lab = Lab::up(1);
+        let [client, server] = ["client", "server"].map(|name| {
+            let line =
+                format!("run {name} --image={IMAGE} --image-pull-policy=Never -- sleep 3600");
+            lab.kubectl(&line.split(' ').collect::<Vec<_>>()).ok();
+            Sandbox::of(&lab, name)
+        });
+        let address = SocketAddr::new(server.addresses[0], PORT);
+        let listener = server.run(|| TcpListener::bind(address))?;
+        let datagrams = (
+            client.run(|| UdpSocket::bind("0.0.0.0:0"))?,
+            server.run(|| UdpSocket::bind(address))?,
+        );
+        datagrams.0.connect(address)?;
+        datagrams.1.set_nonblocking(true)?;
+        let url = lab.kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]);
+        let runtime = tokio::runtime::Runtime::new()?;
+        let api = runtime.block_on(client_of(&lab.kubeconfig(), &url.ok()));
+        Ok(Self { api, runtime, client, listener, datagrams, lab })
+    }
+
+    fn create(&self, numbers: Range<usize>, selecting: usize) -> Result<()> {
+        let writes = futures::stream::iter(numbers).map(|number| {
+            let name = format!("app-{number}");
+            let pod = if number < selecting { "server" } else { &name }.to_owned();
+            self.apply(name, pod, json!([{"port": 10_000 + number % 50_000}]))
+        });
+        self.runtime.block_on(writes.buffer_unordered(32).try_collect())
+    }
+
+    /// Allows the client these ports of a pod.
+    async fn apply(&self, name: String, pod: String, ports: Value) -> Result<()> {
+        let from = json!([{"podSelector": {"matchLabels": {"run": "client"}}}]);
+        let policy = json!({
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": name},
+            "spec": {
+                "podSelector": {"matchLabels": {"run": pod}},
+                "ingress": [{"from": from, "ports": ports}],
+            },
+        });
+        let request = http::Request::patch(format!("{POLICIES}/{name}?fieldManager=bench"))
+            .header("content-type", "application/apply-patch+yaml")
+            .body(policy.to_string().into_bytes())?;
+        self.api.request_text(request).await?;
+        Ok(())
+    }
+
+    /// Allows or forbids the UDP connection.
+    fn write(&self, allowed: bool) -> Result<()> {
+        let ports =
+            json!([{"port": PORT}, {"protocol": "UDP", "port": if allowed { PORT } else { 1 }}]);
+        self.runtime.block_on(self.apply("last".into(), "server".into(), ports))
+    }
+
+    /// Milliseconds from the acknowledgement of a write to its effect.
+    fn change(&self, allowed: bool) -> Result<f64> {
+        std::thread::sleep(Duration::from_millis(100));
+        self.write(allowed)?;
+        Ok(self.wait(allowed)?.as_secs_f64() * 1e3)
+    }
+
+    fn wait(&self, allowed: bool) -> Result<Duration> {
+        let began = Instant::now();
+        loop {
+            self.datagrams.0.send(b"x")?;
+            std::thread::sleep(Duration::from_micros(200));
+            if self.datagrams.1.recv(&mut [0]).is_ok() == allowed {
+                return Ok(began.elapsed());
+            }
+            ensure!(began.elapsed() < Duration::from_secs(120), "the policy has no effect");
+        }
+    }
+
+    /// Median seconds for opening and closing a connection.
+    fn connect(&self) -> Result<f64> {
+        let address = self.listener.local_addr()?;
+        let once = |_| {
+            let began = Instant::now();
+            let stream = TcpStream::connect(address)?;
+            let _accepted = self.listener.accept()?;
+            // A reset leaves no socket behind.
+            setsockopt(&stream, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
+            drop(stream);
+            Ok(began.elapsed().as_secs_f64())
+        };
+        Ok(spread(&mut self.client.run(|| (0..300).map(once).collect::<Result<Vec<_>>>())?).1)
+    }
+
+    fn resident(&self) -> Result<u64> {
+        let node = self.lab.machines().into_iter().find(|machine| machine["role"] == "node");
+        process::resident(
+            node.and_then(|node| node["pid"].as_u64()).context("no node")?.try_into()?,
+        )
+    }
+}
