@@ -1,0 +1,243 @@
+//! Service benchmark: a cluster IP against the pod's own address, and the cost of the
+//! first packet and of a change as the number of Services grows.
+//!
+//! Clients and servers are sockets in the network namespaces of pods in a dual-stack lab.
+//! One thread drives both ends, so the times are the kernel's work without wake-ups.
+//! Both addresses are measured by turns, and the median ratio counts.
+
+use std::io::{Read, Write};
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Parser;
+use futures::{StreamExt as _, TryStreamExt as _};
+use nix::sys::socket::{setsockopt, sockopt};
+use serde_json::{Value, json};
+use skiff_bench::report::{head, row, spread};
+use skiff_bench::{IMAGE, WAIT};
+use skiff_tests::{Lab, Sandbox, client_of, eventually};
+
+const PORT: u16 = 8080;
+/// Turns of each comparison.
+const TURNS: usize = 101;
+/// Bytes per write; they fit the buffers of a socket.
+const BLOCK: usize = 60_000;
+const LIMIT: Duration = Duration::from_secs(120);
+
+#[derive(Parser)]
+struct Args {
+    /// Directory of the binaries
+    #[arg(long, default_value = "target/release")]
+    binaries: PathBuf,
+    /// Largest number of Services
+    #[arg(long, default_value_t = 10_000)]
+    services: usize,
+}
+
+/// A server with both ways to it.
+struct Path<'a> {
+    client: &'a Sandbox,
+    listener: TcpListener,
+    direct: IpAddr,
+    vip: IpAddr,
+}
+
+struct Api {
+    client: kube::Client,
+    runtime: tokio::runtime::Runtime,
+}
+
+fn main() -> Result<()> {
+    let args = Args::parse();
+    let binaries = args.binaries.canonicalize().context("build the binaries first")?;
+    // SAFETY: there is no other thread yet.
+    unsafe { std::env::set_var("TEST_BINARIES", binaries) };
+    let mut lab = Lab::planned();
+    lab.set("SKIFF_CLUSTER_CIDR", "10.244.0.0/16,fd00:10:244::/56");
+    lab.begin(1, 2);
+    let [client, near, far] = [("client", "node-1"), ("near", "node-1"), ("far", "node-2")]
+        .map(|(name, node)| pod(&lab, name, node));
+    let url = lab.kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]).ok();
+    let runtime = tokio::runtime::Runtime::new()?;
+    let api = Api { client: runtime.block_on(client_of(&lab.kubeconfig(), &url)), runtime };
+
+    head();
+    let mut paths = Vec::new();
+    for (place, server) in [("same node", &near), ("across nodes", &far)] {
+        for &direct in &server.addresses {
+            let vip = api.runtime.block_on(api.service(
+                format!("path-{}", paths.len()),
+                "TCP",
+                direct,
+            ))?;
+            let listener = server.run(|| TcpListener::bind((direct, PORT)))?;
+            let path = Path { client: &client, listener, direct, vip };
+            eventually("the Service", LIMIT, || {
+                client.run(|| path.open(vip)).map_err(|error| error.to_string())
+            });
+            let what = format!("VIP ÷ direct, {place}, {}", family(direct));
+            let (ratio, seconds) = path.compare(|ip| path.echo(ip, BLOCK))?;
+            let gigabits = (2 * 8 * BLOCK) as f64 / seconds / 1e9;
+            row(
+                &format!("throughput, {what}"),
+                &format!("{:.3} ({gigabits:.1} Gbit/s)", 1.0 / ratio),
+                "≥ 0.95",
+            );
+            row(
+                &format!("round trip, {what}"),
+                &show(path.compare(|ip| path.echo(ip, 1))?),
+                "≤ 1.05",
+            );
+            paths.push(path);
+        }
+    }
+
+    let (path, mut count) = (&paths[0], paths.len());
+    for total in [10, args.services] {
+        api.fill(count..total, path.direct)?;
+        count = total;
+        let (_, median, most) = spread(&mut changes(&api, &client, &near)?);
+        row(
+            &format!("change in force, {total} services"),
+            &format!("{median:.1} ms (at most {most:.1})"),
+            "≤ 10 ms",
+        );
+        let first = path.compare(|ip| median_time(|| path.open(ip).map(drop)))?;
+        row(&format!("new connection, VIP ÷ direct, {total} services"), &show(first), "flat");
+    }
+    Ok(())
+}
+
+fn pod(lab: &Lab, name: &str, node: &str) -> Sandbox {
+    let on_node = json!({"apiVersion": "v1", "spec": {"nodeName": node}}).to_string();
+    let run =
+        ["run", name, "--image", IMAGE, "--image-pull-policy=Never", "--overrides", &on_node, "--"];
+    lab.kubectl(&[&run[..], &WAIT].concat()).ok();
+    Sandbox::of(lab, name)
+}
+
+impl Path<'_> {
+    /// The median of VIP ÷ direct, and the median seconds through the VIP.
+    fn compare(&self, seconds: impl Fn(IpAddr) -> Result<f64> + Sync) -> Result<(f64, f64)> {
+        let turn = |_| {
+            let (direct, vip) = (seconds(self.direct)?, seconds(self.vip)?);
+            Ok((vip / direct, vip))
+        };
+        let turns: Result<(Vec<_>, Vec<_>)> = self.client.run(|| (0..TURNS).map(turn).collect());
+        let (mut ratios, mut times) = turns?;
+        Ok((spread(&mut ratios).1, spread(&mut times).1))
+    }
+
+    fn open(&self, ip: IpAddr) -> Result<[TcpStream; 2]> {
+        let stream = TcpStream::connect((ip, PORT))?;
+        // A reset leaves no socket behind.
+        setsockopt(&stream, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
+        Ok([stream, self.listener.accept()?.0])
+    }
+
+    /// Seconds to send this many bytes there and back.
+    fn echo(&self, ip: IpAddr, bytes: usize) -> Result<f64> {
+        let ends = self.open(ip)?;
+        ends.iter().try_for_each(|end| end.set_nodelay(true))?;
+        let mut block = vec![0; bytes];
+        median_time(|| {
+            for (mut from, mut to) in [(&ends[0], &ends[1]), (&ends[1], &ends[0])] {
+                from.write_all(&block)?;
+                to.read_exact(&mut block)?;
+            }
+            Ok(())
+        })
+    }
+}
+
+fn median_time(mut work: impl FnMut() -> Result<()>) -> Result<f64> {
+    let once = |_| {
+        let began = Instant::now();
+        work().map(|()| began.elapsed().as_secs_f64())
+    };
+    Ok(spread(&mut (0..100).map(once).collect::<Result<Vec<_>>>()?).1)
+}
+
+/// Milliseconds from the acknowledged change of an endpoint to its first packet.
+fn changes(api: &Api, client: &Sandbox, server: &Sandbox) -> Result<Vec<f64>> {
+    let direct = server.addresses[0];
+    let vip = api.runtime.block_on(api.service("changing".into(), "UDP", direct))?;
+    let change = |port| {
+        let socket = server.run(|| UdpSocket::bind((direct, port)))?;
+        socket.set_nonblocking(true)?;
+        std::thread::sleep(Duration::from_millis(100));
+        api.runtime.block_on(api.slice("changing", "UDP", direct, port))?;
+        let began = Instant::now();
+        while socket.recv(&mut [0]).is_err() {
+            ensure!(began.elapsed() < LIMIT, "the change has no effect");
+            // Only a new flow passes the rules.
+            UdpSocket::bind("0.0.0.0:0")?.send_to(b"x", (vip, PORT))?;
+            std::thread::sleep(Duration::from_micros(200));
+        }
+        Ok(began.elapsed().as_secs_f64() * 1e3)
+    };
+    let mut times = client.run(|| (9000..9032).map(change).collect::<Result<Vec<_>>>())?;
+    // The first one waits for the Services that were created before it.
+    times.remove(0);
+    Ok(times)
+}
+
+impl Api {
+    fn fill(&self, numbers: Range<usize>, endpoint: IpAddr) -> Result<()> {
+        let writes = futures::stream::iter(numbers)
+            .map(|number| self.service(format!("other-{number}"), "TCP", endpoint));
+        self.runtime.block_on(writes.buffer_unordered(32).map_ok(drop).try_collect())
+    }
+
+    /// Applies a Service with one endpoint. Returns its cluster IP.
+    async fn service(&self, name: String, protocol: &str, endpoint: IpAddr) -> Result<IpAddr> {
+        let service = json!({
+            "apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
+            "spec": {"ipFamilies": [family(endpoint)], "ports": [{"protocol": protocol, "port": PORT}]},
+        });
+        let service =
+            self.apply(format!("/api/v1/namespaces/default/services/{name}"), service).await?;
+        self.slice(&name, protocol, endpoint, PORT).await?;
+        Ok(service["spec"]["clusterIP"].as_str().context("no cluster IP")?.parse()?)
+    }
+
+    async fn slice(
+        &self,
+        name: &str,
+        protocol: &str,
+        endpoint: IpAddr,
+        port: u16,
+    ) -> Result<Value> {
+        let slice = json!({
+            "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+            "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
+            "addressType": family(endpoint), "endpoints": [{"addresses": [endpoint]}],
+            "ports": [{"protocol": protocol, "port": port}],
+        });
+        self.apply(
+            format!("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/{name}"),
+            slice,
+        )
+        .await
+    }
+
+    async fn apply(&self, path: String, object: Value) -> Result<Value> {
+        let request = http::Request::patch(format!("{path}?fieldManager=bench"))
+            .header("content-type", "application/apply-patch+yaml")
+            .body(object.to_string().into_bytes())?;
+        // On the runtime's threads, because the caller may be in a pod's network.
+        let client = self.client.clone();
+        Ok(self.runtime.spawn(async move { client.request(request).await }).await??)
+    }
+}
+
+fn family(ip: IpAddr) -> &'static str {
+    if ip.is_ipv4() { "IPv4" } else { "IPv6" }
+}
+
+fn show((ratio, seconds): (f64, f64)) -> String {
+    format!("{ratio:.3} ({:.1} µs)", seconds * 1e6)
+}
