@@ -85,7 +85,6 @@ fn connect() -> Result<Handle, HostError> {
 }
 
 /// Adds the missing routes for one service range. Returns whether any was missing.
-/// Does nothing while the node's address is missing; netlink reports when it returns.
 pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, HostError> {
     let handle = connect()?;
     let observed = observe_routes(&handle, Family::of(service_cidr)).await?;
@@ -106,21 +105,21 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
 fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMessage>> {
     let family = Family::of(service_cidr);
     let to = |network, link| route::to(network, None, ROUTE_PROTOCOL).output_interface(link);
-    let mut routes = Vec::new();
+    let (mut routes, mut link) = (Vec::new(), LOOPBACK);
     if family == Family::V6 {
         routes.push(to(local::loopback(family), LOOPBACK).kind(RouteType::Local).build());
+        let uplink = uplink(family, node_ips)?.ok_or(io::ErrorKind::AddrNotAvailable)?;
+        link = nix::net::if_::if_nametoindex(uplink.as_str())?;
     }
-    let source = node_ips.get(family);
-    if let Some(uplink) = local::interface_with(source.unwrap_or(node_ips.primary()))? {
-        let link = match family {
-            Family::V4 => LOOPBACK,
-            Family::V6 => nix::net::if_::if_nametoindex(uplink.as_str())?,
-        };
-        let mut route = to(service_cidr, link).scope(RouteScope::Link).build();
-        route.attributes.extend(source.map(|ip| RouteAttribute::PrefSource(ip.into())));
-        routes.push(route);
-    }
+    let mut route = to(service_cidr, link).scope(RouteScope::Link).build();
+    route.attributes.extend(node_ips.get(family).map(|ip| RouteAttribute::PrefSource(ip.into())));
+    routes.push(route);
     Ok(routes)
+}
+
+/// The interface with the node's address of this family, or else with its only one.
+pub(crate) fn uplink(family: Family, node_ips: Ips) -> io::Result<Option<String>> {
+    local::interface_with(node_ips.get(family).unwrap_or(node_ips.primary()))
 }
 
 /// Restores the routes of the service ranges until cancelled.
@@ -153,6 +152,10 @@ pub async fn keep_routes(
         }
         let mut repaired = false;
         for range in service_cidr.iter() {
+            // A route needs its source address. Netlink reports when that returns.
+            if let Ok(None) = uplink(Family::of(range), node_ips) {
+                continue;
+            }
             match ensure_routes(range, node_ips).await {
                 Ok(missing) => repaired |= missing,
                 Err(err) => {

@@ -149,6 +149,8 @@ async fn start_family(
         routed?;
         // The table that was just loaded has the guard rules for this setting.
         host::open_loopback()?;
+    } else if host::uplink(family, config.node_ips)?.is_none() {
+        anyhow::bail!("this machine lacks an address of {}; correct --node-ip", config.node_ips);
     }
     Ok(rules)
 }

@@ -427,9 +427,9 @@ fn host_ports_lead_to_their_pods() {
     // precedence over the same port on all, and a pod's ports are removed with it.
     let (kept, now) = node.block_on(move || async move {
         let network = PodNetwork::open(own()).await.unwrap();
-        let kept = network.table.lock().await.forwards.len();
+        let kept = network.stacks[0].table.lock().await.forwards.len();
         network.attach("b", b_pid, &[b_port]).await.unwrap();
-        (kept, network.table.lock().await.forwards.len())
+        (kept, network.stacks[0].table.lock().await.forwards.len())
     });
     assert_eq!((kept, now), (1, 2));
     outside.call(at).expect_err("b has the port and does not listen");

@@ -275,6 +275,7 @@ impl NodeAgent {
                 continue;
             }
             let mut status = self.status(&facts, &problems, &seen.conditions, &gpus);
+            status.addresses.get_or_insert_default().extend_from_slice(&seen.other_addresses);
             let own = status.allocatable.get_or_insert_default();
             let withdrawn = advertised::merge(own, &seen.capacity, &seen.allocatable);
             if written.as_ref().is_some_and(|known| condition::same(known, &status)) {
@@ -439,6 +440,8 @@ struct Seen {
     conditions: Vec<NodeCondition>,
     capacity: BTreeMap<String, Quantity>,
     allocatable: BTreeMap<String, Quantity>,
+    /// Addresses of types that other clients write, such as `ExternalIP`.
+    other_addresses: Vec<NodeAddress>,
     /// Whether the node is unschedulable.
     cordoned: Option<bool>,
     /// Publishes labels and taints to other modules.
@@ -463,6 +466,8 @@ impl Seen {
         });
         let status = node.status.unwrap_or_default();
         self.conditions = status.conditions.unwrap_or_default();
+        self.other_addresses = status.addresses.unwrap_or_default();
+        self.other_addresses.retain(|one| !matches!(&*one.type_, "InternalIP" | "Hostname"));
         self.capacity = status.capacity.unwrap_or_default();
         self.allocatable = status.allocatable.unwrap_or_default();
         true

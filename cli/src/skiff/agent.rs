@@ -4,6 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 
 use anyhow::{Context, bail};
 use skiff_agent::address;
+use tokio_util::sync::CancellationToken;
 
 use super::args::AgentArgs;
 use super::cluster_info::ClusterInfo;
@@ -52,7 +53,15 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     let client = joined.client.clone();
     let info = cluster_info::fetch(&client, &data_dir.path).await?;
     balancer.follow(&info.masters);
-    let learnt = move |info: &ClusterInfo| balancer.follow(&info.masters);
+    let was_single = info.cluster_cidr.secondary().is_none();
+    let gained_family = CancellationToken::new();
+    let gained = gained_family.clone();
+    let learnt = move |info: &ClusterInfo| {
+        balancer.follow(&info.masters);
+        if was_single && info.cluster_cidr.secondary().is_some() {
+            gained.cancel();
+        }
+    };
     let (followed, copy, cancel) =
         (client.clone(), data_dir.path.clone(), supervisor.cancel.clone());
     supervisor.spawn("list of masters", async move {
@@ -77,7 +86,11 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     let ended = match supervisor.wait_until(joined).await {
         Ok(Some(())) => {
             let pick = || address::towards(server);
-            supervisor.serve(args.common.node_ip, known.with(ips.iter()), pick).await
+            let serving = supervisor.serve(args.common.node_ip, known.with(ips.iter()), pick);
+            gained_family.run_until_cancelled(serving).await.unwrap_or_else(|| {
+                tracing::info!("the cluster has a second IP family, restarting with it");
+                Ok(Next::StartAgain)
+            })
         }
         Ok(None) => Ok(Next::Exit),
         Err(error) => Err(error),

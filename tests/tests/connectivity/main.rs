@@ -2,8 +2,7 @@
 //! over TCP and UDP in both IP families, before and after each fault.
 //!
 //! Every node has its own Docker, with Docker's firewall rules. Clients and servers are
-//! sockets that the test opens in the network namespaces, so a whole matrix takes a
-//! fraction of a second.
+//! sockets that the test opens in the network namespaces, so a connection costs no process.
 
 #![allow(clippy::unwrap_used)]
 
@@ -77,6 +76,12 @@ fn a_running_cluster_gains_ipv6_on_a_machine_without_it() {
     matrix::holds(&world, "IPv4");
     assert_eq!(world.sh("node-1", ipv6), before, "IPv4 leaves IPv6 alone");
     let pods = "get pods -o jsonpath={..podIP}{..containerID}";
+    skiff_tests::eventually("an ExternalIP is added", matrix::LIMIT, || {
+        let mut node = world.get("node solo")?;
+        let external = serde_json::json!({"type": "ExternalIP", "address": "172.29.9.9"});
+        node["status"]["addresses"].as_array_mut().unwrap().push(external);
+        world.send("replace --raw /api/v1/nodes/solo/status -f -", &node).result()
+    });
     let running = world.kubectl(pods).ok();
 
     step("restart with both families");
@@ -89,6 +94,7 @@ fn a_running_cluster_gains_ipv6_on_a_machine_without_it() {
     world.kubectl(r#"patch service a b -p {"spec":{"ipFamilyPolicy":"RequireDualStack"}}"#).ok();
     matrix::holds(&world, "dual stack");
     assert_eq!(world.kubectl(pods).ok(), running);
+    assert!(world.kubectl("get nodes -o wide").ok().contains("172.29.9.9"), "the agent keeps it");
     assert_eq!(
         world.get("servicecidr kubernetes").unwrap()["spec"]["cidrs"][1],
         "fd00:10:96::/112"
