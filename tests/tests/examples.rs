@@ -31,6 +31,7 @@ examples! {
     "daemonset": daemonset_example => daemonset,
     "guestbook": guestbook_example => guestbook,
     "jobs": jobs_example => jobs,
+    "network-policies": network_policies_example => network_policies,
     "pods": pods_example => pods,
     "scheduling": scheduling_example => scheduling,
     "services": services_example => services,
@@ -144,6 +145,23 @@ fn jobs(lab: &Lab) {
     assert_eq!(kubectl(lab, "get job failing -o jsonpath={.status.failed}"), "2");
     kubectl(lab, "create job now --from=cronjob/every-minute");
     kubectl(lab, "wait --for=condition=complete job/now --timeout=60s");
+}
+
+fn network_policies(lab: &Lab) {
+    ["db", "web", "visitor"].iter().for_each(|pod| ready(lab, pod));
+    kubectl_until(lab, "web reaches db", "exec web -- timeout 2 wget -qO- db", |page| {
+        page == "orders"
+    });
+    lab.kubectl(&["exec", "visitor", "--", "timeout", "1", "wget", "-qO-", "db"]).refused();
+    for (pod, to, reason) in [
+        ("visitor", "db:80", "no rule matches in default/db-from-web, default/only-dns"),
+        ("web", "db:80", "policy default/db-from-web, rule spec.ingress[0]"),
+        ("web", "10.96.0.10:53/udp", "policy default/only-dns, rule spec.egress[0]"),
+    ] {
+        let why = skiff_tests::skiffctl(&lab.kubeconfig(), &["why", "connect", pod, to]);
+        let said = skiff_tests::run(why, None).ok();
+        assert!(said.contains(reason), "{said}");
+    }
 }
 
 fn pods(lab: &Lab) {
