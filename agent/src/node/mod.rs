@@ -99,7 +99,7 @@ pub struct NodeAgent {
     /// The devices for pods, once they are detected.
     devices: OnceLock<Arc<Devices>>,
     /// The node's podCIDR.
-    pod_cidr: OnceLock<String>,
+    pod_cidr: OnceLock<skiff_ip::Cidrs>,
     /// The node's addresses, the preferred one first.
     pub ips: Vec<IpAddr>,
 }
@@ -112,7 +112,7 @@ impl NodeAgent {
         runtime: Arc<dyn Runtime>,
         recorder: Recorder,
     ) -> anyhow::Result<Self> {
-        let ips = vec![config.node_ip];
+        let ips = config.node_ips.iter().collect();
         let machine =
             Machine::read(&config.data_dir).context("cannot read the machine's resources")?;
         let pressures_tx = watch::Sender::default();
@@ -275,6 +275,7 @@ impl NodeAgent {
                 continue;
             }
             let mut status = self.status(&facts, &problems, &seen.conditions, &gpus);
+            status.addresses.get_or_insert_default().extend_from_slice(&seen.other_addresses);
             let own = status.allocatable.get_or_insert_default();
             let withdrawn = advertised::merge(own, &seen.capacity, &seen.allocatable);
             if written.as_ref().is_some_and(|known| condition::same(known, &status)) {
@@ -399,6 +400,10 @@ impl NodeAgent {
         for name in withdrawn {
             patch["status"]["allocatable"][name] = json!(null);
         }
+        // Addresses are merged by type, but a dual-stack node has two InternalIPs.
+        if let Some(addresses) = patch["status"]["addresses"].as_array_mut() {
+            addresses.push(json!({"$patch": "replace"}));
+        }
         let patch = Patch::Strategic(patch);
         nodes.patch_status(&self.config.node_name, &PatchParams::default(), &patch).await
     }
@@ -435,6 +440,8 @@ struct Seen {
     conditions: Vec<NodeCondition>,
     capacity: BTreeMap<String, Quantity>,
     allocatable: BTreeMap<String, Quantity>,
+    /// Addresses of types that other clients write, such as `ExternalIP`.
+    other_addresses: Vec<NodeAddress>,
     /// Whether the node is unschedulable.
     cordoned: Option<bool>,
     /// Publishes labels and taints to other modules.
@@ -459,6 +466,8 @@ impl Seen {
         });
         let status = node.status.unwrap_or_default();
         self.conditions = status.conditions.unwrap_or_default();
+        self.other_addresses = status.addresses.unwrap_or_default();
+        self.other_addresses.retain(|one| !matches!(&*one.type_, "InternalIP" | "Hostname"));
         self.capacity = status.capacity.unwrap_or_default();
         self.allocatable = status.allocatable.unwrap_or_default();
         true
