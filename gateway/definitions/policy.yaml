@@ -1,0 +1,184 @@
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: trafficpolicies.gateway.skiff.dev
+  labels:
+    gateway.networking.k8s.io/policy: Inherited
+spec:
+  group: gateway.skiff.dev
+  scope: Namespaced
+  names: {kind: TrafficPolicy, listKind: TrafficPolicyList, plural: trafficpolicies, singular: trafficpolicy}
+  versions:
+  - name: v1alpha1
+    served: true
+    storage: true
+    subresources: {status: {}}
+    additionalPrinterColumns:
+    - {name: Target, type: string, jsonPath: ".spec.targetRefs[0].name"}
+    - {name: Accepted, type: string, jsonPath: '.status.conditions[?(@.type=="Accepted")].status'}
+    - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
+    schema:
+      openAPIV3Schema:
+        description: Adds authentication, limits, caching and transformations to Gateways, routes and Ingresses.
+        type: object
+        required: [spec]
+        properties:
+          apiVersion: {type: string}
+          kind: {type: string}
+          metadata: {type: object}
+          spec:
+            type: object
+            required: [targetRefs]
+            properties:
+              targetRefs:
+                description: The objects in this namespace that the policy applies to.
+                type: array
+                minItems: 1
+                maxItems: 16
+                items:
+                  type: object
+                  required: [kind, name]
+                  properties:
+                    group: {type: string}
+                    kind: {type: string, enum: [Gateway, HTTPRoute, GRPCRoute, Ingress]}
+                    name: &name {type: string, maxLength: 253, pattern: "^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$"}
+                    sectionName: {type: string, description: The name of one listener or rule.}
+              allow:
+                description: Addresses and CIDR ranges. Other clients get a 403.
+                type: array
+                minItems: 1
+                items: {type: string}
+              deny:
+                description: Addresses and CIDR ranges that get a 403.
+                type: array
+                items: {type: string}
+              maxBodyBytes: {type: integer, minimum: 0, description: A larger request body gets a 413.}
+              maxConcurrentPerClient: {type: integer, minimum: 1, description: Open requests of one address on one node.}
+              rateLimits:
+                description: Limits for the whole cluster. Further requests get a 429.
+                type: array
+                maxItems: 8
+                items:
+                  type: object
+                  required: [requests, per]
+                  properties:
+                    requests: {type: integer, minimum: 1}
+                    per: &duration
+                      description: A duration such as 500ms, 30s or 1h30m.
+                      type: string
+                      pattern: "^([0-9]{1,5}(h|m|s|ms)){1,4}$"
+                    burst: {type: integer, minimum: 1, description: Uses a token bucket of this size instead of windows.}
+                    key: {type: string, maxLength: 256, description: A template such as $remote_addr. Each value has its own counter.}
+              basicAuth:
+                description: Requires a password from the htpasswd file in the Secret's key auth.
+                type: object
+                required: [secretRef]
+                properties:
+                  secretRef: &secret {type: object, required: [name], properties: {name: *name}}
+                  realm: {type: string, maxLength: 256}
+              apiKey:
+                description: Requires one of the Secret's values. Its key names the user.
+                type: object
+                required: [secretRef]
+                properties:
+                  secretRef: *secret
+                  header: {type: string, description: X-API-Key by default.}
+                  queryParameter: {type: string, description: Also accepts the key in this parameter.}
+              jwt:
+                description: Requires a bearer token, signed by a key from jwksURL or from the Secret.
+                type: object
+                oneOf: [{required: [jwksURL]}, {required: [secretRef]}]
+                properties:
+                  jwksURL: &url {type: string, maxLength: 2048, pattern: "^https?://"}
+                  secretRef: *secret
+                  issuer: {type: string}
+                  audiences: &strings {type: array, maxItems: 64, items: {type: string}}
+                  cookie: {type: string, description: Also accepts the token in this cookie.}
+                  require:
+                    description: Each claim must have one of its values. Otherwise the answer is 403.
+                    type: array
+                    maxItems: 32
+                    items:
+                      type: object
+                      required: [claim, values]
+                      properties:
+                        claim: {type: string}
+                        values: *strings
+                        methods:
+                          description: Applies to these methods only.
+                          type: array
+                          items: {type: string, enum: [GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS]}
+              externalAuth:
+                description: Sends a GET for each request. A 2xx response lets the request pass.
+                type: object
+                required: [url]
+                properties:
+                  url: *url
+                  signinURL: *url
+                  requestHeaders: *strings
+                  responseHeaders: *strings
+              request: &transform
+                description: Templates for headers and the body.
+                type: object
+                properties:
+                  headers:
+                    description: Sets headers. An empty result removes the header.
+                    type: object
+                    maxProperties: 32
+                    additionalProperties: {type: string, maxLength: 1024}
+                  body:
+                    description: JSON whose strings may hold variables.
+                    x-kubernetes-preserve-unknown-fields: true
+              response: *transform
+              cache:
+                description: Caches responses by their Cache-Control, Expires and Vary headers.
+                type: object
+                properties:
+                  defaultTTL: *duration
+              retry:
+                description: Repeats requests after errors, time-outs and the listed status codes.
+                type: object
+                properties:
+                  attempts: {type: integer, minimum: 0, maximum: 10, description: 2 by default.}
+                  codes: {type: array, items: {type: integer, minimum: 400, maximum: 599}}
+                  backoff: *duration
+              circuitBreaker:
+                description: Answers 503 at once while a backend fails or is overloaded.
+                type: object
+                properties:
+                  consecutiveFailures: {type: integer, minimum: 1, description: 5 by default.}
+                  openFor: *duration
+                  maxConcurrent: {type: integer, minimum: 1}
+              grpcWeb: {type: boolean, description: Converts gRPC-Web to gRPC.}
+              grpcTranscoding:
+                description: Converts REST to gRPC by a protobuf descriptor set.
+                type: object
+                required: [configMapRef]
+                properties:
+                  configMapRef: {type: object, required: [name, key], properties: {name: *name, key: {type: string}}}
+                  services: *strings
+              scaleToZero:
+                description: Scales an idle Deployment to zero, and to one replica for the next request.
+                type: object
+                required: [deployment]
+                properties:
+                  deployment: *name
+                  idleAfter: *duration
+              waitForBackend: *duration
+          status:
+            type: object
+            properties:
+              conditions:
+                type: array
+                x-kubernetes-list-type: map
+                x-kubernetes-list-map-keys: [type]
+                items:
+                  type: object
+                  required: [type, status]
+                  properties:
+                    type: {type: string}
+                    status: {type: string}
+                    reason: {type: string}
+                    message: {type: string}
+                    observedGeneration: {type: integer, format: int64}
+                    lastTransitionTime: {type: string, format: date-time}

@@ -1,0 +1,116 @@
+//! HTTP rules: the mapping of path, query and body to the fields of a gRPC request.
+
+use http::Uri;
+use http::request::Parts;
+use prost_reflect::{Kind, MessageDescriptor, MethodDescriptor};
+use serde_json::{Value, json};
+
+use crate::table::Pattern;
+
+/// Bounds the recursion for a parameter such as `next.next.next`.
+const MAX_FIELD_DEPTH: usize = 16;
+
+pub(crate) struct Binding {
+    pub(super) method: MethodDescriptor,
+    /// The JSON name of the field that is the whole response.
+    pub(super) response_field: Option<String>,
+    /// Among matching bindings, the one with the most literal text wins.
+    pub(super) literal_bytes: usize,
+    verb: String,
+    path: Pattern,
+    /// The field for each group of `path`.
+    path_fields: Vec<String>,
+    /// A field, `*` for the whole message, or empty for no body.
+    body_field: String,
+}
+
+pub(super) fn grpc_path(method: &MethodDescriptor) -> String {
+    format!("/{}/{}", method.parent_service().full_name(), method.name())
+}
+
+impl Binding {
+    /// Compiles a `google.api.HttpRule`, if it has a path.
+    pub(super) fn new(method: &MethodDescriptor, rule: &Value) -> Result<Option<Self>, String> {
+        let standard = ["get", "put", "post", "delete", "patch"]
+            .into_iter()
+            .find_map(|verb| Some((verb, rule[verb].as_str()?)));
+        let Some((verb, template)) =
+            standard.or(rule["custom"]["kind"].as_str().zip(rule["custom"]["path"].as_str()))
+        else {
+            return Ok(None);
+        };
+        let (mut expression, mut path_fields, mut literal_bytes) = (String::new(), Vec::new(), 0);
+        let mut glob = |text: &str| {
+            literal_bytes += text.bytes().filter(|&byte| byte != b'*').count();
+            regex::escape(text).replace(r"\*\*", ".*").replace(r"\*", "[^/]+")
+        };
+        for (position, piece) in template.split(['{', '}']).enumerate() {
+            if position % 2 == 0 {
+                expression += &glob(piece);
+            } else {
+                let (field, segments) = piece.split_once('=').unwrap_or((piece, "*"));
+                expression += &format!("({})", glob(segments));
+                path_fields.push(field.to_owned());
+            }
+        }
+        let response_field =
+            rule["responseBody"].as_str().and_then(|name| method.output().get_field_by_name(name));
+        Ok(Some(Self {
+            method: method.clone(),
+            response_field: response_field.map(|field| field.json_name().to_owned()),
+            literal_bytes,
+            verb: verb.to_ascii_uppercase(),
+            path: Pattern::whole(&expression)?,
+            path_fields,
+            body_field: rule["body"].as_str().unwrap_or_default().to_owned(),
+        }))
+    }
+
+    pub(super) fn matches(&self, head: &Parts) -> bool {
+        head.method == *self.verb && self.path.regex.is_match(head.uri.path())
+    }
+
+    /// Builds the request message as JSON. The path has the last word, since routes check it.
+    pub(super) fn input(&self, uri: &Uri, body: &[u8]) -> Result<Value, String> {
+        let (descriptor, mut input) = (self.method.input(), json!({}));
+        if !self.body_field.is_empty() && !body.is_empty() {
+            let body = serde_json::from_slice(body)
+                .map_err(|err| format!("the body is not JSON: {err}"))?;
+            input = if self.body_field == "*" { body } else { json!({&self.body_field: body}) };
+        }
+        for (name, text) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
+            // Unknown parameters, such as an API key, are not for the backend.
+            let _ = set(&mut input, &descriptor, &name, &text);
+        }
+        let groups = self.path.regex.captures(uri.path()).ok_or("the path does not match")?;
+        for (field, group) in self.path_fields.iter().zip(groups.iter().skip(1).flatten()) {
+            let text = percent_encoding::percent_decode_str(group.as_str()).decode_utf8_lossy();
+            set(&mut input, &descriptor, field, &text)
+                .ok_or_else(|| format!("cannot set the field {field}"))?;
+        }
+        Ok(input)
+    }
+}
+
+fn set(message: &mut Value, descriptor: &MessageDescriptor, path: &str, text: &str) -> Option<()> {
+    let fields = message.as_object_mut().filter(|_| path.split('.').count() <= MAX_FIELD_DEPTH)?;
+    let (name, rest) = path.split_once('.').unwrap_or((path, ""));
+    let field =
+        descriptor.get_field_by_name(name).or_else(|| descriptor.get_field_by_json_name(name))?;
+    // A field has two spellings, and only one may remain.
+    let other = fields.remove(field.name());
+    let slot = fields.entry(field.json_name()).or_insert(other.unwrap_or_default());
+    if slot.is_null() {
+        *slot = if field.is_list() { json!([]) } else { json!({}) };
+    }
+    let value = match field.kind() {
+        kind if !rest.is_empty() => return set(slot, kind.as_message()?, rest, text),
+        Kind::Bool | Kind::Enum(_) => serde_json::from_str(text).unwrap_or_else(|_| text.into()),
+        _ => Value::from(text),
+    };
+    match slot {
+        Value::Array(items) if field.is_list() => items.push(value),
+        _ => *slot = value,
+    }
+    Some(())
+}

@@ -1,0 +1,86 @@
+//! The admin port: metrics, explanations, and calls between gateways.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use http::request::Parts;
+use http::{HeaderValue, Response, StatusCode};
+use hyper::body::Incoming;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::Shared;
+use super::body::{Body, Limits};
+use super::exchange::Refusal;
+use super::observe::{explain, metrics};
+
+/// The header for the admin token. The API server's pod proxy would remove `Authorization`.
+pub const TOKEN_HEADER: &str = "x-skiff-gateway-token";
+
+pub(super) async fn serve(shared: &Arc<Shared>, head: Parts, body: Incoming) -> Response<Body> {
+    answer(shared, head, body).await.unwrap_or_else(|mut refusal| {
+        refusal.body = Some(refusal.reason.clone().into());
+        refusal.response()
+    })
+}
+
+async fn answer(
+    shared: &Arc<Shared>,
+    head: Parts,
+    body: Incoming,
+) -> Result<Response<Body>, Refusal> {
+    match head.uri.path() {
+        "/healthz" => Ok(response("text/plain", "ok".into())),
+        "/metrics" => Ok(response(
+            "text/plain; version=0.0.4",
+            report(shared, |shared| metrics::render(shared).ok()).await?,
+        )),
+        "/routes" => {
+            let text =
+                report(shared, |shared| serde_json::to_string(&metrics::snapshot(shared)).ok())
+                    .await?;
+            Ok(response("application/json", text))
+        }
+        _ if !shared.peers.accepts(head.headers.get(TOKEN_HEADER)) => {
+            Err(Refusal::new(StatusCode::FORBIDDEN, "the gateway's token is missing or wrong"))
+        }
+        path => {
+            let limits =
+                Limits { idle: Some(shared.options.first_request_timeout), ..Limits::default() };
+            let (body, _) = Body::limited(body, limits).read().await?;
+            match path {
+                "/explain" => json(explain::explain(&shared.table.lock(), &parse(&body)?)?),
+                "/peer/take" => json(shared.policies.counters.take(&parse(&body)?, Instant::now())),
+                "/peer/idle" => json(shared.policies.sleepers.idle_for(&parse(&body)?)),
+                _ => Err(Refusal::new(StatusCode::NOT_FOUND, "unknown path")),
+            }
+        }
+    }
+}
+
+/// Renders one report at a time, off the worker: thousands of routes take many milliseconds.
+async fn report(
+    shared: &Arc<Shared>,
+    render: fn(&Shared) -> Option<String>,
+) -> Result<String, Refusal> {
+    static TURN: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(1);
+    let (turn, shared) = (TURN.acquire().await, shared.clone());
+    let text = tokio::task::spawn_blocking(move || (render(&shared), turn).0).await;
+    text.ok().flatten().ok_or_else(|| Refusal::internal("cannot render the report"))
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
+    serde_json::from_slice(body).map_err(Refusal::bad_request)
+}
+
+fn json(value: impl Serialize) -> Result<Response<Body>, Refusal> {
+    Ok(response("application/json", serde_json::to_string(&value).map_err(Refusal::internal)?))
+}
+
+fn response(content_type: &'static str, text: String) -> Response<Body> {
+    let mut response = Response::new(Body::Full(text.into()));
+    response
+        .headers_mut()
+        .insert(http::header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}

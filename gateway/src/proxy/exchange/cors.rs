@@ -1,0 +1,66 @@
+//! Cross-origin resource sharing.
+
+use http::Method;
+use http::header::*;
+use http::request::Parts;
+
+use crate::message;
+use crate::table::Cors;
+
+pub(super) fn is_preflight(request: &Parts) -> bool {
+    request.method == Method::OPTIONS
+        && request.headers.contains_key(ORIGIN)
+        && request.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
+}
+
+/// Replaces the backend's CORS headers with those that the route allows.
+pub(super) fn add_headers(cors: &Cors, request: &Parts, response: &mut HeaderMap) {
+    response.remove(ACCESS_CONTROL_ALLOW_ORIGIN);
+    response.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
+    response.append(VARY, HeaderValue::from_static("Origin"));
+    let allowed = |origin: &&str| cors.origins.iter().any(|pattern| covers(pattern, origin));
+    let Some(origin) = message::text(&request.headers, ORIGIN).filter(allowed) else { return };
+    let is_wildcard = |list: &[String]| list.iter().any(|item| item == "*");
+    // Browsers take `*` literally in requests with credentials, so wildcards are spelled out.
+    let exposed = if cors.credentials && is_wildcard(&cors.expose) {
+        response.keys().map(HeaderName::as_str).collect::<Vec<_>>().join(", ")
+    } else {
+        cors.expose.join(", ")
+    };
+    let granted = |list: &[String], asked| {
+        if is_wildcard(list) {
+            message::joined(&request.headers, &asked).unwrap_or_default().into()
+        } else {
+            list.join(", ")
+        }
+    };
+    let mut set = |name: HeaderName, value: String| {
+        if !value.is_empty() {
+            response.insert(name, message::value(value));
+        }
+    };
+    set(
+        ACCESS_CONTROL_ALLOW_ORIGIN,
+        if is_wildcard(&cors.origins) && !cors.credentials { "*" } else { origin }.into(),
+    );
+    set(ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
+    if cors.credentials {
+        set(ACCESS_CONTROL_ALLOW_CREDENTIALS, "true".into());
+    }
+    if is_preflight(request) {
+        set(ACCESS_CONTROL_ALLOW_METHODS, granted(&cors.methods, ACCESS_CONTROL_REQUEST_METHOD));
+        set(ACCESS_CONTROL_ALLOW_HEADERS, granted(&cors.headers, ACCESS_CONTROL_REQUEST_HEADERS));
+        set(ACCESS_CONTROL_MAX_AGE, cors.max_age_seconds.to_string());
+    }
+}
+
+fn covers(pattern: &str, origin: &str) -> bool {
+    let default_port = if pattern.starts_with("https:") { ":443" } else { ":80" };
+    let pattern = pattern.strip_suffix(default_port).unwrap_or(pattern);
+    let Some((before, after)) = pattern.split_once('*') else {
+        return pattern.eq_ignore_ascii_case(origin);
+    };
+    let labels = origin.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
+    pattern == "*"
+        || labels.is_some_and(|labels| !labels.is_empty() && !labels.contains([':', '/']))
+}

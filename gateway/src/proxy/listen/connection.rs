@@ -1,0 +1,157 @@
+//! A client's HTTP connection: limits, time-outs and graceful close.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::time::Duration;
+
+use futures::FutureExt;
+use http::HeaderValue;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::Role;
+use super::admission::Ticket;
+use crate::proxy::{Io, MAX_HEAD_BYTES, Shared, exchange};
+use crate::table::{ClientValidation, Port};
+
+/// Closing an idle HTTP/1 connection races with the client's next request. A
+/// draining connection first waits this long for a response to announce the close in.
+const LINGER: Duration = Duration::from_secs(1);
+
+pub(crate) struct Connection {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) tls: Option<Handshake>,
+    /// The client's address and the port's number, formatted once.
+    pub(crate) client_header: HeaderValue,
+    pub(crate) port_header: HeaderValue,
+    /// Closes the connection gracefully.
+    pub(crate) stop: CancellationToken,
+    role: Role,
+    ticket: Ticket,
+    busy: AtomicU32,
+    progress: AtomicU64,
+}
+
+pub(crate) struct Handshake {
+    pub(crate) server_name: String,
+    pub(crate) validation: Option<ClientValidation>,
+}
+
+/// Suspends the client's time-out while a request waits for a backend.
+pub(crate) struct Busy {
+    pub(crate) connection: Arc<Connection>,
+    active: bool,
+}
+
+impl Connection {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        role: Role,
+        ticket: Ticket,
+        stop: CancellationToken,
+    ) -> Self {
+        let client_header = crate::message::value(ticket.client.to_string());
+        let port_header = match &role {
+            Role::Traffic(port_rx) => port_rx.borrow().number.into(),
+            Role::Admin => 0.into(),
+        };
+        Self {
+            shared,
+            tls: None,
+            client_header,
+            port_header,
+            stop,
+            role,
+            ticket,
+            busy: 0.into(),
+            progress: 0.into(),
+        }
+    }
+
+    pub(crate) fn client(&self) -> IpAddr {
+        self.ticket.client
+    }
+
+    /// Returns the newest configuration, or `None` on the admin port.
+    pub(crate) fn port(&self) -> Option<Arc<Port>> {
+        match &self.role {
+            Role::Traffic(port_rx) => Some(port_rx.borrow().clone()),
+            Role::Admin => None,
+        }
+    }
+
+    pub(super) async fn serve_http(self, io: Box<dyn Io>) {
+        let this = Arc::new(self);
+        let mut builder = auto::Builder::new(TokioExecutor::new());
+        builder
+            .http1()
+            .max_buf_size(MAX_HEAD_BYTES)
+            .title_case_headers(true)
+            .header_read_timeout(None);
+        builder
+            .http2()
+            .max_header_list_size(MAX_HEAD_BYTES as u32)
+            .max_concurrent_streams(128)
+            .max_send_buf_size(64 << 10);
+        let service = hyper::service::service_fn(|request| {
+            let mut busy = Busy { connection: this.clone(), active: false };
+            busy.set(true);
+            exchange::serve(busy, request).map(Ok::<_, Infallible>).boxed()
+        });
+        let mut serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(io), service));
+        let stalled = tokio::select! {
+            biased;
+            _ = &mut serving => return,
+            () = this.stalled() => true,
+            () = this.stop.cancelled().then(|()| sleep(LINGER)) => false,
+        };
+        serving.as_mut().graceful_shutdown();
+        // A request that arrived at the last moment still finishes.
+        if stalled && (timeout(LINGER, &mut serving).await.is_ok() || this.busy.load(Relaxed) == 0)
+        {
+            return;
+        }
+        tokio::select! {
+            _ = serving => {}
+            () = this.stalled() => {}
+        }
+    }
+
+    /// Returns when the client has completed no request head and read nothing for too long.
+    /// Sampling two counters is cheaper than a timer for each request.
+    async fn stalled(&self) {
+        const SAMPLES: u32 = 3;
+        sleep(self.shared.options.first_request_timeout).await;
+        let (mut seen, mut quiet) = (self.progress.load(Relaxed), 0);
+        while seen > 0 && quiet < SAMPLES {
+            sleep(self.shared.options.client_timeout / SAMPLES).await;
+            let progress = self.progress.load(Relaxed);
+            quiet = if progress == seen && self.busy.load(Relaxed) == 0 { quiet + 1 } else { 0 };
+            seen = progress;
+        }
+    }
+}
+
+impl Busy {
+    /// Records progress, and whether the request now waits for a backend.
+    pub(crate) fn set(&mut self, active: bool) {
+        self.connection.progress.fetch_add(1, Relaxed);
+        match (std::mem::replace(&mut self.active, active), active) {
+            (false, true) => _ = self.connection.busy.fetch_add(1, Relaxed),
+            (true, false) => _ = self.connection.busy.fetch_sub(1, Relaxed),
+            _ => {}
+        }
+    }
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        self.set(false);
+    }
+}

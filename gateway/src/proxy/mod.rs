@@ -1,0 +1,191 @@
+//! The data plane: serves a route table.
+//!
+//! `listen` accepts connections, `exchange` takes a request from route to
+//! response, `upstream` talks to backends, and `observe` reports on all of it.
+//!
+//! Each worker thread has a runtime and a connection pool of its own, so a
+//! request never crosses threads. Every request reads the newest table; a swap
+//! closes only the sockets that the new table lacks.
+
+mod admin;
+pub(crate) mod body;
+pub(crate) mod exchange;
+mod listen;
+mod observe;
+pub(crate) mod peers;
+pub(crate) mod upstream;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use admin::TOKEN_HEADER;
+pub use observe::explain::{Explanation, Question};
+pub use observe::metrics::{RouteStats, Stats};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
+
+use crate::policy;
+use crate::table::Table;
+
+/// Settings of the process.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Worker threads; by default one for every two CPUs, up to 16.
+    pub workers: usize,
+    /// Writes a JSON line for each request to standard output; off by default.
+    pub access_log: bool,
+    /// Client connections and UDP flows; 16,384 by default, fewer if file descriptors are short.
+    pub max_connections: usize,
+    /// For the TLS handshake, and for the head of the first request; 10 s by default.
+    pub first_request_timeout: Duration,
+    /// For a client that neither sends nor reads; 75 s by default.
+    pub client_timeout: Duration,
+    /// Lets host names and URLs lead to the loopback interface; off by default.
+    pub allow_loopback_names: bool,
+    /// Receives requests to scale Deployments.
+    pub scale_tx: Option<mpsc::Sender<Scale>>,
+}
+
+/// A request to scale a Deployment to or from zero.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scale {
+    /// The Deployment's namespace.
+    pub namespace: String,
+    /// The Deployment's name.
+    pub deployment: String,
+    /// Asks for at least one replica, or else for none.
+    pub awake: bool,
+}
+
+/// A running proxy. Dropping it closes all connections at once.
+pub struct Proxy {
+    shared: Arc<Shared>,
+    sockets: Mutex<listen::Sockets>,
+    _workers: DropGuard,
+}
+
+/// The state that outlives a table.
+pub(crate) struct Shared {
+    pub(crate) options: Options,
+    pub(crate) workers: Vec<Handle>,
+    pub(crate) peers: peers::Peers,
+    pub(crate) policies: policy::State,
+    table: Mutex<Table>,
+    admission: Arc<listen::Admission>,
+    metrics: observe::metrics::Metrics,
+    access_log: Option<observe::access_log::AccessLog>,
+    /// Client connections and tunnels, which a drain waits for.
+    tasks: TaskTracker,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            workers: std::thread::available_parallelism()
+                .map_or(1, |cpus| (cpus.get() / 2).clamp(1, 16)),
+            access_log: false,
+            max_connections: 16_384,
+            first_request_timeout: Duration::from_secs(10),
+            client_timeout: Duration::from_secs(75),
+            allow_loopback_names: false,
+            scale_tx: None,
+        }
+    }
+}
+
+impl Proxy {
+    /// Starts the worker threads, with an empty table.
+    pub fn start(options: Options) -> io::Result<Self> {
+        let stop = CancellationToken::new();
+        let guard = stop.clone().drop_guard();
+        let shared = Arc::new(Shared {
+            workers: (0..options.workers.max(1))
+                .map(|_| start_worker(&options, stop.clone()))
+                .collect::<io::Result<_>>()?,
+            peers: Default::default(),
+            policies: Default::default(),
+            table: Default::default(),
+            admission: listen::Admission::new(options.max_connections),
+            metrics: Default::default(),
+            access_log: options
+                .access_log
+                .then(observe::access_log::AccessLog::start)
+                .transpose()?,
+            tasks: TaskTracker::new(),
+            options,
+        });
+        Ok(Self { shared, sockets: Default::default(), _workers: guard })
+    }
+
+    /// Serves a table, and returns the address or error of each of its sockets.
+    /// The next call tries failed sockets again.
+    pub fn apply(&self, table: &Table) -> Vec<io::Result<SocketAddr>> {
+        let mut sockets = self.sockets.lock();
+        self.shared.policies.sleepers.apply(&self.shared, table);
+        let addresses = sockets.apply(&self.shared, table);
+        self.shared.metrics.prune_if_grown(table);
+        *self.shared.table.lock() = table.clone();
+        addresses
+    }
+
+    /// Serves metrics to everyone, and explanations and shared counters to holders of the token.
+    pub fn serve_admin(&self, bind: SocketAddr, token: String) -> io::Result<SocketAddr> {
+        self.shared.peers.set_token(&token)?;
+        listen::serve_admin(&self.shared, bind)
+    }
+
+    /// Sets the admin addresses of this gateway and of all that are ready.
+    pub fn set_peers(&self, own: SocketAddr, all: Vec<SocketAddr>) {
+        self.shared.peers.set(own, all);
+    }
+
+    /// Stops listening, and gives open requests up to `grace` to finish.
+    pub async fn drain(&self, grace: Duration) {
+        self.sockets.lock().apply(&self.shared, &Table::default());
+        self.shared.tasks.close();
+        if tokio::time::timeout(grace, self.shared.tasks.wait()).await.is_err() {
+            tracing::warn!(
+                connections = self.shared.tasks.len(),
+                "grace period over, closing connections"
+            );
+        }
+        if let Some(log) = &self.shared.access_log {
+            log.flush();
+        }
+    }
+}
+
+fn start_worker(options: &Options, stop: CancellationToken) -> io::Result<Handle> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(32)
+        .build()?;
+    let handle = runtime.handle().clone();
+    let allow_loopback = options.allow_loopback_names;
+    std::thread::Builder::new().name("gateway".into()).spawn(move || {
+        upstream::resolve::ALLOW_LOOPBACK.set(allow_loopback);
+        runtime.block_on(stop.cancelled());
+    })?;
+    Ok(handle)
+}
+
+/// A TCP or TLS stream. Boxing it keeps one copy of hyper in the binary.
+trait Io: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin {}
+impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> Io for T {}
+
+/// Limits the head of a request, and hyper's buffers for a client.
+const MAX_HEAD_BYTES: usize = 64 << 10;
+
+/// Sends small writes at once, and detects peers that vanish.
+fn tune(socket: &socket2::Socket) -> io::Result<()> {
+    let keepalive = socket2::TcpKeepalive::new()
+        .with_time(Duration::from_secs(60))
+        .with_interval(Duration::from_secs(10));
+    socket.set_tcp_keepalive(&keepalive)?;
+    socket.set_tcp_nodelay(true)
+}

@@ -1,0 +1,282 @@
+//! Requests to backends, with time-outs and retries.
+//!
+//! A request that was never sent is always tried on another endpoint. One that
+//! may have been sent is repeated only if its body is at hand, and its method is
+//! idempotent or its route asks for retries.
+
+pub(crate) mod balance;
+pub(crate) mod pool;
+pub(super) mod resolve;
+
+use std::pin::pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use http::request::Parts;
+use http::uri::Scheme;
+use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use http_body::Body as _;
+use pool::{Key, Sender};
+use tokio::time::{Instant, timeout_at};
+
+use super::body::{Body, Limits, Progress, earliest};
+use super::exchange::{Refusal, headers};
+use crate::message;
+use crate::table::{Address, Retry, Timeouts, Upstream};
+
+/// Retries after connection failures, besides those of the route.
+const FAILOVERS: u32 = 3;
+const RECONNECT_PERIOD: Duration = Duration::from_millis(100);
+const MAX_RETRIES: u32 = 10;
+/// A route with retries keeps request bodies up to this size.
+const MAX_REPLAY_BYTES: u64 = 64 << 10;
+
+/// One request to an upstream.
+pub(crate) struct Call<'a> {
+    pub(crate) upstream: &'a Upstream,
+    pub(crate) head: &'a Parts,
+    pub(crate) timeouts: &'a Timeouts,
+    pub(crate) retry: Option<&'a Retry>,
+    pub(crate) session: Option<u64>,
+    pub(crate) upload: Option<&'a Progress>,
+    /// Waits this long for an endpoint that accepts connections.
+    pub(crate) wait: Option<Duration>,
+}
+
+enum Failure {
+    Unsent(Body, String),
+    Broken(String),
+    Malformed(String),
+    TimedOut,
+}
+
+/// Sends a request of the gateway's own, and reads the whole response.
+pub(crate) async fn fetch(
+    upstream: &Upstream,
+    head: &Parts,
+    body: Bytes,
+    limit: Duration,
+) -> Result<Response<Bytes>, Refusal> {
+    let timeouts = &Timeouts { request: Some(limit), ..Timeouts::default() };
+    let call =
+        Call { upstream, head, timeouts, retry: None, session: None, upload: None, wait: None };
+    let (head, body) = call.send(Body::Full(body), &mut None).await?.into_parts();
+    Ok(Response::from_parts(head, body.read().await.map_err(Refusal::bad_gateway)?.0))
+}
+
+/// Builds the head of a GET to the host that names the upstream.
+pub(crate) fn get(upstream: &Upstream, target: &str) -> Result<Parts, Refusal> {
+    let request = Request::get(target).header(HOST, &upstream.name).body(());
+    Ok(request
+        .map_err(|err| Refusal::internal(format!("invalid request to {}: {err}", upstream.name)))?
+        .into_parts()
+        .0)
+}
+
+impl Call<'_> {
+    /// Sends the request. `endpoint` is the last one that was tried.
+    pub(crate) async fn send(
+        &self,
+        mut body: Body,
+        endpoint: &mut Option<balance::Chosen>,
+    ) -> Result<Response<Body>, Refusal> {
+        let deadline = earliest(None, self.timeouts.request);
+        let (mut failovers, mut retries) =
+            (FAILOVERS, self.retry.map_or(0, |retry| retry.attempts.min(MAX_RETRIES)));
+        if retries > 0 && body.size_hint().exact().is_some_and(|size| size <= MAX_REPLAY_BYTES) {
+            body = Body::Full(
+                until(deadline, Box::pin(body.read())).await.ok_or(Failure::TimedOut)??.0,
+            );
+        }
+        let replay = if let Body::Full(bytes) = &body { Some(bytes.clone()) } else { None };
+        let wait_until = self.wait.and_then(|wait| earliest(deadline, Some(wait)));
+        let waits = || wait_until.is_some_and(|end| Instant::now() < end);
+        loop {
+            if waits() {
+                until(wait_until, Box::pin(self.upstream.endpoints.ready())).await;
+            }
+            // The first failure of a session may be a stale connection, not its endpoint.
+            let failed =
+                endpoint.as_ref().filter(|_| self.session.is_none() || failovers + 1 < FAILOVERS);
+            let chosen = balance::endpoint(
+                &self.upstream.endpoints,
+                self.session,
+                failed.map(|e| &e.address),
+            );
+            let chosen = chosen.ok_or_else(|| {
+                Refusal::unavailable(format!("{} has no ready endpoint", self.upstream.name))
+            })?;
+            let outcome = self
+                .attempt(&endpoint.insert(chosen).address, body, failovers == FAILOVERS, deadline)
+                .await;
+            if let (Err(_), Some(err)) =
+                (&outcome, self.upload.and_then(|upload| upload.error.get()))
+            {
+                return Err((*err).into());
+            }
+            let retry = self.retry.filter(|retry| {
+                retries > 0
+                    && !outcome
+                        .as_ref()
+                        .is_ok_and(|response| !retry.codes.contains(&response.status().as_u16()))
+            });
+            let mut backoff = None;
+            (body, failovers) = match (outcome, &replay, retry) {
+                (Err(Failure::Unsent(body, _)), ..) if failovers > 0 => (body, failovers - 1),
+                (Err(Failure::Unsent(body, _)), ..) if waits() => {
+                    backoff = Some(RECONNECT_PERIOD);
+                    (body, FAILOVERS - 1)
+                }
+                (_, Some(bytes), Some(retry)) => {
+                    (retries, backoff) = (retries - 1, Some(retry.backoff));
+                    (Body::Full(bytes.clone()), failovers)
+                }
+                (Err(Failure::Broken(_)), Some(bytes), _)
+                    if failovers > 0
+                        && self.retry.is_none()
+                        && self.head.method.is_idempotent() =>
+                {
+                    (Body::Full(bytes.clone()), failovers - 1)
+                }
+                (outcome, ..) => return Ok(outcome?),
+            };
+            if let Some(backoff) = backoff {
+                until(deadline, tokio::time::sleep(backoff)).await;
+            }
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return Err(Failure::TimedOut.into());
+            }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        address: &Address,
+        body: Body,
+        reuse: bool,
+        deadline: Option<Instant>,
+    ) -> Result<Response<Body>, Failure> {
+        let (deadline, idle) =
+            (earliest(deadline, self.timeouts.backend_request), self.timeouts.idle);
+        let tls = self.upstream.tls.as_deref();
+        let http2 = self.upstream.http2 || message::is_grpc(&self.head.headers);
+        let http2 = http2 && !self.head.headers.contains_key(UPGRADE);
+        let key = Key {
+            address: address.clone(),
+            tls_fingerprint: tls.map(|tls| tls.fingerprint),
+            http2,
+        };
+        let mut sender = match reuse.then(|| Sender::pooled(&key)).flatten() {
+            Some(sender) => sender,
+            None => match until(deadline, Box::pin(Sender::open(&key, tls, self.timeouts.connect)))
+                .await
+            {
+                Some(Ok(sender)) => sender,
+                Some(Err(err)) => {
+                    return Err(Failure::Unsent(
+                        body,
+                        format!("cannot connect to {address}: {err}"),
+                    ));
+                }
+                None => return Err(Failure::TimedOut),
+            },
+        };
+        let mut response = {
+            let request =
+                self.request(body, http2).map_err(|err| Failure::Malformed(err.to_string()))?;
+            let mut sending = pin!(sender.send(request));
+            let uploaded = || self.upload.map(|upload| upload.bytes.load(Relaxed));
+            // Sampled in quarters: a backend is not idle while it takes the request's body.
+            let (samples, mut quiet) = (if self.upload.is_some() { 4 } else { 1 }, 0);
+            loop {
+                let before = uploaded();
+                if let Some(outcome) =
+                    until(earliest(deadline, idle.map(|idle| idle / samples)), &mut sending).await
+                {
+                    break outcome?;
+                }
+                quiet = if uploaded() == before { quiet + 1 } else { 0 };
+                if quiet == samples || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                    return Err(Failure::TimedOut);
+                }
+            }
+        };
+        let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        if upgraded && !self.head.headers.contains_key(UPGRADE) {
+            return Err(Failure::Malformed("the backend switched protocols unasked".into()));
+        }
+        if !upgraded {
+            headers::remove_hop_by_hop(response.headers_mut())
+                .map_err(|cause| Failure::Malformed(cause.into()))?;
+        }
+        let limits = Limits { idle, deadline, _stream: sender.release(key), ..Limits::default() };
+        Ok(response.map(|incoming| Body::limited(incoming, limits)))
+    }
+
+    fn request(&self, body: Body, http2: bool) -> Result<Request<Body>, http::Error> {
+        let (mut headers, mut uri) = (self.head.headers.clone(), self.head.uri.clone());
+        // Framing follows the body itself, whatever the client or a filter declared.
+        match body.size_hint().exact() {
+            Some(0) if self.head.method.is_safe() => _ = headers.remove(CONTENT_LENGTH),
+            Some(length) => _ = headers.insert(CONTENT_LENGTH, length.into()),
+            None if http2 => _ = headers.remove(CONTENT_LENGTH),
+            None => {
+                headers.remove(CONTENT_LENGTH);
+                headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+            }
+        }
+        if http2 {
+            let scheme = if self.upstream.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
+            let host = headers.remove(HOST);
+            let authority = host.as_ref().map_or(&[][..], HeaderValue::as_bytes);
+            uri = Uri::builder()
+                .scheme(scheme)
+                .authority(authority)
+                .path_and_query(message::target(&uri))
+                .build()?;
+        } else if headers.contains_key(TE) {
+            headers.append(CONNECTION, HeaderValue::from_static("te"));
+        }
+        let mut request = Request::new(body);
+        *request.method_mut() = self.head.method.clone();
+        *request.version_mut() = if http2 { Version::HTTP_2 } else { Version::HTTP_11 };
+        *request.uri_mut() = uri;
+        *request.headers_mut() = headers;
+        Ok(request)
+    }
+}
+
+async fn until<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
+    match deadline {
+        Some(deadline) => timeout_at(deadline, future).await.ok(),
+        None => Some(future.await),
+    }
+}
+
+impl From<hyper::client::conn::TrySendError<Request<Body>>> for Failure {
+    fn from(mut err: hyper::client::conn::TrySendError<Request<Body>>) -> Self {
+        let (unsent, err) = (err.take_message(), err.into_error());
+        let cause = std::error::Error::source(&err)
+            .map_or_else(|| err.to_string(), |source| format!("{err}: {source}"));
+        match unsent {
+            Some(request) => Self::Unsent(request.into_body(), cause),
+            None if err.is_parse() => Self::Malformed(cause),
+            None => Self::Broken(cause),
+        }
+    }
+}
+
+impl From<Failure> for Refusal {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Unsent(_, cause) | Failure::Broken(cause) | Failure::Malformed(cause) => {
+                Self::bad_gateway(cause)
+            }
+            Failure::TimedOut => {
+                Self::new(StatusCode::GATEWAY_TIMEOUT, "the backend did not answer in time")
+            }
+        }
+    }
+}

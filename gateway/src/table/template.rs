@@ -1,0 +1,152 @@
+//! Text with variables in nginx's notation: `$host`, `${http_x_tenant}`, `$1`.
+
+use http::HeaderName;
+
+/// A parsed template. `$$` is a dollar sign.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Template {
+    /// Each variable with the text before it.
+    parts: Vec<(String, Variable)>,
+    tail: String,
+}
+
+/// A property of a request.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Variable {
+    /// `$1` to `$9`: a group of the path's regular expression.
+    Capture(usize),
+    /// `$scheme`.
+    Scheme,
+    /// `$host`, without the port.
+    Host,
+    /// `$request_method`.
+    Method,
+    /// `$uri`: the path.
+    Path,
+    /// `$args`: the query.
+    Query,
+    /// `$is_args`: a question mark if there is a query.
+    QueryMark,
+    /// `$request_uri`: path and query.
+    Target,
+    /// `$escaped_request_uri`: path and query, percent-encoded.
+    EscapedTarget,
+    /// `$remote_addr`.
+    ClientAddress,
+    /// `$remote_user`: the authenticated user, key name or token subject.
+    User,
+    /// `$request_id`.
+    RequestId,
+    /// `$http_NAME`.
+    Header(HeaderName),
+    /// `$arg_NAME`.
+    Parameter(String),
+    /// `$cookie_NAME`.
+    Cookie(String),
+    /// `${claim.PATH}`: a claim of the verified token.
+    Claim(String),
+    /// `$body` or `${body.PATH}`, in body templates.
+    Body(String),
+}
+
+impl Template {
+    /// Parses a template. An unknown variable is an error.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let (mut template, mut rest) = (Self::default(), text);
+        while let Some((literal, after)) = rest.split_once('$') {
+            template.tail.push_str(literal);
+            let name;
+            (name, rest) = match after.as_bytes().first() {
+                Some(b'{') => after[1..]
+                    .split_once('}')
+                    .ok_or_else(|| format!("{text:?} lacks a closing brace"))?,
+                Some(b'$' | b'0'..=b'9') => after.split_at(1),
+                _ => after.split_at(
+                    after
+                        .find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+                        .unwrap_or(after.len()),
+                ),
+            };
+            if matches!(name, "" | "$") {
+                template.tail.push('$');
+                continue;
+            }
+            let variable =
+                variable(name).ok_or_else(|| format!("unknown variable ${name} in {text:?}"))?;
+            template.parts.push((std::mem::take(&mut template.tail), variable));
+        }
+        template.tail.push_str(rest);
+        Ok(template)
+    }
+
+    /// Renders the template. Values are never searched for further variables.
+    pub fn render(&self, value: &dyn Fn(&Variable) -> String) -> String {
+        let mut text = String::new();
+        for (literal, variable) in &self.parts {
+            text.push_str(literal);
+            text.push_str(&value(variable));
+        }
+        text + &self.tail
+    }
+
+    /// Iterates over the variables.
+    pub fn variables(&self) -> impl Iterator<Item = &Variable> {
+        self.parts.iter().map(|(_, variable)| variable)
+    }
+
+    /// Returns the variable if the template consists of nothing else.
+    pub fn only_variable(&self) -> Option<&Variable> {
+        match self.parts.as_slice() {
+            [(literal, variable)] if literal.is_empty() && self.tail.is_empty() => Some(variable),
+            _ => None,
+        }
+    }
+}
+
+fn variable(name: &str) -> Option<Variable> {
+    Some(match name {
+        "scheme" | "pass_access_scheme" => Variable::Scheme,
+        "host" | "server_name" => Variable::Host,
+        "best_http_host" => Variable::Header(http::header::HOST),
+        "request_method" => Variable::Method,
+        "uri" => Variable::Path,
+        "args" | "query_string" => Variable::Query,
+        "is_args" => Variable::QueryMark,
+        "request_uri" => Variable::Target,
+        "escaped_request_uri" => Variable::EscapedTarget,
+        "remote_addr" | "binary_remote_addr" => Variable::ClientAddress,
+        "remote_user" => Variable::User,
+        "request_id" | "req_id" => Variable::RequestId,
+        "body" => Variable::Body(String::new()),
+        _ => match name.split_once(['_', '.']) {
+            Some(("http", header)) => Variable::Header(header.replace('_', "-").parse().ok()?),
+            Some(("arg", name)) => Variable::Parameter(name.into()),
+            Some(("cookie", name)) => Variable::Cookie(name.into()),
+            Some(("claim", path)) => Variable::Claim(path.into()),
+            Some(("body", path)) => Variable::Body(path.into()),
+            _ => Variable::Capture(name.parse::<u8>().ok()?.into()),
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_are_found_in_text() {
+        let render = |text| {
+            Template::parse(text).ok().map(|template| template.render(&|v| format!("<{v:?}>")))
+        };
+        for (text, expected) in [
+            ("/$12", Some("/<Capture(1)>2")),
+            ("https://$host$request_uri", Some("https://<Host><Target>")),
+            ("${claim.a.b_c}s", Some("<Claim(\"a.b_c\")>s")),
+            ("$$host é$", Some("$host é$")),
+            ("$nonsense", None),
+            ("${host", None),
+        ] {
+            assert_eq!(render(text).as_deref(), expected, "{text}");
+        }
+    }
+}

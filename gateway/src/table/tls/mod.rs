@@ -1,0 +1,128 @@
+//! Certificates, and the TLS settings of listeners and backends.
+
+mod client;
+mod server;
+
+use std::sync::{Arc, LazyLock};
+
+pub use client::{AltName, ClientTls, Trust};
+use rustls::RootCertStore;
+use rustls::crypto::CryptoProvider;
+use rustls::sign::CertifiedKey;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+pub use server::{ClientValidation, ServerTls};
+use x509_parser::extensions::GeneralName;
+
+static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+    LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
+
+/// A certificate chain with its private key.
+#[derive(Clone, Debug)]
+pub struct Certificate {
+    key: Arc<CertifiedKey>,
+    names: Arc<[AltName]>,
+    /// The end of its validity, in Unix seconds.
+    pub not_after: i64,
+}
+
+impl Certificate {
+    /// Parses a chain and a key, and checks that they belong together.
+    pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, String> {
+        let chain = certificates(chain)?;
+        let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0])
+            .map_err(|err| format!("invalid certificate: {err}"))?;
+        let not_after = leaf.validity().not_after.timestamp();
+        let mut names = alt_names(&chain[0]);
+        if names.is_empty() {
+            let common_names =
+                leaf.subject().iter_common_name().filter_map(|name| name.as_str().ok());
+            names.extend(common_names.map(|name| AltName::Dns(name.to_ascii_lowercase())));
+        }
+        let key = PrivateKeyDer::from_pem_slice(key)
+            .map_err(|_| "the private key is not in PEM format")?;
+        let key = PROVIDER
+            .key_provider
+            .load_private_key(key)
+            .map_err(|err| format!("unusable private key: {err}"))?;
+        // Compared here, because rustls cannot parse the version 1 certificates of `openssl x509 -req`.
+        if key.public_key().is_some_and(|public| public.as_ref() != leaf.public_key().raw) {
+            return Err("the private key does not match the certificate".into());
+        }
+        Ok(Self { key: Arc::new(CertifiedKey::new(chain, key)), names: names.into(), not_after })
+    }
+
+    /// Generates a certificate for hosts that have none.
+    pub fn self_signed() -> Result<Self, String> {
+        let made = rcgen::generate_simple_self_signed(vec!["skiff-gateway.invalid".to_owned()])
+            .map_err(|err| format!("cannot generate a certificate: {err}"))?;
+        Self::from_pem(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes())
+    }
+
+    /// Tests whether the certificate is issued for a host.
+    pub fn covers(&self, host: &str) -> bool {
+        self.names.iter().any(|name| matches!(name, AltName::Dns(name) if covers(name, host)))
+    }
+}
+
+/// A wildcard in a certificate stands for one label.
+fn covers(name: &str, host: &str) -> bool {
+    name == host
+        || host.split_once('.').is_some_and(|(_, domain)| name.strip_prefix("*.") == Some(domain))
+}
+
+/// Parses at least one certificate.
+fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    parsed
+        .ok()
+        .filter(|list| !list.is_empty())
+        .ok_or_else(|| "no certificate in PEM format".to_owned())
+}
+
+fn roots(pem: &[u8]) -> Result<Arc<RootCertStore>, String> {
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates(pem)? {
+        roots.add(certificate).map_err(|err| format!("invalid CA certificate: {err}"))?;
+    }
+    Ok(Arc::new(roots))
+}
+
+fn alt_names(der: &[u8]) -> Vec<AltName> {
+    let Ok((_, certificate)) = x509_parser::parse_x509_certificate(der) else { return Vec::new() };
+    let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
+    let convert = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(AltName::Dns(name.to_ascii_lowercase())),
+        GeneralName::URI(uri) => Some(AltName::Uri(uri.to_owned())),
+        _ => None,
+    };
+    extension.value.general_names.iter().filter_map(convert).collect()
+}
+
+/// Implements the methods that check a peer's possession of its key, for either verifier trait.
+macro_rules! verify_signatures {
+    () => {
+        verify_signatures!(verify_tls12_signature);
+        verify_signatures!(verify_tls13_signature);
+
+        fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
+            PROVIDER.signature_verification_algorithms.supported_schemes()
+        }
+    };
+    ($method:ident) => {
+        fn $method(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signature: &rustls::DigitallySignedStruct,
+        ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
+            rustls::crypto::$method(
+                message,
+                certificate,
+                signature,
+                &PROVIDER.signature_verification_algorithms,
+            )
+        }
+    };
+}
+use verify_signatures;

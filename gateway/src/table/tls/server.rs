@@ -1,0 +1,104 @@
+//! TLS settings of a listener: certificates by SNI, and validation of clients.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+use rustls::{DistinguishedName, ServerConfig};
+use rustls_pki_types::{CertificateDer, UnixTime};
+
+use super::{Certificate, PROVIDER, roots, verify_signatures};
+use crate::table::host_patterns;
+
+/// TLS termination.
+pub struct ServerTls {
+    /// Offers HTTP/2 and HTTP/1.
+    pub http: Arc<ServerConfig>,
+    /// Negotiates no application protocol.
+    pub stream: Arc<ServerConfig>,
+    /// The validation that clients pass.
+    pub validation: Option<ClientValidation>,
+}
+
+/// Validation of client certificates.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ClientValidation {
+    /// The trusted authorities.
+    pub ca_pem: Vec<u8>,
+    /// Also admits clients with an invalid certificate or none.
+    pub optional: bool,
+}
+
+impl ServerTls {
+    /// Takes certificates by host: a name, `*.` and a domain, or empty for every host.
+    pub fn new(
+        certificates: Vec<(String, Certificate)>,
+        validation: Option<ClientValidation>,
+    ) -> Result<Arc<Self>, String> {
+        let mut by_host = ByHost::default();
+        for (host, certificate) in certificates {
+            by_host.0.entry(host.trim_start_matches('*').to_owned()).or_default().push(certificate);
+        }
+        let verifier = match &validation {
+            None => WebPkiClientVerifier::no_client_auth(),
+            Some(ClientValidation { ca_pem, optional: true }) => {
+                Arc::new(AnyClient(roots(ca_pem)?.subjects()))
+            }
+            Some(ClientValidation { ca_pem, optional: false }) => {
+                let builder =
+                    WebPkiClientVerifier::builder_with_provider(roots(ca_pem)?, PROVIDER.clone());
+                builder.build().map_err(|err| err.to_string())?
+            }
+        };
+        let stream = ServerConfig::builder_with_provider(PROVIDER.clone())
+            .with_safe_default_protocol_versions()
+            .map_err(|err| err.to_string())?
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(Arc::new(by_host));
+        let mut http = stream.clone();
+        http.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+        Ok(Arc::new(Self { http: Arc::new(http), stream: Arc::new(stream), validation }))
+    }
+}
+
+#[derive(Debug, Default)]
+struct ByHost(HashMap<String, Vec<Certificate>>);
+
+impl ResolvesServerCert for ByHost {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let (host, now) =
+            (hello.server_name().unwrap_or_default(), jiff::Timestamp::now().as_second());
+        let candidates = host_patterns(host).find_map(|pattern| self.0.get(pattern))?;
+        let usable = candidates
+            .iter()
+            .filter(|c| c.key.key.choose_scheme(hello.signature_schemes()).is_some());
+        usable.min_by_key(|c| (!c.covers(host), c.not_after < now)).map(|c| c.key.clone())
+    }
+}
+
+/// Asks for a certificate of these authorities, and accepts any answer.
+#[derive(Debug)]
+struct AnyClient(Vec<DistinguishedName>);
+
+impl ClientCertVerifier for AnyClient {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.0
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    verify_signatures!();
+}

@@ -1,0 +1,130 @@
+//! Passwords, API keys, tokens and external services.
+
+use base64::prelude::*;
+use ring::hmac;
+
+use crate::harness::*;
+
+#[tokio::test]
+async fn passwords_and_keys_name_the_user() {
+    let basic = |pair| format!("/\nauthorization: Basic {}", BASE64_STANDARD.encode(pair));
+    let passwords =
+        [(basic("ann:secret"), 200), (basic("ann:wrong"), 401), (basic("bob:secret"), 401)];
+    let keys = [
+        ("/\nx-api-key: secret".into(), 200),
+        ("/?key=secret".into(), 200),
+        ("/?key=".into(), 401),
+    ];
+    let data: [(_, &[u8]); 3] =
+        [("auth", b"ann:{PLAIN}secret"), ("ann", b"secret\n"), ("empty", b"")];
+    for (method, cases) in [("basicAuth", passwords), ("apiKey", keys)] {
+        let spec = json!({method: {"secretRef": {"name": "data"}, "queryParameter": "key"}, "request": {"headers": {"x-user": "$remote_user"}}});
+        let gateway =
+            Gateway::new([with_policy(route("/", &[echo().await]), &spec.to_string(), &data)]);
+        assert_eq!(gateway.ask("GET /").await.status, 401);
+        for (request, status) in cases {
+            let answer = gateway.ask(&format!("GET {request}\nx-user: root\nx_user: root")).await;
+            let user = if status == 200 { "ann" } else { "" };
+            assert_eq!(
+                (answer.status, answer.header("got-x-user"), answer.header("got-x_user")),
+                (status, user, ""),
+                "{request}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_missing_secret_closes_the_route() {
+    let route = with_policy(route("/", &[echo().await]), "apiKey: {secretRef: {name: gone}}", &[]);
+    assert!(route.policies[0].invalid.as_ref().unwrap().starts_with("apiKey: Secret \"gone\""));
+    assert_eq!(Gateway::new([route]).ask("GET /").await.status, 500);
+}
+
+#[tokio::test]
+async fn claims_decide_access() {
+    let spec = "jwt: {secretRef: {name: data}, issuer: us, audiences: [shop], require: [
+        {claim: realm.roles, values: [staff]}, {claim: scope, values: [write], methods: [POST]}]}";
+    let gateway =
+        Gateway::new([with_policy(route("/", &[echo().await]), spec, &[("hmac", &[7; 32])])]);
+    for (method, claim, value, status) in [
+        ("GET", "exp", json!(1e11), 200),
+        ("GET", "exp", json!(1), 401),
+        ("GET", "exp", json!("never"), 401),
+        ("GET", "nbf", json!(1e11), 401),
+        ("GET", "iss", json!("them"), 401),
+        ("GET", "aud", json!("bank"), 401),
+        ("GET", "realm", json!({"roles": "not staff"}), 403),
+        ("POST", "scope", json!("read"), 403),
+        ("POST", "scope", json!("read write"), 200),
+    ] {
+        let token = sign(
+            "HS256",
+            &[7; 32],
+            &json!({"iss": "us", "aud": ["shop"], "realm": {"roles": ["staff"]}, claim: value}),
+        );
+        assert_eq!(
+            gateway.ask(&format!("{method} /\nauthorization: Bearer {token}")).await.status,
+            status,
+            "{claim} {value}"
+        );
+    }
+}
+
+/// PyJWT made the tokens and keys.
+#[tokio::test]
+async fn public_keys_come_from_a_secret_or_a_url() {
+    let (gateway, echo) = (Gateway::new([]), echo().await);
+    for case in serde_json::from_str::<Vec<Value>>(include_str!("data/tokens.json")).unwrap() {
+        let (pem, token) =
+            (case["pem"].as_str().unwrap().as_bytes(), case["token"].as_str().unwrap());
+        let issuer =
+            scripted(&format!("HTTP/1.0 200 OK\r\n\r\n{}", json!({"keys": [case["jwk"]]})), false)
+                .await;
+        for spec in
+            ["jwt: {secretRef: {name: data}}", &format!("jwt: {{jwksURL: 'http://{issuer}/keys'}}")]
+        {
+            gateway.swap(http([with_policy(route("/", &[echo]), spec, &[("key.pem", pem)])]));
+            let altered = token.replace(token.split('.').nth(1).unwrap(), "e30");
+            for (token, status) in [
+                (token, 200),
+                (&altered, 401),
+                (&sign("HS256", pem, &json!({})), 401),
+                (&sign("none", pem, &json!({})), 401),
+            ] {
+                assert_eq!(
+                    gateway.ask(&format!("GET /\nauthorization: Bearer {token}")).await.status,
+                    status,
+                    "{spec} {token}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_external_service_decides() {
+    for (reply, status, header, expected) in [
+        ("200 OK\r\nUser: ann", 200, "got-user", "ann"),
+        ("200 OK", 200, "got-user", ""),
+        ("401 No", 302, "location", "https://shop.test/login?rd=http%3A%2F%2Fshop.test%2Fcart"),
+        ("403 No", 403, "got", ""),
+        ("nonsense", 500, "got", ""),
+    ] {
+        let url = format!("http://{}", scripted(&format!("HTTP/1.0 {reply}\r\n\r\n"), false).await);
+        let spec = json!({"externalAuth": {"url": url, "signinURL": "https://$host/login", "responseHeaders": ["user"]}});
+        let answer =
+            Gateway::new([with_policy(route("/", &[echo().await]), &spec.to_string(), &[])])
+                .ask("GET /cart\nuser: root")
+                .await;
+        assert_eq!((answer.status, answer.header(header)), (status, expected), "{reply}");
+    }
+}
+
+fn sign(algorithm: &str, secret: &[u8], claims: &Value) -> String {
+    let signed = [&json!({"alg": algorithm}), claims]
+        .map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()))
+        .join(".");
+    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), signed.as_bytes());
+    format!("{signed}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature))
+}

@@ -1,0 +1,270 @@
+//! A gateway, backends and clients for the tests.
+
+pub(crate) use std::net::SocketAddr;
+pub(crate) use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+pub(crate) use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, Request, Response};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+pub(crate) use serde_json::{Value, json};
+pub(crate) use skiff_gateway::proxy::{Options, Proxy};
+pub(crate) use skiff_gateway::table::*;
+use tokio::io::{AsyncRead, AsyncWrite};
+pub(crate) use tokio::io::{AsyncReadExt, AsyncWriteExt};
+pub(crate) use tokio::net::{TcpListener, TcpStream};
+
+pub(crate) const ANY_PORT: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
+pub(crate) const BRIEF: Duration = Duration::from_millis(200);
+
+pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+pub(crate) struct Gateway {
+    pub(crate) proxy: Proxy,
+    pub(crate) address: SocketAddr,
+}
+
+impl Gateway {
+    pub(crate) fn new(routes: impl Into<Vec<Route>>) -> Self {
+        Self::with(options(), http(routes))
+    }
+
+    pub(crate) fn with(options: Options, protocol: Protocol) -> Self {
+        let mut gateway = Self { proxy: Proxy::start(options).unwrap(), address: ANY_PORT };
+        gateway.address = gateway.swap(protocol);
+        gateway
+    }
+
+    pub(crate) fn swap(&self, protocol: Protocol) -> SocketAddr {
+        let socket = Socket {
+            name: String::new(),
+            bind: ANY_PORT,
+            port: Arc::new(Port { number: 80, protocol }),
+        };
+        self.proxy.apply(&Table { sockets: vec![socket] }).remove(0).unwrap()
+    }
+
+    pub(crate) async fn ask(&self, request: &str) -> Answer {
+        ask(self.address, request).await
+    }
+
+    /// Sends bytes, and reads until the gateway closes the connection.
+    pub(crate) async fn raw(&self, bytes: &str) -> String {
+        let (mut stream, mut answer) = (connect(self.address).await, Vec::new());
+        // An early refusal may reset the connection.
+        let _ = stream.write_all(bytes.as_bytes()).await;
+        let _ = soon(stream.read_to_end(&mut answer)).await;
+        String::from_utf8_lossy(&answer).into()
+    }
+}
+
+pub(crate) fn options() -> Options {
+    Options { workers: 2, allow_loopback_names: true, ..Options::default() }
+}
+
+pub(crate) fn http(routes: impl Into<Vec<Route>>) -> Protocol {
+    Protocol::Http(vec![listener("", routes.into())])
+}
+
+pub(crate) fn listener(hostname: &str, routes: Vec<Route>) -> Listener {
+    let routes: Vec<_> = routes.into_iter().map(Arc::new).collect();
+    let serves = Serves::Http(Arc::new(Routes::new(routes.iter().map(|route| ("", route)))));
+    Listener {
+        name: "web".into(),
+        hostname: hostname.into(),
+        tls: None,
+        serves,
+        policies: Vec::new(),
+    }
+}
+
+pub(crate) fn upstream(addresses: &[SocketAddr]) -> Upstream {
+    let list = addresses
+        .iter()
+        .map(|address| Endpoint { address: Address::Ip(*address), pod: "shop-0".into() });
+    Upstream {
+        name: "default/shop:80".into(),
+        endpoints: Endpoints::new(list.collect()),
+        ..Upstream::default()
+    }
+}
+
+pub(crate) fn backend(upstream: Upstream) -> Backend {
+    Backend { weight: 1, upstream: Ok(upstream), filters: Vec::new() }
+}
+
+pub(crate) fn route(prefix: &str, addresses: &[SocketAddr]) -> Route {
+    Route {
+        source: Source { kind: "HTTPRoute", namespace: "default".into(), name: "shop".into() },
+        matches: vec![Match { path: PathMatch::Prefix(prefix.into()), ..Match::default() }],
+        backends: vec![backend(upstream(addresses))],
+        ..Route::default()
+    }
+}
+
+/// Adds a TrafficPolicy. `data` is the content of the Secret or ConfigMap `data`.
+pub(crate) fn with_policy(route: Route, spec: &str, data: &[(&str, &[u8])]) -> Route {
+    let read = |_: &str, name: &str| {
+        (name == "data")
+            .then(|| data.iter().map(|&(key, value)| (key.into(), value.into())).collect())
+    };
+    let policy = skiff_gateway::policy::translate(
+        "default",
+        "policy",
+        &serde_yaml::from_str(spec).unwrap(),
+        &read,
+    );
+    Route { policies: vec![Arc::new(policy)], ..route }
+}
+
+pub(crate) struct Answer {
+    pub(crate) status: u16,
+    /// With the trailers.
+    headers: HeaderMap,
+    pub(crate) body: String,
+}
+
+impl Answer {
+    pub(crate) fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", |value| value.to_str().unwrap())
+    }
+
+    pub(crate) fn json(&self) -> Value {
+        serde_json::from_str(&self.body).expect(&self.body)
+    }
+}
+
+pub(crate) async fn connect(address: SocketAddr) -> Box<dyn Io> {
+    Box::new(TcpStream::connect(address).await.unwrap())
+}
+
+pub(crate) async fn ask(address: SocketAddr, request: &str) -> Answer {
+    ask_over(connect(address).await, request).await.unwrap()
+}
+
+/// Sends `METHOD TARGET`, header lines, and a body after an empty line. A whole URL selects HTTP/2.
+pub(crate) async fn ask_over(io: Box<dyn Io>, text: &str) -> hyper::Result<Answer> {
+    let (head, body) = text.split_once("\n\n").unwrap_or((text, ""));
+    let (method, target) = head.lines().next().unwrap().split_once(' ').unwrap();
+    let headers = head.lines().skip(1).map(|line| line.split_once(": ").unwrap());
+    let request = headers
+        .fold(Request::builder().method(method).uri(target), |request, (name, value)| {
+            request.header(name, value)
+        });
+    let (io, body) = (TokioIo::new(io), Full::<Bytes>::from(body.to_owned()));
+    let response = if target.starts_with("http") {
+        let (mut sender, connection) =
+            hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await?;
+        tokio::spawn(connection);
+        soon(sender.send_request(request.body(body).unwrap())).await?
+    } else {
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
+        tokio::spawn(connection);
+        soon(sender.send_request(request.header("host", "shop.test").body(body).unwrap())).await?
+    };
+    let (mut head, body) = response.into_parts();
+    let body = soon(body.collect()).await?;
+    head.headers.extend(body.trailers().cloned().unwrap_or_default());
+    Ok(Answer {
+        status: head.status.as_u16(),
+        headers: head.headers,
+        body: String::from_utf8_lossy(&body.to_bytes()).into(),
+    })
+}
+
+pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(60), future).await.unwrap()
+}
+
+pub(crate) async fn server<F: Future<Output: Send> + Send + 'static>(
+    serve: impl Fn(TcpStream) -> F + Send + 'static,
+) -> SocketAddr {
+    let listener = TcpListener::bind(ANY_PORT).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(serve(stream));
+        }
+    });
+    address
+}
+
+/// A backend that sends fixed bytes after a request's head, and then closes or echoes.
+pub(crate) async fn scripted(reply: &str, stays: bool) -> SocketAddr {
+    let reply = reply.to_owned();
+    let serve = move |mut stream: TcpStream, reply: String| async move {
+        read_until(&mut stream, "\r\n\r\n").await;
+        stream.write_all(reply.as_bytes()).await?;
+        let (mut from, mut to) = stream.split();
+        if stays { tokio::io::copy(&mut from, &mut to).await } else { Ok(0) }
+    };
+    server(move |stream| serve(stream, reply.clone())).await
+}
+
+pub(crate) async fn read_until(stream: &mut dyn Io, end: &str) -> String {
+    let mut text = String::new();
+    while !text.ends_with(end) {
+        text.push(soon(stream.read_u8()).await.expect(&text).into());
+    }
+    text
+}
+
+/// A backend that returns the body, and describes the request in `got-*` headers.
+///
+/// `reply-*` headers come back without the prefix. `statuses` lists the status for the
+/// backend's first request, its second, and so on; the last one repeats.
+pub(crate) async fn echo() -> SocketAddr {
+    let count = Arc::new(AtomicUsize::new(0));
+    server(move |stream| {
+        let (count, ends) =
+            (count.clone(), [stream.local_addr().unwrap(), stream.peer_addr().unwrap()]);
+        let service = hyper::service::service_fn(move |request| {
+            describe(request, count.fetch_add(1, Ordering::Relaxed) + 1, ends)
+        });
+        async move {
+            hyper_util::server::conn::auto::Builder::new(TokioExecutor::new())
+                .serve_connection(TokioIo::new(stream), service)
+                .await
+        }
+    })
+    .await
+}
+
+type EchoBody = http_body_util::combinators::BoxBody<Bytes, std::convert::Infallible>;
+
+async fn describe(
+    request: Request<Incoming>,
+    count: usize,
+    ends: [SocketAddr; 2],
+) -> hyper::Result<Response<EchoBody>> {
+    let (head, body) = request.into_parts();
+    let header =
+        |name, default| head.headers.get(name).map_or(default, |value| value.to_str().unwrap());
+    let mut response = Response::builder()
+        .status(header("statuses", "200").split(' ').take(count).last().unwrap())
+        .header("count", count)
+        .header("backend", ends[0].to_string())
+        .header("peer", ends[1].to_string())
+        .header("got", format!("{} {}", head.method, head.uri));
+    for (name, value) in &head.headers {
+        response = response.header(
+            name.as_str().strip_prefix("reply-").map_or(format!("got-{name}"), str::to_owned),
+            value,
+        );
+    }
+    let mut body = Full::new(body.collect().await?.to_bytes()).boxed();
+    if header("content-type", "") == "application/grpc" {
+        let trailers = HeaderMap::from_iter([(
+            HeaderName::from_static("grpc-status"),
+            header("code", "0").parse().unwrap(),
+        )]);
+        body = body.with_trailers(std::future::ready(Some(Ok(trailers)))).boxed();
+        response = response.header("content-type", "application/grpc");
+    }
+    Ok(response.body(body).unwrap())
+}

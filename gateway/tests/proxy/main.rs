@@ -1,0 +1,10 @@
+//! The proxy between real clients and backends on the loopback interface.
+
+#![allow(clippy::unwrap_used)]
+
+mod authentication;
+mod bad_input;
+mod harness;
+mod policies;
+mod protocols;
+mod routing;

@@ -1,0 +1,179 @@
+//! Forwarding, filters, balancing, table swaps and the admin port.
+
+use crate::harness::*;
+
+#[tokio::test]
+async fn backends_learn_the_real_client_over_a_pooled_connection() {
+    let gateway =
+        Gateway::with(Options { workers: 1, ..options() }, http([route("/cart", &[echo().await])]));
+    let forged = "x-forwarded-for: a\nx_forwarded_for: b\nconnection: x-real-ip, hop, host\nhop: 1";
+    let first = gateway.ask(&format!("GET /cart//a/../b?q=%2e\n{forged}")).await;
+    let got = [
+        "got",
+        "got-host",
+        "got-x-forwarded-for",
+        "got-x-real-ip",
+        "got-x_forwarded_for",
+        "got-hop",
+    ];
+    assert_eq!(
+        got.map(|name| first.header(name)),
+        ["GET /cart/b?q=%2e", "shop.test", "127.0.0.1", "127.0.0.1", "", ""]
+    );
+    assert_eq!(first.header("x-request-id").len(), 32);
+    assert_eq!(first.header("x-request-id"), first.header("got-x-request-id"));
+    let large = "x".repeat(5 << 20);
+    let second = gateway.ask(&format!("POST /cart\n\n{large}")).await;
+    assert!(second.body == large);
+    assert_eq!(second.header("peer"), first.header("peer"));
+    for target in ["/cart", "http://shop.test/cart"] {
+        assert_eq!(
+            gateway.ask(&format!("HEAD {target}\n\nfour")).await.header("content-length"),
+            "4"
+        );
+    }
+    assert_eq!(gateway.ask("GET /carts").await.status, 404);
+}
+
+#[tokio::test]
+async fn filters_edit_requests_and_responses() {
+    let (gateway, echo) = (Gateway::new([]), echo().await);
+    let edits =
+        HeaderEdits { set: vec![("a".parse().unwrap(), 1.into())], ..HeaderEdits::default() };
+    let path = Some(PathRewrite::Prefix("/new".into()));
+    let redirect = Redirect {
+        status: http::StatusCode::FOUND,
+        scheme: None,
+        hostname: None,
+        port: Some(81),
+        path,
+    };
+    let cors = |origin: &str| {
+        Filter::Cors(Box::new(Cors { origins: vec![origin.into()], ..Cors::default() }))
+    };
+    for (filter, header, expected) in [
+        (Filter::RequestHeaders(edits.clone()), "got-a", "1"),
+        (Filter::ResponseHeaders(edits), "a", "1"),
+        (Filter::RewriteHost("inner".parse().unwrap()), "got-host", "inner"),
+        (Filter::RewritePath(PathRewrite::Prefix("/".into())), "got", "GET /x?q"),
+        (
+            Filter::RewritePath(PathRewrite::Template(Template::parse("/?a=$http_a").unwrap())),
+            "got",
+            "GET /?a=%26b&q",
+        ),
+        (Filter::Redirect(redirect), "location", "http://shop.test:81/new/x?q"),
+        (Filter::RequireHttps, "location", "https://shop.test/old/x?q"),
+        (cors("https://*.test"), "access-control-allow-origin", "https://app.test"),
+        (cors("https://*.app.test"), "access-control-allow-origin", ""),
+    ] {
+        gateway.swap(http([Route { filters: vec![filter], ..route("/old", &[echo]) }]));
+        assert_eq!(
+            gateway.ask("GET /old/x?q\na: &b\norigin: https://app.test").await.header(header),
+            expected
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_silent_mirror_gets_the_body_and_delays_nothing() {
+    let shadow = TcpListener::bind(ANY_PORT).await.unwrap();
+    let filters = vec![Filter::Mirror(upstream(&[shadow.local_addr().unwrap()]), 1.0)];
+    let gateway = Gateway::new([Route { filters, ..route("/", &[echo().await]) }]);
+    for target in ["/buy", "http://shop.test/buy"] {
+        assert_eq!(gateway.ask(&format!("POST {target}\n\norder")).await.body, "order");
+        assert!(
+            read_until(&mut soon(shadow.accept()).await.unwrap().0, "order")
+                .await
+                .starts_with("POST /buy ")
+        );
+    }
+}
+
+#[tokio::test]
+async fn sessions_and_canary_rules_select_the_endpoint() {
+    let (mut route, canary) = (route("/", &[echo().await, echo().await]), echo().await);
+    route.backends.push(Backend { weight: 0, ..backend(upstream(&[canary])) });
+    route
+        .overrides
+        .push((Condition::Cookie("canary".into(), ValueMatch::Exact("always".into())), 1));
+    route.affinity =
+        Some(Box::new(Affinity::Cookie { name: "route".into(), attributes: "Path=/".into() }));
+    let gateway = Gateway::new([route]);
+    let first = gateway.ask("GET /").await;
+    assert_ne!(gateway.ask("GET /").await.header("backend"), first.header("backend"));
+    for _ in 0..4 {
+        let next = gateway.ask(&format!("GET /\ncookie: {}", first.header("set-cookie"))).await;
+        assert_eq!(
+            (next.header("backend"), next.header("set-cookie")),
+            (first.header("backend"), "")
+        );
+    }
+    assert_eq!(
+        gateway.ask("GET /\ncookie: a=b; canary=always").await.header("backend"),
+        canary.to_string()
+    );
+}
+
+#[tokio::test]
+async fn only_harmless_requests_are_repeated() {
+    let refusing = tokio::net::TcpSocket::new_v4().unwrap();
+    refusing.bind(ANY_PORT).unwrap();
+    let (closing, echo) = (scripted("", false).await, echo().await);
+    for (first, request, status) in [
+        (refusing.local_addr().unwrap(), "POST /\n\norder", 200),
+        (closing, "GET /", 200),
+        (closing, "POST /", 502),
+    ] {
+        assert_eq!(
+            Gateway::new([route("/", &[first, echo])]).ask(request).await.status,
+            status,
+            "{request}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_open_request_survives_a_swap_and_a_drain() {
+    let gateway = Gateway::new([route("/", &[echo().await])]);
+    let mut client = connect(gateway.address).await;
+    client
+        .write_all(
+            b"PUT / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n",
+        )
+        .await
+        .unwrap();
+    read_until(&mut client, "100 Continue").await;
+    assert_eq!(gateway.swap(http([])), gateway.address);
+    assert_eq!(gateway.ask("GET /").await.status, 404);
+    let finish = async {
+        client.write_all(b"late").await.unwrap();
+        read_until(&mut client, "late").await
+    };
+    let ((), response) =
+        soon(futures::future::join(gateway.proxy.drain(Duration::from_secs(600)), finish)).await;
+    assert!(response.contains("200 OK") && response.contains("Connection: close"), "{response}");
+}
+
+#[tokio::test]
+async fn the_admin_port_counts_and_explains() {
+    let echo = echo().await;
+    let gateway = Gateway::new([route("/cart", &[echo])]);
+    let admin = gateway.proxy.serve_admin(ANY_PORT, "token".into()).unwrap();
+    gateway.raw("GET /cart HTTP/1.0\r\nstatuses: 500\r\n\r\n").await;
+    let series =
+        r#"requests_total{kind="HTTPRoute",namespace="default",route="shop",code="5xx"} 1"#;
+    assert!(ask(admin, "GET /metrics").await.body.contains(series));
+
+    let question = json!({"method": "GET", "url": "http://shop.test/cart", "headers": []});
+    let explain = async |token| {
+        ask(admin, &format!("POST /explain\nx-skiff-gateway-token: {token}\n\n{question}")).await
+    };
+    assert_eq!(explain("wrong").await.status, 403);
+    assert_eq!(
+        explain("token").await.json()[0]["steps"][4],
+        json!(["Endpoint", format!("{echo}, pod shop-0")])
+    );
+    gateway.swap(http([]));
+    assert_eq!(explain("token").await.json()[0]["outcome"], "404 Not Found: no route matches");
+    assert_eq!(ask(admin, "GET /routes").await.body, "[]");
+}
