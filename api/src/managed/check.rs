@@ -69,8 +69,8 @@ fn value(config: &Value, shape: Shape, list: ListType, path: &str, problems: &mu
         (Shape::List(_), other) => problem(format!("expected list, got {}", shown(other))),
         (Shape::Bool, Value::Bool(_)) => {}
         (Shape::Bool, other) => problem(format!("expected boolean, got {}", shown(other))),
-        (Shape::Int32 | Shape::Int64, Value::Number(_)) => {}
-        (Shape::Int32 | Shape::Int64, other) => {
+        (Shape::Int32 | Shape::Int64 | Shape::Number, Value::Number(_)) => {}
+        (Shape::Int32 | Shape::Int64 | Shape::Number, other) => {
             problem(format!("expected numeric (int or float), got {}", shown(other)));
         }
         (Shape::Quantity | Shape::IntOrString, Value::Number(_)) => {}
