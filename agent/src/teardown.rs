@@ -18,7 +18,7 @@ pub struct Removed {
     pub containers: usize,
     /// Pod directories.
     pub pod_dirs: usize,
-    /// Sandbox images that no container uses.
+    /// Sandbox and gateway images that no container uses.
     pub images: usize,
 }
 

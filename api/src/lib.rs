@@ -7,6 +7,7 @@ pub mod catalogue;
 pub mod custom;
 pub mod expressions;
 pub mod field;
+pub mod gateway;
 pub mod indexes;
 pub mod jsonpath;
 mod kinds;

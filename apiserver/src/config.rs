@@ -49,6 +49,9 @@ pub struct Config {
     /// The audit log; `-` is the standard output. Required with a policy, and only
     /// then.
     pub audit_log_path: Option<PathBuf>,
+    /// Returns further cluster-scoped objects that the cluster starts with, as batches of
+    /// JSON texts. A definition comes a batch before its objects. Default none.
+    pub bundled: fn() -> Vec<Vec<String>>,
 }
 
 /// An invalid configuration.
@@ -85,6 +88,7 @@ impl Config {
             write_timeout: Duration::from_secs(60),
             audit_policy_file: None,
             audit_log_path: None,
+            bundled: Vec::new,
         }
     }
 

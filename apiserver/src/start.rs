@@ -253,12 +253,31 @@ impl ApiServer {
                 Err(error) => return Err(error),
             }
         }
+        self.install_bundled().await;
         // Until then, users with the roles `admin`, `edit` and `view` may be refused.
         role_aggregation::settled(self.service.0.authorizer.policy_cache(), AGGREGATION_TIMEOUT)
             .await;
         self.service.0.health.set_bootstrapped();
         self.tasks.spawn(self.keep_masters());
         Ok(())
+    }
+
+    /// Installs the bundled objects. The cluster works without them, so a failure is logged.
+    async fn install_bundled(&self) {
+        let Registry { store, kinds, .. } = &*self.service.0.registry;
+        for batch in (self.service.0.config.bundled)() {
+            while let Err(error) = bootstrap::bundled::ensure(store, kinds, &batch).await {
+                tracing::warn!(error = error.message, "cannot install the bundled definitions");
+                let mut leadership = store.leadership();
+                // Only a change of the leader is worth another attempt.
+                if !matches!(u16::from(error.code), 503 | 504)
+                    || leadership.has_changed().is_err()
+                    || leadership.wait_for(|now| now.leader.is_some()).await.is_err()
+                {
+                    return;
+                }
+            }
+        }
     }
 
     /// Restores the Service `default/kubernetes` and its endpoints whenever they are

@@ -48,6 +48,21 @@ impl<K: Resource<DynamicType = ()>> Api<K> {
 }
 
 impl<K> Api<K> {
+    /// The objects of a resource without a type of its own, in one namespace, or in all
+    /// if `namespace` is empty.
+    pub fn of_resource(
+        client: Client,
+        group: &str,
+        version: &str,
+        plural: &str,
+        namespace: &str,
+    ) -> Self {
+        let kind = kube::core::GroupVersionKind::gvk(group, version, "");
+        let resource = ApiResource::from_gvk_with_plural(&kind, plural);
+        let namespace = (!namespace.is_empty()).then(|| namespace.to_owned());
+        Self { client, resource, namespace, of: PhantomData }
+    }
+
     /// Converts to `kube`'s API for untyped objects.
     pub fn into_untyped(self) -> kube::Api<DynamicObject> {
         self.of_kube()

@@ -39,7 +39,7 @@ pub use quorum::on_lost_quorum;
 pub use remote::{Credentials, RemoteError, connect};
 pub use tunnel::tunnel;
 pub use unchecked::{any_certificate, any_verifier};
-pub use watch::{watch, watch_with};
+pub use watch::{watch, watch_optional, watch_with};
 
 #[cfg(test)]
 mod tests;

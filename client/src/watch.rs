@@ -5,12 +5,15 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use kube::runtime::WatchStreamExt;
 use kube::runtime::utils::Backoff;
-use kube::runtime::watcher::{Config, DefaultBackoff, Event, Result, watcher};
+use kube::runtime::watcher::{Config, DefaultBackoff, Error, Event, Result, watcher};
 use serde::de::DeserializeOwned;
 use tracing::error;
 
 use crate::Api;
 use crate::object::Object;
+
+/// Time between attempts to watch a kind that is not served.
+const MISSING_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
 
 type Untyped = kube::Api<Object>;
 
@@ -38,6 +41,31 @@ where
     events(api.of_kube(), config, Box::new(backoff))
         .try_filter_map(|event| ready(Ok(typed(event))))
         .boxed()
+}
+
+/// [`watch_with`] for a custom kind: while its definition is missing, it has no objects.
+pub fn watch_optional<K>(
+    api: Api<K>,
+    config: Config,
+    backoff: impl Backoff + 'static,
+) -> BoxStream<'static, Result<Event<K>>>
+where
+    K: DeserializeOwned + Send + 'static,
+{
+    let events = watch_with(api, config, backoff).flat_map(|event| match event {
+        Err(
+            Error::InitialListFailed(kube::Error::Api(status))
+            | Error::WatchStartFailed(kube::Error::Api(status))
+            | Error::WatchFailed(kube::Error::Api(status)),
+        ) if status.code == 404 => {
+            // Every new list resets the backoff, so the pause is made here.
+            let pause = futures::stream::once(tokio::time::sleep(MISSING_PAUSE));
+            let empty = futures::stream::iter([Ok(Event::Init), Ok(Event::InitDone)]);
+            empty.chain(pause.filter_map(|()| ready(None))).boxed()
+        }
+        event => futures::stream::iter([event]).boxed(),
+    });
+    events.boxed()
 }
 
 /// Runs a watch over untyped objects. Not generic, so it is compiled once.

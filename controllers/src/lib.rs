@@ -43,6 +43,8 @@ mod autoscaler;
 
 mod endpoints;
 
+mod gateway;
+
 mod namespace;
 
 mod gc;

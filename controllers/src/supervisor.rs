@@ -19,6 +19,7 @@ use crate::disruption::Disruptions;
 use crate::endpoints::{LegacyEndpoints, Mirror, Slices};
 use crate::events;
 use crate::expiry::Expiry;
+use crate::gateway::Gateways;
 use crate::gc::Collector;
 use crate::job::Jobs;
 use crate::namespace::{NamespaceDefaults, Namespaces};
@@ -115,6 +116,12 @@ fn controllers(context: &Context, cancel: &CancellationToken) -> Vec<Start> {
     ];
     controllers.push(Box::new(|tasks| {
         tasks.spawn(clock);
+    }));
+    let gateways = Gateways::new(context);
+    let watches = Arc::clone(&gateways.0).watch(cancel.clone());
+    controllers.push(start(gateways, cancel));
+    controllers.push(Box::new(|tasks| {
+        tasks.spawn(watches);
     }));
     // The garbage collector starts in its own way: it first watches the other kinds.
     let (collector, cancel) = (Arc::new(Collector::new(context, deleted)), cancel.clone());

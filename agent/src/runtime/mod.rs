@@ -17,6 +17,7 @@ pub mod image_name;
 pub mod labels;
 mod line_times;
 mod processes;
+pub mod program_image;
 mod repeated_lines;
 pub mod sandbox_image;
 mod spec;

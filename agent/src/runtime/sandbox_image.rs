@@ -24,12 +24,21 @@ pub fn name() -> String {
     format!("{REPOSITORY}{}", &hex(&Sha256::digest(PAUSE))[..12])
 }
 
-/// Removes unused sandbox images of this and earlier versions. Returns their number.
-/// Another installation that needs one loads it again.
+/// Removes unused sandbox and gateway images of this and earlier versions. Returns their
+/// number. Another installation that needs one loads it again.
 pub async fn remove_unused(runtime: &dyn Runtime) -> Result<usize> {
+    let repositories = [REPOSITORY, super::program_image::REPOSITORY];
+    remove_unused_of(runtime, |name| repositories.iter().any(|own| name.starts_with(own))).await
+}
+
+/// Removes the unused images whose names are `selected`.
+pub(super) async fn remove_unused_of(
+    runtime: &dyn Runtime,
+    selected: impl Fn(&str) -> bool,
+) -> Result<usize> {
     let mut removed = 0;
     for name in runtime.images().await?.into_iter().flat_map(|image| image.tags) {
-        if !name.starts_with(REPOSITORY) {
+        if !selected(&name) {
             continue;
         }
         match runtime.remove_image(&name).await {
@@ -80,7 +89,7 @@ pub fn image_tar(name: &str, program: &[u8]) -> std::io::Result<Bytes> {
     Ok(Bytes::from(image.into_inner()?))
 }
 
-fn append(
+pub(super) fn append(
     tar: &mut tar::Builder<Vec<u8>>,
     path: &str,
     mode: u32,
@@ -103,7 +112,7 @@ pub fn architecture() -> &'static str {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
+pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

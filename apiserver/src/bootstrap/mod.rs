@@ -6,6 +6,7 @@
 //! desired one, so a restart writes nothing unless the server's address has changed.
 
 mod api_services;
+pub(crate) mod bundled;
 pub(crate) mod kubernetes_service;
 
 use std::net::SocketAddr;

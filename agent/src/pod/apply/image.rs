@@ -12,7 +12,7 @@ use super::Failed;
 use crate::events::Severity;
 use crate::images::access::{Access, PullSecret};
 use crate::images::{self, ImageError, Policy};
-use crate::runtime::{Image, Progress};
+use crate::runtime::{Image, Progress, program_image};
 
 /// Interval of progress events during a long pull.
 const TELL_PERIOD: Duration = Duration::from_secs(30);
@@ -32,6 +32,11 @@ pub(in crate::pod) async fn find_image(
     policy: Policy,
 ) -> Result<Image, Failed> {
     let report = Report { ctx, pod, container, asked };
+    if asked == skiff_api::gateway::IMAGE {
+        let made = program_image::ensure(ctx.runtime.as_ref()).await;
+        return made
+            .map_err(|error| report.failed(&ImageError::Pull { message: error.to_string() }));
+    }
     let Some(name) = images::normalized(asked) else {
         return Err(report.failed(&ImageError::InvalidName(asked.to_owned())));
     };

@@ -15,7 +15,6 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "Ingress",
     plural: "ingresses",
     singular: "ingress",
-    inert: true,
     warn: Some(warnings::ingress),
     short_names: &["ing"],
     subresources: &[status("Ingress", "networking.k8s.io", "v1")],

@@ -14,7 +14,6 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "IngressClass",
     plural: "ingressclasses",
     singular: "ingressclass",
-    inert: true,
     namespaced: false,
     behaviour: &Typed::<IngressClass> {
         default: Some(default),

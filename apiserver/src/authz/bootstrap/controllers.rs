@@ -79,7 +79,7 @@ fn controller_manager() -> Vec<Rule> {
              persistentvolumes pods secrets serviceaccounts services",
         ),
         rule("create", "core", "pods/eviction serviceaccounts/token"),
-        rule("create", "apps", "controllerrevisions replicasets"),
+        rule("create", "apps", "controllerrevisions daemonsets replicasets"),
         rule("create", "batch", "jobs"),
         rule("create", "discovery.k8s.io", "endpointslices"),
         rule("create", "coordination.k8s.io", "leases"),

@@ -8,6 +8,7 @@
 
 mod controllers;
 mod ensure;
+mod gateway;
 mod nodes;
 mod spec;
 mod user_roles;
@@ -76,6 +77,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
             ],
         ),
     ];
+    roles.push(gateway::cluster_role());
     roles.extend(nodes::roles());
     roles.extend(user_roles::roles());
     roles.extend(controllers::roles());
@@ -95,6 +97,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         bind("system:volume-scheduler", &[User("system:kube-scheduler")]),
         bind("system:kube-controller-manager", &[User("system:kube-controller-manager")]),
     ];
+    bindings.push(gateway::binding());
     bindings.extend(controllers::bindings());
     (roles, bindings)
 }

@@ -86,6 +86,13 @@ fn edit() -> Vec<Rule> {
         ),
         rule(WRITE, "policy", "poddisruptionbudgets"),
         rule(WRITE, "networking.k8s.io", "ingresses networkpolicies"),
+        // Not Gateways and ListenerSets: they take ports of the nodes.
+        rule(
+            WRITE,
+            "gateway.networking.k8s.io",
+            "backendtlspolicies grpcroutes httproutes referencegrants tcproutes tlsroutes udproutes",
+        ),
+        rule(WRITE, "gateway.skiff.dev", "*"),
         rule(
             "create delete deletecollection get list patch update watch",
             "coordination.k8s.io",
@@ -127,5 +134,6 @@ fn view() -> Vec<Rule> {
         ),
         rule(read, "policy", "poddisruptionbudgets poddisruptionbudgets/status"),
         rule(read, "networking.k8s.io", "ingresses ingresses/status networkpolicies"),
+        rule(read, "gateway.networking.k8s.io gateway.skiff.dev", "*"),
     ]
 }

@@ -1,0 +1,70 @@
+//! Names and rules that the gateway shares with its controller and the agent.
+
+/// Name of the gateway's DaemonSet and ServiceAccount.
+pub const NAME: &str = "skiff-gateway";
+/// Namespace of the gateway's pods.
+pub const NAMESPACE: &str = "kube-system";
+/// Label of the gateway's pods, with [`NAME`] as its value.
+pub const POD_LABEL: &str = "app.kubernetes.io/name";
+/// The image that each agent makes from its own program.
+pub const IMAGE: &str = "skiff/gateway:built-in";
+/// Port of the pods for metrics, explanations and shared rate limits.
+pub const ADMIN_PORT: u16 = 10254;
+/// Controller name in IngressClasses and GatewayClasses.
+pub const CONTROLLER: &str = "skiff.dev/gateway";
+/// Name of the built-in IngressClass and GatewayClass.
+pub const CLASS: &str = "skiff";
+/// API group of the Gateway API.
+pub const GROUP: &str = "gateway.networking.k8s.io";
+/// Annotation with the class of an Ingress; older than `ingressClassName`, and preferred.
+pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+/// Annotation of the default IngressClass.
+pub const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
+
+/// The fields of an IngressClass that select a controller.
+#[derive(Debug, Clone, Copy)]
+pub struct IngressClass<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// `spec.controller`.
+    pub controller: &'a str,
+    /// Whether it is marked as the default.
+    pub is_default: bool,
+}
+
+/// Whether Skiff serves an Ingress of `class`. It stands in for the class `nginx` and for
+/// the default class as long as no other controller claims them.
+pub fn serves_ingress(class: Option<&str>, classes: &[IngressClass<'_>]) -> bool {
+    let is_ours = |class: &IngressClass<'_>| class.controller == CONTROLLER;
+    match class {
+        Some(name) => classes
+            .iter()
+            .find(|class| class.name == name)
+            .map_or(name == CLASS || name == "nginx", is_ours),
+        None => {
+            let mut defaults = classes.iter().filter(|class| class.is_default).peekable();
+            defaults.peek().is_none() || defaults.any(is_ours)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_controllers_keep_their_ingresses() {
+        let nginx = IngressClass { name: "nginx", controller: "other", is_default: true };
+        let public = IngressClass { name: "public", controller: CONTROLLER, is_default: false };
+        for (class, classes, expected) in [
+            (None, vec![], true),
+            (None, vec![nginx, public], false),
+            (Some("nginx"), vec![], true),
+            (Some("nginx"), vec![nginx], false),
+            (Some("public"), vec![nginx, public], true),
+            (Some("traefik"), vec![public], false),
+        ] {
+            assert_eq!(serves_ingress(class, &classes), expected, "{class:?} {classes:?}");
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! Role of the gateway's pods.
+
+use skiff_api::gateway::{GROUP, NAME};
+
+use super::spec::{BindingSpec, RoleSpec, Subject, bind, events, role, rule};
+
+const ROLE: &str = "skiff:gateway";
+
+pub(super) fn cluster_role() -> RoleSpec {
+    let (read, write) = ("get list watch", "create delete get list patch watch");
+    let groups = format!("{GROUP} gateway.skiff.dev");
+    let rules = vec![
+        events(),
+        rule(read, "core", "configmaps namespaces pods secrets"),
+        rule(read, "networking.k8s.io", "ingressclasses ingresses"),
+        rule("patch", "networking.k8s.io", "ingresses/status"),
+        rule(read, &groups, "*"),
+        rule("patch", &groups, "*/status"),
+        // Each Gateway has a Service that leads to the pods.
+        rule(write, "core", "services"),
+        rule(write, "discovery.k8s.io", "endpointslices"),
+        // Deployments that sleep until a request comes.
+        rule("get patch", "apps", "deployments/scale"),
+    ];
+    role(ROLE, rules)
+}
+
+pub(super) fn binding() -> BindingSpec {
+    bind(ROLE, &[Subject::Account(NAME)])
+}

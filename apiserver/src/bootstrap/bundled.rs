@@ -1,0 +1,140 @@
+//! Installs the definitions and classes that come with the program.
+//!
+//! They go straight into the store. Validating their schemas and rules would take longer
+//! than the rest of a start, and an admission webhook that is down could refuse them. The
+//! tests of their crate validate them instead.
+//!
+//! Skiff manages no field but its annotation, so a server-side apply of another release
+//! meets no conflict. An upgrade replaces only objects whose spec nobody has changed.
+
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use jiff::Timestamp;
+use ring::digest::{SHA256, digest};
+use serde_json::{Value, json};
+use skiff_api::meta;
+use skiff_api::untyped::Place as _;
+use skiff_store::{Compare, Key, Store, StoreError, Txn, Write};
+
+use crate::definitions::{Kinds, is_definition};
+use crate::error::ApiError;
+use crate::object_keys;
+use crate::registry::object;
+
+/// Annotation `GENERATION/HASH` of the object as it was installed.
+const INSTALLED: &str = "skiff.dev/bundled";
+
+/// Installs cluster-scoped objects, given as JSON, in one transaction.
+pub(crate) async fn ensure(store: &Store, kinds: &Kinds, texts: &[String]) -> Result<(), ApiError> {
+    let snapshot = store.snapshot();
+    kinds.refresh(&snapshot);
+    let now = object::timestamp(Timestamp::now());
+    let mut txn = Txn::default();
+    for text in texts {
+        let mut desired = object::decode(text.as_bytes())?;
+        let kind =
+            meta::gvk(&desired).and_then(|of| kinds.find_kind(of.group, of.version, of.kind));
+        // The user's own definition may lack this version.
+        let Some(kind) = kind else { continue };
+        let key: Key =
+            Arc::from(object_keys::object(kind.group, kind.plural, "", meta::name(&desired)));
+        let entry = snapshot.get(&key);
+        let observed = entry.as_ref().map(|entry| object::decode_entry(entry)).transpose()?;
+        let hash = BASE64_URL_SAFE_NO_PAD.encode(&digest(&SHA256, text.as_bytes()).as_ref()[..9]);
+        if observed.as_ref().is_some_and(|observed| !is_outdated(observed, &hash)) {
+            continue;
+        }
+        set_metadata(&mut desired, observed.as_ref(), &hash, &now);
+        if is_definition(kind) {
+            kind.behaviour.default(&mut desired);
+            keep_stored_versions(&mut desired, observed.as_ref());
+            kinds.accept(&mut desired, &now);
+        }
+        txn.compares.push(match entry {
+            Some(entry) => Compare::Unchanged(key.clone(), entry.modified),
+            None => Compare::Absent(key.clone()),
+        });
+        txn.writes.push(Write::Put(key, object::draft(kind, &desired)?));
+    }
+    if txn.writes.is_empty() {
+        return Ok(());
+    }
+    match store.commit(txn).await {
+        // After a conflict, another master has installed them.
+        Ok(_) | Err(StoreError::Conflict { .. }) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Whether another release of Skiff installed the object, and its spec is unchanged since.
+fn is_outdated(observed: &Value, hash: &str) -> bool {
+    let installed = meta::annotation(observed, INSTALLED).and_then(|text| text.split_once('/'));
+    !meta::is_deleting(observed)
+        && installed
+            .is_some_and(|(at, known)| at.parse() == Ok(generation(observed)) && known != hash)
+}
+
+fn generation(object: &Value) -> i64 {
+    object["metadata"]["generation"].as_i64().unwrap_or_default()
+}
+
+fn set_metadata(desired: &mut Value, observed: Option<&Value>, hash: &str, now: &str) {
+    let mut metadata = match observed {
+        Some(observed) => observed["metadata"].clone(),
+        None => json!({
+            "name": meta::name(desired),
+            "uid": uuid::Uuid::new_v4().to_string(),
+            "creationTimestamp": now,
+            "labels": {"kubernetes.io/bootstrapping": "skiff"},
+            // Without any manager, the first apply would attribute all fields to one.
+            "managedFields": [{
+                "manager": "skiff", "operation": "Update", "time": now,
+                "apiVersion": desired["apiVersion"], "fieldsType": "FieldsV1",
+                "fieldsV1": {"f:metadata": {"f:annotations": {format!("f:{INSTALLED}"): {}}}},
+            }],
+        }),
+    };
+    for field in ["labels", "annotations"] {
+        for (key, value) in desired["metadata"][field].as_object().into_iter().flatten() {
+            metadata.put(&[field, key], value.clone());
+        }
+    }
+    let generation = observed.map_or(0, generation) + 1;
+    metadata.put(&["generation"], json!(generation));
+    metadata.put(&["annotations", INSTALLED], json!(format!("{generation}/{hash}")));
+    desired.put(&["metadata"], metadata);
+}
+
+/// Objects may still be stored in the versions of the replaced definition.
+fn keep_stored_versions(desired: &mut Value, observed: Option<&Value>) {
+    let Some(Value::Array(versions)) = desired.pointer_mut("/status/storedVersions") else {
+        return;
+    };
+    let earlier = observed.and_then(|observed| observed["status"]["storedVersions"].as_array());
+    for version in earlier.into_iter().flatten() {
+        if !versions.contains(version) {
+            versions.push(version.clone());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unchanged_objects_of_another_release_are_replaced() {
+        let mut first = json!({"metadata": {"name": "a"}});
+        let mut second = first.clone();
+        assert!(!is_outdated(&first, "new"), "the user's own");
+        set_metadata(&mut first, None, "old", "now");
+        assert!(!is_outdated(&first, "old"));
+        assert!(is_outdated(&first, "new"));
+        set_metadata(&mut second, Some(&first), "new", "later");
+        assert_eq!(meta::uid(&second), meta::uid(&first));
+        assert!(is_outdated(&second, "newer"));
+        second["metadata"]["generation"] = json!(3);
+        assert!(!is_outdated(&second, "newer"), "changed by the user");
+    }
+}

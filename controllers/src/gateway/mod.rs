@@ -1,0 +1,194 @@
+//! Gateway controller: runs the gateway's pods while an Ingress or Gateway asks for them.
+//!
+//! Reads Ingresses, Gateways, their classes and Nodes. Writes the gateway's DaemonSet,
+//! ServiceAccount and Secret, and the status of GatewayClasses, which users await before
+//! any pod runs. The pods write every other status.
+
+mod class;
+mod pods;
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use kube::ResourceExt as _;
+use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams};
+use kube::runtime::watcher;
+use serde_json::{Value, json};
+use skiff_api::gateway::{
+    CLASS_ANNOTATION, CONTROLLER, DEFAULT_CLASS_ANNOTATION, GROUP, IngressClass, NAME, NAMESPACE,
+    serves_ingress,
+};
+use skiff_client::{Api, watch_optional};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::cache::{Cache, Reconnect, Shape};
+use crate::context::Context;
+use crate::error::{Doing, Error, ignore_not_found, is_already_exists};
+use crate::meta::Key;
+use crate::queue::Queue;
+use crate::runner::{Controller, Next};
+
+/// Time that the pods stay after their last use: they remove their addresses from
+/// statuses, and an object that is deleted and created again finds them running.
+const LINGER: Duration = Duration::from_secs(5);
+
+const NETWORKING: &str = "networking.k8s.io";
+
+/// The controller. Its kinds may be missing, so it has caches of its own, for which no
+/// other controller waits.
+pub(crate) struct Gateways {
+    context: Context,
+    ingresses: Cache<DynamicObject>,
+    ingress_classes: Cache<DynamicObject>,
+    gateways: Cache<DynamicObject>,
+    gateway_classes: Cache<DynamicObject>,
+    unused_since: Mutex<Option<Instant>>,
+}
+
+impl Gateways {
+    /// The controller and its queue, which has one key.
+    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<&'static str>) {
+        let queue = Queue::new();
+        let cache = |strip| {
+            let cache = Cache::<DynamicObject>::new(Shape { strip, ..Shape::default() });
+            queue.watches(&cache, |_, _| Some(NAME));
+            cache
+        };
+        queue.watches(&context.caches.daemon_sets, |old, new| {
+            new.or(old).filter(|set| set.metadata.name.as_deref() == Some(NAME)).map(|_| NAME)
+        });
+        queue.watches(&context.caches.nodes, |old, new| {
+            (old.and_then(|node| pods::version(node)) != new.and_then(|node| pods::version(node)))
+                .then_some(NAME)
+        });
+        let controller = Self {
+            context: context.clone(),
+            ingresses: cache(keep_class),
+            ingress_classes: cache(|_| {}),
+            gateways: cache(keep_class),
+            gateway_classes: cache(|_| {}),
+            unused_since: Mutex::default(),
+        };
+        (Arc::new(controller), queue)
+    }
+
+    /// Feeds the caches until cancelled.
+    pub(crate) async fn watch(self: Arc<Self>, cancel: CancellationToken) -> anyhow::Result<()> {
+        let feeds = self.caches().map(|(group, plural, cache)| {
+            let api = Api::of_resource(self.context.client.clone(), group, "v1", plural, "");
+            let events = watch_optional(api, watcher::Config::default(), Reconnect::default());
+            cache.clone().feed(plural, events, cancel.clone())
+        });
+        futures::future::join_all(feeds).await;
+        Ok(())
+    }
+
+    fn caches(&self) -> [(&'static str, &'static str, &Cache<DynamicObject>); 4] {
+        [
+            (NETWORKING, "ingresses", &self.ingresses),
+            (NETWORKING, "ingressclasses", &self.ingress_classes),
+            (GROUP, "gateways", &self.gateways),
+            (GROUP, "gatewayclasses", &self.gateway_classes),
+        ]
+    }
+
+    fn api(&self, group: &str, plural: &str, namespace: &str) -> Api<Value> {
+        Api::of_resource(self.context.client.clone(), group, "v1", plural, namespace)
+    }
+
+    fn has_ingress(&self) -> bool {
+        let objects = self.ingress_classes.all();
+        let classes =
+            Vec::from_iter(
+                objects.iter().map(|class| IngressClass {
+                    name: class.metadata.name.as_deref().unwrap_or_default(),
+                    controller: class.data["spec"]["controller"].as_str().unwrap_or_default(),
+                    is_default: class
+                        .annotations()
+                        .get(DEFAULT_CLASS_ANNOTATION)
+                        .is_some_and(|is| is == "true"),
+                }),
+            );
+        self.ingresses.all().iter().any(|ingress| serves_ingress(ingress.data.as_str(), &classes))
+    }
+
+    async fn apply_pods(&self, versions: &str) -> Result<(), Error> {
+        let secret = pods::secret(&uuid::Uuid::new_v4().to_string());
+        for (plural, object) in [("serviceaccounts", pods::account()), ("secrets", secret)] {
+            match self.api("", plural, NAMESPACE).create(&PostParams::default(), &object).await {
+                Err(err) if is_already_exists(&err) => {}
+                created => _ = created.doing(|| format!("create {plural} {NAMESPACE}/{NAME}"))?,
+            }
+        }
+        // Apply keeps what users have added, such as tolerations.
+        let (params, set) = (PatchParams::apply(NAME).force(), pods::daemon_set(versions));
+        let applied = self
+            .api("apps", "daemonsets", NAMESPACE)
+            .patch(NAME, &params, &Patch::Apply(&set))
+            .await;
+        applied.map(drop).doing(|| format!("apply daemon set {NAMESPACE}/{NAME}"))
+    }
+
+    async fn ensure_pods(&self, is_used: bool) -> Result<Next, Error> {
+        let unused_for = {
+            let mut since = self.unused_since.lock().unwrap_or_else(PoisonError::into_inner);
+            *since = (!is_used).then(|| since.unwrap_or_else(Instant::now));
+            since.map(|since| since.elapsed())
+        };
+        let observed = self.context.caches.daemon_sets.get(&Key::new(NAMESPACE, NAME));
+        let sets = self.api("apps", "daemonsets", NAMESPACE);
+        match unused_for {
+            None => {
+                let versions = pods::versions(&self.context.caches.nodes.all());
+                if observed.is_none_or(|set| pods::versions_of(&set) != Some(&versions)) {
+                    self.apply_pods(&versions).await?;
+                }
+            }
+            Some(_) if observed.is_none() => {}
+            Some(time) if time < LINGER => return Ok(Some(LINGER.saturating_sub(time)).into()),
+            Some(_) => {
+                let deleted = sets.delete(NAME, &DeleteParams::background()).await;
+                ignore_not_found(deleted)
+                    .doing(|| format!("delete daemon set {NAMESPACE}/{NAME}"))?;
+            }
+        }
+        Ok(Next::OnChange)
+    }
+}
+
+impl Controller for Gateways {
+    type Key = &'static str;
+    const NAME: &'static str = "gateway";
+
+    async fn pass(&self, _: &&'static str) -> Result<Next, Error> {
+        for (_, _, cache) in self.caches() {
+            cache.synced().await;
+        }
+        let mut classes = self.gateway_classes.all();
+        classes.retain(|class| class.data["spec"]["controllerName"] == CONTROLLER);
+        let has_gateway = self.gateways.all().iter().any(|gateway| {
+            classes.iter().any(|class| class.metadata.name.as_deref() == gateway.data.as_str())
+        });
+        let next = self.ensure_pods(has_gateway || self.has_ingress()).await?;
+        for class in classes {
+            let Some(status) = class::plan_status(&class, jiff::Timestamp::now()) else { continue };
+            let (name, patch) = (class.name_any(), json!({"status": status}));
+            let api = self.api(GROUP, "gatewayclasses", "");
+            let written =
+                api.patch_status(&name, &PatchParams::default(), &Patch::Merge(&patch)).await;
+            written.doing(|| format!("write the status of gateway class {name}"))?;
+        }
+        Ok(next)
+    }
+}
+
+/// Replaces the content of an Ingress or Gateway by the name of its class.
+fn keep_class(object: &mut DynamicObject) {
+    let annotated =
+        object.metadata.annotations.take().and_then(|mut all| all.remove(CLASS_ANNOTATION));
+    let field = |name: &str| object.data["spec"][name].as_str();
+    object.data =
+        json!(field("gatewayClassName").or(annotated.as_deref()).or(field("ingressClassName")));
+    object.metadata.labels = None;
+}

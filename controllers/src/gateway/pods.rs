@@ -1,0 +1,90 @@
+//! The gateway's DaemonSet, ServiceAccount and Secret.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::Node;
+use serde_json::{Value, json};
+use skiff_api::gateway::{ADMIN_PORT, IMAGE, NAME, POD_LABEL};
+
+/// Annotation of the pod template with the releases in the cluster. A pod runs the program
+/// of its node's agent, so the pods are replaced when the last node has been upgraded.
+const VERSIONS: &str = "skiff.dev/versions";
+
+/// The release of a node's agent.
+pub(super) fn version(node: &Node) -> Option<&str> {
+    Some(&node.status.as_ref()?.node_info.as_ref()?.kubelet_version)
+}
+
+/// The distinct releases of the nodes.
+pub(super) fn versions(nodes: &[Arc<Node>]) -> String {
+    let versions = nodes.iter().filter_map(|node| version(node));
+    let versions: BTreeSet<&str> = versions.filter(|version| version.contains("skiff")).collect();
+    Vec::from_iter(versions).join(",")
+}
+
+/// The releases for which the DaemonSet was written.
+pub(super) fn versions_of(set: &DaemonSet) -> Option<&String> {
+    set.spec.as_ref()?.template.metadata.as_ref()?.annotations.as_ref()?.get(VERSIONS)
+}
+
+/// The ServiceAccount, to which the API server binds the role `skiff:gateway`.
+pub(super) fn account() -> Value {
+    json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": NAME}})
+}
+
+/// The Secret with the token for the pods' admin port.
+pub(super) fn secret(token: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": NAME}, "stringData": {"token": token}})
+}
+
+/// The DaemonSet. In the host's network a pod sees its clients' addresses, and cannot bind
+/// a port that another program has; a `hostPort` would take it away from that program.
+pub(super) fn daemon_set(versions: &str) -> Value {
+    let field = |name, path| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
+    let container = json!({
+        "name": "gateway",
+        "image": IMAGE,
+        "imagePullPolicy": "Never",
+        "args": ["gateway"],
+        "env": [
+            field("SKIFF_POD_NAME", "metadata.name"),
+            field("SKIFF_GATEWAY_ADDRESS", "status.hostIP"),
+            {"name": "SKIFF_GATEWAY_TOKEN", "valueFrom": {"secretKeyRef": {"name": NAME, "key": "token"}}},
+        ],
+        "ports": [{"name": "admin", "containerPort": ADMIN_PORT}],
+        "resources": {"requests": {"cpu": "100m", "memory": "32Mi"}},
+        "securityContext": {
+            "allowPrivilegeEscalation": false,
+            "readOnlyRootFilesystem": true,
+            "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]},
+        },
+    });
+    let nodes = json!({"nodeSelectorTerms": [{"matchExpressions": [
+        {"key": "skiff.dev/hollow", "operator": "DoesNotExist"},
+        {"key": "skiff.dev/gateway", "operator": "NotIn", "values": ["false"]},
+    ]}]});
+    json!({
+        "apiVersion": "apps/v1",
+        "kind": "DaemonSet",
+        "metadata": {"name": NAME, "labels": {POD_LABEL: NAME}},
+        "spec": {
+            "selector": {"matchLabels": {POD_LABEL: NAME}},
+            "minReadySeconds": 3,
+            "template": {
+                "metadata": {"labels": {POD_LABEL: NAME}, "annotations": {VERSIONS: versions}},
+                "spec": {
+                    "serviceAccountName": NAME,
+                    "priorityClassName": "system-cluster-critical",
+                    "hostNetwork": true,
+                    "dnsPolicy": "ClusterFirstWithHostNet",
+                    // The variables of Services named skiff-… would be read as flags.
+                    "enableServiceLinks": false,
+                    "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": nodes}},
+                    "containers": [container],
+                },
+            },
+        },
+    })
+}
