@@ -55,6 +55,8 @@ fn every_directory_has_a_test() {
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         // `webhooks.rs` and `statefulsets.rs` apply the last two.
         .filter(|name| !matches!(name.as_str(), "images" | "systemd" | "extension" | "statefulset"))
+        // The tests of the gateway apply these.
+        .filter(|name| !matches!(name.as_str(), "ingress" | "gateway-api" | "strategies"))
         .collect();
     assert_eq!(directories, TESTED.iter().map(|name| (*name).to_owned()).collect());
 }

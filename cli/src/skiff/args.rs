@@ -71,6 +71,8 @@ pub enum Command {
     Install(InstallArgs),
     /// Remove installed services with everything they made, and the program
     Uninstall(UninstallArgs),
+    /// Serve Ingresses and Gateways; the cluster runs this in pods by itself
+    Gateway(super::gateway::GatewayArgs),
     /// Print completions for a shell
     Completion {
         /// The shell

@@ -38,6 +38,7 @@ mod backup;
 mod certificates;
 mod check;
 mod down;
+pub mod gateway;
 mod hollow;
 mod install;
 mod lab;
@@ -100,6 +101,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Agent(args) => {
             wait_for(&args.common.log.clone(), agent::run(args)).and_then(follow)
         }
+        Command::Gateway(args) => wait_for(&args.log.clone(), gateway::run(args)),
         Command::Down(args) => wait_for("warn", down::run(args)),
         Command::Token(args) => wait_for("warn", token::run(args)),
         Command::Member(args) => wait_for("warn", member::run(args)),

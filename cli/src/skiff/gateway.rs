@@ -1,0 +1,54 @@
+//! `skiff gateway`: the program of the gateway's pods.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+
+use anyhow::Context;
+use clap::Args;
+use skiff_gateway::control::{self, Config};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Flags of `skiff gateway`.
+#[derive(Debug, Args)]
+pub struct GatewayArgs {
+    /// Address of this node
+    #[arg(long, value_name = "IP", env = "SKIFF_GATEWAY_ADDRESS")]
+    pub address: Ipv4Addr,
+    /// Name of this pod; without it the gateway writes no status
+    #[arg(long, value_name = "NAME", env = "SKIFF_POD_NAME")]
+    pub pod_name: Option<String>,
+    /// Token of the admin port; without it that port stays closed
+    #[arg(long, env = "SKIFF_GATEWAY_TOKEN", hide_env_values = true)]
+    pub token: Option<String>,
+    /// Kubeconfig with a client certificate [default: the pod's ServiceAccount]
+    #[arg(long, value_name = "FILE")]
+    pub kubeconfig: Option<PathBuf>,
+    /// Do not log requests
+    #[arg(long, env = "SKIFF_NO_ACCESS_LOG")]
+    pub no_access_log: bool,
+    /// Log level, also by module
+    #[arg(long, value_name = "FILTER", env = "SKIFF_LOG", default_value = "info")]
+    pub log: String,
+}
+
+/// Serves until SIGTERM or Ctrl-C.
+pub(super) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
+    let client = match &args.kubeconfig {
+        Some(file) => super::token::client(file)?,
+        None => kube::Config::incluster().context("not in a pod; pass --kubeconfig")?.try_into()?,
+    };
+    let mut terminate = signal(SignalKind::terminate())?;
+    let stop = async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = tokio::signal::ctrl_c() => {}
+        }
+    };
+    let config = Config {
+        address: args.address,
+        pod: args.pod_name,
+        token: args.token,
+        access_log: !args.no_access_log,
+    };
+    control::run(client, config, Box::pin(stop)).await.context("the gateway cannot start")
+}

@@ -1,0 +1,146 @@
+//! Translates all objects into frontends, and those into a route table. Pure.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use skiff_api::gateway::{ADMIN_PORT, CLASS};
+
+use super::gateway_api::GatewayApi;
+use super::ingress::Ingresses;
+use super::kind::{Key, Kind};
+use super::memo::{Dirty, Pass, Reader};
+use super::objects::{Changes, Objects};
+use super::policies::Policies;
+use super::services::Services;
+use crate::table::{Port, Protocol, Socket, Table};
+
+/// The results of all translations.
+#[derive(Default)]
+pub(super) struct Model {
+    services: Services,
+    pub(super) policies: Policies,
+    pub(super) ingresses: Ingresses,
+    pub(super) gateway_api: GatewayApi,
+    /// Oldest first.
+    pub(super) frontends: Vec<Frontend>,
+}
+
+/// The ports behind one address: those of a Gateway, or those of all Ingresses.
+pub(super) struct Frontend {
+    /// The Gateway, or `Frontend::ingress_key`.
+    pub(super) key: Key,
+    /// The object whose age decides on the nodes' ports.
+    pub(super) oldest: Key,
+    pub(super) ports: Vec<Arc<Port>>,
+    /// Addresses that the user has asked for.
+    pub(super) addresses: Vec<Ipv4Addr>,
+}
+
+/// The inputs of one object's translation.
+#[derive(Clone, Copy)]
+pub(super) struct Scope<'a> {
+    pub(super) key: &'a Key,
+    pub(super) reader: &'a Reader<'a>,
+    pub(super) services: &'a Services,
+    pub(super) policies: &'a Policies,
+}
+
+/// The two sockets of a frontend's port, as indexes into the table.
+pub(super) struct Placement {
+    pub(super) frontend: Key,
+    pub(super) port: Arc<Port>,
+    /// The socket on any free port, to which the frontend's Service leads.
+    pub(super) private: usize,
+    /// The socket on the node's port of the same number, or the reason against one.
+    pub(super) node: Result<usize, String>,
+}
+
+impl Frontend {
+    pub(super) fn ingress_key() -> Key {
+        Key::new(Kind::IngressClass, "", CLASS)
+    }
+}
+
+impl Model {
+    /// Applies changes at the time `now`, in seconds since 1970. Returns the objects that
+    /// have a new result; without any, the table stays as it is.
+    pub(super) fn update(&mut self, objects: &Objects, changes: &Changes, now: i64) -> Vec<Key> {
+        let mut pass = Pass {
+            objects,
+            edited: &changes.edited,
+            dirty: Dirty::default(),
+            translated: Vec::new(),
+        };
+        if !changes.edited.is_empty() {
+            changes.edited.iter().for_each(|key| pass.dirty.add(key));
+            self.policies.update(&mut pass);
+            self.ingresses.update(&mut pass, &self.services, &self.policies, now);
+            self.gateway_api.update(&mut pass, &self.services, &self.policies);
+        }
+        self.services.update(objects, &changes.endpoints);
+        if !pass.translated.is_empty() {
+            self.frontends = self.gateway_api.assemble();
+            self.frontends.extend(self.ingresses.assemble());
+            self.frontends
+                .sort_by_key(|frontend| objects.get(&frontend.oldest).map(|object| object.created));
+            pass.translated.extend(self.ingresses.conflicts.keys().cloned());
+        }
+        pass.translated
+    }
+
+    pub(super) fn frontend(&self, key: &Key) -> Option<&Frontend> {
+        self.frontends.iter().find(|frontend| frontend.key == *key)
+    }
+
+    /// The table of the node at `address`. The oldest frontend gets a port of the node.
+    pub(super) fn plan_table(&self, address: Ipv4Addr) -> (Table, Vec<Placement>) {
+        let (mut table, mut placements, mut holders) =
+            (Table::default(), Vec::new(), BTreeMap::new());
+        for frontend in &self.frontends {
+            for port in &frontend.ports {
+                let mut add = |name, bind| {
+                    table.sockets.push(Socket {
+                        name,
+                        bind: SocketAddr::from(bind),
+                        port: port.clone(),
+                    });
+                    table.sockets.len() - 1
+                };
+                let node = if !frontend.addresses.is_empty() {
+                    Err("the Gateway has addresses of its own".to_owned())
+                } else if is_reserved(port.number) {
+                    Err("it is reserved for the machine".to_owned())
+                } else {
+                    match *holders.entry((transport(port), port.number)).or_insert(&frontend.oldest)
+                    {
+                        holder if *holder == frontend.oldest => {
+                            Ok(add("node".to_owned(), (Ipv4Addr::UNSPECIFIED, port.number)))
+                        }
+                        holder => Err(format!("the older {holder} has it")),
+                    }
+                };
+                let private = add(format!("{} port {}", frontend.key, port.number), (address, 0));
+                placements.push(Placement {
+                    frontend: frontend.key.clone(),
+                    port: port.clone(),
+                    private,
+                    node,
+                });
+            }
+        }
+        (table, placements)
+    }
+}
+
+/// `TCP` or `UDP`.
+pub(super) fn transport(port: &Port) -> &'static str {
+    if matches!(port.protocol, Protocol::Udp(_)) { "UDP" } else { "TCP" }
+}
+
+/// Ports that a listener must not take while their owner restarts: those of system
+/// services, of Skiff's API server, VXLAN, DNS and agent, and node ports.
+fn is_reserved(port: u16) -> bool {
+    !matches!(port, 80 | 443)
+        && matches!(port, ..1024 | 6443 | 8472 | 10053 | 10250 | ADMIN_PORT | 30000..=32767)
+}

@@ -1,0 +1,152 @@
+//! Plans the gateway's writes: Services, EndpointSlices, statuses and Events. Pure.
+//!
+//! Every pod writes its own EndpointSlices. The oldest ready pod, the leader, writes the
+//! rest. All pods would write the same, so two leaders for a moment do no harm, and no
+//! lease has to be renewed.
+
+pub(super) mod address;
+mod conditions;
+mod gateway;
+mod route;
+
+use std::net::Ipv4Addr;
+
+use serde_json::{Value, json};
+use skiff_api::gateway::NAME;
+use skiff_api::meta;
+
+use self::address::{Bound, Reach};
+use self::conditions::Conditions;
+use super::json::{Json as _, short_hash};
+use super::kind::{Key, Kind};
+use super::model::{Frontend, Model};
+use super::objects::Objects;
+use super::references::Problem;
+
+/// Events of one object at a time.
+const MAX_EVENTS: usize = 50;
+
+/// One request to the API server.
+#[derive(Debug)]
+pub(super) enum Write {
+    Apply(Key, Value),
+    Delete(Key),
+    /// A merge patch.
+    Status(Key, Value),
+    /// Its name is derived from its content, so a repeated one exists already.
+    Event(Value),
+}
+
+/// A ready pod of the gateway.
+#[derive(PartialEq)]
+pub(super) struct Pod {
+    pub(super) name: String,
+    pub(super) address: Ipv4Addr,
+    node: String,
+    /// Reference to the DaemonSet.
+    owner: Value,
+}
+
+/// The ready pods, oldest first.
+pub(super) fn ready_pods(objects: &Objects) -> Vec<Pod> {
+    let mut all = Vec::from_iter(objects.list(Kind::Pod, ""));
+    all.sort_by_key(|(_, object)| object.created);
+    let pods = all.into_iter().filter_map(|(key, object)| {
+        let (pod, status) = (object.value(), object.status());
+        let is_ready = status["conditions"]
+            .list()
+            .iter()
+            .any(|is| is["type"] == "Ready" && is["status"] == "True");
+        (is_ready && !meta::is_deleting(&pod)).then_some(Pod {
+            name: key.name.to_string(),
+            address: status["hostIP"].text().parse().ok()?,
+            node: pod["spec"]["nodeName"].text().to_owned(),
+            owner: pod["metadata"]["ownerReferences"][0].clone(),
+        })
+    });
+    pods.collect()
+}
+
+/// The state from which writes are planned.
+pub(super) struct View<'a> {
+    pub(super) objects: &'a Objects,
+    pub(super) model: &'a Model,
+    pub(super) pods: &'a [Pod],
+    pub(super) own: &'a Pod,
+    pub(super) bound: &'a [Bound],
+    /// The addresses that all Ingresses share.
+    pub(super) ingress_reach: &'a Reach,
+    pub(super) now: String,
+}
+
+impl View<'_> {
+    /// The writes that one object or frontend needs.
+    pub(super) fn plan_writes(&self, key: &Key) -> Vec<Write> {
+        let is_frontend = key.kind == Kind::Gateway || *key == Frontend::ingress_key();
+        let mut writes = if is_frontend { self.plan_address(key) } else { Vec::new() };
+        let Some(stored) = self.objects.get(key).filter(|_| self.leads()) else { return writes };
+        let (object, observed) = (stored.value(), stored.status());
+        let conditions =
+            Conditions { generation: &object["metadata"]["generation"], now: &self.now };
+        let mut warnings = Vec::new();
+        let desired = match key.kind {
+            Kind::Ingress => self.ingress_status(key, &mut warnings),
+            Kind::Gateway => self.gateway_status(key, &observed, conditions, &mut warnings),
+            Kind::ListenerSet => self.listener_set_status(key, &object, &observed, conditions),
+            Kind::BackendTlsPolicy => self.backend_tls_status(key, &observed, conditions),
+            Kind::TrafficPolicy => self.traffic_status(key, &observed, conditions),
+            _ => self.route_status(key, &object, &observed, conditions),
+        };
+        if let Some(status) = desired.filter(|desired| differs(&observed, desired)) {
+            let patch = json!({"metadata": {"resourceVersion": stored.revision}, "status": status});
+            writes.push(Write::Status(key.clone(), patch));
+        }
+        writes.extend(
+            warnings.iter().take(MAX_EVENTS).map(|warning| self.event(key, &object, warning)),
+        );
+        writes
+    }
+
+    fn leads(&self) -> bool {
+        self.pods.first() == Some(self.own)
+    }
+
+    fn ingress_status(&self, key: &Key, warnings: &mut Vec<Problem>) -> Option<Value> {
+        let reach = self.ingress_reach;
+        let Some(own) = self.model.ingresses.warnings(key) else {
+            // Only an Ingress that was ours is cleared: its controller may use the same nodes.
+            let is_left =
+                self.model.ingresses.released.get(key) == Some(&self.objects.get(key)?.revision);
+            return is_left.then(|| json!({"loadBalancer": {"ingress": null}}));
+        };
+        warnings.extend(own);
+        warnings.extend(reach.warnings.iter().cloned());
+        let addresses = [&reach.balancer, &reach.nodes, &reach.cluster]
+            .into_iter()
+            .find(|list| !list.is_empty())?;
+        let entries: Value = addresses.iter().map(|ip| json!({"ip": ip})).collect();
+        reach.pending.is_none().then(|| json!({"loadBalancer": {"ingress": entries}}))
+    }
+
+    fn event(&self, key: &Key, object: &Value, warning: &Problem) -> Write {
+        let hash = short_hash(&format!("{}{}", object["metadata"], warning.message));
+        let name = format!("{:.200}", key.name);
+        Write::Event(json!({
+            "metadata": {"namespace": key.namespace, "name": format!("{}.{hash}", name.trim_end_matches(['.', '-']))},
+            "involvedObject": {
+                "apiVersion": key.kind.api_version(), "kind": key.kind.name(),
+                "namespace": key.namespace, "name": key.name, "uid": meta::uid(object),
+            },
+            "type": "Warning", "reason": warning.reason, "message": format!("{:.1000}", warning.message),
+            "source": {"component": NAME}, "count": 1, "firstTimestamp": self.now, "lastTimestamp": self.now,
+        }))
+    }
+}
+
+/// Whether a field of `desired` has another value. An empty list equals a missing one.
+fn differs(observed: &Value, desired: &Value) -> bool {
+    desired.as_object().into_iter().flatten().any(|(field, value)| match value {
+        Value::Array(items) => observed[field].list() != items,
+        _ => observed[field] != *value,
+    })
+}

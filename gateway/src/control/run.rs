@@ -1,0 +1,254 @@
+//! Runs one gateway: its watches, its proxy and its writes.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt as _, stream};
+use jiff::Timestamp;
+use kube::Client;
+use kube::runtime::utils::Backoff;
+use skiff_api::gateway::ADMIN_PORT;
+use skiff_client::{chain, watch_optional};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{debug, info, warn};
+
+use super::kind::{Key, Kind};
+use super::model::{Frontend, Model};
+use super::objects::Objects;
+use super::publish::address::{Bound, Reach, service_key};
+use super::publish::{Pod, View, ready_pods};
+use super::writer::Writer;
+use crate::proxy::{Options, Proxy};
+
+/// Pause before another attempt at a busy port. The kernel does not tell when it is free.
+const REBIND: Duration = Duration::from_secs(5);
+/// Time for the nodes to take a stopping pod out of its Services.
+const WITHDRAW: Duration = Duration::from_secs(1);
+/// Time for running requests at a stop. The node's next pod waits meanwhile.
+const DRAIN: Duration = Duration::from_secs(10);
+
+/// Configuration of one gateway.
+pub struct Config {
+    /// The node's address.
+    pub address: Ipv4Addr,
+    /// The name of its pod. Without one it writes no Service and no status.
+    pub pod: Option<String>,
+    /// The token of the admin port. Without one that port stays closed.
+    pub token: Option<String>,
+    /// Whether it logs every request.
+    pub access_log: bool,
+}
+
+/// Serves until `stop`, then lets running requests finish.
+pub async fn run(
+    client: Client,
+    config: Config,
+    mut stop: BoxFuture<'static, ()>,
+) -> io::Result<()> {
+    let (scale_tx, scale_rx) = mpsc::channel(256);
+    let proxy = Proxy::start(Options {
+        access_log: config.access_log,
+        scale_tx: Some(scale_tx),
+        ..Options::default()
+    })?;
+    if let Some(token) = config.token.clone() {
+        let named = |error| {
+            io::Error::other(format!("cannot listen on the admin port {ADMIN_PORT}: {error}"))
+        };
+        proxy.serve_admin((config.address, ADMIN_PORT).into(), token).map_err(named)?;
+    }
+    let mut tasks = JoinSet::new();
+    tasks.spawn(super::scale::run(client.clone(), scale_rx));
+    let watches = stream::select_all(Kind::ALL.iter().map(|&kind| {
+        let (namespace, selection) = kind.selection();
+        watch_optional(kind.api(&client, namespace), selection, Reconnect)
+            .map(move |event| (kind, event))
+    }));
+    // Events that arrive together share one new table.
+    let mut batches = watches.ready_chunks(128);
+    let (objects, model, pods, bound, ingress_reach) = Default::default();
+    let mut state = State {
+        config,
+        proxy,
+        writer: Writer::new(client),
+        objects,
+        model,
+        pods,
+        bound,
+        ingress_reach,
+        rebind_at: None,
+    };
+    loop {
+        // Every arm is cancel-safe.
+        tokio::select! {
+            () = &mut stop => break,
+            Some(batch) = batches.next() => {
+                for (kind, event) in batch {
+                    match event {
+                        Ok(event) => state.objects.apply(kind, event),
+                        Err(error) => warn!(kind = kind.name(), error = chain(&error), "watch interrupted"),
+                    }
+                }
+                state.apply_changes();
+            }
+            () = sleep_until(state.rebind_at.unwrap_or_else(Instant::now)), if state.rebind_at.is_some() => {
+                state.apply_table();
+                state.queue_frontends();
+            }
+            () = state.writer.ready() => {}
+        }
+        state.start_writes();
+    }
+    info!("stopping");
+    if state.pods.iter().any(|pod| pod.address != state.config.address) {
+        sleep(WITHDRAW).await;
+    }
+    state.proxy.drain(DRAIN).await;
+    Ok(())
+}
+
+struct State {
+    config: Config,
+    proxy: Proxy,
+    writer: Writer,
+    objects: Objects,
+    model: Model,
+    pods: Vec<Pod>,
+    bound: Vec<Bound>,
+    ingress_reach: Reach,
+    rebind_at: Option<Instant>,
+}
+
+impl State {
+    fn apply_changes(&mut self) {
+        if !self.objects.is_complete() {
+            return;
+        }
+        let (changes, since) = (std::mem::take(&mut self.objects.changes), Instant::now());
+        let translated = self.model.update(&self.objects, &changes, Timestamp::now().as_second());
+        if !translated.is_empty() {
+            self.apply_table();
+            debug!(objects = translated.len(), took = ?since.elapsed(), "new table");
+            self.queue_kinds(&[Kind::BackendTlsPolicy, Kind::TrafficPolicy]);
+        }
+        let has_new_pods =
+            changes.touched.iter().any(|key| key.kind == Kind::Pod) && self.update_pods();
+        let has_new_address = self.model.frontends.iter().any(|frontend| {
+            let service = service_key(&frontend.key);
+            changes.touched.contains(&service) || changes.endpoints.contains(&service)
+        });
+        if !translated.is_empty() || has_new_pods || has_new_address {
+            self.queue_frontends();
+        }
+        self.writer.queue.extend(changes.touched.into_iter().chain(translated).filter(has_status));
+    }
+
+    fn apply_table(&mut self) {
+        let (table, placements) = self.model.plan_table(self.config.address);
+        let results = self.proxy.apply(&table);
+        let had_failed = self.rebind_at.take().is_some();
+        for (socket, result) in table.sockets.iter().zip(&results) {
+            let Err(error) = result else { continue };
+            self.rebind_at = Some(Instant::now() + REBIND);
+            if !had_failed {
+                warn!(address = %socket.bind, %error, "cannot listen, will try again");
+            }
+        }
+        let explain = |error: &io::Error| match error.kind() {
+            io::ErrorKind::AddrInUse => "another program listens on it".to_owned(),
+            _ => error.to_string(),
+        };
+        let bound = placements.into_iter().map(|placed| Bound {
+            frontend: placed.frontend,
+            port: placed.port,
+            private: results[placed.private].as_ref().ok().map(SocketAddr::port),
+            unavailable: placed
+                .node
+                .and_then(|index| results[index].as_ref().map_err(explain))
+                .err(),
+        });
+        self.bound = bound.collect();
+    }
+
+    /// Returns whether the ready pods have changed.
+    fn update_pods(&mut self) -> bool {
+        let pods = ready_pods(&self.objects);
+        if pods == self.pods {
+            return false;
+        }
+        if pods.first() != self.pods.first() {
+            self.queue_kinds(Kind::ALL);
+        }
+        self.pods = pods;
+        let admin = |address| SocketAddr::from((address, ADMIN_PORT));
+        if self.config.token.is_some() {
+            self.proxy.set_peers(
+                admin(self.config.address),
+                self.pods.iter().map(|pod| admin(pod.address)).collect(),
+            );
+        }
+        true
+    }
+
+    fn queue_frontends(&mut self) {
+        self.queue_kinds(&[Kind::Gateway, Kind::ListenerSet]);
+        let key = Frontend::ingress_key();
+        let reach = self
+            .model
+            .frontend(&key)
+            .map(|frontend| Reach::of(&self.objects, &self.pods, frontend))
+            .unwrap_or_default();
+        self.writer.queue.insert(key);
+        if reach != self.ingress_reach {
+            self.ingress_reach = reach;
+            self.queue_kinds(&[Kind::Ingress]);
+        }
+    }
+
+    fn queue_kinds(&mut self, kinds: &[Kind]) {
+        self.writer
+            .queue
+            .extend(kinds.iter().flat_map(|kind| self.objects.keys(*kind)).filter(has_status));
+    }
+
+    fn start_writes(&mut self) {
+        let Self { objects, model, pods, bound, ingress_reach, writer, config, .. } = self;
+        let Some(own) = pods.iter().find(|pod| Some(&pod.name) == config.pod.as_ref()) else {
+            // The pod's readiness queues its work again.
+            return writer.queue.clear();
+        };
+        let view = View {
+            objects,
+            model,
+            pods,
+            own,
+            bound,
+            ingress_reach,
+            now: skiff_api::meta::rfc3339(Timestamp::now()),
+        };
+        writer.start(&|key| view.plan_writes(key));
+    }
+}
+
+fn has_status(key: &Key) -> bool {
+    key.kind >= Kind::Gateway
+}
+
+/// A constant pause between attempts to watch: stale endpoints cost requests.
+struct Reconnect;
+
+impl Iterator for Reconnect {
+    type Item = Duration;
+
+    fn next(&mut self) -> Option<Duration> {
+        Some(Duration::from_secs(1))
+    }
+}
+
+impl Backoff for Reconnect {
+    fn reset(&mut self) {}
+}
