@@ -81,6 +81,7 @@ impl Type {
                     | Type::Object(_)
                     | Type::Record(_)
                     | Type::Opaque(_)
+                    | Type::Optional(_)
                     | Type::Message(_)
                     | Type::Duration
                     | Type::Timestamp

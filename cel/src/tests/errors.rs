@@ -50,6 +50,7 @@ fn compile_errors_point_at_their_place() {
         assert!(err.contains(expected), "{source}:\n{err}");
     }
     env.compile("self.obj == null || self.count == dyn('x')").unwrap();
+    env.compile("optional.of(1) == null").unwrap();
 }
 
 #[test]
