@@ -185,10 +185,15 @@ impl Writer<'_> {
             "x-kubernetes-group-version-kind": {"group": group, "version": version, "kind": kind},
         });
         let content = ["application/json", "application/yaml"];
+        // kubectl sends a strategic merge patch wherever one is listed, and custom kinds refuse it.
+        let mut patch_types = PATCH_TYPES.to_vec();
+        if resource.behaviour.custom().is_some() {
+            patch_types.retain(|name| !name.contains("strategic"));
+        }
         match self.dialect {
             Dialect::V2 => {
                 operation["consumes"] =
-                    if action == "patch" { json!(PATCH_TYPES) } else { json!(["*/*"]) };
+                    if action == "patch" { json!(patch_types) } else { json!(["*/*"]) };
                 operation["produces"] =
                     if answer.is_empty() { json!(["*/*"]) } else { json!(content) };
                 operation["schemes"] = json!(["https"]);
@@ -210,7 +215,7 @@ impl Writer<'_> {
             }
             Dialect::V3 => {
                 if let Some(body) = body {
-                    let types = if action == "patch" { PATCH_TYPES } else { &["*/*"] };
+                    let types = if action == "patch" { &patch_types[..] } else { &["*/*"] };
                     operation["requestBody"] =
                         json!({"content": self.content(types, self.dialect.refer(body))});
                     // As upstream, only required bodies have this field.
