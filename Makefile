@@ -5,10 +5,10 @@ CARGO ?= cargo
 PREFIX ?= /usr/local
 export CARGO_TERM_COLOR ?= auto
 
-.PHONY: help build install packages box demo down test lint unit etcd e2e doc bench deps test-deps images clean sim faults
+.PHONY: help build install packages box demo down test lint unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance
 
 help: ## List the targets
-	@grep -E '^[a-z0-9]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /  make \1\t/' | expand -t 18
+	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
 
 build: ## Build target/release/skiff and target/release/skiffctl
 	$(CARGO) build --release --bin skiff --bin skiffctl
@@ -47,6 +47,9 @@ sim: ## Simulate groups of masters and their faults: make sim SEEDS=N [FROM=SEED
 faults: build ## Real masters killed, paused, cut off and out of disk: make faults [SECONDS=600] [ROUNDS=200] [SEED=N]
 	SKIFF_FAULT_SECONDS=$(or $(SECONDS),600) SKIFF_KILL_ROUNDS=$(or $(ROUNDS),200) $(if $(SEED),SKIFF_FAULT_SEED=$(SEED)) \
 		$(CARGO) test -p skiff-tests --test faults -- --test-threads=1 --nocapture
+
+gateway-conformance: build ## Upstream's Gateway API conformance suite in a lab; needs Go
+	@scripts/gateway-conformance
 
 etcd: ## The store's and the API server's tests on Debian's etcd-server
 	SKIFF_NEED_ETCD=1 $(CARGO) test -p skiff-store --test store --test etcd

@@ -61,6 +61,7 @@ pub async fn run(
         };
         proxy.serve_admin((config.address, ADMIN_PORT).into(), token).map_err(named)?;
     }
+    info!(address = %config.address, "the gateway starts");
     let mut tasks = JoinSet::new();
     tasks.spawn(super::scale::run(client.clone(), scale_rx));
     let watches = stream::select_all(Kind::ALL.iter().map(|&kind| {

@@ -220,6 +220,8 @@ fn ingresses_name_their_problems() {
         ("a/z", "proxy-body-size=1é", "/z", "is not a size"),
         ("a/z", "affinity=cookie session-cookie-path=/;x", "/z", "part of a cookie"),
         ("a/z", "whitelist-source-range=,", "/z", "requests get a 503"),
+        ("a/z", "ssl-passthrough=true", "/z", "it needs the path /"),
+        ("a/z", "ssl-passthrough=true limit-rps=1", "/z", "it would bypass"),
         ("a/z", "auth-tls-secret=ca", "/z", "requests get a 503"),
         ("a/z", "auth-type=basic auth-secret=b/users", "/z", "in another namespace"),
     ] {

@@ -59,19 +59,19 @@ pub(super) fn add_all(
     specs: &Value,
     all: &mut Vec<Listener>,
 ) {
+    let (first, mut remaining) = (all.len(), Vec::new());
     for spec in specs.list() {
         let mut new = Listener::new(scope, gateway, owner, spec);
-        for other in
-            all.iter_mut().filter(|other| other.owner == *owner || other.conflict.is_none())
-        {
-            let Some(conflict) = new.conflict_with(other) else { continue };
-            new.conflict = Some(conflict);
-            if other.owner != *owner {
-                break;
-            }
-            other.conflict = other.conflict_with(&new);
+        let mut earlier = all[..first].iter().filter(|other| other.conflict.is_none());
+        new.conflict = earlier.find_map(|other| new.conflict_with(other));
+        if new.conflict.is_none() {
+            remaining.push(all.len());
         }
         all.push(new);
+    }
+    for &index in &remaining {
+        let mut others = remaining.iter().filter(|other| **other != index);
+        all[index].conflict = others.find_map(|other| all[index].conflict_with(&all[*other]));
     }
 }
 

@@ -36,6 +36,11 @@ impl<'a> Annotations<'a> {
         }
     }
 
+    /// An upper bound of the bytes that each route copies.
+    pub(super) fn size_bytes(&self) -> usize {
+        self.unread.values().map(|value| value.len().min(MAX_BYTES)).sum()
+    }
+
     /// Whether the annotation is set with the old prefix only.
     pub(super) fn is_old(&self, name: &str) -> bool {
         let has = |prefix| self.unread.contains_key(&*format!("{prefix}{name}"));

@@ -14,14 +14,16 @@ use std::collections::hash_map::Entry::{Occupied, Vacant};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use self::translate::{HostCertificate, Plan};
+use self::translate::{HostCertificate, Path, Plan};
 use super::kind::{Key, Kind};
 use super::memo::{Memos, Pass};
 use super::model::{Frontend, Scope};
 use super::policies::Policies;
 use super::references::Problem;
 use super::services::Services;
-use crate::table::{Certificate, Listener, Port, Protocol, Route, Routes, ServerTls, Serves};
+use crate::table::{
+    Certificate, Listener, Port, Protocol, Route, Routes, ServerTls, Serves, StreamRoute,
+};
 
 /// All Ingresses that Skiff serves.
 #[derive(Default)]
@@ -37,7 +39,7 @@ pub(super) struct Ingresses {
 /// The TLS settings, kept while the certificates stay, so that clients can resume sessions.
 #[derive(Default)]
 struct Tls {
-    certificates: Vec<HostCertificate>,
+    certificates: Vec<Arc<HostCertificate>>,
     fallback: Option<Certificate>,
     server: Option<Arc<ServerTls>>,
 }
@@ -73,6 +75,8 @@ impl Ingresses {
         let oldest = plans.first()?.0.clone();
         let routes = join(&plans, &mut self.conflicts);
         let routes = Arc::new(Routes::new(routes.iter().map(|(host, route)| (*host, route))));
+        warn_of_certificates(&plans, &mut self.conflicts);
+        let passed = passthrough(&plans, &mut self.conflicts);
         let listeners = |tls| {
             let serves = Serves::Http(routes.clone());
             vec![Listener {
@@ -90,7 +94,7 @@ impl Ingresses {
         {
             ports.push(Arc::new(Port {
                 number: 443,
-                protocol: Protocol::Tls(listeners(Some(tls))),
+                protocol: Protocol::Tls([listeners(Some(tls)), passed].concat()),
             }));
         }
         Some(Frontend { key: Frontend::ingress_key(), oldest, ports, addresses: Vec::new() })
@@ -150,16 +154,87 @@ fn join<'a>(
     routes
 }
 
+/// Warns of certificates that lose to one from another Secret.
+fn warn_of_certificates(plans: &[(&Key, &Plan)], conflicts: &mut BTreeMap<Key, Vec<Problem>>) {
+    let mut served = HashMap::new();
+    for &(key, plan) in plans {
+        for HostCertificate { host, secret, .. } in plan.certificates.iter().map(Arc::as_ref) {
+            let (owner, first) = *served.entry(host).or_insert((key, secret));
+            if first != secret {
+                let message = format!(
+                    "{secret} is not used for host {host:?}: {owner} has named a certificate first"
+                );
+                conflicts
+                    .entry(key.clone())
+                    .or_default()
+                    .push(Problem::new("CertificateConflict", message));
+            }
+        }
+    }
+}
+
+/// The listeners of `ssl-passthrough`. It takes a whole host, so only the host's oldest
+/// Ingress can ask for it.
+fn passthrough(
+    plans: &[(&Key, &Plan)],
+    conflicts: &mut BTreeMap<Key, Vec<Problem>>,
+) -> Vec<Listener> {
+    let mut listeners = Vec::new();
+    let Some(last) = plans.iter().rposition(|(_, plan)| plan.passes_tls) else { return listeners };
+    let mut owners = HashMap::new();
+    for &(key, plan) in &plans[..=last] {
+        for Path { place, route } in &plan.paths {
+            let owner = *owners.entry(&place.host).or_insert(key);
+            if !plan.passes_tls {
+                continue;
+            }
+            if owner != key
+                || place.path != "/"
+                || place.host.is_empty()
+                || place.host.starts_with('*')
+            {
+                let message = format!(
+                    "ssl-passthrough has no effect on {place}: it needs the path / of an exact host that no older Ingress has"
+                );
+                conflicts
+                    .entry(key.clone())
+                    .or_default()
+                    .push(Problem::new("AnnotationIgnored", message));
+                continue;
+            }
+            let mut backends = route.backends.clone();
+            backends
+                .iter_mut()
+                .flat_map(|backend| &mut backend.upstream)
+                .for_each(|upstream| upstream.tls = None);
+            let serves = Serves::Streams(vec![(
+                String::new(),
+                Arc::new(StreamRoute { source: key.source(), backends }),
+            )]);
+            listeners.push(Listener {
+                name: key.to_string(),
+                hostname: place.host.clone(),
+                tls: None,
+                serves,
+                policies: Vec::new(),
+            });
+        }
+    }
+    listeners
+}
+
 impl Tls {
-    fn with(&mut self, certificates: Vec<HostCertificate>) -> Option<Arc<ServerTls>> {
+    fn with(&mut self, certificates: Vec<Arc<HostCertificate>>) -> Option<Arc<ServerTls>> {
         if self.server.is_none()
             || certificates.iter().map(Arc::as_ptr).ne(self.certificates.iter().map(Arc::as_ptr))
         {
             self.fallback = self.fallback.take().or_else(|| Certificate::self_signed().ok());
             let mut by_host = BTreeMap::new();
             let fallback = self.fallback.clone().map(|fallback| (String::new(), fallback));
-            for (host, certificate) in
-                certificates.iter().map(|pair| (**pair).clone()).chain(fallback)
+            for (host, certificate) in certificates
+                .iter()
+                .map(|own| (own.host.clone(), own.certificate.clone()))
+                .chain(fallback)
             {
                 by_host.entry(host).or_insert(certificate);
             }

@@ -21,6 +21,7 @@ pub(super) struct Options {
     pub(super) app_root: Option<Template>,
     pub(super) redirects_www: bool,
     pub(super) cookie: Option<Cookie>,
+    pub(super) passes_tls: bool,
     pub(super) http2: bool,
     pub(super) backend_tls: Option<Arc<ClientTls>>,
 }
@@ -46,6 +47,16 @@ impl Options {
         options.route.filters.extend(cors(annotations));
         access::read(scope, annotations, &mut options.route);
         options.route.policies.extend(scope.policies.traffic_of(scope.reader, scope.key, ""));
+        options.passes_tls = annotations.flag("ssl-passthrough") == Some(true);
+        if options.passes_tls
+            && !(options.route.policies.is_empty() && options.route.filters.is_empty())
+        {
+            options.passes_tls = false;
+            annotations.warn(
+                "ssl-passthrough is ignored: it would bypass access control, limits or CORS"
+                    .to_owned(),
+            );
+        }
         options.read_redirects(annotations);
         options.read_rewrites(annotations);
         options.read_backend(scope, annotations);

@@ -25,14 +25,23 @@ use crate::table::{
 /// Regular expressions of one Ingress. Each may take a quarter of a megabyte.
 const MAX_EXPRESSIONS: usize = 500;
 
+/// Bytes of annotations, times the routes of their Ingress.
+const MAX_COPIED_BYTES: usize = 1 << 20;
+
 /// A certificate with the host pattern for which it is served.
-pub(super) type HostCertificate = Arc<(String, Certificate)>;
+pub(super) struct HostCertificate {
+    pub(super) host: String,
+    pub(super) secret: Key,
+    pub(super) certificate: Certificate,
+}
 
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) paths: Vec<Path>,
-    pub(super) certificates: Vec<HostCertificate>,
+    pub(super) certificates: Vec<Arc<HostCertificate>>,
     pub(super) canary: Option<Box<Canary>>,
+    /// Whether TLS connections for its hosts go to the backend of the path `/`.
+    pub(super) passes_tls: bool,
     pub(super) warnings: Vec<Problem>,
 }
 
@@ -46,7 +55,7 @@ pub(super) struct Path {
 pub(super) struct Place {
     pub(super) host: String,
     /// Empty for a default backend.
-    path: String,
+    pub(super) path: String,
     is_exact: bool,
 }
 
@@ -56,10 +65,17 @@ pub(super) fn plan(scope: Scope<'_>, ingress: &Value, now: i64) -> Option<Plan> 
         return None;
     }
     let mut annotations = Annotations::of(ingress);
+    let max_paths = MAX_COPIED_BYTES / annotations.size_bytes().max(1);
     let canary = Canary::read(&mut annotations).map(Box::new);
     let options = Options::read(scope, &mut annotations, canary.is_some());
-    let plan = Plan { warnings: annotations.finish(canary.is_some()), canary, ..Plan::default() };
-    let mut builder = Builder { scope, options, plan, tls_hosts: BTreeSet::new() };
+    let passes_tls = options.passes_tls;
+    let plan = Plan {
+        passes_tls,
+        warnings: annotations.finish(canary.is_some()),
+        canary,
+        ..Plan::default()
+    };
+    let mut builder = Builder { scope, options, plan, max_paths, tls_hosts: BTreeSet::new() };
 
     let spec = &ingress["spec"];
     let hosts: BTreeSet<&str> =
@@ -103,6 +119,7 @@ struct Builder<'a> {
     scope: Scope<'a>,
     options: Options,
     plan: Plan,
+    max_paths: usize,
     tls_hosts: BTreeSet<String>,
 }
 
@@ -141,7 +158,11 @@ impl Builder<'_> {
             if !host.is_empty() && !certificate.covers(&host.replace('*', "any")) {
                 self.warn("InvalidCertificate", format!("the certificate in {secret} is not valid for {host}; clients will refuse it"));
             }
-            self.plan.certificates.push(Arc::new((host, certificate.clone())));
+            self.plan.certificates.push(Arc::new(HostCertificate {
+                host,
+                secret: secret.clone(),
+                certificate: certificate.clone(),
+            }));
         }
     }
 
@@ -232,6 +253,13 @@ impl Builder<'_> {
     }
 
     fn add(&mut self, host: &str, path: &str, matched: PathMatch, mut route: Route) {
+        if self.plan.paths.len() >= self.max_paths {
+            let message = format!(
+                "annotations of this size allow {} paths; split the Ingress",
+                self.max_paths
+            );
+            return self.warn("InvalidPath", message);
+        }
         let has_tls = self.tls_hosts.contains(host)
             || host
                 .split_once('.')

@@ -1,0 +1,208 @@
+//! The gateway in a lab of two nodes, from the first Ingress to the last: the examples,
+//! annotations, TLS, a busy port, the loss of the leading pod, and the clean-up.
+
+use std::process::Command;
+use std::time::Duration;
+
+use skiff_tests::{Lab, eventually, need_root, repository, run, step};
+
+const LIMIT: Duration = Duration::from_secs(180);
+const NGINX: &str = "nginx.ingress.kubernetes.io";
+const PODS: &str = "get pods -n kube-system -l app.kubernetes.io/name=skiff-gateway -o name";
+const ADDRESSES: &str = "get ingress shop -o jsonpath={.status.loadBalancer.ingress[*].ip}";
+const STATUS: &str = "-o /dev/null -w %{http_code}";
+
+/// Another program on port 80 of node-2.
+const SQUATTER: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: {name: squatter}
+spec:
+  nodeName: node-2
+  hostNetwork: true
+  terminationGracePeriodSeconds: 0
+  containers:
+    - name: web
+      image: skiff-example/busybox:latest
+      imagePullPolicy: Never
+      command: [sh, -c, "echo squatter > /tmp/index.html && exec httpd -f -h /tmp"]
+"#;
+
+const INGRESS_OF_2018: &str = "
+apiVersion: extensions/v1beta1
+kind: Ingress
+metadata:
+  name: old
+  annotations: {kubernetes.io/ingress.class: nginx, ingress.kubernetes.io/rewrite-target: /}
+spec:
+  rules:
+    - host: '*.old.test'
+      http: {paths: [{path: /app, backend: {serviceName: shop-v1, servicePort: http}}]}
+";
+
+#[test]
+fn the_gateway_runs_while_it_is_needed() {
+    need_root();
+    let lab = Lab::up(2);
+    shows(&lab, "get gatewayclass skiff -o jsonpath={.status.conditions[0].status}", "True");
+    assert_eq!(kubectl(&lab, "get daemonsets -A -o name"), "");
+    ingresses_take_free_ports(&lab);
+    ingresses_terminate_tls(&lab);
+    annotations_are_obeyed_or_reported(&lab);
+    let address = a_gateway_has_its_own_address(&lab);
+    another_pod_takes_over(&lab, &address);
+
+    step("nothing stays");
+    kubectl(&lab, "delete ingresses,gateways --all");
+    shows(&lab, PODS, "");
+    shows(&lab, "get services -A -l app.kubernetes.io/managed-by=skiff-gateway -o name", "");
+}
+
+fn ingresses_take_free_ports(lab: &Lab) {
+    step("Ingresses");
+    lab.kubectl_with(&["apply", "-f", "-"], SQUATTER).ok();
+    answers(lab, "172.29.1.2", "squatter");
+    apply_example(lab, "ingress");
+    lab.kubectl_with(&["apply", "-f", "-"], INGRESS_OF_2018).ok();
+    answers(lab, "-H Host:shop.test localhost", "shop v1");
+    answers(lab, "-H Host:shop.test -H X-Canary:always localhost", "shop v2");
+    answers(lab, "-H Host:shop.test localhost/next/index.html", "shop v2");
+    answers(lab, "-H Host:a.old.test localhost/app/index.html", "shop v1");
+    answers(lab, &format!("{STATUS} -H Host:a.b.old.test localhost/app"), "404");
+
+    step("a busy port");
+    warns(lab, "port 80 of node-2 is not available: another program listens on it");
+    shows(lab, ADDRESSES, "172.29.1.1");
+    answers(lab, "-H Host:shop.test 172.29.1.2", "squatter");
+    let port = kubectl(
+        lab,
+        "get service -n kube-system skiff-ingress -o jsonpath={.spec.ports[0].nodePort}",
+    );
+    answers(lab, &format!("-H Host:shop.test 172.29.1.2:{port}"), "shop v1");
+    kubectl(lab, "delete pod squatter");
+    shows(lab, ADDRESSES, "172.29.1.1 172.29.1.2");
+}
+
+fn ingresses_terminate_tls(lab: &Lab) {
+    step("TLS");
+    kubectl(lab, "create ingress safe --rule=safe.test/*=shop-v1:80,tls=safe");
+    warns(lab, "Secret default/safe does not exist");
+    let dir = lab.path().display().to_string();
+    let mut openssl = Command::new("openssl");
+    openssl.args(
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=safe".split(' '),
+    );
+    openssl.args("-addext subjectAltName=DNS:safe.test -keyout tls.key -out tls.crt".split(' '));
+    openssl.current_dir(&dir);
+    run(openssl, None).ok();
+    kubectl(lab, &format!("create secret tls safe --cert={dir}/tls.crt --key={dir}/tls.key"));
+    let trust = format!("--cacert {dir}/tls.crt --resolve safe.test:443:127.0.0.1");
+    answers(lab, &format!("{trust} https://safe.test"), "shop v1");
+    answers(
+        lab,
+        "-o /dev/null -w %{redirect_url} -H Host:safe.test localhost/a",
+        "https://safe.test/a",
+    );
+}
+
+fn annotations_are_obeyed_or_reported(lab: &Lab) {
+    kubectl(lab, "create secret generic users --from-literal=auth=ann:{PLAIN}secret");
+    let auth = "auth-url=http://shop-v2.default.svc.cluster.local";
+    // Annotations, arguments of curl, and the status.
+    let cases = [
+        ("auth-type=basic auth-secret=users", "", "401"),
+        ("auth-type=basic auth-secret=users", "-u ann:secret", "200"),
+        ("auth-type=basic auth-secret=missing", "-u ann:secret", "503"),
+        (auth, "", "200"),
+        ("whitelist-source-range=10.0.0.0/8", "", "403"),
+        ("whitelist-source-range=10.0.0.0/8,127.0.0.1", "", "200"),
+        ("proxy-body-size=2", "-d abc", "413"),
+        ("limit-rpm=1 limit-burst-multiplier=1", "", "503"),
+        ("permanent-redirect=https://shop.test", "", "301"),
+        ("app-root=/app", "", "302"),
+        (
+            "enable-cors=true",
+            "-X OPTIONS -H Origin:http://a.test -H Access-Control-Request-Method:PUT",
+            "204",
+        ),
+        ("server-snippet=return", "", "200"),
+    ];
+    for (n, (annotations, arguments, status)) in cases.into_iter().enumerate() {
+        step(annotations);
+        let flags: String =
+            annotations.split(' ').map(|pair| format!(" --annotation={NGINX}/{pair}")).collect();
+        kubectl(lab, &format!("create ingress case-{n} --rule=case-{n}.test/*=shop-v1:80{flags}"));
+        answers(lab, &format!("{STATUS} {arguments} -H Host:case-{n}.test localhost"), status);
+    }
+    warns(lab, "server-snippet has no effect");
+}
+
+fn a_gateway_has_its_own_address(lab: &Lab) -> String {
+    step("a Gateway on the same port");
+    apply_example(lab, "gateway-api");
+    kubectl(lab, "wait gateway/blog --for=condition=Programmed --timeout=60s");
+    let address = kubectl(lab, "get gateway blog -o jsonpath={.status.addresses[0].value}");
+    answers(lab, &format!("-H Host:blog.test {address}"), "blog v1");
+    answers(lab, &format!("-H Host:blog.test -H Version:2 {address}"), "blog v2");
+    answers(lab, &format!("{STATUS} -H Host:shop.test {address}"), "404");
+    answers(lab, "172.29.1.2:9000", "blog v2");
+    // A second apply is a patch.
+    kubectl(lab, r#"patch httproute blog --type=merge -p {"spec":{"hostnames":["b.test"]}}"#);
+    answers(lab, &format!("-H Host:b.test {address}"), "blog v1");
+    apply_example(lab, "gateway-api");
+    warns(lab, "the older Ingress default/");
+    address
+}
+
+fn another_pod_takes_over(lab: &Lab, address: &str) {
+    step("the pods leave their nodes in turn");
+    for (node, other) in [("node-1", "172.29.1.2"), ("node-2", "172.29.1.1")] {
+        kubectl(lab, &format!("label node {node} skiff.dev/gateway=false"));
+        shows(lab, ADDRESSES, other);
+        shows(
+            lab,
+            "get endpointslices -l kubernetes.io/service-name=blog-skiff -o jsonpath={..addresses[0]}",
+            other,
+        );
+        answers(lab, &format!("-H Host:blog.test {address}"), "blog v1");
+        kubectl(lab, &format!("label node {node} skiff.dev/gateway-"));
+    }
+}
+
+fn apply_example(lab: &Lab, name: &str) {
+    lab.kubectl(&["apply", "-f", &repository().join("examples").join(name).to_string_lossy()]).ok();
+}
+
+#[track_caller]
+fn kubectl(lab: &Lab, line: &str) -> String {
+    lab.kubectl(&Vec::from_iter(line.split(' '))).ok().trim().to_owned()
+}
+
+/// Waits for the output of a `kubectl` command.
+#[track_caller]
+fn shows(lab: &Lab, line: &str, expected: &str) {
+    eventually(line, LIMIT, || {
+        let found = kubectl(lab, line);
+        (found == expected).then_some(()).ok_or(found)
+    });
+}
+
+/// Waits for an Event.
+#[track_caller]
+fn warns(lab: &Lab, part: &str) {
+    eventually(part, LIMIT, || {
+        let found =
+            kubectl(lab, "get events --field-selector type=Warning -o jsonpath={..message}");
+        found.contains(part).then_some(()).ok_or(found)
+    });
+}
+
+/// Waits for the output of `curl` on node-1.
+#[track_caller]
+fn answers(lab: &Lab, arguments: &str, expected: &str) {
+    let line = format!("curl -sS -m 5 --noproxy * {arguments}");
+    eventually(&line, LIMIT, || {
+        let found = lab.exec("node-1", &Vec::from_iter(line.split_whitespace())).result()?;
+        (found.trim() == expected).then_some(()).ok_or(found)
+    });
+}
