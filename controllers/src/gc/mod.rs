@@ -150,22 +150,24 @@ impl Collector {
         let mut caches = Vec::new();
         for served in served {
             let name = name_of(&served);
-            let Some((cache, feed)) = self.watch(served, &cancel) else { continue };
+            // The deletion of a definition cancels this token, and must stop nothing else.
+            let until = cancel.child_token();
+            let Some((cache, feed)) = self.watch(served, &until) else { continue };
             if name.1 == "customresourcedefinitions" {
                 let changed = Arc::clone(&changed);
                 cache.subscribe(move |_, _| changed.notify_one());
             }
             tasks.spawn(feed);
-            caches.push((name, cache));
+            caches.push((name, cache, until));
         }
-        for (_, cache) in &caches {
+        for (_, cache, _) in &caches {
             tokio::select! {
                 () = cancel.cancelled() => return Ok(()),
                 () = cache.synced() => {}
             }
         }
         debug!(kinds = caches.len(), "garbage collector watches");
-        let known = caches.into_iter().map(|(name, _)| (name, cancel.clone())).collect();
+        let known = caches.into_iter().map(|(name, _, until)| (name, until)).collect();
         tasks.spawn(Arc::clone(&self).follow(changed, known, cancel.clone()));
         let queue = self.queue.clone();
         runner::run(self, queue, cancel).await
