@@ -3,32 +3,33 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::Shared;
 use super::body::{Body, Limits};
 use super::exchange::Refusal;
+use super::listen::Busy;
 use super::observe::{explain, metrics};
 
 /// The header for the admin token. The API server's pod proxy would remove `Authorization`.
 pub const TOKEN_HEADER: &str = "x-skiff-gateway-token";
 
-pub(super) async fn serve(shared: &Arc<Shared>, head: Parts, body: Incoming) -> Response<Body> {
-    answer(shared, head, body).await.unwrap_or_else(|mut refusal| {
+pub(super) async fn serve(busy: &Busy, head: Parts, body: Incoming) -> Response<Body> {
+    answer(busy, head, body).await.unwrap_or_else(|mut refusal| {
         refusal.body = Some(refusal.reason.clone().into());
         refusal.response()
     })
 }
 
-async fn answer(
-    shared: &Arc<Shared>,
-    head: Parts,
-    body: Incoming,
-) -> Result<Response<Body>, Refusal> {
+async fn answer(busy: &Busy, head: Parts, body: Incoming) -> Result<Response<Body>, Refusal> {
+    busy.check_admitted()?;
+    let shared = &busy.connection.shared;
     match head.uri.path() {
         "/healthz" => Ok(response("text/plain", "ok".into())),
         "/metrics" => Ok(response(
@@ -58,15 +59,28 @@ async fn answer(
     }
 }
 
-/// Renders one report at a time, off the worker: thousands of routes take many milliseconds.
+/// Renders off the worker. Thousands of routes take megabytes, so few reports exist at a time.
 async fn report(
     shared: &Arc<Shared>,
     render: fn(&Shared) -> Option<String>,
-) -> Result<String, Refusal> {
-    static TURN: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(1);
-    let (turn, shared) = (TURN.acquire().await, shared.clone());
-    let text = tokio::task::spawn_blocking(move || (render(&shared), turn).0).await;
-    text.ok().flatten().ok_or_else(|| Refusal::internal("cannot render the report"))
+) -> Result<Bytes, Refusal> {
+    static REPORTS: Semaphore = Semaphore::const_new(4);
+    let (permit, shared) = (REPORTS.acquire().await.map_err(Refusal::internal)?, shared.clone());
+    let render =
+        move || Some(Bytes::from_owner(Report { text: render(&shared)?, _permit: permit }));
+    let report = tokio::task::spawn_blocking(render).await;
+    report.ok().flatten().ok_or_else(|| Refusal::internal("cannot render the report"))
+}
+
+struct Report {
+    text: String,
+    _permit: SemaphorePermit<'static>,
+}
+
+impl AsRef<[u8]> for Report {
+    fn as_ref(&self) -> &[u8] {
+        self.text.as_bytes()
+    }
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
@@ -74,11 +88,11 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
 }
 
 fn json(value: impl Serialize) -> Result<Response<Body>, Refusal> {
-    Ok(response("application/json", serde_json::to_string(&value).map_err(Refusal::internal)?))
+    Ok(response("application/json", serde_json::to_vec(&value).map_err(Refusal::internal)?.into()))
 }
 
-fn response(content_type: &'static str, text: String) -> Response<Body> {
-    let mut response = Response::new(Body::Full(text.into()));
+fn response(content_type: &'static str, text: Bytes) -> Response<Body> {
+    let mut response = Response::new(Body::Full(text));
     response
         .headers_mut()
         .insert(http::header::CONTENT_TYPE, HeaderValue::from_static(content_type));

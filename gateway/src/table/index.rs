@@ -147,7 +147,7 @@ impl Condition {
         };
         value.is_some_and(|value| match expected {
             ValueMatch::Exact(text) => value == *text,
-            ValueMatch::Regex(pattern) => pattern.regex.is_match(&value),
+            ValueMatch::Regex(pattern) => pattern.is_match(&value),
         })
     }
 }
@@ -180,7 +180,7 @@ fn precedence(matched: &Match) -> (usize, bool, usize, usize) {
 fn holds(matched: &Match, path: &str, request: &Parts) -> bool {
     matched.method.as_ref().is_none_or(|method| *method == request.method)
         && matched.conditions.iter().all(|condition| condition.holds(request))
-        && !matches!(&matched.path, PathMatch::Regex(pattern) if !pattern.regex.is_match(path))
+        && !matches!(&matched.path, PathMatch::Regex(pattern) if !pattern.is_match(path))
 }
 
 #[cfg(test)]
@@ -238,7 +238,10 @@ mod tests {
 
     #[test]
     fn oversized_and_unbalanced_expressions_are_refused() {
-        for expression in ["((a{100}){100}){100}", "a)|(b"] {
+        assert!(
+            Pattern::start(r"/café/\w{1,64}/[^/]{1,100}/(\d+)").unwrap().is_match("/café/a/é/1")
+        );
+        for expression in ["[ab]*a[ab]{3000}", "((a{100}){100}){100}", "a)|(b"] {
             assert!(Pattern::whole(expression).is_err(), "{expression}");
         }
     }

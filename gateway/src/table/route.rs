@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, Method};
-use regex::{Regex, RegexBuilder};
+use regex::bytes::{Regex, RegexBuilder};
 
 use super::{Backend, Filter, Policy};
 
@@ -116,13 +116,35 @@ impl Pattern {
         Self::compile("", expression, "")
     }
 
+    pub(crate) fn is_match(&self, text: &str) -> bool {
+        self.regex.is_match(text.as_bytes())
+    }
+
+    /// Returns the whole match and each group; a group that took no part is empty.
+    pub(crate) fn groups(&self, text: &str) -> Vec<String> {
+        let captures = self.regex.captures(text.as_bytes());
+        let groups = captures.iter().flat_map(|captures| captures.iter());
+        groups
+            .map(|group| String::from_utf8_lossy(group.map_or(&[], |g| g.as_bytes())).into())
+            .collect()
+    }
+
     fn compile(before: &str, expression: &str, after: &str) -> Result<Self, String> {
-        const MAX_BYTES: usize = 256 << 10;
+        // Matching takes time in proportion to the compiled size. Classes are ASCII, as in
+        // PCRE and RE2: a single Unicode `\w` would exceed the limit.
+        const MAX_BYTES: usize = 32 << 10;
         let build = |text: &str| {
-            RegexBuilder::new(text).size_limit(MAX_BYTES).dfa_size_limit(MAX_BYTES).build()
+            RegexBuilder::new(text)
+                .unicode(false)
+                .size_limit(MAX_BYTES)
+                .dfa_size_limit(4 * MAX_BYTES)
+                .build()
         };
         // Compiled alone first, because `a)|(b` would escape the anchors.
         match build(expression).and_then(|_| build(&format!("{before}(?:{expression}){after}"))) {
+            Ok(regex) if regex.captures_len() > 33 => {
+                Err(format!("{expression:?} has more than 32 groups; use (?:...)"))
+            }
             Ok(regex) => Ok(Self { regex, length: expression.len() }),
             Err(err) => {
                 let text = err.to_string();

@@ -2,6 +2,9 @@
 
 use http::HeaderName;
 
+/// Bounds the size of the result.
+const MAX_VARIABLES: usize = 16;
+
 /// A parsed template. `$$` is a dollar sign.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Template {
@@ -74,6 +77,9 @@ impl Template {
             let variable =
                 variable(name).ok_or_else(|| format!("unknown variable ${name} in {text:?}"))?;
             template.parts.push((std::mem::take(&mut template.tail), variable));
+        }
+        if template.parts.len() > MAX_VARIABLES {
+            return Err(format!("a template may have at most {MAX_VARIABLES} variables"));
         }
         template.tail.push_str(rest);
         Ok(template)

@@ -86,6 +86,33 @@ async fn large_bodies_are_refused_with_or_without_a_length() {
 }
 
 #[tokio::test]
+async fn a_client_that_reads_only_after_its_upload_sees_the_refusal() {
+    let gateway = Gateway::new([with_policy(route("/", &[]), "maxBodyBytes: 4", &[])]);
+    let (mut client, body) = (connect(gateway.address).await, "x".repeat(16 << 20));
+    let request =
+        format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    client.write_all(request.as_bytes()).await.unwrap();
+    assert!(read_until(&mut client, "\r\n").await.contains("413"));
+}
+
+#[tokio::test]
+async fn http2_streams_count_as_connections() {
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+
+    let endless = scripted("HTTP/1.1 200 OK\r\n\r\n", true).await;
+    let gateway =
+        Gateway::with(Options { max_connections: 16, ..options() }, http([route("/", &[endless])]));
+    let io = TokioIo::new(connect(gateway.address).await);
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
+    tokio::spawn(connection);
+    let send =
+        |_| sender.send_request(http::Request::get("http://a/").body(String::new()).unwrap());
+    let responses = soon(futures::future::try_join_all((0..20).map(send))).await.unwrap();
+    assert_eq!(responses.iter().filter(|response| response.status() == 503).count(), 12);
+}
+
+#[tokio::test]
 async fn slow_clients_are_dropped_and_slow_backends_are_not() {
     let slow = server(async |mut stream| {
         read_until(&mut stream, "\r\n\r\n").await;

@@ -67,7 +67,7 @@ impl Binding {
     }
 
     pub(super) fn matches(&self, head: &Parts) -> bool {
-        head.method == *self.verb && self.path.regex.is_match(head.uri.path())
+        head.method == *self.verb && self.path.is_match(head.uri.path())
     }
 
     /// Builds the request message as JSON. The path has the last word, since routes check it.
@@ -82,9 +82,9 @@ impl Binding {
             // Unknown parameters, such as an API key, are not for the backend.
             let _ = set(&mut input, &descriptor, &name, &text);
         }
-        let groups = self.path.regex.captures(uri.path()).ok_or("the path does not match")?;
-        for (field, group) in self.path_fields.iter().zip(groups.iter().skip(1).flatten()) {
-            let text = percent_encoding::percent_decode_str(group.as_str()).decode_utf8_lossy();
+        let groups = self.path.groups(uri.path());
+        for (field, group) in self.path_fields.iter().zip(groups.iter().skip(1)) {
+            let text = percent_encoding::percent_decode_str(group).decode_utf8_lossy();
             set(&mut input, &descriptor, field, &text)
                 .ok_or_else(|| format!("cannot set the field {field}"))?;
         }

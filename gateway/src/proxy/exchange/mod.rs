@@ -12,6 +12,7 @@ mod request;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
@@ -60,8 +61,9 @@ const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
 pub(super) async fn serve(busy: Busy, request: http::Request<Incoming>) -> Response<Reply> {
     let connection = busy.connection.clone();
     let (head, body) = request.into_parts();
+    connection.uploading.store(!http_body::Body::is_end_stream(&body), Relaxed);
     let Some(port) = connection.port() else {
-        return Box::pin(admin::serve(&connection.shared, head, body))
+        return Box::pin(admin::serve(&busy, head, body))
             .await
             .map(|body| Reply { body, exchange: None });
     };
@@ -84,6 +86,7 @@ pub(super) async fn serve(busy: Busy, request: http::Request<Incoming>) -> Respo
     };
     let mut response = exchange.respond(outcome, grpc);
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        connection.uploading.store(false, Relaxed);
         connection.shared.tasks.spawn(tunnel(exchange, hyper::upgrade::on(&mut response)));
         return response.map(|body| Reply { body, exchange: None });
     }
@@ -102,6 +105,7 @@ impl Exchange {
         connection: &Connection,
         port: Arc<Port>,
     ) -> Result<forward::Routed, Refusal> {
+        self.busy.check_admitted()?;
         self.request.normalize()?;
         let listener = listener(connection, &port, &self.request.host)?;
         let found = self.request.route(listener)?;

@@ -115,13 +115,8 @@ impl Request {
         }
         if let PathMatch::Regex(pattern) = &found.matched.path
             && pattern.regex.captures_len() > 1
-            && let Some(groups) = pattern.regex.captures(path)
         {
-            self.captures = groups
-                .iter()
-                .take(10)
-                .map(|group| group.map_or("", |g| g.as_str()).to_owned())
-                .collect();
+            self.captures = pattern.groups(path);
         }
         Ok(found)
     }

@@ -58,6 +58,13 @@ impl Admission {
     }
 }
 
+impl Ticket {
+    /// Admits the same client once more.
+    pub(super) fn another(&self) -> Option<Self> {
+        self.admission.admit(self.client)
+    }
+}
+
 impl Drop for Ticket {
     fn drop(&mut self) {
         let mut counts = self.admission.counts.lock();

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -17,12 +17,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::Role;
 use super::admission::Ticket;
+use super::linger::Lingering;
 use crate::proxy::{Io, MAX_HEAD_BYTES, Shared, exchange};
 use crate::table::{ClientValidation, Port};
 
 /// Closing an idle HTTP/1 connection races with the client's next request. A
 /// draining connection first waits this long for a response to announce the close in.
-const LINGER: Duration = Duration::from_secs(1);
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Connection {
     pub(crate) shared: Arc<Shared>,
@@ -32,8 +33,11 @@ pub(crate) struct Connection {
     pub(crate) port_header: HeaderValue,
     /// Closes the connection gracefully.
     pub(crate) stop: CancellationToken,
+    /// The client may still be sending: a body, or a first head that is too large.
+    pub(crate) uploading: AtomicBool,
     role: Role,
     ticket: Ticket,
+    requests: AtomicU32,
     busy: AtomicU32,
     progress: AtomicU64,
 }
@@ -46,7 +50,10 @@ pub(crate) struct Handshake {
 /// Suspends the client's time-out while a request waits for a backend.
 pub(crate) struct Busy {
     pub(crate) connection: Arc<Connection>,
+    /// False for a request over the connection limit.
+    admitted: bool,
     active: bool,
+    _ticket: Option<Ticket>,
 }
 
 impl Connection {
@@ -69,6 +76,8 @@ impl Connection {
             stop,
             role,
             ticket,
+            uploading: true.into(),
+            requests: 0.into(),
             busy: 0.into(),
             progress: 0.into(),
         }
@@ -100,20 +109,20 @@ impl Connection {
             .max_concurrent_streams(128)
             .max_send_buf_size(64 << 10);
         let service = hyper::service::service_fn(|request| {
-            let mut busy = Busy { connection: this.clone(), active: false };
-            busy.set(true);
-            exchange::serve(busy, request).map(Ok::<_, Infallible>).boxed()
+            exchange::serve(Busy::new(this.clone()), request).map(Ok::<_, Infallible>).boxed()
         });
+        let io = Lingering::new(io, this.clone());
         let mut serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(io), service));
         let stalled = tokio::select! {
             biased;
             _ = &mut serving => return,
             () = this.stalled() => true,
-            () = this.stop.cancelled().then(|()| sleep(LINGER)) => false,
+            () = this.stop.cancelled().then(|()| sleep(CLOSE_DELAY)) => false,
         };
         serving.as_mut().graceful_shutdown();
         // A request that arrived at the last moment still finishes.
-        if stalled && (timeout(LINGER, &mut serving).await.is_ok() || this.busy.load(Relaxed) == 0)
+        if stalled
+            && (timeout(CLOSE_DELAY, &mut serving).await.is_ok() || this.busy.load(Relaxed) == 0)
         {
             return;
         }
@@ -139,6 +148,26 @@ impl Connection {
 }
 
 impl Busy {
+    /// Each further HTTP/2 stream counts as a connection, since it may need one to a backend.
+    fn new(connection: Arc<Connection>) -> Self {
+        let first = connection.requests.fetch_add(1, Relaxed) == 0;
+        let ticket = if first { None } else { connection.ticket.another() };
+        let mut busy = Self {
+            connection,
+            admitted: first || ticket.is_some(),
+            active: false,
+            _ticket: ticket,
+        };
+        busy.set(true);
+        busy
+    }
+
+    pub(crate) fn check_admitted(&self) -> Result<(), exchange::Refusal> {
+        self.admitted
+            .then_some(())
+            .ok_or_else(|| exchange::Refusal::unavailable("too many open requests"))
+    }
+
     /// Records progress, and whether the request now waits for a backend.
     pub(crate) fn set(&mut self, active: bool) {
         self.connection.progress.fetch_add(1, Relaxed);
@@ -153,5 +182,6 @@ impl Busy {
 impl Drop for Busy {
     fn drop(&mut self) {
         self.set(false);
+        self.connection.requests.fetch_sub(1, Relaxed);
     }
 }

@@ -2,6 +2,7 @@
 
 mod admission;
 mod connection;
+mod linger;
 mod stream;
 mod udp;
 
@@ -24,7 +25,7 @@ use super::Shared;
 use crate::table::{Port, Protocol, Socket, Table};
 
 /// Separate from the limit for clients, so that a flood of either spares the other.
-const MAX_ADMIN_CONNECTIONS: usize = 2048;
+const MAX_ADMIN_CONNECTIONS: usize = 8192;
 
 #[derive(Default)]
 pub(super) struct Sockets(HashMap<Key, Open>);

@@ -89,7 +89,7 @@ impl Explanation {
             return Ok("the connection is forwarded".into());
         }
         let Found { route, matched, .. } = request.route(listener)?;
-        self.step("Route", format!("{}, {}", route.source, route.rule));
+        self.step("Route", format!("{}, rule {}", route.source, route.rule));
         self.step("Match", describe_match(matched));
         filters::before_policies(&route.filters, request)?;
         for policy in listener.policies.iter().chain(&route.policies) {

@@ -27,6 +27,9 @@ pub(crate) fn pinned<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> 
 }
 
 pub(crate) fn by_weight(backends: &[Backend]) -> Option<&Backend> {
+    if let [only] = backends {
+        return (only.weight > 0).then_some(only);
+    }
     let total: u64 = backends.iter().map(|backend| u64::from(backend.weight)).sum();
     let (point, mut sum) = (rand::random::<u64>().checked_rem(total)?, 0);
     backends.iter().find(|backend| {

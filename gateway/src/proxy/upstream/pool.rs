@@ -17,6 +17,8 @@ use crate::proxy::{Io, MAX_HEAD_BYTES, tune};
 use crate::table::{Address, ClientTls};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Ends a request to a vanished pod even if its route has no time-out.
+const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(90);
 /// An endpoint that cannot be reached is avoided this long.
 const DOWN_PERIOD: Duration = Duration::from_secs(5);
 /// A connection is closed when it was not used between two sweeps.
@@ -76,7 +78,10 @@ pub(in crate::proxy) async fn connect(
 ) -> io::Result<Box<dyn Io>> {
     let opening = async {
         let stream = TcpStream::connect(&*super::resolve::resolve(address).await?).await?;
-        tune(&socket2::SockRef::from(&stream))?;
+        let socket = socket2::SockRef::from(&stream);
+        tune(&socket)?;
+        // Not for TCP routes, whose backends may stop reading for any time.
+        socket.set_tcp_user_timeout(alpn.map(|_| ACKNOWLEDGE_TIMEOUT))?;
         let Some(tls) = tls else { return Ok(Box::new(stream) as Box<dyn Io>) };
         let name = match (&tls.server_name, address) {
             (Some(name), _) => name.clone(),
@@ -92,9 +97,12 @@ pub(in crate::proxy) async fn connect(
         ))
     };
     let opened = tokio::time::timeout(limit.unwrap_or(CONNECT_TIMEOUT), opening).await;
-    opened
-        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-        .inspect_err(|_| mark_down(address))
+    opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|err: &io::Error| {
+        // A TLS error may concern only the settings of one route.
+        if err.kind() != io::ErrorKind::InvalidData {
+            mark_down(address);
+        }
+    })
 }
 
 impl Sender {
