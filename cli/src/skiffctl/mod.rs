@@ -48,6 +48,7 @@ mod port_forward;
 mod proxy;
 mod replace;
 mod rollout;
+mod routes;
 mod run;
 mod scale;
 mod service;

@@ -10,7 +10,7 @@ use skiff_api::quantity::Quantity;
 use super::connect::Session;
 use super::discover::encode;
 use super::errors::is_not_found;
-use super::{output, target};
+use super::{output, routes, target};
 
 /// Root of the metrics API.
 const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
@@ -19,7 +19,8 @@ const EXAMPLES: &str = "\
 Examples:
   skiffctl top nodes
   skiffctl top pods -A --sort-by=memory
-  skiffctl top pod web-0 --containers";
+  skiffctl top pod web-0 --containers
+  skiffctl top routes -A";
 
 /// `top`.
 #[derive(Debug, Args)]
@@ -37,6 +38,9 @@ enum What {
     /// Show the use of pods
     #[command(visible_aliases = ["pods", "po"])]
     Pod(TopFlags),
+    /// Show requests, errors and latencies of Ingresses and routes
+    #[command(visible_alias = "routes")]
+    Route(routes::TopRoutesArgs),
 }
 
 #[derive(Debug, Args)]
@@ -103,6 +107,7 @@ pub(super) async fn run(session: &Session, args: TopArgs) -> anyhow::Result<()> 
     match args.what {
         What::Node(flags) => nodes(session, &flags).await,
         What::Pod(flags) => pods(session, &flags).await,
+        What::Route(args) => routes::top(session, &args).await,
     }
 }
 

@@ -102,9 +102,9 @@ verbs! {
     Wait(wait::WaitArgs) => wait::run,
     /// Show events
     Events(events::EventsArgs) => events::run,
-    /// Show the use of CPU and memory
+    /// Show the use of CPU and memory, or the traffic of routes
     Top(top::TopArgs) => top::run,
-    /// Explain why a pod has its node, or none
+    /// Explain why a pod has its node, or none; or a request its route
     Why(why::WhyArgs) => why::run,
     /// Describe the fields of a type
     Explain(explain::ExplainArgs) => explain::run,

@@ -7,7 +7,7 @@ use skiff_api::scheduling::{Explanation, Verdict};
 use super::connect::Session;
 use super::output::{columns, escape_controls};
 use super::target::{self, Purpose};
-use super::yaml;
+use super::{routes, yaml};
 
 /// Number of nodes that are shown; `-o json` has them all.
 const SHOWN: usize = 50;
@@ -15,21 +15,28 @@ const SHOWN: usize = 50;
 const EXAMPLES: &str = "\
 Examples:
   skiffctl why web-0
-  skiffctl why deploy/web -o yaml";
+  skiffctl why deploy/web -o yaml
+  skiffctl why GET https://shop.test/cart -H 'X-Canary: always'";
 
 /// `why`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct WhyArgs {
-    /// POD, pod/POD, or TYPE/NAME of a workload: one of its pods
+    /// POD, pod/POD, or TYPE/NAME of a workload: one of its pods. Or a URL, after its method
     #[arg(required = true, num_args = 1..=2)]
     target: Vec<String>,
+    /// A header of the request, as NAME: VALUE
+    #[arg(short = 'H', long)]
+    header: Vec<String>,
     /// json or yaml
     #[arg(short, long, value_parser = ["json", "yaml"])]
     output: Option<String>,
 }
 
 pub(super) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> {
+    if let Some(question) = routes::question(&args.target, &args.header)? {
+        return routes::why(session, &question, args.output.as_deref()).await;
+    }
     let pod = target::pod(session, &args.target.join("/"), Purpose::Logs).await?;
     let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
     let pods = session.kinds().await?.find("pods")?;

@@ -1,0 +1,164 @@
+//! `top routes` and `why METHOD URL`: both ask the gateway's pods through the API server.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use anyhow::{Context, ensure};
+use base64::prelude::*;
+use clap::Args;
+use futures::{StreamExt, stream};
+use http::Request;
+use skiff_api::gateway::{ADMIN_PORT, NAME, NAMESPACE, POD_LABEL};
+use skiff_gateway::proxy::{Explanation, Question, RouteStats, Stats, TOKEN_HEADER};
+
+use super::connect::{Session, warn};
+use super::discover::encode;
+use super::output::{columns, escape_controls};
+use super::yaml;
+
+#[derive(Debug, Args)]
+pub(super) struct TopRoutesArgs {
+    /// Only the routes of this name
+    name: Option<String>,
+    /// In all namespaces, with the requests that matched no route
+    #[arg(short = 'A', long)]
+    all_namespaces: bool,
+    /// The order of the rows
+    #[arg(long, value_parser = ["requests", "errors", "latency"], default_value = "requests")]
+    sort_by: String,
+    /// No headers
+    #[arg(long)]
+    no_headers: bool,
+}
+
+pub(super) async fn top(session: &Session, args: &TopRoutesArgs) -> anyhow::Result<()> {
+    let ask = |path: String| async move {
+        let answer = session.raw(Request::get(path + "/routes").body(Vec::new())?).await?;
+        anyhow::Ok(serde_json::from_slice::<Vec<RouteStats>>(&answer)?)
+    };
+    let mut answers = stream::iter(admin_paths(session).await?).map(ask).buffer_unordered(16);
+    let (mut routes, mut answered) = (Vec::new(), false);
+    while let Some(answer) = answers.next().await {
+        answered |= answer.is_ok();
+        match answer {
+            Ok(answer) => routes.extend(answer),
+            Err(error) => warn(&format!("the counts lack one gateway pod: {error}")),
+        }
+    }
+    ensure!(answered, "no gateway pod answers; see skiffctl logs -n {NAMESPACE} daemonset/{NAME}");
+    routes.retain(|route| args.all_namespaces || route.namespace == session.namespace);
+    routes.retain(|route| args.name.as_ref().is_none_or(|name| *name == route.name));
+    if routes.is_empty() {
+        eprintln!("No requests found.");
+    } else {
+        print!("{}", table(routes, args));
+    }
+    Ok(())
+}
+
+fn table(routes: Vec<RouteStats>, args: &TopRoutesArgs) -> String {
+    let mut sums: BTreeMap<_, Stats> = BTreeMap::new();
+    for RouteStats { kind, namespace, name, stats } in routes {
+        let name = if kind.is_empty() {
+            "<no route>".into()
+        } else {
+            format!("{}/{name}", kind.to_lowercase())
+        };
+        sums.entry([namespace, name]).or_default().add(&stats);
+    }
+    let mut sums: Vec<_> = sums.into_iter().collect();
+    sums.sort_by_key(|(_, stats)| {
+        Reverse(match args.sort_by.as_str() {
+            "errors" => stats.classes[4],
+            "latency" => (stats.quantile(0.99) * 1e6) as u64,
+            _ => stats.requests(),
+        })
+    });
+    let head =
+        ["NAMESPACE", "NAME", "REQUESTS", "4XX", "5XX", "P50", "P99"].map(str::to_owned).to_vec();
+    let rows = sums.into_iter().map(|(names, stats)| {
+        let counts =
+            [stats.requests(), stats.classes[3], stats.classes[4]].map(|count| count.to_string());
+        let latencies =
+            [0.5, 0.99].map(|quantile| format!("{:.1}ms", stats.quantile(quantile) * 1e3));
+        [&names[..], &counts, &latencies].concat()
+    });
+    let rows = [head].into_iter().chain(rows).skip(args.no_headers.into());
+    columns(&rows.map(|mut row| row.split_off((!args.all_namespaces).into())).collect::<Vec<_>>())
+}
+
+/// Reads `[METHOD] URL`. Other words name a pod.
+pub(super) fn question(words: &[String], headers: &[String]) -> anyhow::Result<Option<Question>> {
+    let is_url = |word: &str| word.starts_with("http://") || word.starts_with("https://");
+    let Some((url, method)) = words.split_last().filter(|(url, _)| is_url(url)) else {
+        ensure!(headers.is_empty(), "--header needs a URL that starts with http:// or https://");
+        return Ok(None);
+    };
+    let headers = headers.iter().map(|header| {
+        let (name, value) = header
+            .split_once(':')
+            .with_context(|| format!("--header {header:?} is not NAME: VALUE"))?;
+        Ok((name.to_owned(), value.trim().to_owned()))
+    });
+    let method = method.first().map_or("GET".into(), |method| method.to_uppercase());
+    Ok(Some(Question {
+        method,
+        url: url.clone(),
+        headers: headers.collect::<anyhow::Result<_>>()?,
+    }))
+}
+
+pub(super) async fn why(
+    session: &Session,
+    question: &Question,
+    output: Option<&str>,
+) -> anyhow::Result<()> {
+    let explanations = explain(session, question).await?;
+    match output {
+        Some("yaml") => print!("{}", yaml::to_string(&serde_json::to_value(&explanations)?)?),
+        Some(_) => println!("{:#}", serde_json::to_value(&explanations)?),
+        None => print!("{}", explanations.into_iter().map(render).collect::<Vec<_>>().join("\n")),
+    }
+    Ok(())
+}
+
+async fn explain(session: &Session, question: &Question) -> anyhow::Result<Vec<Explanation>> {
+    let paths = admin_paths(session).await?;
+    let secret = session.get(&format!("/api/v1/namespaces/{NAMESPACE}/secrets/{NAME}")).await?;
+    let token = BASE64_STANDARD.decode(secret["data"]["token"].as_str().unwrap_or_default())?;
+    let mut answer = Ok(Vec::new());
+    // All pods have the same routes.
+    for path in paths.into_iter().take(3) {
+        let request = Request::post(path + "/explain").header(TOKEN_HEADER, &*token);
+        answer = session.raw(request.body(serde_json::to_vec(question)?)?).await;
+        if answer.is_ok() {
+            break;
+        }
+    }
+    serde_json::from_slice(&answer?).context("the gateway's answer is from another version")
+}
+
+fn render(explanation: Explanation) -> String {
+    let steps = explanation.steps.into_iter().chain([("Result".to_owned(), explanation.outcome)]);
+    steps.map(|(stage, text)| format!("{:10}{}\n", stage + ":", escape_controls(&text))).collect()
+}
+
+/// Returns the proxy paths to the admin ports of the running gateway pods.
+async fn admin_paths(session: &Session) -> anyhow::Result<Vec<String>> {
+    let path = format!("/api/v1/namespaces/{NAMESPACE}/pods");
+    let pods = session
+        .get(&format!("{path}?labelSelector={}", encode(&format!("{POD_LABEL}={NAME}"))))
+        .await?;
+    let running = pods["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|pod| pod["status"]["phase"] == "Running");
+    let names = running.filter_map(|pod| pod["metadata"]["name"].as_str());
+    let paths: Vec<_> = names.map(|name| format!("{path}/{name}:{ADMIN_PORT}/proxy")).collect();
+    ensure!(
+        !paths.is_empty(),
+        "the gateway is not running; it starts with the first Ingress or Gateway"
+    );
+    Ok(paths)
+}
