@@ -1,0 +1,111 @@
+//! An API server without nodes, and a gateway that follows it.
+
+use std::io::{BufRead, BufReader};
+use std::ops::Range;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::Context;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde_json::{Value, json};
+
+use crate::{ADDRESS, Process};
+
+pub(crate) struct Cluster {
+    pub(crate) gateway: Process,
+    _server: Process,
+    client: kube::Client,
+}
+
+impl Cluster {
+    pub(crate) async fn start(
+        binaries: &Path,
+        dir: &Path,
+        certificate: &str,
+        key: &str,
+    ) -> anyhow::Result<Self> {
+        let skiff = |words: &[&str], path: &Path| {
+            Process::start(
+                Command::new(binaries.join("skiff"))
+                    .args(words)
+                    .arg(path)
+                    .env("SKIFF_LOG", "error")
+                    .stdout(Stdio::piped()),
+            )
+        };
+        let mut server =
+            skiff(&["server", "--node-ip", "127.0.0.1", "--data-dir"], &dir.join("data"))?;
+        BufReader::new(server.0.stdout.as_mut().context("no output")?)
+            .read_line(&mut String::new())?;
+        let kubeconfig = dir.join("data/admin.kubeconfig");
+        let gateway = skiff(
+            &["gateway", "--no-access-log", "--address", ADDRESS, "--kubeconfig"],
+            &kubeconfig,
+        )?;
+        let mut config = kube::Config::from_custom_kubeconfig(
+            kube::config::Kubeconfig::read_from(kubeconfig)?,
+            &Default::default(),
+        )
+        .await?;
+        config.proxy_url = None;
+        let cluster = Self { gateway, _server: server, client: config.try_into()? };
+        let secret = json!({"kind": "Secret", "type": "kubernetes.io/tls", "stringData": {"tls.crt": certificate, "tls.key": key}});
+        cluster.apply("v1", "secrets", "tls", secret).await?;
+        cluster
+            .apply(
+                "v1",
+                "services",
+                "app",
+                json!({"kind": "Service", "spec": {"ports": [{"name": "http", "port": 80}]}}),
+            )
+            .await?;
+        Ok(cluster)
+    }
+
+    pub(crate) async fn set_endpoint(&self, port: u16) -> anyhow::Result<()> {
+        let slice = json!({
+            "kind": "EndpointSlice",
+            "metadata": {"labels": {"kubernetes.io/service-name": "app"}},
+            "addressType": "IPv4",
+            "ports": [{"name": "http", "port": port}],
+            "endpoints": [{"addresses": [ADDRESS]}],
+        });
+        self.apply("discovery.k8s.io/v1", "endpointslices", "app", slice).await
+    }
+
+    /// Creates an Ingress for each route. The first brings the wildcard certificate.
+    pub(crate) async fn add_routes(&self, routes: Range<usize>) -> anyhow::Result<()> {
+        let add = |route| async move {
+            let backend = json!({"service": {"name": "app", "port": {"number": 80}}});
+            let paths = json!([{"path": "/app", "pathType": "Prefix", "backend": backend}]);
+            let mut ingress = json!({
+                "kind": "Ingress",
+                "metadata": {"annotations": {"nginx.ingress.kubernetes.io/ssl-redirect": "false"}},
+                "spec": {"rules": [{"host": format!("r{route}.bench.test"), "http": {"paths": paths}}]},
+            });
+            if route == 0 {
+                ingress["spec"]["tls"] = json!([{"hosts": ["*.bench.test"], "secretName": "tls"}]);
+            }
+            self.apply("networking.k8s.io/v1", "ingresses", &format!("r{route}"), ingress).await
+        };
+        stream::iter(routes).map(add).buffer_unordered(32).try_collect().await
+    }
+
+    async fn apply(
+        &self,
+        version: &str,
+        plural: &str,
+        name: &str,
+        mut object: Value,
+    ) -> anyhow::Result<()> {
+        object["apiVersion"] = version.into();
+        object["metadata"]["name"] = name.into();
+        let root = if version == "v1" { "api" } else { "apis" };
+        let request = http::Request::patch(format!(
+            "/{root}/{version}/namespaces/default/{plural}/{name}?fieldManager=bench"
+        ))
+        .header("content-type", "application/apply-patch+yaml");
+        self.client.request_text(request.body(serde_json::to_vec(&object)?)?).await?;
+        Ok(())
+    }
+}
