@@ -46,6 +46,8 @@ fn the_gateway_runs_while_it_is_needed() {
     let lab = Lab::up(2);
     shows(&lab, "get gatewayclass skiff -o jsonpath={.status.conditions[0].status}", "True");
     assert_eq!(kubectl(&lab, "get daemonsets -A -o name"), "");
+    // Neither the controllers nor the gateway depend on a definition.
+    kubectl(&lab, "delete crd udproutes.gateway.networking.k8s.io");
     ingresses_take_free_ports(&lab);
     ingresses_terminate_tls(&lab);
     annotations_are_obeyed_or_reported(&lab);

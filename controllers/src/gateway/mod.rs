@@ -7,6 +7,7 @@
 mod class;
 mod pods;
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -50,9 +51,19 @@ impl Gateways {
     /// The controller and its queue, which has one key.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<&'static str>) {
         let queue = Queue::new();
-        let cache = |strip| {
-            let cache = Cache::<DynamicObject>::new(Shape { strip, ..Shape::default() });
+        let classes = || {
+            let cache = Cache::<DynamicObject>::new(Shape::default());
             queue.watches(&cache, |_, _| Some(NAME));
+            cache
+        };
+        let users = || {
+            let cache = Cache::new(Shape { strip: keep_class, ..Shape::default() });
+            let counts = Mutex::default();
+            queue.watches(&cache, move |old, new| {
+                let mut counts = counts.lock().unwrap_or_else(PoisonError::into_inner);
+                let [old, new] = [old, new].map(|user| user.map(|user| user.data.to_string()));
+                count_class(&mut counts, old, new).then_some(NAME)
+            });
             cache
         };
         queue.watches(&context.caches.daemon_sets, |old, new| {
@@ -64,10 +75,10 @@ impl Gateways {
         });
         let controller = Self {
             context: context.clone(),
-            ingresses: cache(keep_class),
-            ingress_classes: cache(|_| {}),
-            gateways: cache(keep_class),
-            gateway_classes: cache(|_| {}),
+            ingresses: users(),
+            ingress_classes: classes(),
+            gateways: users(),
+            gateway_classes: classes(),
             unused_since: Mutex::default(),
         };
         (Arc::new(controller), queue)
@@ -191,4 +202,23 @@ fn keep_class(object: &mut DynamicObject) {
     object.data =
         json!(field("gatewayClassName").or(annotated.as_deref()).or(field("ingressClassName")));
     object.metadata.labels = None;
+}
+
+/// Moves an object between classes. Returns whether a class got its first object or lost
+/// its last; other changes need no pass.
+fn count_class(
+    counts: &mut HashMap<String, usize>,
+    old: Option<String>,
+    new: Option<String>,
+) -> bool {
+    let before = counts.len();
+    if let Some(class) = new {
+        *counts.entry(class).or_default() += 1;
+    }
+    let most = counts.len();
+    if let Some(count) = old.and_then(|class| counts.get_mut(&class)) {
+        *count -= 1;
+    }
+    counts.retain(|_, count| *count > 0);
+    before < most || counts.len() < most
 }
