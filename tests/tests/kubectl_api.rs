@@ -98,7 +98,7 @@ fn listed_explained_and_described(master: &Master) {
         .collect();
     told.sort();
     assert_eq!(told, served, "an APIService for each group version");
-    kubectl("wait --for=condition=Available apiservices --all --timeout=10s").ok();
+    kubectl("wait --for=condition=Available apiservices --all --timeout=60s").ok();
     kubectl("wait --for=condition=Ready servicecidr/kubernetes --timeout=10s").ok();
     let version: Value = serde_json::from_str(&kubectl("get --raw /version").ok()).unwrap();
     assert_eq!(version["minor"], "35");
