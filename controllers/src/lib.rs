@@ -45,6 +45,8 @@ mod endpoints;
 
 mod load_balancer;
 
+mod gateway;
+
 mod namespace;
 
 mod gc;

@@ -7,7 +7,7 @@ use skiff_api::scheduling::{Explanation, Verdict};
 use super::connect::Session;
 use super::output::{columns, escape_controls};
 use super::target::{self, Purpose};
-use super::yaml;
+use super::{routes, yaml};
 
 /// Number of nodes that are shown; `-o json` has them all.
 const SHOWN: usize = 50;
@@ -17,15 +17,19 @@ Examples:
   skiffctl why web-0
   skiffctl why deploy/web -o yaml
   skiffctl why connect web-0 db:5432
-  skiffctl why connect deploy/web 192.0.2.53:53/udp";
+  skiffctl why connect deploy/web 192.0.2.53:53/udp
+  skiffctl why GET https://shop.test/cart -H 'X-Canary: always'";
 
 /// `why`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct WhyArgs {
-    /// POD, pod/POD, or TYPE/NAME of a workload: one of its pods. Or: connect POD HOST:PORT
+    /// POD, pod/POD, or TYPE/NAME of a workload: one of its pods. Or: connect POD HOST:PORT. Or: METHOD URL
     #[arg(required = true, num_args = 1..=3)]
     target: Vec<String>,
+    /// A header of the request, as NAME: VALUE
+    #[arg(short = 'H', long)]
+    header: Vec<String>,
     /// json or yaml
     #[arg(short, long, value_parser = ["json", "yaml"])]
     output: Option<String>,
@@ -37,6 +41,9 @@ pub(super) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> 
         && !words.is_empty()
     {
         return super::why_connect::run(session, words, args.output.as_deref()).await;
+    }
+    if let Some(question) = routes::question(&args.target, &args.header)? {
+        return routes::why(session, &question, args.output.as_deref()).await;
     }
     let pod = target::pod(session, &args.target.join("/"), Purpose::Logs).await?;
     let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
