@@ -19,6 +19,14 @@ pub struct Metrics {
     kubelet_containers: IntGaugeVec,
     /// Time that Docker took to create and start a container.
     pub start_seconds: Histogram,
+    /// Time from the arrival of a pod until it runs.
+    pub pod_start_seconds: Histogram,
+    /// Time of successful image pulls.
+    pub pull_seconds: Histogram,
+    /// Attempts to start a container.
+    pub starts: IntCounter,
+    /// Attempts that failed.
+    pub start_errors: IntCounter,
     /// Containers that were restarted.
     pub restarts: IntCounter,
 }
@@ -52,7 +60,26 @@ impl Metrics {
         registry.register(Box::new(pods.clone()))?;
         registry.register(Box::new(start_seconds.clone()))?;
         registry.register(Box::new(restarts.clone()))?;
+        let seconds = |name: &str, help: &str| {
+            let buckets = vec![0.25, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0];
+            let histogram = Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?;
+            registry.register(Box::new(histogram.clone())).map(|()| histogram)
+        };
+        let counter = |name: &str, help: &str| {
+            let counter = IntCounter::new(name, help)?;
+            registry.register(Box::new(counter.clone())).map(|()| counter)
+        };
         Ok(Self {
+            pod_start_seconds: seconds(
+                "kubelet_pod_start_duration_seconds",
+                "Time from the arrival of a pod until it runs.",
+            )?,
+            pull_seconds: seconds("kubelet_image_pull_duration_seconds", "Time to pull an image.")?,
+            starts: counter("kubelet_started_containers_total", "Attempts to start a container.")?,
+            start_errors: counter(
+                "kubelet_started_containers_errors_total",
+                "Containers that Docker could not create or start.",
+            )?,
             registry,
             pods,
             kubelet_node,

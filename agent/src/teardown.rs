@@ -102,6 +102,9 @@ pub async fn teardown(
             Err(RuntimeError::Unavailable(_)) => {}
             Err(error) => failures.push(format!("sandbox image not removed: {error}")),
         }
+        if let Err(error) = skiff_hostnet::packet_counts::remove().await {
+            failures.push(skiff_client::chain(&error));
+        }
         if let Err(error) = network::teardown(data_dir).await {
             failures.push(skiff_client::chain(&error));
         }

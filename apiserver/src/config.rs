@@ -49,6 +49,8 @@ pub struct Config {
     /// The audit log; `-` is the standard output. Required with a policy, and only
     /// then.
     pub audit_log_path: Option<PathBuf>,
+    /// Base URL of an OpenTelemetry collector for traces. Default none.
+    pub otlp_endpoint: Option<http::Uri>,
 }
 
 /// An invalid configuration.
@@ -85,6 +87,7 @@ impl Config {
             write_timeout: Duration::from_secs(60),
             audit_policy_file: None,
             audit_log_path: None,
+            otlp_endpoint: None,
         }
     }
 

@@ -76,7 +76,8 @@ impl InFlightLimits {
 }
 
 impl Pool {
-    fn new(limit: usize, share: usize) -> Arc<Self> {
+    /// A pool of `limit`, of which one user can take `share`.
+    pub(crate) fn new(limit: usize, share: usize) -> Arc<Self> {
         Arc::new(Self { limit, share, taken: Mutex::default() })
     }
 

@@ -10,7 +10,7 @@ use prometheus::{
     TextEncoder,
 };
 use skiff_api::catalogue;
-use skiff_store::Stats;
+use skiff_store::{Snapshot, Stats, Store};
 
 use crate::request_info::RequestInfo;
 
@@ -45,6 +45,7 @@ struct Labels {
     version: &'static str,
     resource: &'static str,
     subresource: &'static str,
+    scope: &'static str,
 }
 
 impl Labels {
@@ -72,8 +73,13 @@ impl Labels {
                 version: resource.version,
                 resource: resource.plural,
                 subresource: resource.subresource(&info.subresource).map_or("", |sub| sub.name),
+                scope: match (info.name.is_empty() && verb != "POST", info.namespace.is_empty()) {
+                    (false, _) => "resource",
+                    (true, false) => "namespace",
+                    (true, true) => "cluster",
+                },
             },
-            None => Self { verb, group: "", version: "", resource: "", subresource: "" },
+            None => Self { verb, group: "", version: "", resource: "", subresource: "", scope: "" },
         }
     }
 }
@@ -95,7 +101,7 @@ impl Metrics {
                 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 30.0,
                 60.0,
             ]),
-            &["verb", "group", "resource"],
+            &["verb", "group", "version", "resource", "subresource", "scope"],
         )?;
         let running = IntGaugeVec::new(
             Opts::new(
@@ -125,29 +131,66 @@ impl Metrics {
 
     /// Records a finished request.
     pub(crate) fn end(&self, running: Running, code: StatusCode, took: Duration) {
-        let Labels { verb, group, version, resource, subresource } = running.labels;
+        let Labels { verb, group, version, resource, subresource, scope } = running.labels;
         self.requests
             .with_label_values(&[verb, group, version, resource, subresource, code.as_str()])
             .inc();
         if verb != "WATCH"
             && !matches!(subresource, "log" | "exec" | "attach" | "portforward" | "proxy")
         {
-            self.latencies.with_label_values(&[verb, group, resource]).observe(took.as_secs_f64());
+            self.latencies
+                .with_label_values(&[verb, group, version, resource, subresource, scope])
+                .observe(took.as_secs_f64());
         }
     }
 
     /// `/metrics`.
-    pub(crate) fn page(&self, stats: &Stats) -> Response<Body> {
+    pub(crate) fn page(&self, source: &Store) -> Response<Body> {
+        let mut families = self.registry.gather();
+        // The scheduler and the controllers run in this process.
+        families.extend(prometheus::gather());
         let mut text = String::new();
-        if let Err(error) = TextEncoder::new().encode_utf8(&self.registry.gather(), &mut text) {
+        if let Err(error) = TextEncoder::new().encode_utf8(&families, &mut text) {
             tracing::error!(%error, "metrics cannot be written");
         }
-        store(&mut text, stats);
+        self.in_flight(&mut text);
+        objects(&mut text, &source.snapshot());
+        store(&mut text, &source.stats());
         process(&mut text);
         let mut response = Response::new(Body::from(text));
         let media = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
         response.headers_mut().insert(header::CONTENT_TYPE, media);
         response
+    }
+
+    fn in_flight(&self, text: &mut String) {
+        let name = "apiserver_current_inflight_requests";
+        text.push_str(&format!("# HELP {name} Requests being answered.\n# TYPE {name} gauge\n"));
+        let writes = ["POST", "PUT", "PATCH", "DELETE", "DELETECOLLECTION"];
+        for (kind, verbs) in [("readOnly", &["GET", "LIST"][..]), ("mutating", &writes)] {
+            let sum: i64 =
+                verbs.iter().map(|verb| self.running.with_label_values(&[*verb]).get()).sum();
+            text.push_str(&format!("{name}{{request_kind=\"{kind}\"}} {sum}\n"));
+        }
+    }
+}
+
+/// Writes the number of stored objects of each kind.
+fn objects(text: &mut String, snapshot: &Snapshot) {
+    let name = "apiserver_storage_objects";
+    text.push_str(&format!("# HELP {name} Stored objects.\n# TYPE {name} gauge\n"));
+    let mut counts = std::collections::BTreeMap::<_, u64>::new();
+    for entry in snapshot.range(&skiff_store::KeyRange::all()) {
+        // Allocations are no objects.
+        if let Some((group, plural, ..)) = crate::object_keys::split(&entry.key)
+            && !group.starts_with('~')
+        {
+            *counts.entry((group, plural)).or_default() += 1;
+        }
+    }
+    for ((group, plural), count) in counts {
+        let dot = if group.is_empty() { "" } else { "." };
+        text.push_str(&format!("{name}{{resource=\"{plural}{dot}{group}\"}} {count}\n"));
     }
 }
 

@@ -27,12 +27,14 @@ use crate::config::Config;
 use crate::discovery::Discovery;
 use crate::error::ApiError;
 use crate::health::Health;
-use crate::in_flight::{InFlightLimits, Permit};
+use crate::in_flight::{InFlightLimits, Permit, Pool};
 use crate::members;
 use crate::metrics::Metrics;
 use crate::negotiate::Output;
+use crate::observe;
 use crate::openapi::Documents;
 use crate::registry::{self, Call, Converter, Options, Registry};
+use crate::request_id;
 use crate::request_info::RequestInfo;
 use crate::resource_metrics;
 use crate::scheduling::Scheduling;
@@ -60,6 +62,8 @@ pub(crate) struct State {
     pub(crate) in_flight: InFlightLimits,
     /// Permits for requests with large bodies.
     pub(crate) large: Arc<Semaphore>,
+    /// Limit for open traces and dashboards.
+    pub(crate) observers: Arc<Pool>,
     /// The way to the scheduler.
     pub(crate) scheduling: Scheduling,
     /// The audit log, if configured.
@@ -87,17 +91,30 @@ impl tower::Service<Request<Body>> for ApiService {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let state = Arc::clone(&self.0);
-        Box::pin(async move { Ok(state.handle(request).await) })
+        let id = request_id::ensure(request.headers_mut());
+        Box::pin(
+            request_id::CURRENT
+                .scope(id.clone(), async move { Ok(state.handle(request, id).await) }),
+        )
     }
 }
 
 impl State {
-    async fn handle(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
+    async fn handle(
+        self: Arc<Self>,
+        request: Request<Body>,
+        id: header::HeaderValue,
+    ) -> Response<Body> {
         let begun = Instant::now();
         let info = RequestInfo::parse(request.method(), request.uri());
-        let span = tracing::debug_span!("request", verb = info.verb, path = info.path);
+        let span = tracing::debug_span!(
+            "request",
+            request_id = id.to_str().ok(),
+            verb = info.verb,
+            path = info.path
+        );
         let running = self.metrics.begin(&info);
         let head = *request.method() == Method::HEAD;
         let gzip = crate::negotiate::accepts_gzip(request.headers());
@@ -106,8 +123,10 @@ impl State {
         let recorder = Arc::new(Recorder::default());
         let mut audit_context =
             self.audit.as_ref().map(|audit| AuditContext::begin(audit, &info, &request));
-        let answered =
-            self.answer(info, request, &recorder, audit_context.as_mut()).instrument(span).await;
+        let answered = self
+            .answer(info, request, &recorder, audit_context.as_mut())
+            .instrument(span.clone())
+            .await;
         let mut response = answered.unwrap_or_else(ApiError::into_response);
         if let Some(audit_context) = audit_context {
             response = audit_context.respond(response, &recorder).await;
@@ -128,6 +147,9 @@ impl State {
             // All headers stay, including the length.
             response = response.map(|_| Body::empty());
         }
+        let code = response.status();
+        span.in_scope(|| tracing::debug!(code = code.as_u16(), "request answered"));
+        response.headers_mut().insert(request_id::HEADER, id);
         self.metrics.end(running, response.status(), begun.elapsed());
         response
     }
@@ -319,7 +341,7 @@ impl State {
 
     /// Answers non-resource requests.
     async fn page(
-        &self,
+        self: &Arc<Self>,
         info: &RequestInfo,
         user: &UserInfo,
         parts: http::request::Parts,
@@ -336,7 +358,7 @@ impl State {
         }
         let query = parts.uri.query().unwrap_or_default();
         match path {
-            "/metrics" => return Ok(self.metrics.page(&self.registry.store.stats())),
+            "/metrics" => return Ok(self.metrics.page(store)),
             backup::PATH => return backup::answer(&self.registry.store).await,
             "/.well-known/openid-configuration" => {
                 return Ok(json(&self.authenticator.openid_configuration()));
@@ -346,6 +368,10 @@ impl State {
         }
         if let Some(answer) = self.health.page(path, query, &self.registry) {
             return Ok(answer);
+        }
+        // Boxed, so that the future of every other request stays small.
+        if let Some(answer) = Box::pin(observe::answer(self, user, &info.path, query)).await {
+            return answer;
         }
         // Aggregated APIs have a part in some documents, and documents of their own.
         let plain = self.aggregation.plain_headers(path, &parts.headers);

@@ -63,10 +63,25 @@ impl Scheduling {
         if info.verb != "get" {
             return Err(ApiError::method_not_allowed());
         }
+        let explanation =
+            self.explain(registry, &info.namespace, &info.name, user.name != PEER_USER).await?;
+        let text = serde_json::to_vec(&explanation)
+            .map_err(|error| ApiError::internal(error.to_string()))?;
+        Ok(json_response(StatusCode::OK, Body::from(text)))
+    }
+
+    /// Asks this master's scheduler about a pod, or with `may_forward` the leader's.
+    pub(crate) async fn explain(
+        &self,
+        registry: &Registry,
+        namespace: &str,
+        name: &str,
+        may_forward: bool,
+    ) -> Result<Explanation, ApiError> {
         let objects = &registry.admission.objects;
         let pod = objects
-            .get("", "pods", &info.namespace, &info.name)
-            .ok_or_else(|| ApiError::not_found("", "pods", &info.name))?;
+            .get("", "pods", namespace, name)
+            .ok_or_else(|| ApiError::not_found("", "pods", name))?;
         let here = self.here.read().unwrap_or_else(PoisonError::into_inner).clone();
         let explanation = match here {
             Some(explain) => {
@@ -75,20 +90,18 @@ impl Scheduling {
                 explain(pod).await
             }
             // The leader has changed since the other master asked.
-            None if user.name == PEER_USER => None,
-            None => Some(self.ask_leader(registry, info).await?),
+            None if !may_forward => None,
+            None => Some(self.ask_leader(registry, namespace, name).await?),
         };
-        let explanation = explanation.ok_or_else(no_scheduler)?;
-        let text = serde_json::to_vec(&explanation)
-            .map_err(|error| ApiError::internal(error.to_string()))?;
-        Ok(json_response(StatusCode::OK, Body::from(text)))
+        explanation.ok_or_else(no_scheduler)
     }
 
     /// Passes the request on to the leading master.
     async fn ask_leader(
         &self,
         registry: &Registry,
-        info: &RequestInfo,
+        namespace: &str,
+        name: &str,
     ) -> Result<Explanation, ApiError> {
         let members = registry.store.members();
         let leader = members.into_iter().find(|member| member.leader);
@@ -99,13 +112,14 @@ impl Scheduling {
             ApiError::unavailable("the leading master, which runs the scheduler, does not answer")
         };
         let client = self.pki.master_client(address).map_err(|error| unreachable(&error))?;
-        let request = http::Request::get(&info.path)
+        let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/{SUBRESOURCE}");
+        let request = http::Request::get(path)
             .body(Vec::new())
             .map_err(|error| ApiError::internal(error.to_string()))?;
         match tokio::time::timeout(TIMEOUT, client.request(request)).await {
             Ok(Ok(explanation)) => Ok(explanation),
             Ok(Err(kube::Error::Api(status))) if status.is_not_found() => {
-                Err(ApiError::not_found("", "pods", &info.name))
+                Err(ApiError::not_found("", "pods", name))
             }
             Ok(Err(error)) => Err(unreachable(&error)),
             Err(error) => Err(unreachable(&error)),

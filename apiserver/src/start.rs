@@ -22,7 +22,7 @@ use crate::config::{Config, ConfigError};
 use crate::definitions::{self, Kinds};
 use crate::discovery::Discovery;
 use crate::health::Health;
-use crate::in_flight::InFlightLimits;
+use crate::in_flight::{InFlightLimits, Pool};
 use crate::leader_tasks::while_leading;
 use crate::metrics::Metrics;
 use crate::objects::Objects;
@@ -37,7 +37,7 @@ use crate::server::Timeouts;
 use crate::service_client::ServiceClient;
 use crate::stream::Streams;
 use crate::user::UserInfo;
-use crate::{bootstrap, client, server};
+use crate::{bootstrap, client, observe, server};
 
 /// Time that the start waits for the rules of aggregated roles.
 const AGGREGATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -165,6 +165,7 @@ pub async fn serve(
         streams,
         allocator: Allocator::new(config.service_cidr, config.node_port_range.clone()),
         field_cache: FieldCache::default(),
+        marks: observe::Marks::default(),
         closing: cancel.clone(),
     });
     let service = ApiService(Arc::new(State {
@@ -177,6 +178,7 @@ pub async fn serve(
         health: Health::default(),
         metrics: Metrics::new()?,
         in_flight: InFlightLimits::new(config.max_reading, config.max_writing),
+        observers: Pool::new(observe::MAX_OBSERVERS, observe::MAX_OBSERVERS / 2),
         large: Arc::new(Semaphore::new(LARGE_AT_ONCE)),
         scheduling: Scheduling::new(Arc::clone(&pki)),
         audit,
@@ -210,6 +212,11 @@ pub async fn serve(
         async move { aggregation::keep_conditions(&aggregation, client).await }
     };
     tasks.spawn(while_leading(client_of.clone(), check, leadership.clone(), cancel.clone()));
+    if let Some(endpoint) = service.0.config.otlp_endpoint.clone() {
+        let state = Arc::clone(&service.0);
+        let export = move |_| observe::export::run(Arc::clone(&state), endpoint.clone());
+        tasks.spawn(while_leading(client_of.clone(), export, leadership.clone(), cancel.clone()));
+    }
     let (until, leads) = (cancel.clone(), leadership.clone());
     tasks.spawn(while_leading(client_of.clone(), aggregate, leads.clone(), until.clone()));
     tasks.spawn(while_leading(client_of.clone(), control, leads, until.clone()));
@@ -256,6 +263,11 @@ impl ApiServer {
         // Until then, users with the roles `admin`, `edit` and `view` may be refused.
         role_aggregation::settled(self.service.0.authorizer.policy_cache(), AGGREGATION_TIMEOUT)
             .await;
+        // The store has caught up, so new revisions get their true times.
+        let registry = Arc::clone(&self.service.0.registry);
+        self.tasks.spawn(async move {
+            registry.closing.run_until_cancelled(registry.marks.follow(&registry.store)).await;
+        });
         self.service.0.health.set_bootstrapped();
         self.tasks.spawn(self.keep_masters());
         Ok(())

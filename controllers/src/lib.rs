@@ -68,6 +68,7 @@ mod error;
 mod events;
 mod expectations;
 mod meta;
+mod metrics;
 mod pace;
 mod pod_control;
 mod pods;

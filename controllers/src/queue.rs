@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::meta;
+use crate::metrics::QueueMetrics;
 use crate::pace::Pace;
 
 /// First delay after a failure.
@@ -41,8 +42,8 @@ struct Inner<K> {
 }
 
 struct State<K> {
-    /// Keys to hand out now, in order of arrival.
-    ready: VecDeque<K>,
+    /// Keys to hand out now, in order and with their times of arrival.
+    ready: VecDeque<(K, Instant)>,
     /// The same keys, plus keys to hand out once their running pass ends.
     waiting: HashSet<K>,
     /// Keys whose pass runs.
@@ -57,6 +58,16 @@ struct State<K> {
     paces: HashMap<K, Pace>,
     /// The number of `paces` at which old ones are forgotten.
     paces_limit: usize,
+    metrics: Option<QueueMetrics>,
+}
+
+impl<K> Drop for State<K> {
+    /// A master that no longer leads has no waiting keys.
+    fn drop(&mut self) {
+        if let Some(metrics) = &self.metrics {
+            metrics.depth.sub(self.ready.len() as i64);
+        }
+    }
 }
 
 /// The failures of a key since it last succeeded.
@@ -79,8 +90,17 @@ impl<K: Clone + Eq + Hash> Queue<K> {
             failures: HashMap::new(),
             paces: HashMap::new(),
             paces_limit: 0,
+            metrics: None,
         };
         Self(Arc::new(Inner { state: Mutex::new(state), wake: Notify::new() }))
+    }
+
+    /// Counts the queue's keys in `metrics` from now on.
+    pub(crate) fn measure(&self, metrics: QueueMetrics) {
+        let mut state = self.state();
+        metrics.adds.inc_by(state.ready.len() as u64);
+        metrics.depth.add(state.ready.len() as i64);
+        state.metrics = Some(metrics);
     }
 
     /// Queues the key for a pass as soon as possible.
@@ -148,6 +168,9 @@ impl<K: Clone + Eq + Hash> Queue<K> {
         let delay = {
             let mut state = self.state();
             let now = Instant::now();
+            if let Some(metrics) = &state.metrics {
+                metrics.retries.inc();
+            }
             let failures = state.failures.entry(key.clone());
             let failures = failures.or_insert(Failures { count: 0, rests_until: now });
             let factor = 1 << failures.count.min(20);
@@ -176,12 +199,20 @@ impl<K: Clone + Eq + Hash> State<K> {
         }
         self.undelay(&key);
         if self.waiting.insert(key.clone()) && !runs {
-            self.ready.push_back(key);
+            self.ready.push_back((key, now));
+            if let Some(metrics) = &self.metrics {
+                metrics.adds.inc();
+                metrics.depth.inc();
+            }
         }
     }
 
     fn pop(&mut self, now: Instant) -> Option<K> {
-        let key = self.ready.pop_front()?;
+        let (key, since) = self.ready.pop_front()?;
+        if let Some(metrics) = &self.metrics {
+            metrics.depth.dec();
+            metrics.waited.observe(now.duration_since(since).as_secs_f64());
+        }
         self.waiting.remove(&key);
         self.running.insert(key.clone());
         if self.paces.len() >= self.paces_limit {

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, debug_span, warn};
 
 use crate::error::{Error, chain};
+use crate::metrics::QueueMetrics;
 use crate::queue::Queue;
 
 /// Passes of one controller that may run at once. Each mostly waits for the
@@ -55,6 +56,8 @@ pub(crate) async fn run<C: Controller>(
     queue: Queue<C::Key>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
+    let metrics = QueueMetrics::of(C::NAME)?;
+    queue.measure(metrics.clone());
     let mut passes: JoinSet<(C::Key, Result<Next, Error>)> = JoinSet::new();
     loop {
         tokio::select! {
@@ -66,8 +69,10 @@ pub(crate) async fn run<C: Controller>(
             key = queue.next(), if passes.len() < CONCURRENT_PASSES => {
                 let controller = Arc::clone(&controller);
                 let span = debug_span!("pass", controller = C::NAME, key = ?key);
+                let timer = metrics.worked.start_timer();
                 passes.spawn(async move {
                     let next = controller.pass(&key).await;
+                    timer.observe_duration();
                     (key, next)
                 }.instrument(span));
             }

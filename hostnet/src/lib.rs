@@ -4,6 +4,7 @@
 //! - [`notices`] reports other programs' changes to tables, routes and links.
 //! - [`pace`] delays repairs that another program keeps undoing.
 //! - [`flows`] deletes conntrack entries of UDP flows to removed endpoints.
+//! - [`passes`] and [`packet_counts`] tell traces about service rules and their packets.
 //! - [`setting`] changes kernel settings and restores their earlier values.
 //!
 //! Everything applies to the network namespace of the calling thread. Left out: the
@@ -16,4 +17,6 @@ mod messages;
 pub mod nft;
 pub mod notices;
 pub mod pace;
+pub mod packet_counts;
+pub mod passes;
 pub mod setting;

@@ -23,6 +23,7 @@ pub mod sync;
 pub mod host;
 
 pub mod dns;
+mod progress;
 mod watch;
 
 use std::net::IpAddr;

@@ -22,11 +22,13 @@ use serde::de::DeserializeOwned;
 use skiff_client::{Api, chain};
 use skiff_hostnet::notices::TableNotices;
 use skiff_hostnet::pace::Pace;
+use skiff_hostnet::passes;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::host::{self, QUIET, sleep_until};
+use crate::progress;
 use crate::rules::TABLE;
 use crate::sync::Rules;
 use crate::view::{ObjectName, View, read_service, read_slice};
@@ -55,6 +57,7 @@ struct Listing {
 /// Applies events to the view, and records the affected services.
 struct Intake {
     view: Arc<RwLock<View>>,
+    newest: passes::Revisions,
     services: Listing,
     slices: Listing,
     dirty: BTreeSet<ObjectName>,
@@ -71,6 +74,7 @@ impl Intake {
     }
 
     fn take_service(&mut self, view: &mut View, event: Event<Service>) {
+        progress::note(&mut self.newest.services, &event);
         match event {
             Event::Init => self.services.listed.clear(),
             Event::InitApply(service) => {
@@ -92,6 +96,7 @@ impl Intake {
     }
 
     fn take_slice(&mut self, view: &mut View, event: Event<EndpointSlice>) {
+        progress::note(&mut self.newest.slices, &event);
         match event {
             Event::Init => self.slices.listed.clear(),
             Event::InitApply(slice) => {
@@ -146,6 +151,7 @@ pub(crate) async fn run(
 
     let mut intake = Intake {
         view: Arc::clone(&view),
+        newest: passes::Revisions::default(),
         services: Listing::default(),
         slices: Listing::default(),
         dirty: BTreeSet::new(),
@@ -157,6 +163,9 @@ pub(crate) async fn run(
     // Time before which nothing is applied.
     let mut not_before: Option<Instant> = None;
     loop {
+        if intake.dirty.is_empty() && not_before.is_none() && *ready.borrow() {
+            passes::applied(intake.newest);
+        }
         // Every arm is cancel-safe. A pass, once begun, finishes.
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
@@ -195,6 +204,7 @@ pub(crate) async fn run(
         };
         if let Err(err) = applied {
             warn!(error = chain(&err), "cannot apply the rules, will load them all again");
+            passes::failed();
             rules.distrust();
             not_before = Some(Instant::now() + retry_delay);
             retry_delay = (retry_delay * 2).min(LONGEST_RETRY_DELAY);

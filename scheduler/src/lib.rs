@@ -41,6 +41,7 @@ pub mod preempt;
 mod bind;
 mod changes;
 mod explain;
+mod metrics;
 mod queue;
 #[cfg(test)]
 mod testing;

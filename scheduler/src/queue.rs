@@ -222,6 +222,12 @@ impl Queue {
         Some(if before { Report::Again } else { Report::First })
     }
 
+    /// Numbers of pods that are ready, backing off and unschedulable.
+    pub(crate) fn lengths(&self) -> [usize; 3] {
+        let unschedulable = self.unschedulable.len();
+        [self.ready.len(), self.timeline.len().saturating_sub(unschedulable), unschedulable]
+    }
+
     /// The pod with this uid, if it waits.
     pub(crate) fn get(&self, uid: &str) -> Option<&Arc<PodInfo>> {
         self.pods.get(uid).map(|waiting| &waiting.pod)

@@ -92,6 +92,14 @@ impl Worker {
         for (container, severity, message) in new_back_offs(base.status.as_ref(), &computed) {
             self.ctx.recorder.pod(&self.pod, Some(&container), severity, "BackOff", message);
         }
+        let was_pending =
+            base.status.as_ref().is_some_and(|known| known.phase.as_deref() == Some("Pending"));
+        if was_pending
+            && computed.phase.as_deref() == Some("Running")
+            && let Some(arrived) = self.arrived.take()
+        {
+            self.ctx.metrics.pod_start_seconds.observe(arrived.elapsed().as_secs_f64());
+        }
         self.reporting = true;
         let (ctx, pod) = (self.ctx.clone(), base);
         self.jobs.spawn(async move {

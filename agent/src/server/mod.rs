@@ -19,6 +19,8 @@ mod images;
 mod logs;
 mod pod_connection;
 mod port_forward;
+mod request_log;
+mod service_traffic;
 pub mod spdy;
 mod system_logs;
 pub mod token_access;
@@ -99,6 +101,7 @@ pub async fn run(
     tokio::join!(
         serve(listener, tls, backend, reviewer, cancel.clone()),
         keep_fresh(&settings, &client, &certificate, identity, &cancel),
+        cancel.run_until_cancelled(skiff_hostnet::packet_counts::expire()),
     );
     Ok(())
 }
@@ -286,12 +289,14 @@ fn router(backend: Node, reviewer: token_access::Shared) -> Router {
         .route("/podConnections/{namespace}/{pod}/{port}", get(pod_connection::serve))
         .route("/pods", get(async |State(node): State<Node>| Json(node.pods())))
         .route("/runningpods/", get(running_pods))
+        .route("/serviceTraffic", get(service_traffic::serve))
         .route("/configz", get(configz::serve))
         .route("/logs/", get(system_logs::list))
         .route("/logs/{*path}", get(system_logs::serve))
         .route("/images", get(images::list).post(images::load).delete(images::remove))
         .route("/localVolumes/{name}", delete(volumes::remove))
         .layer(DefaultBodyLimit::disable())
+        .layer(middleware::from_fn(request_log::log))
         .layer(middleware::from_fn(only_the_api_server));
     let shared =
         Router::new().route("/images/tar", get(images::tar)).layer(middleware::from_fn(nodes_too));

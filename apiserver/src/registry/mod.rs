@@ -102,6 +102,8 @@ pub(crate) struct Registry {
     pub(crate) pod_nodes: pod_nodes::PodNodes,
     /// Cached field values, for the selectors of watches.
     pub(crate) field_cache: field_cache::FieldCache,
+    /// Times and requests of recent revisions, for traces.
+    pub(crate) marks: crate::observe::Marks,
     /// Ends watches at shutdown.
     pub(crate) closing: CancellationToken,
 }
@@ -187,6 +189,9 @@ impl Registry {
             txn = txn.when(skiff_store::Compare::Term(term));
         }
         let committed = self.store.commit(txn).await?;
+        if !committed.entries.is_empty() {
+            self.marks.note_request(call, committed.revision);
+        }
         if definitions::is_definition(call.stored) {
             // A client may use the kind as soon as it has the answer.
             self.kinds.refresh(&self.store.snapshot());

@@ -90,6 +90,7 @@ impl Agent {
             }
         });
         let mut request = request;
+        crate::request_id::pass_on(request.headers_mut());
         if let Ok(host) = header::HeaderValue::from_str(&self.node) {
             request.headers_mut().insert(header::HOST, host);
         }

@@ -95,6 +95,10 @@ pub struct CommonArgs {
         default_value = "info,hickory_server=warn,raft_engine=warn"
     )]
     pub log: String,
+    /// Format of the log: lines for people, or one JSON object per line
+    #[arg(long, value_name = "FORMAT", env = "SKIFF_LOG_FORMAT", default_value = "text",
+          value_parser = ["text", "json"])]
+    pub log_format: String,
     /// Address of this machine [default: the one that routes to the others]
     #[arg(long, value_name = "IP", env = "SKIFF_NODE_IP")]
     pub node_ip: Option<IpAddr>,
@@ -127,6 +131,9 @@ pub struct ClusterArgs {
     /// File that audit events are appended to, one line of JSON each; - for stdout
     #[arg(long, value_name = "FILE", env = "SKIFF_AUDIT_LOG_PATH", requires = "audit_policy_file")]
     pub audit_log_path: Option<PathBuf>,
+    /// Send traces to this OpenTelemetry collector, such as `http://localhost:4318`
+    #[arg(long, value_name = "URL", env = "SKIFF_OTLP_ENDPOINT", value_parser = http_url)]
+    pub otlp_endpoint: Option<http::Uri>,
     /// The store's flags.
     #[command(flatten)]
     pub store: StoreArgs,
@@ -362,6 +369,7 @@ pub struct InstallArgs {
 
 /// The services of `skiff install`, with the flags of the commands that they run.
 #[derive(Debug, Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum ServiceCommand {
     /// Run a whole cluster, master and node, at every boot
     Up(UpArgs),
@@ -566,6 +574,12 @@ pub(super) fn duration(text: &str) -> Result<std::time::Duration, String> {
     };
     let number: u64 = text[..text.len() - 1].parse().map_err(|_| wrong())?;
     number.checked_mul(seconds).map(std::time::Duration::from_secs).ok_or_else(wrong)
+}
+
+fn http_url(text: &str) -> Result<http::Uri, &'static str> {
+    let url = text.parse::<http::Uri>().ok();
+    url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")))
+        .ok_or("expected http://HOST:PORT or https://HOST:PORT")
 }
 
 #[cfg(test)]

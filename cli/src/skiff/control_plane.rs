@@ -60,6 +60,7 @@ impl ControlPlane {
             service_cidr: ranges.service.into(),
             audit_policy_file: cluster.audit_policy_file.clone(),
             audit_log_path: cluster.audit_log_path.clone(),
+            otlp_endpoint: cluster.otlp_endpoint.clone(),
             ..skiff_apiserver::Config::new(
                 data_dir,
                 SocketAddr::from((Ipv4Addr::UNSPECIFIED, cluster.api_port)),

@@ -29,6 +29,7 @@ mod recovery_hint;
 mod servers;
 mod store_marker;
 
+mod json_log;
 mod preflight;
 mod reach;
 mod ready;
@@ -54,7 +55,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{CommandFactory, Parser};
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use args::{Cli, Command};
@@ -93,13 +94,9 @@ fn fail(error: &anyhow::Error, code: u8) -> ExitCode {
 
 fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
-        Command::Up(args) => wait_for(&args.common.log.clone(), up::run(args)).and_then(follow),
-        Command::Server(args) => {
-            wait_for(&args.common.log.clone(), server::run(args)).and_then(follow)
-        }
-        Command::Agent(args) => {
-            wait_for(&args.common.log.clone(), agent::run(args)).and_then(follow)
-        }
+        Command::Up(args) => daemon(&args.common.clone(), up::run(args)).and_then(follow),
+        Command::Server(args) => daemon(&args.common.clone(), server::run(args)).and_then(follow),
+        Command::Agent(args) => daemon(&args.common.clone(), agent::run(args)).and_then(follow),
         Command::Down(args) => wait_for("warn", down::run(args)),
         Command::Token(args) => wait_for("warn", token::run(args)),
         Command::Member(args) => wait_for("warn", member::run(args)),
@@ -135,10 +132,24 @@ fn follow(next: Next) -> anyhow::Result<()> {
     }
 }
 
+/// Runs a daemon with the log that its flags ask for.
+fn daemon<T>(
+    common: &args::CommonArgs,
+    command: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    log_to_stderr(&common.log, common.log_format == "json")?;
+    block_on(command)
+}
+
+/// Runs a short command with a log for people.
+fn wait_for<T>(log: &str, command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    log_to_stderr(log, false)?;
+    block_on(command)
+}
+
 /// Runs a command on a runtime with two threads: Skiff's target machines have
 /// few cores, and every thread takes memory.
-fn wait_for<T>(log: &str, command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    log_to_stderr(log)?;
+fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     skiff_malloc::limit_arenas();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
@@ -149,13 +160,14 @@ fn wait_for<T>(log: &str, command: impl Future<Output = anyhow::Result<T>>) -> a
 }
 
 /// Writes the log to stderr; stdout is for results.
-fn log_to_stderr(filter: &str) -> anyhow::Result<()> {
+fn log_to_stderr(filter: &str, json: bool) -> anyhow::Result<()> {
     let targets: Targets = filter.parse().map_err(|error| {
         anyhow::anyhow!("--log {filter}: {error}; try `info` or `info,skiff_agent=debug`")
     })?;
     let colours = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(colours);
-    tracing_subscriber::registry().with(targets).with(lines).init();
+    let format = if json { json_log::JsonLog.boxed() } else { lines.boxed() };
+    tracing_subscriber::registry().with(targets).with(format).init();
     // Selects rustls' cryptography library; a second call has no effect.
     let _ = rustls::crypto::ring::default_provider().install_default();
     Ok(())

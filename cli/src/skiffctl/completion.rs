@@ -226,7 +226,8 @@ impl<'a> Line<'a> {
         }
         let first = self.positional.first();
         match self.path.as_slice() {
-            ["logs" | "exec" | "attach" | "port-forward" | "cp" | "debug"] | ["top", "pod"]
+            ["logs" | "exec" | "attach" | "port-forward" | "cp" | "debug" | "trace"]
+            | ["top", "pod"]
                 if first.is_none() =>
             {
                 match current.split_once('/') {

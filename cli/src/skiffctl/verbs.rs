@@ -106,6 +106,10 @@ verbs! {
     Top(top::TopArgs) => top::run,
     /// Explain why a pod has its node, or none
     Why(why::WhyArgs) => why::run,
+    /// Show each step from a request to packets, and where it stopped
+    Trace(trace::TraceArgs) => trace::run,
+    /// Open the cluster's dashboard in a browser
+    Dashboard(dashboard::DashboardArgs) => dashboard::run,
     /// Describe the fields of a type
     Explain(explain::ExplainArgs) => explain::run,
 

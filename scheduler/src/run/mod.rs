@@ -33,6 +33,7 @@ use crate::changes::Changes;
 use crate::cluster::{Cluster, PodInfo, SharedSpecs};
 use crate::explain::Decisions;
 use crate::filter::Refusal;
+use crate::metrics;
 use crate::place::{Placement, Placer, Unschedulable};
 use crate::preempt::{Preemption, awaits_victims, may_run, plan_preemption};
 use crate::queue::{Hope, Queue};
@@ -204,6 +205,13 @@ struct Scheduler {
     updates_tx: mpsc::Sender<Update>,
 }
 
+impl Drop for Scheduler {
+    /// A master that no longer leads has no pending pods.
+    fn drop(&mut self) {
+        metrics::pending([0; 3]);
+    }
+}
+
 impl Scheduler {
     fn new(client: Client, updates_tx: mpsc::Sender<Update>) -> Self {
         Self {
@@ -230,6 +238,7 @@ impl Scheduler {
         let mut batch = Vec::new();
         loop {
             let next_due = self.decide().await;
+            metrics::pending(self.queue.lengths());
             let due = async {
                 match next_due {
                     Some(due) => tokio::time::sleep_until(due.into()).await,
@@ -300,6 +309,7 @@ impl Scheduler {
         let mut refused: HashMap<String, (Arc<PodInfo>, Unschedulable)> = HashMap::new();
         while let Some(pod) = self.queue.pop() {
             any = true;
+            let (attempted, mut result) = (Instant::now(), "unschedulable");
             let nominated = self.cluster.withdraw(&pod.uid);
             let sibling = pod.owner.as_ref().and_then(|owner| refused.get(owner));
             let sibling = sibling.filter(|(sibling, _)| {
@@ -312,6 +322,7 @@ impl Scheduler {
                 match self.placer.place(&pod, nominated.as_deref(), &self.cluster) {
                     Ok(placement) => {
                         refused.clear();
+                        result = "scheduled";
                         self.assume_and_bind(pod, placement);
                     }
                     Err(why) => match self.preempt(&pod, nominated, why) {
@@ -322,7 +333,9 @@ impl Scheduler {
                     },
                 }
             }
+            metrics::attempt(result, attempted.elapsed());
             if began.elapsed() >= TIME_SLICE {
+                metrics::pending(self.queue.lengths());
                 tokio::task::yield_now().await;
                 began = Instant::now();
             }
@@ -345,7 +358,9 @@ impl Scheduler {
             self.queue.mark_unschedulable(&pod.uid, hope(&why), Instant::now());
             return None;
         }
-        match plan_preemption(pod, &mut self.placer, &self.cluster) {
+        let planned = plan_preemption(pod, &mut self.placer, &self.cluster);
+        metrics::preemption(planned.as_ref().ok().map(|plan| plan.victims.len()));
+        match planned {
             Ok(plan) if plan.victims.is_empty() && nominated.as_ref() == Some(&plan.node) => {
                 self.cluster.nominate(pod.clone(), &plan.node);
                 self.queue.mark_unschedulable(&pod.uid, hope(&why), Instant::now());

@@ -93,6 +93,7 @@ async fn pull(report: &Report<'_>, name: &str, secrets: &PullSecrets<'_>) -> Res
     };
     let pulled = report.ctx.images.pull(name, &secrets.found, &told).await;
     let pulled = pulled.map_err(|error| report.failed(&error))?;
+    report.ctx.metrics.pull_seconds.observe(since.elapsed().as_secs_f64());
     let took = since.elapsed().as_millis();
     let size = pulled.image.size;
     let from = pulled.node.map(|node| format!(" from node {node}")).unwrap_or_default();

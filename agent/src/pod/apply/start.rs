@@ -39,9 +39,11 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
         say(Severity::Warning, "Failed", format!("Error: {}", failed.message));
     })?;
     let permit = ctx.starts.acquire().await;
+    ctx.metrics.starts.inc();
     let timer = ctx.metrics.start_seconds.start_timer();
     let id = create(ctx, &spec, &start.shared).await.map_err(|error| {
         say(Severity::Warning, "Failed", format!("Error: {error}"));
+        ctx.metrics.start_errors.inc();
         Failed::new("CreateContainerError", error)
     })?;
     say(Severity::Normal, "Created", format!("Created container: {}", start.name));
@@ -52,6 +54,7 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
         ctx.metrics.restarts.inc();
     }
     let found = ctx.runtime.inspect(&id).await;
+    ctx.metrics.start_errors.inc_by(started.is_err().into());
     match started {
         Ok(()) => {
             say(Severity::Normal, "Started", format!("Started container {}", start.name));

@@ -90,6 +90,8 @@ pub struct Worker {
     /// The last status that the API accepted.
     pub(super) reported: Option<Reported>,
     pub(super) reporting: bool,
+    /// Arrival of the pod, until its start is measured.
+    pub(super) arrived: Option<std::time::Instant>,
     pub(super) report_retry: Retry,
     /// Time until which a status is held back for further changes.
     pub(super) report_held: Option<Timestamp>,
@@ -141,6 +143,7 @@ impl Worker {
             running_tx: watch::Sender::default(),
             reported: None,
             reporting: false,
+            arrived: Some(std::time::Instant::now()),
             report_retry: Retry::default(),
             report_held: None,
             end_retry: Retry::default(),

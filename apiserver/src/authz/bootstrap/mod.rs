@@ -38,6 +38,8 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
             ],
         ),
         role("system:public-info-viewer", vec![paths("get", health)]),
+        // Traces and the picture check the user's rights to each kind themselves.
+        role("skiff:dashboard", vec![paths("get", "/ui /ui/* /skiff/trace /skiff/picture")]),
         role("skiff:join-master", vec![paths("post", crate::members::JOIN_PATH)]),
         // Masters ask the leading one for its scheduler's reasons.
         role("skiff:master", vec![rule("get", "core", "pods/scheduling")]),
@@ -82,6 +84,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
 
     let mut bindings = vec![
         bind("cluster-admin", &[Group(MASTERS)]),
+        bind("skiff:dashboard", &[Group(AUTHENTICATED)]),
         bind("system:discovery", &[Group(AUTHENTICATED)]),
         bind("system:basic-user", &[Group(AUTHENTICATED)]),
         bind("system:public-info-viewer", &[Group(AUTHENTICATED), Group(UNAUTHENTICATED)]),

@@ -1,0 +1,102 @@
+//! Sends the steps of all workloads to an OpenTelemetry collector, over OTLP/HTTP.
+//!
+//! Runs on the leading master. Spans that the collector does not take are dropped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{Request, Uri, header};
+use jiff::Timestamp;
+use serde_json::Value;
+use skiff_client::chain;
+use skiff_observe::cluster::Key;
+use skiff_observe::kind::Kind;
+use skiff_observe::otlp;
+
+use super::mirror::{Mirror, Selection};
+use super::trace::{MAX_PODS, Subject};
+use crate::error::ApiError;
+use crate::request_handler::State;
+
+/// Time between two exports while objects change.
+const PAUSE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of spans at which a request is sent without waiting for more.
+const BATCH: usize = 500;
+/// Number of exported spans that are remembered for a workload besides its current ones.
+const REMEMBERED: usize = 1000;
+
+/// Exports to the collector at the base URL `endpoint`.
+pub(crate) async fn run(state: Arc<State>, endpoint: Uri) {
+    let client = match kube::Client::try_from(kube::Config::new(endpoint)) {
+        Ok(client) => client,
+        Err(error) => return tracing::error!(error = chain(&error), "cannot use --otlp-endpoint"),
+    };
+    let mut collector = Collector { client, is_failing: false };
+    while let Err(error) = export(&state, &mut collector).await {
+        tracing::warn!(error = error.message, "the export of spans starts again");
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+async fn export(state: &State, collector: &mut Collector) -> Result<(), ApiError> {
+    let since = Timestamp::now();
+    let selection = Selection { kinds: Kind::ALL.to_vec(), namespace: String::new() };
+    let mut mirror = Mirror::open(&state.registry, selection, 0, None).await?;
+    let mut exported = BTreeMap::<Key, BTreeSet<String>>::new();
+    loop {
+        mirror.changed.clear();
+        mirror.advance().await?;
+        let cluster = &mirror.cluster;
+        exported.retain(|key, _| cluster.revision(key).is_some());
+        let affected: BTreeSet<Key> =
+            mirror.changed.iter().flat_map(|key| cluster.affected(key)).collect();
+        let mut batch = Vec::new();
+        for key in affected {
+            let subject = Subject { key, max_pods: MAX_PODS, may_explain: true };
+            let Some(trace) = subject.once(state, &mirror, false).await else { continue };
+            let spans = otlp::spans(&trace, &subject.key.namespace, since, Timestamp::now());
+            let known = exported.entry(subject.key).or_default();
+            if known.len() > spans.len() + REMEMBERED {
+                known.retain(|id| spans.contains_key(id));
+            }
+            batch.extend(
+                spans.into_iter().filter_map(|(id, span)| known.insert(id).then_some(span)),
+            );
+            if batch.len() >= BATCH {
+                collector.send(std::mem::take(&mut batch)).await;
+            }
+        }
+        collector.send(batch).await;
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+struct Collector {
+    client: kube::Client,
+    /// Only the first failure in a row is logged.
+    is_failing: bool,
+}
+
+impl Collector {
+    async fn send(&mut self, spans: Vec<Value>) {
+        if spans.is_empty() {
+            return;
+        }
+        let result = self.post(otlp::request(&spans)).await;
+        if let (Err(error), false) = (&result, self.is_failing) {
+            tracing::warn!(error, "spans are dropped; check the collector at --otlp-endpoint");
+        }
+        self.is_failing = result.is_err();
+    }
+
+    async fn post(&self, body: String) -> Result<(), String> {
+        let request = Request::post("/v1/traces").header(header::CONTENT_TYPE, "application/json");
+        let request = request.body(body.into_bytes().into()).map_err(|error| chain(&error))?;
+        let sent = tokio::time::timeout(TIMEOUT, self.client.send(request)).await;
+        let status =
+            sent.map_err(|_| "no answer in time")?.map_err(|error| chain(&error))?.status();
+        if status.is_success() { Ok(()) } else { Err(status.to_string()) }
+    }
+}

@@ -1,0 +1,182 @@
+//! Serves the dashboard, traces and state metrics, which `skiff_observe` computes.
+//!
+//! `/skiff/trace` and `/skiff/picture` are open to all authenticated users, but read
+//! only the kinds that the user may list in the namespace. Each request has its own
+//! `mirror` of these objects, so nothing is kept while nobody looks.
+
+mod marks;
+mod mirror;
+
+mod ask;
+mod picture;
+mod trace;
+
+pub(crate) mod export;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use futures::future::BoxFuture;
+use http::{HeaderValue, Response, StatusCode};
+use skiff_observe::kind::Kind;
+use skiff_observe::{page, state_metrics};
+use tokio::sync::mpsc;
+
+use crate::authz::Attributes;
+use crate::error::ApiError;
+use crate::in_flight::Permit;
+use crate::object_keys;
+use crate::registry::json_response;
+use crate::request_handler::State;
+use crate::user::UserInfo;
+
+pub(crate) use marks::Marks;
+
+/// Number of mirrors at once. One user can have half of them.
+pub(crate) const MAX_OBSERVERS: usize = 32;
+/// Time after which a stream ends, so that its user is authorized again.
+const STREAM_LIFETIME: Duration = Duration::from_secs(600);
+/// Period in which a stream reads packet counts; the kernel has no events for them.
+const COUNT_PERIOD: Duration = Duration::from_secs(2);
+
+/// Answers an authorized GET request, if its path belongs to this module.
+pub(crate) async fn answer(
+    state: &Arc<State>,
+    user: &UserInfo,
+    path: &str,
+    query: &str,
+) -> Option<Result<Response<Body>, ApiError>> {
+    let call = Call { state, user, query };
+    Some(match path {
+        "/skiff/trace" => trace::serve(call).await,
+        "/skiff/picture" => picture::serve(call).await,
+        "/metrics/state" => state_page(state).await,
+        "/ui" => {
+            let mut response = with_headers(Body::empty(), &[("location", "/ui/")]);
+            *response.status_mut() = StatusCode::FOUND;
+            Ok(response)
+        }
+        _ => Ok(file(page::find(path)?)),
+    })
+}
+
+/// A request for a trace or the picture.
+#[derive(Clone, Copy)]
+struct Call<'a> {
+    state: &'a Arc<State>,
+    user: &'a UserInfo,
+    query: &'a str,
+}
+
+impl Call<'_> {
+    fn parameter(&self, name: &str) -> String {
+        let found = form_urlencoded::parse(self.query.as_bytes()).find(|(key, _)| key == name);
+        found.map(|(_, value)| value.into_owned()).unwrap_or_default()
+    }
+
+    /// Fails unless the user may list a kind, and for a stream also watch it.
+    async fn require(&self, kind: Kind, namespace: &str, watch: bool) -> Result<(), ApiError> {
+        for verb in std::iter::once("list").chain(watch.then_some("watch")) {
+            self.authorize(verb, kind, "", namespace).await?;
+        }
+        Ok(())
+    }
+
+    async fn authorize(
+        &self,
+        verb: &str,
+        kind: Kind,
+        subresource: &str,
+        namespace: &str,
+    ) -> Result<(), ApiError> {
+        let attributes = Attributes {
+            user: self.user,
+            verb,
+            group: kind.group(),
+            version: "v1",
+            resource: kind.plural(),
+            subresource,
+            namespace: if kind == Kind::Node { "" } else { namespace },
+            name: "",
+            node: "",
+            path: "",
+            resource_request: true,
+        };
+        self.state.authorizer.require(&attributes).await
+    }
+
+    fn permit(&self) -> Result<Permit, ApiError> {
+        let mut permit = self.state.observers.permit(self.user);
+        let refusal =
+            || ApiError::too_many("too many traces and dashboards are open; close one", 5);
+        permit.take(1).then_some(permit).ok_or_else(refusal)
+    }
+
+    /// Responds with the lines that `produce` sends, until the client leaves.
+    fn stream(
+        &self,
+
+        produce: impl FnOnce(mpsc::Sender<String>) -> BoxFuture<'static, Option<()>>,
+    ) -> Response<Body> {
+        // A slow client makes the producer wait, and then gets the newest state.
+        let (lines_tx, mut lines_rx) = mpsc::channel(1);
+        let (work, closing) = (produce(lines_tx.clone()), self.state.registry.closing.clone());
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = tokio::time::timeout(STREAM_LIFETIME, work) => {}
+                () = lines_tx.closed() => {}
+                () = closing.cancelled() => {}
+            }
+        });
+        let lines = futures::stream::poll_fn(move |context| {
+            lines_rx
+                .poll_recv(context)
+                .map(|line| line.map(|line| Ok::<_, Infallible>(line + "\n")))
+        });
+        json_response(StatusCode::OK, Body::from_stream(lines))
+    }
+}
+
+fn file(file: page::File) -> Response<Body> {
+    let headers = [
+        ("content-type", file.media_type),
+        ("content-security-policy", page::CONTENT_SECURITY_POLICY),
+        ("x-content-type-options", "nosniff"),
+        ("referrer-policy", "no-referrer"),
+        ("cross-origin-opener-policy", "same-origin"),
+    ];
+    with_headers(file.text.into(), &headers)
+}
+
+async fn state_page(state: &State) -> Result<Response<Body>, ApiError> {
+    let snapshot = state.registry.store.snapshot();
+    let permit = Arc::clone(&state.large).acquire_owned().await;
+    let render = move || {
+        let mut page = state_metrics::Page::default();
+        for kind in state_metrics::KINDS {
+            for entry in snapshot.range(&object_keys::range(kind.group(), kind.plural(), "")) {
+                if let Err(error) = page.add(kind, &entry.value) {
+                    tracing::debug!(key = %entry.key, %error, "object has no metrics");
+                }
+            }
+        }
+        drop(permit);
+        page.finish()
+    };
+    let text = tokio::task::spawn_blocking(render).await.map_err(internal)?;
+    Ok(with_headers(text.into(), &[("content-type", prometheus::TEXT_FORMAT)]))
+}
+
+fn with_headers(body: Body, headers: &[(&'static str, &'static str)]) -> Response<Body> {
+    let mut response = Response::new(body);
+    for (name, value) in headers {
+        response.headers_mut().insert(*name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+fn internal(error: impl ToString) -> ApiError {
+    ApiError::internal(error.to_string())
+}

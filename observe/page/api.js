@@ -1,0 +1,107 @@
+// Requests to the API server, through the local port of `skiffctl dashboard`.
+
+const RETRY_MILLIS = 2000;
+const DISCOVERY = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+
+/** Sends a request, and throws the server's message if it fails. */
+export async function request(path, { type, accept = "application/json, */*", ...options } = {}) {
+  const headers = { Accept: accept };
+  if (type) headers["Content-Type"] = type;
+  if (sessionStorage.token) headers.Authorization = `Bearer ${sessionStorage.token}`;
+  const response = await fetch(path, { headers, ...options });
+  if (response.ok) return response;
+  const isStatus = response.headers.get("Content-Type")?.includes("json");
+  const status = isStatus ? await response.json() : { message: await response.text() };
+  throw Object.assign(new Error(status.message), { code: response.status });
+}
+
+export const json = async (path, options) => (await request(path, options)).json();
+
+/** Yields the text of a response as it arrives. */
+export async function* chunks(path, options) {
+  const reader = (await request(path, options)).body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let read = await reader.read(); !read.done; read = await reader.read()) yield read.value;
+}
+
+/** Yields the JSON lines of a response. */
+export async function* lines(path, options) {
+  let rest = "";
+  for await (const chunk of chunks(path, options)) {
+    const parts = (rest + chunk).split("\n");
+    rest = parts.pop();
+    for (const part of parts) if (part) yield JSON.parse(part);
+  }
+}
+
+/**
+ * Repeats `work` until `signal` aborts, and shows its errors in `line`. A hidden tab pauses: it
+ * costs nothing, and frees the few connections that a browser allows.
+ */
+export async function follow(signal, line, work, pause = RETRY_MILLIS) {
+  while (!signal.aborted) {
+    const round = new AbortController();
+    const either = AbortSignal.any([signal, round.signal]);
+    const ended = new Promise((resolve) => either.addEventListener("abort", resolve));
+    document.addEventListener("visibilitychange", () => round.abort(), { signal: either });
+    if (!document.hidden) {
+      try {
+        line.textContent = "";
+        await work(either);
+      } catch (error) {
+        if (!either.aborted)
+          line.textContent = error.code ? error.message : `No connection (${error.message}). Trying again…`;
+        if (error.code === 401 || error.code === 403) return;
+      }
+      setTimeout(() => round.abort(), pause);
+    }
+    await ended;
+  }
+}
+
+export function socket(path) {
+  const protocols = ["v4.channel.k8s.io", `token.${sessionStorage.token}`];
+  const opened = new WebSocket(location.origin.replace("http", "ws") + path, protocols);
+  opened.binaryType = "arraybuffer";
+  return opened;
+}
+
+let known = [];
+
+/** Reads the kinds that the server can list, the preferred versions first. */
+export async function discover() {
+  const documents = await Promise.all(["/api", "/apis"].map((root) => json(root, { accept: DISCOVERY })));
+  known = [];
+  for (const { metadata, versions } of documents.flatMap((one) => one.items)) {
+    const group = metadata?.name ?? "";
+    for (const { version, resources = [] } of versions) {
+      for (const { resource, responseKind, scope, verbs, subresources = [] } of resources) {
+        if (!verbs?.includes("watch")) continue;
+        const { kind } = responseKind;
+        const isTaken = (known.find((other) => other.id === kind)?.group ?? group) !== group;
+        known.push({
+          id: isTaken ? `${kind}.${group}` : kind,
+          kind,
+          group,
+          apiVersion: group ? `${group}/${version}` : version,
+          plural: resource,
+          namespaced: scope === "Namespaced",
+          scalable: subresources.some((one) => one.subresource === "scale"),
+        });
+      }
+    }
+  }
+  return known;
+}
+
+export async function findKind(id) {
+  const matches = (kind) => kind.id === id;
+  const kind = known.find(matches) ?? (await discover()).find(matches);
+  if (!kind) throw new Error(`The server has no kind ${id}.`);
+  return kind;
+}
+
+/** The path of a collection, or with `name` of an object. */
+export function pathOf(kind, namespace, name) {
+  const parts = [...(kind.namespaced && namespace ? ["namespaces", namespace] : []), kind.plural, name];
+  return `/${kind.group ? "apis" : "api"}/${kind.apiVersion}/${parts.filter(Boolean).map(encodeURIComponent).join("/")}`;
+}

@@ -1,0 +1,78 @@
+// Builds elements and links. Strings become text nodes, never markup.
+
+/** Creates an element from `tag.class.class`, attributes or `on…` handlers, and children. */
+export function h(selector, attributes = {}, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const element = ["svg", "path"].includes(tag)
+    ? document.createElementNS("http://www.w3.org/2000/svg", tag)
+    : document.createElement(tag);
+  element.classList.add(...classes);
+  for (const [name, value] of Object.entries(attributes)) {
+    if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
+    else if (value != null && value !== false) element.setAttribute(name, value);
+  }
+  element.append(...children.flat().filter((child) => child != null && child !== false));
+  return element;
+}
+
+const drawn = new WeakMap();
+
+/** Shows one child per value. Unchanged values keep their elements, and focus stays. */
+export function show(parent, values, draw) {
+  const focused = parent.contains(document.activeElement) && document.activeElement;
+  const before = drawn.get(parent) ?? new Map();
+  const after = new Map();
+  for (const value of values) {
+    const key = JSON.stringify(value);
+    after.set(key, before.get(key) ?? draw(value));
+  }
+  for (const [key, element] of before) if (!after.has(key)) element.remove();
+  let next = parent.firstChild;
+  for (const element of after.values()) {
+    if (element === next) next = next.nextSibling;
+    else parent.insertBefore(element, next);
+  }
+  drawn.set(parent, after);
+  if (focused && !focused.isConnected) byId(parent, focused.dataset.id)?.focus({ preventScroll: true });
+}
+
+export const byId = (parent, id) => parent.querySelector(`[data-id="${CSS.escape(id)}"]`);
+
+/** Returns a function that calls `work` once before the next frame. */
+export function eachFrame(work) {
+  let requested;
+  return () => {
+    requested ??= requestAnimationFrame(() => {
+      requested = null;
+      work();
+    });
+  };
+}
+
+/** The state of the page, which lives in the address: `namespace`, `view`, `open` and `tab`. */
+export const route = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
+
+export function address(changes) {
+  const entries = Object.entries({ ...route(), ...changes });
+  return `#${new URLSearchParams(entries.filter(([, value]) => value))}`;
+}
+
+export function go(changes) {
+  location.hash = address(changes);
+}
+
+/** A line for errors; it is hidden while empty. */
+export const alertLine = () => h("p.error", { role: "alert" });
+
+/** Runs `work` and shows its error in `line`. */
+export async function attempt(line, work) {
+  line.textContent = "";
+  try {
+    await work();
+  } catch (error) {
+    if (error.name !== "AbortError") line.textContent = error.message;
+  }
+}
+
+export const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
+export const compare = new Intl.Collator("en", { numeric: true }).compare;

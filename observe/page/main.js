@@ -1,0 +1,124 @@
+// Starts the page, and shows the view and the details that the address names.
+
+import { discover, json } from "./api.js";
+import { address, alertLine, attempt, byId, compare, go, h, route } from "./dom.js";
+import { showPicture } from "./picture.js";
+
+const MENU = {
+  Workloads: ["Pod", "Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob"],
+  Network: ["Service", "Ingress"],
+  Data: ["ConfigMap", "Secret", "PersistentVolumeClaim"],
+  Cluster: ["Node", "Namespace", "Event"],
+};
+const LABELS = { Ingress: "Ingresses", PersistentVolumeClaim: "Volume claims" };
+
+const [nav, main, aside, filter, namespaces] = ["nav", "main", "aside", "#filter", "#namespace"].map(
+  (selector) => document.querySelector(selector),
+);
+const allKinds = h("select", {
+  "aria-label": "All kinds",
+  onchange: () => go({ view: allKinds.value, open: "" }),
+});
+const shown = new Map();
+
+/** Fills a region anew if `key` has changed. The signal ends the requests of the old content. */
+function mount(region, key, fill) {
+  if (shown.get(region)?.key === key) return;
+  shown.get(region)?.controller.abort();
+  const [controller, error, content] = [new AbortController(), alertLine(), h("div.content")];
+  shown.set(region, { key, controller });
+  region.replaceChildren(error, content);
+  attempt(error, () => fill(content, controller.signal));
+}
+
+function render() {
+  const { token, namespace = "", view = "", open = "", tab } = route();
+  if (token) {
+    sessionStorage.token = token;
+    history.replaceState(null, "", address({ token: "" }));
+    shown.forEach((region) => (region.key = null));
+  }
+  for (const button of nav.querySelectorAll("button"))
+    button.ariaCurrent = button.value === view ? "page" : null;
+  allKinds.value = "";
+  setNamespaces([...namespaces.options].map((option) => option.value));
+  mount(main, `${namespace} ${view}`, async (content, signal) => {
+    if (view) await (await import("./list.js")).showList(content, view, { namespace, filter, signal });
+    else showPicture(content, { namespace, filter, signal });
+  });
+  aside.hidden = !open;
+  mount(aside, `${open} ${tab}`, async (content, signal) => {
+    if (!open) return;
+    aside.focus();
+    content.append(h("button.close", { "aria-label": "Close", title: "Close (Esc)", onclick: close }, "✕"));
+    if (open === "new") (await import("./editor.js")).showApply(content);
+    else await (await import("./details.js")).showDetails(content, open, tab, signal);
+  });
+}
+
+function close() {
+  byId(main, route().open)?.focus();
+  go({ open: "", tab: "" });
+}
+
+function setNamespaces(names) {
+  const current = route().namespace ?? "";
+  const all = [...new Set(["", current, ...names])].sort(compare);
+  if (all.join() !== [...namespaces.options].map((option) => option.value).join() || !namespaces.length) {
+    namespaces.replaceChildren(...all.map((value) => h("option", { value }, value || "All namespaces")));
+  }
+  namespaces.value = current;
+}
+
+/** Fills the menus as far as the user's rights go; the views show errors. */
+function loadMenus() {
+  const setKinds = (kinds) => {
+    const ids = [...new Set(kinds.map((kind) => kind.id))].sort(compare);
+    allKinds.replaceChildren(
+      h("option", { value: "" }, "All kinds…"),
+      ...ids.map((id) => h("option", {}, id)),
+    );
+  };
+  Promise.allSettled([discover().then(setKinds), loadNamespaces()]);
+}
+
+async function loadNamespaces() {
+  setNamespaces((await json("/api/v1/namespaces")).items.map((one) => one.metadata.name));
+}
+
+function onKey(event) {
+  if (event.target.matches("textarea, input, select")) return;
+  const sibling = { ArrowLeft: "previousElementSibling", ArrowRight: "nextElementSibling" }[event.key];
+  if (event.key === "Escape") close();
+  else if (event.key === "/") filter.focus();
+  else if (sibling && event.target.matches(".pod, .tabs button")) event.target[sibling]?.focus();
+  else return;
+  event.preventDefault();
+}
+
+function switchTheme() {
+  const system = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
+  localStorage.theme = (localStorage.theme ?? system) === "dark" ? "light" : "dark";
+  document.documentElement.style.colorScheme = localStorage.theme;
+}
+
+const entry = (value, label) => h("button", { value, onclick: () => go({ view: value, open: "" }) }, label);
+nav.append(entry("", "Overview"));
+for (const [title, kinds] of Object.entries(MENU)) {
+  nav.append(h("span.label", {}, title), ...kinds.map((kind) => entry(kind, LABELS[kind] ?? `${kind}s`)));
+}
+nav.append(allKinds);
+
+document.documentElement.style.colorScheme = localStorage.theme ?? "";
+document.querySelector("#theme").onclick = switchTheme;
+document.querySelector("#apply").onclick = () => go({ open: "new", tab: "" });
+namespaces.onchange = () => go({ namespace: namespaces.value });
+namespaces.onfocus = () => Promise.allSettled([loadNamespaces()]);
+addEventListener("keydown", onKey);
+addEventListener("hashchange", render);
+addEventListener("click", ({ target }) => {
+  const id = target.closest("[data-id]")?.dataset.id;
+  if (id) go({ open: id, tab: "" });
+});
+render();
+loadMenus();

@@ -1,0 +1,67 @@
+// Draws a live trace. Steps and advice come from the server, as for `skiffctl trace`.
+
+import { follow, lines } from "./api.js";
+import { alertLine, h, show } from "./dom.js";
+
+export const TRACEABLE = [
+  ...[
+    "Pod",
+    "Deployment",
+    "ReplicaSet",
+    "StatefulSet",
+    "DaemonSet",
+    "ReplicationController",
+    "Job",
+    "CronJob",
+  ],
+  ...["Service", "Ingress", "HTTPRoute"],
+];
+const SIGNS = { Done: "✓", Waiting: "…", Warning: "!", Failed: "✕" };
+const HEADLINES = { Waiting: "Waiting at", Warning: "Warning at", Failed: "Stopped at" };
+
+export function showTrace(parent, { kind, namespace, name, signal }) {
+  const [error, verdict, steps] = [alertLine(), h("div", { role: "status" }), h("ol.steps")];
+  parent.append(error, verdict, steps);
+  const query = new URLSearchParams({ kind: kind.kind, namespace, name, watch: true });
+  follow(signal, error, async (signal) => {
+    for await (const trace of lines(`/skiff/trace?${query}`, { signal })) {
+      const last = trace.state === "Done" ? null : trace.steps.at(-1);
+      show(verdict, [{ state: trace.state, summary: trace.summary, last }], drawVerdict);
+      show(steps, trace.steps, (step) => drawStep(step, namespace));
+    }
+  });
+}
+
+function drawVerdict({ state, summary, last }) {
+  return h(
+    "div.verdict",
+    { "data-state": state },
+    h("b", {}, last ? `${HEADLINES[state]}: ${last.stage}` : summary),
+    last && [
+      h("p", {}, last.message),
+      last.advice && h("p.advice", {}, last.advice),
+      h("small", {}, summary),
+    ],
+  );
+}
+
+function drawStep({ stage, state, object, message, advice, time, elapsedMillis: elapsed }, namespace) {
+  const [word, name] = object.split("/");
+  const kind = TRACEABLE.find((one) => one.toLowerCase() === word);
+  let when = time && new Date(time).toLocaleTimeString([], { hourCycle: "h23" });
+  if (elapsed != null && stage !== "Request")
+    when = elapsed < 10000 ? `+${elapsed} ms` : `+${Math.round(elapsed / 1000)} s`;
+  return h(
+    "li",
+    { "data-state": state, "data-stage": stage, title: advice },
+    h("time", { datetime: time, title: time }, when),
+    h("span.sign", { role: "img", "aria-label": state }, SIGNS[state]),
+    h(
+      "div",
+      {},
+      h("b", {}, stage),
+      h("button.link", { "data-id": `${kind}/${namespace}/${name}` }, object),
+      h("p", {}, message),
+    ),
+  );
+}

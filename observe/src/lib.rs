@@ -1,0 +1,22 @@
+//! Traces, the dashboard's picture and state metrics, as pure functions over objects.
+//!
+//! No component records a trace. The store keeps recent versions of objects for
+//! watches anyway; [`cluster`] replays them and notes the revision at which each
+//! milestone was reached. [`trace`] turns the result into steps with advice, for
+//! `skiffctl trace`, the dashboard and [`otlp`].
+//!
+//! The API server does all I/O. The dashboard's own files are in `page/`.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+pub mod kind;
+pub mod object;
+
+pub mod cluster;
+pub mod trace;
+pub mod traffic;
+
+pub mod otlp;
+pub mod page;
+pub mod picture;
+pub mod state_metrics;

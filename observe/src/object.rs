@@ -1,0 +1,283 @@
+//! The fields that this crate reads, in one type for all kinds.
+//!
+//! Parsing skips everything else, such as variables, commands and managed fields. So
+//! objects are small, and values that may be confidential cannot reach a trace.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::cluster::Marks;
+use crate::kind::Kind;
+
+/// Declares parts of objects. Fields have their names in the API and may be absent.
+macro_rules! parts {
+    ($($name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {$(
+        #[derive(Default, Deserialize)]
+        #[serde(default, rename_all = "camelCase")]
+        pub(crate) struct $name { $($(#[$attribute])* pub(crate) $field: $type,)* }
+    )*};
+}
+
+pub(crate) type Strings = BTreeMap<String, String>;
+
+parts! {
+    Object {
+        #[serde(skip)] kind: Kind,
+        #[serde(skip)] marks: Marks,
+        metadata: Metadata,
+        spec: Spec,
+        status: Status,
+        // EndpointSlices
+        endpoints: Option<Vec<Endpoint>>,
+        // Events
+        involved_object: Reference,
+        reason: String,
+        message: String,
+    }
+    Metadata {
+        name: String,
+        namespace: String,
+        uid: String,
+        generation: i64,
+        labels: Strings,
+        annotations: Annotations,
+        owner_references: Vec<Reference>,
+        creation_timestamp: Time,
+        deletion_timestamp: Time,
+    }
+    Annotations {
+        #[serde(rename = "deployment.kubernetes.io/revision")] revision: String,
+    }
+    Reference {
+        kind: String,
+        name: String,
+        uid: String,
+        field_path: String,
+        controller: bool,
+    }
+    Spec {
+        // Workloads
+        replicas: Option<i64>,
+        completions: Option<i64>,
+        paused: bool,
+        suspend: bool,
+        schedule: String,
+        // Pods
+        node_name: String,
+        host_network: bool,
+        init_containers: Vec<Container>,
+        containers: Vec<Container>,
+        // Services
+        r#type: String,
+        selector: Value,
+        #[serde(rename = "clusterIPs")] cluster_ips: Vec<String>,
+        #[serde(rename = "externalIPs")] external_ips: Vec<String>,
+        ports: Vec<Port>,
+        // Routes
+        rules: Value,
+        hostnames: Value,
+        default_backend: Value,
+        // Nodes
+        unschedulable: bool,
+    }
+    Container {
+        name: String,
+        image: String,
+        restart_policy: String,
+        ports: Vec<Port>,
+        resources: Resources,
+        startup_probe: Option<Probe>,
+        readiness_probe: Option<Probe>,
+        liveness_probe: Option<Probe>,
+    }
+    Resources {
+        requests: Strings,
+        limits: Strings,
+    }
+    Probe {
+        http_get: Option<ProbeTarget>,
+        tcp_socket: Option<ProbeTarget>,
+        grpc: Option<ProbeTarget>,
+    }
+    ProbeTarget {
+        port: Value,
+        path: String,
+    }
+    Port {
+        name: String,
+        port: i64,
+        node_port: i64,
+        container_port: i64,
+        target_port: Value,
+    }
+    Status {
+        conditions: Vec<Condition>,
+        // Workloads
+        observed_generation: i64,
+        replicas: i64,
+        ready_replicas: i64,
+        available_replicas: i64,
+        updated_replicas: i64,
+        desired_number_scheduled: i64,
+        number_ready: i64,
+        succeeded: i64,
+        failed: i64,
+        // Pods
+        phase: String,
+        reason: String,
+        message: String,
+        #[serde(rename = "podIP")] pod_ip: String,
+        #[serde(rename = "hostIP")] host_ip: String,
+        init_container_statuses: Vec<ContainerStatus>,
+        container_statuses: Vec<ContainerStatus>,
+        // Services
+        load_balancer: Value,
+        // Routes
+        parents: Vec<Parent>,
+        // Nodes
+        addresses: Value,
+        capacity: Strings,
+        allocatable: Strings,
+    }
+    Parent {
+        conditions: Vec<Condition>,
+    }
+    Condition {
+        r#type: String,
+        status: String,
+        reason: String,
+        message: String,
+        last_transition_time: Time,
+    }
+    ContainerStatus {
+        name: String,
+        ready: bool,
+        started: bool,
+        restart_count: i64,
+        state: ContainerState,
+        last_state: ContainerState,
+    }
+    ContainerState {
+        waiting: Option<StateDetails>,
+        running: Option<StateDetails>,
+        terminated: Option<StateDetails>,
+    }
+    StateDetails {
+        reason: String,
+        message: String,
+        exit_code: i64,
+        started_at: Time,
+    }
+    Endpoint {
+        addresses: Vec<String>,
+        conditions: EndpointConditions,
+        target_ref: Reference,
+    }
+    EndpointConditions {
+        ready: Option<bool>,
+    }
+}
+
+type Time = Option<Timestamp>;
+
+impl Object {
+    pub(crate) fn parse(kind: Kind, json: &[u8]) -> serde_json::Result<Self> {
+        Ok(Self { kind, ..serde_json::from_slice(json)? })
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.metadata.name
+    }
+
+    /// Kind and name, as `kubectl` takes them.
+    pub(crate) fn title(&self) -> String {
+        format!("{}/{}", self.kind.name().to_lowercase(), self.name())
+    }
+
+    pub(crate) fn controller(&self) -> Option<&Reference> {
+        self.metadata.owner_references.iter().find(|owner| owner.controller)
+    }
+
+    pub(crate) fn condition(&self, name: &str) -> Option<&Condition> {
+        self.status.conditions.iter().find(|condition| condition.r#type == name)
+    }
+
+    /// Whether a condition is true.
+    pub(crate) fn is(&self, name: &str) -> bool {
+        self.condition(name).is_some_and(|condition| condition.status == "True")
+    }
+
+    pub(crate) fn is_deleting(&self) -> bool {
+        self.metadata.deletion_timestamp.is_some()
+    }
+
+    pub(crate) fn containers(&self) -> impl Iterator<Item = &Container> {
+        self.spec.init_containers.iter().chain(&self.spec.containers)
+    }
+
+    pub(crate) fn container_statuses(&self) -> impl Iterator<Item = &ContainerStatus> {
+        self.status.init_container_statuses.iter().chain(&self.status.container_statuses)
+    }
+
+    pub(crate) fn ready_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+        self.endpoints.iter().flatten().filter(|one| one.conditions.ready != Some(false))
+    }
+
+    /// The Service of an EndpointSlice.
+    pub(crate) fn service_name(&self) -> Option<&str> {
+        self.metadata.labels.get("kubernetes.io/service-name").map(String::as_str)
+    }
+
+    /// The selector of a Service.
+    pub(crate) fn selector(&self) -> impl Iterator<Item = (&String, &str)> {
+        let pairs = self.spec.selector.as_object().into_iter().flatten();
+        pairs.filter_map(|(key, value)| Some((key, value.as_str()?)))
+    }
+
+    /// Whether this Service selects `pod`.
+    pub(crate) fn selects(&self, pod: &Self) -> bool {
+        let has =
+            |(key, value)| pod.metadata.labels.get::<String>(key).is_some_and(|own| own == value);
+        self.selector().next().is_some() && self.selector().all(has)
+    }
+
+    /// Whether a Service works without endpoints: an alias in DNS, or the cluster's DNS
+    /// address, which each node answers itself.
+    pub(crate) fn needs_no_endpoints(&self) -> bool {
+        let is_dns = self.metadata.namespace == "kube-system" && self.name() == "kube-dns";
+        self.spec.r#type == "ExternalName" || (is_dns && self.selector().next().is_none())
+    }
+
+    /// The first cluster IP of a Service that has one.
+    pub(crate) fn cluster_ip(&self) -> Option<&str> {
+        self.spec.cluster_ips.first().map(String::as_str).filter(|ip| *ip != "None")
+    }
+
+    /// The Services of a route in its own namespace, each with a port's number or name.
+    pub(crate) fn backends(&self) -> impl Iterator<Item = (&str, &Value)> {
+        let rules = || items(&self.spec.rules);
+        let paths = rules().flat_map(|rule| items(&rule["http"]["paths"]));
+        let of_ingress = paths.map(|path| &path["backend"]).chain([&self.spec.default_backend]);
+        let is_local = |backend: &&Value| {
+            backend["kind"].as_str().is_none_or(|kind| kind == "Service")
+                && backend["namespace"].as_str().is_none_or(|name| name == self.metadata.namespace)
+        };
+        let of_route = rules().flat_map(|rule| items(&rule["backendRefs"])).filter(is_local);
+        let services = of_ingress.map(|backend| &backend["service"]).chain(of_route);
+        services.filter_map(|service| {
+            let port = &service["port"];
+            Some((
+                service["name"].as_str()?,
+                port.get("number").or(port.get("name")).unwrap_or(port),
+            ))
+        })
+    }
+}
+
+/// The items of a list; none for other values.
+pub(crate) fn items(list: &Value) -> std::slice::Iter<'_, Value> {
+    list.as_array().map_or(&[][..], Vec::as_slice).iter()
+}

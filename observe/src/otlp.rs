@@ -1,0 +1,82 @@
+//! Converts steps to OpenTelemetry spans, in the JSON encoding of OTLP.
+//!
+//! Each request is the root span of one trace. A later step is its child and lasts from
+//! the step before it. Ids are hashes, so that a step has the same ones in each export.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::trace::{Stage, State, Step, Trace};
+
+const KIND_INTERNAL: u8 = 1;
+const STATUS_OK: u8 = 1;
+const STATUS_ERROR: u8 = 2;
+
+/// The spans of a trace's finished and failed steps after `since`, by span id.
+/// Failures without a time of their own end `now`.
+pub fn spans(
+    trace: &Trace,
+    namespace: &str,
+    since: Timestamp,
+    now: Timestamp,
+) -> BTreeMap<String, Value> {
+    let mut spans = BTreeMap::new();
+    let (mut request, mut previous) = (None, None);
+    let mut previous_of = BTreeMap::new();
+    for step in &trace.steps {
+        let end = match (step.state, step.time) {
+            (State::Done, Some(time)) => time,
+            (State::Failed | State::Warning, time) => time.unwrap_or(now),
+            _ => continue,
+        };
+        if step.stage == Stage::Request {
+            (request, previous) = (Some(step), None);
+            previous_of.clear();
+        }
+        let own = previous_of.insert(&step.object, end).filter(|_| step.stage < Stage::Endpoint);
+        let start = own.or(previous.replace(end)).unwrap_or(end).min(end);
+        let Some(request) = request.filter(|_| end >= since) else { continue };
+        let id = |step: &Step| hash(&format!("{}{}{:?}", trace.uid, step.id, step.state), 8);
+        let mut attributes = vec![
+            attribute("k8s.namespace.name", namespace),
+            attribute("skiff.object", &step.object),
+            attribute("skiff.message", &step.message),
+        ];
+        attributes.extend(step.advice.iter().map(|advice| attribute("skiff.advice", advice)));
+        let status = match step.state {
+            State::Done => json!({"code": STATUS_OK}),
+            _ => json!({"code": STATUS_ERROR, "message": step.message}),
+        };
+        let span = json!({
+            "traceId": hash(&format!("{}{}", trace.uid, request.id), 16),
+            "spanId": id(step),
+            "parentSpanId": if step.id == request.id { String::new() } else { id(request) },
+            "name": step.stage,
+            "kind": KIND_INTERNAL,
+            "startTimeUnixNano": start.as_nanosecond().to_string(),
+            "endTimeUnixNano": end.as_nanosecond().to_string(),
+            "attributes": attributes,
+            "status": status,
+        });
+        spans.insert(id(step), span);
+    }
+    spans
+}
+
+/// The body of a request to `/v1/traces`.
+pub fn request(spans: &[Value]) -> String {
+    let resource = json!({"attributes": [attribute("service.name", "skiff")]});
+    let scope = json!({"scope": {"name": "skiff"}, "spans": spans});
+    json!({"resourceSpans": [{"resource": resource, "scopeSpans": [scope]}]}).to_string()
+}
+
+fn attribute(key: &str, value: &str) -> Value {
+    json!({"key": key, "value": {"stringValue": value}})
+}
+
+fn hash(text: &str, bytes: usize) -> String {
+    Sha256::digest(text).iter().take(bytes).map(|byte| format!("{byte:02x}")).collect()
+}

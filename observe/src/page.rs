@@ -1,0 +1,54 @@
+//! Files of the dashboard, compiled into the program.
+
+/// Allows the page's own files and API requests, and no markup made from strings.
+pub const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; \
+    style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+
+macro_rules! files {
+    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../page/", $name)))),*] };
+}
+
+/// Name and content of each file.
+pub static FILES: &[(&str, &str)] = files! {
+    "index.html" "style.css" "icon.svg" "main.js" "api.js" "dom.js" "picture.js" "list.js"
+    "details.js" "trace.js" "pod.js" "terminal.js" "editor.js" "yaml.js"
+};
+
+/// One file of the page.
+#[derive(Debug, Clone, Copy)]
+pub struct File {
+    /// Its name in `page/`.
+    pub name: &'static str,
+    /// Its `Content-Type`.
+    pub media_type: &'static str,
+    /// Its content.
+    pub text: &'static str,
+}
+
+/// The file at a path below `/ui/`.
+pub fn find(path: &str) -> Option<File> {
+    let wanted = Some(path.strip_prefix("/ui/")?).filter(|name| !name.is_empty());
+    let &(name, text) = FILES.iter().find(|(name, _)| *name == wanted.unwrap_or("index.html"))?;
+    let media_type = match name.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => "text/javascript; charset=utf-8",
+    };
+    Some(File { name, media_type, text })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_is_small_and_complete() {
+        assert!(FILES.iter().map(|(_, text)| text.len()).sum::<usize>() <= 150_000);
+        let on_disk = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/page")).unwrap();
+        assert_eq!(on_disk.count(), FILES.len());
+        assert_eq!(find("/ui/").unwrap().name, "index.html");
+        assert!(find("/ui/../Cargo.toml").is_none());
+    }
+}

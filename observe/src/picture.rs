@@ -1,0 +1,131 @@
+//! Items of the dashboard's picture. Each depends on one object only, so a change
+//! costs the same in a cluster of any size. The page joins them.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::cluster::{Cluster, Key};
+use crate::kind::Kind;
+use crate::object::{Object, items};
+use crate::trace::State;
+use crate::traffic::{self, Flows, Reports};
+
+/// One object in the picture.
+#[derive(Debug, Default, Serialize)]
+pub struct Item {
+    state: State,
+    /// A short status.
+    text: String,
+    /// Id of its controller; for an EndpointSlice, of its Service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    owner: Option<String>,
+    /// The node of a pod.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    node: String,
+    /// Ids of the objects to which it sends traffic.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    targets: Vec<String>,
+}
+
+/// The id of an object in the picture.
+pub fn id(key: &Key) -> String {
+    format!("{}/{}/{}", key.kind.name(), key.namespace, key.name)
+}
+
+/// The item of an object, if it exists.
+pub fn item(cluster: &Cluster, key: &Key) -> Option<Item> {
+    let object = cluster.get(key)?;
+    let id = |kind: &str, name: &str| format!("{kind}/{}/{name}", key.namespace);
+    let owner = match key.kind {
+        Kind::EndpointSlice => object.service_name().map(|name| id("Service", name)),
+        _ => object.controller().map(|owner| id(&owner.kind, &owner.name)),
+    };
+    let pods = object.endpoints.iter().flatten().map(|one| id("Pod", &one.target_ref.name));
+    let targets = pods.chain(object.backends().map(|(name, _)| id("Service", name))).collect();
+    let (state, text) = status(object);
+    Some(Item { state, text, owner, node: object.spec.node_name.clone(), targets })
+}
+
+/// The packets of each Service that has any, by id.
+pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {
+    let flows = Flows::new(reports);
+    let counted = cluster.list(Kind::Service, "").filter_map(|service| {
+        let total = traffic::total(&flows.packets(service));
+        (total > 0).then(|| {
+            (id(&Key::new(Kind::Service, &service.metadata.namespace, service.name())), total)
+        })
+    });
+    counted.collect()
+}
+
+fn status(object: &Object) -> (State, String) {
+    let (spec, status) = (&object.spec, &object.status);
+    let done_if = |done| if done { State::Done } else { State::Waiting };
+    let progress = |have: i64, desired: i64, word| {
+        let has_failed = object.is("ReplicaFailure") || object.is("Failed");
+        (
+            if has_failed { State::Failed } else { done_if(have >= desired) },
+            format!("{have}/{desired} {word}"),
+        )
+    };
+    match object.kind {
+        Kind::Pod => {
+            let (state, text) = pod_status(object);
+            (state, text.into())
+        }
+        Kind::Deployment | Kind::ReplicaSet | Kind::StatefulSet | Kind::ReplicationController => {
+            progress(status.ready_replicas, spec.replicas.unwrap_or(1), "ready")
+        }
+        Kind::DaemonSet => progress(status.number_ready, status.desired_number_scheduled, "ready"),
+        Kind::Job => progress(status.succeeded, spec.completions.unwrap_or(1), "completed"),
+        Kind::CronJob => (State::Done, spec.schedule.clone()),
+        Kind::Service if object.needs_no_endpoints() => {
+            (State::Done, object.cluster_ip().unwrap_or(&spec.r#type).into())
+        }
+        // A Service is as good as the best of its slices.
+        Kind::Service => {
+            let ports: Vec<_> = spec.ports.iter().take(4).map(|one| one.port.to_string()).collect();
+            (
+                State::Failed,
+                format!("{} · {}", object.cluster_ip().unwrap_or("headless"), ports.join(", ")),
+            )
+        }
+        Kind::EndpointSlice if object.endpoints.iter().flatten().next().is_none() => {
+            (State::Failed, String::new())
+        }
+        Kind::EndpointSlice | Kind::Event => {
+            (done_if(object.ready_endpoints().next().is_some()), String::new())
+        }
+        Kind::Ingress | Kind::HTTPRoute => {
+            let mut hosts =
+                items(&spec.rules).map(|rule| &rule["host"]).chain(items(&spec.hostnames));
+            (State::Done, hosts.find_map(|host| host.as_str()).unwrap_or("any host").into())
+        }
+        Kind::Node if !object.is("Ready") => (State::Failed, "Not ready".into()),
+        Kind::Node if spec.unschedulable => (State::Warning, "Cordoned".into()),
+        Kind::Node => (State::Done, "Ready".into()),
+    }
+}
+
+/// The state of a pod, with one word for it.
+pub(crate) fn pod_status(pod: &Object) -> (State, &str) {
+    let trouble = pod.container_statuses().find_map(|one| {
+        let crashed = one.state.terminated.as_ref().filter(|ended| ended.exit_code != 0);
+        let reason = one.state.waiting.as_ref().or(crashed)?.reason.as_str();
+        (!matches!(reason, "ContainerCreating" | "PodInitializing")).then_some(reason)
+    });
+    let refused = pod.condition("PodScheduled").filter(|condition| condition.status == "False");
+    match (
+        pod.status.phase.as_str(),
+        trouble.or(refused.map(|condition| condition.reason.as_str())),
+    ) {
+        _ if pod.is_deleting() => (State::Waiting, "Terminating"),
+        ("Succeeded", _) => (State::Done, "Completed"),
+        (_, Some(reason)) => (State::Failed, reason),
+        ("Failed", _) => (State::Failed, "Failed"),
+        _ if pod.is("Ready") => (State::Done, "Running"),
+        ("Running", _) => (State::Warning, "Not ready"),
+        _ => (State::Waiting, "Pending"),
+    }
+}

@@ -1,0 +1,242 @@
+//! Traces: the steps from a request to packets, and advice where they stop.
+//!
+//! A [`Scope`] finds the objects that belong together. Two things are in no object,
+//! so the caller answers the scope's [`Questions`]: the scheduler's reasons, and the
+//! rules and packet counts of nodes.
+
+mod step;
+
+mod workload;
+
+mod container;
+mod pod;
+mod route;
+mod service;
+
+mod advice;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use skiff_api::scheduling::Explanation;
+
+use crate::cluster::{Cluster, Key};
+use crate::kind::Kind;
+use crate::object::Object;
+use crate::picture::pod_status;
+use crate::traffic::{Reports, Revisions};
+
+pub use step::{Stage, State, Step, Trace};
+
+/// Greatest number of Services, and of routes, in a trace.
+const MAX_SERVICES: usize = 10;
+/// Greatest number of nodes that are asked for rules and packets.
+pub const MAX_NODES: usize = 16;
+
+/// Facts to get from the scheduler and the nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Questions {
+    /// Pods for the scheduler to explain.
+    pub pods: Vec<PodQuestion>,
+    /// Nodes to ask for reports.
+    pub nodes: Vec<String>,
+    /// The revisions that their rules should have.
+    pub revisions: Revisions,
+}
+
+/// A pod for the scheduler to explain.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodQuestion {
+    /// Its name.
+    pub name: String,
+    /// Its UID, the key of the answer.
+    pub uid: String,
+    /// Its revision while it has no node: each change may change the answer.
+    pub pending_at: Option<u64>,
+}
+
+/// Answers to [`Questions`]. Any may be missing or outdated.
+#[derive(Debug, Default)]
+pub struct Answers {
+    /// The scheduler's reasons by pod UID.
+    pub explanations: BTreeMap<String, Explanation>,
+    /// The nodes' reports.
+    pub reports: Reports,
+}
+
+/// The objects of one trace.
+pub struct Scope<'a> {
+    cluster: &'a Cluster,
+    root: &'a Object,
+    /// The current ReplicaSet of a Deployment, or the last Job of a CronJob.
+    intermediate: Option<&'a Object>,
+    /// All pods: those in trouble first, then the newest.
+    pods: Vec<&'a Object>,
+    max_pods: usize,
+    services: Vec<&'a Object>,
+}
+
+impl Answers {
+    /// Replaces the reports. Passes that were reported before keep their times.
+    pub fn update_reports(&mut self, mut reports: Reports) {
+        for (node, report) in &mut reports {
+            if let (Ok(report), Some(Ok(earlier))) = (report, self.reports.get(node)) {
+                report.keep_times(earlier);
+            }
+        }
+        self.reports = reports;
+    }
+}
+
+impl Trace {
+    /// The trace of an object that does not exist.
+    pub fn absent(key: &Key) -> Self {
+        let object = format!("{}/{}", key.kind.name().to_lowercase(), key.name);
+        let summary = format!("{object} does not exist in namespace {}.", key.namespace);
+        Self { object, summary, state: State::Waiting, ..Self::default() }
+    }
+}
+
+impl<'a> Scope<'a> {
+    /// Finds the objects below `key`. Only `max_pods` of its pods get steps.
+    pub fn of(cluster: &'a Cluster, key: &Key, max_pods: usize) -> Option<Self> {
+        let root = cluster.get(key)?;
+        let list = |kind| cluster.list(kind, &root.metadata.namespace);
+        let intermediate = root.kind.intermediate().and_then(|kind| {
+            cluster.children(root, kind).max_by_key(|child| {
+                (
+                    child.metadata.annotations.revision.parse::<u64>().ok(),
+                    child.marks.created.revision,
+                )
+            })
+        });
+        let backends = match root.kind {
+            Kind::Service => BTreeSet::from([root.name()]),
+            _ => root.backends().map(|(name, _)| name).collect(),
+        };
+        let named = list(Kind::Service).filter(|service| backends.contains(service.name()));
+        let mut services: Vec<_> = named.take(MAX_SERVICES).collect();
+        let mut pods: Vec<_> = match root.kind {
+            Kind::Pod => vec![root],
+            _ if services.is_empty() => {
+                cluster.children(intermediate.unwrap_or(root), Kind::Pod).collect()
+            }
+            _ => {
+                list(Kind::Pod).filter(|pod| services.iter().any(|one| one.selects(pod))).collect()
+            }
+        };
+        if root.kind != Kind::Pod {
+            // A failed pod is history once another one has taken its place.
+            let has_others = pods.iter().any(|pod| pod.status.phase != "Failed");
+            let is_replaced = has_others && !intermediate.unwrap_or(root).is("Failed");
+            pods.retain(|pod| !(pod.is_deleting() || is_replaced && pod.status.phase == "Failed"));
+        }
+        pods.sort_by_cached_key(|pod| Reverse((pod_status(pod).0, pod.marks.created.revision)));
+        if backends.is_empty() {
+            let selects =
+                |service: &&Object| pods.iter().take(max_pods).any(|pod| service.selects(pod));
+            services = list(Kind::Service).filter(selects).take(MAX_SERVICES).collect();
+            // A Service of the same name that selects nothing was probably meant for these pods.
+            let is_stray = |service: &&Object| {
+                !pods.is_empty()
+                    && service.selector().next().is_some()
+                    && !list(Kind::Pod).any(|pod| service.selects(pod))
+            };
+            services
+                .extend(cluster.find(Kind::Service, &key.namespace, &key.name).filter(is_stray));
+        }
+        Some(Self { cluster, root, intermediate, pods, max_pods, services })
+    }
+
+    /// The facts that the trace needs besides objects.
+    pub fn questions(&self) -> Questions {
+        let pods = self.shown().map(|pod| PodQuestion {
+            name: pod.name().to_owned(),
+            uid: pod.metadata.uid.clone(),
+            pending_at: pod.spec.node_name.is_empty().then_some(pod.marks.modified.revision),
+        });
+        let mut questions = Questions { pods: pods.collect(), ..Questions::default() };
+        for service in self.services.iter().filter(|service| service.cluster_ip().is_some()) {
+            let (own, all) = (service::revisions(self.cluster, service), &mut questions.revisions);
+            *all = Revisions {
+                services: all.services.max(own.services),
+                slices: all.slices.max(own.slices),
+            };
+        }
+        if questions.revisions != Revisions::default() {
+            let hosts = self.shown().map(|pod| pod.spec.node_name.as_str());
+            let hosts: BTreeSet<&str> = hosts.filter(|node| !node.is_empty()).collect();
+            let (mut nodes, others): (Vec<_>, Vec<_>) =
+                self.cluster.agents().partition(|node| hosts.contains(node));
+            // A user who may not list nodes still knows those of the pods.
+            if self.cluster.list(Kind::Node, "").next().is_none() {
+                nodes.extend(hosts);
+            }
+            questions.nodes =
+                nodes.into_iter().chain(others).take(MAX_NODES).map(str::to_owned).collect();
+        }
+        questions
+    }
+
+    /// Computes the trace.
+    pub fn trace(&self, answers: &Answers) -> Trace {
+        let mut steps = workload::steps(self);
+        for pod in self.shown() {
+            steps.extend(pod::steps(self, pod, answers.explanations.get(&pod.metadata.uid)));
+        }
+        for service in &self.services {
+            steps.extend(service::steps(self, service, &answers.reports));
+        }
+        steps.extend(route::steps(self));
+        order(&mut steps);
+        let state = steps.last().map_or(State::Done, |last| last.state);
+        let (object, uid) = (self.root.title(), self.root.metadata.uid.clone());
+        Trace { object, uid, state, summary: self.summary(), steps }
+    }
+
+    fn shown(&self) -> impl Iterator<Item = &'a Object> {
+        self.pods.iter().copied().take(self.max_pods)
+    }
+
+    fn summary(&self) -> String {
+        let all = self.pods.len();
+        let ready = self.pods.iter().filter(|pod| pod.is("Ready")).count();
+        let completed = self.pods.iter().filter(|pod| pod.status.phase == "Succeeded").count();
+        let mut text = match (all, completed) {
+            (0, _) => "No pods.".to_owned(),
+            (_, 0) => format!("{ready} of {} ready.", count(all, "pod")),
+            _ => format!("{completed} of {} completed.", count(all, "pod")),
+        };
+        if all > self.max_pods {
+            text += &format!(" The trace follows {} of them.", self.max_pods);
+        }
+        text
+    }
+}
+
+/// Sorts the steps, and measures each from the last request before it.
+fn order(steps: &mut [Step]) {
+    steps.sort_by_key(|step| {
+        // With its pods failing, a controller's failure is a consequence.
+        let cause = (step.state != State::Done)
+            .then_some((step.stage != Stage::Controller, Reverse(step.stage)));
+        (step.state, cause, step.time.is_none(), step.time, step.stage)
+    });
+    let mut requested = None;
+    for step in steps.iter_mut().filter(|step| step.state == State::Done) {
+        let time = step.time.filter(|_| step.exact).map(|time| time.as_millisecond());
+        if step.stage == Stage::Request {
+            requested = time;
+        }
+        step.elapsed_millis = time.zip(requested).map(|(time, requested)| time - requested);
+    }
+}
+
+/// A number with its noun.
+fn count(number: impl ToString, noun: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

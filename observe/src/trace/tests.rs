@@ -1,0 +1,167 @@
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::cluster::{Mark, Version};
+use crate::otlp;
+
+/// Writes an object. Revision `n` happens at `10 * n` ms; an object's UID is its name.
+fn put(cluster: &mut Cluster, kind: Kind, name: &str, revisions: [u64; 2], mut object: Value) {
+    for (field, value) in [("name", name), ("uid", name), ("namespace", "n")] {
+        object["metadata"][field] = value.into();
+    }
+    let [created, modified] = revisions.map(|revision| Mark {
+        revision,
+        time: Timestamp::from_millisecond(10 * revision.cast_signed()).ok(),
+        request: None,
+    });
+    cluster
+        .put(
+            &Key::new(kind, "n", name),
+            Version { json: object.to_string().as_bytes(), created, modified },
+        )
+        .unwrap();
+}
+
+fn trace(cluster: &Cluster, kind: Kind, name: &str, answers: &Answers) -> Trace {
+    Scope::of(cluster, &Key::new(kind, "n", name), 1).unwrap().trace(answers)
+}
+
+fn pod(state: Value, ready: bool) -> Value {
+    json!({
+        "metadata": {"ownerReferences": [{"kind": "Job", "name": "job", "uid": "job", "controller": true}]},
+        "spec": {"nodeName": "a", "containers": [{"name": "c", "readinessProbe": {"exec": {}}}]},
+        "status": {
+            "conditions": [{"type": "Ready", "status": if ready { "True" } else { "False" }}],
+            "containerStatuses": [{"name": "c", "state": state, "started": true, "ready": ready}],
+        },
+    })
+}
+
+fn running(ready: bool) -> Value {
+    pod(json!({"running": {}}), ready)
+}
+
+#[test]
+fn steps_and_spans_have_the_time_of_the_first_version_that_shows_them() {
+    let mut cluster = Cluster::default();
+    let versions = [json!({}), pod(json!({}), false), running(false), running(true), running(true)];
+    for (revision, version) in (1..).zip(versions) {
+        put(&mut cluster, Kind::Pod, "p", [1, revision], version);
+    }
+    let trace = trace(&cluster, Kind::Pod, "p", &Answers::default());
+    let elapsed: Vec<_> = trace.steps.iter().map(|step| step.elapsed_millis).collect();
+    assert_eq!(elapsed, [Some(0), Some(10), None, Some(20), Some(30)]);
+
+    let since = Timestamp::from_millisecond(35).unwrap();
+    let spans: Vec<_> = otlp::spans(&trace, "n", since, since).into_values().collect();
+    let [span] = &spans[..] else { panic!("{spans:?}") };
+    assert_eq!(
+        ["name", "startTimeUnixNano", "endTimeUnixNano"].map(|key| &span[key]),
+        ["Probe", "30000000", "40000000"]
+    );
+}
+
+#[test]
+fn milestones_before_the_history_have_no_exact_time() {
+    let mut cluster = Cluster::default();
+    put(&mut cluster, Kind::Pod, "p", [1, 8], running(true));
+    put(&mut cluster, Kind::Pod, "p", [1, 9], running(true));
+    let trace = trace(&cluster, Kind::Pod, "p", &Answers::default());
+    assert_eq!((trace.state, trace.steps.len()), (State::Done, 5));
+    assert!(trace.steps[1..].iter().all(|step| !step.exact && step.revision.is_none()));
+}
+
+#[test]
+fn the_pod_in_trouble_is_followed_without_its_output() {
+    let crashed = pod(json!({"terminated": {"exitCode": 1, "message": "swordfish"}}), false);
+    let event = json!({
+        "involvedObject":
+            {"kind": "Pod", "name": "old", "uid": "old", "fieldPath": "spec.containers{c}"},
+        "reason": "Unhealthy", "message": "Readiness probe failed: swordfish",
+    });
+    for (troubled, stage) in [(crashed, Stage::Container), (running(false), Stage::Probe)] {
+        let mut cluster = Cluster::default();
+        put(&mut cluster, Kind::Job, "job", [1, 1], json!({}));
+        put(&mut cluster, Kind::Pod, "old", [2, 2], troubled);
+        put(&mut cluster, Kind::Pod, "new", [3, 3], running(true));
+        put(&mut cluster, Kind::Event, "old.1", [4, 4], event.clone());
+        let trace = trace(&cluster, Kind::Job, "job", &Answers::default());
+        let last = trace.steps.last().unwrap();
+        assert_eq!((&*last.object, last.stage, last.state), ("pod/old", stage, State::Failed));
+        assert!(!format!("{trace:?}").contains("swordfish"));
+        assert_eq!(
+            cluster.affected(&Key::new(Kind::Event, "n", "old.1")),
+            [Key::new(Kind::Job, "n", "job")]
+        );
+    }
+}
+
+#[test]
+fn a_stray_service_and_a_refused_route_are_pointed_out() {
+    let mut cluster = Cluster::default();
+    put(&mut cluster, Kind::Pod, "p", [1, 1], running(true));
+    put(&mut cluster, Kind::Service, "p", [2, 2], json!({"spec": {"selector": {"a": "b"}}}));
+    let refusal = json!({"type": "Accepted", "status": "False", "reason": "NoMatchingParent"});
+    let route = json!({
+        "spec": {"rules": [{"backendRefs": [{"name": "absent", "port": 80}]}]},
+        "status": {"parents": [{"conditions": [refusal]}]},
+    });
+    put(&mut cluster, Kind::HTTPRoute, "p", [3, 3], route);
+    let cases = [
+        (Kind::Pod, State::Warning, "a=b matches no pod"),
+        (Kind::HTTPRoute, State::Failed, "NoMatchingParent"),
+        (Kind::HTTPRoute, State::Failed, "absent does not exist"),
+    ];
+    for (kind, state, part) in cases {
+        let trace = trace(&cluster, kind, "p", &Answers::default());
+        assert!(
+            trace.steps.iter().any(|step| step.state == state && step.message.contains(part)),
+            "{trace:?}"
+        );
+    }
+}
+
+#[test]
+fn a_pod_stops_at_a_missing_or_silent_node() {
+    let mut cluster = Cluster::default();
+    put(&mut cluster, Kind::Pod, "p", [1, 1], running(true));
+    for (node, message) in [("b", "Node a does not exist"), ("a", "Node a is not ready")] {
+        let version = Version { json: b"{}", created: Mark::default(), modified: Mark::default() };
+        cluster.put(&Key::new(Kind::Node, "", node), version).unwrap();
+        assert_eq!(
+            trace(&cluster, Kind::Pod, "p", &Answers::default()).steps.last().unwrap().message,
+            message
+        );
+    }
+}
+
+#[test]
+fn rules_and_packets_come_from_reports() {
+    let mut cluster = Cluster::default();
+    let service =
+        json!({"spec": {"clusterIPs": ["fd00::1"], "ports": [{"port": 80, "nodePort": 30080}]}});
+    put(&mut cluster, Kind::Service, "s", [1, 1], service);
+    let slice =
+        json!({"metadata": {"labels": {"kubernetes.io/service-name": "s"}}, "endpoints": [{}]});
+    put(&mut cluster, Kind::EndpointSlice, "s-1", [2, 5], slice);
+    let passes = |slices| json!([{"services": 1, "slices": slices, "ageMicros": 0}]);
+    let flows = [("fd00::1", 80, 1), ("fd00::9", 30080, 2), ("fd00::2", 80, 4)]
+        .map(|(address, port, packets)| json!({"address": address, "port": port, "endpoint": "e", "packets": packets}));
+    let cases = [
+        (Ok(json!({"passes": passes(4)})), State::Waiting, "has not loaded"),
+        (Ok(json!({"passes": passes(5)})), State::Done, "1 ready endpoint"),
+        (Ok(json!({"passes": passes(5), "flows": flows})), State::Done, "3 packets"),
+        (Ok(json!({"passes": passes(5), "failed": true})), State::Failed, "cannot load"),
+        (Err("silent".to_owned()), State::Warning, "silent"),
+    ];
+    for (report, state, part) in cases {
+        let reports =
+            [("a".into(), report.map(|json| serde_json::from_value(json).unwrap()))].into();
+        let trace = trace(&cluster, Kind::Service, "s", &Answers { reports, ..Answers::default() });
+        assert!(
+            trace.state == state && trace.steps.last().unwrap().message.contains(part),
+            "{trace:?}"
+        );
+    }
+}

@@ -1,0 +1,103 @@
+//! Steps of requests and controllers.
+
+use super::{Scope, Stage, Step, advice, count};
+use crate::cluster::{Change, Mark};
+use crate::kind::Kind;
+use crate::object::Object;
+
+pub(super) fn steps(scope: &Scope<'_>) -> Vec<Step> {
+    let mut steps = requests(scope.root);
+    if let Some(child) = scope.intermediate {
+        steps.push(creation(child));
+        for change in &child.marks.changes {
+            let step = Step::new(Stage::Controller, child, &change.mark.revision.to_string());
+            steps.push(step.at(Some(&change.mark), None).done(&describe(change)));
+        }
+    }
+    steps.extend(obstacle(scope));
+    steps
+}
+
+/// The requests that created and changed an object.
+pub(super) fn requests(object: &Object) -> Vec<Step> {
+    let request = |mark: &Mark, action: &str| {
+        let revision = mark.revision;
+        let message = match &mark.request {
+            Some((program, id)) => {
+                format!("{action} by {program}: revision {revision}, request {id}")
+            }
+            None => format!("{action}: revision {revision}"),
+        };
+        Step::new(Stage::Request, object, &revision.to_string()).at(Some(mark), None).done(&message)
+    };
+    let created = request(&object.marks.created, "Created").at_creation(object);
+    let changes =
+        object.marks.changes.iter().map(|change| request(&change.mark, &describe(change)));
+    std::iter::once(created).chain(changes).collect()
+}
+
+/// The creation of an object by its controller.
+pub(super) fn creation(object: &Object) -> Step {
+    let step = |stage| Step::new(stage, object, "created").at_creation(object);
+    match object.controller() {
+        Some(owner) => {
+            step(Stage::Controller).done(&format!("Created for {} {}", owner.kind, owner.name))
+        }
+        None => step(Stage::Request).done("Created"),
+    }
+}
+
+fn describe(change: &Change) -> String {
+    change.scaled_to.map_or("Changed".into(), |to| format!("Scaled to {}", count(to, "replica")))
+}
+
+/// The reason why a controller has not created all pods.
+fn obstacle(scope: &Scope<'_>) -> Option<Step> {
+    let (root, owner) = (scope.root, scope.intermediate.unwrap_or(scope.root));
+    let step = Step::new(Stage::Controller, root, "");
+    let target = advice::target(root);
+    let desired = match owner.kind {
+        Kind::DaemonSet => owner.status.desired_number_scheduled,
+        Kind::Job => i64::from(!owner.is("Complete")),
+        Kind::CronJob => 1,
+        _ => root.spec.replicas?,
+    };
+    if root.spec.paused {
+        return Some(step.failed(
+            "The rollout is paused",
+            &format!("Resume it: skiffctl rollout resume {target}"),
+        ));
+    }
+    if root.spec.suspend {
+        return Some(step.failed("Suspended", "Set spec.suspend to false."));
+    }
+    if let Some(failed) = owner.condition("Failed").filter(|_| owner.is("Failed")) {
+        let advice = "Correct the pods, or raise backoffLimit or activeDeadlineSeconds; then create the Job again.";
+        return Some(step.failed(&failed.message, advice));
+    }
+    if root.spec.replicas == Some(0) {
+        return Some(step.warning(
+            "No replicas are desired",
+            &format!("Scale it up: skiffctl scale {target} --replicas=1"),
+        ));
+    }
+    if root.kind == Kind::DaemonSet && desired == 0 && root.status.observed_generation > 0 {
+        let advice = "Label a node to match the template's nodeSelector and affinity, or tolerate its taints.";
+        return Some(step.failed("No node is eligible", advice));
+    }
+    let existing = scope.pods.len();
+    if existing >= usize::try_from(desired).unwrap_or_default() {
+        return None;
+    }
+    let events = scope.cluster.events(owner);
+    let last_attempt = events.iter().find(|event| event.reason.contains("Create"));
+    let refused = last_attempt.filter(|event| event.reason != "SuccessfulCreate");
+    let refusal = owner.condition("ReplicaFailure").map(|condition| &condition.message);
+    Some(match refusal.or(refused.map(|event| &event.message)) {
+        Some(message) => step.failed(message, &advice::refused_pod(message, owner)),
+        None if owner.kind == Kind::CronJob => {
+            step.waiting(&format!("Waiting for the schedule {}", root.spec.schedule))
+        }
+        None => step.waiting(&format!("{existing} of {} created", count(desired, "pod"))),
+    })
+}

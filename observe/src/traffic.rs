@@ -1,0 +1,135 @@
+//! Reports of nodes about their service rules and counted packets.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::{SignedDuration, Timestamp};
+use serde::Deserialize;
+
+use crate::object::{Object, items};
+
+/// Reports by node, or the reason why a node gave none.
+pub type Reports = BTreeMap<String, Result<Report, String>>;
+
+/// An agent's answer at `/serviceTraffic`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Report {
+    /// Time of the answer on the master's clock.
+    #[serde(skip)]
+    pub received: Timestamp,
+    /// Recent passes of the proxy, the oldest first.
+    passes: Vec<Pass>,
+    /// Whether the last attempt to load rules failed.
+    pub(crate) failed: bool,
+    /// `None` if packets are not counted.
+    pub(crate) flows: Option<Vec<Flow>>,
+}
+
+/// Revisions of the newest Service and EndpointSlice.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Revisions {
+    /// Of Services.
+    pub services: u64,
+    /// Of EndpointSlices.
+    pub slices: u64,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Pass {
+    services: u64,
+    slices: u64,
+    /// An age does not depend on the node's clock.
+    age_micros: i64,
+    /// Its time from an earlier report.
+    #[serde(skip)]
+    time: Option<Timestamp>,
+}
+
+/// Packets in both directions between clients of one frontend and one endpoint.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Flow {
+    address: String,
+    port: i64,
+    endpoint: String,
+    packets: u64,
+}
+
+/// State of a node's rules.
+pub(crate) enum Rules {
+    Behind,
+    /// With the time of the pass, if the report reaches back that far.
+    Applied(Option<Timestamp>),
+}
+
+impl Report {
+    pub(crate) fn rules(&self, wanted: Revisions) -> Rules {
+        let covers = |pass: &Pass| pass.services >= wanted.services && pass.slices >= wanted.slices;
+        match self.passes.iter().position(covers) {
+            None => Rules::Behind,
+            Some(0) => Rules::Applied(None),
+            Some(index) => Rules::Applied(self.time_of(&self.passes[index])),
+        }
+    }
+
+    /// Takes the times of known passes from `earlier`: each answer has another delay.
+    pub(crate) fn keep_times(&mut self, earlier: &Self) {
+        let known: BTreeMap<_, _> =
+            earlier.passes.iter().map(|pass| ((pass.services, pass.slices), pass)).collect();
+        for pass in &mut self.passes {
+            pass.time =
+                known.get(&(pass.services, pass.slices)).and_then(|same| earlier.time_of(same));
+        }
+    }
+
+    fn time_of(&self, pass: &Pass) -> Option<Timestamp> {
+        pass.time.or(self.received.checked_sub(SignedDuration::from_micros(pass.age_micros)).ok())
+    }
+}
+
+/// The flows of all nodes by port and address. Only the first node on a connection's
+/// path translates it, so no packet counts twice.
+pub(crate) struct Flows<'a>(BTreeMap<i64, BTreeMap<&'a str, Vec<&'a Flow>>>);
+
+impl<'a> Flows<'a> {
+    pub(crate) fn new(reports: &'a Reports) -> Self {
+        let mut flows = Self(BTreeMap::new());
+        for flow in reports.values().flatten().flat_map(|report| report.flows.iter().flatten()) {
+            flows.0.entry(flow.port).or_default().entry(&flow.address).or_default().push(flow);
+        }
+        flows
+    }
+
+    /// The packets of a Service by endpoint address.
+    pub(crate) fn packets(&self, service: &Object) -> BTreeMap<&'a str, u64> {
+        let spec = &service.spec;
+        let balancers =
+            items(&service.status.load_balancer["ingress"]).filter_map(|one| one["ip"].as_str());
+        let addresses: BTreeSet<&str> = spec
+            .cluster_ips
+            .iter()
+            .chain(&spec.external_ips)
+            .map(String::as_str)
+            .chain(balancers)
+            .collect();
+        let (ports, node_ports): (BTreeSet<_>, BTreeSet<_>) =
+            spec.ports.iter().map(|one| (one.port, one.node_port)).unzip();
+        let on_port = |port| self.0.get(port);
+        let direct = ports
+            .difference(&node_ports)
+            .filter_map(on_port)
+            .flat_map(|flows| addresses.iter().filter_map(|address| flows.get(*address)));
+        let through_nodes = node_ports.iter().filter_map(on_port).flat_map(BTreeMap::values);
+        let mut sums = BTreeMap::<&str, u64>::new();
+        for flow in direct.chain(through_nodes).flatten() {
+            let sum = sums.entry(&flow.endpoint).or_default();
+            *sum = sum.saturating_add(flow.packets);
+        }
+        sums
+    }
+}
+
+/// The sum of packets of all endpoints.
+pub(crate) fn total(packets: &BTreeMap<&str, u64>) -> u64 {
+    packets.values().copied().fold(0, u64::saturating_add)
+}

@@ -1,0 +1,79 @@
+//! Scheduler metrics under upstream's names, in the process's default registry.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use prometheus::{
+    Histogram, HistogramVec, IntCounter, IntCounterVec, IntGaugeVec, exponential_buckets,
+    register_histogram, register_histogram_vec, register_int_counter, register_int_counter_vec,
+    register_int_gauge_vec,
+};
+
+use crate::SCHEDULER_NAME;
+
+static METRICS: LazyLock<prometheus::Result<Metrics>> = LazyLock::new(Metrics::register);
+
+/// Records an attempt with the result `scheduled` or `unschedulable`.
+pub(crate) fn attempt(result: &str, took: Duration) {
+    let Ok(metrics) = &*METRICS else { return };
+    metrics.attempts.with_label_values(&[SCHEDULER_NAME, result]).inc();
+    metrics.durations.with_label_values(&[SCHEDULER_NAME, result]).observe(took.as_secs_f64());
+}
+
+/// Records a search for victims, and their number if it succeeded.
+pub(crate) fn preemption(victims: Option<usize>) {
+    let Ok(metrics) = &*METRICS else { return };
+    metrics.preemptions.inc();
+    if let Some(victims) = victims {
+        metrics.victims.observe(victims as f64);
+    }
+}
+
+/// Sets the numbers of pods that are ready, backing off and unschedulable.
+pub(crate) fn pending(numbers: [usize; 3]) {
+    let Ok(metrics) = &*METRICS else { return };
+    for (queue, number) in ["active", "backoff", "unschedulable"].into_iter().zip(numbers) {
+        metrics.pending.with_label_values(&[queue]).set(number.try_into().unwrap_or(i64::MAX));
+    }
+}
+
+struct Metrics {
+    attempts: IntCounterVec,
+    durations: HistogramVec,
+    pending: IntGaugeVec,
+    preemptions: IntCounter,
+    victims: Histogram,
+}
+
+impl Metrics {
+    fn register() -> prometheus::Result<Self> {
+        let labels = &["profile", "result"];
+        Ok(Self {
+            attempts: register_int_counter_vec!(
+                "scheduler_schedule_attempts_total",
+                "Attempts to find a node for a pod.",
+                labels
+            )?,
+            durations: register_histogram_vec!(
+                "scheduler_scheduling_attempt_duration_seconds",
+                "Time of an attempt, without the write of its result.",
+                labels,
+                exponential_buckets(0.000_062_5, 4.0, 9)?
+            )?,
+            pending: register_int_gauge_vec!(
+                "scheduler_pending_pods",
+                "Pods that wait for a node.",
+                &["queue"]
+            )?,
+            preemptions: register_int_counter!(
+                "scheduler_preemption_attempts_total",
+                "Searches for pods to preempt."
+            )?,
+            victims: register_histogram!(
+                "scheduler_preemption_victims",
+                "Victims of one preemption.",
+                exponential_buckets(1.0, 2.0, 7)?
+            )?,
+        })
+    }
+}
