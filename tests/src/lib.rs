@@ -5,6 +5,7 @@
 //! [`Namespace`] of its own. Tests wait for conditions with a time-out
 //! ([`eventually`]) instead of sleeping.
 
+mod browser;
 mod client;
 mod cluster;
 mod command;
@@ -17,6 +18,7 @@ mod namespace;
 mod registry;
 mod shared;
 
+pub use browser::{Background, Browser, dashboard};
 pub use client::client_of;
 pub use cluster::{Cluster, Lab};
 pub use command::{Kubectl, Output, kubectl_in, run, skiff, skiffctl};

@@ -53,6 +53,8 @@ fn every_directory_has_a_test() {
     let entries = std::fs::read_dir(repository().join("examples")).unwrap();
     let directories: BTreeSet<String> = entries
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        // `observe/metrics.rs` applies this one.
+        .filter(|name| name != "monitoring")
         // `webhooks.rs` and `statefulsets.rs` apply the last two.
         .filter(|name| !matches!(name.as_str(), "images" | "systemd" | "extension" | "statefulset"))
         .collect();

@@ -1,0 +1,183 @@
+//! Headless Chromium, driven by its DevTools protocol over a pipe, and the dashboard's
+//! local port.
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::{Pid, Uid};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::{eventually, skiffctl};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Keeps Chromium from all hosts but the loopback address.
+const FLAGS: [&str; 10] = [
+    "--headless",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    "--remote-debugging-pipe",
+];
+
+/// A program in the background. It is killed with its children on drop.
+pub struct Background {
+    process: Child,
+    records_rx: Receiver<String>,
+}
+
+impl Background {
+    /// Starts a program whose output has records that end with `separator`.
+    pub fn start(mut command: Command, separator: u8) -> Self {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
+        let mut process = command.spawn().expect("the program starts");
+        let output = BufReader::new(process.stdout.take().expect("it is piped"));
+        let (records_tx, records_rx) = mpsc::channel();
+        std::thread::spawn(move || {
+            let mut records = output.split(separator).map_while(Result::ok);
+            records.try_for_each(|record| {
+                records_tx.send(String::from_utf8_lossy(&record).into_owned())
+            })
+        });
+        Self { process, records_rx }
+    }
+
+    /// The next record of its output.
+    #[track_caller]
+    pub fn read(&self) -> String {
+        self.records_rx.recv_timeout(LIMIT).expect("the program is installed and prints more")
+    }
+
+    /// Its process id.
+    pub fn pid(&self) -> u32 {
+        self.process.id()
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        // It may have ended by itself.
+        let _ = killpg(Pid::from_raw(self.pid().cast_signed()), Signal::SIGKILL);
+        let _ = self.process.wait();
+    }
+}
+
+/// Starts `skiffctl dashboard`, and returns it with its address.
+pub fn dashboard(kubeconfig: &Path, flags: &[&str]) -> (Background, String) {
+    let relay =
+        Background::start(skiffctl(kubeconfig, &[&["dashboard", "--url"], flags].concat()), b'\n');
+    let url = relay.read();
+    (relay, url)
+}
+
+/// Chromium with one tab.
+pub struct Browser {
+    chromium: Background,
+    session: Option<Value>,
+    _profile: TempDir,
+}
+
+impl Browser {
+    /// Starts `chromium` from `PATH` and loads a page.
+    pub fn open(url: &str) -> Self {
+        let profile = tempfile::tempdir().expect("a temporary directory");
+        let mut command = Command::new("sh");
+        // Chromium expects the pipe at descriptors 3 and 4.
+        command.args(["-c", "exec chromium \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1", "sh"]);
+        command.args(FLAGS).args(Uid::effective().is_root().then_some("--no-sandbox"));
+        command.arg(format!("--user-data-dir={}", profile.path().display())).arg("about:blank");
+        command.env("TMPDIR", profile.path());
+        let mut browser =
+            Self { chromium: Background::start(command, 0), session: None, _profile: profile };
+        let tab = browser.call("Target.createTarget", json!({"url": "about:blank"}));
+        let attached = browser
+            .call("Target.attachToTarget", json!({"targetId": tab["targetId"], "flatten": true}));
+        browser.session = Some(attached["sessionId"].clone());
+        for domain in ["Runtime", "Log", "Page"] {
+            browser.call(&format!("{domain}.enable"), json!({}));
+        }
+        browser.resize(1400, 900);
+        browser.call("Page.navigate", json!({"url": url}));
+        browser
+    }
+
+    /// Calls a method of the protocol. Panics if the page has thrown an exception or
+    /// broken its content policy since the last call.
+    #[track_caller]
+    pub fn call(&mut self, method: &str, params: Value) -> Value {
+        let mut request = json!({"id": 1, "method": method, "params": params});
+        if let Some(session) = &self.session {
+            request["sessionId"] = session.clone();
+        }
+        let pipe = self.chromium.process.stdin.as_mut().expect("it is piped");
+        pipe.write_all(format!("{request}\0").as_bytes()).expect("Chromium runs");
+        loop {
+            let mut message: Value = serde_json::from_str(&self.chromium.read()).expect("JSON");
+            assert!(message["method"] != "Runtime.exceptionThrown", "{message:#}");
+            assert!(message["params"]["entry"]["source"] != "security", "{message:#}");
+            if message["id"] == 1 {
+                return message["result"].take();
+            }
+        }
+    }
+
+    /// The value of a JavaScript expression; null if it fails.
+    #[track_caller]
+    pub fn eval(&mut self, expression: &str) -> Value {
+        let params = json!({"expression": expression, "returnByValue": true, "awaitPromise": true});
+        self.call("Runtime.evaluate", params)["result"]["value"].clone()
+    }
+
+    /// Waits until a JavaScript expression is true.
+    #[track_caller]
+    pub fn until(&mut self, expression: &str) {
+        eventually(expression, LIMIT, || match self.eval(expression) {
+            Value::Bool(true) => Ok(()),
+            _ => Err(self.eval("document.body.innerText").to_string()),
+        });
+    }
+
+    /// Waits for an element that contains `text`.
+    #[track_caller]
+    pub fn see(&mut self, selector: &str, text: &str) {
+        self.until(&format!("[...document.querySelectorAll({selector:?})].some(one => (one.textContent || one.value || '').includes({text:?}))"));
+    }
+
+    /// Waits for an element and clicks it.
+    #[track_caller]
+    pub fn click(&mut self, selector: &str) {
+        self.until(&format!("document.querySelector({selector:?}).click(), true"));
+    }
+
+    /// Waits for a field and types `text` in place of its content.
+    #[track_caller]
+    pub fn fill(&mut self, selector: &str, text: &str) {
+        self.until(&format!("{{ const field = document.querySelector({selector:?}); field.focus(); field.select(); true }}"));
+        self.call("Input.insertText", json!({"text": text}));
+    }
+
+    /// Presses a key, such as `Enter`.
+    pub fn press(&mut self, key: &str) {
+        let text = if key == "Enter" { "\r" } else { "" };
+        self.call("Input.dispatchKeyEvent", json!({"type": "keyDown", "key": key, "text": text}));
+        self.call("Input.dispatchKeyEvent", json!({"type": "keyUp", "key": key}));
+    }
+
+    /// Sets the size of the window.
+    pub fn resize(&mut self, width: u32, height: u32) {
+        let size =
+            json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+        self.call("Emulation.setDeviceMetricsOverride", size);
+    }
+}

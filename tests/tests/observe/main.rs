@@ -1,0 +1,60 @@
+//! Traces, the dashboard, metrics and logs on a lab of two nodes.
+
+#![allow(clippy::unwrap_used)]
+
+mod broken;
+mod export;
+mod metrics;
+mod page;
+mod trace;
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
+
+use skiff_tests::{Lab, Shared};
+
+const LIMIT: Duration = Duration::from_secs(90);
+/// A Deployment and a Service that work.
+const WEB: &str = include_str!("web.yaml");
+/// A value in `WEB` that no trace may contain.
+const PASSWORD: &str = "swordfish";
+/// Address of the collector in the master's network namespace.
+const COLLECTOR: &str = "127.0.0.1:4318";
+
+static LAB: Shared<Lab> = Shared::new(|| {
+    let mut lab = Lab::planned();
+    lab.set("SKIFF_LOG_FORMAT", "json");
+    lab.set("SKIFF_LOG", "info,skiff_apiserver::request_handler=debug,skiff_agent::server=debug");
+    lab.set("SKIFF_OTLP_ENDPOINT", format!("http://{COLLECTOR}"));
+    lab.begin(1, 2);
+    lab
+});
+
+/// Answers all requests with `status`, and passes on the bodies of POST requests with
+/// their first lines.
+fn fake_server(listener: TcpListener, status: &'static str) -> Receiver<(String, Vec<u8>)> {
+    let (requests_tx, requests_rx) = mpsc::channel();
+    let answer = move |mut stream: TcpStream| -> std::io::Result<()> {
+        let mut reader = BufReader::new(&stream);
+        if reader.fill_buf()?.starts_with(b"P") {
+            let head: Vec<String> = (&mut reader)
+                .lines()
+                .map_while(Result::ok)
+                .take_while(|line| !line.is_empty())
+                .collect();
+            let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
+            let mut body = vec![0; length.unwrap().parse().unwrap()];
+            reader.read_exact(&mut body)?;
+            // The test may have ended.
+            let _ = requests_tx.send((head[0].clone(), body));
+        }
+        stream.write_all(
+            format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")
+                .as_bytes(),
+        )
+    };
+    std::thread::spawn(move || listener.incoming().flatten().map(answer).for_each(drop));
+    requests_rx
+}

@@ -1,0 +1,149 @@
+//! The dashboard in Chromium, and the access control of its local port.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+use skiff_tests::{Browser, Lab, Namespace, dashboard, run, step};
+
+use crate::{LAB, WEB};
+
+#[test]
+fn a_deployment_is_applied_scaled_and_entered() {
+    let lab = LAB.get();
+    let namespace = Namespace::new(&lab, "page");
+    let (_relay, url) = dashboard(&lab.kubeconfig(), &["-n", "page"]);
+    let mut browser = Browser::open(&url);
+    browser.see(".nodes", "node-2");
+    assert_eq!(browser.eval("location.hash"), "#namespace=page");
+
+    step("apply and scale");
+    browser.click("#apply");
+    browser.fill(".editor", WEB);
+    browser.click("aside .primary");
+    for stage in
+        "Request Controller Scheduler Image Container Probe Endpoint Rule Packets".split(' ')
+    {
+        browser.see(".steps [data-state=Done] b", stage);
+    }
+    browser.fill("[aria-label=Replicas]", "2");
+    browser.press("Enter");
+    browser.see(".steps", "Scaled to 2 replicas by skiff-dashboard");
+    browser.see(".paths", "2/2 ready");
+
+    step("shell, packets, logs, usage and events");
+    browser.click(".paths .pod");
+    browser.click(".tabs [value=Shell]");
+    browser.see(".terminal", "# ");
+    browser.fill(".terminal textarea", "wget -qO- web");
+    browser.press("Enter");
+    browser.see(".terminal", "<b>hello</b>");
+    browser.see(".packets", "packet");
+    browser.click(".tabs [value=Logs]");
+    browser.see(".log", "<b>hello</b>");
+    let pod = browser.eval("document.querySelector('aside h1').textContent");
+    namespace
+        .run(&["exec", pod.as_str().unwrap(), "--", "sh", "-c", "echo later >/proc/1/fd/1"])
+        .ok();
+    browser.see(".log", "later");
+    browser.click(".tabs [value=Usage]");
+    browser.see(".usage", "Mi");
+    browser.click(".tabs [value=Events]");
+    browser.see("aside td", "Started container web");
+
+    step("keyboard and a narrow window");
+    browser.resize(360, 740);
+    browser.until(
+        "[...document.querySelectorAll('html, main, aside')].every(one => one.scrollWidth <= 360)",
+    );
+    browser.press("Escape");
+    browser
+        .until("document.querySelector('aside').hidden && document.activeElement.matches('.pod')");
+    edit_and_delete(&mut browser, &namespace);
+}
+
+/// Saving changes only the edited value, whatever the others look like.
+fn edit_and_delete(browser: &mut Browser, namespace: &Namespace<'_>) {
+    browser.click("nav [value=ConfigMap]");
+    browser.see("main td", "kube-root-ca.crt");
+    let mut data = json!({
+        "colour": "red", "no": "yes", "1": "0x10", "empty": "", "pair": "a: b #c", "end": "a:",
+        "block": "a\n  b\n\nc\n", "stripped": "a\nb", "kept": "a\n\n", "space": "a \n",
+        "indented": " a\nb", "odd": "\u{85}\u{2028}\t\r⛵", "markup": "</textarea><i>",
+    });
+    let object =
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "odd"}, "data": data});
+    namespace
+        .kubectl_with("create --raw /api/v1/namespaces/page/configmaps -f -", &object.to_string())
+        .ok();
+    browser.click("[data-id='ConfigMap/page/odd']");
+    browser.see(".editor", "colour: red");
+    let text = browser.eval("document.querySelector('.editor').value");
+    browser.fill(".editor", &text.as_str().unwrap().replace("colour: red", "colour: blue"));
+    browser.click("aside .primary");
+    browser.see("[role=status]", "Saved");
+    data["colour"] = "blue".into();
+    let saved: Value =
+        serde_json::from_str(&namespace.kubectl("get configmap odd -o json").ok()).unwrap();
+    assert_eq!(saved["data"], data);
+
+    browser.eval("window.confirm = () => true");
+    browser.click(".danger");
+    browser.see("main .note", "1 object");
+
+    namespace.kubectl("create secret generic login --from-literal=pin=123").ok();
+    browser.click("nav [value=Secret]");
+    browser.click("[data-id='Secret/page/login']");
+    browser.see("aside .primary", "Show");
+    assert_eq!(browser.eval("document.querySelector('.editor').value"), "");
+    browser.click("aside .primary");
+    browser.see(".editor", "pin: MTIz");
+}
+
+#[test]
+fn a_pod_is_found_among_a_thousand() {
+    let lab = Lab::planned();
+    lab.lab(&["up", "--hollow", "10"]).ok();
+    let (_relay, url) = dashboard(&lab.kubeconfig(), &[]);
+    let mut browser = Browser::open(&url);
+    lab.kubectl(&["create", "deployment", "many", "--image=any", "--replicas=1000"]).ok();
+    lab.kubectl(&["rollout", "status", "deployment/many", "--timeout=180s"]).ok();
+    browser.see(".totals", "1000 of 1000 healthy");
+    browser.click("[data-id='Deployment/default/many']");
+    browser.see(".verdict", "1000 of 1000 pods ready");
+    browser.click("nav [value=Pod]");
+    browser.see("main .note", "1000 objects");
+    let names = lab.kubectl(&["get", "pods", "--no-headers"]).ok();
+    let last = names.lines().last().unwrap().split(' ').next().unwrap();
+    browser.fill("#filter", last);
+    browser.click(&format!("[data-id='Pod/default/{last}']"));
+    browser.see(".steps", "Assigned to hollow-");
+}
+
+#[test]
+fn the_local_port_refuses_other_users_and_sites() {
+    let lab = LAB.get();
+    let (_relay, url) = dashboard(&lab.kubeconfig(), &[]);
+    let (origin, rest) = url.split_once("/ui/#token=").unwrap();
+    let token = &*format!("Authorization: Bearer {}", rest.split('&').next().unwrap());
+    let own = &*format!("Origin: {origin}");
+    let cases: [(&str, &[&str], &str); 11] = [
+        ("/ui/", &[], "content-security-policy: default-src 'none'"),
+        ("/api", &[token, own], "200 OK"),
+        ("/api", &[], "401 Unauthorized"),
+        ("/api", &["Authorization: Bearer wrong"], "401 Unauthorized"),
+        ("/api", &["Sec-WebSocket-Protocol: v4.channel.k8s.io, token."], "401 Unauthorized"),
+        ("/ui/../api", &[], "401 Unauthorized"),
+        ("/skiff/picture", &[], "401 Unauthorized"),
+        ("/ui/", &["Host: rebound.example"], "403 Forbidden"),
+        ("/api", &[token, "Host: 127.0.0.1.example:80"], "403 Forbidden"),
+        ("/api", &[token, "Origin: http://127.0.0.1:1"], "403 Forbidden"),
+        ("/api", &[token, "Origin: null"], "403 Forbidden"),
+    ];
+    for (path, headers, expected) in cases {
+        let mut curl = Command::new("curl");
+        curl.args(["-si", "--noproxy", "*", "--path-as-is", &format!("{origin}{path}")]);
+        curl.args(headers.iter().flat_map(|header| ["-H", header]));
+        let response = run(curl, None).ok();
+        assert!(response.contains(expected), "{path} {headers:?}: {response}");
+    }
+}

@@ -1,0 +1,95 @@
+//! `skiffctl trace` on a workload that works, and the rights that it needs.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+use skiff_tests::{Background, Namespace, skiffctl};
+
+use crate::{LAB, PASSWORD, WEB};
+
+#[test]
+fn a_watch_follows_a_request_to_packets() {
+    let lab = LAB.get();
+    let namespace = Namespace::new(&lab, "watched");
+    assert!(namespace.skiffctl("trace deploy/web").refused().contains("not found"));
+    namespace.skiffctl("trace service/kube-dns -n kube-system").ok();
+    let watch = Background::start(
+        skiffctl(&lab.kubeconfig(), &["trace", "deploy/web", "-w", "-n", "watched"]),
+        b'\n',
+    );
+    let see = |parts: &[&str]| {
+        let mut missing: BTreeSet<&str> = parts.iter().copied().collect();
+        while !missing.is_empty() {
+            let line = watch.read();
+            println!("{line}");
+            missing.retain(|part| !line.contains(part));
+        }
+    };
+    see(&["does not exist"]);
+    namespace.kubectl_with("create -f -", WEB).ok();
+    see(&["Created by kubectl", "✓ Probe", "node-1 loaded", "node-2 loaded", "None yet"]);
+    let ip = namespace.kubectl("get service web -o jsonpath={.spec.clusterIP}").ok();
+    lab.exec("node-1", &["curl", "-sf", "--noproxy", "*", &format!("http://{ip}")]).ok();
+    see(&["packets counted"]);
+
+    let text = namespace.skiffctl("trace service/web").ok();
+    assert!(text.contains("packets counted: ") && text.contains(" with web-"), "{text}");
+
+    // A later trace has the same steps, from the store's history.
+    let text = namespace.skiffctl("trace deploy/web -o json").ok();
+    assert!(!text.contains(PASSWORD));
+    let trace: Value = serde_json::from_str(&text).unwrap();
+    let steps = trace["steps"].as_array().unwrap();
+    let stages: Vec<&str> = steps.iter().map(|step| step["stage"].as_str().unwrap()).collect();
+    assert_eq!(
+        stages.join(" "),
+        "Request Controller Controller Scheduler Image Container Probe Endpoint Rule Rule Packets"
+    );
+    // The image's time comes from an event, which may still be on its way.
+    assert!(
+        steps[..10].iter().all(|step| step["elapsedMillis"].is_u64() || step["stage"] == "Image"),
+        "{trace:#}"
+    );
+    assert!(steps[3]["message"].as_str().unwrap().contains("2 of 2 nodes fit"), "{trace:#}");
+
+    namespace.kubectl("scale deploy/web --replicas=2").ok();
+    see(&["Scaled to 2 replicas by kubectl", "2 ready endpoints"]);
+}
+
+#[test]
+fn a_trace_has_only_objects_that_the_user_may_list() {
+    let lab = LAB.get();
+    let namespace = Namespace::new(&lab, "rights");
+    namespace.kubectl_with("create -f -", WEB).ok();
+    namespace.kubectl("rollout status deploy/web").ok();
+    let as_jane = |line: &str| namespace.skiffctl(&format!("{line} --as jane"));
+    assert!(as_jane("trace deploy/web").refused().contains("cannot list resource \"deployments\""));
+
+    namespace.kubectl("create role lister --verb=list --resource=deployments.apps,replicasets.apps,pods,events").ok();
+    namespace.kubectl("create rolebinding lister --role=lister --user=jane").ok();
+    let text = as_jane("trace deploy/web").ok();
+    assert!(
+        text.contains("✓ Probe") && !text.contains("service/") && !text.contains("scored"),
+        "{text}"
+    );
+    assert!(as_jane("trace deploy/web -w").refused().contains("cannot watch"));
+
+    namespace.kubectl("create rolebinding viewer --clusterrole=view --user=jane").ok();
+    assert!(as_jane("trace service/web").ok().contains("Endpoint"));
+    assert!(as_jane("trace service/kubernetes -n default").refused().contains("forbidden"));
+    assert!(namespace.kubectl("get --raw /metrics/state --as jane").refused().contains("orbidden"));
+    assert!(
+        namespace.kubectl("get --raw /skiff/picture --as jane").refused().contains("cluster scope")
+    );
+    let picture = Background::start(
+        namespace.command(&["get", "--raw", "/skiff/picture?namespace=rights", "--as", "jane"]),
+        b'\n',
+    )
+    .read();
+    assert!(
+        picture.contains("Service/rights/web")
+            && !picture.contains("Node/")
+            && !picture.contains("/default/"),
+        "{picture}"
+    );
+}
