@@ -6,10 +6,20 @@ use anyhow::Context;
 
 /// CPU time that a process has used so far.
 pub fn cpu(pid: u32) -> anyhow::Result<Duration> {
+    cpu_fields(pid, 2)
+}
+
+/// CPU time of a process and of its children that have ended.
+pub fn cpu_with_children(pid: u32) -> anyhow::Result<Duration> {
+    cpu_fields(pid, 4)
+}
+
+fn cpu_fields(pid: u32, count: usize) -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // Fields 14 and 15, counted behind the name in brackets.
+    // Fields from the 14th on, counted behind the name in brackets.
     let fields: Vec<&str> = stat[stat.rfind(')').context("no name")? + 2..].split(' ').collect();
-    let ticks: u64 = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
+    let ticks =
+        fields[11..][..count].iter().map(|field| field.parse::<u64>()).sum::<Result<u64, _>>()?;
     let per_second = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.context("no tick")?;
     Ok(Duration::from_secs_f64(ticks as f64 / per_second as f64))
 }

@@ -1,0 +1,113 @@
+//! Size, delays and CPU use of the dashboard, in Chromium, on a lab of hollow nodes and
+//! one real node.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Parser;
+use serde_json::json;
+use skiff_bench::process;
+use skiff_bench::report::{head, row, spread};
+use skiff_tests::{Browser, Lab, dashboard};
+
+const ROUNDS: u32 = 7;
+
+/// Defines `painted(test)`: the time after the first frame in which `test` holds.
+const PAINTED: &str = "
+    window.painted = (test) => new Promise((resolve) => new MutationObserver((_, observer) => {
+        if (!test()) return;
+        observer.disconnect();
+        requestAnimationFrame(() => setTimeout(() => resolve(performance.now())));
+    }).observe(document, {childList: true, subtree: true}));
+    window.firstPicture = painted(() => document.querySelector('.pod'));";
+
+const BYTES: &str = "performance.getEntries().filter((one) => one.name.includes('/ui/'))
+    .reduce((sum, one) => sum + one.decodedBodySize, 0)";
+
+#[derive(Parser)]
+struct Args {
+    /// Number of pods
+    #[arg(long, default_value_t = 1000)]
+    pods: u32,
+    /// Length of each measurement of CPU use in seconds
+    #[arg(long, default_value_t = 10)]
+    seconds: u64,
+    /// Directory of `skiff` and `skiffctl`
+    #[arg(long, default_value = "target/release")]
+    binaries: PathBuf,
+}
+
+fn main() -> anyhow::Result<()> {
+    let args = Args::parse();
+    // SAFETY: no other thread runs yet.
+    unsafe { std::env::set_var("TEST_BINARIES", args.binaries.canonicalize()?) };
+    let lab = Lab::planned();
+    lab.lab(&["up", "--nodes", "1", "--hollow", &(args.pods / 100 + 1).to_string()]).ok();
+    let kubectl = |line: &str| lab.kubectl(&line.split(' ').collect::<Vec<_>>()).ok();
+    kubectl("cordon node-1");
+    kubectl(&format!("create deployment many --image=any --replicas={}", args.pods));
+    kubectl("rollout status deployment/many");
+    kubectl("expose deployment/many --port=80");
+    let (relay, url) = dashboard(&lab.kubeconfig(), &[]);
+    let mut pids: Vec<u64> =
+        lab.machines().iter().filter_map(|machine| machine["pid"].as_u64()).collect();
+    pids.push(relay.pid().into());
+    // Waits for start-up work to finish.
+    std::thread::sleep(Duration::from_secs(15));
+    let closed = cpu_percent(&pids, args.seconds)?;
+
+    let mut browser = Browser::open(&url);
+    browser.see(".paths", "many");
+    browser.call("Page.addScriptToEvaluateOnNewDocument", json!({"source": PAINTED}));
+    let first = repeat(|_| {
+        browser.eval("window.firstPicture = null; location.reload()");
+        browser.until("window.firstPicture != null");
+        browser.eval("firstPicture").as_f64()
+    })?;
+    browser.click("[data-id='Deployment/default/many']");
+    browser.see(".steps", "Packets");
+    let open = cpu_percent(&pids, args.seconds)?;
+    let step = repeat(|round| scale(&mut browser, args.pods + round + 1))?;
+    let bytes = browser.eval(BYTES).as_f64().context("no size")?;
+
+    head();
+    row("files of the page", &format!("{:.0} kB", bytes / 1e3), "≤ 150 kB");
+    row(&format!("first picture with {} pods", args.pods), &first, "≤ 300 ms");
+    row("click on Scale until its step is painted", &step, "≤ 200 ms");
+    row("CPU of the lab without a page", &format!("{closed:.2}% of a core"), "");
+    row("more with overview and trace open", &format!("{:.2}% of a core", open - closed), "≤ 1%");
+    Ok(())
+}
+
+fn repeat(measure: impl FnMut(u32) -> Option<f64>) -> anyhow::Result<String> {
+    let mut millis =
+        (0..ROUNDS).map(measure).collect::<Option<Vec<_>>>().context("the page failed")?;
+    let (least, median, most) = spread(&mut millis);
+    Ok(format!("{median:.0} ms ({least:.0}–{most:.0})"))
+}
+
+/// Scales through the page, and returns the milliseconds until the trace shows it.
+fn scale(browser: &mut Browser, replicas: u32) -> Option<f64> {
+    browser.fill("[aria-label=Replicas]", &replicas.to_string());
+    let millis = browser.eval(&format!(
+        "{{ const began = performance.now();
+        document.querySelector('aside form').requestSubmit();
+        painted(() => document.querySelector('.steps').textContent.includes('to {replicas} '))
+            .then((end) => end - began) }}"
+    ));
+    browser.see(".steps", &format!("{replicas} ready endpoints"));
+    millis.as_f64()
+}
+
+/// CPU use of processes with their children, such as `nft`.
+fn cpu_percent(pids: &[u64], seconds: u64) -> anyhow::Result<f64> {
+    let used = || {
+        pids.iter()
+            .map(|pid| process::cpu_with_children((*pid).try_into()?))
+            .sum::<anyhow::Result<Duration>>()
+    };
+    let before = used()?;
+    std::thread::sleep(Duration::from_secs(seconds));
+    Ok((used()? - before).as_secs_f64() / seconds as f64 * 100.0)
+}
