@@ -25,11 +25,11 @@ const NAME_ROOM: usize = 22;
 const OTHER_VERSION: &str = "the server's answer is from another version; update skiffctl";
 
 const EXAMPLES: &str = "\
-Without --watch, the exit code is 1 if a step has failed.
-
 Examples:
   skiffctl trace deploy/web
-  skiffctl trace service/web -w";
+  skiffctl trace service/web -w
+
+Without --watch, the exit code is 1 if a step has failed.";
 
 /// `trace`.
 #[derive(Debug, Args)]
