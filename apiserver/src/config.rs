@@ -55,6 +55,8 @@ pub struct Config {
     /// Returns further cluster-scoped objects that the cluster starts with, as batches of
     /// JSON texts. A definition comes a batch before its objects. Default none.
     pub bundled: fn() -> Vec<Vec<String>>,
+    /// Base URL of an OpenTelemetry collector for traces. Default none.
+    pub otlp_endpoint: Option<http::Uri>,
 }
 
 /// An invalid configuration.
@@ -93,6 +95,7 @@ impl Config {
             audit_policy_file: None,
             audit_log_path: None,
             bundled: Vec::new,
+            otlp_endpoint: None,
         }
     }
 

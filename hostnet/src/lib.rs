@@ -6,6 +6,7 @@
 //! - [`flows`] deletes conntrack entries of UDP flows to removed endpoints.
 //! - [`local`] lists the addresses of this machine.
 //! - [`route`] builds and reads routes of both IP families.
+//! - [`passes`] and [`packet_counts`] tell traces about service rules and their packets.
 //! - [`setting`] changes kernel settings and restores their earlier values.
 //!
 //! Everything applies to the network namespace of the calling thread. Left out: the
@@ -19,5 +20,7 @@ mod messages;
 pub mod nft;
 pub mod notices;
 pub mod pace;
+pub mod packet_counts;
+pub mod passes;
 pub mod route;
 pub mod setting;

@@ -25,6 +25,7 @@ pub mod host;
 
 pub mod dns;
 mod health;
+mod progress;
 mod watch;
 
 use std::net::{IpAddr, SocketAddr};

@@ -25,6 +25,7 @@ use skiff_client::{Api, chain};
 use skiff_hostnet::nft::NftError;
 use skiff_hostnet::notices::TableNotices;
 use skiff_hostnet::pace::Pace;
+use skiff_hostnet::passes;
 use skiff_ip::Family;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +33,7 @@ use tracing::{info, warn};
 
 use crate::health::HealthChecks;
 use crate::host::{self, QUIET, sleep_until};
+use crate::progress;
 use crate::rules::TABLE;
 use crate::sync::Rules;
 use crate::view::{ObjectName, View, read_service, read_slice};
@@ -64,6 +66,7 @@ struct Listing {
 /// Applies events to the view, and records the affected services.
 struct Intake {
     view: Arc<RwLock<View>>,
+    newest: passes::Revisions,
     services: Listing,
     slices: Listing,
     dirty: BTreeSet<ObjectName>,
@@ -86,6 +89,7 @@ impl Intake {
     }
 
     fn take_service(&mut self, view: &mut View, event: Event<Service>) {
+        progress::note(&mut self.newest.services, &event);
         match event {
             Event::Init => self.services.listed.clear(),
             Event::InitApply(service) => {
@@ -107,6 +111,7 @@ impl Intake {
     }
 
     fn take_slice(&mut self, view: &mut View, event: Event<EndpointSlice>) {
+        progress::note(&mut self.newest.slices, &event);
         match event {
             Event::Init => self.slices.listed.clear(),
             Event::InitApply(slice) => {
@@ -168,6 +173,7 @@ pub(crate) async fn run(
 
     let mut intake = Intake {
         view: Arc::clone(&view),
+        newest: passes::Revisions::default(),
         services: Listing::default(),
         slices: Listing::default(),
         dirty: BTreeSet::new(),
@@ -180,6 +186,9 @@ pub(crate) async fn run(
     // Time before which nothing is applied.
     let mut not_before: Option<Instant> = None;
     loop {
+        if intake.dirty.is_empty() && not_before.is_none() && *ready.borrow() {
+            passes::applied(intake.newest);
+        }
         // Every arm is cancel-safe. A pass, once begun, finishes.
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
@@ -225,6 +234,7 @@ pub(crate) async fn run(
         health.update(&view.read().unwrap_or_else(PoisonError::into_inner), dirty.iter().flatten());
         if let Err(err) = applied {
             warn!(error = chain(&err), "cannot apply the rules, will load them all again");
+            passes::failed();
             tables.iter_mut().for_each(Rules::distrust);
             not_before = Some(Instant::now() + retry_delay);
             retry_delay = (retry_delay * 2).min(LONGEST_RETRY_DELAY);

@@ -5,6 +5,7 @@
 //! [`Namespace`] of its own. Tests wait for conditions with a time-out
 //! ([`eventually`]) instead of sleeping.
 
+mod browser;
 mod client;
 mod cluster;
 mod command;
@@ -19,6 +20,7 @@ mod registry;
 mod sandbox;
 mod shared;
 
+pub use browser::{Background, Browser, dashboard};
 pub use client::client_of;
 pub use cluster::{Cluster, Lab};
 pub use command::{Kubectl, Output, kubectl_in, run, skiff, skiffctl};

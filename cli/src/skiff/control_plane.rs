@@ -78,6 +78,7 @@ impl ControlPlane {
             deny_service_external_ips: cluster.deny_service_external_ips,
             audit_policy_file: cluster.audit_policy_file.clone(),
             audit_log_path: cluster.audit_log_path.clone(),
+            otlp_endpoint: cluster.otlp_endpoint.clone(),
             ..skiff_apiserver::Config::new(
                 data_dir,
                 SocketAddr::from((Family::of(address).unspecified(), cluster.api_port)),
