@@ -13,6 +13,7 @@
 //! deleted.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, Patch, PatchParams};
@@ -31,6 +32,10 @@ use crate::runner::{Controller, Next};
 
 /// Taint with which an administrator marks a node that will not come back.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+
+/// Least age of a pod that is deleted because its node is missing. A template that names a
+/// missing node would otherwise have its pods replaced without a pause.
+const LEAST_AGE: Duration = Duration::from_secs(10);
 
 /// Subject of a pass.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -128,6 +133,11 @@ impl Controller for PodCollector {
                 };
                 let name = pods::node_name(&pod);
                 let gone = !name.is_empty() && self.node_is_gone(name).await?;
+                let created = pod.metadata.creation_timestamp.as_ref();
+                let age = created.map_or(LEAST_AGE, |at| meta::elapsed(at.0, meta::now()));
+                if gone && age < LEAST_AGE && !meta::is_deleting(&pod.metadata) {
+                    return Ok(Next::After(LEAST_AGE.saturating_sub(age)));
+                }
                 let node = self.context.caches.nodes.get(&Key::new("", name));
                 if let Some(why) = plan_removal(&pod, node.as_deref(), gone) {
                     self.remove(&pod, why).await?;

@@ -156,3 +156,18 @@ async fn no_pods_are_evicted_when_all_nodes_are_unreachable() {
     hollow_nodes.abort();
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_pod_waits_for_its_missing_node() {
+    let cluster = Cluster::start().await;
+    let pods: Api<Pod> = Api::default_namespaced(cluster.client.clone());
+    let begun = std::time::Instant::now();
+    let spec = json!({"nodeName": "missing", "containers": [{"name": "c", "image": "x"}]});
+    crate::preemption::add_pod(&pods, "early", spec, &[]).await;
+    eventually("the pod to go", || async {
+        pods.get_opt("early").await.unwrap().is_none().then_some(())
+    })
+    .await;
+    assert!(begun.elapsed() > Duration::from_secs(8));
+    cluster.stop().await;
+}
