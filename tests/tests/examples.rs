@@ -38,6 +38,19 @@ examples! {
     "tutorial-2018": tutorial_2018_example => tutorial_2018,
 }
 
+/// The directories that need more than `kubectl apply`, and have tests in other files.
+const TESTED_ELSEWHERE: [&str; 9] = [
+    "extension",
+    "gateway-api",
+    "helm",
+    "images",
+    "ingress",
+    "monitoring",
+    "operator",
+    "statefulset",
+    "strategies",
+];
+
 /// Applies a directory, checks the result and deletes the objects.
 fn example(directory: &str, check: fn(&Lab)) {
     let lab = LAB.get();
@@ -54,12 +67,7 @@ fn every_directory_has_a_test() {
     let entries = std::fs::read_dir(repository().join("examples")).unwrap();
     let directories: BTreeSet<String> = entries
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-        // `observe/metrics.rs` applies this one.
-        .filter(|name| name != "monitoring")
-        // `webhooks.rs` and `statefulsets.rs` apply the last two.
-        .filter(|name| !matches!(name.as_str(), "images" | "systemd" | "extension" | "statefulset"))
-        // The tests of the gateway apply these.
-        .filter(|name| !matches!(name.as_str(), "ingress" | "gateway-api" | "strategies"))
+        .filter(|name| !TESTED_ELSEWHERE.contains(&name.as_str()))
         .collect();
     assert_eq!(directories, TESTED.iter().map(|name| (*name).to_owned()).collect());
 }

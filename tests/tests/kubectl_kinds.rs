@@ -236,6 +236,10 @@ fn wanted(master: &Master, file: &str) -> Vec<Value> {
     let mut objects = fresh(master, file);
     for object in &mut objects {
         object.as_object_mut().unwrap().remove("status");
+        // Controllers change the taints of a node at any time.
+        if object["kind"] == "Node" {
+            object["spec"].as_object_mut().unwrap().remove("taints");
+        }
         let metadata = object["metadata"].as_object_mut().unwrap();
         for field in ["resourceVersion", "managedFields", "uid", "creationTimestamp", "generation"]
         {

@@ -27,6 +27,14 @@ impl Plugin for CertificateRequester {
         spec.put(&["uid"], json!(user.uid));
         spec.put(&["groups"], json!(user.groups));
         spec.put(&["extra"], json!(user.extra));
+        // Stored objects have no empty fields; `kubectl apply` would see a change in them.
+        if let Some(spec) = spec.as_object_mut() {
+            spec.retain(|name, _| match name.as_str() {
+                "uid" => !user.uid.is_empty(),
+                "extra" => !user.extra.is_empty(),
+                _ => true,
+            });
+        }
         Ok(())
     }
 
