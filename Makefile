@@ -5,6 +5,10 @@ CARGO ?= cargo
 PREFIX ?= /usr/local
 export CARGO_TERM_COLOR ?= auto
 
+# `unit` and `etcd` select the same crates, so that they share one build.
+CRATES := --workspace --exclude skiff-tests --exclude skiff-bench --exclude site-operator
+API_TESTS := $(basename $(notdir $(wildcard apiserver/tests/*.rs) $(subst /main.rs,,$(wildcard apiserver/tests/*/main.rs))))
+
 .PHONY: help build install packages box demo down test lint unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance
 
 help: ## List the targets
@@ -42,7 +46,7 @@ lint: ## Formatting, headers, dependencies, and clippy with warnings denied
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
 unit: ## Unit and integration tests of every crate but the end-to-end ones
-	$(CARGO) test --workspace --exclude skiff-tests --exclude skiff-bench --exclude site-operator
+	$(CARGO) test $(CRATES) --no-fail-fast
 
 sim: ## Simulate groups of masters and their faults: make sim SEEDS=N [FROM=SEED]
 	SKIFF_SIM_SEEDS=$(or $(SEEDS),2000) SKIFF_SIM_FROM=$(or $(FROM),0) $(CARGO) test -p skiff-store --lib sim::no_seed -- --nocapture
@@ -55,8 +59,8 @@ gateway-conformance: build ## Upstream's Gateway API conformance suite in a lab;
 	@scripts/gateway-conformance
 
 etcd: ## The store's and the API server's tests on Debian's etcd-server
-	SKIFF_NEED_ETCD=1 $(CARGO) test -p skiff-store --test store --test etcd
-	SKIFF_NEED_ETCD=1 SKIFF_TEST_STORE=etcd $(CARGO) test -p skiff-apiserver --tests
+	SKIFF_NEED_ETCD=1 $(CARGO) test $(CRATES) --test store --test etcd
+	SKIFF_NEED_ETCD=1 SKIFF_TEST_STORE=etcd $(CARGO) test $(CRATES) $(addprefix --test ,$(API_TESTS))
 
 e2e: build ## End-to-end tests: real binaries, real kubectl, real Docker
 	$(CARGO) test -p skiff-tests -p site-operator --no-fail-fast -- --test-threads=1
@@ -74,6 +78,9 @@ bench: test-deps images build ## Measure; bench/README.md says what and records 
 	$(CARGO) run --release -p skiff-bench --bin idle
 	$(CARGO) run --release -p skiff-bench --bin definitions
 	$(CARGO) run --release -p skiff-bench --bin webhook
+	$(CARGO) run --release -p skiff-bench --bin services
+	$(CARGO) run --release -p skiff-bench --bin policies
+	$(CARGO) run --release -p skiff-bench --bin dashboard
 
 deps:
 	@scripts/install-deps
