@@ -32,7 +32,8 @@ fn unreliable(client: Client) -> Client {
         let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
         let is_lost = request.method() != Method::GET && {
             let key = format!("{} {}", request.method(), request.uri().path());
-            *writes.lock().unwrap().entry(key).and_modify(|count| *count += 1).or_default() % 3 == 0
+            let mut writes = writes.lock().unwrap();
+            writes.entry(key).and_modify(|count| *count += 1).or_default().is_multiple_of(3)
         };
         async move {
             let response = client.send(request).await?;
