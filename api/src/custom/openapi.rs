@@ -70,6 +70,13 @@ fn embed(schema: &mut Value) {
 /// Reduces a schema to OpenAPI version 2. Where that cannot express a value, the schema
 /// allows everything: old clients refuse objects by it.
 pub(crate) fn simplify(schema: &mut Value) {
+    if schema["x-kubernetes-preserve-unknown-fields"] == true {
+        *schema = json!({"type": "object"});
+    }
+    simplify_field(schema);
+}
+
+fn simplify_field(schema: &mut Value) {
     let Value::Object(map) = schema else { return };
     let is_set = |map: &Map<String, Value>, name: &str| map.get(name) == Some(&Value::Bool(true));
     let open = is_set(map, "x-kubernetes-preserve-unknown-fields") || is_set(map, "nullable");
@@ -83,8 +90,8 @@ pub(crate) fn simplify(schema: &mut Value) {
     }
     for (name, inner) in map.iter_mut() {
         match (name.as_str(), inner) {
-            ("properties", Value::Object(all)) => all.values_mut().for_each(simplify),
-            ("items" | "additionalProperties", inner) => simplify(inner),
+            ("properties", Value::Object(all)) => all.values_mut().for_each(simplify_field),
+            ("items" | "additionalProperties", inner) => simplify_field(inner),
             _ => {}
         }
     }

@@ -65,6 +65,13 @@ fn rules_read_fields_that_are_reserved_words() {
 }
 
 #[test]
+fn an_open_kind_is_a_plain_object_in_openapi_v2() {
+    let mut schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    openapi::simplify(&mut schema);
+    assert_eq!(schema, json!({"type": "object"}));
+}
+
+#[test]
 fn versions_are_converted_by_name() {
     let old = version(
         "v1",
