@@ -8,6 +8,7 @@
 
 use serde_json::{Value, json};
 use skiff_api::pod::CONFIG_MIRROR;
+use skiff_api::untyped::Place as _;
 
 use crate::request_info::RequestInfo;
 
@@ -32,7 +33,7 @@ pub(crate) fn redirect(info: &mut RequestInfo) -> bool {
 pub(crate) fn of(pod: &Value) -> Value {
     let mut metadata =
         pick(&pod["metadata"], &["namespace", "name", "uid", "resourceVersion", "labels"]);
-    metadata["annotations"] = pick(&pod["metadata"]["annotations"], &[CONFIG_MIRROR]);
+    metadata.put(&["annotations"], pick(&pod["metadata"]["annotations"], &[CONFIG_MIRROR]));
     let mut spec = pick(&pod["spec"], &["nodeName", "hostNetwork"]);
     for list in ["containers", "initContainers"] {
         let containers = pod["spec"][list].as_array().into_iter().flatten();

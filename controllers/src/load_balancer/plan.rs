@@ -13,6 +13,7 @@ use skiff_api::load_balancer::{
     CONDITION, FROM_NODES, FROM_POOL, Frontend, accepts, assigned, condition, frontends,
     node_addresses, requested,
 };
+use skiff_api::untyped::Place as _;
 
 use super::nodes::from_nodes;
 use super::settings::Settings;
@@ -97,7 +98,10 @@ pub(super) fn plan_status(
         if !desired.from_pool {
             // Proxies serve a node's address only for ports that were checked.
             let port = |one: Frontend| json!({"port": one.socket.port(), "protocol": one.protocol});
-            entry["ports"] = frontends(service, *address).into_iter().map(port).collect();
+            entry.put(
+                &["ports"],
+                frontends(service, *address).into_iter().map(port).collect::<Value>(),
+            );
         }
         entry
     };
