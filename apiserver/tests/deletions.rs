@@ -171,3 +171,18 @@ async fn the_kubernetes_service_is_restored() {
         assert_eq!(after["spec"]["clusterIP"], before["spec"]["clusterIP"]);
     }
 }
+
+#[tokio::test]
+async fn an_evicted_pod_is_a_disruption_target() {
+    let server = start().await;
+    let pods = "/api/v1/namespaces/default/pods";
+    let spec = json!({"nodeName": "n", "containers": [{"name": "c", "image": "x"}]});
+    server.post(pods, json!({"metadata": {"name": "p"}, "spec": spec})).await.expect(201);
+    let eviction =
+        json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "p"}});
+    server.post(&format!("{pods}/p/eviction"), eviction).await.expect(201);
+    let pod = server.get(&format!("{pods}/p")).await.expect(200);
+    let condition = pod["status"]["conditions"].as_array().unwrap().last().unwrap();
+    assert_eq!(condition["type"], "DisruptionTarget");
+    assert_eq!(condition["reason"], "EvictionByEvictionAPI");
+}

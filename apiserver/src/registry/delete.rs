@@ -38,6 +38,8 @@ pub(crate) struct DeleteOptions {
     pub(crate) uid: Option<String>,
     pub(crate) resource_version: Option<String>,
     pub(crate) dry_run: bool,
+    /// A condition that the object gets in the same write as its deletion timestamp.
+    pub(crate) condition: Option<Value>,
 }
 
 /// Propagation policy for an object's dependents.
@@ -203,7 +205,10 @@ impl Registry {
                     txn.writes.extend(Allocator::plan_delete(&old).writes);
                 }
             }
-            Plan::Mark(marked) => {
+            Plan::Mark(mut marked) => {
+                if let Some(condition) = &options.condition {
+                    set_condition(&mut marked, condition);
+                }
                 txn.writes.push(Write::Put(key.clone(), call.converter.draft(&marked).await?));
             }
         }
@@ -252,6 +257,13 @@ impl Registry {
             Err(other) => Deleted::Failed(other.into()),
         })
     }
+}
+
+fn set_condition(object: &mut Value, condition: &Value) {
+    let before = object["status"]["conditions"].as_array().into_iter().flatten();
+    let others = before.filter(|other| other["type"] != condition["type"]);
+    let conditions: Value = others.chain([condition]).cloned().collect();
+    object.put(&["status", "conditions"], conditions);
 }
 
 /// The warning for a deletion of a Job without a propagation policy: its pods stay.

@@ -86,7 +86,15 @@ impl Registry {
         let budgets = snapshot.range(&range).filter_map(|entry| object::decode_entry(entry).ok());
         let budgets: Vec<Value> = budgets.collect();
 
-        let mut options = options.clone();
+        // Failure policies of Jobs tell an eviction from a crash by this condition.
+        let condition = json!({
+            "type": "DisruptionTarget",
+            "status": "True",
+            "reason": "EvictionByEvictionAPI",
+            "message": "Eviction API: evicting",
+            "lastTransitionTime": object::timestamp(Timestamp::now()),
+        });
+        let mut options = DeleteOptions { condition: Some(condition), ..options.clone() };
         match permission(&pod, &budgets)? {
             Permission::Free => {}
             Permission::FreeUnlessChanged => {
