@@ -245,7 +245,7 @@ fn an_exported_lab_applies_to_another_cluster() {
     let kubectl = |line: &str| lab.kubectl(&line.split(' ').collect::<Vec<_>>()).ok();
     kubectl("label node node-1 disk=ssd");
     kubectl("apply -f ../examples/helm/crds -f ../examples/statefulset");
-    let note = "apiVersion: example.com/v1\nkind: Note\nmetadata: {name: one}\ntext: kept";
+    let note = "apiVersion: example.com/v1\nkind: Note\nmetadata: {name: one}\ntext: \"yes\"";
     lab.kubectl_with(&["apply", "-f", "-"], note).ok();
     kubectl("label note one app.kubernetes.io/name=notes");
 
@@ -257,7 +257,16 @@ fn an_exported_lab_applies_to_another_cluster() {
     let manifests = folder.join("manifests");
     run(skiffctl(&other.kubeconfig(), &["apply", "-f", manifests.to_str().unwrap()]), None).ok();
     let text = other.kubectl("get notes -l app.kubernetes.io/name -o jsonpath={.items[0].text}");
-    assert_eq!(text.ok(), "kept");
+    assert_eq!(text.ok(), "yes");
+    assert_eq!(
+        other
+            .kubectl(
+                "get persistentvolumes,endpoints -l !endpoints.kubernetes.io/managed-by -o name"
+            )
+            .ok()
+            .trim(),
+        "endpoints/kubernetes"
+    );
     let sets = "get statefulsets -o jsonpath={.items[0].spec}";
     assert_eq!(other.kubectl(sets).ok(), kubectl(sets));
 }

@@ -19,6 +19,7 @@ use skiff_client::Api;
 use skiff_lab::{Lab, Role};
 
 use super::token;
+use crate::skiffctl::yaml;
 
 const VAGRANTFILE: &str = include_str!("../../../vagrant/Vagrantfile");
 const PROVISION: &str = include_str!("../../../packaging/provision");
@@ -26,11 +27,13 @@ const PROVISION: &str = include_str!("../../../packaging/provision");
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
 /// Collections with objects of users, in the order in which they are created again.
-const COLLECTIONS: [&str; 28] = [
+const COLLECTIONS: [&str; 32] = [
     "/api/v1/namespaces",
     DEFINITIONS,
     "/apis/scheduling.k8s.io/v1/priorityclasses",
     "/apis/storage.k8s.io/v1/storageclasses",
+    "/apis/node.k8s.io/v1/runtimeclasses",
+    "/api/v1/persistentvolumes",
     "/api/v1/serviceaccounts",
     "/apis/rbac.authorization.k8s.io/v1/clusterroles",
     "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings",
@@ -42,6 +45,8 @@ const COLLECTIONS: [&str; 28] = [
     "/api/v1/resourcequotas",
     "/api/v1/persistentvolumeclaims",
     "/api/v1/services",
+    "/api/v1/endpoints",
+    "/apis/discovery.k8s.io/v1/endpointslices",
     "/apis/apps/v1/deployments",
     "/apis/apps/v1/statefulsets",
     "/apis/apps/v1/daemonsets",
@@ -104,8 +109,7 @@ pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
         let objects: Vec<Value> =
             list(&client, path).await?.into_iter().filter_map(portable).collect();
         if !objects.is_empty() {
-            let documents =
-                objects.iter().map(serde_yaml::to_string).collect::<Result<Vec<_>, _>>()?;
+            let documents = objects.iter().map(yaml::to_string).collect::<Result<Vec<_>, _>>()?;
             let name = path.rsplit('/').next().unwrap_or_default();
             files.push((format!("manifests/{number:04}-{name}.yaml"), documents.join("---\n")));
         }
@@ -201,7 +205,14 @@ fn portable(mut object: Value) -> Option<Value> {
             "Namespace" => name == "default" || name.starts_with("kube-"),
             "ServiceAccount" => name == "default",
             "ConfigMap" => name == "kube-root-ca.crt",
-            "Service" => (namespace, name) == ("default", "kubernetes"),
+            "Service" | "EndpointSlice" => (namespace, name) == ("default", "kubernetes"),
+            "Endpoints" => {
+                (namespace, name) == ("default", "kubernetes")
+                    || meta["labels"]["endpoints.kubernetes.io/managed-by"].is_string()
+            }
+            "PersistentVolume" => {
+                meta["annotations"]["pv.kubernetes.io/provisioned-by"].is_string()
+            }
             "PriorityClass" => name.starts_with("system-"),
             "APIService" => object["spec"]["service"].is_null(),
             _ => false,
@@ -237,6 +248,7 @@ fn forget_choices(kind: &str, spec: &mut Map<String, Value>) {
     let fields: &[&str] = match kind {
         "Service" if spec.get("clusterIP") != Some(&json!("None")) => &["clusterIP", "clusterIPs"],
         "PersistentVolumeClaim" => &["volumeName"],
+        "PersistentVolume" => &["claimRef"],
         "Namespace" => &["finalizers"],
         "Pod" => &["nodeName"],
         "Job" => &["selector"],

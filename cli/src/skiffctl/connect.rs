@@ -30,6 +30,8 @@ pub(super) struct Session {
     /// Address of the server; the reason if there is none.
     client: Result<(Client, http::Uri), String>,
     kinds: tokio::sync::OnceCell<Kinds>,
+    /// Types that the manifests so far define; the server may not have them yet.
+    defined: Mutex<Kinds>,
     /// Warnings that were printed.
     warned: Mutex<BTreeSet<String>>,
 }
@@ -47,6 +49,7 @@ impl Session {
                 .map(|(_, client, server)| (client, server))
                 .map_err(|error| format!("{error:#}")),
             kinds: tokio::sync::OnceCell::new(),
+            defined: Mutex::default(),
             warned: Mutex::default(),
         }
     }
@@ -71,10 +74,14 @@ impl Session {
         self.kinds.get_or_try_init(|| Kinds::fetch(self)).await
     }
 
-    /// Type of an object. With `local` only built-in types are known.
+    /// Type of an object. With `local` only built-in types are known. Otherwise a
+    /// CustomResourceDefinition makes its kind known for the objects that follow it.
     pub(super) async fn kind_of(&self, object: &Value, local: bool) -> anyhow::Result<Kind> {
         if !local {
-            return self.kinds().await?.of(object).cloned();
+            let served = self.kinds().await?;
+            let mut defined = self.defined.lock().unwrap_or_else(PoisonError::into_inner);
+            defined.0.extend(Kind::defined_by(object));
+            return served.of(object).or_else(|_| defined.of(object)).cloned();
         }
         let text = |key: &str| object[key].as_str().unwrap_or_default();
         let (api_version, kind) = (text("apiVersion"), text("kind"));

@@ -30,7 +30,7 @@ pub(super) struct Kind {
 }
 
 /// All resource types, in the server's order of preference.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Kinds(pub(super) Vec<Kind>);
 
 impl Kind {
@@ -79,6 +79,31 @@ impl Kind {
             verbs: texts(found.verbs),
             listed: true,
         })
+    }
+
+    /// Kinds of a CustomResourceDefinition, one for each version; none for other objects.
+    pub(super) fn defined_by(object: &Value) -> Vec<Self> {
+        if object["kind"] != "CustomResourceDefinition" {
+            return Vec::new();
+        }
+        let (spec, names) = (&object["spec"], &object["spec"]["names"]);
+        // `v1beta1` may name its only version in `spec.version`.
+        let versions = list(&spec["versions"]).iter().map(|version| &version["name"]);
+        let versions = versions.chain([&spec["version"]]).filter_map(Value::as_str);
+        let kinds = versions.map(|version| Self {
+            group: text(&spec["group"]),
+            version: version.into(),
+            kind: text(&names["kind"]),
+            plural: text(&names["plural"]),
+            singular: text(&names["kind"]).to_lowercase(),
+            short_names: Vec::new(),
+            categories: Vec::new(),
+            namespaced: spec["scope"] != "Cluster",
+            subresources: Vec::new(),
+            verbs: Vec::new(),
+            listed: false,
+        });
+        kinds.collect()
     }
 
     /// Whether a word is one of the type's names, in lower case.
@@ -248,6 +273,28 @@ mod tests {
         let unknown = kinds.find("ghosts").unwrap_err().to_string();
         assert_eq!(unknown, "the server doesn't have a resource type \"ghosts\"");
         assert_eq!(kinds.expand("all").unwrap().len(), 4);
+    }
+
+    #[test]
+    fn a_definition_names_its_kind_in_every_version() {
+        let names = json!({"kind": "Note", "plural": "notes"});
+        let paths = |spec: Value| -> Vec<String> {
+            let kinds =
+                Kind::defined_by(&json!({"kind": "CustomResourceDefinition", "spec": spec}));
+            kinds.iter().map(|kind| kind.path(Some("ns"))).collect()
+        };
+        let versions = json!([{"name": "v1"}, {"name": "v2"}]);
+        assert_eq!(
+            paths(
+                json!({"group": "a.b", "names": names, "scope": "Cluster", "versions": versions})
+            ),
+            ["/apis/a.b/v1/notes", "/apis/a.b/v2/notes"]
+        );
+        assert_eq!(
+            paths(json!({"group": "a.b", "names": names, "version": "v1"})),
+            ["/apis/a.b/v1/namespaces/ns/notes"]
+        );
+        assert!(Kind::defined_by(&json!({"kind": "Note", "spec": {"version": "v1"}})).is_empty());
     }
 
     #[test]

@@ -67,7 +67,7 @@ mod go_template;
 mod output;
 mod streams;
 mod tabs;
-mod yaml;
+pub(crate) mod yaml;
 
 use std::process::ExitCode;
 

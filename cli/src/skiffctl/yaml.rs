@@ -19,7 +19,7 @@ pub(super) fn documents(text: &str) -> anyhow::Result<Vec<Value>> {
 }
 
 /// Formats a value as one document.
-pub(super) fn to_string(value: &Value) -> anyhow::Result<String> {
+pub(crate) fn to_string(value: &Value) -> anyhow::Result<String> {
     Ok(serde_saphyr::to_string_with_options(value, writing())?)
 }
 
