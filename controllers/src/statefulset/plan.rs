@@ -6,7 +6,7 @@
 //! parallel set does all this at once.
 //!
 //! A rolling update deletes outdated pods from the highest ordinal down, as many at a
-//! time as `maxUnavailable` allows. Outdated pods that are not available go first: in a
+//! time as `maxUnavailable` allows. Outdated pods that are not ready go first: in a
 //! parallel set they would never become available by waiting.
 
 use std::collections::BTreeMap;
@@ -236,7 +236,9 @@ impl Plan {
         let outdated = observed().filter(|pod| {
             view.is_outdated(pod) && !meta::is_deleting(&pod.metadata) && !pods::is_terminal(pod)
         });
-        let (serving, idle): (Vec<_>, Vec<_>) = outdated.partition(|pod| view.is_available(pod));
+        // A pod that is ready serves, even before `minReadySeconds` have passed.
+        let (idle, serving): (Vec<_>, Vec<_>) =
+            outdated.partition(|pod| view.availability(pod) == Availability::Unready);
         let chosen = idle.into_iter().chain(serving.into_iter().take(spare));
         self.steps.extend(chosen.map(|pod| Step::Delete(Arc::clone(pod))));
     }

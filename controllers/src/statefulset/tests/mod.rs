@@ -199,6 +199,16 @@ fn parallel_updates_replace_unavailable_pods_first() {
 }
 
 #[test]
+fn ready_pods_are_not_replaced_at_once_before_they_are_available() {
+    let mut set = set(3);
+    let spec = set.spec.as_mut().unwrap();
+    spec.pod_management_policy = Some("Parallel".into());
+    spec.min_ready_seconds = Some(10);
+    let pods = [0, 1, 2].map(|ordinal| pod(ordinal, "old", "just ready"));
+    assert_eq!(planned(&set, &pods), [""; 0]);
+}
+
+#[test]
 fn ordinals_may_start_anywhere() {
     let mut set = set(2);
     let spec = set.spec.as_mut().unwrap();
