@@ -1,73 +1,9 @@
-//! Saturating arithmetic on times.
-//!
-//! `+` on a time panics on overflow, and objects may hold any number as a grace period,
-//! deadline or period. These functions return the last possible time instead. The lint
-//! `clippy::arithmetic_side_effects` rejects the bare operators in this crate.
+//! Times in objects.
 
-use std::time::Duration;
-
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use tokio::time::Instant;
-
-/// Stands for "never" on the monotonic clock, which has no maximum value.
-const FAR: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
-
-/// `at` plus `wait`, saturating.
-pub(crate) fn later(at: Timestamp, wait: SignedDuration) -> Timestamp {
-    let end = if wait.is_negative() { Timestamp::MIN } else { Timestamp::MAX };
-    at.checked_add(wait).unwrap_or(end)
-}
-
-/// `at` minus `time`, saturating.
-pub(crate) fn earlier(at: Timestamp, time: SignedDuration) -> Timestamp {
-    let end = if time.is_negative() { Timestamp::MAX } else { Timestamp::MIN };
-    at.checked_sub(time).unwrap_or(end)
-}
-
-/// `from` plus `wait` on the monotonic clock, at most thirty years ahead.
-pub(crate) fn after(from: Instant, wait: Duration) -> Instant {
-    from.checked_add(wait.min(FAR)).unwrap_or(from)
-}
-
-/// Converts to a signed duration, saturating.
-pub(crate) fn signed(wait: Duration) -> SignedDuration {
-    SignedDuration::try_from(wait).unwrap_or(SignedDuration::MAX)
-}
-
-/// Time left until `due`; zero when it is past.
-pub(crate) fn left(due: Timestamp, now: Timestamp) -> Duration {
-    Duration::try_from(due.duration_since(now)).unwrap_or_default()
-}
-
-/// Time since `since`; zero when it is in the future.
-pub(crate) fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
-    left(now, since)
-}
 
 /// Converts to the API's type, in whole seconds.
 pub(crate) fn seconds(at: Timestamp) -> Time {
     Time(Timestamp::from_second(at.as_second()).unwrap_or(at))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sums_saturate() {
-        let at = |second| Timestamp::from_second(second).unwrap();
-        let seconds = SignedDuration::from_secs;
-        assert_eq!(later(at(100), seconds(30)), at(130));
-        assert_eq!(later(at(100), seconds(-30)), at(70));
-        assert_eq!(later(at(100), signed(Duration::MAX)), Timestamp::MAX);
-        assert_eq!(later(at(100), SignedDuration::MIN), Timestamp::MIN);
-        assert_eq!(earlier(at(100), seconds(30)), at(70));
-        assert_eq!(earlier(at(100), SignedDuration::MAX), Timestamp::MIN);
-        let now = Instant::now();
-        assert_eq!(after(now, Duration::from_secs(30)), now + Duration::from_secs(30));
-        assert_eq!(after(now, Duration::MAX), now + FAR);
-        assert_eq!(left(at(130), at(100)), Duration::from_secs(30));
-        assert_eq!(left(at(100), at(130)), Duration::ZERO);
-    }
 }

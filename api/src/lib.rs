@@ -2,6 +2,7 @@
 //! patches, selectors, tables, OpenAPI. No I/O, no HTTP, no clock.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
+#![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 pub mod catalogue;
 pub mod custom;

@@ -80,7 +80,7 @@ impl<S> IoTimeout<S> {
             self.pending_write = None;
             return result;
         }
-        let deadline = Instant::now() + self.write_timeout;
+        let deadline = skiff_clock::after(Instant::now(), self.write_timeout);
         let timer =
             self.pending_write.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
         ready!(timer.as_mut().poll(context));

@@ -7,6 +7,7 @@
 //! for single kinds.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
+#![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 pub mod config;
 mod start;

@@ -98,14 +98,14 @@ impl Election {
                 *announcements = announcements.saturating_sub(1);
             }
         }
-        self.next_heartbeat = now + HEARTBEAT;
+        self.next_heartbeat = skiff_clock::after(now, HEARTBEAT);
         output
     }
 }
 
 fn candidate(own: Mac, address: IpAddr, now: Instant) -> Role {
     let skew = Duration::from_millis(rank(own, address)[0].into());
-    Role::Candidate { takeover: now + SILENCE + skew }
+    Role::Candidate { takeover: skiff_clock::after(now, SILENCE.saturating_add(skew)) }
 }
 
 /// A hash, so that addresses spread over the nodes.

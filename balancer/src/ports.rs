@@ -49,7 +49,7 @@ pub(crate) async fn keep(node_name: &str, client: Client, mut duties_rx: watch::
                 is_done = false;
             }
         }
-        retry = (!is_done).then(|| Instant::now() + RETRY_DELAY);
+        retry = (!is_done).then(|| skiff_clock::after(Instant::now(), RETRY_DELAY));
     }
 }
 

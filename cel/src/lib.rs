@@ -25,6 +25,7 @@
 //! the authorizer) are in `skiff-api`, which adds them as a library.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
+#![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod ast;
 mod check;

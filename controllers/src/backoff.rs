@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::meta;
-
 /// Back-off after the first failure, doubled for each further one.
 const FIRST: Duration = Duration::from_secs(1);
 
@@ -46,7 +44,7 @@ impl<P: Eq + Hash> Failures<P> {
         self.recent.retain(|_, failure| !is_old(failure));
         let known = self.recent.get(&place).map(|failure| failure.rest.saturating_mul(2));
         let rest = known.unwrap_or(FIRST).min(self.longest);
-        self.recent.insert(place, Failure { rest, until: meta::after(now, rest) });
+        self.recent.insert(place, Failure { rest, until: skiff_clock::after(now, rest) });
     }
 }
 

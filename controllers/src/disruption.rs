@@ -203,7 +203,7 @@ fn plan_disrupted(
     let mut disrupted = BTreeMap::new();
     for (name, at) in known.disrupted_pods.iter().flatten() {
         let pod = covered.iter().find(|pod| meta::name(&pod.metadata) == name);
-        let rest = meta::elapsed(now, meta::later(at.0, EVICTION_PATIENCE));
+        let rest = skiff_clock::elapsed(now, skiff_clock::later(at.0, EVICTION_PATIENCE));
         if pod.is_some_and(|pod| !meta::is_deleting(&pod.metadata)) && !rest.is_zero() {
             disrupted.insert(name.clone(), at.clone());
             next = Some(next.map_or(rest, |known| known.min(rest)));

@@ -179,7 +179,7 @@ impl Sender {
     async fn send(&mut self, note: &Note) -> Result<(), kube::Error> {
         let api: Api<Event> = Api::namespaced(self.client.clone(), &note.key.namespace);
         if let Some(recent) = self.recent.get_mut(&note.key)
-            && meta::elapsed(recent.at, note.at) < REPEAT_WINDOW
+            && skiff_clock::elapsed(recent.at, note.at) < REPEAT_WINDOW
         {
             let patch = json!({ "count": recent.count + 1, "lastTimestamp": meta::time(note.at) });
             match api.patch(&recent.name, &PatchParams::default(), &Patch::Merge(&patch)).await {

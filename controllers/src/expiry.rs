@@ -48,7 +48,7 @@ impl Expiring for PartialObjectMeta<Event> {
     const CONTROLLER: &'static str = "event-expiry";
 
     fn expires_at(&self) -> Option<Timestamp> {
-        created(self).map(|at| meta::later(at, EVENT_LIFETIME))
+        created(self).map(|at| skiff_clock::later(at, EVENT_LIFETIME))
     }
 }
 
@@ -76,8 +76,8 @@ impl Expiring for CertificateSigningRequest {
             .map(|time| time.0)
             .max();
         match answered {
-            Some(at) => Some(meta::later(at, ANSWERED_LIFETIME)),
-            None => created(self).map(|at| meta::later(at, PENDING_LIFETIME)),
+            Some(at) => Some(skiff_clock::later(at, ANSWERED_LIFETIME)),
+            None => created(self).map(|at| skiff_clock::later(at, PENDING_LIFETIME)),
         }
     }
 }
@@ -135,7 +135,7 @@ impl<K: Expiring> Controller for Expiry<K> {
 
 /// Time until `at`.
 fn rest(at: Timestamp, now: Timestamp) -> Duration {
-    meta::elapsed(now, at)
+    skiff_clock::elapsed(now, at)
 }
 
 #[cfg(test)]

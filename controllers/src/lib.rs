@@ -24,7 +24,7 @@
 //! `apiserver/src/authz/bootstrap/controllers.rs`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
-// Delays come from objects: `meta::after` and `meta::later` add them to a time.
+// Delays come from objects: `skiff_clock::after` and `skiff_clock::later` add them to a time.
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod replicaset;

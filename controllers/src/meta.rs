@@ -14,7 +14,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
 use kube::Resource;
 use kube::api::Preconditions;
 use kube::core::{Selector, SelectorExt};
-use tokio::time::Instant;
 
 use crate::error::Error;
 
@@ -177,23 +176,6 @@ pub(crate) fn now() -> Timestamp {
 /// Drops the fraction of a second.
 pub(crate) fn whole_seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
-}
-
-/// Time from `from` to `to`, zero when `to` is earlier.
-pub(crate) fn elapsed(from: Timestamp, to: Timestamp) -> Duration {
-    Duration::try_from(to.duration_since(from)).unwrap_or(Duration::ZERO)
-}
-
-/// `from` plus `delay`; the end of time when it does not fit.
-pub(crate) fn later(from: Timestamp, delay: Duration) -> Timestamp {
-    from.checked_add(delay).unwrap_or(Timestamp::MAX)
-}
-
-/// `from` plus `delay`, at most a day: a caller that wakes early can wait again. A
-/// later moment may not fit, which would be a panic.
-pub(crate) fn after(from: Instant, delay: Duration) -> Instant {
-    const LONGEST: Duration = Duration::from_secs(24 * 3600);
-    from.checked_add(delay.min(LONGEST)).unwrap_or(from)
 }
 
 /// A number of seconds from an object; negative numbers count as zero.

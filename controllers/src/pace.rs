@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::meta;
-
 /// Passes in a row without any pause.
 const BURST: u32 = 100;
 /// Time after which one more pass is allowed.
@@ -38,7 +36,7 @@ impl Pace {
         if self.earned <= now {
             self.held = None;
         }
-        self.earned = meta::after(self.earned.max(now), INTERVAL);
+        self.earned = skiff_clock::after(self.earned.max(now), INTERVAL);
         if self.ready_at() > now {
             self.held.get_or_insert((now, false));
         }

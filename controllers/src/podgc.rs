@@ -134,7 +134,7 @@ impl Controller for PodCollector {
                 let name = pods::node_name(&pod);
                 let gone = !name.is_empty() && self.node_is_gone(name).await?;
                 let created = pod.metadata.creation_timestamp.as_ref();
-                let age = created.map_or(LEAST_AGE, |at| meta::elapsed(at.0, meta::now()));
+                let age = created.map_or(LEAST_AGE, |at| skiff_clock::elapsed(at.0, meta::now()));
                 if gone && age < LEAST_AGE && !meta::is_deleting(&pod.metadata) {
                     return Ok(Next::After(LEAST_AGE.saturating_sub(age)));
                 }

@@ -120,7 +120,7 @@ pub(crate) fn availability(pod: &Pod, min_ready: Duration, now: Timestamp) -> Av
         return Availability::Available;
     }
     match ready_since(pod) {
-        Some(since) => match min_ready.checked_sub(meta::elapsed(since, now)) {
+        Some(since) => match min_ready.checked_sub(skiff_clock::elapsed(since, now)) {
             Some(rest) if !rest.is_zero() => Availability::In(rest),
             _ => Availability::Available,
         },

@@ -15,7 +15,6 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::meta;
 use crate::metrics::QueueMetrics;
 use crate::pace::Pace;
 
@@ -115,7 +114,7 @@ impl<K: Clone + Eq + Hash> Queue<K> {
         if delay.is_zero() {
             return self.add(key);
         }
-        self.state().delay(key, meta::after(Instant::now(), delay));
+        self.state().delay(key, skiff_clock::after(Instant::now(), delay));
         // The sleeper may have to wake earlier than it meant to.
         self.0.wake.notify_one();
     }
@@ -176,7 +175,7 @@ impl<K: Clone + Eq + Hash> Queue<K> {
             let factor = 1 << failures.count.min(20);
             let delay = BACKOFF_START.saturating_mul(factor).min(BACKOFF_LIMIT);
             failures.count = failures.count.saturating_add(1);
-            failures.rests_until = meta::after(now, delay.min(BACKOFF_AFTER_CHANGE));
+            failures.rests_until = skiff_clock::after(now, delay.min(BACKOFF_AFTER_CHANGE));
             delay
         };
         self.add_after(key.clone(), delay);

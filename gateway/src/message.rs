@@ -14,7 +14,10 @@ pub(crate) fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str>
 pub(crate) fn joined<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<Cow<'a, str>> {
     let values =
         headers.get_all(name).into_iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
-    values.reduce(|all, next| all + "," + next)
+    values.reduce(|mut all, next| {
+        all.to_mut().extend([",", &next]);
+        all
+    })
 }
 
 /// Iterates over the items of a comma-separated header.

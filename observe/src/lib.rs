@@ -8,6 +8,7 @@
 //! The API server does all I/O. The dashboard's own files are in `page/`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
+#![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 pub mod kind;
 pub mod object;

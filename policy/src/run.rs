@@ -115,7 +115,7 @@ impl Enforcer {
             self.table.distrust();
             warn!("another program removed rules of NetworkPolicies, loading them again");
             let at = self.next_repair.max(Instant::now());
-            self.next_repair = at + REPAIR_PAUSE;
+            self.next_repair = skiff_clock::after(at, REPAIR_PAUSE);
             self.not_before = Some(at);
         }
         Ok(())
@@ -130,7 +130,7 @@ impl Enforcer {
         let loaded = self.table.sync(&mut self.view).await.map_err(|err| chain(&err));
         if let Err(error) = &loaded {
             warn!(error, "cannot load NetworkPolicies, will load them all again");
-            self.not_before = Some(Instant::now() + RETRY_DELAY);
+            self.not_before = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
         }
         for waiter in self.waiters.extract_if(.., |one| self.watches.has_reached(one.revision)) {
             // The pod may have stopped waiting.

@@ -144,7 +144,7 @@ pub async fn keep_routes(
             () = cancel.cancelled() => return Ok(()),
             changed = notices.changed() => {
                 changed.context("the kernel no longer tells of routes")?;
-                let next = pace.next(Instant::now()).max(Instant::now() + QUIET);
+                let next = pace.next(Instant::now()).max(skiff_clock::after(Instant::now(), QUIET));
                 due = Some(due.map_or(next, |at| at.min(next)));
                 continue;
             }
@@ -160,7 +160,7 @@ pub async fn keep_routes(
                 Ok(missing) => repaired |= missing,
                 Err(err) => {
                     warn!(error = chain(&err), %range, "this host has no way to service addresses");
-                    due = Some(Instant::now() + RETRY_DELAY);
+                    due = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
                 }
             }
         }

@@ -215,7 +215,7 @@ pub(crate) async fn run(
                 tables.iter_mut().for_each(Rules::distrust);
                 removed = true;
                 let now = Instant::now();
-                not_before = not_before.max(Some(pace.next(now).max(now + QUIET)));
+                not_before = not_before.max(Some(pace.next(now).max(skiff_clock::after(now, QUIET))));
             }
             () = sleep_until(not_before) => not_before = None,
         }
@@ -236,7 +236,7 @@ pub(crate) async fn run(
             warn!(error = chain(&err), "cannot apply the rules, will load them all again");
             passes::failed();
             tables.iter_mut().for_each(Rules::distrust);
-            not_before = Some(Instant::now() + retry_delay);
+            not_before = Some(skiff_clock::after(Instant::now(), retry_delay));
             retry_delay = (retry_delay * 2).min(LONGEST_RETRY_DELAY);
             continue;
         }

@@ -19,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skiff_clock::after;
+
 use crate::changes::Changes;
 use crate::cluster::PodInfo;
 
@@ -273,11 +275,6 @@ impl Queue {
             State::InFlight => {}
         }
     }
-}
-
-/// Adds a delay of a few minutes at most, which never overflows.
-fn after(from: Instant, delay: Duration) -> Instant {
-    from.checked_add(delay).unwrap_or(from)
 }
 
 /// Doubles `first` for each earlier attempt, up to the maximum.

@@ -38,11 +38,11 @@ use crate::pod::model::Disruption;
 use crate::pod::plan::spec_grace;
 use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Result, Runtime, labels};
-use crate::time::after;
 use crate::usage::Meter;
 use crate::volume;
 use measure::Place;
 use skiff_api::pod::{is_evictable, uid};
+use skiff_clock::after;
 
 /// Shortest time between two measurements of pods with disk limits.
 const PERIOD: Duration = Duration::from_secs(15);

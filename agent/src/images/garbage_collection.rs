@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use skiff_clock::{earlier, signed};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -14,7 +15,6 @@ use super::pull_records::PullRecord;
 use crate::config::GcThresholds;
 use crate::runtime::image_name::canonical;
 use crate::runtime::{Image, Runtime, RuntimeError};
-use crate::time::{earlier, signed};
 
 /// Interval of disk checks while no image is pulled.
 const PERIOD: Duration = Duration::from_secs(300);

@@ -14,10 +14,9 @@ use jiff::Timestamp;
 use rustls::{SignatureScheme, client::ResolvesClientCert, crypto::ring, sign::CertifiedKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use serde::{Deserialize, Serialize};
+use skiff_clock::earlier;
 use skiff_files::Access;
 use x509_parser::prelude::{FromDer, X509Certificate};
-
-use crate::time::earlier;
 
 const FILE: &str = "identity.json";
 

@@ -12,9 +12,8 @@ use kube::{
     runtime::wait::await_condition,
 };
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+use skiff_clock::after;
 use tokio::time::Instant;
-
-use crate::time::after;
 
 /// Time-out for the certificate. The server signs at once unless it refuses.
 const TIMEOUT: Duration = Duration::from_secs(60);

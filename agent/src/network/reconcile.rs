@@ -19,6 +19,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::runtime::watcher::{self, Event};
 use skiff_client::{Api, chain, watch};
+use skiff_clock::after;
 use skiff_hostnet::nft;
 use skiff_hostnet::notices::{Interest, RouteNotices, TableNotices};
 use skiff_hostnet::pace::Pace;
@@ -39,7 +40,6 @@ use super::stack::Stack;
 use super::tunnel::{ensure_host_address, ensure_tunnel};
 use super::veth::{VethPair, ensure_veth_pair, repair_veth_pair};
 use super::{NetworkError, PodNetwork, sysctl};
-use crate::time::after;
 
 /// Delay between the first change of a burst and the pass.
 const QUIET: Duration = Duration::from_millis(50);

@@ -35,6 +35,7 @@ use kube::api::{Patch, PatchParams};
 use kube::runtime::watcher;
 use serde_json::json;
 use skiff_client::Api;
+use skiff_clock::after;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -45,7 +46,6 @@ use crate::devices::{self, Devices};
 use crate::events::{Recorder, Severity};
 use crate::revision::{Revision, revision_of};
 use crate::runtime::{Runtime, Version, sandbox_image};
-use crate::time::after;
 use skiff_client::chain;
 
 pub(crate) use condition::compute as conditions;

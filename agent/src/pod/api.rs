@@ -22,10 +22,10 @@ use super::report::is_ours;
 use crate::images::Policy;
 use crate::revision::{Revision, revision_of};
 use crate::runtime::Tar;
-use crate::time::later;
 use crate::volume::{Lookup, NoImage, Token, persistent};
 use skiff_api::pod::{spec, uid};
 use skiff_client::{Api, chain};
+use skiff_clock::later;
 
 /// Tokens of one pod, by audience and path.
 pub type Tokens = Arc<Mutex<BTreeMap<String, Token>>>;

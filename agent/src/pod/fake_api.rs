@@ -213,7 +213,7 @@ impl FakeApi {
             let grace = object["spec"]["terminationGracePeriodSeconds"].as_i64().unwrap_or(30);
             let grace = options["gracePeriodSeconds"].as_i64().unwrap_or(grace);
             let wait = jiff::SignedDuration::from_secs(grace);
-            let due = crate::time::later(jiff::Timestamp::now(), wait);
+            let due = skiff_clock::later(jiff::Timestamp::now(), wait);
             object["metadata"]["deletionTimestamp"] = json!(due.to_string());
             object["metadata"]["deletionGracePeriodSeconds"] = json!(grace);
             self.put(path, object.clone());

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher;
 use skiff_api::pod::{is_static, is_terminal, mirrored_uid, uid};
 use skiff_client::Api;
+use skiff_clock::after;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
@@ -30,7 +31,6 @@ use super::static_pods::{ManifestDir, is_static_uid};
 use super::worker::Worker;
 use super::workers::PodWorkers;
 use crate::runtime::{Container, Event, EventKind, RuntimeError, labels};
-use crate::time::after;
 
 /// Time without changes after which the allocator returns memory to the system.
 const SETTLED: Duration = Duration::from_secs(5);

@@ -6,6 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use skiff_api::pod::spec;
 use skiff_api::shape::equal;
+use skiff_clock::later;
 
 use super::model::{DEADLINE_EXCEEDED, Work};
 use super::worker::{JobResult, Worker};
@@ -13,7 +14,6 @@ use super::{api, resize, status};
 use crate::events::Severity;
 use crate::revision::{Revision, revision_of};
 use crate::runtime::labels;
-use crate::time::later;
 
 /// Longest delay of a status update that only acknowledges a deletion. Usually the
 /// containers' end is reported within that time, which saves a request.

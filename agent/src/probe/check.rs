@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;
 use skiff_api::pod::port_number;
+use skiff_clock::after;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::exec::{begin, ended};
 use super::{Target, grpc, http};
 use crate::runtime::{Runtime, RuntimeError};
-use crate::time::after;
 
 const NO_ADDRESS: &str = "the pod has no such port or no address";
 

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Probe};
 use rand::Rng;
+use skiff_clock::after;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -28,7 +29,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::events::{About, Recorder, Severity};
 use crate::runtime::Runtime;
-use crate::time::after;
 use check::{Check, Outcome};
 pub use health::{Health, KillRequest};
 use state::{Change, Machine};

@@ -26,6 +26,7 @@ use anyhow::Context as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use skiff_api::pod::uid;
+use skiff_clock::{later, signed};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -38,7 +39,6 @@ use crate::config::grace_periods::GracePeriods;
 use crate::events::{Recorder, Severity};
 use crate::pod::model::Disruption;
 use crate::pod::workers::PodWorkers;
-use crate::time::{later, signed};
 
 /// Delay beyond the grace periods, for killing the last pods and reporting their
 /// status.

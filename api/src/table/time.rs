@@ -31,9 +31,7 @@ pub fn human_duration(seconds: i64) -> String {
 /// Time since a timestamp of an object; `<unknown>` where there is none.
 pub(crate) fn since(time: &Value, now: Timestamp) -> String {
     match time.as_str().and_then(crate::meta::parse_time) {
-        Some(time) => {
-            human_duration((now - time).total(jiff::Unit::Second).map_or(0, |s| s.floor() as i64))
-        }
+        Some(time) => human_duration(now.duration_since(time).as_secs_f64().floor() as i64),
         None => "<unknown>".to_owned(),
     }
 }

@@ -210,7 +210,7 @@ impl Aggregation {
         let now = Instant::now();
         {
             let mut fetched = self.fetched.0.lock().unwrap_or_else(PoisonError::into_inner);
-            fetched.retain(|_, (at, _)| now - *at < FRESH);
+            fetched.retain(|_, (expires, _)| now < *expires);
             if let Some((_, document)) = fetched.get(&key) {
                 return document.clone();
             }
@@ -225,8 +225,8 @@ impl Aggregation {
         };
         let mut fetched = self.fetched.0.lock().unwrap_or_else(PoisonError::into_inner);
         // A failure is only remembered for the requests that come with this one.
-        let at = if document.is_some() { now } else { now - FRESH + Duration::from_secs(2) };
-        fetched.insert(key, (at, document.clone()));
+        let kept = if document.is_some() { FRESH } else { Duration::from_secs(2) };
+        fetched.insert(key, (skiff_clock::after(now, kept), document.clone()));
         document
     }
 

@@ -15,6 +15,7 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject};
+use skiff_clock::{earlier, later};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::{
@@ -149,8 +150,8 @@ impl CertificateAuthority {
             KeyUsagePurpose::CrlSign,
         ];
         // Backdated by a day, because the clock of a node may lag.
-        params.not_before = std::time::SystemTime::from(now - DAY).into();
-        params.not_after = std::time::SystemTime::from(now + CA_VALIDITY).into();
+        params.not_before = std::time::SystemTime::from(earlier(now, DAY)).into();
+        params.not_after = std::time::SystemTime::from(later(now, CA_VALIDITY)).into();
         params.serial_number = Some(serial());
         let certificate = params.self_signed(&key)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
@@ -235,7 +236,7 @@ pub fn lifetime(pem: &str) -> Result<(Timestamp, Timestamp), PkiError> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes())
         .map_err(|error| PkiError::Certificate(error.to_string()))?;
     let observed = observe(&parse(&der)?)?;
-    Ok((observed.not_before + BACKDATE, observed.not_after))
+    Ok((later(observed.not_before, BACKDATE), observed.not_after))
 }
 
 /// Contents of an existing certificate.
@@ -341,8 +342,8 @@ fn params(leaf: &Leaf, now: Timestamp) -> Result<CertificateParams, PkiError> {
     }];
     params.use_authority_key_identifier_extension = true;
     let backdate = if leaf.validity < SHORT_LIVED { SHORT_BACKDATE } else { BACKDATE };
-    params.not_before = std::time::SystemTime::from(now - backdate).into();
-    params.not_after = std::time::SystemTime::from(now + leaf.validity).into();
+    params.not_before = std::time::SystemTime::from(earlier(now, backdate)).into();
+    params.not_after = std::time::SystemTime::from(later(now, leaf.validity)).into();
     params.serial_number = Some(serial());
     Ok(params)
 }

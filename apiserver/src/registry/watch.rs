@@ -50,7 +50,7 @@ impl Registry {
         let range = KeyRange::prefix(&key::collection(call.stored, &call.info.namespace));
         let timeout = options.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or_else(|| {
             // Random, so that clients do not all reconnect at the same time.
-            TIMEOUT + rand::rng().random_range(Duration::ZERO..TIMEOUT)
+            TIMEOUT.saturating_add(rand::rng().random_range(Duration::ZERO..TIMEOUT))
         });
         let mut stream = Stream {
             view: View::of(call),
@@ -247,7 +247,9 @@ impl Stream {
                     return self.bookmark();
                 }
                 Woken::Bookmark => {
-                    self.bookmark.as_mut().reset(Instant::now() + BOOKMARK_PERIOD);
+                    self.bookmark
+                        .as_mut()
+                        .reset(skiff_clock::after(Instant::now(), BOOKMARK_PERIOD));
                     if let Some(bookmark) = self.bookmark() {
                         return Some(bookmark);
                     }

@@ -149,10 +149,10 @@ fn is_starting(pod: &Pod, reading: &Reading, now: Timestamp) -> bool {
     };
     let changed = ready.last_transition_time.as_ref().map_or(started.0, |time| time.0);
     let unready = ready.status == "False";
-    if meta::later(started.0, CPU_INITIALIZATION) > now {
-        return unready || reading.at < meta::later(changed, reading.window);
+    if skiff_clock::later(started.0, CPU_INITIALIZATION) > now {
+        return unready || reading.at < skiff_clock::later(changed, reading.window);
     }
-    unready && meta::later(started.0, INITIAL_READINESS) > changed
+    unready && skiff_clock::later(started.0, INITIAL_READINESS) > changed
 }
 
 /// The replicas for a metric that is measured per pod.

@@ -149,7 +149,7 @@ fn plan_progress(
     }
     let since =
         conditions.get(PROGRESSING).and_then(|condition| condition.last_update_time.as_ref())?.0;
-    let waited = meta::elapsed(since, conditions.now);
+    let waited = skiff_clock::elapsed(since, conditions.now);
     if conditions.reason(PROGRESSING) == Some("NewReplicaSetAvailable") {
         // The last rollout was complete; this one has not made progress yet.
         return None;

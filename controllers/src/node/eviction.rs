@@ -173,7 +173,7 @@ fn plan_eviction(
         };
         let tolerated = meta::seconds(seconds);
         let since = taint.time_added.as_ref().map_or(seen, |time| time.0);
-        match tolerated.checked_sub(meta::elapsed(since, now)) {
+        match tolerated.checked_sub(skiff_clock::elapsed(since, now)) {
             Some(rest) if !rest.is_zero() => {
                 stay = match stay {
                     Stay::For(known) => Stay::For(known.min(rest)),

@@ -115,7 +115,7 @@ impl Zones {
         if was_off && !off {
             // The first node is back: the others get time to follow.
             for zone in self.zones.values_mut() {
-                zone.last = Some((String::new(), meta::after(now, grace)));
+                zone.last = Some((String::new(), skiff_clock::after(now, grace)));
             }
         }
         let rates_now = self.rates();
@@ -142,7 +142,7 @@ impl Zones {
             Some((last, _)) if last == name => Eviction::Now,
             Some((_, next)) if *next > now => Eviction::In(next.duration_since(now)),
             _ => {
-                zone.last = Some((name.to_owned(), meta::after(now, interval)));
+                zone.last = Some((name.to_owned(), skiff_clock::after(now, interval)));
                 Eviction::Now
             }
         }

@@ -100,7 +100,7 @@ impl PartialOrd for Rank {
 
 /// The order of magnitude of an age: its number of binary digits in seconds.
 fn magnitude(since: Timestamp, now: Timestamp) -> u32 {
-    u64::BITS - meta::elapsed(since, now).as_secs().leading_zeros()
+    u64::BITS - skiff_clock::elapsed(since, now).as_secs().leading_zeros()
 }
 
 #[cfg(test)]

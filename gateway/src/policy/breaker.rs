@@ -30,7 +30,7 @@ impl Circuits {
         };
         let due = now >= open.next_trial;
         if due {
-            open.next_trial = now + settings.open_for;
+            open.next_trial = skiff_clock::after(now, settings.open_for);
         }
         due
     }
@@ -42,9 +42,13 @@ impl Circuits {
         if failed {
             if failures == 1 {
                 // Forgets the circuits of deleted routes.
-                circuits.retain(|_, circuit| now < circuit.next_trial + Duration::from_secs(3600));
+                circuits
+                    .retain(|_, circuit| now.duration_since(circuit.next_trial).as_secs() < 3600);
             }
-            circuits.insert(name, Circuit { failures, next_trial: now + settings.open_for });
+            circuits.insert(
+                name,
+                Circuit { failures, next_trial: skiff_clock::after(now, settings.open_for) },
+            );
         }
     }
 }
@@ -61,7 +65,7 @@ mod tests {
             max_concurrent: None,
         };
         let (circuits, now) = (Circuits::default(), Instant::now());
-        let later = now + settings.open_for;
+        let later = skiff_clock::after(now, settings.open_for);
         for failed in [true, false, true, true] {
             assert!(circuits.admits("a", &settings, now));
             circuits.record("a".into(), &settings, failed, now);

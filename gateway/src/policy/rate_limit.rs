@@ -104,14 +104,14 @@ impl Counters {
                 (
                     burst.max(1),
                     left.as_nanos().div_ceil(interval.as_nanos()) as u32,
-                    left + interval,
+                    left.saturating_add(interval),
                     interval,
                 )
             }
         };
         let allowed = used < limit;
         if allowed {
-            *counter = Counter { expires: now + left, used: used + 1 };
+            *counter = Counter { expires: skiff_clock::after(now, left), used: used + 1 };
         }
         let remaining = limit.saturating_sub(used).saturating_sub(1);
         Verdict { allowed, limit, remaining, reset_seconds: reset.as_secs_f64().ceil() as u64 }

@@ -121,7 +121,7 @@ impl Sleepers {
         if let Some(time) = last_sleep
             .filter(|time| time.elapsed() < WAKE_PERIOD && !upstream.endpoints.get().is_empty())
         {
-            tokio::time::sleep_until(time + WAKE_PERIOD).await;
+            tokio::time::sleep_until(skiff_clock::after(time, WAKE_PERIOD)).await;
         }
         let started = Instant::now();
         while upstream.endpoints.get().is_empty() {
@@ -162,7 +162,7 @@ async fn sleep_when_idle(
         }
         idle = idle.min(activity.idle_for());
         if idle < limit {
-            sleep(limit - idle).await;
+            sleep(limit.saturating_sub(idle)).await;
             continue;
         }
         activity.usage.lock().last_sleep = Some(Instant::now());

@@ -151,8 +151,11 @@ impl Limited {
 
 /// Returns the earlier of a deadline and the end of a period that starts now.
 pub(crate) fn earliest(deadline: Option<Instant>, period: Option<Duration>) -> Option<Instant> {
-    const YEAR: Duration = Duration::from_secs(365 * 86_400);
-    period.map(|period| Instant::now() + period.min(YEAR)).into_iter().chain(deadline).min()
+    period
+        .map(|period| skiff_clock::after(Instant::now(), period))
+        .into_iter()
+        .chain(deadline)
+        .min()
 }
 
 impl HttpBody for Limited {

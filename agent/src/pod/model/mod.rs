@@ -14,12 +14,12 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
     Container as ContainerSpec, ContainerState, ContainerStatus, Pod,
 };
+use skiff_clock::later;
 
 use super::admit::Refusal;
 use super::resize::{Pending, restart_key};
 use crate::probe::Health;
 use crate::runtime::{Container, State, User, labels};
-use crate::time::later;
 
 pub use disruption::{Disruption, EVICTED, PREEMPTED, TERMINATED};
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{is_sidecar, spec};
+use skiff_clock::{later, left, signed};
 
 use super::super::model::{Disruption, Observed, Work};
 use super::{Action, Outcome, Plan};
 use crate::config::thresholds::EVICTION_GRACE;
-use crate::time::{later, left, signed};
 
 /// Grace period of a pod whose object disappeared without one.
 const GONE_GRACE: Duration = Duration::from_secs(1);

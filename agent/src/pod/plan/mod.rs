@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 pub use end::{SETTLE, spec_grace};
 use end::{plan_end, plan_finished, stop_all};
 use skiff_api::pod::{ephemeral_as_container, is_sidecar, spec};
+use skiff_clock::later;
 
 use super::model::{
     Attempt, DEADLINE_EXCEEDED, Disruption, EVICTED, Failure, Observed, PREEMPTED,
@@ -23,7 +24,6 @@ use super::model::{
 use super::resize::other_limits;
 use super::restart::{ended_for_good, is_once, prepares_again, restarts};
 use crate::runtime::{Limits, State, labels};
-use crate::time::later;
 
 /// Steps for now, and the time of the next plan.
 #[derive(Debug, Clone, PartialEq, Default)]

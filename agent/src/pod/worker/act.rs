@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use skiff_api::pod::{container_named, spec};
+use skiff_clock::{elapsed, later, signed};
 use tracing::{debug, warn};
 
 use super::super::api;
@@ -18,7 +19,6 @@ use super::{JobResult, Worker};
 use crate::events::{About, Severity};
 use crate::probe::{Target, initial_health};
 use crate::runtime::{Limits, labels};
-use crate::time::{elapsed, later, signed};
 
 /// Key for a refresh of volumes in `busy`. A slash cannot occur in a name.
 pub(super) const VOLUMES: &str = "/volumes";

@@ -34,12 +34,12 @@ use super::status::{disruption_of, user_in};
 use crate::events::Severity;
 use crate::probe::Health;
 use crate::runtime::{Container, RuntimeError, State, labels};
-use crate::time::left;
 use crate::volume::Volumes;
 
 use mirror::Mirror;
 pub(super) use results::JobResult;
 use skiff_api::pod::{spec, uid};
+use skiff_clock::left;
 
 /// Back-off after a failed step.
 #[derive(Default)]

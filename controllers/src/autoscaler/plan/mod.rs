@@ -236,7 +236,7 @@ impl Plan {
 
 fn is_young(object: &ObjectMeta, now: Timestamp) -> bool {
     let created = object.creation_timestamp.as_ref();
-    created.is_some_and(|time| meta::later(time.0, STARTING) > now)
+    created.is_some_and(|time| skiff_clock::later(time.0, STARTING) > now)
 }
 
 /// `spec.replicas` of a scale.

@@ -150,7 +150,7 @@ impl Plan {
             let message = format!("invalid schedule: {text} : it has no time in the next years");
             Notice::new(Warning, "InvalidSchedule", message)
         })?;
-        self.next = Some(meta::elapsed(now, next));
+        self.next = Some(skiff_clock::elapsed(now, next));
 
         let Some(due) = times.last(now) else { return Ok(()) };
         let name = job_name(meta::name(&cron.metadata), due);

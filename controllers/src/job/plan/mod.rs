@@ -52,7 +52,7 @@ pub(crate) struct NewPod {
 pub(crate) fn expires_in(job: &Job, now: Timestamp) -> Option<Duration> {
     let ttl = job.spec.as_ref()?.ttl_seconds_after_finished?;
     let ended = conditions::end(job.status.as_ref()?)?.last_transition_time.as_ref()?;
-    Some(meta::elapsed(now, meta::later(ended.0, meta::seconds(ttl))))
+    Some(skiff_clock::elapsed(now, skiff_clock::later(ended.0, meta::seconds(ttl))))
 }
 
 /// Compares the job with the pods it owns.
@@ -78,7 +78,7 @@ pub(crate) fn plan(job: &Job, observed: &[Arc<Pod>], now: Timestamp) -> Plan {
     let started = plan.status.start_time.as_ref().filter(|_| !suspended).map(|time| time.0);
     let deadline = started.zip(spec.active_deadline_seconds).map(|(start, limit)| {
         // The next pass sees a deadline that has just passed.
-        meta::elapsed(now, meta::later(start, meta::seconds(limit)))
+        skiff_clock::elapsed(now, skiff_clock::later(start, meta::seconds(limit)))
     });
     let ending = Ending::reported(&plan.status)
         .or_else(|| failure(spec, observed, &tally, deadline))
@@ -299,7 +299,7 @@ impl Pods<'_> {
 fn rest_after(pod: &Pod, before: i32, now: Timestamp) -> Option<Duration> {
     let doublings = u32::try_from(before).unwrap_or(0).min(16);
     let delay = RETRY_START.saturating_mul(1 << doublings).min(RETRY_LIMIT);
-    let rest = meta::elapsed(now, meta::later(accounting::ended_at(pod)?, delay));
+    let rest = skiff_clock::elapsed(now, skiff_clock::later(accounting::ended_at(pod)?, delay));
     (!rest.is_zero()).then_some(rest)
 }
 

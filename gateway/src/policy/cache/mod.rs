@@ -195,8 +195,8 @@ fn variant(scope: &str, request: &HeaderMap, response: &HeaderMap) -> u128 {
 
 impl Entry {
     fn age(&self) -> Duration {
-        self.stored.elapsed()
-            + message::text(&self.headers, AGE).map(rules::seconds).unwrap_or_default()
+        let received = message::text(&self.headers, AGE).map(rules::seconds).unwrap_or_default();
+        self.stored.elapsed().saturating_add(received)
     }
 
     fn response(&self, request: &HeaderMap, cache_status: &'static str) -> Response<Body> {

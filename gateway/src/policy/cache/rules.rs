@@ -40,7 +40,7 @@ pub(super) fn is_fresh(request: &HeaderMap, age: Duration, lifetime: Duration) -
     directive(request, "no-cache").is_none()
         && !message::items(request, PRAGMA).any(|item| item == "no-cache")
         && directive(request, "max-age").is_none_or(|limit| age < limit)
-        && age + directive(request, "min-fresh").unwrap_or_default() < lifetime
+        && age.saturating_add(directive(request, "min-fresh").unwrap_or_default()) < lifetime
 }
 
 /// Tests whether the client already has the stored response.

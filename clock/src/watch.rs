@@ -1,0 +1,62 @@
+//! Kernel notification when the machine's clock is set: by a user, by the first
+//! synchronization after a start, or on waking from sleep.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use rustix::io::Errno;
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
+use tokio::io::unix::AsyncFd;
+
+/// A kernel timer that never expires, and that the kernel cancels when the clock is set
+/// (`TFD_TIMER_CANCEL_ON_SET`, timerfd_create(2)).
+#[derive(Debug)]
+pub struct ClockWatch(AsyncFd<OwnedFd>);
+
+impl ClockWatch {
+    /// Starts watching the clock.
+    pub fn new() -> io::Result<Self> {
+        let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
+        let timer = timerfd_create(TimerfdClockId::Realtime, flags)?;
+        let never = Timespec { tv_sec: i64::MAX, tv_nsec: 0 };
+        let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: never };
+        let flags = TimerfdTimerFlags::ABSTIME | TimerfdTimerFlags::CANCEL_ON_SET;
+        timerfd_settime(&timer, flags, &once)?;
+        // SAFETY: the descriptor is open, and its owner moves into the `AsyncFd`, which only
+        // lends it. So it stays the same until it is dropped.
+        let timer = unsafe { AsyncFd::register(timer) };
+        Ok(Self(timer?))
+    }
+
+    /// Waits until the clock is set.
+    pub async fn was_set(&self) -> io::Result<()> {
+        loop {
+            let mut ready = self.0.readable().await?;
+            match rustix::io::read(self.0.get_ref(), &mut [0_u8; 8]) {
+                Err(Errno::CANCELED) => return Ok(()),
+                Err(Errno::WOULDBLOCK) => ready.clear_ready(),
+                Err(Errno::INTR) | Ok(_) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Poll;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_unchanged_clock_does_not_wake() {
+        let watch = ClockWatch::new().unwrap();
+        let mut was_set = std::pin::pin!(watch.was_set());
+        assert!(matches!(futures::poll!(was_set.as_mut()), Poll::Pending));
+        tokio::task::yield_now().await;
+        assert!(matches!(futures::poll!(was_set.as_mut()), Poll::Pending));
+    }
+}
