@@ -241,7 +241,7 @@ impl<'s> Translator<'s> {
             let was_dash = std::mem::replace(&mut after_dash, next == '-');
             match next {
                 ']' if !is_first => break,
-                '[' if self.rest.starts_with(':') && self.rest.contains(":]") => {
+                '[' if self.rest.starts_with(':') && ahead(self.rest).contains(":]") => {
                     let end = self.rest.find(":]").map_or(0, |end| end + 2);
                     self.out.push('[');
                     self.out.push_str(&self.rest[..end]);
@@ -260,9 +260,15 @@ impl<'s> Translator<'s> {
     }
 }
 
+/// The text in which the name of a class or a repetition has to end. A search of all the
+/// rest at each bracket would take quadratic time.
+fn ahead(text: &str) -> &str {
+    &text[..text.floor_char_boundary(64)]
+}
+
 /// The highest count and the length of `n}`, `n,}` or `n,m}`.
 fn repetition(text: &str) -> Option<(usize, usize)> {
-    let end = text.find('}')?;
+    let end = ahead(text).find('}')?;
     let (least, most) = text[..end].split_once(',').unwrap_or((&text[..end], &text[..end]));
     let number = |digits: &str| {
         let valid = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());

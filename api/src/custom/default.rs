@@ -1,52 +1,91 @@
 //! Defaulting by a schema.
+//!
+//! Defaults multiply: each item of a list gets them, also an item of a list that is itself
+//! a default. So defaulting stops when it has added more than can be stored, and the write
+//! is refused for its size.
 
 use serde_json::{Map, Value};
 
 use super::schema::Schema;
 
+/// Greatest size of a stored object, in bytes of JSON.
+pub const MAX_OBJECT_BYTES: usize = 4 << 20;
+
 /// Sets the defaults of missing fields, also inside of defaults. A `null` where the
 /// schema allows none counts as a missing field.
 pub fn default(value: &mut Value, schema: &Schema) {
-    match value {
-        Value::Object(map) => object(map, schema),
-        Value::Array(items) => {
-            let Some(item) = schema.items.as_deref() else { return };
-            for value in items {
-                fill_null(value, item);
-                default(value, item);
+    Defaulter::default().value(value, schema);
+}
+
+/// Sets defaults, and counts their size.
+#[derive(Default)]
+pub(super) struct Defaulter {
+    added_bytes: usize,
+}
+
+impl Defaulter {
+    /// Whether it has stopped.
+    pub(super) fn is_full(&self) -> bool {
+        self.added_bytes > MAX_OBJECT_BYTES
+    }
+
+    pub(super) fn value(&mut self, value: &mut Value, schema: &Schema) {
+        match value {
+            _ if self.is_full() => {}
+            Value::Object(map) => self.object(map, schema),
+            Value::Array(items) => {
+                let Some(item) = schema.items.as_deref() else { return };
+                items.iter_mut().for_each(|value| self.field(value, item));
+            }
+            _ => {}
+        }
+    }
+
+    fn object(&mut self, map: &mut Map<String, Value>, schema: &Schema) {
+        map.retain(|name, value| {
+            !value.is_null()
+                || schema.field(name).is_none_or(|field| field.nullable || field.default.is_some())
+        });
+        for (name, field) in &schema.properties {
+            if let Some(default) = field.default.as_ref().filter(|_| !map.contains_key(&**name)) {
+                self.added_bytes += name.len() + KEY_BYTES + least_bytes(default);
+                map.insert(name.to_string(), (**default).clone());
             }
         }
-        _ => {}
+        for (name, value) in map {
+            if let Some(field) = schema.field(name) {
+                self.field(value, field);
+            }
+        }
+    }
+
+    /// Replaces a `null` that the schema does not allow by its default, and goes on inside.
+    fn field(&mut self, value: &mut Value, schema: &Schema) {
+        if value.is_null()
+            && !schema.nullable
+            && !self.is_full()
+            && let Some(default) = &schema.default
+        {
+            self.added_bytes += least_bytes(default);
+            *value = (**default).clone();
+        }
+        self.value(value, schema);
     }
 }
 
-fn object(map: &mut Map<String, Value>, schema: &Schema) {
-    map.retain(|name, value| {
-        !value.is_null()
-            || schema.field(name).is_none_or(|field| field.nullable || field.default.is_some())
-    });
-    for (name, field) in &schema.properties {
-        let Some(default) = &field.default else { continue };
-        match map.get_mut(&**name) {
-            Some(value) => fill_null(value, field),
-            None => _ = map.insert(name.to_string(), (**default).clone()),
-        }
-    }
-    for (name, value) in map {
-        if let Some(field) = schema.field(name) {
-            fill_null(value, field);
-            default(value, field);
-        }
-    }
-}
+/// The quotes and the colon of a key.
+const KEY_BYTES: usize = 3;
 
-/// Replaces a `null` that the schema does not allow by its default.
-fn fill_null(value: &mut Value, schema: &Schema) {
-    if value.is_null()
-        && !schema.nullable
-        && let Some(default) = &schema.default
-    {
-        *value = (**default).clone();
+/// A lower bound of a value's length as JSON.
+pub(super) fn least_bytes(value: &Value) -> usize {
+    match value {
+        Value::String(text) => text.len() + 2,
+        Value::Array(items) => 1 + items.iter().map(|item| least_bytes(item) + 1).sum::<usize>(),
+        Value::Object(map) => {
+            let field = |(name, value): (&String, _)| name.len() + KEY_BYTES + least_bytes(value);
+            2 + map.iter().map(field).sum::<usize>()
+        }
+        _ => 1,
     }
 }
 
@@ -90,5 +129,16 @@ mod tests {
             default(&mut object, &schema);
             assert_eq!(object, expected, "defaulting is idempotent");
         }
+    }
+
+    #[test]
+    fn defaulting_stops_at_a_size_that_cannot_be_stored() {
+        let text = json!({"type": "string", "default": "x".repeat(100_000)});
+        let item = json!({"type": "object", "properties": {"text": text}});
+        let schema = Schema::read(&json!({"type": "array", "items": item}));
+        let mut list = json!(vec![json!({}); 100_000]);
+        default(&mut list, &schema);
+        let bytes = list.to_string().len();
+        assert!((MAX_OBJECT_BYTES..2 * MAX_OBJECT_BYTES).contains(&bytes), "{bytes}");
     }
 }

@@ -13,7 +13,7 @@ use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 
 use super::definition::{Definition, Names, PrinterColumn, Scale, Version};
-use super::prune::prune;
+use super::prune::{MAX_REPORTED, prune};
 use super::schema::Schema;
 use super::{default, validate};
 use crate::catalogue::prepare::{self, InitialStatus, Rules};
@@ -156,7 +156,9 @@ impl Behaviour for Custom {
         let mut unknown = metadata(map, "")?;
         if !kind.definition.preserves_unknown {
             unknown.extend(prune(object, kind.schema()));
-            embedded(object, kind.schema(), "", &mut unknown)?;
+            if kind.schema().any(&|schema| schema.embedded) {
+                embedded(object, kind.schema(), &mut String::new(), &mut unknown)?;
+            }
         }
         Ok(unknown)
     }
@@ -315,38 +317,50 @@ fn metadata(object: &mut Map<String, Value>, path: &str) -> Result<Vec<String>, 
     let mut metadata = serde_json::to_value(typed).map_err(|error| error.to_string())?;
     shape::canonicalize(&mut metadata, shape)?;
     object.insert("metadata".to_owned(), metadata);
-    Ok(unknown.into_iter().map(|field| format!("{path}metadata.{field}")).collect())
+    Ok(unknown
+        .into_iter()
+        .take(MAX_REPORTED)
+        .map(|field| format!("{path}metadata.{field}"))
+        .collect())
 }
 
 /// Reads the metadata of embedded objects as its type.
 fn embedded(
     value: &mut Value,
     schema: &Schema,
-    path: &str,
+    path: &mut String,
     unknown: &mut Vec<String>,
 ) -> Result<(), String> {
-    if !schema.any(&|schema| schema.embedded) {
-        return Ok(());
-    }
+    let length = path.len();
     match value {
         Value::Object(map) => {
-            if schema.embedded && map.contains_key("metadata") {
-                unknown.extend(metadata(map, path)?);
+            if length > 0 {
+                path.push('.');
             }
+            if schema.embedded && map.contains_key("metadata") {
+                let named = if unknown.len() < MAX_REPORTED { &**path } else { "" };
+                unknown.extend(metadata(map, named)?);
+                unknown.truncate(MAX_REPORTED);
+            }
+            let inside = path.len();
             for (name, value) in map {
                 let Some(field) = schema.field(name) else { continue };
-                embedded(value, field, &format!("{path}{name}."), unknown)?;
+                path.push_str(name);
+                embedded(value, field, path, unknown)?;
+                path.truncate(inside);
             }
         }
         Value::Array(items) => {
             let Some(item) = schema.items.as_deref() else { return Ok(()) };
-            let path = path.trim_end_matches('.');
             for (at, value) in items.iter_mut().enumerate() {
-                embedded(value, item, &format!("{path}[{at}]."), unknown)?;
+                path.push_str(&format!("[{at}]"));
+                embedded(value, item, path, unknown)?;
+                path.truncate(length);
             }
         }
         _ => {}
     }
+    path.truncate(length);
     Ok(())
 }
 
@@ -377,7 +391,8 @@ fn check_embedded(
                 }
             }
             for (name, value) in map {
-                let Some(field) = schema.field(name) else { continue };
+                let field = schema.field(name).filter(|_| errors.len() < MAX_REPORTED);
+                let Some(field) = field else { continue };
                 if length > 0 {
                     path.push('.');
                 }
@@ -392,6 +407,9 @@ fn check_embedded(
                 path.push_str(&format!("[{at}]"));
                 errors.extend(check_embedded(value, item, path, false));
                 path.truncate(length);
+                if errors.len() >= MAX_REPORTED {
+                    break;
+                }
             }
         }
         _ => {}

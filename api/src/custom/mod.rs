@@ -23,7 +23,7 @@ pub mod conditions;
 pub mod rules;
 pub(crate) mod structural;
 
-pub use default::default;
+pub use default::{MAX_OBJECT_BYTES, default};
 pub use definition::{Definition, Names, Source};
 pub use kind::{Entries, Kind};
 pub use prune::prune;

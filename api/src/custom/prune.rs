@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use super::schema::Schema;
 
 /// Greatest number of reported fields; a request body can have a million.
-const MAX_REPORTED: usize = 100;
+pub(super) const MAX_REPORTED: usize = 100;
 
 /// Fields of a whole object that belong to no schema.
 pub(super) const META: [&str; 3] = ["apiVersion", "kind", "metadata"];
@@ -14,14 +14,14 @@ pub(super) const META: [&str; 3] = ["apiVersion", "kind", "metadata"];
 /// hundred in the form `spec.list[0].name`.
 pub fn prune(object: &mut Value, schema: &Schema) -> Vec<String> {
     let mut pruner = Pruner { path: String::new(), unknown: Vec::new() };
-    pruner.value(object, Some(schema), true);
+    pruner.value(object, Some(schema), true, false);
     pruner.unknown
 }
 
 /// As [`prune`], for a value inside an object.
 pub(super) fn prune_part(value: &mut Value, schema: &Schema) -> Vec<String> {
     let mut pruner = Pruner { path: String::new(), unknown: Vec::new() };
-    pruner.value(value, Some(schema), schema.embedded);
+    pruner.value(value, Some(schema), schema.embedded, false);
     pruner.unknown
 }
 
@@ -31,20 +31,18 @@ struct Pruner {
 }
 
 impl Pruner {
-    /// Prunes a value. `whole` tells whether it is an object with metadata of its own.
-    fn value(&mut self, value: &mut Value, schema: Option<&Schema>, whole: bool) {
+    /// Prunes a value. `whole` tells whether it is an object with metadata of its own, and
+    /// `keeps` whether it is in a list that preserves unknown fields.
+    fn value(&mut self, value: &mut Value, schema: Option<&Schema>, whole: bool, keeps: bool) {
+        let keeps = keeps || schema.is_some_and(|schema| schema.preserves_unknown);
         match value {
-            Value::Object(map) => self.object(map, schema, whole),
+            Value::Object(map) => self.object(map, schema, whole, keeps),
             Value::Array(items) => {
-                // Items of a list without a schema are kept as a whole.
-                if schema.is_some_and(|schema| schema.preserves_unknown && schema.items.is_none()) {
-                    return;
-                }
                 let item = schema.and_then(|schema| schema.items.as_deref());
                 let length = self.path.len();
                 for (at, value) in items.iter_mut().enumerate() {
                     self.path.push_str(&format!("[{at}]"));
-                    self.value(value, item, item.is_some_and(|item| item.embedded));
+                    self.value(value, item, item.is_some_and(|item| item.embedded), keeps);
                     self.path.truncate(length);
                 }
             }
@@ -52,7 +50,13 @@ impl Pruner {
         }
     }
 
-    fn object(&mut self, map: &mut Map<String, Value>, schema: Option<&Schema>, whole: bool) {
+    fn object(
+        &mut self,
+        map: &mut Map<String, Value>,
+        schema: Option<&Schema>,
+        whole: bool,
+        keeps: bool,
+    ) {
         let length = self.path.len();
         map.retain(|name, value| {
             if whole && META.contains(&name.as_str()) {
@@ -65,10 +69,10 @@ impl Pruner {
             let known = schema.and_then(|schema| schema.field(name));
             let kept = match known {
                 Some(field) => {
-                    self.value(value, Some(field), field.embedded);
+                    self.value(value, Some(field), field.embedded, false);
                     true
                 }
-                None => schema.is_some_and(|schema| schema.preserves_unknown),
+                None => keeps,
             };
             if !kept && self.unknown.len() < MAX_REPORTED {
                 self.unknown.push(self.path.clone());
@@ -129,5 +133,16 @@ mod tests {
         assert_eq!(object, left);
         assert_eq!(prune(&mut object, &schema), Vec::<String>::new());
         assert_eq!(object, left, "pruning is idempotent");
+    }
+
+    #[test]
+    fn a_list_preserves_the_unknown_fields_of_its_items() {
+        let schema = Schema::read(&json!({"type": "object", "properties": {"list": {
+            "type": "array", "x-kubernetes-preserve-unknown-fields": true,
+            "items": {"type": "object", "properties": {"known": {"type": "object"}}},
+        }}}));
+        let mut object = json!({"list": [{"any": {"thing": 1}, "known": {"gone": 1}}]});
+        assert_eq!(prune(&mut object, &schema), ["list[0].known.gone"]);
+        assert_eq!(object, json!({"list": [{"any": {"thing": 1}, "known": {}}]}));
     }
 }

@@ -9,6 +9,7 @@ use std::collections::HashSet;
 use serde_json::{Map, Value, json};
 use skiff_cel::Pattern;
 
+use super::default::Defaulter;
 use super::prune::{META, prune_part};
 use super::rules::check_schema;
 use super::schema::Schema;
@@ -72,7 +73,7 @@ pub(crate) fn check(schema: &Value, path: &Path<'_>, has_status: bool) -> Vec<Fi
     let mut found = errors.into_vec();
     if is_structural && found.is_empty() {
         let compiled = Schema::read(schema);
-        defaults(&compiled, &mut path.to_string(), &mut found);
+        defaults(&compiled, &mut Defaulter::default(), &mut path.to_string(), &mut found);
     }
     if found.is_empty() {
         found = check_schema(schema, &path.to_string());
@@ -351,7 +352,7 @@ fn nested(schema: &Map<String, Value>, skip_any_of: bool, path: &Path<'_>, error
 }
 
 /// Checks that what branches describe is described outside of them too. `outer` is the
-/// schema of the same value outside.
+/// schema of the same value outside. As upstream, only the branches of the root count.
 fn complete(
     schema: &Map<String, Value>,
     outer: Option<&Map<String, Value>>,
@@ -371,6 +372,9 @@ fn complete(
     if let Some(not) = object(schema, "not") {
         complete(not, Some(outer), &path.child("not"), outer_path, errors);
     }
+    if std::ptr::eq(schema, outer) {
+        return;
+    }
     if let Some(items) = object(schema, "items") {
         let outer = object(outer, "items");
         complete(items, outer, &path.child("items"), &outer_path.child("items"), errors);
@@ -379,11 +383,6 @@ fn complete(
     for (name, schema) in properties(schema) {
         let outer = object(outer, "properties").and_then(|all| object(all, name));
         complete(schema, outer, &fields.key(name), &outer_fields.key(name), errors);
-    }
-    let is_outer = std::ptr::eq(schema, outer);
-    if is_outer && let Some(additional) = object(schema, "additionalProperties") {
-        let path = path.child("additionalProperties");
-        complete(additional, Some(additional), &path, &path, errors);
     }
 }
 
@@ -639,7 +638,15 @@ fn rules(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
 }
 
 /// Checks that the defaults are valid values without unknown fields.
-fn defaults(schema: &Schema, path: &mut String, found: &mut Vec<FieldError>) {
+fn defaults(
+    schema: &Schema,
+    defaulter: &mut Defaulter,
+    path: &mut String,
+    found: &mut Vec<FieldError>,
+) {
+    if defaulter.is_full() {
+        return;
+    }
     let length = path.len();
     if let Some(default) = &schema.default {
         path.push_str(".default");
@@ -652,18 +659,27 @@ fn defaults(schema: &Schema, path: &mut String, found: &mut Vec<FieldError>) {
                 detail: "must not have unknown fields".to_owned(),
             });
         }
-        super::default::default(&mut pruned, schema);
-        found.extend(validate::validate(&pruned, None, schema, path));
+        defaulter.value(&mut pruned, schema);
+        if defaulter.is_full() {
+            found.push(FieldError {
+                field: path.clone(),
+                reason: crate::field::FieldReason::Forbidden,
+                value: Value::Null,
+                detail: "the defaults together are larger than an object may be".to_owned(),
+            });
+        } else {
+            found.extend(validate::validate(&pruned, None, schema, path));
+        }
         path.truncate(length);
     }
     if let Some(items) = &schema.items {
         path.push_str(".items");
-        defaults(items, path, found);
+        defaults(items, defaulter, path, found);
         path.truncate(length);
     }
     for (name, schema) in &schema.properties {
         path.push_str(&format!(".properties[{name}]"));
-        defaults(schema, path, found);
+        defaults(schema, defaulter, path, found);
         path.truncate(length);
     }
 }
@@ -707,6 +723,8 @@ mod tests {
                 json!({"type": "object", "additionalProperties": {"type": "string", "anyOf": [{"minLength": 1}]}}),
             ),
             field(json!({"type": "object", "additionalProperties": true})),
+            field(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true,
+                "oneOf": [{"properties": {"a": {}}, "required": ["a"]}]})),
         ] {
             assert_eq!(found(schema.clone()), Vec::<String>::new(), "{schema}");
         }
@@ -723,7 +741,7 @@ mod tests {
             (field(json!({"type": "array", "items": {}})), "s.properties[f].items.type: must not be empty for specified array items"),
             (field(json!({"type": "text"})), r#"s.properties[f].type: supported values: "array", "boolean", "integer", "number", "object", "string""#),
             (field(json!({"type": "string", "pattern": "("})), "s.properties[f].pattern: must be a valid regular expression, but isn't: error parsing regexp: unclosed group: `(`"),
-            (field(json!({"type": "object", "anyOf": [{"properties": {"a": {"minLength": 1}}}]})), "s.properties[f].properties[a]: because it is defined in s.properties[f].anyOf[0].properties[a]"),
+            (json!({"type": "object", "anyOf": [{"properties": {"a": {"minLength": 1}}}]}), "s.properties[a]: because it is defined in s.anyOf[0].properties[a]"),
             (field(json!({"type": "string", "anyOf": [{"type": "string"}]})), "s.properties[f].anyOf[0].type: must be empty to be structural"),
             (field(json!({"type": "string", "$ref": "#/a"})), "s.properties[f].$ref: $ref is not supported"),
             (field(json!({"type": "array", "items": {"type": "string"}, "uniqueItems": true})), "s.properties[f].uniqueItems: uniqueItems cannot be set to true since the runtime complexity becomes quadratic"),
@@ -745,5 +763,16 @@ mod tests {
         let errors = check(&schema, &Path::root("s"), true);
         assert!(errors[0].detail.starts_with("only [Description Type "), "{errors:?}");
         assert_eq!(check(&schema, &Path::root("s"), false), []);
+    }
+
+    #[test]
+    fn defaults_that_multiply_are_refused() {
+        let mut schema = json!({"type": "string", "default": "x".repeat(1000)});
+        for _ in 0..10 {
+            let item = json!({"type": "object", "properties": {"a": schema}});
+            schema = json!({"type": "array", "default": vec![json!({}); 10], "items": item});
+        }
+        let why = "s.properties[f].default: the defaults together are larger than an object may be";
+        assert_eq!(found(field(schema)), [why]);
     }
 }

@@ -11,6 +11,7 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value, json};
 
+use super::default::least_bytes;
 use super::schema::{Bound, Limits, ListType, Schema, Type};
 use crate::field::{FieldError, FieldReason};
 
@@ -25,6 +26,9 @@ const WORK: usize = 32 << 20;
 
 /// Work for each value in addition to its bytes.
 const VISIT: usize = 16;
+
+/// Work for each error in addition to its bytes.
+const ERROR: usize = 64;
 
 /// Validates a value against its schema. `old` is the value before an update. `path`
 /// names the value in messages; it is empty for a whole object.
@@ -63,7 +67,8 @@ fn error(field: &str, reason: FieldReason, value: Value, detail: String) -> Fiel
 
 impl Visit {
     fn refuse(&mut self, reason: FieldReason, value: Value, rule: String) {
-        if self.errors.len() < MAX_REPORTED {
+        let copied = ERROR + self.path.len() + rule.len() + least_bytes(&value);
+        if self.work(copied) && self.errors.len() < MAX_REPORTED {
             let detail = match reason {
                 FieldReason::Invalid | FieldReason::TypeInvalid => {
                     format!("{} in body {rule}", self.path)
@@ -123,6 +128,7 @@ impl Visit {
     }
 
     fn below(&mut self, name: &str, visit: impl FnOnce(&mut Self)) {
+        self.work(name.len() / 8);
         let length = self.path.len();
         if length > 0 {
             self.path.push('.');
@@ -171,6 +177,8 @@ impl Visit {
     }
 
     fn text(&mut self, text: &str, limits: &Limits) {
+        // Counting characters is cheap beside matching them.
+        self.work(text.len() / 8);
         let length = text.chars().count() as u64;
         if let Some(most) = limits.max_length.filter(|most| length > *most) {
             let detail = format!("may not be more than {most} bytes");
@@ -188,6 +196,7 @@ impl Visit {
             self.refuse(FieldReason::Invalid, json!(text), rule);
         }
         if let Some(format) = limits.format
+            && self.work(text.len())
             && !format.accepts(text)
         {
             let rule = format!("must be of type {}: {text:?}", format.name());
@@ -227,7 +236,7 @@ impl Visit {
             self.refuse(FieldReason::Invalid, json!(least), rule);
         }
         for name in &limits.required {
-            if !map.contains_key(&**name) {
+            if self.work(1) && !map.contains_key(&**name) {
                 self.below(name, |visit| {
                     visit.refuse(FieldReason::Required, Value::Null, String::new());
                 });
@@ -237,10 +246,9 @@ impl Visit {
 
     /// Checks `allOf`, `anyOf`, `oneOf` and `not`.
     fn branches(&mut self, value: &Value, limits: &Limits) {
-        let path = self.path.clone();
         let fail = |visit: &mut Self, rule: String| {
-            if visit.errors.len() < MAX_REPORTED {
-                let detail = format!("{path:?} {rule}");
+            if visit.work(ERROR + visit.path.len()) && visit.errors.len() < MAX_REPORTED {
+                let detail = format!("{:?} {rule}", visit.path);
                 visit.errors.push(error("<nil>", FieldReason::Invalid, json!(""), detail));
             }
         };
@@ -587,5 +595,13 @@ mod tests {
         assert_eq!(validate(&json!(999_999), None, &schema, "f"), []);
         let found = validate(&json!(-1), None, &schema, "f");
         assert!(found[0].detail.ends_with("and 999900 more"));
+    }
+
+    #[test]
+    fn copies_for_errors_count_as_work() {
+        let branches = vec![json!({"minLength": 2_000_000}); 20_000];
+        let schema = Schema::read(&json!({"type": "string", "anyOf": branches}));
+        let errors = validate(&json!("x".repeat(1 << 20)), None, &schema, "text");
+        assert!(errors.last().unwrap().detail.starts_with("takes too long to validate"));
     }
 }

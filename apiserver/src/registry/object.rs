@@ -36,6 +36,9 @@ pub(crate) fn draft_in(
     object: &Value,
 ) -> Result<Draft, ApiError> {
     let (bytes, hole) = encode_in(resource, api_version, object, "")?;
+    if bytes.len() > skiff_api::custom::MAX_OBJECT_BYTES {
+        return Err(ApiError::too_large(skiff_api::custom::MAX_OBJECT_BYTES));
+    }
     Ok(Draft { bytes, revision_at: Some(hole), encrypted: resource.encrypted })
 }
 

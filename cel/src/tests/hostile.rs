@@ -14,30 +14,7 @@ fn limits_hold_before_anything_is_spent() {
         "text": long, "twin": long, "few": numbers[..1_000], "numbers": numbers, "again": numbers,
         "pattern": "(a{0,900}b?){20}",
     });
-    let expressions = [
-        // Nested loops.
-        "object.numbers.all(a, object.numbers.all(b, object.numbers.all(c, a + b + c >= 0)))",
-        // Texts that double.
-        "object.few.map(x, object.text + object.text).size() > 0",
-        "'x'.replace('x', object.text).replace('a', object.text) == ''",
-        "object.text.split('').size() > 0",
-        "object.few.map(a, object.few.map(b, object.few)).size() > 0",
-        "object.few.map(a, object.numbers + object.numbers).size() > 0",
-        "lists.range(2000000000).size() > 0",
-        "lists.range(900000).size() > 0",
-        "object.numbers.distinct().size() > 0",
-        // Cheap by upstream's figures, but slow.
-        "object.few.all(a, object.numbers == object.again)",
-        "object.numbers.all(a, object.numbers.reverse() != object.again)",
-        "object.numbers.all(a, object.text.charAt(1000000) == 'a')",
-        "object.numbers.all(a, size(object.text) > 0)",
-        "object.numbers.all(a, !object.text.matches('(a|b|ab)*c'))",
-        "object.text.matches(object.pattern)",
-        "object.numbers.all(a, !'x'.matches('\\\\pL{1,90}' + string(a)))",
-        "'%s'.format([object.few.map(a, object.text)]) == ''",
-        "object.few.map(a, object.text).join(object.text) == ''",
-        "object.numbers.sort() == [] || object.numbers.sortBy(x, -x) == []",
-    ];
+    let expressions = include_str!("hostile.cel").lines().filter(|line| !line.starts_with("//"));
     // Optimized code takes less than 100 ms. Tests run without, on busy machines.
     let limit = Duration::from_secs(10);
     for expression in expressions {
@@ -47,6 +24,15 @@ fn limits_hold_before_anything_is_spent() {
         assert!(result.is_err_and(|err| err.contains("cost limit exceeded")), "{expression}");
         assert!(took < limit, "{expression} took {took:?}");
     }
+}
+
+#[test]
+fn patterns_are_read_in_linear_time() {
+    for unclosed in ["[:", "{"] {
+        let source = format!("[{}", unclosed.repeat(1 << 20));
+        assert!(crate::Pattern::sized(&source).is_err());
+    }
+    assert!(crate::Pattern::sized(&"{".repeat(1 << 20)).is_err());
 }
 
 #[test]

@@ -88,7 +88,7 @@ impl Check {
         let parent = Parent { new, place };
         match new {
             Value::Object(map) => {
-                let before = place.old.and_then(Value::as_object).filter(|_| !rules.atomic);
+                let before = place.old.and_then(Value::as_object);
                 for (name, value) in map {
                     let known = rules.properties.iter().find(|(known, _)| **known == **name);
                     let (rules, field) = match (known, &rules.additional) {

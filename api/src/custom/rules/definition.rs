@@ -116,13 +116,13 @@ impl Check {
             let (Some(schema), Some(node)) = (schema.property(name), node.property(name)) else {
                 continue;
             };
-            let place = inside(!rules.atomic, Some(1), &self.path);
+            let place = inside(true, Some(1), &self.path);
             self.below(&format!(".properties[{name}]"), |check| {
                 check.node(schema, node, inner_rules, &place);
             });
         }
         for (inner_rules, name, limit, is_correlated) in [
-            (&rules.additional, "additionalProperties", "maxProperties", !rules.atomic),
+            (&rules.additional, "additionalProperties", "maxProperties", true),
             (&rules.items, "items", "maxItems", !rules.keys.is_empty()),
         ] {
             if let (Some(rules), Some(schema), Some(inner)) =

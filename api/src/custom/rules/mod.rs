@@ -39,8 +39,6 @@ pub struct Rules {
     all_of: Vec<(usize, Rules)>,
     /// Fields by which items are found in the old list; without any they are not.
     keys: Vec<String>,
-    /// Whether an object is one value, whose fields have no old value of their own.
-    atomic: bool,
 }
 
 /// A rule with its programs.
@@ -124,7 +122,6 @@ impl Rules {
             items,
             all_of,
             keys: decl::list_keys(node),
-            atomic: node.text("x-kubernetes-map-type") == "atomic",
         })
     }
 }

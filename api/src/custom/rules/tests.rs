@@ -80,6 +80,17 @@ fn old_values_are_found_by_place_and_key() {
 }
 
 #[test]
+fn fields_of_an_atomic_map_have_old_values() {
+    let name = json!({"type": "string", "x-kubernetes-validations": [{"rule": "self == oldSelf", "message": "immutable"}]});
+    let schema = json!({"type": "object", "properties": {"ref": {
+        "type": "object", "x-kubernetes-map-type": "atomic", "properties": {"name": name},
+    }}});
+    assert!(check_schema(&schema, "s").is_empty());
+    let object = |name: &str| json!({"ref": {"name": name}});
+    assert_eq!(errors(&schema, object("b"), Some(object("a"))), ["ref.name: Invalid: immutable"]);
+}
+
+#[test]
 fn unchanged_values_may_break_new_rules() {
     let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": {
         "size": {"type": "integer", "x-kubernetes-validations": [{"rule": "self < 10", "message": "large"}]},
