@@ -332,7 +332,7 @@ impl State {
             options,
             output,
             headers,
-            reviewed: false,
+            reviewed: parts.extensions.get::<registry::Reviewed>().is_some(),
             recorder: recorder_of_call,
         };
         let served = self.registry.serve(call, parts, body).await;

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/a.example/v1/namespaces/default/widgets";
+const ADMISSION: &str = "/apis/admissionregistration.k8s.io";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
 fn version(name: &str, storage: bool, spec: Value) -> Value {
@@ -306,9 +307,114 @@ async fn a_webhook_converts_between_versions() {
     server.delete(&format!("{hooks}/guard"), Value::Null).await.expect(200);
     let seen = server.get(&format!("{WIDGETS}/a")).await.expect(200);
     assert_eq!(seen["spec"], json!({"old": "c"}));
+    // So do policies, and their parameters.
+    let rules = json!({"resourceRules": [{"operations": ["UPDATE"], "apiGroups": ["a.example"],
+        "apiVersions": ["v1"], "resources": ["widgets"]}]});
+    let patch = "[JSONPatch{op: 'replace', path: '/spec/old', value: object.spec.old + oldObject.spec.old}]";
+    let mutating = json!({"matchConstraints": rules, "reinvocationPolicy": "Never",
+        "mutations": [{"patchType": "JSONPatch", "jsonPatch": {"expression": patch}}]});
+    let validating = json!({"matchConstraints": rules,
+        "paramKind": {"apiVersion": "a.example/v2", "kind": "Widget"},
+        "validations": [{"expression": "object.spec.old.startsWith(params.spec.new)"}]});
+    let bound = json!({"policyName": "p", "validationActions": ["Deny"],
+        "paramRef": {"name": "b", "parameterNotFoundAction": "Deny"}});
+    for (path, spec) in [
+        ("v1beta1/mutatingadmissionpolicies", mutating),
+        ("v1beta1/mutatingadmissionpolicybindings", json!({"policyName": "p"})),
+        ("v1/validatingadmissionpolicies", validating),
+        ("v1/validatingadmissionpolicybindings", bound),
+    ] {
+        let object = json!({"metadata": {"name": "p"}, "spec": spec});
+        server.post(&format!("{ADMISSION}/{path}"), object).await.expect(201);
+    }
+    let (one, to) = (format!("{newer}/a"), |new: &str| json!({"spec": {"new": new}}));
+    server.patch(&one, "merge-patch", to("x")).await.expect(422);
+    assert_eq!(server.patch(&one, "merge-patch", to("b")).await.expect(200)["spec"]["new"], "bc");
     drop(hook);
     let failed = server.get(&format!("{newer}/a")).await.expect(500);
     assert!(failed["message"].as_str().unwrap().contains("conversion webhook for a.example/v1"));
+}
+
+/// A kind that is stored in `v2`, which `hook` converts to `v1`.
+fn converted_by(hook: &https::Https) -> Value {
+    let spec = json!({"size": {"type": "integer"}, "color": {"type": "string"}});
+    let versions = json!([version("v1", false, spec.clone()), version("v2", true, spec)]);
+    let mut kind = definition("widgets", "Widget", versions);
+    kind["spec"]["conversion"] = json!({"strategy": "Webhook", "webhook": {
+        "conversionReviewVersions": ["v1"], "clientConfig": hook.by_url("/convert")}});
+    kind
+}
+
+async fn create_stored(server: &Server, name: &str) {
+    let mut stored = widget(name, json!({}));
+    stored["apiVersion"] = json!("a.example/v2");
+    server.post(&WIDGETS.replace("v1", "v2"), stored).await.expect(201);
+}
+
+#[tokio::test]
+async fn bad_answers_of_a_conversion_webhook_are_named() {
+    let server = start().await;
+    let hook = serve(|_, review| {
+        let mut object = review["request"]["objects"][0].clone();
+        object["apiVersion"] = review["request"]["desiredAPIVersion"].clone();
+        let converted = |objects: Value| {
+            reviewed(&review, json!({"result": {"status": "Success"}, "convertedObjects": objects}))
+        };
+        let answer = match object["metadata"]["name"].take().as_str().unwrap() {
+            "garbage" => http::Response::new(Body::from("<html>")),
+            "silence" => http::Response::new(Body::empty()),
+            "nothing" => converted(json!([])),
+            _ => {
+                object["metadata"]["name"] = json!("stranger");
+                converted(json!([object]))
+            }
+        };
+        Box::pin(async { answer })
+    })
+    .await;
+    server.post(DEFINITIONS, converted_by(&hook)).await.expect(201);
+    for (name, cause) in [
+        ("garbage", "Post "),
+        ("silence", "Post "),
+        ("nothing", "0 objects"),
+        ("another", "stranger"),
+    ] {
+        create_stored(&server, name).await;
+        let failed = server.get(&format!("{WIDGETS}/{name}")).await.expect(500);
+        let message = failed["message"].as_str().unwrap();
+        assert!(message.contains("conversion webhook") && message.contains(cause), "{message}");
+    }
+}
+
+#[tokio::test]
+async fn a_definition_is_deleted_after_its_webhooks_are_gone() {
+    let server = start().await;
+    let hook = serve(|_, _| Box::pin(async { http::Response::new(Body::empty()) })).await;
+    server.post(DEFINITIONS, converted_by(&hook)).await.expect(201);
+    create_stored(&server, "a").await;
+    let configuration = json!({"metadata": {"name": "guard"}, "webhooks": [{
+        "name": "guard.a.example", "sideEffects": "None", "admissionReviewVersions": ["v1"],
+        "clientConfig": hook.by_url("/"),
+        "rules": [{"operations": ["DELETE"], "apiGroups": ["a.example"], "apiVersions": ["*"],
+                   "resources": ["widgets"]}],
+    }]});
+    let hooks = format!("{ADMISSION}/v1/validatingwebhookconfigurations");
+    server.post(&hooks, configuration).await.expect(201);
+    drop(hook);
+    server.delete(&format!("{}/a", WIDGETS.replace("v1", "v2")), Value::Null).await.expect(500);
+    let one = format!("{DEFINITIONS}/widgets.a.example");
+    server.delete(&one, Value::Null).await.expect(200);
+    gone(&server, &one).await;
+}
+
+#[tokio::test]
+async fn an_object_that_defaults_make_too_large_is_refused() {
+    let server = start().await;
+    let item = json!({"type": "object", "properties": {"a": {"type": "string", "default": "x".repeat(100_000)}}});
+    let spec = json!({"size": {"type": "integer"}, "color": {"type": "string"}, "list": {"type": "array", "items": item}});
+    let kind = definition("widgets", "Widget", json!([version("v1", true, spec)]));
+    server.post(DEFINITIONS, kind).await.expect(201);
+    server.post(WIDGETS, widget("a", json!({"list": vec![json!({}); 50_000]}))).await.expect(413);
 }
 
 #[tokio::test]
@@ -435,6 +541,9 @@ async fn bad_definitions_are_refused_quickly() {
         json!({"type": "object", "properties": {"a": {"type": "string", "pattern": "(((a{1,999}){1,999}){1,999})"}}}),
     );
     server.post(DEFINITIONS, slow).await.expect(422);
+
+    let values: Vec<u32> = (0..1_000_000).collect();
+    server.post(DEFINITIONS, with(json!({"type": "integer", "enum": values}))).await.expect(413);
 
     // As many as etcd takes in one request.
     let values: Vec<u32> = (0..200_000).collect();

@@ -21,6 +21,7 @@
 mod affinity_keys;
 mod certificates;
 pub(crate) mod conditions;
+mod conversion;
 mod expressions;
 mod external_ips;
 mod limit_ranger;
@@ -236,8 +237,8 @@ impl Chain {
         policy_cache: Arc<PolicyCache>,
         services: Arc<ServiceClient>,
     ) -> Self {
+        let policies = policy::Policies::new(conversion::Conversions(Arc::clone(&services)));
         let webhooks = webhook::Webhooks::new(services);
-        let policies = policy::Policies::new();
         Self {
             objects,
             policy_cache,
@@ -283,7 +284,7 @@ impl Chain {
         rounds: &mut Rounds,
     ) -> Result<(), ApiError> {
         PLUGINS.iter().try_for_each(|plugin| plugin.mutate(request, object))?;
-        self.policies.mutate(request, object, &mut rounds.policies)?;
+        self.policies.mutate(request, object, &mut rounds.policies).await?;
         self.webhooks.mutate(request, Some(object), &mut rounds.webhooks).await
     }
 
@@ -292,11 +293,11 @@ impl Chain {
     pub async fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
         self.check(request, object)?;
         if request.operation != Operation::Delete {
-            self.policies.validate(request, Some(object))?;
+            self.policies.validate(request, Some(object)).await?;
             return self.webhooks.validate(request, Some(object)).await;
         }
         self.webhooks.mutate(request, None, &mut Rounds::default().webhooks).await?;
-        self.policies.validate(request, None)?;
+        self.policies.validate(request, None).await?;
         self.webhooks.validate(request, None).await
     }
 
@@ -314,14 +315,14 @@ impl Chain {
     ) -> Result<Value, ApiError> {
         let mut rounds = Rounds::default();
         loop {
-            self.policies.mutate(request, &mut object, &mut rounds.policies)?;
+            self.policies.mutate(request, &mut object, &mut rounds.policies).await?;
             self.webhooks.mutate(request, Some(&mut object), &mut rounds.webhooks).await?;
             if !rounds.changed() || rounds.webhooks.again {
                 break;
             }
             rounds.again();
         }
-        self.policies.validate(request, Some(&object))?;
+        self.policies.validate(request, Some(&object)).await?;
         self.webhooks.validate(request, Some(&object)).await?;
         Ok(object)
     }
@@ -335,7 +336,7 @@ impl Chain {
         if exists() || self.objects.entry("", "namespaces", "", namespace).is_none() {
             return;
         }
-        let deadline = tokio::time::Instant::now() + ACCOUNT_WAIT;
+        let deadline = skiff_clock::after(tokio::time::Instant::now(), ACCOUNT_WAIT);
         while !exists() && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

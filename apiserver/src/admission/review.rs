@@ -145,7 +145,7 @@ pub(crate) fn shown(
         },
         Form::Stored if version.behaviour.custom().is_some() => {
             let mut shown = object.clone();
-            rename(request, version, &mut shown)?;
+            rename(version, &mut shown);
             Ok(shown)
         }
         Form::Stored => {
@@ -155,26 +155,10 @@ pub(crate) fn shown(
     }
 }
 
-/// Gives a custom object another version of its kind. Without a webhook for conversions
-/// only the name differs.
-fn rename(
-    request: &Attributes<'_>,
-    version: &'static Resource,
-    object: &mut Value,
-) -> Result<(), ApiError> {
-    let wanted = json!(version.api_version());
-    if object["apiVersion"] == wanted {
-        return Ok(());
-    }
-    let kind = request.resource.behaviour.custom();
-    if kind.is_some_and(|kind| kind.definition().converts_by_webhook) {
-        return Err(ApiError::internal(format!(
-            "the object cannot be converted to {wanted} for admission: name {} in the rules",
-            request.resource.api_version()
-        )));
-    }
-    object.put(&["apiVersion"], wanted);
-    Ok(())
+/// Gives a custom object another version of its kind. Only the name differs: where a
+/// webhook converts objects, `conversion` has called it.
+fn rename(version: &Resource, object: &mut Value) {
+    object.put(&["apiVersion"], json!(version.api_version()));
 }
 
 /// Writes a changed object back: the reverse of [`shown`].
@@ -193,7 +177,7 @@ pub(crate) fn read_back(
         Form::Stored => {
             let mut version = version;
             if version.behaviour.custom().is_some() {
-                rename(request, request.resource, &mut shown)?;
+                rename(request.resource, &mut shown);
                 version = request.resource;
             }
             version.decode(&mut shown).map_err(ApiError::internal)?;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use http::Method;
+use http::{Method, Request};
 use jiff::Timestamp;
 use kube::Client;
 use serde_json::{Value, json};
@@ -20,6 +20,7 @@ use super::{GROUP, Kinds, PLURAL};
 use crate::bootstrap::send;
 use crate::object_keys;
 use crate::objects::decode;
+use crate::registry::Reviewed;
 use crate::registry::object::timestamp;
 
 /// Pause after a failed write.
@@ -107,9 +108,23 @@ async fn clean_up(kinds: &Kinds, client: &Client, key: Key, definition: Arc<Defi
             Ok(()) => return,
             Err(error) => {
                 tracing::warn!(%error, definition = definition.name, "cannot delete all objects");
+                report(kinds, client, &key, &error).await;
             }
         }
         tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Shows a failure in the definition's condition, if that can be written.
+async fn report(kinds: &Kinds, client: &Client, key: &Key, error: &CleanUpError) {
+    let Some(stored) = kinds.store.snapshot().get(key).and_then(|entry| decode(&entry)) else {
+        return;
+    };
+    let (mut status, now) = (stored["status"].clone(), timestamp(Timestamp::now()));
+    let message = format!("could not issue all deletes: {error}");
+    conditions::set(&mut status, TERMINATING, "True", "InstanceDeletionFailed", &message, &now);
+    if status != stored["status"] {
+        let _ = write_status(client, &stored, status).await;
     }
 }
 
@@ -141,7 +156,11 @@ async fn try_clean_up(
     });
     // The main resource keeps the status, the subresource may remove finalizers.
     let path = format!("{}/status", path(&definition.name));
-    Ok(settled(send(client, Method::PATCH, &path, Some(&release)).await)?)
+    match send(client, Method::PATCH, &path, Some(&release)).await {
+        Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
+        // After a conflict nobody else would try again.
+        written => Ok(written.map(drop)?),
+    }
 }
 
 /// Deletes the objects of a kind in all namespaces, and waits until none is left.
@@ -152,7 +171,9 @@ async fn delete_objects(
 ) -> Result<(), CleanUpError> {
     let (group, plural) = (definition.group.as_str(), definition.names.plural.as_str());
     let range = object_keys::range(group, plural, "");
-    let served = definition.versions.iter().find(|version| version.served);
+    // The stored version needs no conversion webhook, which may be gone already.
+    let served = definition.versions.iter().filter(|version| version.served);
+    let served = served.max_by_key(|version| version.name == definition.storage().name);
     let mut asked = BTreeSet::new();
     loop {
         let snapshot = kinds.store.snapshot();
@@ -178,7 +199,9 @@ async fn delete_objects(
                 namespace => format!("/namespaces/{namespace}"),
             };
             let path = format!("/apis/{group}/{}{place}/{plural}", version.name);
-            send(client, Method::DELETE, &path, None).await?;
+            // As upstream, no webhook can hold up the deletion.
+            let request = Request::delete(path).extension(Reviewed).body(Vec::new());
+            client.request_text(request.map_err(kube::Error::HttpError)?).await?;
         }
         // Finalizers may hold objects for any time.
         let mut watch = kinds.store.watch(range.clone(), snapshot.revision())?;

@@ -108,6 +108,11 @@ pub(crate) struct Registry {
     pub(crate) closing: CancellationToken,
 }
 
+/// Extension of a request from inside the server, about which webhooks and admission
+/// policies are not asked.
+#[derive(Clone, Copy)]
+pub(crate) struct Reviewed;
+
 /// One request on one resource.
 pub(crate) struct Call {
     pub(crate) info: RequestInfo,

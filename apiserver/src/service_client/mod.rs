@@ -14,8 +14,8 @@ mod trust;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -78,7 +78,8 @@ impl Place {
 pub(crate) struct ServiceClient {
     hops: Arc<dial::Hops>,
     front_proxy: Arc<CurrentCertificate>,
-    clients: Mutex<HashMap<Server, Weak<Client>>>,
+    /// Each with the time when it was last asked for.
+    clients: Mutex<HashMap<Server, (Arc<Client>, Instant)>>,
 }
 
 /// A client of one server.
@@ -115,10 +116,12 @@ impl ServiceClient {
     /// The client of a server. Fails if the CA bundle has no certificate.
     pub(crate) fn client(&self, server: &Server) -> Result<Arc<Client>, String> {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(client) = clients.get(server).and_then(Weak::upgrade) {
-            return Ok(client);
+        if let Some((client, asked)) = clients.get_mut(server) {
+            *asked = Instant::now();
+            return Ok(Arc::clone(client));
         }
-        clients.retain(|_, client| client.strong_count() > 0);
+        clients
+            .retain(|_, (client, asked)| Arc::strong_count(client) > 1 || asked.elapsed() < IDLE);
         let identity = server.front_proxy.then(|| Arc::clone(&self.front_proxy));
         let tls = trust::client_config(&server.trust, identity)?;
         let hops = Arc::clone(&self.hops);
@@ -128,7 +131,7 @@ impl ServiceClient {
             .pool_timer(TokioTimer::new())
             .build(connector);
         let client = Arc::new(Client { authority: server.place.authority(), http });
-        clients.insert(server.clone(), Arc::downgrade(&client));
+        clients.insert(server.clone(), (Arc::clone(&client), Instant::now()));
         Ok(client)
     }
 }

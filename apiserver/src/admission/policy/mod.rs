@@ -21,6 +21,7 @@ pub(super) use self::param_access::ParamAccess;
 use self::source::Source;
 use self::validating::Validations;
 use super::Attributes;
+use super::conversion::Conversions;
 use super::reinvocation::Round;
 use crate::definitions::Kinds;
 use crate::error::ApiError;
@@ -45,11 +46,13 @@ pub(crate) fn check_types(kinds: &Kinds, resource: &Resource, policy: &mut Value
 pub(crate) struct Policies {
     mutating: Source<Mutations>,
     validating: Source<Validations>,
+    conversions: Conversions,
 }
 
 impl Policies {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(conversions: Conversions) -> Self {
         Self {
+            conversions,
             mutating: Source::new("mutatingadmissionpolicies", "mutatingadmissionpolicybindings"),
             validating: Source::new(
                 "validatingadmissionpolicies",
@@ -59,21 +62,23 @@ impl Policies {
     }
 
     /// Lets the policies change the object.
-    pub(super) fn mutate(
+    pub(super) async fn mutate(
         &self,
         request: &Attributes<'_>,
         object: &mut Value,
         round: &mut Round,
     ) -> Result<(), ApiError> {
-        mutating::run(&self.mutating, request, object, round)
+        let Some(current) = self.mutating.read(request) else { return Ok(()) };
+        mutating::run(&current, &self.conversions, request, object, round).await
     }
 
     /// Lets the policies refuse the object in its final form; for a deletion there is none.
-    pub(super) fn validate(
+    pub(super) async fn validate(
         &self,
         request: &Attributes<'_>,
         object: Option<&Value>,
     ) -> Result<(), ApiError> {
-        validating::run(&self.validating, request, object)
+        let Some(current) = self.validating.read(request) else { return Ok(()) };
+        validating::run(&current, &self.conversions, request, object).await
     }
 }

@@ -8,7 +8,8 @@ use skiff_api::patch::{PatchError, apply_json};
 use skiff_api::shape::Struct;
 use skiff_cel::OBJECT_LIMIT;
 
-use super::source::{Binding, Invocation, Policy, Rules, Source};
+use super::source::{Binding, Current, Invocation, Policy, Rules};
+use crate::admission::conversion::Conversions;
 use crate::admission::expressions::{Expression, Failure, Subject};
 use crate::admission::reinvocation::Round;
 use crate::admission::{Attributes, items, review};
@@ -76,13 +77,35 @@ fn patch(object: Value, patch: &Value) -> Result<Value, String> {
 
 impl Invocation<'_, Mutations> {
     /// Changes the object. Returns whether it is another one now.
-    fn mutate(&self, request: &Attributes<'_>, object: &mut Value) -> Result<bool, String> {
+    async fn mutate(
+        &self,
+        conversions: &Conversions,
+        request: &Attributes<'_>,
+        object: &mut Value,
+    ) -> Result<bool, String> {
+        let text = |error: ApiError| error.message;
+        let converted =
+            conversions.request(request, self.version, Some(object)).await.map_err(text)?;
+        let seen = converted.object.as_ref().unwrap_or(object);
+        let Some(shown) = self.evaluate(&converted.request(request), seen)? else {
+            return Ok(false);
+        };
+        let shown = conversions.back(request, shown).await.map_err(text)?;
+        let mut new = object.clone();
+        review::read_back_new(request, self.version, shown, &mut new).map_err(text)?;
+        let changed = new != *object;
+        *object = new;
+        Ok(changed)
+    }
+
+    /// The changed object in the policy's version; `None` if the conditions do not hold.
+    fn evaluate(&self, request: &Attributes<'_>, object: &Value) -> Result<Option<Value>, String> {
         let text = |error: ApiError| error.message;
         let shown = review::shown_new(request, self.version, object).map_err(text)?;
         let mut subject = Subject::new(request, self.version, Some(shown)).map_err(text)?;
         let conditions = Data { params: self.params.as_ref(), ..subject.data() };
         if !self.policy.conditions.hold(conditions)? {
-            return Ok(false);
+            return Ok(None);
         }
         let namespace = review::namespace(request).map_err(text)?;
         let types = types(self.version, &request.info.subresource);
@@ -96,12 +119,7 @@ impl Invocation<'_, Mutations> {
             let changed = mutation.apply(data, types.as_ref().map(FieldTypes::object))?;
             subject.object = Some(changed);
         }
-        let mut new = object.clone();
-        let shown = subject.object.take().unwrap_or_default();
-        review::read_back_new(request, self.version, shown, &mut new).map_err(text)?;
-        let changed = new != *object;
-        *object = new;
-        Ok(changed)
+        Ok(subject.object.take())
     }
 
     /// Unique among all evaluations of a request.
@@ -127,14 +145,14 @@ fn types(version: &'static Resource, subresource: &str) -> Option<FieldTypes> {
 }
 
 /// Lets the policies of a request change its object, one after the other.
-pub(super) fn run(
-    source: &Source<Mutations>,
+pub(super) async fn run(
+    current: &Current<Mutations>,
+    conversions: &Conversions,
     request: &Attributes<'_>,
     object: &mut Value,
     round: &mut Round,
 ) -> Result<(), ApiError> {
-    let Some(current) = source.read(request) else { return Ok(()) };
-    let selected = current.select(request, Some(object));
+    let selected = current.select(conversions, request, Some(object)).await;
     if selected.is_empty() {
         return Ok(());
     }
@@ -148,7 +166,7 @@ pub(super) fn run(
                 if round.skips(&id) {
                     continue;
                 }
-                let changed = invocation.mutate(request, object);
+                let changed = invocation.mutate(conversions, request, object).await;
                 let reinvoked = invocation.policy.rules.reinvoked;
                 round.called(&id, matches!(changed, Ok(true)), reinvoked);
                 match changed {

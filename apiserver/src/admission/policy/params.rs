@@ -5,6 +5,7 @@ use skiff_api::catalogue::Resource;
 use skiff_api::selector::LabelSelector;
 
 use crate::admission::Attributes;
+use crate::admission::conversion::Conversions;
 use crate::registry::object;
 
 /// The field `paramRef` of a binding.
@@ -33,7 +34,8 @@ impl ParamRef {
 }
 
 /// The objects of a kind to which a binding refers. The errors are upstream's.
-pub(super) fn find(
+pub(super) async fn find(
+    conversions: &Conversions,
     request: &Attributes<'_>,
     api_version: &str,
     kind: &str,
@@ -75,20 +77,26 @@ pub(super) fn find(
             "no params found for policy binding with `Deny` parameterNotFoundAction".to_owned()
         );
     }
-    found.into_iter().map(|found| shown(resource, found)).collect()
+    let mut params = Vec::with_capacity(found.len());
+    for stored in found {
+        params.push(shown(conversions, resource, stored).await?);
+    }
+    Ok(params)
 }
 
 /// A stored object in the version of `resource`.
-fn shown(resource: &'static Resource, mut stored: Value) -> Result<Value, String> {
+async fn shown(
+    conversions: &Conversions,
+    resource: &'static Resource,
+    mut stored: Value,
+) -> Result<Value, String> {
     let Some(kind) = resource.behaviour.custom() else {
         let full = object::full(resource.stored(), &stored).map_err(|error| error.message)?;
         return Ok(object::view(resource, full));
     };
-    let version = kind.api_version();
-    if kind.definition().converts_by_webhook && stored["apiVersion"] != version.as_str() {
-        return Err(format!("params are stored in another version than {version}"));
-    }
     kind.default_stored(&mut stored);
+    let converted = conversions.object(resource, &stored).await.map_err(|error| error.message)?;
+    let mut stored = converted.unwrap_or(stored);
     kind.take_version(&mut stored);
     Ok(stored)
 }

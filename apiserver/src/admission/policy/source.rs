@@ -10,6 +10,7 @@ use skiff_cel::Program;
 
 use super::params::{self, ParamRef};
 use crate::admission::conditions::MatchConditions;
+use crate::admission::conversion::Conversions;
 use crate::admission::matching::{Matching, is_exempt};
 use crate::admission::parsed::ParsedObjects;
 use crate::admission::{Attributes, items};
@@ -99,16 +100,18 @@ impl<R: Rules> Source<R> {
 
 impl<R> Current<R> {
     /// The evaluations for a request, in the order of the policies' and bindings' names.
-    pub(super) fn select(
+    pub(super) async fn select(
         &self,
+        conversions: &Conversions,
         request: &Attributes<'_>,
         object: Option<&Value>,
     ) -> Vec<Result<Invocation<'_, R>, Misfit<'_, R>>> {
         let mut found = Vec::new();
-        for policy in self.policies.iter().map(|policy| &**policy) {
-            let mut bindings =
-                self.bindings.iter().filter(|it| it.policy == policy.name).peekable();
-            if bindings.peek().is_none() {
+        for policy in &self.policies {
+            let policy = &**policy;
+            let bindings =
+                Vec::from_iter(self.bindings.iter().filter(|it| it.policy == policy.name));
+            if bindings.is_empty() {
                 continue;
             }
             let version = match policy.matching.matches(request, object) {
@@ -119,8 +122,9 @@ impl<R> Current<R> {
                     continue;
                 }
             };
-            for binding in bindings.map(|binding| &**binding) {
-                match binding.params(policy, request, object) {
+            for binding in bindings {
+                let binding = &**binding;
+                match binding.params(conversions, policy, request, object).await {
                     Ok(params) => found.extend(
                         params
                             .into_iter()
@@ -187,8 +191,9 @@ impl Binding {
     }
 
     /// The parameters of all evaluations for a request; none if the binding does not match.
-    fn params<R>(
+    async fn params<R>(
         &self,
+        conversions: &Conversions,
         policy: &Policy<R>,
         request: &Attributes<'_>,
         object: Option<&Value>,
@@ -200,7 +205,7 @@ impl Binding {
         }
         match (&policy.param_kind, &self.params) {
             (Some((version, kind)), Some(reference)) => {
-                let found = params::find(request, version, kind, reference)?;
+                let found = params::find(conversions, request, version, kind, reference).await?;
                 Ok(found.into_iter().map(Some).collect())
             }
             _ => Ok(vec![None]),

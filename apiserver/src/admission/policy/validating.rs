@@ -6,10 +6,12 @@ use std::collections::BTreeMap;
 
 use http::StatusCode;
 use serde_json::{Value, json};
+use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::{self, Data, Options, Scope};
 use skiff_cel::OBJECT_LIMIT;
 
-use super::source::{Binding, Invocation, Policy, Rules, Source};
+use super::source::{Binding, Current, Invocation, Misfit, Policy, Rules};
+use crate::admission::conversion::{Conversions, Converted};
 use crate::admission::expressions::{Expression, Failure, Subject};
 use crate::admission::{Attributes, items, review};
 use crate::error::{ApiError, Cause};
@@ -159,17 +161,52 @@ impl Validation {
 }
 
 /// Evaluates the policies of a request.
-pub(super) fn run(
-    source: &Source<Validations>,
+pub(super) async fn run(
+    current: &Current<Validations>,
+    conversions: &Conversions,
     request: &Attributes<'_>,
     object: Option<&Value>,
 ) -> Result<(), ApiError> {
-    let Some(current) = source.read(request) else { return Ok(()) };
+    let mut selected = Vec::new();
+    // Most policies ask for the same version.
+    let mut versions: Vec<(&'static Resource, Converted)> = Vec::new();
+    for found in current.select(conversions, request, object).await {
+        if let Ok(Invocation { policy, binding, version, .. }) = found
+            && !versions.iter().any(|(known, _)| std::ptr::eq(*known, version))
+        {
+            match conversions.request(request, version, object).await {
+                Ok(converted) => versions.push((version, converted)),
+                Err(error) => {
+                    selected.push(Err(Misfit {
+                        policy,
+                        binding: Some(binding),
+                        why: error.message,
+                    }));
+                    continue;
+                }
+            }
+        }
+        selected.push(found);
+    }
+    evaluate(request, object, selected, &versions)
+}
+
+/// Evaluates the selected policies, each with the objects of its version.
+fn evaluate(
+    request: &Attributes<'_>,
+    object: Option<&Value>,
+    selected: Vec<Result<Invocation<'_, Validations>, Misfit<'_, Validations>>>,
+    versions: &[(&'static Resource, Converted)],
+) -> Result<(), ApiError> {
+    let mut subjects = Vec::with_capacity(versions.len());
+    for (version, converted) in versions {
+        let (request, object) = (&converted.request(request), converted.object.as_ref().or(object));
+        let shown = object.map(|object| review::shown(request, version, object));
+        subjects.push((*version, Subject::new(request, version, shown.transpose()?)?));
+    }
     let namespace = LazyCell::new(|| review::namespace(request));
     let mut report = Report::default();
-    // Most policies ask for the same version.
-    let mut seen: Vec<(&'static str, &'static str, Subject)> = Vec::new();
-    for found in current.select(request, object) {
+    for found in selected {
         let Invocation { policy, binding, version, params } = match found {
             Ok(invocation) => invocation,
             Err(misfit) if misfit.policy.ignores_failure => continue,
@@ -180,22 +217,13 @@ pub(super) fn run(
                 continue;
             }
         };
-        let place = (version.group, version.version);
-        let known = seen.iter().position(|(group, version, _)| (*group, *version) == place);
-        let at = match known {
-            Some(at) => at,
-            None => {
-                let shown = object.map(|object| review::shown(request, version, object));
-                let subject = Subject::new(request, version, shown.transpose()?)?;
-                seen.push((place.0, place.1, subject));
-                seen.len() - 1
-            }
-        };
+        let subject = subjects.iter().find(|(known, _)| std::ptr::eq(*known, version));
+        let Some((_, subject)) = subject else { continue };
         let data = Data {
             namespace: namespace.as_ref().map_err(ApiError::clone)?.as_ref(),
             params: params.as_ref(),
             variables: &policy.variables,
-            ..seen[at].2.data()
+            ..subject.data()
         };
         report.add(request, policy, binding, policy.evaluate(&data));
     }

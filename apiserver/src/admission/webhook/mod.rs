@@ -16,11 +16,11 @@ use skiff_api::catalogue::Resource;
 use skiff_api::patch::apply_json;
 use skiff_api::untyped::Place as _;
 
+use super::conversion::Conversions;
 use super::matching::is_exempt;
 use super::parsed::ParsedObjects;
 use super::reinvocation::Round;
 use super::{Attributes, review};
-use crate::conversion_webhook;
 use crate::error::ApiError;
 use crate::service_client::ServiceClient;
 use answer::Verdict;
@@ -32,6 +32,7 @@ const GROUP: &str = "admissionregistration.k8s.io";
 pub(crate) struct Webhooks {
     mutating: ParsedObjects<Vec<Hook>>,
     validating: ParsedObjects<Vec<Hook>>,
+    conversions: Conversions,
     services: Arc<ServiceClient>,
 }
 
@@ -49,20 +50,6 @@ impl From<ApiError> for Failure {
     }
 }
 
-/// The new and the old object of a request, if they had to be converted by a webhook.
-#[derive(Default)]
-struct Converted {
-    object: Option<Value>,
-    old: Option<Value>,
-}
-
-impl Converted {
-    /// The request with the converted old object.
-    fn request<'a>(&'a self, request: &Attributes<'a>) -> Attributes<'a> {
-        Attributes { old: self.old.as_ref().or(request.old), ..*request }
-    }
-}
-
 impl Webhooks {
     pub(super) fn new(services: Arc<ServiceClient>) -> Self {
         Self {
@@ -72,6 +59,7 @@ impl Webhooks {
                 "validatingwebhookconfigurations",
                 Hook::parse_all,
             ),
+            conversions: Conversions(Arc::clone(&services)),
             services,
         }
     }
@@ -95,7 +83,7 @@ impl Webhooks {
             if round.skips(&hook.uid) {
                 continue;
             }
-            let converted = self.convert(request, version, object.as_deref()).await?;
+            let converted = self.conversions.request(request, version, object.as_deref()).await?;
             let request = &converted.request(request);
             let seen = converted.object.as_ref().or(object.as_deref());
             if !conditions_hold(hook, request, version, seen)? {
@@ -140,8 +128,7 @@ impl Webhooks {
         };
         let broken = |why: String| Failure::Refusal(ApiError::internal(why).by_webhook());
         apply_json(&mut shown, &patch).map_err(|error| broken(error.to_string()))?;
-        let stored = self.convert_one(request, request.resource, &shown).await?;
-        let (shown, mut new) = (stored.unwrap_or(shown), object.clone());
+        let (shown, mut new) = (self.conversions.back(request, shown).await?, object.clone());
         review::read_back_new(request, version, shown, &mut new)
             .map_err(|error| Failure::Refusal(error.by_webhook()))?;
         let changed = new != *object;
@@ -159,7 +146,7 @@ impl Webhooks {
         let mut calls = Vec::new();
         for (index, hook) in configurations.iter().flat_map(|hooks| hooks.iter()).enumerate() {
             let Some(version) = hook.matching.matches(request, object)? else { continue };
-            let converted = self.convert(request, version, object).await?;
+            let converted = self.conversions.request(request, version, object).await?;
             let seen = converted.object.as_ref().or(object);
             if conditions_hold(hook, &converted.request(request), version, seen)? {
                 let shown = seen.map(|object| review::shown(request, version, object));
@@ -179,43 +166,6 @@ impl Webhooks {
                 }
             }));
         answers.await.into_iter().collect()
-    }
-
-    /// The objects of a request that only a conversion webhook can bring into `version`.
-    async fn convert(
-        &self,
-        request: &Attributes<'_>,
-        version: &'static Resource,
-        object: Option<&Value>,
-    ) -> Result<Converted, ApiError> {
-        let mut converted = Converted::default();
-        if let Some(object) = object {
-            converted.object = self.convert_one(request, version, object).await?;
-        }
-        if let Some(old) = request.old {
-            converted.old = self.convert_one(request, version, old).await?;
-        }
-        Ok(converted)
-    }
-
-    /// A custom object in `version`; `None` if no webhook is needed for that.
-    async fn convert_one(
-        &self,
-        request: &Attributes<'_>,
-        version: &'static Resource,
-        object: &Value,
-    ) -> Result<Option<Value>, ApiError> {
-        let Some(kind) = version.behaviour.custom() else { return Ok(None) };
-        let (definition, wanted) = (kind.definition(), version.api_version());
-        if !definition.converts_by_webhook
-            || request.info.subresource == "scale"
-            || object["apiVersion"] == wanted
-        {
-            return Ok(None);
-        }
-        let (conversion, objects) = (definition.conversion(), vec![object.clone()]);
-        let converted = conversion_webhook::convert(&self.services, conversion, &wanted, objects);
-        Ok(converted.await?.pop())
     }
 
     /// Calls a webhook, and returns its verdict if that is to admit the request.
