@@ -26,7 +26,7 @@ impl Targets {
         Self { client, known: Mutex::default() }
     }
 
-    /// The resource of a kind, in the version that the server prefers.
+    /// The resource of a kind, in the most stable version that has it.
     pub(super) async fn resource(
         &self,
         api_version: &str,
@@ -40,7 +40,9 @@ impl Targets {
         }
         let served = discovery::group(&self.client, group).await;
         let served = served.map_err(|error| format!("group {group:?}: {}", chain(&error)))?;
-        let Some((resource, _)) = served.recommended_kind(kind) else {
+        let mut resources =
+            served.versions().flat_map(|version| served.versioned_resources(version));
+        let Some((resource, _)) = resources.find(|(resource, _)| resource.kind == kind) else {
             return Err(format!("no matches for kind {kind:?} in group {group:?}"));
         };
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
