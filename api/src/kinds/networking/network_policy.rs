@@ -13,6 +13,10 @@ use crate::validation::meta::{check_create, check_update, label_selector};
 use crate::validation::names;
 use crate::warnings;
 
+/// Greatest [`size`] of a policy. Each part is an nftables rule, and new pods of all
+/// namespaces wait while a node loads them.
+const MAX_SIZE: usize = 5_000;
+
 pub(crate) const ENTRY: Resource = Resource {
     kind: "NetworkPolicy",
     plural: "networkpolicies",
@@ -62,6 +66,13 @@ fn validate_update(new: &NetworkPolicy, old: &NetworkPolicy, _part: Part) -> Vec
 
 fn policy_rules(errors: &mut Errors, spec: &NetworkPolicySpec) {
     label_selector(errors, spec.pod_selector.as_ref(), &SPEC.child("podSelector"));
+    let size = size(spec);
+    if size > MAX_SIZE {
+        let detail = format!(
+            "has {size} rules, ports and selectors, at most {MAX_SIZE} are allowed; use port ranges or fewer rules"
+        );
+        return errors.forbidden(&SPEC, detail);
+    }
     let path = SPEC.child("ingress");
     for (index, rule) in list(&spec.ingress).iter().enumerate() {
         let path = path.index(index);
@@ -84,6 +95,16 @@ fn policy_rules(errors: &mut Errors, spec: &NetworkPolicySpec) {
             errors.one_of(&path.index(index), Some(kind), &["Egress", "Ingress"]);
         }
     }
+}
+
+/// The number of rules, ports and selectors. Address blocks share one set, and are free.
+fn size(spec: &NetworkPolicySpec) -> usize {
+    let ingress = list(&spec.ingress).iter().map(|rule| (&rule.ports, &rule.from));
+    let egress = list(&spec.egress).iter().map(|rule| (&rule.ports, &rule.to));
+    let sizes = ingress.chain(egress).map(|(ports, peers)| {
+        1 + list(ports).len() + list(peers).iter().filter(|peer| peer.ip_block.is_none()).count()
+    });
+    sizes.sum()
 }
 
 fn policy_ports(errors: &mut Errors, ports: &[NetworkPolicyPort], path: &Path<'_>) {
@@ -227,6 +248,7 @@ mod tests {
                     "spec.egress[0].ports[2].endPort: Invalid: may not be specified when `port` is non-numeric",
                 ],
             ),
+            ("/spec/ingress", json!(vec![json!({}); 5_001]), &["spec: Forbidden: has 5001 rules"]),
             ("/spec/policyTypes", json!(["x"]), &["spec.policyTypes[0]: NotSupported"]),
         ]);
     }
