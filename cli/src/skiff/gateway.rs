@@ -1,6 +1,6 @@
 //! `skiff gateway`: the program of the gateway's pods.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use anyhow::Context;
@@ -11,9 +11,15 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Flags of `skiff gateway`.
 #[derive(Debug, Args)]
 pub struct GatewayArgs {
-    /// Address of this node
-    #[arg(long, value_name = "IP", env = "SKIFF_GATEWAY_ADDRESS")]
-    pub address: Ipv4Addr,
+    /// Addresses of this node, one for each IP family
+    #[arg(
+        long,
+        value_name = "IP",
+        env = "SKIFF_GATEWAY_ADDRESS",
+        value_delimiter = ',',
+        required = true
+    )]
+    pub address: Vec<IpAddr>,
     /// Name of this pod; without it the gateway writes no status
     #[arg(long, value_name = "NAME", env = "SKIFF_POD_NAME")]
     pub pod_name: Option<String>,
@@ -45,7 +51,7 @@ pub(super) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
         }
     };
     let config = Config {
-        address: args.address,
+        addresses: args.address,
         pod: args.pod_name,
         token: args.token,
         access_log: !args.no_access_log,

@@ -43,21 +43,21 @@ enum Action {
 pub(super) async fn run(session: &Session, args: ServiceArgs) -> anyhow::Result<()> {
     let services = session.kinds().await?.find("services")?;
     let scheme = if args.https { "https" } else { "http" };
-    let node = node_address(session).await;
+    let node = node_addresses(session).await.unwrap_or_default();
     if let Some(Action::List { here }) = args.action {
         let scoped = here || session.global.namespace.is_some();
         let path = services.path(scoped.then_some(session.namespace.as_str()));
         let mut rows =
             vec![["NAMESPACE", "NAME", "TARGET PORT", "URL"].map(str::to_owned).to_vec()];
         for service in target::items(session.get(&path).await?) {
-            rows.extend(rows_of(&service, node.as_deref(), scheme));
+            rows.extend(rows_of(&service, &node, scheme));
         }
         print!("{}", columns(&rows));
         return Ok(());
     }
     let name = args.name.context("name the service")?;
     let service = session.get(&services.object_path(&session.namespace, &name)).await?;
-    let urls = urls(&service, node.as_deref(), scheme);
+    let urls = urls(&service, &node, scheme);
     if urls.iter().all(|(_, url)| url.is_empty()) {
         bail!(
             "service {name} has no address; `skiffctl port-forward svc/{name} 8080:PORT` reaches its pods"
@@ -68,7 +68,7 @@ pub(super) async fn run(session: &Session, args: ServiceArgs) -> anyhow::Result<
     } else {
         let mut rows =
             vec![["NAMESPACE", "NAME", "TARGET PORT", "URL"].map(str::to_owned).to_vec()];
-        rows.extend(rows_of(&service, node.as_deref(), scheme));
+        rows.extend(rows_of(&service, &node, scheme));
         print!("{}", columns(&rows));
     }
     if service["spec"]["type"] == "ClusterIP" {
@@ -79,8 +79,8 @@ pub(super) async fn run(session: &Session, args: ServiceArgs) -> anyhow::Result<
     Ok(())
 }
 
-/// Address of a ready node, through which node ports are reachable.
-async fn node_address(session: &Session) -> Option<String> {
+/// Addresses of a ready node, through which node ports are reachable; external ones first.
+async fn node_addresses(session: &Session) -> Option<Vec<String>> {
     let nodes = target::items(session.get("/api/v1/nodes").await.ok()?);
     let ready = |node: &&Value| {
         let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
@@ -88,20 +88,22 @@ async fn node_address(session: &Session) -> Option<String> {
     };
     let node = nodes.iter().find(ready).or(nodes.first())?;
     let addresses = node["status"]["addresses"].as_array()?;
-    let of = |kind: &str| addresses.iter().find(|address| address["type"] == kind);
-    let address = of("ExternalIP").or(of("InternalIP"))?;
-    address["address"].as_str().map(str::to_owned)
+    let of = |kind: &'static str| addresses.iter().filter(move |address| address["type"] == kind);
+    let all = of("ExternalIP").chain(of("InternalIP"));
+    Some(all.filter_map(|address| address["address"].as_str().map(str::to_owned)).collect())
 }
 
-fn rows_of(service: &Value, node: Option<&str>, scheme: &str) -> Vec<Vec<String>> {
+fn rows_of(service: &Value, node: &[String], scheme: &str) -> Vec<Vec<String>> {
     let text = |field: &str| service["metadata"][field].as_str().unwrap_or_default().to_owned();
     let row = |(port, url)| vec![text("namespace"), text("name"), port, url];
     urls(service, node, scheme).into_iter().map(row).collect()
 }
 
 /// Ports of a service, each with its URL; empty if there is none.
-fn urls(service: &Value, node: Option<&str>, scheme: &str) -> Vec<(String, String)> {
+fn urls(service: &Value, node: &[String], scheme: &str) -> Vec<(String, String)> {
     let spec = &service["spec"];
+    let is_ipv6 = spec["ipFamilies"][0] == "IPv6";
+    let node = node.iter().map(String::as_str).find(|address| address.contains(':') == is_ipv6);
     let entry = &service["status"]["loadBalancer"]["ingress"][0];
     let balancer = entry["ip"].as_str().or(entry["hostname"].as_str());
     let external = balancer.or(spec["externalIPs"][0].as_str());
@@ -163,7 +165,10 @@ mod tests {
             ),
         ];
         for (spec, status, expected) in cases {
-            assert_eq!(urls(&service(spec, status), Some("1.2.3.4"), "http")[0].1, expected);
+            assert_eq!(
+                urls(&service(spec, status), &["fd00::1".into(), "1.2.3.4".into()], "http")[0].1,
+                expected
+            );
         }
     }
 }

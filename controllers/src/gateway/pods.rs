@@ -50,7 +50,7 @@ pub(super) fn daemon_set(versions: &str) -> Value {
         "args": ["gateway"],
         "env": [
             field("SKIFF_POD_NAME", "metadata.name"),
-            field("SKIFF_GATEWAY_ADDRESS", "status.hostIP"),
+            field("SKIFF_GATEWAY_ADDRESS", "status.hostIPs"),
             {"name": "SKIFF_GATEWAY_TOKEN", "valueFrom": {"secretKeyRef": {"name": NAME, "key": "token"}}},
         ],
         "ports": [{"name": "admin", "containerPort": ADMIN_PORT}],

@@ -1,10 +1,12 @@
 //! Translates all objects into frontends, and those into a route table. Pure.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::Range;
 use std::sync::Arc;
 
 use skiff_api::gateway::{ADMIN_PORT, CLASS};
+use skiff_api::meta;
 
 use super::gateway_api::GatewayApi;
 use super::ingress::Ingresses;
@@ -14,6 +16,9 @@ use super::objects::{Changes, Objects};
 use super::policies::Policies;
 use super::services::Services;
 use crate::table::{Port, Protocol, Socket, Table};
+
+/// Annotation of a Gateway, or of the IngressClass `skiff`, with the type of its Service.
+const SERVICE_TYPE: &str = "skiff.dev/service-type";
 
 /// The results of all translations.
 #[derive(Default)]
@@ -34,7 +39,7 @@ pub(super) struct Frontend {
     pub(super) oldest: Key,
     pub(super) ports: Vec<Arc<Port>>,
     /// Addresses that the user has asked for.
-    pub(super) addresses: Vec<Ipv4Addr>,
+    pub(super) addresses: Vec<IpAddr>,
 }
 
 /// The inputs of one object's translation.
@@ -46,19 +51,30 @@ pub(super) struct Scope<'a> {
     pub(super) policies: &'a Policies,
 }
 
-/// The two sockets of a frontend's port, as indexes into the table.
+/// The sockets of a frontend's port, two for each family, as indexes into the table.
 pub(super) struct Placement {
     pub(super) frontend: Key,
     pub(super) port: Arc<Port>,
-    /// The socket on any free port, to which the frontend's Service leads.
-    pub(super) private: usize,
-    /// The socket on the node's port of the same number, or the reason against one.
-    pub(super) node: Result<usize, String>,
+    /// The sockets on any free port, to which the frontend's Service leads.
+    pub(super) private: Range<usize>,
+    /// The sockets on the node's port of the same number, or the reason against them.
+    pub(super) node: Result<Range<usize>, String>,
 }
 
 impl Frontend {
     pub(super) fn ingress_key() -> Key {
         Key::new(Kind::IngressClass, "", CLASS)
+    }
+
+    /// The type of its Service.
+    pub(super) fn service_type(&self, objects: &Objects) -> String {
+        let object = objects.get(&self.key).map(|object| object.value()).unwrap_or_default();
+        meta::annotation(&object, SERVICE_TYPE).unwrap_or("NodePort").to_owned()
+    }
+
+    /// Whether it listens on the nodes' ports. A load balancer without a pool needs them itself.
+    pub(super) fn wants_node_ports(&self, objects: &Objects) -> bool {
+        self.addresses.is_empty() && self.service_type(objects) != "LoadBalancer"
     }
 }
 
@@ -93,34 +109,44 @@ impl Model {
         self.frontends.iter().find(|frontend| frontend.key == *key)
     }
 
-    /// The table of the node at `address`. The oldest frontend gets a port of the node.
-    pub(super) fn plan_table(&self, address: Ipv4Addr) -> (Table, Vec<Placement>) {
+    /// The table of the node with these addresses. The oldest frontend gets a port of the node.
+    pub(super) fn plan_table(
+        &self,
+        objects: &Objects,
+        addresses: &[IpAddr],
+    ) -> (Table, Vec<Placement>) {
         let (mut table, mut placements, mut holders) =
             (Table::default(), Vec::new(), BTreeMap::new());
+        let wildcards = Vec::from_iter(addresses.iter().map(|address| match address {
+            IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+            IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
+        }));
         for frontend in &self.frontends {
+            let wants_node_ports = frontend.wants_node_ports(objects);
             for port in &frontend.ports {
-                let mut add = |name, bind| {
-                    table.sockets.push(Socket {
-                        name,
-                        bind: SocketAddr::from(bind),
+                let mut add = |name: String, addresses: &[IpAddr], number| {
+                    let first = table.sockets.len();
+                    table.sockets.extend(addresses.iter().map(|address| Socket {
+                        name: name.clone(),
+                        bind: SocketAddr::new(*address, number),
                         port: port.clone(),
-                    });
-                    table.sockets.len() - 1
+                    }));
+                    first..table.sockets.len()
                 };
-                let node = if !frontend.addresses.is_empty() {
-                    Err("the Gateway has addresses of its own".to_owned())
+                let node = if !wants_node_ports {
+                    Err("it has addresses of its own".to_owned())
                 } else if is_reserved(port.number) {
                     Err("it is reserved for the machine".to_owned())
                 } else {
                     match *holders.entry((transport(port), port.number)).or_insert(&frontend.oldest)
                     {
                         holder if *holder == frontend.oldest => {
-                            Ok(add("node".to_owned(), (Ipv4Addr::UNSPECIFIED, port.number)))
+                            Ok(add("node".to_owned(), &wildcards, port.number))
                         }
                         holder => Err(format!("the older {holder} has it")),
                     }
                 };
-                let private = add(format!("{} port {}", frontend.key, port.number), (address, 0));
+                let private = add(format!("{} port {}", frontend.key, port.number), addresses, 0);
                 placements.push(Placement {
                     frontend: frontend.key.clone(),
                     port: port.clone(),

@@ -1,7 +1,7 @@
 //! Runs one gateway: its watches, its proxy and its writes.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -33,8 +33,8 @@ const DRAIN: Duration = Duration::from_secs(10);
 
 /// Configuration of one gateway.
 pub struct Config {
-    /// The node's address.
-    pub address: Ipv4Addr,
+    /// The node's addresses, one for each family. The admin port is on the first.
+    pub addresses: Vec<IpAddr>,
     /// The name of its pod. Without one it writes no Service and no status.
     pub pod: Option<String>,
     /// The token of the admin port. Without one that port stays closed.
@@ -49,6 +49,8 @@ pub async fn run(
     config: Config,
     mut stop: BoxFuture<'static, ()>,
 ) -> io::Result<()> {
+    let address = *config.addresses.first().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    let admin = SocketAddr::new(address, ADMIN_PORT);
     let (scale_tx, scale_rx) = mpsc::channel(256);
     let proxy = Proxy::start(Options {
         access_log: config.access_log,
@@ -59,9 +61,9 @@ pub async fn run(
         let named = |error| {
             io::Error::other(format!("cannot listen on the admin port {ADMIN_PORT}: {error}"))
         };
-        proxy.serve_admin((config.address, ADMIN_PORT).into(), token).map_err(named)?;
+        proxy.serve_admin(admin, token).map_err(named)?;
     }
-    info!(address = %config.address, "the gateway starts");
+    info!(addresses = ?config.addresses, "the gateway starts");
     let mut tasks = JoinSet::new();
     tasks.spawn(super::scale::run(client.clone(), scale_rx));
     let watches = stream::select_all(Kind::ALL.iter().map(|&kind| {
@@ -74,6 +76,7 @@ pub async fn run(
     let (objects, model, pods, bound, ingress_reach) = Default::default();
     let mut state = State {
         config,
+        admin,
         proxy,
         writer: Writer::new(client),
         objects,
@@ -102,10 +105,15 @@ pub async fn run(
             }
             () = state.writer.ready() => {}
         }
+        if state.has_moved() {
+            // The next container of this pod gets the new addresses.
+            info!("the node has other addresses");
+            break;
+        }
         state.start_writes();
     }
     info!("stopping");
-    if state.pods.iter().any(|pod| pod.address != state.config.address) {
+    if state.pods.iter().any(|pod| Some(&pod.name) != state.config.pod.as_ref()) {
         sleep(WITHDRAW).await;
     }
     state.proxy.drain(DRAIN).await;
@@ -114,6 +122,7 @@ pub async fn run(
 
 struct State {
     config: Config,
+    admin: SocketAddr,
     proxy: Proxy,
     writer: Writer,
     objects: Objects,
@@ -125,6 +134,12 @@ struct State {
 }
 
 impl State {
+    /// Whether the pod's status has other addresses than those of the sockets.
+    fn has_moved(&self) -> bool {
+        let own = self.pods.iter().find(|pod| Some(&pod.name) == self.config.pod.as_ref());
+        own.is_some_and(|own| own.addresses != self.config.addresses)
+    }
+
     fn apply_changes(&mut self) {
         if !self.objects.is_complete() {
             return;
@@ -149,12 +164,12 @@ impl State {
     }
 
     fn apply_table(&mut self) {
-        let (table, placements) = self.model.plan_table(self.config.address);
+        let (table, placements) = self.model.plan_table(&self.objects, &self.config.addresses);
         let results = self.proxy.apply(&table);
         let had_failed = self.rebind_at.take().is_some();
         for (socket, result) in table.sockets.iter().zip(&results) {
             let Err(error) = result else { continue };
-            self.rebind_at = Some(Instant::now() + REBIND);
+            self.rebind_at = Some(skiff_clock::after(Instant::now(), REBIND));
             if !had_failed {
                 warn!(address = %socket.bind, %error, "cannot listen, will try again");
             }
@@ -166,11 +181,16 @@ impl State {
         let bound = placements.into_iter().map(|placed| Bound {
             frontend: placed.frontend,
             port: placed.port,
-            private: results[placed.private].as_ref().ok().map(SocketAddr::port),
-            unavailable: placed
-                .node
-                .and_then(|index| results[index].as_ref().map_err(explain))
-                .err(),
+            private: placed
+                .private
+                .filter_map(|index| results[index].as_ref().ok().copied())
+                .collect(),
+            unavailable: match placed.node {
+                Ok(sockets) => {
+                    results[sockets].iter().find_map(|result| result.as_ref().err().map(explain))
+                }
+                Err(reason) => Some(reason),
+            },
         });
         self.bound = bound.collect();
     }
@@ -185,12 +205,10 @@ impl State {
             self.queue_kinds(Kind::ALL);
         }
         self.pods = pods;
-        let admin = |address| SocketAddr::from((address, ADMIN_PORT));
         if self.config.token.is_some() {
-            self.proxy.set_peers(
-                admin(self.config.address),
-                self.pods.iter().map(|pod| admin(pod.address)).collect(),
-            );
+            let addresses = self.pods.iter().filter_map(|pod| pod.addresses.first());
+            let all = addresses.map(|address| SocketAddr::new(*address, ADMIN_PORT));
+            self.proxy.set_peers(self.admin, all.collect());
         }
         true
     }

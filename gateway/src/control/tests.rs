@@ -14,6 +14,7 @@ use super::publish::{View, Write, ready_pods};
 struct Cluster {
     objects: Objects,
     model: Model,
+    now: i64,
 }
 
 fn key(kind: Kind, path: &str) -> Key {
@@ -28,7 +29,7 @@ impl Cluster {
         cluster.put(
             Kind::Pod,
             "kube-system/p",
-            "status: {hostIP: 192.0.2.1, conditions: [{type: Ready, status: 'True'}]}",
+            "status: {hostIPs: [{ip: 192.0.2.1}, {ip: '2001:db8::1'}], conditions: [{type: Ready, status: 'True'}]}",
         );
         cluster.put(Kind::GatewayClass, "/skiff", "spec: {controllerName: skiff.dev/gateway}");
         cluster.gateway("a/gw", "{name: l, protocol: HTTP, port: 80, hostname: '*.test'}");
@@ -49,7 +50,7 @@ impl Cluster {
     fn event(&mut self, kind: Kind, event: Event<Value>) -> Vec<Key> {
         self.objects.apply(kind, event);
         let changes = std::mem::take(&mut self.objects.changes);
-        self.model.update(&self.objects, &changes, 0)
+        self.model.update(&self.objects, &changes, self.now)
     }
 
     fn gateway(&mut self, path: &str, listeners: &str) {
@@ -74,7 +75,7 @@ impl Cluster {
     }
 
     fn writes(&self, kind: Kind, path: &str) -> Vec<Write> {
-        let (Self { objects, model }, pods) = (self, &ready_pods(&self.objects));
+        let (Self { objects, model, .. }, pods) = (self, &ready_pods(&self.objects));
         let now = jiff::Timestamp::now().to_string();
         View {
             objects,
@@ -176,7 +177,7 @@ fn a_port_of_the_node_has_one_holder() {
             .map(|(protocol, port)| format!("{{protocol: {protocol}, port: {port}}}"))
             .join(","),
     );
-    let (_, placements) = cluster.model.plan_table([192, 0, 2, 1].into());
+    let (_, placements) = cluster.model.plan_table(&cluster.objects, &[[192, 0, 2, 1].into()]);
     let found = Vec::from_iter(
         placements
             .iter()
@@ -187,6 +188,56 @@ fn a_port_of_the_node_has_one_holder() {
         reasons(&cluster.status(Kind::Gateway, "b/gw")["listeners"][3])
             .starts_with("ProtocolConflict")
     );
+}
+
+#[test]
+fn each_family_has_its_sockets_and_its_slice() {
+    let mut cluster = Cluster::new();
+    let addresses = &ready_pods(&cluster.objects)[0].addresses;
+    let (table, _) = cluster.model.plan_table(&cluster.objects, addresses);
+    let sockets = Vec::from_iter(table.sockets.iter().map(|socket| socket.bind.to_string()));
+    assert_eq!(sockets, ["0.0.0.0:80", "[::]:80", "192.0.2.1:0", "[2001:db8::1]:0"]);
+    let labels = "metadata: {labels: {app.kubernetes.io/managed-by: skiff-gateway}}";
+    cluster.put(Kind::Service, "a/gw-skiff", labels);
+    let writes = cluster.writes(Kind::Gateway, "a/gw");
+    let families = writes.iter().filter_map(|write| match write {
+        Write::Apply(_, object) => object["addressType"].as_str(),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(families), ["IPv4", "IPv6"]);
+}
+
+#[test]
+fn a_load_balancer_gets_the_ports_of_the_node() {
+    let mut cluster = Cluster::new();
+    cluster.ingress("a/i", "", "/");
+    let class = "{metadata: {annotations: {skiff.dev/service-type: LoadBalancer}}, spec: {controller: skiff.dev/gateway}}";
+    assert_ne!(cluster.put(Kind::IngressClass, "/skiff", class), [], "the table is planned anew");
+    let (table, _) = cluster.model.plan_table(&cluster.objects, &[[192, 0, 2, 1].into()]);
+    assert!(table.sockets.iter().all(|socket| socket.bind.port() != 443));
+}
+
+#[test]
+fn certificates_that_clients_refuse_are_named() {
+    use base64::prelude::*;
+
+    for (host, now, expected) in [
+        ("a.test", 0, ""),
+        ("b.test", 0, "is not valid for b.test"),
+        ("a.test", i64::MAX, "has expired"),
+    ] {
+        let mut cluster = Cluster { now, ..Cluster::new() };
+        let made = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+        let [certificate, private_key] = [made.cert.pem(), made.signing_key.serialize_pem()]
+            .map(|pem| BASE64_STANDARD.encode(pem));
+        let secret = json!({"type": "kubernetes.io/tls", "data": {"tls.crt": certificate, "tls.key": private_key}});
+        cluster.put(Kind::Secret, "a/tls", &secret.to_string());
+        let ingress = format!("spec: {{tls: [{{hosts: [{host}], secretName: tls}}]}}");
+        cluster.put(Kind::Ingress, "a/i", &ingress);
+        let warnings = cluster.model.ingresses.warnings(&key(Kind::Ingress, "a/i")).unwrap();
+        let found: String = warnings.into_iter().map(|warning| warning.message).collect();
+        assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{found}");
+    }
 }
 
 #[test]

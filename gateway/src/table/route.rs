@@ -37,6 +37,8 @@ pub struct Route {
     pub backends: Vec<Backend>,
     /// The first condition that holds selects the backend at its index, regardless of weights.
     pub overrides: Vec<(Condition, usize)>,
+    /// The first backend takes the requests of one without endpoints.
+    pub falls_back: bool,
     /// Time limits.
     pub timeouts: Timeouts,
     /// Retries after a failed request. Failed connection attempts are always retried.

@@ -177,3 +177,12 @@ async fn the_admin_port_counts_and_explains() {
     assert_eq!(explain("token").await.json()[0]["outcome"], "404 Not Found: no route matches");
     assert_eq!(ask(admin, "GET /routes").await.body, "[]");
 }
+
+#[tokio::test]
+async fn a_canary_without_endpoints_gets_no_requests() {
+    let main = echo().await;
+    let mut route = Route { falls_back: true, ..route("/", &[main]) };
+    route.backends[0].weight = 0;
+    route.backends.push(backend(upstream(&[])));
+    assert_eq!(Gateway::new([route]).ask("GET /").await.header("backend"), main.to_string());
+}

@@ -2,8 +2,10 @@
 //! a routed peer and one behind the tunnel.
 
 use nix::sys::signal::Signal;
+use serde_json::json;
+use skiff_tests::eventually;
 
-use crate::matrix::holds;
+use crate::matrix::{self, LIMIT};
 use crate::probe;
 use crate::world::{OUTSIDE, World, open};
 
@@ -17,9 +19,33 @@ const INTERFACES: &str = "$(ip -o link | grep -oE '^[0-9]+: skiff[0-9a-z]+' | cu
 /// Enables ufw with the ports that the documentation names. Its files are private copies.
 const UFW: &str = "unshare --mount sh -ec '
     mount -t tmpfs none /run; cp -a /etc/ufw /run/etc; mount --bind /run/etc /etc/ufw
-    ufw logging off; ufw allow 10250/tcp; ufw allow 8472/udp; ufw --force enable'";
+    ufw logging off; ufw allow 10250/tcp; ufw allow 8472/udp; ufw allow 8100/tcp; ufw --force enable'";
+
+/// Waits until the matrix holds, and pod `a` answers on a closed port or does not.
+#[track_caller]
+fn holds_with(world: &World, what: &str, answers: bool) {
+    matrix::holds(world, what);
+    eventually(what, LIMIT, || {
+        let refused = matrix::refusals(world)?;
+        if refused.iter().all(|one| *one == answers) { Ok(()) } else { Err(format!("{refused:?}")) }
+    });
+}
+
+#[track_caller]
+fn holds(world: &World, what: &str) {
+    holds_with(world, what, false);
+}
 
 pub(crate) fn each(world: &mut World) {
+    holds_with(world, "without a policy", true);
+    let ports = ["TCP", "UDP"].map(|protocol| json!({"protocol": protocol, "port": probe::PORT}));
+    let policy = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "only"},
+        "spec": {"podSelector": {}, "ingress": [{"ports": ports}]},
+    });
+    world.send("create --validate=false -f -", &policy).ok();
+    holds(world, "with a policy");
+
     restart_agent(world);
     holds(world, "agent killed");
 
@@ -91,7 +117,7 @@ pub(crate) fn renumber(world: &mut World) {
     world.plan.machines.last_mut().unwrap().address = address.parse().unwrap();
     readdress(world, "node-1");
     world.route_outer_ips();
-    skiff_tests::eventually("the new address", crate::matrix::LIMIT, || {
+    eventually("the new address", LIMIT, || {
         let said = world.kubectl("get pod a -o jsonpath={.status.hostIPs[*].ip}").result()?;
         if said == address { Ok(()) } else { Err(said) }
     });

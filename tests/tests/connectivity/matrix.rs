@@ -7,7 +7,7 @@ use hickory_proto::rr::RecordType;
 use skiff_tests::{Sandbox, eventually};
 
 use crate::probe::{self, PATIENCE, PORT};
-use crate::world::{OUTSIDE, World, cluster_ips};
+use crate::world::{GATEWAY_PORT, OUTSIDE, World, cluster_ips};
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(90);
 
@@ -64,7 +64,30 @@ fn pass(world: &World) -> Result<usize, String> {
             network.run(|| cluster_services(ips_of)).map_err(|error| format!("{name}: {error}"))?;
         }
     }
+    for ip in world.plan.nodes().flat_map(|node| node.ips().iter()) {
+        let answer = world.network(OUTSIDE).run(|| probe::tcp((ip, GATEWAY_PORT).into()));
+        if !answer.as_ref().is_ok_and(|answer| answer.starts_with("a ")) {
+            return Err(format!("the gateway at {ip}: {answer:?}"));
+        }
+        count += 1;
+    }
     Ok(count)
+}
+
+/// Whether pod `a` refuses connections of the other pods to a port without a server. While a
+/// NetworkPolicy forbids them, they get no answer at all.
+pub(crate) fn refusals(world: &World) -> Result<Vec<bool>, String> {
+    let networks = world.pod_networks()?;
+    let mut refused = Vec::new();
+    for client in &networks[1..] {
+        for ip in &networks[0].addresses {
+            let closed = (*ip, PORT + 1).into();
+            let error =
+                client.run(|| TcpStream::connect_timeout(&closed, PATIENCE / 5)).unwrap_err();
+            refused.push(error.kind() == std::io::ErrorKind::ConnectionRefused);
+        }
+    }
+    Ok(refused)
 }
 
 fn targets(

@@ -11,6 +11,9 @@ use crate::probe::PORT;
 
 const IMAGE: &str = "skiff-example/busybox:latest";
 
+/// The port of every node on which the gateway leads to pod `a`.
+pub(crate) const GATEWAY_PORT: u16 = 8100;
+
 /// The machine that runs no pods and has no rules: a client outside the cluster.
 pub(crate) const OUTSIDE: &str = "master-1";
 
@@ -120,6 +123,19 @@ impl World {
             self.balancer(pod.name, pod.node_port(), pod.balancer_ips(), spec);
         }
         self.route_outer_ips();
+        let group = "gateway.networking.k8s.io/v1";
+        let gateway = json!({
+            "apiVersion": group, "kind": "Gateway",
+            "metadata": {"name": "front", "annotations": {"skiff.dev/service-type": "ClusterIP"}},
+            "spec": {"gatewayClassName": "skiff", "listeners": [{"name": "tcp", "protocol": "TCP", "port": GATEWAY_PORT}]},
+        });
+        let route = json!({
+            "apiVersion": group, "kind": "TCPRoute", "metadata": {"name": "a"},
+            "spec": {"parentRefs": [{"name": "front"}], "rules": [{"backendRefs": [{"name": "a", "port": 80}]}]},
+        });
+        for object in [gateway, route] {
+            self.send("create --validate=false -f -", &object).ok();
+        }
     }
 
     /// Creates a Service for port 80 in all protocols and families.

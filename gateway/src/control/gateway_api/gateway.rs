@@ -1,6 +1,6 @@
 //! Translates a Gateway with its ListenerSets.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use serde_json::Value;
 use skiff_api::gateway::CONTROLLER;
@@ -15,7 +15,7 @@ use crate::table::Certificate;
 pub(in crate::control) struct Gateway {
     pub(in crate::control) refused: Option<Problem>,
     /// The addresses in its spec.
-    pub(in crate::control) addresses: Result<Vec<Ipv4Addr>, Problem>,
+    pub(in crate::control) addresses: Result<Vec<IpAddr>, Problem>,
     /// Its own listeners, then those of the allowed ListenerSets by age.
     pub(in crate::control) listeners: Vec<Listener>,
     /// The certificate for connections to backends.
@@ -78,16 +78,16 @@ pub(in crate::control) fn parent_of(key: &Key, set: &Value) -> Option<Key> {
     key.target(&set["spec"]["parentRef"], &[Kind::Gateway])
 }
 
-fn usable(text: &str) -> Result<Ipv4Addr, Problem> {
-    let is_special = |ip: &Ipv4Addr| {
-        ip.is_unspecified()
-            || ip.is_loopback()
-            || ip.is_link_local()
-            || ip.is_multicast()
-            || ip.is_broadcast()
+fn usable(text: &str) -> Result<IpAddr, Problem> {
+    let is_special = |ip: &IpAddr| {
+        let is_local = match ip {
+            IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
+            IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+        };
+        is_local || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast()
     };
     let address = text.parse().ok().filter(|ip| !is_special(ip));
     address.ok_or_else(|| {
-        Problem::new("AddressNotUsable", format!("{text} is not a routable IPv4 address"))
+        Problem::new("AddressNotUsable", format!("{text} is not a routable IP address"))
     })
 }

@@ -60,6 +60,7 @@ impl Canary {
             second.tls.clone_from(&first.tls);
         }
         main.backends.push(second);
+        main.falls_back = true;
         main.overrides.clone_from(&self.overrides);
     }
 }

@@ -128,8 +128,8 @@ impl Options {
             seconds.map(|seconds| Duration::from_secs(seconds.get().into()))
         };
         self.route.timeouts.connect = seconds("proxy-connect-timeout");
-        let idle = seconds("proxy-read-timeout").max(seconds("proxy-send-timeout"));
-        self.route.timeouts.idle = idle.or(Some(Duration::from_secs(60)));
+        let read = seconds("proxy-read-timeout").or(Some(Duration::from_secs(60)));
+        self.route.timeouts.idle = read.max(seconds("proxy-send-timeout"));
         // These ask for what the gateway always does.
         for (name, value) in [
             ("proxy-buffering", "off"),

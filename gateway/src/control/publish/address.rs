@@ -5,6 +5,7 @@
 //! tells the leader which of the node's own ports the pod could not take.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -22,8 +23,6 @@ use crate::table::Port;
 
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 const SLICE_MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-/// Annotation of a Gateway, or of the IngressClass `skiff`, with the type of its Service.
-const SERVICE_TYPE: &str = "skiff.dev/service-type";
 /// Annotation with a hash of the applied object, which shows that a field has to go.
 const APPLIED: &str = "skiff.dev/applied";
 /// Prefix of a slice's annotations with the reason why a port of the node is not taken.
@@ -35,7 +34,7 @@ const MAX_NODES: usize = 12;
 pub(in crate::control) struct Bound {
     pub(in crate::control) frontend: Key,
     pub(in crate::control) port: Arc<Port>,
-    pub(in crate::control) private: Option<u16>,
+    pub(in crate::control) private: Vec<SocketAddr>,
     /// The reason why the pod does not listen on the node's port.
     pub(in crate::control) unavailable: Option<String>,
 }
@@ -97,7 +96,8 @@ impl Reach {
         reach.cluster.push(cluster_ip.to_owned());
         let mut unavailable: BTreeMap<(u16, String), Vec<&str>> = BTreeMap::new();
         for pod in pods {
-            let Some(slice) = objects.get(&slice_key(&key, pod)).map(|slice| slice.value()) else {
+            let first = pod.addresses.first().map(|address| slice_key(&key, pod, *address));
+            let Some(slice) = first.and_then(|first| Some(objects.get(&first)?.value())) else {
                 continue;
             };
             reach.has_pods = true;
@@ -122,7 +122,7 @@ impl Reach {
                     .filter_map(|port| Some((port.number, reason(port)?.to_owned()))),
             );
             if reasons.is_empty() {
-                reach.nodes.push(pod.address.to_string());
+                reach.nodes.extend(pod.addresses.iter().map(IpAddr::to_string));
             }
             reasons
                 .into_iter()
@@ -131,16 +131,21 @@ impl Reach {
         reach.nodes.retain(|node| !reach.balancer.contains(node));
         reach.nodes.sort();
         reach.nodes.truncate(MAX_NODES);
-        for ((number, reason), nodes) in
-            unavailable.into_iter().filter(|_| frontend.addresses.is_empty())
-        {
+        if !frontend.wants_node_ports(objects) {
+            return reach;
+        }
+        for ((number, reason), nodes) in unavailable {
             let port = service["spec"]["ports"].list().iter().find(|port| port["port"] == number);
             let node_port = port
                 .and_then(|port| port.get("nodePort"))
                 .map(|port| format!(" or node port {port}"));
             let (nodes, node_port) = (nodes.join(", "), node_port.unwrap_or_default());
+            let other = cluster_ip
+                .parse()
+                .map(|ip| SocketAddr::new(ip, number).to_string())
+                .unwrap_or_default();
             let message = format!(
-                "port {number} of {nodes:.200} is not available: {reason}; use {cluster_ip}:{number}{node_port}"
+                "port {number} of {nodes:.200} is not available: {reason}; use {other}{node_port}"
             );
             reach.warnings.push(Problem::new("PortUnavailable", message));
         }
@@ -165,15 +170,18 @@ impl View<'_> {
                 None if is_ours || service.is_none() => {}
                 None => return vec![Write::Delete(key)],
             }
-            let live = Vec::from_iter(self.pods.iter().map(|pod| slice_key(&key, pod)));
+            let live = Vec::from_iter(self.pods.iter().flat_map(|pod| {
+                pod.addresses.iter().map(|address| slice_key(&key, pod, *address))
+            }));
             let slices = self.objects.slices_of(&key);
             let own =
                 slices.iter().filter(|slice| meta::label(slice, SLICE_MANAGED_BY) == Some(NAME));
             let keys = own.map(|slice| Key::of(Kind::EndpointSlice, slice));
             writes.extend(keys.filter(|slice| !live.contains(slice)).map(Write::Delete));
         }
-        writes.extend(service.and_then(|service| {
-            self.apply(slice_key(&key, self.own), self.slice(frontend, &service))
+        let Some(service) = service else { return writes };
+        writes.extend(self.own.addresses.iter().filter_map(|&address| {
+            self.apply(slice_key(&key, self.own, address), self.slice(frontend, &service, address))
         }));
         writes
     }
@@ -182,8 +190,11 @@ impl View<'_> {
         let object =
             self.objects.get(&frontend.key).map(|object| object.value()).unwrap_or_default();
         let ports = frontend.ports.iter().map(|port| json!({"name": port_name(port), "protocol": transport(port), "port": port.number}));
-        let of_type = meta::annotation(&object, SERVICE_TYPE).unwrap_or("NodePort");
-        let mut service = json!({"spec": {"type": of_type, "ports": Value::from_iter(ports), "externalIPs": frontend.addresses}});
+        let of_type = frontend.service_type(self.objects);
+        let mut service = json!({"spec": {
+            "type": of_type, "ipFamilyPolicy": "PreferDualStack",
+            "ports": Value::from_iter(ports), "externalIPs": frontend.addresses,
+        }});
         if of_type != "ClusterIP" || !frontend.addresses.is_empty() {
             // Keeps the client's address, which allow-lists and rate limits need.
             service.put(&["spec", "externalTrafficPolicy"], json!("Local"));
@@ -209,10 +220,11 @@ impl View<'_> {
         service
     }
 
-    fn slice(&self, frontend: &Key, service: &Value) -> Value {
+    fn slice(&self, frontend: &Key, service: &Value, address: IpAddr) -> Value {
         let bound = self.bound.iter().filter(|bound| bound.frontend == *frontend);
         let ports = bound.clone().filter_map(|Bound { port, private, .. }| {
-            Some(json!({"name": port_name(port), "protocol": transport(port), "port": (*private)?}))
+            let number = private.iter().find(|socket| socket.ip() == address)?.port();
+            Some(json!({"name": port_name(port), "protocol": transport(port), "port": number}))
         });
         let reasons = bound.filter_map(|bound| {
             Some((format!("{UNAVAILABLE}{}", port_name(&bound.port)), bound.unavailable.clone()?))
@@ -223,8 +235,8 @@ impl View<'_> {
                 "annotations": Value::from_iter(reasons),
                 "ownerReferences": [owner_reference(Kind::Service, service)],
             },
-            "addressType": "IPv4",
-            "endpoints": [{"addresses": [self.own.address], "nodeName": self.own.node, "conditions": {"ready": true}}],
+            "addressType": if address.is_ipv4() { "IPv4" } else { "IPv6" },
+            "endpoints": [{"addresses": [address], "nodeName": self.own.node, "conditions": {"ready": true}}],
             "ports": Value::from_iter(ports),
         })
     }
@@ -246,9 +258,10 @@ fn is_managed(service: &Value) -> bool {
     meta::label(service, MANAGED_BY) == Some(NAME)
 }
 
-fn slice_key(service: &Key, pod: &Pod) -> Key {
+fn slice_key(service: &Key, pod: &Pod, address: IpAddr) -> Key {
+    let family = if address.is_ipv4() { "" } else { "-ipv6" };
     let suffix = pod.name.rsplit('-').next().unwrap_or_default();
-    Key::new(Kind::EndpointSlice, &service.namespace, &format!("{}-{suffix}", service.name))
+    Key::new(Kind::EndpointSlice, &service.namespace, &format!("{}-{suffix}{family}", service.name))
 }
 
 fn port_name(port: &Port) -> String {

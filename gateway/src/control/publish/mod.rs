@@ -9,7 +9,7 @@ mod conditions;
 mod gateway;
 mod route;
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use serde_json::{Value, json};
 use skiff_api::gateway::NAME;
@@ -41,7 +41,8 @@ pub(super) enum Write {
 #[derive(PartialEq)]
 pub(super) struct Pod {
     pub(super) name: String,
-    pub(super) address: Ipv4Addr,
+    /// Those of its node, one for each family.
+    pub(super) addresses: Vec<IpAddr>,
     node: String,
     /// Reference to the DaemonSet.
     owner: Value,
@@ -57,9 +58,12 @@ pub(super) fn ready_pods(objects: &Objects) -> Vec<Pod> {
             .list()
             .iter()
             .any(|is| is["type"] == "Ready" && is["status"] == "True");
-        (is_ready && !meta::is_deleting(&pod)).then_some(Pod {
+        let addresses =
+            status["hostIPs"].list().iter().filter_map(|own| own["ip"].text().parse().ok());
+        let addresses: Vec<IpAddr> = addresses.collect();
+        (is_ready && !addresses.is_empty() && !meta::is_deleting(&pod)).then_some(Pod {
             name: key.name.to_string(),
-            address: status["hostIP"].text().parse().ok()?,
+            addresses,
             node: pod["spec"]["nodeName"].text().to_owned(),
             owner: pod["metadata"]["ownerReferences"][0].clone(),
         })

@@ -43,8 +43,7 @@ pub(super) async fn forward(
 ) -> Result<Response<Body>, Refusal> {
     let (route, request) = (&*routed.route, &mut exchange.request);
     let policies = Policies { gateway: &routed.gateway_policies, route: &route.policies };
-    let backend =
-        balance::pinned(route, &request.head).or_else(|| balance::by_weight(&route.backends));
+    let backend = balance::backend(route, &request.head);
     let backend_filters = backend.map_or(&[][..], |backend| &backend.filters);
     filters::before_policies(&route.filters, request)?;
     for policy in policies.iter() {

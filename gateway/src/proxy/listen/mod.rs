@@ -100,8 +100,9 @@ fn open(shared: &Arc<Shared>, socket: &Socket) -> io::Result<Open> {
     let (closed_tx, closed_rx) = mpsc::channel();
     let stop = CancellationToken::new();
     let (address, serve) = if key(socket).udp {
-        let udp = std::net::UdpSocket::bind(socket.bind)?;
-        udp.set_nonblocking(true)?;
+        let udp = unbound(socket.bind, Type::DGRAM)?;
+        udp.bind(&socket.bind.into())?;
+        let udp = std::net::UdpSocket::from(udp);
         (
             udp.local_addr()?,
             udp::serve(shared.clone(), udp.try_into()?, port_rx, stop.clone()).boxed(),
@@ -120,8 +121,17 @@ fn open(shared: &Arc<Shared>, socket: &Socket) -> io::Result<Open> {
 /// Not Tokio's listener, which would register each connection with the accepting thread.
 type Listener = AsyncFd<std::net::TcpListener>;
 
+/// A socket for only the family of `address`: the other one has its own.
+fn unbound(address: SocketAddr, of_type: Type) -> io::Result<socket2::Socket> {
+    let socket = socket2::Socket::new(Domain::for_address(address), of_type.nonblocking(), None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    Ok(socket)
+}
+
 fn listen(bind: SocketAddr) -> io::Result<Listener> {
-    let socket = socket2::Socket::new(Domain::for_address(bind), Type::STREAM.nonblocking(), None)?;
+    let socket = unbound(bind, Type::STREAM)?;
     socket.set_reuse_address(true)?;
     // Accepted connections inherit the options.
     super::tune(&socket)?;

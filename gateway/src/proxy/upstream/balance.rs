@@ -13,6 +13,13 @@ use crate::table::{Address, Affinity, Backend, Endpoint, Endpoints, Route};
 /// An endpoint within its list, which saves a copy.
 pub(crate) struct Chosen(Arc<[Endpoint]>, usize);
 
+/// Returns the backend of a request.
+pub(crate) fn backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> {
+    let chosen = pinned(route, head).or_else(|| by_weight(&route.backends))?;
+    let is_empty = || chosen.upstream.as_ref().map_or(true, |to| to.endpoints.get().is_empty());
+    if route.falls_back && is_empty() { route.backends.first() } else { Some(chosen) }
+}
+
 /// Returns the backend that a canary rule or the client's session selects.
 pub(crate) fn pinned<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> {
     if let Some((_, index)) = route.overrides.iter().find(|(condition, _)| condition.holds(head)) {
