@@ -76,3 +76,6 @@ export async function attempt(line, work) {
 
 export const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
 export const compare = new Intl.Collator("en", { numeric: true }).compare;
+
+/** The kinds that lead requests to Services. */
+export const ROUTES = ["Ingress", "HTTPRoute", "GRPCRoute", "TLSRoute", "TCPRoute", "UDPRoute"];

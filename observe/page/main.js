@@ -6,11 +6,15 @@ import { showPicture } from "./picture.js";
 
 const MENU = {
   Workloads: ["Pod", "Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob"],
-  Network: ["Service", "Ingress"],
+  Network: ["Service", "Ingress", "HTTPRoute", "NetworkPolicy"],
   Data: ["ConfigMap", "Secret", "PersistentVolumeClaim"],
   Cluster: ["Node", "Namespace", "Event"],
 };
-const LABELS = { Ingress: "Ingresses", PersistentVolumeClaim: "Volume claims" };
+const LABELS = {
+  Ingress: "Ingresses",
+  NetworkPolicy: "Network policies",
+  PersistentVolumeClaim: "Volume claims",
+};
 
 const [nav, main, aside, filter, namespaces] = ["nav", "main", "aside", "#filter", "#namespace"].map(
   (selector) => document.querySelector(selector),

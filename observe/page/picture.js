@@ -1,11 +1,11 @@
 // The overview: routes, Services and workloads with the paths between them, and nodes.
 
 import { follow, lines } from "./api.js";
-import { alertLine, byId, compare, count, eachFrame, h, route, show } from "./dom.js";
+import { ROUTES, alertLine, byId, compare, count, eachFrame, h, route, show } from "./dom.js";
 
 /** From best to worst. */
 const STATES = ["Done", "Waiting", "Warning", "Failed"];
-const COLUMNS = { Ingress: 0, HTTPRoute: 0, Service: 1 };
+const COLUMNS = { ...Object.fromEntries(ROUTES.map((kind) => [kind, 0])), Service: 1 };
 const WORKLOADS = 2;
 /** Limits that keep a large cluster fast. Trouble comes first, and the filter finds the rest. */
 const MAX_CARDS = 100;
@@ -223,7 +223,7 @@ function drawCard({ id, kind, namespace, name, state, text, pods, targets }, wit
       h("small", {}, withNamespace ? `${kind} in ${namespace}` : kind),
     ),
     h("p", {}, [...facts].filter(Boolean).join(" · ")),
-    kind === "Service" && h("p.packets"),
+    kind in COLUMNS && h("p.packets"),
     pods.length > 0 && h("div.pods", {}, limit(pods, MAX_PODS).map(drawPod), more),
   );
 }
@@ -244,8 +244,9 @@ function drawPod({ id, name, state, text, node }, index) {
 function connect(paths, { packets, rates }) {
   for (const label of paths.querySelectorAll(".packets")) {
     const { id } = label.parentNode.firstChild.dataset;
+    const unit = id.startsWith("Service/") ? "packet" : "request";
     label.textContent =
-      rates[id] > 0 ? `${count(rates[id], "packet")}/s` : packets[id] ? count(packets[id], "packet") : "";
+      rates[id] > 0 ? `${count(rates[id], unit)}/s` : packets[id] ? count(packets[id], unit) : "";
   }
   const edgesOf = (group) =>
     [...group.querySelectorAll("[data-targets]")].flatMap((from) => {

@@ -1,7 +1,7 @@
 // Draws a live trace. Steps and advice come from the server, as for `skiffctl trace`.
 
 import { follow, lines } from "./api.js";
-import { alertLine, h, show } from "./dom.js";
+import { ROUTES, alertLine, h, show } from "./dom.js";
 
 export const TRACEABLE = [
   ...[
@@ -14,7 +14,8 @@ export const TRACEABLE = [
     "Job",
     "CronJob",
   ],
-  ...["Service", "Ingress", "HTTPRoute"],
+  "Service",
+  ...ROUTES,
 ];
 const SIGNS = { Done: "✓", Waiting: "…", Warning: "!", Failed: "✕" };
 const HEADLINES = { Waiting: "Waiting at", Warning: "Warning at", Failed: "Stopped at" };

@@ -43,12 +43,28 @@ kinds! {
     Service "" "services",
     Ingress "networking.k8s.io" "ingresses",
     HTTPRoute "gateway.networking.k8s.io" "httproutes",
+    GRPCRoute "gateway.networking.k8s.io" "grpcroutes",
+    TLSRoute "gateway.networking.k8s.io" "tlsroutes",
+    TCPRoute "gateway.networking.k8s.io" "tcproutes",
+    UDPRoute "gateway.networking.k8s.io" "udproutes",
+    Gateway "gateway.networking.k8s.io" "gateways",
+    NetworkPolicy "networking.k8s.io" "networkpolicies",
     EndpointSlice "discovery.k8s.io" "endpointslices",
     Event "" "events",
     Node "" "nodes",
 }
 
 impl Kind {
+    /// The kinds that lead requests to Services.
+    pub const ROUTES: &[Self] = &[
+        Self::Ingress,
+        Self::HTTPRoute,
+        Self::GRPCRoute,
+        Self::TLSRoute,
+        Self::TCPRoute,
+        Self::UDPRoute,
+    ];
+
     /// Finds a kind by its name in manifests.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.name() == name)
@@ -61,7 +77,12 @@ impl Kind {
 
     /// Whether a trace can start at this kind.
     pub fn is_traceable(self) -> bool {
-        !matches!(self, Self::EndpointSlice | Self::Event | Self::Node)
+        self.is_drawn() && !matches!(self, Self::EndpointSlice | Self::Node)
+    }
+
+    /// Whether the dashboard's picture needs this kind.
+    pub fn is_drawn(self) -> bool {
+        !matches!(self, Self::Event | Self::Gateway | Self::NetworkPolicy)
     }
 
     /// The kind through which this one owns its pods, if not directly.
@@ -73,8 +94,8 @@ impl Kind {
         }
     }
 
-    /// Whether it sends HTTP requests to Services.
+    /// Whether it leads requests to Services.
     pub fn is_route(self) -> bool {
-        matches!(self, Self::Ingress | Self::HTTPRoute)
+        Self::ROUTES.contains(&self)
     }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::cluster::Marks;
@@ -34,6 +35,7 @@ parts! {
         endpoints: Option<Vec<Endpoint>>,
         // Events
         involved_object: Reference,
+        r#type: String,
         reason: String,
         message: String,
     }
@@ -50,6 +52,7 @@ parts! {
     }
     Annotations {
         #[serde(rename = "deployment.kubernetes.io/revision")] revision: String,
+        #[serde(rename = "kubernetes.io/ingress.class")] ingress_class: Option<String>,
     }
     Reference {
         kind: String,
@@ -80,6 +83,12 @@ parts! {
         rules: Value,
         hostnames: Value,
         default_backend: Value,
+        ingress_class_name: Option<String>,
+        parent_refs: Value,
+        // NetworkPolicies
+        pod_selector: Value,
+        policy_types: Vec<String>,
+        ingress: Vec<IgnoredAny>,
         // Nodes
         unschedulable: bool,
     }

@@ -47,7 +47,7 @@ pub fn item(cluster: &Cluster, key: &Key) -> Option<Item> {
     Some(Item { state, text, owner, node: object.spec.node_name.clone(), targets })
 }
 
-/// The packets of each Service that has any, by id.
+/// The packets of each Service and the requests of each route that has any, by id.
 pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {
     let flows = Flows::new(reports);
     let counted = cluster.list(Kind::Service, "").filter_map(|service| {
@@ -56,7 +56,13 @@ pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {
             (id(&Key::new(Kind::Service, &service.metadata.namespace, service.name())), total)
         })
     });
-    counted.collect()
+    let served =
+        traffic::requests(reports).into_iter().filter_map(|((kind, namespace, name), counts)| {
+            // The observer may not be allowed to see it.
+            let key = Key::new(Kind::named(kind)?, namespace, name);
+            cluster.get(&key).map(|_| (id(&key), counts.0))
+        });
+    counted.chain(served).collect()
 }
 
 fn status(object: &Object) -> (State, String) {
@@ -94,17 +100,36 @@ fn status(object: &Object) -> (State, String) {
         Kind::EndpointSlice if object.endpoints.iter().flatten().next().is_none() => {
             (State::Failed, String::new())
         }
-        Kind::EndpointSlice | Kind::Event => {
+        Kind::EndpointSlice | Kind::Event | Kind::Gateway | Kind::NetworkPolicy => {
             (done_if(object.ready_endpoints().next().is_some()), String::new())
         }
-        Kind::Ingress | Kind::HTTPRoute => {
+        Kind::Ingress
+        | Kind::HTTPRoute
+        | Kind::GRPCRoute
+        | Kind::TLSRoute
+        | Kind::TCPRoute
+        | Kind::UDPRoute => {
             let mut hosts =
                 items(&spec.rules).map(|rule| &rule["host"]).chain(items(&spec.hostnames));
-            (State::Done, hosts.find_map(|host| host.as_str()).unwrap_or("any host").into())
+            (route_state(object), hosts.find_map(|host| host.as_str()).unwrap_or("any host").into())
         }
         Kind::Node if !object.is("Ready") => (State::Failed, "Not ready".into()),
         Kind::Node if spec.unschedulable => (State::Warning, "Cordoned".into()),
         Kind::Node => (State::Done, "Ready".into()),
+    }
+}
+
+fn route_state(route: &Object) -> State {
+    let status = &route.status;
+    let mut conditions = status.parents.iter().flat_map(|parent| &parent.conditions);
+    if conditions
+        .any(|one| matches!(&*one.r#type, "Accepted" | "ResolvedRefs") && one.status == "False")
+    {
+        State::Failed
+    } else if status.parents.is_empty() && items(&status.load_balancer["ingress"]).len() == 0 {
+        State::Waiting
+    } else {
+        State::Done
     }
 }
 

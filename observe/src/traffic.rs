@@ -1,4 +1,4 @@
-//! Reports of nodes about their service rules and counted packets.
+//! Reports of nodes about their service rules, counted packets, and requests of routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +23,18 @@ pub struct Report {
     pub(crate) failed: bool,
     /// `None` if packets are not counted.
     pub(crate) flows: Option<Vec<Flow>>,
+    /// The routes that the node's gateway has served.
+    routes: Vec<Served>,
+}
+
+/// The requests of one route since a gateway's start.
+#[derive(Debug, Deserialize)]
+struct Served {
+    kind: String,
+    namespace: String,
+    name: String,
+    /// Responses by class, from 1xx to 5xx.
+    classes: [u64; 5],
 }
 
 /// Revisions of the newest Service and EndpointSlice.
@@ -132,4 +144,16 @@ impl<'a> Flows<'a> {
 /// The sum of packets of all endpoints.
 pub(crate) fn total(packets: &BTreeMap<&str, u64>) -> u64 {
     packets.values().copied().fold(0, u64::saturating_add)
+}
+
+/// All requests and those with a server error, by kind, namespace and name of their route.
+pub(crate) fn requests(reports: &Reports) -> BTreeMap<(&str, &str, &str), (u64, u64)> {
+    let mut sums = BTreeMap::<_, (u64, u64)>::new();
+    for route in reports.values().flatten().flat_map(|report| &report.routes) {
+        let (all, failed) =
+            sums.entry((&*route.kind, &*route.namespace, &*route.name)).or_default();
+        *all = route.classes.into_iter().fold(*all, u64::saturating_add);
+        *failed = failed.saturating_add(route.classes[4]);
+    }
+    sums
 }

@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use skiff_tests::{Lab, eventually, need_root, repository, run, step};
+use skiff_tests::{Lab, eventually, need_root, repository, run, skiffctl, step};
 
 const LIMIT: Duration = Duration::from_secs(180);
 const NGINX: &str = "nginx.ingress.kubernetes.io";
@@ -49,6 +49,8 @@ fn the_gateway_runs_while_it_is_needed() {
     // Neither the controllers nor the gateway depend on a definition.
     kubectl(&lab, "delete crd udproutes.gateway.networking.k8s.io");
     ingresses_take_free_ports(&lab);
+    requests_are_counted(&lab);
+    a_killed_gateway_comes_back(&lab);
     ingresses_terminate_tls(&lab);
     annotations_are_obeyed_or_reported(&lab);
     let address = a_gateway_has_its_own_address(&lab);
@@ -83,6 +85,54 @@ fn ingresses_take_free_ports(lab: &Lab) {
     answers(lab, &format!("-H Host:shop.test 172.29.1.2:{port}"), "shop v1");
     kubectl(lab, "delete pod squatter");
     shows(lab, ADDRESSES, "172.29.1.1 172.29.1.2");
+}
+
+fn requests_are_counted(lab: &Lab) {
+    step("counters");
+    let trace = run(skiffctl(&lab.kubeconfig(), &["trace", "deploy/shop-v1"]), None).ok();
+    assert!(trace.contains("ingress/shop") && trace.contains("The gateway has served"), "{trace}");
+    let metrics =
+        lab.exec("node-1", &["curl", "-sS", "--noproxy", "*", "172.29.1.1:10254/metrics"]).ok();
+    assert!(metrics.contains("skiff_gateway_requests_total"), "{metrics}");
+    let mut promtool = Command::new("promtool");
+    promtool.args(["check", "metrics"]);
+    run(promtool, Some(&(metrics + "\n"))).ok();
+}
+
+/// The other node's gateway serves on meanwhile.
+fn a_killed_gateway_comes_back(lab: &Lab) {
+    step("SIGKILL under load");
+    let first =
+        "get pods -n kube-system --field-selector spec.nodeName=node-1 -o jsonpath={..containerID}";
+    let container = kubectl(lab, first);
+    let load = |node: &str| {
+        let url = format!("{node}/?[1-1000]");
+        lab.exec(
+            "node-1",
+            &[
+                "curl",
+                "-sS",
+                "--noproxy",
+                "*",
+                "--rate",
+                "500/s",
+                "-H",
+                "Host: shop.test",
+                "-H",
+                "X-Canary: never",
+                &url,
+            ],
+        )
+    };
+    std::thread::scope(|scope| {
+        let loads = ["172.29.1.1", "172.29.1.2"].map(|node| scope.spawn(move || load(node)));
+        let mut kill = Command::new("docker");
+        kill.args(["kill", container.trim_start_matches("docker://")]);
+        run(kill, None).ok();
+        let [_, survivor] = loads.map(|load| load.join().expect("curl has run"));
+        assert_eq!(survivor.ok().matches("shop v1").count(), 1000);
+    });
+    answers(lab, "-H Host:shop.test -H X-Canary:never 172.29.1.1", "shop v1");
 }
 
 fn ingresses_terminate_tls(lab: &Lab) {

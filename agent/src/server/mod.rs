@@ -267,6 +267,8 @@ async fn connection(
     let caller = Caller::new(stream.get_ref().1.peer_certificates());
     // Authenticated clients do not count towards the limit.
     let _slot = (caller == Caller::Nobody).then_some(slot);
+    let local = stream.get_ref().0.local_addr().ok().map(|local| local.ip().to_canonical());
+    let router = router.layer(Extension(service_traffic::NodeAddress(local)));
     let service = TowerToHyperService::new(router.layer(Extension(caller)));
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())

@@ -1,14 +1,26 @@
-//! Serves `/serviceTraffic`: the state of the service rules, and counted packets.
+//! Serves `/serviceTraffic`: the state of the service rules, counted packets, and the
+//! requests that the node's gateway has served.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
-use axum::{Json, extract::Query};
+use axum::{Extension, Json, body::Body, extract::Query};
+use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use skiff_api::gateway::ADMIN_PORT;
 use skiff_hostnet::{packet_counts, passes};
 
 /// Time that a request waits for the proxy.
 const PATIENCE: Duration = Duration::from_millis(500);
+
+/// Greatest length of the gateway's counters in bytes, and number of reported routes.
+const MAX_COUNTERS: usize = 8 << 20;
+const MAX_ROUTES: usize = 4096;
+
+/// The address at which a client has reached the node.
+#[derive(Clone, Copy)]
+pub(super) struct NodeAddress(pub(super) Option<IpAddr>);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -20,7 +32,10 @@ pub(super) struct Options {
     packets: bool,
 }
 
-pub(super) async fn serve(Query(options): Query<Options>) -> Json<Value> {
+pub(super) async fn serve(
+    Query(options): Query<Options>,
+    node: Option<Extension<NodeAddress>>,
+) -> Json<Value> {
     let Options { services, slices, packets } = options;
     // After a time-out the report shows that the rules are behind.
     let _ = tokio::time::timeout(PATIENCE, passes::reached(passes::Revisions { services, slices }))
@@ -30,6 +45,32 @@ pub(super) async fn serve(Query(options): Query<Options>) -> Json<Value> {
         let read = packet_counts::read().await;
         flows = read.inspect_err(|error| tracing::debug!(%error, "cannot count packets")).ok();
     }
+    let mut routes = Vec::new();
+    if let Some(Extension(NodeAddress(Some(address)))) = node.filter(|_| packets) {
+        // Most nodes have no gateway.
+        let served = tokio::time::timeout(PATIENCE, served_routes(address)).await;
+        routes = served.ok().flatten().unwrap_or_default();
+    }
     let (passes, failed) = passes::report();
-    Json(json!({"passes": passes, "failed": failed, "flows": flows}))
+    Json(json!({"passes": passes, "failed": failed, "flows": flows, "routes": routes}))
+}
+
+/// Asks the gateway, whose connections to pods pass no service rule.
+async fn served_routes(address: IpAddr) -> Option<Vec<Value>> {
+    let stream = tokio::net::TcpStream::connect((address, ADMIN_PORT)).await.ok()?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
+    let ask = async move {
+        let request = http::Request::get("/routes").header("host", "gateway").body(Body::empty());
+        let response = sender.send_request(request.ok()?).await.ok()?;
+        axum::body::to_bytes(Body::new(response.into_body()), MAX_COUNTERS).await.ok()
+    };
+    let routes: Vec<Value> = serde_json::from_slice(&tokio::join!(ask, connection).0?).ok()?;
+    let short = routes.iter().take(MAX_ROUTES).map(|route| {
+        json!({
+            "kind": route["kind"], "namespace": route["namespace"], "name": route["name"],
+            "classes": route["stats"]["classes"],
+        })
+    });
+    Some(short.collect())
 }

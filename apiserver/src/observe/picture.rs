@@ -1,7 +1,8 @@
 //! Serves `/skiff/picture[?namespace=]`, a stream of lines for the dashboard.
 //!
 //! `{"items": {ID: ITEM}}` has all objects at first, and then the changed ones, with
-//! `null` for those that are gone. `{"packets": {ID: COUNT}}` has the counts of Services.
+//! `null` for those that are gone. `{"packets": {ID: COUNT}}` has the counts of Services
+//! and routes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub(super) async fn serve(call: Call<'_>) -> Result<Response<Body>, ApiError> {
     call.require(Kind::Pod, &namespace, true).await?;
     let mut kinds = Vec::new();
     for &kind in Kind::ALL {
-        if kind != Kind::Event && call.require(kind, &namespace, true).await.is_ok() {
+        if kind.is_drawn() && call.require(kind, &namespace, true).await.is_ok() {
             kinds.push(kind);
         }
     }

@@ -26,7 +26,7 @@ pub(super) const MAX_PODS: usize = 100;
 pub(super) async fn serve(call: Call<'_>) -> Result<Response<Body>, ApiError> {
     let Some(kind) = Kind::named(&call.parameter("kind")).filter(|kind| kind.is_traceable()) else {
         return Err(ApiError::bad_request(
-            "only pods, workloads, Services, Ingresses and HTTPRoutes can be traced",
+            "only pods, workloads, Services, Ingresses and routes can be traced",
         ));
     };
     let key = Key { kind, namespace: call.parameter("namespace"), name: call.parameter("name") };
@@ -57,6 +57,9 @@ async fn select(call: Call<'_>, key: &Key, watch: bool) -> Result<Selection, Api
     let require = |kind| call.require(kind, &key.namespace, watch);
     let mut kinds = vec![key.kind, Kind::Pod, Kind::Event];
     kinds.extend(key.kind.intermediate());
+    if key.kind.is_route() && key.kind != Kind::Ingress {
+        kinds.push(Kind::Gateway);
+    }
     for kind in &kinds {
         require(*kind).await?;
     }
@@ -65,7 +68,12 @@ async fn select(call: Call<'_>, key: &Key, watch: bool) -> Result<Selection, Api
         Err(error) if key.kind == Kind::Service || key.kind.is_route() => return Err(error),
         Err(_) => {}
     }
-    kinds.extend(require(Kind::Node).await.map(|()| Kind::Node));
+    let in_front = if key.kind.is_route() { &[] } else { Kind::ROUTES };
+    for &kind in [Kind::Node, Kind::NetworkPolicy, Kind::Gateway].iter().chain(in_front) {
+        if !kinds.contains(&kind) && require(kind).await.is_ok() {
+            kinds.push(kind);
+        }
+    }
     Ok(Selection { kinds, namespace: key.namespace.clone() })
 }
 

@@ -35,7 +35,7 @@ Without --watch, the exit code is 1 if a step has failed.";
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct TraceArgs {
-    /// POD, or TYPE/NAME of a workload, Service, Ingress or HTTPRoute
+    /// POD, or TYPE/NAME of a workload, Service, Ingress or route
     #[arg(required = true, num_args = 1..=2)]
     target: Vec<String>,
     /// Print steps as they happen; the object need not exist yet
@@ -54,9 +54,7 @@ pub(super) async fn run(session: &Session, args: TraceArgs) -> anyhow::Result<Ex
     let (word, name) = target.split_once('/').unwrap_or(("pods", &target));
     let kind = session.kinds().await?.find(word)?;
     if !Kind::of_resource(&kind.group, &kind.plural).is_some_and(Kind::is_traceable) {
-        bail!(
-            "{target} has no trace; name a pod, a workload, a Service, an Ingress or an HTTPRoute"
-        );
+        bail!("{target} has no trace; name a pod, a workload, a Service, an Ingress or a route");
     }
     let path = format!(
         "/skiff/trace?kind={}&namespace={}&name={}&pods={}&watch={}",

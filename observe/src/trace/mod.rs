@@ -10,6 +10,7 @@ mod workload;
 
 mod container;
 mod pod;
+mod policy;
 mod route;
 mod service;
 
@@ -187,7 +188,8 @@ impl<'a> Scope<'a> {
         for service in &self.services {
             steps.extend(service::steps(self, service, &answers.reports));
         }
-        steps.extend(route::steps(self));
+        steps.extend(policy::step(self));
+        steps.extend(route::steps(self, &answers.reports));
         order(&mut steps);
         let state = steps.last().map_or(State::Done, |last| last.state);
         let (object, uid) = (self.root.title(), self.root.metadata.uid.clone());

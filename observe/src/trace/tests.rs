@@ -165,3 +165,77 @@ fn rules_and_packets_come_from_reports() {
         );
     }
 }
+
+#[test]
+fn a_route_that_nobody_serves_is_not_healthy() {
+    let parents = |name: &str| json!({"parentRefs": [{"name": name}]});
+    let verdict = |name: &str, status: &str| json!({"parents": [{"conditions": [{"type": name, "status": status, "reason": "Why"}]}]});
+    let address = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+    let cases = [
+        (Kind::TCPRoute, parents("absent"), json!({}), State::Failed, "Gateway absent does not"),
+        (Kind::HTTPRoute, parents("gw"), json!({}), State::Warning, "No Gateway has accepted"),
+        (Kind::GRPCRoute, parents("gw"), verdict("ResolvedRefs", "False"), State::Failed, "(Why)"),
+        (
+            Kind::HTTPRoute,
+            parents("gw"),
+            verdict("PartiallyInvalid", "True"),
+            State::Warning,
+            "(Why)",
+        ),
+        (Kind::HTTPRoute, parents("gw"), verdict("Accepted", "True"), State::Done, "Created"),
+        (
+            Kind::Ingress,
+            json!({"ingressClassName": "traefik"}),
+            json!({}),
+            State::Failed,
+            "traefik",
+        ),
+        (Kind::Ingress, json!({}), json!({}), State::Waiting, "address yet"),
+        (Kind::Ingress, json!({"ingressClassName": "traefik"}), address, State::Done, "Created"),
+    ];
+    for (kind, spec, status, state, part) in cases {
+        let mut cluster = Cluster::default();
+        put(&mut cluster, Kind::Gateway, "gw", [1, 1], json!({}));
+        put(&mut cluster, kind, "r", [2, 2], json!({"spec": spec, "status": status}));
+        let trace = trace(&cluster, kind, "r", &Answers::default());
+        assert!(
+            trace.state == state && trace.steps.last().unwrap().message.contains(part),
+            "{trace:?}"
+        );
+    }
+}
+
+#[test]
+fn a_pod_shows_its_policies_and_the_route_in_front_of_it() {
+    let mut cluster = Cluster::default();
+    let mut pod = running(true);
+    pod["metadata"]["labels"] = json!({"a": "b"});
+    put(&mut cluster, Kind::Pod, "p", [1, 1], pod);
+    let service = json!({"spec": {"selector": {"a": "b"}, "ports": [{"port": 80}]}});
+    put(&mut cluster, Kind::Service, "s", [2, 2], service);
+    let ingress = json!({
+        "spec": {"defaultBackend": {"service": {"name": "s", "port": {"number": 80}}}},
+        "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}},
+    });
+    put(&mut cluster, Kind::Ingress, "i", [3, 3], ingress);
+    let policy = |value: &str, rules: Value| json!({"spec": {"podSelector": {"matchLabels": {"a": value}}, "policyTypes": ["Ingress"], "ingress": rules}});
+    put(&mut cluster, Kind::NetworkPolicy, "deny", [4, 4], policy("b", json!([])));
+    put(&mut cluster, Kind::NetworkPolicy, "other", [5, 5], policy("c", json!([{}])));
+    let routes =
+        json!([{"kind": "Ingress", "namespace": "n", "name": "i", "classes": [0, 3, 0, 0, 1]}]);
+    let report =
+        |node: &str| (node.into(), Ok(serde_json::from_value(json!({"routes": routes})).unwrap()));
+    let answers = Answers { reports: [report("a"), report("b")].into(), ..Answers::default() };
+    let has = |cluster: &Cluster, state, part: &str| {
+        let trace = trace(cluster, Kind::Pod, "p", &answers);
+        assert!(
+            trace.steps.iter().any(|step| step.state == state && step.message.contains(part)),
+            "{trace:?}"
+        );
+    };
+    has(&cluster, State::Done, "port 80 of Service s");
+    has(&cluster, State::Done, "8 requests, 2 with a server error");
+    has(&cluster, State::Warning, "no rule in deny allows");
+    put(&mut cluster, Kind::NetworkPolicy, "some", [6, 6], policy("b", json!([{}])));
+    has(&cluster, State::Done, "need a rule in deny, some");
+}

@@ -78,6 +78,18 @@ wrong-selector:
 wrong-port:
   object: {apiVersion: v1, kind: Service, spec: {selector: {app: web}, ports: [{port: 80, targetPort: http}]}}
   expect: [Endpoint, port named http, set targetPort]
+missing-gateway:
+  object:
+    apiVersion: gateway.networking.k8s.io/v1
+    kind: HTTPRoute
+    spec: {parentRefs: [{name: front}], rules: [{backendRefs: [{name: web, port: 80}]}]}
+  expect: [Route, Gateway front does not exist, Create Gateway front]
+unknown-ingress-class:
+  object:
+    apiVersion: networking.k8s.io/v1
+    kind: Ingress
+    spec: {ingressClassName: traefik, defaultBackend: {service: {name: web, port: {number: 80}}}}
+  expect: [Route, No controller of class traefik, Set ingressClassName to skiff]
 wrong-backend-port:
   object:
     apiVersion: networking.k8s.io/v1
