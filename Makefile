@@ -8,6 +8,7 @@ export CARGO_TERM_COLOR ?= auto
 # `unit` and `etcd` select the same crates, so that they share one build.
 CRATES := --workspace --exclude skiff-tests --exclude skiff-bench --exclude site-operator
 API_TESTS := $(basename $(notdir $(wildcard apiserver/tests/*.rs) $(subst /main.rs,,$(wildcard apiserver/tests/*/main.rs))))
+BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway dashboard
 
 .PHONY: help build install packages box demo down test lint unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance
 
@@ -68,19 +69,10 @@ e2e: build ## End-to-end tests: real binaries, real kubectl, real Docker
 doc: ## API documentation with warnings denied
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps
 
-bench: test-deps images build ## Measure; bench/README.md says what and records results
-	$(CARGO) run --release -p skiff-bench --bin up
-	$(CARGO) run --release -p skiff-bench --bin pods
-	$(CARGO) run --release -p skiff-bench --bin store
-	$(CARGO) run --release -p skiff-bench --bin api
-	$(CARGO) run --release -p skiff-bench --bin scheduler
-	$(CARGO) run --release -p skiff-bench --bin failover
-	$(CARGO) run --release -p skiff-bench --bin idle
-	$(CARGO) run --release -p skiff-bench --bin definitions
-	$(CARGO) run --release -p skiff-bench --bin webhook
-	$(CARGO) run --release -p skiff-bench --bin services
-	$(CARGO) run --release -p skiff-bench --bin policies
-	$(CARGO) run --release -p skiff-bench --bin dashboard
+bench: test-deps images ## Measure, all or BENCHES="NAME ..."; bench/README.md has the method and the figures
+	@scripts/install-deps --bench
+	$(CARGO) build --release --bins
+	for name in $(BENCHES); do target/release/$$name || exit; done
 
 deps:
 	@scripts/install-deps
