@@ -137,6 +137,13 @@ fn daemonset(lab: &Lab) {
         let url = format!("http://{}:8099/", machine["address"].as_str().unwrap());
         assert_eq!(page(lab, &url), machine["name"].as_str().unwrap());
     }
+    kubectl(lab, "set env daemonset/node-page RELEASE=2");
+    let history = "rollout history daemonset/node-page";
+    kubectl_until(lab, "a second revision", history, |said| said.contains("\n2 "));
+    kubectl(lab, "rollout undo daemonset/node-page");
+    kubectl_until(lab, "a third revision", history, |said| said.contains("\n3 "));
+    rolled_out(lab, "daemonset/node-page");
+    assert!(!kubectl(lab, "get daemonset node-page -o jsonpath={.spec}").contains("RELEASE"));
 }
 
 fn guestbook(lab: &Lab) {
