@@ -413,3 +413,15 @@ async fn component_statuses_show_a_leader() {
     assert_eq!(one["conditions"][0]["status"], "True");
     server.get("/api/v1/componentstatuses/none").await.expect(404);
 }
+
+#[tokio::test]
+async fn a_bound_pod_is_added_to_the_watch_of_its_node() {
+    let server = start().await;
+    let mut events =
+        server.watch(&format!("{PODS}?watch=1&fieldSelector=spec.nodeName%3Dn1")).await;
+    server.post(PODS, pod("a")).await.expect(201);
+    let binding = json!({"metadata": {"name": "a"}, "target": {"name": "n1"}});
+    server.post(&format!("{PODS}/a/binding"), binding).await.expect(201);
+    let event = events.next().await.unwrap();
+    assert_eq!([&event["type"], &event["object"]["spec"]["nodeName"]], ["ADDED", "n1"]);
+}

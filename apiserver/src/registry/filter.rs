@@ -156,7 +156,12 @@ impl Filter {
         entry: &Entry,
         fields: &[&str],
     ) -> Result<Vec<(String, Option<String>)>, ApiError> {
-        let object = object::decode_entry(entry)?;
+        // A field with a dot is a path. Others, and those of old versions, may stand anywhere.
+        let has =
+            |part: &str, field: &str| field.split_once('.').is_none_or(|(first, _)| first == part);
+        let is_wanted =
+            |part: &str| self.view.is_some() || fields.iter().any(|field| has(part, field));
+        let object = object::decode_parts(&entry.value, &is_wanted)?;
         let shown = self.view.map(|view| (view, object::view(view, object.clone())));
         let in_view = |field: &str| {
             let (view, shown) = shown.as_ref()?;

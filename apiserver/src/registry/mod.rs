@@ -19,6 +19,7 @@ mod key;
 mod managed;
 pub(crate) mod object;
 mod options;
+mod parts;
 mod patch;
 pub(crate) mod pod_nodes;
 mod read;

@@ -169,6 +169,15 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Value, ApiError> {
     })
 }
 
+/// Parses only some top-level fields of a stored object.
+pub(crate) fn decode_parts(
+    bytes: &[u8],
+    is_wanted: &dyn Fn(&str) -> bool,
+) -> Result<Value, ApiError> {
+    // The full parser reports the damage.
+    super::parts::read(bytes, is_wanted).or_else(|_| decode(bytes))
+}
+
 /// Parses an entry that will be deleted. `None` for an object that is damaged or too deep
 /// to be written again, which can only be removed.
 pub(crate) fn decode_to_delete(entry: &Entry) -> Option<Value> {

@@ -2,8 +2,8 @@
 //!
 //! Every node lists its own pods by `spec.nodeName` when it starts. Parsing all pods
 //! of the cluster each time takes half a second for 10,000 pods. A pod's node is set
-//! only once, so a cached value is valid as long as the entry with that `created`
-//! revision exists.
+//! only once, so a cached value is valid for all later versions with the same `created`
+//! revision. It says nothing of earlier ones, which a watch compares with them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -26,9 +26,16 @@ pub(crate) struct PodNodes {
 
 #[derive(Default)]
 struct Cached {
-    nodes: HashMap<Key, (Revision, Arc<str>)>,
+    nodes: HashMap<Key, Bound>,
     /// Number of entries after the last removal of deleted pods.
     live: usize,
+}
+
+struct Bound {
+    created: Revision,
+    /// A revision at which the pod had the node.
+    since: Revision,
+    node: Arc<str>,
 }
 
 impl PodNodes {
@@ -40,8 +47,8 @@ impl PodNodes {
     /// The cached node of the pod in an entry.
     pub(super) fn get(&self, entry: &Entry) -> Option<Arc<str>> {
         let cached = self.cached.read().unwrap_or_else(PoisonError::into_inner);
-        let (created, node) = cached.nodes.get(&entry.key)?;
-        (*created == entry.created).then(|| Arc::clone(node))
+        let Bound { created, since, node } = cached.nodes.get(&entry.key)?;
+        (*created == entry.created && *since <= entry.modified).then(|| Arc::clone(node))
     }
 
     /// Caches the node of the pod in an entry. Pods without a node are not cached, since
@@ -51,13 +58,14 @@ impl PodNodes {
             return;
         }
         let mut cached = self.cached.write().unwrap_or_else(PoisonError::into_inner);
-        cached.nodes.insert(entry.key.clone(), (entry.created, Arc::from(node)));
+        let bound = Bound { created: entry.created, since: entry.modified, node: Arc::from(node) };
+        cached.nodes.insert(entry.key.clone(), bound);
         if cached.nodes.len() > 2 * cached.live + SPARE {
             let snapshot = self.store.snapshot();
             let exists = |key: &Key, created: Revision| {
                 snapshot.get(key).is_some_and(|entry| entry.created == created)
             };
-            cached.nodes.retain(|key, (created, _)| exists(key, *created));
+            cached.nodes.retain(|key, bound| exists(key, bound.created));
             cached.live = cached.nodes.len();
         }
     }
@@ -87,7 +95,8 @@ mod tests {
         assert_eq!(nodes.get(&pod), None);
         nodes.insert(&pod, "");
         assert_eq!(nodes.get(&pod), None, "it may be bound later");
-        nodes.insert(&pod, "n1");
+        nodes.insert(&entry("/core/pods/a/p", 3, 5), "n1");
+        assert_eq!(nodes.get(&pod), None, "the version before the binding");
         assert_eq!(nodes.get(&entry("/core/pods/a/p", 3, 9)).as_deref(), Some("n1"));
         assert_eq!(nodes.get(&entry("/core/pods/a/p", 12, 12)), None, "another pod of that name");
     }

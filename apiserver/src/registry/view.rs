@@ -78,7 +78,11 @@ impl View {
         if self.is_stored_form() {
             return Ok(bytes.clone());
         }
-        let value = self.object_value(object::decode(bytes)?, true);
+        let stored = match self.form {
+            Form::Partial(_) => object::decode_parts(bytes, &|part| part == "metadata")?,
+            _ => object::decode(bytes)?,
+        };
+        let value = self.object_value(stored, true);
         Ok(Bytes::from(value.to_string()))
     }
 
