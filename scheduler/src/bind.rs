@@ -1,16 +1,16 @@
-//! Writes decisions to the API: bindings, conditions, events.
+//! Writes decisions to the API: bindings, conditions and evictions.
 
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
-use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Client, Resource};
 use serde_json::json;
 use skiff_api::volume::{BOUND_BY_CONTROLLER, SELECTED_NODE};
 use skiff_client::{Api, chain};
-use tracing::{debug, warn};
+use tracing::warn;
 
 use crate::SCHEDULER_NAME;
 use crate::cluster::{DISRUPTION_TARGET, PREEMPTED, PodInfo};
+use crate::events::{Reason, Recorder};
 use crate::queue::Report;
 use crate::volumes::Choice;
 
@@ -42,9 +42,8 @@ pub(crate) struct Binder {
 }
 
 impl Binder {
-    pub(crate) fn new(client: Client) -> Self {
-        let reporter = Reporter { controller: SCHEDULER_NAME.into(), instance: None };
-        Self { recorder: Recorder::new(client.clone(), reporter), client }
+    pub(crate) fn new(client: Client, recorder: Recorder) -> Self {
+        Self { client, recorder }
     }
 
     /// Binds `pod` to `node`. The API server refuses pods that are already
@@ -59,7 +58,7 @@ impl Binder {
         let _: serde_json::Value =
             api.create_subresource("binding", &pod.name, &PostParams::default(), &binding).await?;
         let note = format!("Successfully assigned {}/{} to {node}", pod.namespace, pod.name);
-        self.event(pod, None, EventType::Normal, "Scheduled", "Binding", note).await;
+        self.recorder.record(Reason::Scheduled, pod, None, note);
         Ok(())
     }
 
@@ -100,8 +99,7 @@ impl Binder {
     pub(crate) async fn refuse(&self, pod: &PodInfo, refused: Refused) {
         self.patch_status(pod, refusal(pod, &refused, jiff::Timestamp::now())).await;
         if refused.report.is_some() {
-            let note = refused.message;
-            self.event(pod, None, EventType::Warning, "FailedScheduling", "Scheduling", note).await;
+            self.recorder.record(Reason::FailedScheduling, pod, None, refused.message);
         }
     }
 
@@ -146,40 +144,8 @@ impl Binder {
             Err(error) => return Err(error),
         }
         let note = format!("Preempted by pod {} on node {node}", pod.uid);
-        self.event(victim, Some(pod), EventType::Normal, "Preempted", "Preempting", note).await;
+        self.recorder.record(Reason::Preempted, victim, Some(pod), note);
         Ok(())
-    }
-
-    async fn event(
-        &self,
-        pod: &PodInfo,
-        related: Option<&PodInfo>,
-        type_: EventType,
-        reason: &str,
-        action: &str,
-        note: String,
-    ) {
-        let event = Event {
-            type_,
-            reason: reason.into(),
-            note: Some(note),
-            action: action.into(),
-            secondary: related.map(reference),
-        };
-        if let Err(error) = self.recorder.publish(&event, &reference(pod)).await {
-            debug!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "event not recorded");
-        }
-    }
-}
-
-fn reference(pod: &PodInfo) -> ObjectReference {
-    ObjectReference {
-        api_version: Some("v1".into()),
-        kind: Some("Pod".into()),
-        name: Some(pod.name.clone()),
-        namespace: Some(pod.namespace.clone()),
-        uid: Some(pod.uid.clone()),
-        ..ObjectReference::default()
     }
 }
 

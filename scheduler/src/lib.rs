@@ -40,6 +40,7 @@ pub mod preempt;
 
 mod bind;
 mod changes;
+mod events;
 mod explain;
 mod metrics;
 mod queue;

@@ -40,6 +40,9 @@ use crate::pod::api::{delete_object, write_status};
 
 /// Requests at a time.
 const CONCURRENCY: usize = 64;
+/// Reports of pods at a time. Real nodes take their time to start containers, so that in a
+/// burst the bindings come first; so they do here.
+const POD_REPORTS: usize = 8;
 /// Duration of a lease. The masters take a node for lost when its own lease is over.
 const LEASE: Duration = Duration::from_secs(300);
 /// Time in which all leases are renewed once.
@@ -154,7 +157,7 @@ impl Hollow {
         let bound = Config::default().fields("spec.nodeName!=");
         let mut events = watch(Api::<Pod>::all(self.client.clone()), bound);
         let mut addresses = Addresses::default();
-        let (mut tasks, slots) = (JoinSet::new(), Arc::new(Semaphore::new(CONCURRENCY)));
+        let (mut tasks, slots) = (JoinSet::new(), Arc::new(Semaphore::new(POD_REPORTS)));
         while let Some(event) = events.next().await {
             while tasks.try_join_next().is_some() {}
             let pod = match event {

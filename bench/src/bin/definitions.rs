@@ -97,10 +97,12 @@ fn main() -> anyhow::Result<()> {
     head();
     let server = Server::start()?;
     let before = server.resident()?;
+    let used = process::cpu_with_children(server.process.id())?;
     let took = server.apply("one.example", args.applied, args.size)?;
+    let used = process::cpu_with_children(server.process.id())? - used;
     let what =
         format!("{} definitions of {} kB, `kubectl apply --server-side`", args.applied, args.size);
-    row(&what, &format!("{:.2} s", took.as_secs_f64()), "3 s");
+    row(&what, &format!("{took:.2?}, with {used:.2?} of the server's CPU"), "3 s");
     let more = server.resident()? - before;
     row("more resident memory after that", &format!("{more:.1} MiB"), "30 MiB");
     served(&server)?;

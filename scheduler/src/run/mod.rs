@@ -26,11 +26,13 @@ use skiff_client::{Api, chain, watch};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
 
 use crate::bind::{Binder, Nomination, Refused};
 use crate::changes::Changes;
 use crate::cluster::{Cluster, PodInfo, SharedSpecs};
+use crate::events::Recorder;
 use crate::explain::Decisions;
 use crate::filter::Refusal;
 use crate::metrics;
@@ -41,7 +43,7 @@ use crate::volumes::{Choice, ClaimKey};
 
 /// Maximum number of concurrent writes. Further writes wait. Their decisions
 /// are already in the cache, so no pod is scheduled twice.
-const WRITES_AT_ONCE: usize = 32;
+const WRITES_AT_ONCE: usize = 128;
 /// Maximum number of concurrent preemptions. They do not queue behind bindings.
 const PREEMPTIONS_AT_ONCE: usize = 8;
 /// Capacity of the event queue. When it is full, the watches wait.
@@ -199,6 +201,7 @@ struct Scheduler {
     queue: Queue,
     synced: Synced,
     binder: Binder,
+    _events: AbortOnDropHandle<()>,
     permits: Arc<Semaphore>,
     urgent_permits: Arc<Semaphore>,
     writes: JoinSet<()>,
@@ -214,6 +217,7 @@ impl Drop for Scheduler {
 
 impl Scheduler {
     fn new(client: Client, updates_tx: mpsc::Sender<Update>) -> Self {
+        let (recorder, write_events) = Recorder::new(client.clone());
         Self {
             cluster: Cluster::default(),
             specs: SharedSpecs::default(),
@@ -226,7 +230,8 @@ impl Scheduler {
             waiting: HashMap::new(),
             queue: Queue::default(),
             synced: Synced::default(),
-            binder: Binder::new(client),
+            binder: Binder::new(client, recorder),
+            _events: AbortOnDropHandle::new(tokio::spawn(write_events)),
             permits: Arc::new(Semaphore::new(WRITES_AT_ONCE)),
             urgent_permits: Arc::new(Semaphore::new(PREEMPTIONS_AT_ONCE)),
             writes: JoinSet::new(),

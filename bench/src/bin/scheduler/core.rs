@@ -72,7 +72,7 @@ fn pod(name: &str, number: usize, load: &Load) -> anyhow::Result<Arc<PodInfo>> {
 fn cluster(nodes: usize) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::default();
     for number in 0..nodes {
-        let node: Node = serde_json::from_value(super::through_api::node(number))?;
+        let node: Node = serde_json::from_value(node(number))?;
         cluster.upsert_node(&node);
     }
     Ok(cluster)
@@ -145,4 +145,15 @@ fn preemptions(nodes: usize, number: usize) -> anyhow::Result<f64> {
         cluster.upsert_pod(Arc::new(PodInfo { node: Some(plan.node), ..(*pod).clone() }));
     }
     Ok((busy()? - began).as_secs_f64() * 1e6 / number as f64)
+}
+
+/// A node with 32 cores in one of three zones.
+fn node(number: usize) -> Value {
+    let name = format!("node-{number:05}");
+    json!({
+        "apiVersion": "v1", "kind": "Node",
+        "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name,
+            "topology.kubernetes.io/zone": format!("zone-{}", number % 3)}},
+        "status": {"allocatable": {"cpu": "32", "memory": "64Gi", "pods": "110"}},
+    })
 }

@@ -1,10 +1,8 @@
 //! Benchmark of the scheduler: decisions alone, and pods from create to bound
-//! through the API server and its store on disk.
+//! on a lab of hollow nodes.
 
 mod core;
 mod through_api;
-
-use std::path::PathBuf;
 
 use clap::Parser;
 
@@ -20,13 +18,9 @@ struct Flags {
     /// Pods through the API; 0 skips this part.
     #[arg(long, default_value_t = 10_000)]
     pods: usize,
-    /// Nodes in the API.
+    /// Hollow nodes in the lab.
     #[arg(long, default_value_t = 5_000)]
     api_nodes: usize,
-    /// Parent of the data directory. It should be on the disk that the cluster
-    /// will use.
-    #[arg(long, default_value = "/var/tmp")]
-    dir: PathBuf,
 }
 
 fn main() -> anyhow::Result<()> {
@@ -38,6 +32,5 @@ fn main() -> anyhow::Result<()> {
         return Ok(());
     }
     println!();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(through_api::measure(&flags.dir, flags.api_nodes, flags.pods))
+    through_api::measure(flags.api_nodes, flags.pods)
 }

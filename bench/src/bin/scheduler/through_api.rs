@@ -1,181 +1,130 @@
-//! Pods from create to bound: API server, store on disk and scheduler in one
-//! process, as in `skiff server`. Nodes exist only in the API.
+//! Pods from create to bound, over TLS on a lab of one master and hollow nodes. The
+//! controllers run, and the nodes report their pods as running meanwhile.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use futures::StreamExt as _;
-use k8s_openapi::api::core::v1::{Node, Pod, ServiceAccount};
-use kube::api::{Patch, PatchParams, PostParams};
-use kube::runtime::{WatchStreamExt as _, watcher};
-use kube::{Api, Client};
+use futures::{AsyncBufReadExt as _, StreamExt as _, TryStreamExt as _};
+use http::Request;
+use kube::Client;
 use serde_json::{Value, json};
-use skiff_apiserver::user::UserInfo;
-use skiff_apiserver::{Config, pki};
-use skiff_store::{Store, StoreConfig};
-use tokio_util::sync::CancellationToken;
+use skiff_bench::process;
+use skiff_bench::report::{head, megabytes, row};
+use skiff_tests::{Lab, client_of};
 
-const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// Clients that create objects.
+/// Clients that create pods.
 const CLIENTS: usize = 64;
 /// Time-out of each part.
 const PATIENCE: Duration = Duration::from_secs(300);
 /// Interval between preemptors, and between hopeless pods: five of each per second.
 const DISTURBANCE: Duration = Duration::from_millis(200);
-/// A resource of which every node has one. Preemptors want it.
-const SLOT: &str = "example.com/slot";
-
-/// A node with 32 cores in one of three zones.
-pub(crate) fn node(number: usize) -> Value {
-    let name = format!("node-{number:05}");
-    json!({
-        "apiVersion": "v1", "kind": "Node",
-        "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name,
-            "topology.kubernetes.io/zone": format!("zone-{}", number % 3)}},
-        "status": {"allocatable": {"cpu": "32", "memory": "64Gi", "pods": "110", SLOT: "1"}},
-    })
-}
-
-fn pod(name: &str, class: Option<&str>, requests: &Value) -> anyhow::Result<Pod> {
-    Ok(serde_json::from_value(json!({
-        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "bench"}},
-        // Without a grace period victims go at once: there are no agents.
-        "spec": {"terminationGracePeriodSeconds": 0, "priorityClassName": class,
-            "containers": [{"name": "c", "image": "none", "resources": {"requests": requests, "limits": requests}}]},
-    }))?)
-}
+/// More than half of a hollow node's memory, so that one such pod fits on each.
+const SLOT: &str = "17Gi";
 
 /// Prints the rate of pods from the first create to the last binding, alone and
 /// among preemptors and hopeless pods.
-pub(crate) async fn measure(dir: &Path, nodes: usize, pods: usize) -> anyhow::Result<()> {
-    let dir = tempfile::tempdir_in(dir).context("cannot make a data directory")?;
-    let encryption_key = pki::encryption_key(dir.path())?;
-    let store = Store::open(StoreConfig::new(dir.path().join("store"), encryption_key)).await?;
-    let config = Config::new(dir.path(), SocketAddr::new(LOOPBACK, 0), LOOPBACK);
-    let server = skiff_apiserver::start(config, store.clone()).await?;
-    let client = server.client(UserInfo::loopback());
-    let cancel = CancellationToken::new();
-    let (_explainer, questions) = skiff_scheduler::Explainer::new();
-    let scheduler = UserInfo::new("system:kube-scheduler", ["system:authenticated"]);
-    let scheduler =
-        tokio::spawn(skiff_scheduler::run(server.client(scheduler), questions, cancel.clone()));
+pub(crate) fn measure(nodes: usize, pods: usize) -> anyhow::Result<()> {
+    let (lab, began) = (Lab::planned(), Instant::now());
+    lab.lab(&["up", "--masters", "1", "--nodes", "0", "--hollow", &nodes.to_string()]).ok();
+    head();
+    row(&format!("{nodes} hollow nodes ready"), &format!("{:.1?}", began.elapsed()), "10 s");
+    let pids = lab.machines().into_iter().filter_map(|machine| machine["pid"].as_u64());
+    let resident =
+        pids.map(|pid| process::resident(pid.try_into()?)).sum::<anyhow::Result<u64>>()?;
+    row("resident memory of master and nodes", &format!("{:.0} MB", megabytes(resident)), "300 MB");
+    let url = lab.kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]).ok();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async { bursts(&client_of(&lab.kubeconfig(), &url).await, nodes, pods).await })
+}
 
-    let began = Instant::now();
-    let api: Api<Node> = Api::all(client.clone());
-    each(nodes, |number| {
-        let api = api.clone();
-        async move {
-            let node = node(number);
-            let name = node["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-            api.create(&PostParams::default(), &serde_json::from_value(node.clone())?).await?;
-            let status = json!({"status": node["status"]});
-            api.patch_status(&name, &PatchParams::default(), &Patch::Merge(status)).await?;
-            // New nodes have the taint `not-ready`, which a controller removes.
-            let ready = json!({"spec": {"taints": null}});
-            api.patch(&name, &PatchParams::default(), &Patch::Merge(ready)).await?;
-            Ok(())
-        }
-    })
-    .await?;
-    println!("{nodes} nodes created in {:.1} s", began.elapsed().as_secs_f64());
-    // There are no controllers that would create it.
-    let account = serde_json::from_value(json!({"metadata": {"name": "default"}}))?;
-    let accounts: Api<ServiceAccount> = Api::default_namespaced(client.clone());
-    accounts.create(&PostParams::default(), &account).await?;
-    let class = json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass",
-        "metadata": {"name": "urgent"}, "value": 1000});
-    let classes: Api<k8s_openapi::api::scheduling::v1::PriorityClass> = Api::all(client.clone());
-    classes.create(&PostParams::default(), &serde_json::from_value(class)?).await?;
-
+async fn bursts(client: &Client, nodes: usize, pods: usize) -> anyhow::Result<()> {
+    let class = json!({"metadata": {"name": "urgent"}, "value": 1000});
+    post(client, "/apis/scheduling.k8s.io/v1/priorityclasses", &class).await?;
+    for name in ["plain", "slots", "disturbed", "urgent", "hopeless"] {
+        post(client, "/api/v1/namespaces", &json!({"metadata": {"name": name}})).await?;
+    }
     let plain = json!({"cpu": "100m", "memory": "64Mi"});
-    let rate = burst(&client, "plain", pods, &plain).await?;
-    println!("{pods} pods bound: {rate:.0}/s");
+    let rate = burst(client, "plain", pods, &plain).await?;
+    row(&format!("{pods} pods, create to bound"), &format!("{rate:.0}/s"), "1,000/s");
 
-    let rate = burst(&client, "slot", nodes, &json!({SLOT: 1})).await?;
-    println!("{nodes} pods that fill every slot bound: {rate:.0}/s");
+    burst(client, "slots", nodes, &json!({"memory": SLOT})).await?;
     let disturbing = tokio::spawn(disturb(client.clone()));
-    let rate = burst(&client, "disturbed", pods, &plain).await?;
+    let rate = burst(client, "disturbed", pods, &plain).await?;
     disturbing.abort();
-    println!("{pods} pods bound among 5 preemptors and 5 hopeless pods a second: {rate:.0}/s");
-    let urgent = bound(&client, "urgent-").await?;
-    ensure!(urgent > 0, "no preemptor got a node");
-    println!("{urgent} preemptors bound");
-
-    cancel.cancel();
-    scheduler.await??;
-    server.shutdown().await;
-    store.close().await?;
+    let what = format!("{pods} more, among 5 preemptors and 5 hopeless pods a second");
+    row(&what, &format!("{rate:.0}/s"), "1,000/s");
+    ensure!(count(client, "urgent", "spec.nodeName!=").await? > 0, "no preemptor got a node");
     Ok(())
 }
 
 /// Creates a preemptor and a hopeless pod at each interval.
 async fn disturb(client: Client) -> anyhow::Result<()> {
-    let api: Api<Pod> = Api::default_namespaced(client);
     let mut timer = tokio::time::interval(DISTURBANCE);
     for number in 0.. {
         timer.tick().await;
-        let urgent = pod(&format!("urgent-{number}"), Some("urgent"), &json!({SLOT: 1}))?;
-        let hopeless = pod(&format!("hopeless-{number}"), None, &json!({"cpu": 100 + number}))?;
-        api.create(&PostParams::default(), &urgent).await?;
-        api.create(&PostParams::default(), &hopeless).await?;
+        create(&client, "urgent", number, &json!({"memory": SLOT})).await?;
+        create(&client, "hopeless", number, &json!({"cpu": 1000 + number})).await?;
     }
     Ok(())
 }
 
-/// Creates pods and waits until all are bound. Returns their number per second.
+/// Creates pods and returns their number per second until all are bound. Then waits until
+/// they run, so that the next burst begins on a quiet cluster.
 async fn burst(
     client: &Client,
-    prefix: &str,
+    namespace: &str,
     pods: usize,
     requests: &Value,
 ) -> anyhow::Result<f64> {
-    let api: Api<Pod> = Api::default_namespaced(client.clone());
-    let start = format!("{prefix}-");
-    let watch = async {
-        let config = watcher::Config::default().fields("spec.nodeName!=");
-        let events = watcher(api.clone(), config).default_backoff().applied_objects();
-        let mut seen = std::collections::HashSet::new();
-        futures::pin_mut!(events);
-        while seen.len() < pods {
-            let pod = events.next().await.context("the watch has ended")??;
-            let name = pod.metadata.name.unwrap_or_default();
-            if name.starts_with(&start) {
-                seen.insert(name);
-            }
-        }
-        anyhow::Ok(Instant::now())
-    };
+    let bound =
+        format!("/api/v1/namespaces/{namespace}/pods?watch=1&fieldSelector=spec.nodeName!=");
+    let events = client.request_stream(Request::get(bound).body(Vec::new())?).await?.lines();
+    let added =
+        events.try_filter(|line| std::future::ready(line.starts_with(r#"{"type":"ADDED""#)));
     let began = Instant::now();
-    let create = each(pods, |number| {
-        let api = api.clone();
-        let pod = pod(&format!("{prefix}-{number}"), None, requests);
-        async move { Ok(api.create(&PostParams::default(), &pod?).await.map(drop)?) }
-    });
-    let both = async { tokio::try_join!(watch, create) };
-    let (ended, ()) =
-        tokio::time::timeout(PATIENCE, both).await.context("pods wait too long")??;
-    Ok(pods as f64 / (ended - began).as_secs_f64())
+    let watch = async {
+        let seen = added.take(pods).try_fold(0, async |seen, _| Ok(seen + 1)).await?;
+        ensure!(seen == pods, "the watch has ended");
+        Ok(began.elapsed())
+    };
+    let creates =
+        futures::stream::iter(0..pods).map(|number| create(client, namespace, number, requests));
+    let all = async {
+        let (took, ()) =
+            tokio::try_join!(watch, creates.buffer_unordered(CLIENTS).try_collect::<()>())?;
+        while count(client, namespace, "status.phase=Pending&limit=1").await? > 0 {
+            tokio::time::sleep(Duration::from_secs(3)).await;
+        }
+        anyhow::Ok(took)
+    };
+    let took = tokio::time::timeout(PATIENCE, all).await.context("pods wait too long")??;
+    Ok(pods as f64 / took.as_secs_f64())
 }
 
-/// The number of bound pods whose name begins with `prefix`.
-async fn bound(client: &Client, prefix: &str) -> anyhow::Result<usize> {
-    let api: Api<Pod> = Api::default_namespaced(client.clone());
-    let pods = api.list(&kube::api::ListParams::default().fields("spec.nodeName!=")).await?;
-    let named =
-        |pod: &&Pod| pod.metadata.name.as_ref().is_some_and(|name| name.starts_with(prefix));
-    Ok(pods.items.iter().filter(named).count())
-}
-
-/// Runs `work` for each number, by several clients at once.
-async fn each<W: Future<Output = anyhow::Result<()>>>(
+async fn create(
+    client: &Client,
+    namespace: &str,
     number: usize,
-    work: impl Fn(usize) -> W,
+    requests: &Value,
 ) -> anyhow::Result<()> {
-    let mut running = futures::stream::iter(0..number).map(work).buffer_unordered(CLIENTS);
-    while let Some(done) = running.next().await {
-        done?;
-    }
+    let class = (namespace == "urgent").then_some("urgent");
+    let container = json!({"name": "c", "image": "none", "resources": {"requests": requests}});
+    let pod = json!({
+        "metadata": {"name": format!("pod-{number}"), "labels": {"app": "bench"}},
+        "spec": {"priorityClassName": class, "containers": [container]},
+    });
+    post(client, &format!("/api/v1/namespaces/{namespace}/pods"), &pod).await
+}
+
+async fn post(client: &Client, path: &str, object: &Value) -> anyhow::Result<()> {
+    let request = Request::post(path).header("content-type", "application/json");
+    client.request_text(request.body(object.to_string().into_bytes())?).await?;
     Ok(())
+}
+
+/// The number of a namespace's pods with these fields.
+async fn count(client: &Client, namespace: &str, fields: &str) -> anyhow::Result<usize> {
+    let path = format!("/api/v1/namespaces/{namespace}/pods?fieldSelector={fields}");
+    let list: Value = client.request(Request::get(path).body(Vec::new())?).await?;
+    Ok(list["items"].as_array().map_or(0, Vec::len))
 }
