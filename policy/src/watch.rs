@@ -110,7 +110,12 @@ impl Watches {
                 view.put(kind, &object);
             }
             Ok(Event::InitDone) => {
-                view.retain(kind, &self.listing.remove(&kind).unwrap_or_default());
+                let listed = self.listing.remove(&kind).unwrap_or_default();
+                view.retain(kind, &listed);
+                if listed.len() > PAGE as usize {
+                    drop(listed);
+                    skiff_malloc::trim();
+                }
                 self.complete.insert(kind);
                 self.refused.remove(&kind);
             }
