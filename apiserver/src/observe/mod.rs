@@ -39,7 +39,7 @@ pub(crate) const MAX_OBSERVERS: usize = 32;
 /// Time after which a stream ends, so that its user is authorized again.
 const STREAM_LIFETIME: Duration = Duration::from_secs(600);
 /// Period in which a stream reads packet counts; the kernel has no events for them.
-const COUNT_PERIOD: Duration = Duration::from_secs(2);
+const COUNT_PERIOD: Duration = Duration::from_secs(3);
 
 /// Answers an authorized GET request, if its path belongs to this module.
 pub(crate) async fn answer(
