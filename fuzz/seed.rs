@@ -3,10 +3,28 @@
 
 // It has the functions that the coverage counters call.
 use libfuzzer_sys as _;
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 const SAMPLES: &str = include_str!("../apiserver/tests/catalogue/samples.yaml");
 const EXPRESSIONS: &str = include_str!("../cel/src/tests/results.rs");
+const INGRESS_MANUAL: &str = include_str!("../docs/ingress.md");
+const ROUTES: [(&str, [&str; 2]); 2] = [
+    (
+        "http://shop.test/next/a",
+        [
+            include_str!("../examples/ingress/ingress.yaml"),
+            include_str!("../examples/ingress/shop.yaml"),
+        ],
+    ),
+    (
+        "http://blog.test/",
+        [
+            include_str!("../examples/gateway-api/gateway.yaml"),
+            include_str!("../examples/gateway-api/blog.yaml"),
+        ],
+    ),
+];
 
 fn main() {
     let mut count = 0;
@@ -46,5 +64,25 @@ fn main() {
         let schema = json!({"type": "array", "items": item,
             "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["a"]});
         seed("schema", &[json!([schema, [{"a": "2026-01-01T00:00:00Z"}]]).to_string().as_bytes()]);
+    }
+    for (url, files) in ROUTES {
+        let documents = files.iter().flat_map(|text| serde_yaml::Deserializer::from_str(text));
+        let mut objects =
+            Vec::from_iter(documents.map(|one| Value::deserialize(one).expect("YAML")));
+        objects.retain(|object| object["kind"] != "Deployment");
+        let ready = json!({"hostIPs": [{"ip": "192.0.2.1"}], "conditions": [{"type": "Ready", "status": "True"}]});
+        let class = json!({"controllerName": "skiff.dev/gateway"});
+        objects.push(json!({"kind": "Pod", "metadata": {"name": "p"}, "status": ready}));
+        objects.push(json!({"kind": "GatewayClass", "metadata": {"name": "skiff"}, "spec": class}));
+        seed("routes", &[url.as_bytes(), b"\n", json!(objects).to_string().as_bytes()]);
+    }
+    // Every annotation that the manual names, with a value to change.
+    for name in INGRESS_MANUAL.split('`').skip(1).step_by(2).filter(|name| !name.contains(' ')) {
+        let annotations = json!({format!("nginx.ingress.kubernetes.io/{name}"): "10"});
+        let path =
+            json!({"path": "/a", "backend": {"service": {"name": "s", "port": {"number": 80}}}});
+        let ingress = json!([{"kind": "Ingress", "metadata": {"name": "i", "annotations": annotations},
+            "spec": {"rules": [{"http": {"paths": [path]}}]}}]);
+        seed("routes", &[b"http://a.test/a/../a/%41\n", ingress.to_string().as_bytes()]);
     }
 }

@@ -26,6 +26,8 @@ mod writer;
 mod bundled;
 mod json;
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 #[cfg(test)]
 mod tests;
 

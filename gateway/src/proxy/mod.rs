@@ -11,7 +11,7 @@ mod admin;
 pub(crate) mod body;
 pub(crate) mod exchange;
 mod listen;
-mod observe;
+pub(crate) mod observe;
 pub(crate) mod peers;
 pub(crate) mod upstream;
 
