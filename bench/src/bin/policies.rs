@@ -42,8 +42,7 @@ fn main() -> Result<()> {
     let binaries = args.binaries.canonicalize().context("build the binaries first")?;
     // SAFETY: there is no other thread yet.
     unsafe { std::env::set_var("TEST_BINARIES", binaries) };
-    // The second lab has no policies. Rates are measured in both by turns.
-    let (bench, plain) = (Bench::start()?, Bench::start()?);
+    let bench = Bench::start()?;
     let idle = bench.resident()?;
     bench.create(0..args.policies, args.selecting)?;
     bench.change(false)?;
@@ -52,16 +51,17 @@ fn main() -> Result<()> {
     let among =
         format!("{} policies, {} on the pod", args.policies, args.selecting.min(args.policies));
 
-    let ratios = (0..101).map(|_| Ok(plain.connect()? / bench.connect()?));
-    let (_, ratio, _) = spread(&mut ratios.collect::<Result<Vec<_>>>()?);
-    row(&format!("new connections ÷ no policies, {among}"), &format!("{ratio:.3}"), "0.95");
-
     let times = (0..40).map(|turn| bench.change(turn % 2 == 1));
     let (_, median, most) = spread(&mut times.collect::<Result<Vec<_>>>()?);
     let measured = format!("{median:.1} ms, at most {most:.1} ms");
     row(&format!("write → in force on an open connection, {among}"), &measured, "10 ms");
 
+    // The rules stay, and no agent repairs them.
     bench.lab.lab(&["stop", "node-1"]).ok();
+    let ratios = (0..101).map(|_| Ok(bench.connect(false)? / bench.connect(true)?));
+    let (_, ratio, _) = spread(&mut ratios.collect::<Result<Vec<_>>>()?);
+    row(&format!("new connections ÷ no policies, {among}"), &format!("{ratio:.3}"), "0.95");
+
     bench.create(args.policies..args.loaded, args.selecting)?;
     bench.write(false)?;
     let took = std::thread::scope(|scope| {
@@ -164,8 +164,12 @@ impl Bench {
         }
     }
 
-    /// Median seconds for opening and closing a connection.
-    fn connect(&self) -> Result<f64> {
+    /// Median seconds for opening and closing a connection. A dormant table has no hooks,
+    /// like the missing one of a node without policies. Two labs would differ by more than
+    /// the policies cost.
+    fn connect(&self, enforced: bool) -> Result<f64> {
+        let flags = if enforced { "" } else { "{ flags dormant; }" };
+        self.lab.exec("node-1", &["nft", &format!("add table inet skiff-policy {flags}")]).ok();
         let address = self.listener.local_addr()?;
         let once = |_| {
             let began = Instant::now();
