@@ -114,7 +114,8 @@ impl<K: Clone + Eq + Hash> Queue<K> {
         if delay.is_zero() {
             return self.add(key);
         }
-        self.state().delay(key, skiff_clock::after(Instant::now(), delay));
+        const DAY: Duration = Duration::from_secs(24 * 3600);
+        self.state().delay(key, skiff_clock::after(Instant::now(), delay.min(DAY)));
         // The sleeper may have to wake earlier than it meant to.
         self.0.wake.notify_one();
     }
