@@ -247,6 +247,8 @@ fn an_exported_lab_applies_to_another_cluster() {
     kubectl("apply -f ../examples/helm/crds -f ../examples/statefulset");
     let note = "apiVersion: example.com/v1\nkind: Note\nmetadata: {name: one}\ntext: \"yes\"";
     lab.kubectl_with(&["apply", "-f", "-"], note).ok();
+    let outside = "apiVersion: v1\nkind: Endpoints\nmetadata: {name: outside}";
+    lab.kubectl_with(&["apply", "-f", "-"], outside).ok();
     kubectl("label note one app.kubernetes.io/name=notes");
 
     let other = Master::up();
@@ -258,15 +260,11 @@ fn an_exported_lab_applies_to_another_cluster() {
     run(skiffctl(&other.kubeconfig(), &["apply", "-f", manifests.to_str().unwrap()]), None).ok();
     let text = other.kubectl("get notes -l app.kubernetes.io/name -o jsonpath={.items[0].text}");
     assert_eq!(text.ok(), "yes");
-    assert_eq!(
-        other
-            .kubectl(
-                "get persistentvolumes,endpoints -l !endpoints.kubernetes.io/managed-by -o name"
-            )
-            .ok()
-            .trim(),
-        "endpoints/kubernetes"
-    );
+    let files = std::fs::read_dir(&manifests).unwrap().map(|file| file.unwrap().path());
+    let all: String = files.map(|file| std::fs::read_to_string(file).unwrap()).collect();
+    let counts = ["PersistentVolume", "Endpoints", "EndpointSlice"]
+        .map(|kind| all.matches(&format!("\nkind: {kind}\n")).count());
+    assert_eq!(counts, [0, 1, 0], "only those that a user has made");
     let sets = "get statefulsets -o jsonpath={.items[0].spec}";
     assert_eq!(other.kubectl(sets).ok(), kubectl(sets));
 }
