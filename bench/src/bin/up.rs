@@ -42,7 +42,7 @@ fn main() -> anyhow::Result<()> {
         args.binaries.join("skiff").canonicalize().context("build the release binaries first")?;
     head();
     let size = std::fs::metadata(&skiff)?.len();
-    row("stripped binary", &format!("{:.1} MB", megabytes(size)), "30 MB");
+    row("stripped binary", &format!("{:.1} MB", megabytes(size)), "35 MB");
 
     let mut starts = Vec::new();
     for _ in 0..args.starts {
@@ -53,7 +53,7 @@ fn main() -> anyhow::Result<()> {
     row(
         "`skiff up` to ready, empty data directory",
         &format!("{middle:.2} s (median of {}, {fastest:.2}–{slowest:.2})", args.starts),
-        "2 s",
+        "0.5 s",
     );
 
     let mut cluster = Cluster::start(&skiff)?;
@@ -61,7 +61,7 @@ fn main() -> anyhow::Result<()> {
     row(
         "`skiff up` to ready, again on its data",
         &format!("{:.2} s", cluster.started_in.as_secs_f64()),
-        "2 s",
+        "0.5 s",
     );
     // Waits for start-up work to finish, such as the renewal of new leases.
     std::thread::sleep(Duration::from_secs(10));
@@ -76,10 +76,10 @@ fn main() -> anyhow::Result<()> {
             megabytes(process::resident(pid)?),
             megabytes(process::memory(pid, "Private_Dirty")?)
         ),
-        "60 MB",
+        "50 MB",
     );
     let share = cpu.as_secs_f64() / args.idle as f64 * 100.0;
-    row(&format!("CPU, idle, over {} s", args.idle), &format!("{share:.2}% of a core"), "0.5%");
+    row(&format!("CPU, idle, over {} s", args.idle), &format!("{share:.2}% of a core"), "0.2%");
     row(
         &format!("written to disk, idle, over {} s", args.idle),
         &format!("{} kB", written / 1024),
@@ -97,7 +97,7 @@ fn main() -> anyhow::Result<()> {
     row(
         &format!("{} one-container pods, create to Running", args.pods),
         &format!("{pods_time:.2} s; bare Docker {bare:.2} s; ratio {:.2}", pods_time / bare),
-        "1.5 × (later 1.2 ×)",
+        "1.15 ×",
     );
     row(
         "resident memory after the pods",
