@@ -12,7 +12,9 @@ pub(super) fn step(scope: &Scope<'_>) -> Option<Step> {
     let pod = scope.shown().filter(|pod| !pod.spec.host_network).find(is_served)?;
     let isolates = |policy: &&Object| {
         let selector = LabelSelector::from_value(&policy.spec.pod_selector);
-        policy.spec.policy_types.iter().any(|direction| direction == "Ingress")
+        // The first release stored a policy that selects all pods and has no rules without types.
+        let types = &policy.spec.policy_types;
+        (types.is_empty() || types.iter().any(|direction| direction == "Ingress"))
             && (policy.spec.pod_selector.is_null()
                 || selector
                     .is_ok_and(|selector| selector.matches_labels(Some(&pod.metadata.labels))))

@@ -236,6 +236,8 @@ fn a_pod_shows_its_policies_and_the_route_in_front_of_it() {
     has(&cluster, State::Done, "port 80 of Service s");
     has(&cluster, State::Done, "8 requests, 2 with a server error");
     has(&cluster, State::Warning, "no rule in deny allows");
+    put(&mut cluster, Kind::NetworkPolicy, "empty", [6, 6], json!({"spec": {"podSelector": {}}}));
+    has(&cluster, State::Warning, "no rule in deny, empty allows");
     put(&mut cluster, Kind::NetworkPolicy, "some", [6, 6], policy("b", json!([{}])));
-    has(&cluster, State::Done, "need a rule in deny, some");
+    has(&cluster, State::Done, "need a rule in deny, empty, some");
 }

@@ -37,7 +37,8 @@ pub(crate) const ENTRY: Resource = Resource {
 /// Fills in a NetworkPolicy. The policy types default to ingress, and to egress if
 /// there are rules for it.
 fn default(policy: &mut NetworkPolicy) {
-    let Some(spec) = &mut policy.spec else { return };
+    // `podSelector: {}` alone is an empty spec, which decoding has removed.
+    let spec = policy.spec.get_or_insert_default();
     if spec.policy_types.as_ref().is_none_or(Vec::is_empty) {
         let mut types = vec!["Ingress".to_owned()];
         if spec.egress.as_ref().is_some_and(|rules| !rules.is_empty()) {
@@ -201,6 +202,7 @@ mod tests {
     #[test]
     fn defaults_policy_types() {
         let cases = [
+            (json!(null), json!(["Ingress"])),
             (json!({"podSelector": {}}), json!(["Ingress"])),
             (json!({"podSelector": {}, "egress": [{}]}), json!(["Ingress", "Egress"])),
             (json!({"podSelector": {}, "egress": []}), json!(["Ingress"])),
