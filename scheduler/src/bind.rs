@@ -1,4 +1,10 @@
 //! Writes decisions to the API: bindings, conditions and evictions.
+//!
+//! A write that times out may have taken effect. Bindings and evictions are therefore
+//! repeated until the answer is certain: another decision in their place could
+//! overcommit a node or evict a second victim.
+
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
@@ -16,6 +22,14 @@ use crate::volumes::Choice;
 
 /// Condition that shows whether a pod has a node.
 const POD_SCHEDULED: &str = "PodScheduled";
+
+/// Pauses between the attempts of a write whose outcome is unknown.
+const PAUSES: [Duration; 4] = [
+    Duration::from_millis(10),
+    Duration::from_millis(100),
+    Duration::from_millis(400),
+    Duration::from_secs(1),
+];
 
 /// Report that no node fits a pod.
 pub(crate) struct Refused {
@@ -55,8 +69,10 @@ impl Binder {
             "target": {"apiVersion": "v1", "kind": "Node", "name": node}
         });
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &pod.namespace);
+        let params = PostParams::default();
         let _: serde_json::Value =
-            api.create_subresource("binding", &pod.name, &PostParams::default(), &binding).await?;
+            until_certain(|| api.create_subresource("binding", &pod.name, &params, &binding))
+                .await?;
         let note = format!("Successfully assigned {}/{} to {node}", pod.namespace, pod.name);
         self.recorder.record(Reason::Scheduled, pod, None, note);
         Ok(())
@@ -132,10 +148,10 @@ impl Binder {
         let patch = json!({"metadata": {"uid": victim.uid}, "status": {"conditions": [condition]}});
         let deletion = DeleteParams::default()
             .preconditions(Preconditions { uid: Some(victim.uid.clone()), resource_version: None });
+        let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
         let evicted = async {
-            api.patch_status(&victim.name, &PatchParams::default(), &Patch::Strategic(patch))
-                .await?;
-            api.delete(&victim.name, &deletion).await
+            until_certain(|| api.patch_status(&victim.name, &params, &patch)).await?;
+            until_certain(|| api.delete(&victim.name, &deletion)).await
         };
         match evicted.await {
             Ok(()) => {}
@@ -147,6 +163,26 @@ impl Binder {
         self.recorder.record(Reason::Preempted, victim, Some(pod), note);
         Ok(())
     }
+}
+
+/// Repeats an idempotent write a few times while its outcome is unknown.
+async fn until_certain<T, F: Future<Output = Result<T, kube::Error>>>(
+    write: impl Fn() -> F,
+) -> Result<T, kube::Error> {
+    for pause in PAUSES {
+        match write().await {
+            Err(error) if may_have_taken_effect(&error) => {}
+            answer => return answer,
+        }
+        tokio::time::sleep(pause).await;
+    }
+    write().await
+}
+
+/// A 500 does not count: it is the answer for a failed webhook, which would keep the
+/// writes of other pods waiting.
+fn may_have_taken_effect(error: &kube::Error) -> bool {
+    !matches!(error, kube::Error::Api(status) if status.code <= 500)
 }
 
 /// Whether the pod's condition `PodScheduled` is false.

@@ -80,6 +80,8 @@ impl Scheduler {
                 }
             }
             Update::Gone(pod) => self.free(&pod.uid),
+            // The watch has shown its binding or its deletion.
+            Update::NotBound(pod) if self.queue.get(&pod.uid).is_none() => {}
             Update::NotBound(pod) => {
                 self.free(&pod.uid);
                 self.queue.back_off(pod, Instant::now());

@@ -216,6 +216,17 @@ async fn a_victim_that_is_not_evicted_is_preempted_again() {
 }
 
 #[tokio::test]
+async fn a_binding_that_took_effect_keeps_its_room_despite_an_error() {
+    let mut scheduler = full().await;
+    let pod = scheduler.queue.get("low").unwrap().clone();
+    scheduler.see_bound("low", "a", 0);
+    scheduler.handle(Update::NotBound(pod));
+    scheduler.see_pod("other", None, wants_all(0));
+    scheduler.settle().await;
+    assert_eq!((scheduler.node_of("low"), scheduler.node_of("other")), (Some("a"), None));
+}
+
+#[tokio::test]
 async fn a_gated_pod_waits_for_its_gates() {
     let mut scheduler = scheduler();
     scheduler.see_node("a", json!({}));
