@@ -1,20 +1,20 @@
 //! Verdict on every node for pods that ask alike, brought up to date node by node.
 //!
 //! The part that depends on a node and its pods alone (free resources, taints, the
-//! number of pods that a selector matches) is computed once per node and kept. After a
+//! number of pods that a selector matches) is computed when first needed, and kept. After a
 //! decision only the chosen node has changed, so the next replica costs the check
-//! of one node, and some arithmetic over all of them. Rules about other pods
+//! of one node, and some arithmetic over the others. Rules about other pods
 //! compare sums over topology domains, which [`Counts`] keeps.
 //!
 //! Room that is kept for nominees counts as taken, except by pods of higher
 //! priority. Their affinity does not count: a nominee may still go elsewhere.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use crate::affinity::Term;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
 use crate::filter::{Refusal, filter};
-use crate::score::Local;
+use crate::score::{Local, node_preferences};
 use crate::spread::{Constraint, DEFAULT_KEYS, number, siblings};
 use crate::topology::{Counts, Topology};
 
@@ -79,14 +79,16 @@ fn all_select(pod: &PodInfo, other: &PodInfo, cluster: &Cluster) -> bool {
 }
 
 /// Verdict on one node, without the rules about other pods.
-#[derive(Debug, Default)]
-struct Verdict {
-    refusals: Vec<Refusal>,
-    points: Local,
+#[derive(Debug)]
+pub(crate) struct Verdict {
+    pub(crate) refusals: Vec<Refusal>,
+    pub(crate) points: Local,
 }
 
 impl Verdict {
     fn of(pod: &PodInfo, node: &NodeInfo) -> Self {
+        let with_nominees = node.with_nominees(pod.priority);
+        let node = with_nominees.as_ref().unwrap_or(node);
         let refusals = filter(pod, node);
         let points = if refusals.is_empty() { Local::of(pod, node) } else { Local::default() };
         Self { refusals, points }
@@ -100,7 +102,7 @@ pub(crate) struct Assessment {
     /// Versions of the cluster: of the last change seen, and of its structure.
     seen: u64,
     structure: u64,
-    nodes: Vec<Verdict>,
+    nodes: Vec<OnceLock<Verdict>>,
     /// Requirements, then preferences.
     rules: Vec<(Rule, Counts)>,
     /// Number of requirements among the rules.
@@ -122,8 +124,10 @@ impl Assessment {
             matches_itself: all_select(&pod, &pod, cluster),
             pod,
         };
-        result.nodes.resize_with(cluster.nodes().len(), Verdict::default);
-        (0..result.nodes.len()).for_each(|index| result.assess(index, cluster));
+        result.nodes.resize_with(cluster.nodes().len(), OnceLock::new);
+        if !result.rules.is_empty() {
+            (0..result.nodes.len()).for_each(|index| result.assess(index, cluster));
+        }
         result
     }
 
@@ -151,7 +155,7 @@ impl Assessment {
         let (pod, real) = (&self.pod, &cluster.nodes()[index]);
         let with_nominees = real.with_nominees(pod.priority);
         let node = with_nominees.as_ref().unwrap_or(real);
-        self.nodes[index] = Verdict::of(pod, node);
+        self.nodes[index].take();
         for (rule, counts) in &mut self.rules {
             let seen = if rule.counts_nominees() { node } else { real };
             let count = rule.count(pod, seen, cluster);
@@ -163,14 +167,16 @@ impl Assessment {
         }
     }
 
-    /// The refusals of a node that it alone decides.
-    pub(crate) fn local(&self, index: usize) -> &[Refusal] {
-        &self.nodes[index].refusals
+    /// The refusals and points of a node that it alone decides.
+    pub(crate) fn local(&self, index: usize, cluster: &Cluster) -> &Verdict {
+        self.nodes[index].get_or_init(|| Verdict::of(&self.pod, &cluster.nodes()[index]))
     }
 
-    /// The points of a node that it alone decides.
-    pub(crate) fn points(&self, index: usize) -> &Local {
-        &self.nodes[index].points
+    /// Whether the pod itself prefers some nodes to others.
+    pub(crate) fn has_preferences(&self) -> bool {
+        let mut preferences = self.rules[self.requirements..].iter();
+        preferences.any(|(rule, _)| !matches!(rule, Rule::Siblings))
+            || !node_preferences(&self.pod).is_empty()
     }
 
     /// The lowest number of pods in a domain, for each hard constraint. It is the

@@ -1,5 +1,8 @@
-//! Picks a node for a pod: filters all nodes, then takes the one with the
+//! Picks a node for a pod: filters the nodes, then takes the one with the
 //! highest score.
+//!
+//! In a large cluster the search ends when enough nodes fit, as upstream, and the next
+//! one begins elsewhere. Unlike upstream, a pod with preferences sees all nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,6 +17,8 @@ use crate::score::{RULES, Scales, total};
 const KEPT: usize = 8;
 /// Number of nodes in a [`Placement`]'s ranking.
 const RANKED: usize = 5;
+/// Number of fitting nodes that ends a search. Upstream takes as many of 5,000.
+pub(crate) const ENOUGH: usize = 500;
 
 /// No node fits, with the reasons.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +70,7 @@ pub struct Placement {
     pub node: String,
     /// Number of all nodes.
     pub nodes: usize,
-    /// Number of nodes that fit.
+    /// Number of nodes that were found to fit.
     pub fitting: usize,
     /// The best nodes in order, the chosen one first.
     pub ranking: Vec<Ranked>,
@@ -119,29 +124,42 @@ impl Placer {
             if wants.is_empty() { Ok(()) } else { volumes.filter(&wants, &nodes[index]) }
         };
         let nominated = nominated.and_then(|name| cluster.position(name).ok());
+        let local = |index: usize| assessment.local(index, cluster);
         let nominated =
-            nominated.filter(|index| assessment.local(*index).is_empty() && check(*index).is_ok());
-        let candidates = nominated.map_or(0..nodes.len(), |index| index..index + 1);
+            nominated.filter(|index| local(*index).refusals.is_empty() && check(*index).is_ok());
+        let (start, mut missing) = if nodes.len() > ENOUGH && !assessment.has_preferences() {
+            (scatter(cluster.version()) % nodes.len(), ENOUGH)
+        } else {
+            (0, usize::MAX)
+        };
+        let candidates = match nominated {
+            Some(index) => (index..index + 1).chain(0..0),
+            None => (start..nodes.len()).chain(0..start),
+        };
 
         let (mut scales, mut refusals) = (Scales::new(), Tally::default());
         for index in candidates {
-            let local = assessment.local(index);
-            if !local.is_empty() {
-                local.iter().for_each(|refusal| refusals.add(refusal));
+            let local = local(index);
+            if !local.refusals.is_empty() {
+                local.refusals.iter().for_each(|refusal| refusals.add(refusal));
             } else if let Err(refusal) = check(index) {
                 refusals.add(&refusal);
             } else {
                 let (affinity, crowding) = assessment.preferences(index);
-                let raw = assessment.points(index).compared(affinity, crowding);
+                let raw = local.points.compared(affinity, crowding);
                 scales.include(&raw);
                 fits.push((index, raw));
+                missing -= usize::from(!local.points.is_disliked());
+                if missing == 0 {
+                    break;
+                }
             }
         }
-        // The best nodes in order. Ties go to the first name, so replaying a
+        // The best nodes in order. Ties go to the first one found, so replaying a
         // decision repeats it.
         let mut best: Vec<(i64, usize, [i64; RULES.len()])> = Vec::with_capacity(RANKED + 1);
         for (index, raw) in &fits {
-            let points = scales.points(assessment.points(*index), raw);
+            let points = scales.points(&local(*index).points, raw);
             let score = total(&points);
             if best.len() == RANKED && best[RANKED - 1].0 >= score {
                 continue;
@@ -189,6 +207,11 @@ impl Placer {
     }
 }
 
+/// Maps neighbouring numbers to distant ones (Fibonacci hashing).
+fn scatter(number: u64) -> usize {
+    (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize
+}
+
 /// Counts refusals. Neighbours often have the same one.
 #[derive(Default)]
 struct Tally {
@@ -224,10 +247,57 @@ pub fn place(pod: &PodInfo, cluster: &Cluster) -> Result<String, Unschedulable> 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
-    use crate::testing::{cluster, cpu, pod};
+    use crate::testing::{cluster, cpu, node, pod};
+
+    /// A cluster of 2,000 nodes, of which one has the patch `one`.
+    fn large(all: &Value, one: Value) -> Cluster {
+        let mut cluster = Cluster::default();
+        for number in 0..2000 {
+            cluster.upsert_node(&node(&format!("n{number:04}"), all.clone()));
+        }
+        cluster.upsert_node(&node("n1234", one));
+        cluster
+    }
+
+    /// The nodes of 20 pods with this spec.
+    fn nodes_of(spec: &Value, mut cluster: Cluster) -> Vec<Placement> {
+        let mut placer = Placer::default();
+        let place = |number| {
+            let pod = pod(&format!("p{number}"), spec.clone());
+            let placement = placer.place(&Arc::new(pod.clone()), None, &cluster).unwrap();
+            cluster.upsert_pod(Arc::new(PodInfo { node: Some(placement.node.clone()), ..pod }));
+            placement
+        };
+        (0..20).map(place).collect()
+    }
+
+    #[test]
+    fn searches_in_a_large_cluster_end_early_and_begin_everywhere() {
+        let placed = nodes_of(&json!({}), large(&json!({}), json!({})));
+        assert!(placed.iter().all(|placement| placement.fitting == ENOUGH));
+        for thousand in ["n0", "n1"] {
+            assert!(placed.iter().any(|placement| placement.node.starts_with(thousand)));
+        }
+    }
+
+    #[test]
+    fn the_only_good_node_of_a_large_cluster_is_found() {
+        let tainted = |effect| json!({"spec": {"taints": [{"key": "k", "effect": effect}]}});
+        let term = json!({"matchExpressions": [{"key": "disk", "operator": "Exists"}]});
+        let preferring = json!({"affinity": {"nodeAffinity": {
+            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": term}]}}});
+        for (spec, all, one) in [
+            (json!({}), tainted("NoSchedule"), json!({})),
+            (json!({}), tainted("PreferNoSchedule"), json!({})),
+            (preferring, json!({}), json!({"metadata": {"labels": {"disk": "ssd"}}})),
+        ] {
+            let placed = nodes_of(&spec, large(&all, one));
+            assert!(placed.iter().all(|placement| placement.node == "n1234"), "{spec} {all}");
+        }
+    }
 
     #[test]
     fn the_message_counts_reasons() {

@@ -3,6 +3,7 @@
 //! Every rule gives 0 to [`MAX`] points per node; the weights are upstream's
 //! defaults. Points are integers, so that decisions are reproducible.
 
+use k8s_openapi::api::core::v1::PreferredSchedulingTerm;
 use skiff_api::placement::is_tolerated;
 
 use crate::cluster::{NodeInfo, PodInfo};
@@ -62,6 +63,11 @@ impl Local {
     /// `crowding` depend on other pods.
     pub(crate) fn compared(&self, affinity: i64, crowding: i64) -> [i64; COMPARED] {
         [-i64::from(self.soft_taints), self.preferred.into(), affinity, -crowding]
+    }
+
+    /// Whether the node has a taint with `PreferNoSchedule` that the pod does not tolerate.
+    pub(crate) fn is_disliked(&self) -> bool {
+        self.soft_taints > 0
     }
 
     /// Points of the rules that look at the node alone.
@@ -160,12 +166,16 @@ fn soft_taints(pod: &PodInfo, node: &NodeInfo) -> i64 {
     i64::try_from(disliked.count()).unwrap_or(i64::MAX)
 }
 
-fn preferred_nodes(pod: &PodInfo, node: &NodeInfo) -> i64 {
+/// The terms of the pod's preferred node affinity.
+pub(crate) fn node_preferences(pod: &PodInfo) -> &[PreferredSchedulingTerm] {
     (pod.spec.affinity.as_ref())
         .and_then(|affinity| affinity.node_affinity.as_ref())
         .and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_ref())
-        .into_iter()
-        .flatten()
+        .map_or(&[], Vec::as_slice)
+}
+
+fn preferred_nodes(pod: &PodInfo, node: &NodeInfo) -> i64 {
+    (node_preferences(pod).iter())
         .filter(|term| node.view().matches_term(&term.preference))
         .map(|term| i64::from(term.weight))
         .sum()

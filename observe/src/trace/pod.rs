@@ -47,7 +47,7 @@ fn scheduled(pod: &Object, why: Option<&Explanation>) -> Step {
     match why.map(|why| (why, &why.ranking[..])) {
         Some((why, [first, second, ..])) => {
             message += &format!(
-                ": {} of {} nodes fit; it scored {}, {} scored {}",
+                ": {} of {} nodes were compared; it scored {}, {} scored {}",
                 why.fitting, why.nodes, first.score, second.name, second.score
             );
         }

@@ -79,7 +79,7 @@ pub fn plan_preemption(
     let assessment = placer.assess(pod, cluster);
     let floors = assessment.floors();
     let may_help = |index: &usize| {
-        let local = assessment.local(*index);
+        let local = &assessment.local(*index, cluster).refusals;
         local.iter().all(Refusal::yields_to_preemption)
             && (!local.is_empty()
                 || (assessment.check(*index, &floors))

@@ -50,7 +50,10 @@ fn a_watch_follows_a_request_to_packets() {
         steps[..10].iter().all(|step| step["elapsedMillis"].is_u64() || step["stage"] == "Image"),
         "{trace:#}"
     );
-    assert!(steps[3]["message"].as_str().unwrap().contains("2 of 2 nodes fit"), "{trace:#}");
+    assert!(
+        steps[3]["message"].as_str().unwrap().contains("2 of 2 nodes were compared"),
+        "{trace:#}"
+    );
 
     namespace.kubectl("scale deploy/web --replicas=2").ok();
     see(&["Scaled to 2 replicas by kubectl", "2 ready endpoints"]);
