@@ -273,6 +273,8 @@ fn ingresses_name_their_problems() {
         ("a/z", "whitelist-source-range=,", "/z", "requests get a 503"),
         ("a/z", "ssl-passthrough=true", "/z", "it needs the path /"),
         ("a/z", "ssl-passthrough=true limit-rps=1", "/z", "it would bypass"),
+        ("a/z", "auth-url=https://$host/auth", "/z", "needs a rule with an exact host"),
+        ("a/z", "auth-url=https://$host.test/auth", "/z", "requests get a 503"),
         ("a/z", "auth-tls-secret=ca", "/z", "requests get a 503"),
         ("a/z", "auth-type=basic auth-secret=b/users", "/z", "in another namespace"),
     ] {

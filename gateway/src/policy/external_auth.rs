@@ -20,8 +20,16 @@ pub(crate) async fn check(
     request: &mut Request,
     grant: &mut Grant,
 ) -> Result<(), Refusal> {
-    let response =
-        upstream::fetch(&auth.upstream, &question(auth, request)?, Bytes::new(), TIMEOUT).await;
+    let question = question(auth, request)?;
+    if question.headers.get(HOST) == Some(&request.authority)
+        && question.uri.path() == request.target.path()
+        && matches!(auth.target, AuthTarget::Fixed(_))
+    {
+        let reason =
+            "external authentication leads to its own route; give its path another Ingress";
+        return Err(Refusal::internal(reason));
+    }
+    let response = upstream::fetch(&auth.upstream, &question, Bytes::new(), TIMEOUT).await;
     let response = response
         .map_err(|err| Refusal::internal(format!("external authentication: {}", err.reason)))?;
     grant.cookies.extend(response.headers().get_all(SET_COOKIE).iter().cloned());

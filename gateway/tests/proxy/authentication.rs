@@ -121,6 +121,15 @@ async fn an_external_service_decides() {
     }
 }
 
+#[tokio::test]
+async fn an_external_service_behind_its_own_route_is_not_asked() {
+    let service = scripted("HTTP/1.0 200 OK\r\n\r\n", false).await;
+    let spec = json!({"externalAuth": {"url": format!("http://{service}/auth")}});
+    let gateway = Gateway::new([with_policy(route("/", &[echo().await]), &spec.to_string(), &[])]);
+    let answer = gateway.raw(&format!("GET /auth HTTP/1.0\r\nhost: {service}\r\n\r\n")).await;
+    assert!(answer.contains(" 500 "), "{answer}");
+}
+
 fn sign(algorithm: &str, secret: &[u8], claims: &Value) -> String {
     let signed = [&json!({"alg": algorithm}), claims]
         .map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()))

@@ -184,5 +184,13 @@ async fn a_canary_without_endpoints_gets_no_requests() {
     let mut route = Route { falls_back: true, ..route("/", &[main]) };
     route.backends[0].weight = 0;
     route.backends.push(backend(upstream(&[])));
-    assert_eq!(Gateway::new([route]).ask("GET /").await.header("backend"), main.to_string());
+    let gateway = Gateway::new([route]);
+    assert_eq!(gateway.ask("GET /").await.header("backend"), main.to_string());
+
+    let admin = gateway.proxy.serve_admin(ANY_PORT, "token".into()).unwrap();
+    let question = json!({"method": "GET", "url": "http://shop.test/", "headers": []});
+    let request = format!("POST /explain\nx-skiff-gateway-token: token\n\n{question}");
+    let steps = ask(admin, &request).await.json()[0]["steps"].clone();
+    assert!(steps[3][1].as_str().unwrap().contains("in place of"), "{steps}");
+    assert_eq!(steps[4][1], format!("{main}, pod shop-0"));
 }

@@ -19,15 +19,52 @@ use crate::table::{
     Trust, Upstream,
 };
 
-/// Adds the policy and the external authentication to `route`.
-pub(super) fn read(scope: Scope<'_>, annotations: &mut Annotations<'_>, route: &mut Route) {
-    let mut policy = limits(annotations);
+/// An `auth-url` whose host is `$host`: the parts before and after it.
+///
+/// It stands for the host of the rule. That of the request would let clients choose the
+/// server that admits them.
+pub(super) struct OwnHostUrl(String, String);
+
+impl OwnHostUrl {
+    fn parse(url: &str) -> Option<Self> {
+        let (scheme, rest) = url.split_once("://")?;
+        let rest =
+            ["$host", "${host}", "$http_host"].iter().find_map(|name| rest.strip_prefix(name))?;
+        (rest.is_empty() || rest.starts_with(['/', ':'])).then(|| Self(scheme.into(), rest.into()))
+    }
+
+    fn with(&self, host: &str) -> String {
+        format!("{}://{host}{}", self.0, self.1)
+    }
+
+    /// Directs the external authentication of `route` to `host`.
+    pub(super) fn complete(&self, route: &mut Route, host: &str) -> Result<(), String> {
+        if host.is_empty() || host.starts_with('*') {
+            return Err("annotation auth-url: $host needs a rule with an exact host".to_owned());
+        }
+        for filter in &mut route.filters {
+            if let Filter::ExternalAuth(auth) = filter {
+                auth.upstream = Upstream::from_url(&self.with(host))?.0;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Adds the policy and the external authentication to `route`. Returns the URL of the
+/// latter if it depends on the rule.
+pub(super) fn read(
+    scope: Scope<'_>,
+    annotations: &mut Annotations<'_>,
+    route: &mut Route,
+) -> Option<OwnHostUrl> {
+    let (mut policy, mut own_host) = (limits(annotations), None);
     let results = [
         ranges(annotations, ["allowlist-source-range", "whitelist-source-range"])
             .map(|ranges| policy.allow = ranges),
         ranges(annotations, ["denylist-source-range"]).map(|ranges| policy.deny = ranges),
         basic_auth(scope, annotations).map(|auth| policy.basic_auth = auth),
-        external_auth(annotations).map(|filter| route.filters.extend(filter)),
+        external_auth(annotations, &mut own_host).map(|filter| route.filters.extend(filter)),
         annotations
             .checked::<()>("auth-tls-secret", |_| {
                 Err("client certificates need a Gateway".to_owned())
@@ -47,6 +84,7 @@ pub(super) fn read(scope: Scope<'_>, annotations: &mut Annotations<'_>, route: &
         policy.name = scope.key.to_string();
         route.policies.push(Arc::new(policy));
     }
+    own_host
 }
 
 /// Makes `route` refuse every request.
@@ -159,9 +197,14 @@ fn basic_auth(
     auth.map(Some).ok_or_else(|| "annotation auth-type needs auth-secret".to_owned())
 }
 
-fn external_auth(annotations: &mut Annotations<'_>) -> Result<Option<Filter>, String> {
+fn external_auth(
+    annotations: &mut Annotations<'_>,
+    own_host: &mut Option<OwnHostUrl>,
+) -> Result<Option<Filter>, String> {
     let service = annotations.checked("auth-url", |url| {
-        let (upstream, target) = Upstream::from_url(url)?;
+        *own_host = OwnHostUrl::parse(url);
+        let url = own_host.as_ref().map_or_else(|| url.to_owned(), |url| url.with("host.invalid"));
+        let (upstream, target) = Upstream::from_url(&url)?;
         Ok((upstream, AuthTarget::Fixed(Template::parse(&target)?)))
     })?;
     let Some((upstream, target)) = service else { return Ok(None) };
@@ -187,4 +230,22 @@ fn own_secret(scope: Scope<'_>, text: &str) -> Result<Key, String> {
         ));
     }
     Ok(Key::new(Kind::Secret, namespace, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_host_of_an_auth_url_is_that_of_the_rule() {
+        let url = "http://$host:8080/oauth2/auth";
+        let ingress = serde_json::json!({"metadata": {"annotations": {"nginx.ingress.kubernetes.io/auth-url": url}}});
+        let (mut route, mut url) = (Route::default(), None);
+        route.filters.extend(external_auth(&mut Annotations::of(&ingress), &mut url).unwrap());
+        let url = url.unwrap();
+        assert!(url.complete(&mut route, "*.test").is_err());
+        url.complete(&mut route, "shop.test").unwrap();
+        let Filter::ExternalAuth(auth) = &route.filters[0] else { panic!("no authentication") };
+        assert_eq!(auth.upstream.name, "shop.test:8080");
+    }
 }

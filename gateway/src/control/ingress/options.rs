@@ -15,6 +15,7 @@ use crate::table::{Affinity, ClientTls, Cors, Filter, HeaderEdits, PathRewrite, 
 pub(super) struct Options {
     /// A route without matches and backends.
     pub(super) route: Route,
+    pub(super) auth_url: Option<access::OwnHostUrl>,
     pub(super) uses_regex: bool,
     /// `None` redirects the hosts that have TLS.
     pub(super) requires_https: Option<bool>,
@@ -45,7 +46,7 @@ impl Options {
             return options;
         }
         options.route.filters.extend(cors(annotations));
-        access::read(scope, annotations, &mut options.route);
+        options.auth_url = access::read(scope, annotations, &mut options.route);
         options.route.policies.extend(scope.policies.traffic_of(scope.reader, scope.key, ""));
         options.passes_tls = annotations.flag("ssl-passthrough") == Some(true);
         if options.passes_tls

@@ -238,6 +238,12 @@ impl Builder<'_> {
         upstream.tls.clone_from(&self.options.backend_tls);
         let backends = vec![Backend { weight: 1, upstream: Ok(upstream), filters: Vec::new() }];
         let mut route = Route { backends, ..self.options.route.clone() };
+        if let Some(Err(error)) =
+            self.options.auth_url.as_ref().map(|url| url.complete(&mut route, host))
+        {
+            self.warn("InvalidAnnotation", format!("{error}; requests get a 503"));
+            route.filters.insert(0, Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error));
+        }
         if path.is_empty() {
             route.filters.retain(|filter| !matches!(filter, Filter::RewritePath(_)));
         }

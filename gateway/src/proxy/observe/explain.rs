@@ -85,7 +85,7 @@ impl Explanation {
                 return Ok("no route matches; the connection is closed".into());
             };
             self.step("Route", route.source.to_string());
-            self.backends(&route.backends, None, None)?;
+            self.backends(&route.backends, None, None, |_| None)?;
             return Ok("the connection is forwarded".into());
         }
         let Found { route, matched, .. } = request.route(listener)?;
@@ -101,8 +101,9 @@ impl Explanation {
             self.step("Filter", describe_filter(filter));
             filters::edit_request(filter, matched, request)?;
         }
+        let session = balance::session(route, &request.head.headers);
         let ready =
-            self.backends(&route.backends, pinned, balance::session(route, &request.head.headers));
+            self.backends(&route.backends, pinned, session, |one| balance::fallback(route, one));
         let mut traffic =
             listener.policies.iter().chain(&route.policies).flat_map(|policy| &policy.traffic);
         if ready.is_err() && traffic.any(|traffic| traffic.scale_to_zero.is_some()) {
@@ -115,11 +116,12 @@ impl Explanation {
     }
 
     /// Lists the possible backends and endpoints, and fails if none can answer.
-    fn backends(
+    fn backends<'a>(
         &mut self,
-        backends: &[Backend],
+        backends: &'a [Backend],
         pinned: Option<&Backend>,
         session: Option<u64>,
+        fallback: impl Fn(&Backend) -> Option<&'a Backend>,
     ) -> Result<(), Refusal> {
         let total: f64 = backends.iter().map(|backend| f64::from(backend.weight)).sum();
         let mut outcome = Err(Refusal::internal("the route has no valid backend"));
@@ -134,10 +136,14 @@ impl Explanation {
                     (f64::from(backend.weight) * 1000.0 / total).round() / 10.0
                 ),
             };
-            let name = backend
-                .upstream
-                .as_ref()
-                .map_or_else(|cause| format!("invalid ({cause})"), |u| u.name.clone());
+            let (backend, share) = match fallback(backend) {
+                Some(main) => {
+                    let canary = describe_backend(backend);
+                    (main, format!("{share}, in place of {canary}, which has no ready endpoint"))
+                }
+                None => (backend, share),
+            };
+            let name = describe_backend(backend);
             self.step("Backend", format!("{name}, {share}"));
             backend.filters.iter().for_each(|filter| self.step("Filter", describe_filter(filter)));
             let Ok(upstream) = &backend.upstream else { continue };
@@ -164,6 +170,13 @@ impl Explanation {
     fn step(&mut self, stage: &str, description: String) {
         self.steps.push((stage.to_owned(), description));
     }
+}
+
+fn describe_backend(backend: &Backend) -> String {
+    backend
+        .upstream
+        .as_ref()
+        .map_or_else(|cause| format!("invalid ({cause})"), |to| to.name.clone())
 }
 
 fn describe_match(matched: &Match) -> String {

@@ -16,8 +16,16 @@ pub(crate) struct Chosen(Arc<[Endpoint]>, usize);
 /// Returns the backend of a request.
 pub(crate) fn backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> {
     let chosen = pinned(route, head).or_else(|| by_weight(&route.backends))?;
+    Some(fallback(route, chosen).unwrap_or(chosen))
+}
+
+/// Returns the main backend, if it gets the requests of a canary without endpoints.
+pub(crate) fn fallback<'a>(route: &'a Route, chosen: &Backend) -> Option<&'a Backend> {
     let is_empty = || chosen.upstream.as_ref().map_or(true, |to| to.endpoints.get().is_empty());
-    if route.falls_back && is_empty() { route.backends.first() } else { Some(chosen) }
+    route
+        .backends
+        .first()
+        .filter(|main| route.falls_back && !std::ptr::eq(*main, chosen) && is_empty())
 }
 
 /// Returns the backend that a canary rule or the client's session selects.
