@@ -5,6 +5,7 @@
 //! belongs to the components.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
+#![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod manual;
 pub mod skiff;

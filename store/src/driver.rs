@@ -160,7 +160,7 @@ impl<L: LogStore> Driver<L> {
         runtime: &Handle,
     ) -> (Result<(), StoreError>, Option<Reply<()>>) {
         let mut closer = None;
-        let mut next_tick = tokio::time::Instant::now() + TICK;
+        let mut next_tick = skiff_clock::after(tokio::time::Instant::now(), TICK);
         while closer.is_none() {
             let ticking = self.core.needs_ticks();
             let first = if ticking {
@@ -187,7 +187,7 @@ impl<L: LogStore> Driver<L> {
             // messages from its leader. A longer suspension counts as one tick.
             let now = tokio::time::Instant::now();
             if ticking && now >= next_tick {
-                next_tick = now + TICK;
+                next_tick = skiff_clock::after(now, TICK);
                 self.core.tick();
             }
             closer = round.close;

@@ -17,6 +17,7 @@
 //! everything at the next start.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
+#![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod types;
 

@@ -193,7 +193,7 @@ impl Shared {
         let now = Instant::now();
         let mut pins = self.pins();
         pins.retain(|(at, _)| now.duration_since(*at) < MAX_PIN_AGE);
-        pins.front().map(|(at, _)| *at + MAX_PIN_AGE)
+        pins.front().map(|(at, _)| skiff_clock::after(*at, MAX_PIN_AGE))
     }
 
     /// Returns the state at `revision`: the newest, a pinned one, or one

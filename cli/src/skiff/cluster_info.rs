@@ -103,7 +103,7 @@ pub(super) fn remembered_masters(data_dir: &Path) -> Vec<SocketAddr> {
 /// Reads the settings from the cluster, or from the copy if no master answers.
 pub(super) async fn fetch(client: &Client, data_dir: &Path) -> anyhow::Result<ClusterInfo> {
     let copy = data_dir.join(COPY);
-    let deadline = tokio::time::Instant::now() + PATIENCE.0;
+    let deadline = skiff_clock::after(tokio::time::Instant::now(), PATIENCE.0);
     loop {
         match read(client).await {
             Ok(info) => {

@@ -60,7 +60,7 @@ async fn stop_running(data_dir: &Path) -> anyhow::Result<()> {
         )
     };
     kill(pid, Signal::SIGTERM).with_context(|| format!("cannot stop the skiff process {pid}"))?;
-    let deadline = Instant::now() + STOP_PATIENCE;
+    let deadline = skiff_clock::after(Instant::now(), STOP_PATIENCE);
     while preflight::holder(data_dir) == Some(holder) {
         if Instant::now() > deadline {
             bail!("the skiff process {pid} does not stop; kill it and run `skiff down` again");

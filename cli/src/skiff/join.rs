@@ -96,7 +96,7 @@ impl Membership {
 /// Sends the request. A master that has just started may refuse it until its
 /// permissions are loaded.
 async fn ask(client: &kube::Client, request: &JoinRequest) -> anyhow::Result<JoinAnswer> {
-    let give_up = Instant::now() + WARM_UP;
+    let give_up = skiff_clock::after(Instant::now(), WARM_UP);
     loop {
         let request = http::Request::post(JOIN_PATH)
             .header(http::header::CONTENT_TYPE, "application/json")

@@ -61,8 +61,10 @@ impl ServerList {
     /// connections should be closed.
     pub(super) fn lost_quorum(&mut self, master: SocketAddr, now: Instant) -> bool {
         let pause = match self.moved {
-            Some((at, pause)) if now < at + pause => return false,
-            Some((at, pause)) if now < at + SETTLED => (pause * 2).min(PAUSE.1),
+            Some((at, pause)) if now.duration_since(at) < pause => return false,
+            Some((at, pause)) if now.duration_since(at) < SETTLED => {
+                pause.saturating_mul(2).min(PAUSE.1)
+            }
             _ => PAUSE.0,
         };
         let Some(place) = self.order.iter().position(|other| *other == master) else {

@@ -125,7 +125,7 @@ pub(super) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
     }
     if args.wait && !args.force && args.dry_run == DryRun::None {
         let limit = if limit.is_zero() { duration::FOREVER } else { limit };
-        let deadline = tokio::time::Instant::now() + limit;
+        let deadline = skiff_clock::after(tokio::time::Instant::now(), limit);
         for (object, answer) in &going {
             // The answer is the object, or a status about it.
             let uid = answer["metadata"]["uid"].as_str().or(answer["details"]["uid"].as_str());

@@ -131,7 +131,7 @@ fn row(event: &Value, with_namespace: bool) -> Vec<String> {
 fn age(event: &Value) -> String {
     let since = |time: Option<Timestamp>| {
         time.map_or("<unknown>".into(), |time| {
-            human_duration((Timestamp::now() - time).get_seconds())
+            human_duration(Timestamp::now().duration_since(time).as_secs())
         })
     };
     let count = event["series"]["count"].as_i64().or(event["count"].as_i64()).unwrap_or(1);

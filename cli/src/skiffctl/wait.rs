@@ -68,7 +68,7 @@ pub(super) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()>
     let limit = duration::timeout(&args.timeout)?;
     let format = args.output.as_deref().map(super::output::Format::parse).transpose()?;
     let once = limit.is_zero();
-    let deadline = tokio::time::Instant::now() + if once { LOOK } else { limit };
+    let deadline = skiff_clock::after(tokio::time::Instant::now(), if once { LOOK } else { limit });
     let objects = objects(session, &args, &goals).await?;
     if objects.is_empty() {
         if goals.contains(&Goal::Delete) {

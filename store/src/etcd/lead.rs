@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skiff_clock::after;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -150,7 +151,7 @@ impl Candidate {
         match seen {
             Some(seen) if answer.succeeded => {
                 self.announce(seen, true);
-                self.hold(me, lease, asked + GIVE_UP_AFTER).await;
+                self.hold(me, lease, asked).await;
                 Ok(())
             }
             _ => Ok(()),
@@ -158,8 +159,9 @@ impl Candidate {
     }
 
     /// Renews the lease until that fails, or another master leads.
-    async fn hold(&mut self, me: Leader, lease: i64, mut deadline: Instant) {
-        let mut renew_at = deadline - GIVE_UP_AFTER + RENEW_AFTER;
+    async fn hold(&mut self, me: Leader, lease: i64, asked: Instant) {
+        let mut renew_at = after(asked, RENEW_AFTER);
+        let mut deadline = after(asked, GIVE_UP_AFTER);
         loop {
             tokio::select! {
                 biased;
@@ -180,11 +182,11 @@ impl Candidate {
                 (self.client.channel).call::<LeaseKeepAliveResponse>(LEASE_KEEP_ALIVE, &request);
             match tokio::time::timeout_at(deadline, renewal).await {
                 Ok(Ok(answer)) if answer.ttl > 0 => {
-                    deadline = asked + GIVE_UP_AFTER;
-                    renew_at = asked + RENEW_AFTER;
+                    deadline = after(asked, GIVE_UP_AFTER);
+                    renew_at = after(asked, RENEW_AFTER);
                 }
                 Ok(Ok(_)) => return,
-                Ok(Err(_)) => renew_at = Instant::now() + RETRY,
+                Ok(Err(_)) => renew_at = after(Instant::now(), RETRY),
                 Err(_) => {}
             }
         }

@@ -238,12 +238,13 @@ impl Mirror {
     /// Compacts etcd's history beyond the window, on the leader.
     async fn compact(&mut self) -> Result<(), CallError> {
         let now = self.started.elapsed();
-        if self.marks.back().is_none_or(|(at, _)| now - *at >= self.window / MARKS) {
+        let step = self.window.checked_div(MARKS).unwrap_or_default();
+        if self.marks.back().is_none_or(|(at, _)| now.saturating_sub(*at) >= step) {
             self.marks.push_back((now, self.machine.revision()));
         }
         let mut past = None;
         while let Some((at, revision)) = self.marks.front().copied()
-            && now - at > self.window
+            && now.saturating_sub(at) > self.window
         {
             self.marks.pop_front();
             past = Some(revision);

@@ -232,7 +232,7 @@ pub(super) fn time(value: &Value) -> String {
 /// Time since then, such as `5m`.
 pub(super) fn age(value: &Value) -> String {
     match value.as_str().and_then(|text| text.parse::<Timestamp>().ok()) {
-        Some(then) => human_duration((Timestamp::now() - then).get_seconds()),
+        Some(then) => human_duration(Timestamp::now().duration_since(then).as_secs()),
         None => "<unknown>".into(),
     }
 }

@@ -212,7 +212,7 @@ pub(super) fn job(page: &mut Page, job: &Value) {
 
 fn seconds_between(start: &Value, end: &Value) -> Option<i64> {
     let parse = |value: &Value| value.as_str()?.parse::<Timestamp>().ok();
-    Some((parse(end)? - parse(start)?).get_seconds())
+    Some(parse(end)?.duration_since(parse(start)?).as_secs())
 }
 
 pub(super) fn cron_job(page: &mut Page, job: &Value) {
