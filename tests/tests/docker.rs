@@ -179,7 +179,9 @@ fn skiffctl_loads_and_removes_images() {
 fn interrupted_image_transfers_are_repeated() {
     let mut lab = LAB.get();
     let blob = tempfile::NamedTempFile::new().unwrap();
-    blob.as_file().set_len(200 * MIB).unwrap();
+    // Random, because the containerd image store sends layers compressed.
+    let mut random = std::io::Read::take(std::fs::File::open("/dev/urandom").unwrap(), 200 * MIB);
+    std::io::copy(&mut random, &mut blob.as_file()).unwrap();
     make_image(lab.docker(1), "heavy:1", Some(blob.path()));
     let holder = agent(&lab, "node-1");
     let before = sent(holder);

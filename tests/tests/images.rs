@@ -147,7 +147,8 @@ fn pulls_without_the_password_fail_with_a_reason() {
         ],
     );
     refused(lab, "without", "no basic auth credentials");
-    refused(lab, "mistaken", "unauthorized");
+    // The containerd image store writes the word with a capital.
+    refused(lab, "mistaken", "nauthorized");
     refused(lab, "nameless", "not found");
     wait(lab, "without", |status| {
         let waiting = &status["state"]["waiting"];
@@ -243,7 +244,9 @@ fn images_from_no_registry_are_reported_by_their_id() {
     let mut private = PRIVATE.get();
     private.begin(false);
     apply(&private.lab, &[pod("local", BUSYBOX, "IfNotPresent", json!({}))]);
-    assert_eq!(wait(&private.lab, "local", runs)["imageID"], *private.id);
+    let status = wait(&private.lab, "local", runs);
+    // The containerd image store puts the image's name before it.
+    assert_eq!(status["imageID"].as_str().unwrap().rsplit('@').next().unwrap(), private.id);
 }
 
 /// Size of the runtime's disk and of an image, in MiB.
