@@ -4,6 +4,9 @@
 //! burst leaves free blocks between live ones, so [`record_work`] counts bytes
 //! and calls [`trim`] once the burst is over. With another C library these
 //! functions do nothing.
+//!
+//! Left out: a faster allocator. A master that binds pods spends a fifth of its time
+//! here, but mimalloc or a cache of small blocks for each thread saves only a tenth.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

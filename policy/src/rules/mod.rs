@@ -19,7 +19,8 @@
 //! source of the original direction, the server the source of the reply direction. So
 //! they see the pod behind a Service, and one rule judges packets of both directions.
 //! Established connections have no shortcut, which ends them as soon as they are
-//! forbidden.
+//! forbidden. One by conntrack mark would save only a third of the cost of a new
+//! connection, and would take the mark from other programs.
 
 mod groups;
 mod jumps;
