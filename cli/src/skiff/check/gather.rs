@@ -54,6 +54,7 @@ pub(super) fn machine(args: &CheckArgs, server: Option<SocketAddr>) -> Machine {
             _ => preflight::need_nft().map_err(|error| error.to_string()),
         },
         docker: docker_version(&args.docker_socket),
+        lacks_apparmor_parser: lacks_apparmor_parser(),
         taken_ports: taken_ports(),
         is_synchronized: is_synchronized(),
         name_servers: name_servers(&read("/etc/resolv.conf")),
@@ -117,6 +118,13 @@ fn docker_version(socket: &Path) -> Result<String, String> {
     let body = answer.split_once("\r\n\r\n").map(|(_, body)| body).unwrap_or_default();
     let version: Value = serde_json::from_str(body).unwrap_or_default();
     Ok(version["Version"].as_str().unwrap_or("unknown").to_owned())
+}
+
+fn lacks_apparmor_parser() -> bool {
+    // Without the first directory, as in a container, Docker does not use AppArmor.
+    Path::new("/sys/kernel/security/apparmor").exists()
+        && read("/sys/module/apparmor/parameters/enabled").starts_with('Y')
+        && !["/sbin", "/usr/sbin"].iter().any(|dir| Path::new(dir).join("apparmor_parser").exists())
 }
 
 fn taken_ports() -> Vec<(String, &'static str)> {

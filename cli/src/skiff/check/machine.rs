@@ -32,6 +32,8 @@ pub(super) struct Machine {
     pub(super) nft: Result<(), String>,
     /// Docker's version, or its error.
     pub(super) docker: Result<String, String>,
+    /// Whether the kernel has AppArmor on, and the program that Docker needs for it is missing.
+    pub(super) lacks_apparmor_parser: bool,
     /// Ports with their purpose that other programs use.
     pub(super) taken_ports: Vec<(String, &'static str)>,
     /// Chains for incoming packets that drop what no rule accepts.
@@ -57,6 +59,13 @@ pub(super) struct Machine {
 /// Judges a machine.
 pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
     let mut found = vec![kernel(machine), docker(&machine.docker)];
+    if machine.lacks_apparmor_parser && machine.docker.is_ok() {
+        found.push(Finding::error(
+            "apparmor",
+            "on in the kernel, but apparmor_parser is missing: Docker starts no container",
+            "apt-get install apparmor",
+        ));
+    }
     if !machine.is_root {
         found.push(Finding::warning(
             "user",
@@ -237,6 +246,7 @@ mod tests {
             missing_modules: Vec::new(),
             nft: Ok(()),
             docker: Ok("20.10.24+dfsg1".into()),
+            lacks_apparmor_parser: false,
             taken_ports: Vec::new(),
             closed_chains: Vec::new(),
             unnamed_ports: Vec::new(),
@@ -257,11 +267,12 @@ mod tests {
     #[test]
     fn each_problem_is_found_with_its_cure() {
         type Change = fn(&mut Machine);
-        let cases: [(Change, &str, Level, &str); 14] = [
+        let cases: [(Change, &str, Level, &str); 15] = [
             (|m| m.missing_modules = vec!["veth"], "kernel", Level::Error, "standard kernel"),
             (|m| m.nft = Err("not found".into()), "kernel", Level::Error, "install nftables"),
             (|m| m.docker = Err("refused".into()), "docker", Level::Error, "start docker"),
             (|m| m.docker = Ok("19.03.1".into()), "docker", Level::Error, "20.10 or newer"),
+            (|m| m.lacks_apparmor_parser = true, "apparmor", Level::Error, "install apparmor"),
             (
                 |m| m.taken_ports = vec![("6443/tcp".into(), "the API server")],
                 "port 6443/tcp",
