@@ -26,6 +26,11 @@ spec:
             - {name: http, containerPort: 5000}
           resources:
             requests: {cpu: 50m, memory: 48Mi}
+          # On a slow machine the liveness probe would kill it while it starts.
+          startupProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 1
+            failureThreshold: 300
           readinessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2

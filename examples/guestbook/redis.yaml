@@ -28,6 +28,7 @@ spec:
           readinessProbe:
             exec: {command: [redis-cli, ping]}
             periodSeconds: 5
+            timeoutSeconds: 5
           livenessProbe:
             tcpSocket: {port: redis}
             periodSeconds: 10
