@@ -11,7 +11,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use kube::Resource;
-use kube::api::{DeleteParams, PostParams};
+use kube::api::{DeleteParams, ListParams, PostParams};
 use skiff_client::Api;
 
 use crate::context::Context;
@@ -151,8 +151,23 @@ impl OwnedPods<'_> {
                 let prefix = pod.metadata.generate_name.as_deref().unwrap_or_default();
                 let name = pod.metadata.name.as_deref().unwrap_or(prefix);
                 self.record(Action::Create, name, Some(&chain(&err)));
+                if !matches!(&err, kube::Error::Api(status) if status.code < 500) {
+                    self.expect_pods_like(pod).await;
+                }
                 Err(err).doing(|| format!("create pod {}/{name}", self.key.namespace))
             }
+        }
+    }
+
+    /// Expects the cache to show all pods with the labels of `pod`. A creation without an
+    /// answer may have taken effect, and the next pass would repeat it under another name.
+    async fn expect_pods_like(&self, pod: &Pod) {
+        let labels = pod.metadata.labels.iter().flatten();
+        let labels: Vec<_> = labels.map(|(key, value)| format!("{key}={value}")).collect();
+        // Without the server the next pass can make no pod either.
+        let found = self.api.list(&ListParams::default().labels(&labels.join(","))).await;
+        for pod in found.iter().flatten() {
+            self.control.expectations.wrote(self.key, &pod.metadata);
         }
     }
 
@@ -208,6 +223,17 @@ impl OwnedPods<'_> {
 mod tests {
     use super::*;
     use crate::testing;
+
+    #[tokio::test]
+    async fn only_a_creation_with_an_unknown_outcome_is_looked_for() {
+        for (code, requests) in [(403, 1), (504, 2)] {
+            let (client, asked) = testing::server([code, 200]);
+            let control = PodControl::new(&testing::context(client), "test");
+            let (key, pod) = (Key::new("default", "web"), testing::pod("web"));
+            assert!(control.of(&key, &pod).create_one(&pod).await.is_err());
+            assert_eq!(asked.lock().unwrap().len(), requests, "{code}");
+        }
+    }
 
     #[tokio::test]
     async fn a_pass_makes_and_deletes_a_bounded_number_of_pods() {
