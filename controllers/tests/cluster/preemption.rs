@@ -37,7 +37,6 @@ pub(crate) fn schedule(cluster: &Cluster) -> JoinHandle<()> {
 
 /// Starts the scheduler, and two nodes with this much room.
 pub(crate) async fn start(cluster: &Cluster, room: &str) -> [JoinHandle<()>; 2] {
-    let scheduler = schedule(cluster);
     let (sight, nodes) = hollow::start(&cluster.client).await;
     sight.scheduled.store(true, Ordering::Relaxed);
     let api: Api<Node> = Api::all(cluster.client.clone());
@@ -45,8 +44,14 @@ pub(crate) async fn start(cluster: &Cluster, room: &str) -> [JoinHandle<()>; 2] 
         let room = json!({ "cpu": "4", "memory": "8Gi", "pods": "110", ROOM: room });
         let status = json!({ "status": { "capacity": room, "allocatable": room } });
         api.patch_status(name, &PatchParams::default(), &Patch::Merge(&status)).await.unwrap();
+        // Pods would preempt each other on the first node while the second is tainted.
+        eventually(&format!("{name} without taints"), || async {
+            let spec = api.get(name).await.unwrap().spec.unwrap_or_default();
+            spec.taints.unwrap_or_default().is_empty().then_some(())
+        })
+        .await;
     }
-    [scheduler, nodes]
+    [schedule(cluster), nodes]
 }
 
 pub(crate) async fn add_class(client: &Client, name: &str, value: i32) -> PriorityClass {
@@ -99,7 +104,6 @@ async fn the_least_important_pod_makes_room_that_is_kept() {
     assert_ne!(node_of(&pods, "other").await, node);
     let scheduled = why(client, "victim").await;
     assert_eq!(scheduled.verdict, Verdict::Scheduled);
-    // The other node may not have been ready yet.
     assert!(scheduled.ranking.iter().any(|ranked| ranked.name == node), "{scheduled:?}");
 
     add_pod(&pods, "preemptor", spec("high", "2"), &[]).await;
