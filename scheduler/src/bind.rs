@@ -1,8 +1,8 @@
 //! Writes decisions to the API: bindings, conditions and evictions.
 //!
 //! A write that times out may have taken effect. Bindings and evictions are therefore
-//! repeated until the answer is certain: another decision in their place could
-//! overcommit a node or evict a second victim.
+//! repeated for a while: another decision in their place could overcommit a node or evict
+//! a second victim.
 
 use std::time::Duration;
 
@@ -23,13 +23,10 @@ use crate::volumes::Choice;
 /// Condition that shows whether a pod has a node.
 const POD_SCHEDULED: &str = "PodScheduled";
 
-/// Pauses between the attempts of a write whose outcome is unknown.
-const PAUSES: [Duration; 4] = [
-    Duration::from_millis(10),
-    Duration::from_millis(100),
-    Duration::from_millis(400),
-    Duration::from_secs(1),
-];
+/// First pause before a write with an unknown outcome is repeated. It doubles each time.
+const FIRST_PAUSE: Duration = Duration::from_millis(10);
+/// Number of such repetitions, 20 seconds together. By then the watch has shown the outcome.
+const REPETITIONS: u32 = 11;
 
 /// Report that no node fits a pod.
 pub(crate) struct Refused {
@@ -165,24 +162,25 @@ impl Binder {
     }
 }
 
-/// Repeats an idempotent write a few times while its outcome is unknown.
+/// Repeats an idempotent write while its outcome is unknown.
 async fn until_certain<T, F: Future<Output = Result<T, kube::Error>>>(
     write: impl Fn() -> F,
 ) -> Result<T, kube::Error> {
-    for pause in PAUSES {
-        match write().await {
-            Err(error) if may_have_taken_effect(&error) => {}
-            answer => return answer,
+    for repetition in 0..REPETITIONS {
+        let answer = write().await;
+        let is_certain = match &answer {
+            Ok(_) => true,
+            // These refuse one attempt, as for a failed webhook, and say nothing of earlier ones.
+            Err(kube::Error::Api(status)) if matches!(status.code, 429 | 500) => repetition == 0,
+            Err(kube::Error::Api(status)) => status.code < 500,
+            Err(_) => false,
+        };
+        if is_certain {
+            return answer;
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(FIRST_PAUSE.saturating_mul(1 << repetition)).await;
     }
     write().await
-}
-
-/// A 500 does not count: it is the answer for a failed webhook, which would keep the
-/// writes of other pods waiting.
-fn may_have_taken_effect(error: &kube::Error) -> bool {
-    !matches!(error, kube::Error::Api(status) if status.code <= 500)
 }
 
 /// Whether the pod's condition `PodScheduled` is false.

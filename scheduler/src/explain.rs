@@ -16,7 +16,7 @@ use skiff_api::scheduling::{Explanation, Points, RankedNode, Reason, RefusedNode
 use crate::SCHEDULER_NAME;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
 use crate::filter::{Refusal, each_request, every_refusal};
-use crate::place::{ENOUGH, Placement, Placer};
+use crate::place::{Placement, Placer};
 use crate::score::RULES;
 
 /// Number of decisions that are kept, at most about 500 bytes each.
@@ -63,7 +63,7 @@ impl Decisions {
         let (fitting, nodes) = (placement.fitting, placement.nodes);
         let message = match fitting {
             1 => format!("Node {node} was the only one of {nodes} that was considered and fits."),
-            ENOUGH if nodes > ENOUGH => {
+            _ if placement.ended_early => {
                 format!(
                     "Node {node} had the best score of the first {fitting} nodes that fit, of {nodes}."
                 )
@@ -159,7 +159,7 @@ fn explain_pending(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluster) -
         Ok(placement) => {
             let message = format!(
                 "{}{} of {} nodes fit. The scheduler will try the pod again within seconds.",
-                if placement.fitting >= ENOUGH { "At least " } else { "" },
+                if placement.ended_early { "At least " } else { "" },
                 placement.fitting,
                 placement.nodes
             );

@@ -18,7 +18,7 @@ const KEPT: usize = 8;
 /// Number of nodes in a [`Placement`]'s ranking.
 const RANKED: usize = 5;
 /// Number of fitting nodes that ends a search. Upstream takes as many of 5,000.
-pub(crate) const ENOUGH: usize = 500;
+const ENOUGH: usize = 500;
 
 /// No node fits, with the reasons.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,6 +72,8 @@ pub struct Placement {
     pub nodes: usize,
     /// Number of nodes that were found to fit.
     pub fitting: usize,
+    /// Whether the search ended because enough nodes fit.
+    pub ended_early: bool,
     /// The best nodes in order, the chosen one first.
     pub ranking: Vec<Ranked>,
 }
@@ -127,14 +129,13 @@ impl Placer {
         let local = |index: usize| assessment.local(index, cluster);
         let nominated =
             nominated.filter(|index| local(*index).refusals.is_empty() && check(*index).is_ok());
-        let (start, mut missing) = if nodes.len() > ENOUGH && !assessment.has_preferences() {
-            (scatter(cluster.version()) % nodes.len(), ENOUGH)
-        } else {
-            (0, usize::MAX)
-        };
-        let candidates = match nominated {
-            Some(index) => (index..index + 1).chain(0..0),
-            None => (start..nodes.len()).chain(0..start),
+        let all = nodes.len();
+        let (candidates, mut missing) = match nominated {
+            Some(index) => (walk(all, index, 1).take(1), usize::MAX),
+            None if all > ENOUGH && !assessment.has_preferences() => {
+                (walk(all, scatter(cluster.version()) % all, long_step(all)).take(all), ENOUGH)
+            }
+            None => (walk(all, 0, 1).take(all), usize::MAX),
         };
 
         let (mut scales, mut refusals) = (Scales::new(), Tally::default());
@@ -189,6 +190,7 @@ impl Placer {
             node: name(*chosen),
             nodes: nodes.len(),
             fitting,
+            ended_early: missing == 0,
             ranking: best.iter().map(ranked).collect(),
         })
     }
@@ -205,6 +207,27 @@ impl Placer {
         self.known.truncate(KEPT);
         &mut self.known[0]
     }
+}
+
+/// Indexes below `count`, from `first` on, going round and round.
+fn walk(count: usize, first: usize, step: usize) -> impl Iterator<Item = usize> {
+    std::iter::successors(Some(first), move |index| {
+        Some((index + step).checked_sub(count).unwrap_or(index + step))
+    })
+}
+
+/// A step that reaches each of `count` indexes once, and all parts of them early: nodes
+/// with neighbouring names are often in the same zone.
+fn long_step(count: usize) -> usize {
+    let is_coprime = |step: &usize| {
+        let (mut one, mut other) = (count, *step);
+        while other > 0 {
+            (one, other) = (other, one % other);
+        }
+        one == 1
+    };
+    // The golden ratio spreads most evenly.
+    (count * 618 / 1000..count).find(is_coprime).unwrap_or(1)
 }
 
 /// Maps neighbouring numbers to distant ones (Fibonacci hashing).
@@ -280,6 +303,18 @@ mod tests {
         assert!(placed.iter().all(|placement| placement.fitting == ENOUGH));
         for thousand in ["n0", "n1"] {
             assert!(placed.iter().any(|placement| placement.node.starts_with(thousand)));
+        }
+    }
+
+    #[test]
+    fn a_long_walk_reaches_every_node_once_and_every_tenth_early() {
+        for count in [501, 512, 1000, 2310, 5000] {
+            let mut indexes: Vec<_> = walk(count, 7, long_step(count)).take(count).collect();
+            let tenths: BTreeMap<_, _> =
+                indexes[..100].iter().map(|at| (at * 10 / count, ())).collect();
+            assert_eq!(tenths.len(), 10, "{count}");
+            indexes.sort_unstable();
+            assert!(indexes.into_iter().eq(0..count), "{count}");
         }
     }
 

@@ -208,9 +208,8 @@ impl Scheduler {
             self.cluster.upsert_pod(Arc::new(info));
         } else if !ours || gated || info.terminating {
             self.queue.remove(&info.uid);
-            if self.cluster.withdraw(&info.uid).is_some() {
-                self.changes = self.changes | Changes::POD_GONE;
-            }
+            self.waiting.remove(&info.uid);
+            self.free(&info.uid);
         } else if self.cluster.pods_by_uid(&info.uid).is_none() {
             let (uid, info) = (info.uid.clone(), Arc::new(info));
             let nominated = match self.queue.get(&uid) {
