@@ -15,20 +15,25 @@ use crate::table::{AuthTarget, ExternalAuth};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Counts the questions that have led to a request, since the service may be behind this
+/// gateway. A client that sends it only gets itself refused.
+const DEPTH: HeaderName = HeaderName::from_static("x-skiff-auth-depth");
+const MAX_DEPTH: u16 = 3;
+
 pub(crate) async fn check(
     auth: &ExternalAuth,
     request: &mut Request,
     grant: &mut Grant,
 ) -> Result<(), Refusal> {
-    let question = question(auth, request)?;
-    if question.headers.get(HOST) == Some(&request.authority)
-        && question.uri.path() == request.target.path()
-        && matches!(auth.target, AuthTarget::Fixed(_))
-    {
+    let depth = message::text(&request.head.headers, DEPTH).and_then(|text| text.parse().ok());
+    let depth: u16 = depth.unwrap_or(0);
+    if depth >= MAX_DEPTH {
         let reason =
-            "external authentication leads to its own route; give its path another Ingress";
+            "external authentication leads to itself; serve its path by a route without it";
         return Err(Refusal::internal(reason));
     }
+    let mut question = question(auth, request)?;
+    question.headers.insert(DEPTH, (depth + 1).into());
     let response = upstream::fetch(&auth.upstream, &question, Bytes::new(), TIMEOUT).await;
     let response = response
         .map_err(|err| Refusal::internal(format!("external authentication: {}", err.reason)))?;

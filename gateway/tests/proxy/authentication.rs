@@ -122,12 +122,16 @@ async fn an_external_service_decides() {
 }
 
 #[tokio::test]
-async fn an_external_service_behind_its_own_route_is_not_asked() {
-    let service = scripted("HTTP/1.0 200 OK\r\n\r\n", false).await;
-    let spec = json!({"externalAuth": {"url": format!("http://{service}/auth")}});
-    let gateway = Gateway::new([with_policy(route("/", &[echo().await]), &spec.to_string(), &[])]);
-    let answer = gateway.raw(&format!("GET /auth HTTP/1.0\r\nhost: {service}\r\n\r\n")).await;
-    assert!(answer.contains(" 500 "), "{answer}");
+async fn an_external_service_behind_its_own_route_is_asked_only_a_few_times() {
+    let gateway = Gateway::new([route("/", &[echo().await])]);
+    let spec = json!({"externalAuth": {"url": format!("http://{}/auth", gateway.address)}});
+    gateway.swap(http([with_policy(route("/", &[echo().await]), &spec.to_string(), &[])]));
+    let admin = gateway.proxy.serve_admin(ANY_PORT, "token".into()).unwrap();
+    assert_eq!(gateway.ask("GET /cart").await.status, 500);
+    // A request is counted after its answer, so the last ones may be missing.
+    let metrics = ask(admin, "GET /metrics").await.body;
+    let counted = metrics.lines().find_map(|line| line.split_once(r#"code="5xx"} "#));
+    assert!(matches!(counted, Some((_, "1" | "2" | "3" | "4"))), "{metrics}");
 }
 
 fn sign(algorithm: &str, secret: &[u8], claims: &Value) -> String {

@@ -92,7 +92,9 @@ pub(super) fn plan(scope: Scope<'_>, ingress: &Value, now: i64) -> Option<Plan> 
         }
     }
     if spec["defaultBackend"].is_object() {
-        for host in hosts.iter().chain(&[""]) {
+        // Other hosts than those of the rules have no `$host` to authenticate with.
+        let others = (builder.options.auth_url.is_none() || hosts.is_empty()).then_some(&"");
+        for host in hosts.iter().chain(others) {
             builder.add_backend(host, "", PathMatch::Any, &spec["defaultBackend"]);
         }
     }
