@@ -132,10 +132,18 @@ fn with(secret: &str) -> Value {
     json!({"imagePullSecrets": [{"name": secret}]})
 }
 
+/// That store has other messages, and gives a digest to images from no registry.
+fn has_containerd_store(lab: &mut Dockers) -> bool {
+    let status = lab.docker(1).docker(&["info", "--format", "{{.DriverStatus}}"]).ok();
+    status.contains("io.containerd.snapshotter")
+}
+
 #[test]
 fn pulls_without_the_password_fail_with_a_reason() {
     let mut private = PRIVATE.get();
     private.begin(false);
+    let wrong =
+        if has_containerd_store(&mut private.lab) { "401 Unauthorized" } else { "unauthorized" };
     let lab = &private.lab;
     let none = format!("{}/team/none:1", Registry::HOST);
     apply(
@@ -147,8 +155,7 @@ fn pulls_without_the_password_fail_with_a_reason() {
         ],
     );
     refused(lab, "without", "no basic auth credentials");
-    // The containerd image store writes the word with a capital.
-    refused(lab, "mistaken", "nauthorized");
+    refused(lab, "mistaken", wrong);
     refused(lab, "nameless", "not found");
     wait(lab, "without", |status| {
         let waiting = &status["state"]["waiting"];
@@ -244,9 +251,12 @@ fn images_from_no_registry_are_reported_by_their_id() {
     let mut private = PRIVATE.get();
     private.begin(false);
     apply(&private.lab, &[pod("local", BUSYBOX, "IfNotPresent", json!({}))]);
-    let status = wait(&private.lab, "local", runs);
-    // The containerd image store puts the image's name before it.
-    assert_eq!(status["imageID"].as_str().unwrap().rsplit('@').next().unwrap(), private.id);
+    let name = if has_containerd_store(&mut private.lab) {
+        "docker.io/skiff-example/busybox@"
+    } else {
+        ""
+    };
+    assert_eq!(wait(&private.lab, "local", runs)["imageID"], format!("{name}{}", private.id));
 }
 
 /// Size of the runtime's disk and of an image, in MiB.
