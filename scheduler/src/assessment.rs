@@ -1,7 +1,7 @@
 //! Verdict on every node for pods that ask alike, brought up to date node by node.
 //!
-//! The part that depends on a node and its pods alone (free resources, taints, the
-//! number of pods that a selector matches) is computed when first needed, and kept. After a
+//! The part that depends on a node and its pods alone is kept: the number of pods that a
+//! selector matches, and, once a search reaches the node, its refusals and points. After a
 //! decision only the chosen node has changed, so the next replica costs the check
 //! of one node, and some arithmetic over the others. Rules about other pods
 //! compare sums over topology domains, which [`Counts`] keeps.
