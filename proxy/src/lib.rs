@@ -88,7 +88,8 @@ pub async fn run(
         config.cluster_cidr,
         config.service_cidr,
     );
-    let server = DnsServer::bind(zone, Arc::clone(&view)).context("cannot start the DNS server")?;
+    let server = DnsServer::bind(zone, Arc::clone(&view), ready.subscribe())
+        .context("cannot start the DNS server")?;
     let mut tables = Vec::new();
     for family in config.service_cidr.families() {
         tables.push(start_family(&config, family, server.address()).await?);

@@ -71,6 +71,7 @@ struct Intake {
     slices: Listing,
     dirty: BTreeSet<ObjectName>,
     zone: Option<String>,
+    knows_zone: bool,
 }
 
 impl Intake {
@@ -78,11 +79,13 @@ impl Intake {
         let view = Arc::clone(&self.view);
         let mut view = view.write().unwrap_or_else(PoisonError::into_inner);
         match change {
-            Change::Node(event) => {
-                if let Event::Apply(node) | Event::InitApply(node) = *event {
+            Change::Node(event) => match *event {
+                Event::Apply(node) | Event::InitApply(node) => {
                     self.zone = node.labels().get(ZONE).cloned();
                 }
-            }
+                Event::InitDone => self.knows_zone = true,
+                Event::Init | Event::Delete(_) => {}
+            },
             Change::Service(event) => self.take_service(&mut view, *event),
             Change::Slice(event) => self.take_slice(&mut view, *event),
         }
@@ -144,7 +147,7 @@ impl Intake {
     }
 
     fn is_complete(&self) -> bool {
-        self.services.complete && self.slices.complete
+        self.services.complete && self.slices.complete && self.knows_zone
     }
 }
 
@@ -178,6 +181,7 @@ pub(crate) async fn run(
         slices: Listing::default(),
         dirty: BTreeSet::new(),
         zone: None,
+        knows_zone: false,
     };
     let mut notices = TableNotices::subscribe(TABLE).context("cannot listen for changed tables")?;
     let mut pace = Pace::new("rules of table skiff-proxy");

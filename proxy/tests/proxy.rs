@@ -33,6 +33,8 @@ type Frames = mpsc::UnboundedSender<Result<http_body::Frame<Bytes>, Infallible>>
 struct Api {
     services: Vec<Value>,
     slices: Vec<Value>,
+    /// Requests are answered only while nobody holds this lock.
+    pause: Arc<tokio::sync::Mutex<()>>,
     slice_watches: Arc<Mutex<Vec<Frames>>>,
     /// Kept open, because a closed watch would restart.
     other_watches: Arc<Mutex<Vec<Frames>>>,
@@ -42,8 +44,11 @@ impl Api {
     fn client(&self) -> kube::Client {
         let api = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
-            let response = api.respond(request.uri());
-            async move { Ok::<_, Infallible>(response) }
+            let api = api.clone();
+            async move {
+                drop(api.pause.lock().await);
+                Ok::<_, Infallible>(api.respond(request.uri()))
+            }
         });
         kube::Client::new(service, "default")
     }
@@ -159,7 +164,7 @@ fn resolve(namespace: &Namespace, name: &str) -> (ResponseCode, Vec<String>) {
     let bytes = question(name);
     let answer = namespace.enter(move || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         socket.send_to(&bytes, "10.96.0.10:53").unwrap();
         let mut buffer = [0; 1500];
         let (length, from) = socket.recv_from(&mut buffer).unwrap();
@@ -263,4 +268,49 @@ fn watch_events_reach_rules_and_dns() {
     let data_dir = dir.path().to_owned();
     node.block_on(move || async move { skiff_proxy::teardown(&data_dir).await.unwrap() });
     assert_eq!(node.dump(), before);
+}
+
+#[test]
+fn names_are_not_denied_before_the_services_are_listed() {
+    if !is_root() {
+        return;
+    }
+    let (node, outside) = (Namespace::new(), Namespace::new());
+    node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.20/24"));
+    let dir = tempfile::tempdir().unwrap();
+    let web_name = "web.shop.svc.cluster.local.";
+    let found = (ResponseCode::NoError, vec!["10.96.0.7".to_owned()]);
+
+    // Starts a proxy whose master answers after `delay`. Returns the reply to an early query.
+    let early_reply = |delay: Duration| {
+        let api = Api { services: vec![web()], ..Api::default() };
+        let paused = Arc::clone(&api.pause).try_lock_owned().unwrap();
+        let (config, cancel) = (config(dir.path()), CancellationToken::new());
+        let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
+        let stop = cancel.clone();
+        let run = move || async move {
+            skiff_proxy::run(config, api.client(), ready_tx, cancel).await.unwrap();
+        };
+        thread::scope(|scope| {
+            let _stop = stop.drop_guard();
+            scope.spawn(|| node.block_on(run));
+            let started = Instant::now();
+            while node.ip("route show proto 116").is_empty() {
+                assert!(started.elapsed() < Duration::from_secs(30), "the proxy did not start");
+            }
+            let query = scope.spawn(|| resolve(&node, web_name));
+            let asked = Instant::now();
+            while !query.is_finished() && asked.elapsed() < delay {
+                thread::sleep(Duration::from_millis(10));
+            }
+            drop(paused);
+            let reply = query.join().unwrap();
+            futures::executor::block_on(ready_rx.wait_for(|ready| *ready)).unwrap();
+            assert_eq!(resolve(&node, web_name), found);
+            reply
+        })
+    };
+    assert_eq!(early_reply(Duration::from_millis(300)), found);
+    node.ip("route flush proto 116");
+    assert_eq!(early_reply(Duration::MAX), (ResponseCode::ServFail, vec![]));
 }

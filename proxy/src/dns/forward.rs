@@ -55,7 +55,7 @@ impl Default for Reply {
 }
 
 impl Reply {
-    fn failure(code: ResponseCode) -> Self {
+    pub(super) fn failure(code: ResponseCode) -> Self {
         Self { code, ..Self::default() }
     }
 }

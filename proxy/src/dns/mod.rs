@@ -4,6 +4,10 @@
 //! this server ([`crate::rules::base`]), so DNS works without any running pod, and
 //! queries never leave the node. [`mod@answer`] resolves names of the cluster and is
 //! pure; [`forward`] sends all other queries to the host's name servers.
+//!
+//! Until all Services are listed, a missing name proves nothing, and clients would treat
+//! NXDOMAIN as final. Queries for cluster names therefore wait after a start, and get
+//! SERVFAIL if no master answers in time.
 
 pub mod answer;
 pub mod forward;
@@ -25,16 +29,22 @@ use skiff_hostnet::local;
 use skiff_ip::Family;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use crate::view::View;
 use answer::{Answer, Zone, answer};
 use forward::{Forwarder, Reply};
+use places::Places;
 
 /// Preferred port on 127.0.0.1. Any other works as well, but a constant one keeps flows
 /// working after a restart.
 const PREFERRED_PORT: u16 = 10053;
+
+/// Time after the start during which queries wait for the list of Services.
+const LISTING_GRACE: Duration = Duration::from_secs(5);
 
 /// Time-out of idle TCP connections.
 const TCP_IDLE: Duration = Duration::from_secs(10);
@@ -54,13 +64,25 @@ pub struct DnsServer {
 }
 
 impl DnsServer {
-    /// Binds a loopback port for both UDP and TCP.
-    pub fn bind(zone: Zone, view: Arc<RwLock<View>>) -> io::Result<Self> {
+    /// Binds a loopback port for both UDP and TCP. `ready` becomes true when the view
+    /// has all Services.
+    pub fn bind(
+        zone: Zone,
+        view: Arc<RwLock<View>>,
+        ready: watch::Receiver<bool>,
+    ) -> io::Result<Self> {
         let ip = local::loopback(Family::of(zone.cluster_dns)).addr();
         let handler = |port| {
             let own = [SocketAddr::new(ip, port)];
             let forwarder = Forwarder::new(zone.cluster_dns, own.into());
-            Handler { zone: zone.clone(), view: Arc::clone(&view), forwarder }
+            Handler {
+                zone: zone.clone(),
+                view: Arc::clone(&view),
+                ready: ready.clone(),
+                grace_ends: skiff_clock::after(Instant::now(), LISTING_GRACE),
+                forwarder,
+                waiting: Places::default(),
+            }
         };
         let mut last_error = None;
         // The port may be free only for UDP; then another one is tried.
@@ -116,17 +138,25 @@ fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
 struct Handler {
     zone: Zone,
     view: Arc<RwLock<View>>,
+    ready: watch::Receiver<bool>,
+    grace_ends: Instant,
     forwarder: Forwarder,
+    /// Queries that wait for `ready`.
+    waiting: Places,
 }
 
 impl Handler {
     /// The complete response to a query.
     async fn respond(&self, client: IpAddr, name: &Name, kind: RecordType) -> Reply {
-        let answer = {
+        let look_up = || {
             let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
             answer(name, kind, &self.zone, &view)
         };
-        match answer {
+        let is_ready = *self.ready.borrow();
+        if !is_ready && look_up() != Answer::Elsewhere && !self.wait_until_ready(client).await {
+            return Reply::failure(ResponseCode::ServFail);
+        }
+        match look_up() {
             Answer::Records { answers, additionals } => {
                 Reply { authoritative: true, answers, additionals, ..Reply::default() }
             }
@@ -140,6 +170,13 @@ impl Handler {
                 reply
             }
         }
+    }
+
+    /// False if the grace period ends first, or too many queries wait.
+    async fn wait_until_ready(&self, client: IpAddr) -> bool {
+        let Some(_place) = self.waiting.take(client) else { return false };
+        let mut ready = self.ready.clone();
+        matches!(timeout_at(self.grace_ends, ready.wait_for(|ready| *ready)).await, Ok(Ok(_)))
     }
 
     fn negative(&self, code: ResponseCode) -> Reply {
@@ -160,10 +197,10 @@ impl RequestHandler for Handler {
                 let name: Name = info.query.original().name().clone();
                 self.respond(request.src().ip(), &name, info.query.query_type()).await
             }
-            Ok(_) => Reply { code: ResponseCode::Refused, ..Reply::default() },
+            Ok(_) => Reply::failure(ResponseCode::Refused),
             Err(err) => {
                 debug!(error = chain(&err), client = %request.src(), "invalid DNS query");
-                Reply { code: ResponseCode::FormErr, ..Reply::default() }
+                Reply::failure(ResponseCode::FormErr)
             }
         };
         let mut metadata = Metadata::response_from_request(&request.metadata);

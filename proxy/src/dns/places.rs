@@ -1,7 +1,7 @@
-//! Limits pending queries to upstream name servers.
+//! Limits pending queries.
 //!
-//! Each of them holds a socket while the upstream server does not answer. The limit per
-//! client prevents that a single pod blocks DNS for all others.
+//! A query holds memory while it waits, and a forwarded one also a socket. The limit per
+//! client keeps a single pod from blocking DNS for all others.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
