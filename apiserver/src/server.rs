@@ -2,8 +2,12 @@
 //!
 //! Every connection has its own task. The TLS handshake, request headers, blocked
 //! writes and idle HTTP/2 connections have time-outs, so stalled clients hold no
-//! resources. At shutdown the listener closes first and watches end. Requests in
-//! progress have a grace period to finish; then their connections are closed.
+//! resources.
+//!
+//! At shutdown the listener closes first and watches end. A connection that is just
+//! beginning may still send its request, because its client would not repeat a write.
+//! Requests in progress have a grace period to finish. The connections of other masters
+//! close last: those requests need them to commit.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -11,17 +15,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use futures::FutureExt as _;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use tower::Service as _;
 
 use crate::audit::ClientAddress;
@@ -40,6 +46,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 /// Grace period at shutdown for requests in progress.
 const GRACE: Duration = Duration::from_secs(5);
+
+/// Time at shutdown for the handshake of a new connection, and for its first request.
+const ARRIVAL: Duration = Duration::from_secs(1);
 
 /// Open connections. More wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 8192;
@@ -67,6 +76,15 @@ pub(crate) struct Timeouts {
     pub(crate) write: Duration,
 }
 
+/// The two stages of a shutdown.
+#[derive(Clone, Default)]
+pub(crate) struct Shutdown {
+    /// Cancelled to begin the shutdown.
+    pub(crate) closing: CancellationToken,
+    /// Cancelled by [`run`] after the last request.
+    pub(crate) drained: CancellationToken,
+}
+
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Accepts connections until cancelled, then waits for their end.
@@ -76,29 +94,29 @@ pub(crate) async fn run(
     service: ApiService,
     pki: Arc<Pki>,
     timeouts: Timeouts,
-    cancel: CancellationToken,
+    shutdown: Shutdown,
 ) {
-    let connections = TaskTracker::new();
+    let (connections, clients) = (TaskTracker::new(), TaskTracker::new());
+    let spawn = |(socket, client): (TcpStream, SocketAddr), permit: OwnedSemaphorePermit| {
+        let (tls, service, pki) = (tls.clone(), service.clone(), Arc::clone(&pki));
+        let (shutdown, counted) = (shutdown.clone(), clients.token());
+        connections.spawn(async move {
+            let accepted = Accepted { socket, client, counted };
+            if let Err(error) = serve(accepted, tls, service, &pki, timeouts, shutdown).await {
+                // Not an error of the server: clients disconnect at any time.
+                tracing::debug!(%client, %error, "connection ended");
+            }
+            drop(permit);
+        });
+    };
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let accepted = tokio::select! {
-            () = cancel.cancelled() => break,
+            () = shutdown.closing.cancelled() => break,
             accepted = async { (Arc::clone(&slots).acquire_owned().await, listener.accept().await) } => accepted,
         };
         match accepted {
-            (Ok(permit), Ok((socket, client))) => {
-                let (tls, service, pki, cancel) =
-                    (tls.clone(), service.clone(), Arc::clone(&pki), cancel.clone());
-                connections.spawn(async move {
-                    if let Err(error) =
-                        serve(socket, client, tls, service, &pki, timeouts, cancel).await
-                    {
-                        // Not an error of the server: clients disconnect at any time.
-                        tracing::debug!(%client, %error, "connection ended");
-                    }
-                    drop(permit);
-                });
-            }
+            (Ok(permit), Ok(connection)) => spawn(connection, permit),
             (_, Err(error)) => {
                 // Usually too many open files. The pause lets connections end.
                 tracing::warn!(%error, "cannot accept a connection");
@@ -108,27 +126,50 @@ pub(crate) async fn run(
             (Err(_), _) => break,
         }
     }
-    drop(listener);
+    // Closing would reset the connections in the backlog.
+    if let Ok(listener) = listener.into_std() {
+        let permits = std::iter::from_fn(|| Arc::clone(&slots).try_acquire_owned().ok());
+        let backlog = std::iter::from_fn(|| accept_now(&listener).ok());
+        permits.zip(backlog).for_each(|(permit, connection)| spawn(connection, permit));
+    }
+    clients.close();
+    clients.wait().await;
+    shutdown.drained.cancel();
     connections.close();
     connections.wait().await;
 }
 
-async fn serve(
+/// Takes a connection from the backlog, without waiting for one.
+fn accept_now(listener: &std::net::TcpListener) -> std::io::Result<(TcpStream, SocketAddr)> {
+    let (socket, client) = listener.accept()?;
+    socket.set_nonblocking(true)?;
+    Ok((TcpStream::from_std(socket)?, client))
+}
+
+/// A new connection.
+struct Accepted {
     socket: TcpStream,
     client: SocketAddr,
+    /// Counts it among the clients that a shutdown waits for.
+    counted: TaskTrackerToken,
+}
+
+async fn serve(
+    Accepted { socket, client, counted }: Accepted,
     tls: TlsAcceptor,
     service: ApiService,
     pki: &Pki,
     timeouts: Timeouts,
-    cancel: CancellationToken,
+    Shutdown { closing, drained }: Shutdown,
 ) -> Result<(), AnyError> {
     socket.set_nodelay(true)?;
     let stream = tokio::select! {
-        () = cancel.cancelled() => return Ok(()),
+        () = closing.cancelled().then(|()| sleep(ARRIVAL)) => return Ok(()),
         accepted = timeout(HANDSHAKE, tls.accept(socket)) => accepted??,
     };
     if stream.get_ref().1.alpn_protocol() == Some(PEER_PROTOCOL) {
-        return serve_peer(stream, service, pki, cancel).await;
+        drop(counted);
+        return serve_peer(stream, service, pki, drained).await;
     }
     let first_read = timeouts.headers.min(FIRST_READ);
     let (stream, tunnel) = IoTimeout::new(stream, first_read, timeouts.write);
@@ -137,7 +178,10 @@ async fn serve(
     // Proxied responses of a pod may look like the HTTP library's errors.
     let foreign = Tunnel::default();
     let stream = HeaderErrors::new(stream, foreign.clone());
+    let requested = Arc::new(Notify::new());
+    let request_seen = Arc::clone(&requested);
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        request_seen.notify_one();
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(Arc::clone(&peer));
         request.extensions_mut().insert(ClientAddress(client.ip().to_canonical()));
@@ -173,7 +217,9 @@ async fn serve(
     tokio::pin!(connection);
     tokio::select! {
         ended = connection.as_mut() => return ended,
-        () = cancel.cancelled() => connection.as_mut().graceful_shutdown(),
+        _ = closing.cancelled().then(|()| timeout(ARRIVAL, requested.notified())) => {
+            connection.as_mut().graceful_shutdown();
+        }
     }
     timeout(GRACE, connection)
         .await

@@ -33,7 +33,7 @@ use crate::registry::field_cache::FieldCache;
 use crate::registry::pod_nodes::PodNodes;
 use crate::request_handler::{ApiService, LARGE_AT_ONCE, State};
 use crate::scheduling::{Explain, Scheduling};
-use crate::server::Timeouts;
+use crate::server::{Shutdown, Timeouts};
 use crate::service_client::ServiceClient;
 use crate::stream::Streams;
 use crate::user::UserInfo;
@@ -142,7 +142,8 @@ pub async fn serve(
     let objects = Objects::new(store.clone());
     let authenticator =
         Arc::new(Authenticator::new(objects.clone(), Arc::clone(&pki), &config.cluster_domain));
-    let cancel = CancellationToken::new();
+    let shutdown = Shutdown::default();
+    let cancel = shutdown.closing.clone();
     let agents = pki.agent_client_config().map_err(keys)?;
     let front_proxy = Arc::clone(pki.front_proxy());
     let services = Arc::new(ServiceClient::new(
@@ -187,10 +188,11 @@ pub async fn serve(
     }));
 
     let tasks = TaskTracker::new();
-    let follow = cancel.clone();
+    // The last requests still need roles and kinds.
+    let follow = shutdown.drained.clone();
     let followed = Arc::clone(&policy_cache);
     tasks.spawn(async move { followed.follow(follow).await });
-    let (follow, followed) = (cancel.clone(), Arc::clone(&kinds));
+    let (follow, followed) = (shutdown.drained.clone(), Arc::clone(&kinds));
     tasks.spawn(async move { followed.follow(follow).await });
     let (leadership, leading) = (service.0.registry.store.leadership(), service.clone());
     let client_of = move |term| client::client(leading.clone(), UserInfo::loopback().in_term(term));
@@ -222,14 +224,7 @@ pub async fn serve(
     tasks.spawn(while_leading(client_of.clone(), aggregate, leads.clone(), until.clone()));
     tasks.spawn(while_leading(client_of.clone(), control, leads, until.clone()));
     tasks.spawn(while_leading(client_of, sign, leadership, until));
-    tasks.spawn(server::run(
-        listener,
-        tls,
-        service.clone(),
-        Arc::clone(&pki),
-        timeouts,
-        cancel.clone(),
-    ));
+    tasks.spawn(server::run(listener, tls, service.clone(), Arc::clone(&pki), timeouts, shutdown));
     let (fresh, renewing) = (Arc::clone(&pki), cancel.clone());
     tasks.spawn(async move { fresh.keep_fresh(local_addr, renewing).await });
 

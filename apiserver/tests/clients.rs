@@ -16,13 +16,15 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client};
 use serde_json::json;
 use skiff_apiserver::user::UserInfo;
+use tokio::net::{TcpListener, TcpStream};
+
+async fn tls_config(server: &common::Server) -> kube::Config {
+    let kubeconfig = Kubeconfig::read_from(server.server.kubeconfig()).unwrap();
+    kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.unwrap()
+}
 
 async fn over_tls(server: &common::Server) -> Client {
-    let kubeconfig = Kubeconfig::read_from(server.server.kubeconfig()).unwrap();
-    let config = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
-        .await
-        .unwrap();
-    Client::try_from(config).unwrap()
+    Client::try_from(tls_config(server).await).unwrap()
 }
 
 #[tokio::test]
@@ -111,6 +113,24 @@ async fn shutdown_ends_watches() {
         while let Ok(Some(_)) = events.try_next().await {}
     });
     rest.await.expect("the watch has ended");
+}
+
+#[tokio::test]
+async fn shutdown_answers_a_client_that_has_just_connected() {
+    let server = start().await;
+    let mut connection = TcpStream::connect(server.server.local_addr()).await.unwrap();
+    // A relay delays the client's handshake on that connection until the shutdown has begun.
+    let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut config = tls_config(&server).await;
+    config.cluster_url = format!("https://{}", relay.local_addr().unwrap()).parse().unwrap();
+    let maps: Api<ConfigMap> = Api::default_namespaced(Client::try_from(config).unwrap());
+    tokio::spawn(async move {
+        let (mut client, _) = relay.accept().await.unwrap();
+        tokio::io::copy_bidirectional(&mut client, &mut connection).await
+    });
+    let (map, params) = (serde_json::from_value(configmap("late")).unwrap(), PostParams::default());
+    let ((), created) = tokio::join!(biased; server.server.shutdown(), maps.create(&params, &map));
+    assert_eq!(created.unwrap().metadata.name.as_deref(), Some("late"));
 }
 
 #[tokio::test]

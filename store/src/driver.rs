@@ -54,7 +54,7 @@ pub(crate) enum Request {
     /// Reports that another member cannot be reached.
     Unreachable { id: u64 },
     /// Transfers the leadership, if this member leads.
-    HandOver,
+    HandOver { begun_tx: oneshot::Sender<bool> },
     /// Saves the state and stops the driver.
     Close { reply: Reply<()> },
 }
@@ -220,7 +220,7 @@ impl<L: LogStore> Driver<L> {
             }
             Request::Step { from, message } => self.core.step(from, message),
             Request::Unreachable { id } => self.core.unreachable(id),
-            Request::HandOver => self.core.hand_over(),
+            Request::HandOver { begun_tx } => _ = begun_tx.send(self.core.hand_over()),
             Request::Close { reply } => round.close = Some(reply),
         }
     }

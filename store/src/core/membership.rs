@@ -127,13 +127,11 @@ impl<L: LogStore> Core<L> {
         candidates.max_by_key(|(_, matched, _)| *matched).map(|(id, ..)| id)
     }
 
-    /// Transfers the leadership, if this member leads and another one can.
-    pub(crate) fn hand_over(&mut self) {
-        if self.group.is_raft_leader()
-            && let Some(successor) = self.successor()
-        {
-            self.group.transfer_to(successor);
-        }
+    /// Transfers the leadership, if this member leads and another one can. Returns
+    /// whether a transfer has begun.
+    pub(crate) fn hand_over(&mut self) -> bool {
+        let successor = self.successor().filter(|_| self.group.is_raft_leader());
+        successor.inspect(|successor| self.group.transfer_to(*successor)).is_some()
     }
 
     /// Applies a committed change.

@@ -122,7 +122,8 @@ async fn serve(mirror: Mirror, writer: Writer, mut requests: mpsc::Receiver<Requ
             }
             // Closing releases the leadership, and a store on etcd has no
             // peers.
-            Some(Request::HandOver | Request::Step { .. } | Request::Unreachable { .. }) => {}
+            Some(Request::HandOver { .. } | Request::Step { .. } | Request::Unreachable { .. }) => {
+            }
             Some(Request::Close { reply }) => closer = Some(reply),
             None => break,
         }

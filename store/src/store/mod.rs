@@ -105,10 +105,21 @@ impl Store {
     }
 
     /// Transfers the leadership to another member, if this one leads and
-    /// another can.
+    /// another can. Waits up to a second for the new leader.
     pub async fn hand_over(&self) -> Result<(), StoreError> {
-        let sent = self.inner.requests_tx.send(Request::HandOver).await;
-        sent.map_err(|_| self.inner.shared.ended())
+        let mut leadership = self.leadership();
+        let term = leadership.borrow().term;
+        let (begun_tx, begun_rx) = oneshot::channel();
+        let sent = self.inner.requests_tx.send(Request::HandOver { begun_tx }).await;
+        sent.map_err(|_| self.inner.shared.ended())?;
+        let transfer = async {
+            if begun_rx.await == Ok(true) {
+                let _ = leadership.wait_for(|now| now.term > term && now.leader.is_some()).await;
+            }
+        };
+        // After a failed transfer the others elect a leader by themselves.
+        let _ = timeout(Duration::from_secs(1), transfer).await;
+        Ok(())
     }
 
     /// Serves a stream from a peer until it ends. The caller has verified by
