@@ -170,8 +170,10 @@ async fn start_others(lab: &Lab, master: &Machine) -> anyhow::Result<Client> {
     }
     let masters: Vec<_> = lab.plan.masters().collect();
     // There is no event for a promotion to voter; polling takes a second or
-    // two.
-    while member::group(&ours).await.map_or(0, |group| voters(&group)) < masters.len() {
+    // two. A restarted master is a voter before it serves.
+    while member::group(&ours).await.map_or(0, |group| voters(&group)) < masters.len()
+        || (masters.len() > 1 && serving(lab)?.len() < masters.len())
+    {
         if let Some(ended) = masters.iter().find(|master| lab.pid(master).is_none()) {
             bail!("{} ended at once; its log is {}", ended.name, lab.log(ended).display());
         }
@@ -213,15 +215,12 @@ fn write_kubeconfig(original: &Path, copy: &Path, port: u16) -> anyhow::Result<(
         .and_then(|clusters| clusters.get_mut(0)?.get_mut("cluster")?.get_mut("server"));
     *server.context("the master's kubeconfig names no server")? =
         format!("https://127.0.0.1:{port}").into();
-    write_private(copy, &serde_yaml::to_string(&document)?)
-}
-
-fn write_private(path: &Path, text: &str) -> anyhow::Result<()> {
-    use std::io::Write;
-    use std::os::unix::fs::OpenOptionsExt;
-    let mut file =
-        std::fs::File::options().create(true).truncate(true).write(true).mode(0o600).open(path)?;
-    file.write_all(text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))
+    let text = serde_yaml::to_string(&document)?;
+    if std::fs::read_to_string(copy).is_ok_and(|old| old == text) {
+        return Ok(());
+    }
+    skiff_files::replace(copy, text.as_bytes(), skiff_files::Access::Private)
+        .with_context(|| format!("cannot write {}", copy.display()))
 }
 
 /// One row of `lab status`.
