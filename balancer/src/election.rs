@@ -18,7 +18,10 @@ const HEARTBEAT: Duration = Duration::from_millis(300);
 /// Silence after which a candidate takes over, plus up to 255 ms by its rank.
 const SILENCE: Duration = Duration::from_secs(1);
 /// Number of announcements after a move. Any of them can be lost.
-const ANNOUNCEMENTS: u8 = 3;
+const ANNOUNCEMENTS: u64 = 3;
+/// Heartbeats between later announcements. During a partition, neighbours may have
+/// learnt another holder that this one never hears of.
+const REMINDER: u64 = 10;
 
 #[derive(Debug)]
 pub(crate) struct Election {
@@ -29,8 +32,13 @@ pub(crate) struct Election {
 
 #[derive(Debug, Clone, Copy)]
 enum Role {
-    Candidate { takeover: Instant },
-    Holder { announcements: u8 },
+    Candidate {
+        takeover: Instant,
+    },
+    /// `beats` counts heartbeats since the last move or conflict.
+    Holder {
+        beats: u64,
+    },
 }
 
 /// Packets to send.
@@ -64,9 +72,9 @@ impl Election {
         let mut output = Output::default();
         for &address in addresses.iter().filter(|_| from != self.own) {
             let Some(role) = self.roles.get_mut(&address) else { continue };
-            if let Role::Holder { announcements } = role {
+            if let Role::Holder { beats } = role {
                 if rank(self.own, address) < rank(from, address) {
-                    *announcements = ANNOUNCEMENTS;
+                    *beats = 0;
                     continue;
                 }
                 // A last heartbeat makes the winner correct the neighbours' caches.
@@ -90,12 +98,13 @@ impl Election {
         let mut output = Output::default();
         for (&address, role) in &mut self.roles {
             if matches!(role, Role::Candidate { takeover } if *takeover <= now) {
-                *role = Role::Holder { announcements: ANNOUNCEMENTS };
+                *role = Role::Holder { beats: 0 };
             }
-            if let Role::Holder { announcements } = role {
+            if let Role::Holder { beats } = role {
                 output.held.push(address);
-                output.announced.extend((*announcements > 0).then_some(address));
-                *announcements = announcements.saturating_sub(1);
+                let announces = *beats < ANNOUNCEMENTS || beats.is_multiple_of(REMINDER);
+                output.announced.extend(announces.then_some(address));
+                *beats = beats.saturating_add(1);
             }
         }
         self.next_heartbeat = skiff_clock::after(now, HEARTBEAT);
@@ -156,5 +165,7 @@ mod tests {
         run(&mut nodes[1..], &mut now);
         nodes[0] = start(best, now);
         assert_eq!(run(&mut nodes, &mut now).0, [second], "a restarted node does not preempt");
+        let reminders = [(); 2].map(|()| run(&mut nodes, &mut now).1);
+        assert!(reminders.contains(&Some(second)), "the holder announces itself again");
     }
 }
