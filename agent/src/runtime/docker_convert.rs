@@ -191,8 +191,10 @@ fn state(state: bollard::models::ContainerState, created: Timestamp) -> State {
         return State::Running { pid, started: started.unwrap_or(created) };
     }
     let error = state.error.unwrap_or_default();
-    // After a failed start the state is "created" with an error and exit code.
-    if state.status == Some(ContainerStateStatusEnum::CREATED) && error.is_empty() {
+    // After a failed start the state is "created" with an error and exit code. A start
+    // that the agent's own end has cancelled is no failure of the container.
+    let has_failed = !error.is_empty() && !error.contains("context canceled");
+    if state.status == Some(ContainerStateStatusEnum::CREATED) && !has_failed {
         return State::Created;
     }
     State::Exited {

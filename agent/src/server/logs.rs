@@ -18,7 +18,7 @@ use super::{
     upgrade,
     websocket::{self, Framing},
 };
-use crate::runtime::{LogOptions, Output};
+use crate::runtime::{self, LogOptions, Output};
 
 /// WebSocket subprotocols for logs, preferred first; the empty one stands for none.
 const WEBSOCKET: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
@@ -61,6 +61,11 @@ pub(super) async fn serve(
     request: Request,
 ) -> Response {
     let found = match node.container(&namespace, &pod, &container, query.previous).await {
+        // Docker would send an empty log and end it, also to a client that follows.
+        Ok(found) if found.state == runtime::State::Created => {
+            let message = format!("container {container:?} in pod {pod:?} has not started");
+            return super::BackendError::NotFound(message).into_response();
+        }
         Ok(found) => found,
         Err(error) => return error.into_response(),
     };
