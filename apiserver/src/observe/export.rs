@@ -13,6 +13,7 @@ use skiff_client::chain;
 use skiff_observe::cluster::Key;
 use skiff_observe::kind::Kind;
 use skiff_observe::otlp;
+use skiff_observe::trace::{Stage, State as StepState, Step};
 
 use super::mirror::{Mirror, Selection};
 use super::trace::{MAX_PODS, Subject};
@@ -26,6 +27,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const BATCH: usize = 500;
 /// Number of exported spans that are remembered for a workload besides its current ones.
 const REMEMBERED: usize = 1000;
+
+/// Number of further traces for rules that nodes have not reported yet. No object
+/// changes when they come into force.
+const RULE_RETRIES: u8 = 10;
 
 /// Exports to the collector at the base URL `endpoint`.
 pub(crate) async fn run(state: Arc<State>, endpoint: Uri) {
@@ -45,17 +50,27 @@ async fn export(state: &State, collector: &mut Collector) -> Result<(), ApiError
     let selection = Selection { kinds: Kind::ALL.to_vec(), namespace: String::new() };
     let mut mirror = Mirror::open(&state.registry, selection, 0, None).await?;
     let mut exported = BTreeMap::<Key, BTreeSet<String>>::new();
+    let mut retries = BTreeMap::<Key, u8>::new();
     loop {
         mirror.changed.clear();
-        mirror.advance().await?;
+        tokio::select! {
+            advanced = mirror.advance() => advanced?,
+            () = tokio::time::sleep(PAUSE), if !retries.is_empty() => {}
+        }
         let cluster = &mirror.cluster;
         exported.retain(|key, _| cluster.revision(key).is_some());
-        let affected: BTreeSet<Key> =
-            mirror.changed.iter().flat_map(|key| cluster.affected(key)).collect();
+        let mut affected = std::mem::take(&mut retries);
+        let changed = mirror.changed.iter().flat_map(|key| cluster.affected(key));
+        affected.extend(changed.map(|key| (key, RULE_RETRIES)));
         let mut batch = Vec::new();
-        for key in affected {
+        for (key, retries_left) in affected {
             let subject = Subject { key, max_pods: MAX_PODS, may_explain: true };
             let Some(trace) = subject.once(state, &mirror, false).await else { continue };
+            let is_late =
+                |step: &Step| step.stage == Stage::Rule && step.state == StepState::Waiting;
+            if retries_left > 0 && trace.steps.iter().any(is_late) {
+                retries.insert(subject.key.clone(), retries_left - 1);
+            }
             let spans = otlp::spans(&trace, &subject.key.namespace, since, Timestamp::now());
             let known = exported.entry(subject.key).or_default();
             if known.len() > spans.len() + REMEMBERED {
