@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Time-out of one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -17,20 +17,24 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts `clients` threads that fetch `/` from `target` over and over.
-    pub fn start(target: SocketAddr, clients: usize) -> Self {
+    /// Starts `clients` threads that fetch `/` from `target`, together `rate` times
+    /// a second. A client that falls behind catches up.
+    pub fn start(target: SocketAddr, clients: u32, rate: u32) -> Self {
+        let period = Duration::from_secs(1) * clients / rate;
         let stop = Arc::new(AtomicBool::new(false));
         let threads = (0..clients)
             .map(|_| {
                 let stop = stop.clone();
                 std::thread::spawn(move || {
                     let (mut good, mut failures) = (0, Vec::new());
+                    let mut due = Instant::now();
                     while !stop.load(Ordering::Relaxed) {
                         match fetch(target, "/") {
                             Ok(_) => good += 1,
                             Err(error) => failures.push(error),
                         }
-                        std::thread::sleep(Duration::from_millis(5));
+                        due += period;
+                        std::thread::sleep(due.saturating_duration_since(Instant::now()));
                     }
                     (good, failures)
                 })

@@ -278,6 +278,10 @@ fn kubectl_rollout_pause_and_resume() {
     let kubectl = |line: &str| namespace.kubectl(line).ok();
     assert_eq!(kubectl("rollout pause deployment/web"), "deployment.apps/web paused");
     kubectl("set env deployment/web GREETING=bonjour");
+    let generation = kubectl("get deployment web -o jsonpath={.metadata.generation}");
+    kubectl(&format!(
+        "wait deployment/web --for=jsonpath={{.status.observedGeneration}}={generation}"
+    ));
     std::thread::sleep(Duration::from_millis(500));
     let updated = kubectl("get deployment web -o jsonpath={.status.updatedReplicas}");
     assert!(

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skiff_tests::{
-    Footprint, Lab, Master, Output, Shared, containers_of, repository, run, skiffctl,
+    Footprint, Lab, Master, Output, Shared, containers_of, eventually, repository, run, skiffctl,
 };
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -39,8 +39,28 @@ fn nodes_of(pods: &[Pod]) -> BTreeSet<&str> {
     pods.iter().map(|pod| pod.node.as_str()).collect()
 }
 
-/// Ensures that the guestbook runs with six web pods on all three nodes.
+/// Ensures that the guestbook works, with six web pods on all three nodes.
 fn guestbook(lab: &Lab) -> Vec<Pod> {
+    let pods = spread_pods(lab);
+    // An earlier test may have left pods that are not ready yet.
+    lab.kubectl(&["wait", "--for=condition=Ready", "pods", "-l", "app=flask-app"]).ok();
+    wait_for_answers(lab, &["node-1", "node-2", "node-3"]);
+    pods
+}
+
+/// Waits until these nodes have the rules for the web pods and for Redis.
+fn wait_for_answers(lab: &Lab, nodes: &[&str]) {
+    let pods = web_pods(lab);
+    let vip = service(lab);
+    for node in nodes {
+        let own = pods.iter().filter(|pod| pod.node == *node);
+        for address in own.map(|pod| format!("{}:5000", pod.ip)).chain([vip.clone()]) {
+            eventually(&address, LIMIT, || curl(lab, node, &format!("http://{address}/")).result());
+        }
+    }
+}
+
+fn spread_pods(lab: &Lab) -> Vec<Pod> {
     let pods = web_pods(lab);
     if pods.len() == 6 && nodes_of(&pods).len() == 3 {
         return pods;
@@ -186,6 +206,7 @@ fn replaces_pods_of_a_killed_node() {
         ],
         |nodes| nodes.split_whitespace().count() == 6 && !nodes.contains("node-2"),
     );
+    wait_for_answers(&lab, &["node-1", "node-3"]);
     for _ in 0..10 {
         curl(&lab, "node-1", &format!("http://{vip}/")).ok();
     }

@@ -177,6 +177,7 @@ fn a_restarted_agent_adopts_running_pods() {
     assert_eq!(fetch(&lab, "node-2", &node, 8080), served, "while no agent runs");
     lab.lab(&["start", "node-1"]).ok();
     kubectl(&lab, "wait --for=condition=Ready pod/web node/node-1 --timeout=60s").ok();
+    eventually("the new agent", Duration::from_secs(60), || kubectl(&lab, "logs web").result());
     assert_eq!(fetch(&lab, "node-2", &node, 8080), served);
     assert_eq!(status(&lab, "containerStatuses[*].containerID"), before);
     assert_eq!(status(&lab, "containerStatuses[0].restartCount"), "0");

@@ -137,7 +137,7 @@ fn a_rolling_update_fails_no_request() {
     let cluster = CLUSTER.get();
     guestbook(&cluster);
     let vip = service(&cluster);
-    let load = Load::start(vip, 4);
+    let load = Load::start(vip, 4, 300);
     kubectl(&cluster, "set image deployment/flask-app flask-app=mjbright/flask-web:v2");
     kubectl(&cluster, "rollout status deployment/flask-app --timeout=120s");
     wait_for_pods(&cluster, 4);

@@ -1,5 +1,5 @@
 //! Upgrades three masters and three nodes one by one, and goes back, under load on a
-//! Service, on cluster DNS and on the API.
+//! Service, on an Ingress, on cluster DNS and on the API.
 //!
 //! `TEST_OLD_PROGRAM` names the `skiff` of an earlier version. Without it both versions
 //! are the same program, and the test shows that the restarts fail no request.
@@ -14,10 +14,13 @@ use std::time::{Duration, Instant};
 use skiff_tests::{Lab, Load, Namespace, eventually, fetch, run, skiff, step};
 
 const LIMIT: Duration = Duration::from_secs(60);
+const MACHINES: [&str; 6] = ["master-1", "master-2", "master-3", "node-1", "node-2", "node-3"];
 
-/// Together they send more than 1,000 requests a second on a quiet machine.
-const CLIENTS_PER_NODE: usize = 3;
+/// Requests a second from each node.
+const SERVICE_RATE: u32 = 350;
+const INGRESS_RATE: u32 = 50;
 
+/// The server is a plain loop, because `httpd` forks for each request and is too slow.
 const WORKLOAD: &str = r#"
 apiVersion: apps/v1
 kind: DaemonSet
@@ -30,16 +33,28 @@ spec:
       terminationGracePeriodSeconds: 1
       containers:
       - name: web
+        image: skiff-example/python:latest
+        imagePullPolicy: Never
+        command:
+        - python3
+        - -c
+        - |
+          import contextlib, socket
+          server = socket.create_server(("", 80))
+          while True:
+              with server.accept()[0] as client, contextlib.suppress(OSError):
+                  client.recv(4096)
+                  client.sendall(b"HTTP/1.0 200 OK\r\n\r\nweb")
+        readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1}
+      - name: lookups
         image: skiff-example/busybox:latest
         imagePullPolicy: Never
         command:
         - sh
         - -c
         - |
-          hostname >/tmp/index.html; httpd -h /tmp
           until wget -qO- web >/dev/null 2>&1; do sleep 0.1; done; echo resolved
-          while sleep 0.2; do wget -qO- web >/dev/null; done
-        readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1}
+          while sleep 0.05; do wget -qO- web >/dev/null; touch /tmp/turn; done
 ---
 apiVersion: v1
 kind: Service
@@ -52,23 +67,35 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     let new = skiff(&[]).get_program().to_owned();
     let old = std::env::var_os("TEST_OLD_PROGRAM").unwrap_or_else(|| new.clone());
     let lab = Lab::planned();
-    lab_with(&old, &lab, &["up", "--masters", "3", "--nodes", "3"]);
+    up(&old, &lab);
     let shop = Namespace::new(&lab, "shop");
     shop.kubectl_with("apply -f -", WORKLOAD).ok();
     shop.kubectl("rollout status daemonset/web --timeout=60s").ok();
-    let (logs, quiet) = ("logs -l app=web", ["resolved"; 3].join("\n"));
+    let (logs, quiet) = ("logs -l app=web -c lookups", ["resolved"; 3].join("\n"));
     shop.wait("names on all nodes", logs, |said| said == quiet);
     let containers = || shop.kubectl("get pods -o jsonpath={..containerID}").ok();
     let before = containers();
-    let address = shop.kubectl("get service web -o jsonpath={.spec.clusterIP}").ok();
-    let loads = load_from_nodes(&lab, SocketAddr::new(address.parse().unwrap(), 80));
+    let mut targets = vec![(service_address(&lab, "shop", "web"), SERVICE_RATE)];
+    // The first release has no gateway.
+    let has_gateway = old == new || shop.kubectl("get ingressclass skiff").code == 0;
+    if has_gateway {
+        shop.kubectl("create ingress web --rule=test/*=web:80").ok();
+        targets.push((service_address(&lab, "kube-system", "skiff-ingress"), INGRESS_RATE));
+        gateway_rollout(&lab, "status");
+    }
+    let loads =
+        Vec::from_iter(targets.into_iter().flat_map(|target| load_from_nodes(&lab, target)));
 
     let (begun, mut writes) = (Instant::now(), 0);
     std::thread::scope(|scope| {
         let restarts = scope.spawn(|| {
-            let machines = ["master-1", "master-2", "master-3", "node-1", "node-2", "node-3"];
-            machines.iter().for_each(|machine| restart(&new, &lab, machine));
-            machines.iter().rev().for_each(|machine| restart(&old, &lab, machine));
+            MACHINES.iter().for_each(|machine| restart(&new, &lab, machine));
+            if has_gateway {
+                // As after a change of the nodes' version number.
+                gateway_rollout(&lab, "restart");
+                gateway_rollout(&lab, "status");
+            }
+            MACHINES.iter().rev().for_each(|machine| restart(&old, &lab, machine));
         });
         while !restarts.is_finished() {
             shop.kubectl(&format!("create serviceaccount write-{writes}")).ok();
@@ -85,26 +112,55 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     assert_eq!(shop.kubectl(logs).ok(), quiet, "no lookup failed");
 }
 
-/// Runs `skiff lab` of one version, which starts machines with the same version.
-fn lab_with(program: &OsStr, lab: &Lab, arguments: &[&str]) {
+/// Runs `skiff lab up` of one version, which starts machines with the same version.
+fn up(program: &OsStr, lab: &Lab) {
     let mut command = Command::new(program);
-    command.args(["lab", "--dir"]).arg(lab.path()).args(arguments);
+    command.args(["lab", "--dir"]).arg(lab.path()).args(["up", "--masters", "3", "--nodes", "3"]);
     run(command, None).ok();
 }
 
 fn restart(program: &OsStr, lab: &Lab, machine: &str) {
     step(&format!("restart {machine} with {}", program.display()));
     lab.lab(&["stop", machine]).ok();
-    // Unlike `start`, this waits until the machine is ready.
-    lab_with(program, lab, &["up", "--masters", "3", "--nodes", "3"]);
+    up(program, lab);
+    eventually("all machines", LIMIT, || {
+        let unready = lab.machines().into_iter().find(|machine| machine["ready"] != true);
+        unready.map_or(Ok(()), |machine| Err(machine.to_string()))
+    });
+    if machine.starts_with("node") {
+        await_lookup(lab, machine);
+    }
 }
 
-fn load_from_nodes(lab: &Lab, service: SocketAddr) -> Vec<Load> {
+/// Waits until the pod of a node has finished a lookup. One that the restart has
+/// interrupted is repeated after 5 seconds, and counts too.
+fn await_lookup(lab: &Lab, node: &str) {
+    let on_node = format!("--field-selector=spec.nodeName={node}");
+    let pod = lab.kubectl(&["-n", "shop", "get", "pods", "-o", "name", &on_node]).ok();
+    let turn = "rm -f /tmp/turn; until [ -e /tmp/turn ]; do sleep 0.05; done";
+    let exec = ["-n", "shop", "exec", &pod, "-c", "lookups", "--", "sh", "-c", turn];
+    eventually("a lookup", LIMIT, || lab.kubectl(&exec).result());
+}
+
+fn gateway_rollout(lab: &Lab, verb: &str) {
+    let line = ["-n", "kube-system", "rollout", verb, "daemonset/skiff-gateway"];
+    // The limit ends a rollout that hangs.
+    let limit = (verb == "status").then_some("--timeout=120s");
+    lab.kubectl(&Vec::from_iter(line.into_iter().chain(limit))).ok();
+}
+
+fn service_address(lab: &Lab, namespace: &str, name: &str) -> SocketAddr {
+    let line = ["-n", namespace, "get", "service", name, "-o", "jsonpath={.spec.clusterIP}"];
+    let address = eventually(name, 2 * LIMIT, || lab.kubectl(&line).result());
+    SocketAddr::new(address.parse().unwrap(), 80)
+}
+
+fn load_from_nodes(lab: &Lab, (target, rate): (SocketAddr, u32)) -> Vec<Load> {
     let nodes = lab.machines().into_iter().filter(|machine| machine["role"] == "node");
     // New threads inherit the network namespace.
     let start = move || async move {
-        eventually("the service", LIMIT, || fetch(service, "/"));
-        Ok(Load::start(service, CLIENTS_PER_NODE))
+        eventually("the service", LIMIT, || fetch(target, "/"));
+        Ok(Load::start(target, 3, rate))
     };
     nodes
         .map(|node| skiff_lab::netns::run_in(node["namespace"].as_str().unwrap(), start).unwrap())
