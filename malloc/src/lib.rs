@@ -1,18 +1,23 @@
-//! glibc malloc: arena limit, and trimming after a burst of work.
+//! Memory allocation: glibc's arena limit, a cache during a burst of work, and trimming
+//! after it.
 //!
 //! By itself glibc returns only memory that is free at the end of an arena. A
 //! burst leaves free blocks between live ones, so [`record_work`] counts bytes
-//! and calls [`trim`] once the burst is over. With another C library these
-//! functions do nothing.
+//! and calls [`trim`] once the burst is over. With another C library there is
+//! no limit and no trimming.
 //!
-//! Left out: a faster allocator. A master that binds pods spends a fifth of its time
-//! here, but mimalloc or a cache of small blocks for each thread saves only a tenth.
+//! Left out: mimalloc. It is as fast as [`Allocator`], but holds a third more memory.
+
+mod cache;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Bytes of work that make a burst.
-const BURST: u64 = 16 << 20;
+pub use cache::Allocator;
+
+/// Bytes of work that begin a burst, and those of all bursts between two trims.
+const BURST: u64 = 1 << 20;
+const TRIM_AFTER: u64 = 16 << 20;
 
 /// A burst is over when less than [`LITTLE`] was used within this time.
 const QUIET: Duration = Duration::from_secs(5);
@@ -63,17 +68,19 @@ pub fn trim() {
     glibc::trim();
 }
 
-/// Counts bytes that a request or response allocates for a short time, and trims
-/// some quiet seconds after a burst of them. Costs one addition; a thread exists
-/// only during a burst.
+/// Counts bytes that a request or response allocates for a short time. During a burst
+/// of them [`Allocator`] caches blocks; some quiet seconds later memory is trimmed.
+/// Costs one addition; a thread exists only during a burst.
 pub fn record_work(bytes: usize) {
     static USED: AtomicU64 = AtomicU64::new(0);
+    static UNTRIMMED: AtomicU64 = AtomicU64::new(0);
     static WAITING: AtomicBool = AtomicBool::new(false);
     let before = USED.fetch_add(bytes as u64, Ordering::Relaxed);
     if before + (bytes as u64) < BURST || WAITING.swap(true, Ordering::Relaxed) {
         return;
     }
     let wait = || {
+        cache::enable(true);
         loop {
             let before = USED.load(Ordering::Relaxed);
             std::thread::sleep(QUIET);
@@ -81,9 +88,14 @@ pub fn record_work(bytes: usize) {
                 break;
             }
         }
-        USED.store(0, Ordering::Relaxed);
+        cache::enable(false);
+        let used = USED.swap(0, Ordering::Relaxed);
+        let is_large = UNTRIMMED.fetch_add(used, Ordering::Relaxed) + used >= TRIM_AFTER;
         WAITING.store(false, Ordering::Relaxed);
-        trim();
+        if is_large {
+            UNTRIMMED.store(0, Ordering::Relaxed);
+            trim();
+        }
     };
     if std::thread::Builder::new().name("skiff-malloc".into()).spawn(wait).is_err() {
         // The next one tries again.
