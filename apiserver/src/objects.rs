@@ -3,23 +3,31 @@
 //! Reads come from the store's newest snapshot and are no API requests of their
 //! own.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use serde_json::Value;
 use skiff_store::{Entry, Store};
 
 use crate::object_keys;
 
+/// Number of shared objects that stay parsed, and the greatest size of one.
+const SHARED: u64 = 64;
+const SHARED_BYTES: usize = 4096;
+
+/// A place for one parsed object. The object's revision selects it.
+type Slot = Mutex<Option<(Arc<Entry>, Arc<Value>)>>;
+
 /// Reads objects by name. Cheap to clone.
 #[derive(Clone)]
 pub struct Objects {
     store: Store,
+    parsed: Arc<[Slot]>,
 }
 
 impl Objects {
     /// Reads from `store`.
     pub fn new(store: Store) -> Self {
-        Self { store }
+        Self { store, parsed: (0..SHARED).map(|_| Slot::default()).collect() }
     }
 
     /// The store underneath.
@@ -48,6 +56,36 @@ impl Objects {
         let snapshot = self.store.snapshot();
         let range = object_keys::range(group, resource, namespace);
         snapshot.range(&range).filter_map(|entry| decode(entry)).collect()
+    }
+
+    /// As [`Objects::get`], for an object that many requests read, such as their namespace.
+    pub fn get_shared(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Option<Arc<Value>> {
+        self.share(&self.entry(group, resource, namespace, name)?)
+    }
+
+    /// As [`Objects::list`], for a few objects that many requests read.
+    pub fn list_shared(&self, group: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>> {
+        let snapshot = self.store.snapshot();
+        let range = object_keys::range(group, resource, namespace);
+        snapshot.range(&range).filter_map(|entry| self.share(entry)).collect()
+    }
+
+    fn share(&self, entry: &Arc<Entry>) -> Option<Arc<Value>> {
+        if entry.value.len() > SHARED_BYTES {
+            return decode(entry).map(Arc::new);
+        }
+        let slot = &self.parsed[(entry.modified.0 % SHARED) as usize];
+        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        if !slot.as_ref().is_some_and(|(known, _)| Arc::ptr_eq(known, entry)) {
+            *slot = decode(entry).map(|object| (Arc::clone(entry), Arc::new(object)));
+        }
+        slot.as_ref().map(|(_, object)| Arc::clone(object))
     }
 }
 

@@ -18,7 +18,7 @@ impl Plugin for NamespaceLifecycle {
         if request.operation != Operation::Create || namespace.is_empty() || is_namespace {
             return Ok(());
         }
-        match request.objects.get("", "namespaces", "", namespace) {
+        match request.objects.get_shared("", "namespaces", "", namespace) {
             None => Err(ApiError::not_found("", "namespaces", namespace)),
             Some(found) if is_terminating(&found) => Err(terminating(request, namespace)),
             Some(_) => Ok(()),

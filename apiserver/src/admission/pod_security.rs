@@ -38,7 +38,8 @@ impl Plugin for PodSecurity {
         if is_pod && request.old.is_some_and(|old| !changes_containers(old, pod)) {
             return Ok(());
         }
-        let Some(namespace) = request.objects.get("", "namespaces", "", &info.namespace) else {
+        let Some(namespace) = request.objects.get_shared("", "namespaces", "", &info.namespace)
+        else {
             return Ok(());
         };
         let (policies, _) = Policies::of(&namespace);

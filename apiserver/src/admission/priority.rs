@@ -1,5 +1,7 @@
 //! Priority: sets a pod's priority from its PriorityClass, never from the client.
 
+use std::sync::Arc;
+
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
@@ -19,14 +21,15 @@ impl Plugin for Priority {
         let class = match named {
             Some(name) => Some(
                 builtin(name)
-                    .or_else(|| request.objects.get(GROUP, "priorityclasses", "", name))
+                    .map(Arc::new)
+                    .or_else(|| request.objects.get_shared(GROUP, "priorityclasses", "", name))
                     .ok_or_else(|| {
-                    request.forbidden(format!("no PriorityClass with name {name} was found"))
-                })?,
+                        request.forbidden(format!("no PriorityClass with name {name} was found"))
+                    })?,
             ),
             None => request
                 .objects
-                .list(GROUP, "priorityclasses", "")
+                .list_shared(GROUP, "priorityclasses", "")
                 .into_iter()
                 .filter(|class| class["globalDefault"] == true)
                 // Normally there is at most one. If a race has created two, the

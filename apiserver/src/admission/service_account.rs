@@ -32,8 +32,10 @@ impl Plugin for ServiceAccount {
         }
         let name = name(pod).to_owned();
         let namespace = &request.info.namespace;
-        let account =
-            request.objects.get("", "serviceaccounts", namespace, &name).ok_or_else(|| {
+        let account = request
+            .objects
+            .get_shared("", "serviceaccounts", namespace, &name)
+            .ok_or_else(|| {
                 request.forbidden(format!(
                     "error looking up service account {namespace}/{name}: serviceaccount {name:?} \
                      not found"

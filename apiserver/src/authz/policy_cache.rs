@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use serde_json::Value;
 use skiff_store::{Entry, KeyRange, Revision, Snapshot, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -20,6 +21,7 @@ use super::{
 };
 use crate::object_keys::split;
 use crate::objects::decode;
+use crate::registry::object::{self, Wanted};
 
 const CLUSTER_ROLES: &str = "/rbac.authorization.k8s.io/clusterroles/";
 
@@ -44,12 +46,28 @@ impl State {
         let object = || entry.and_then(|entry| decode(entry));
         match (group, resource) {
             (rbac::GROUP, _) => self.policy.apply(resource, namespace, name, object().as_ref()),
-            ("", "pods" | "persistentvolumeclaims" | "persistentvolumes") => {
+            ("", "pods") => {
+                let pod = entry.and_then(|entry| decode_bound_pod(entry));
+                self.nodes.apply(resource, namespace, name, pod.as_ref());
+            }
+            ("", "persistentvolumeclaims" | "persistentvolumes") => {
                 self.nodes.apply(resource, namespace, name, object().as_ref());
             }
             _ => {}
         }
     }
+}
+
+/// Parses the parts of a pod that refer to other objects. Skips most pods without a node,
+/// which grant nothing.
+fn decode_bound_pod(entry: &Entry) -> Option<Value> {
+    memchr::memmem::find(&entry.value, b"\"nodeName\"")?;
+    let wanted = |part: &str| match part {
+        "metadata" => Wanted::WithoutLists,
+        "spec" => Wanted::Everything,
+        _ => Wanted::Nothing,
+    };
+    object::decode_parts(&entry.value, &wanted).ok()
 }
 
 /// The cache, and the revision that it has reached.

@@ -121,10 +121,11 @@ impl Registry {
         let quota_locks = &self.admission.quota_locks;
         let _lock = quota_locks.lock(&self.store.snapshot(), &attributes).await;
         managed::attach(&mut object, &managers)?;
+        drop((managers, given));
         let mut names = 1;
         let mut allocations = 1;
         loop {
-            match self.try_create(call, &attributes, &object, kind.as_ref()).await? {
+            match self.try_create(call, &attributes, &mut object, kind.as_ref()).await? {
                 Created::Done(bytes) => return Ok(bytes),
                 Created::DefinitionChanged => {
                     self.kinds.refresh(&self.latest().await?);
@@ -181,13 +182,15 @@ impl Registry {
         error
     }
 
+    /// Afterwards `given` is usable only if the object was not created.
     async fn try_create(
         &self,
         call: &Call,
         attributes: &Attributes<'_>,
-        object: &Value,
+        given: &mut Value,
         kind: Option<&Kind>,
     ) -> Result<Created, ApiError> {
+        let object = &*given;
         let namespace = if call.stored.namespaced { call.info.namespace.as_str() } else { "" };
         let name = object::meta(object, "name");
         let own_key: Key = Arc::from(key::object(call.stored, namespace, name));
@@ -240,9 +243,21 @@ impl Registry {
                 None => Created::Done(object::encode(call.stored, object, "")?.0),
             });
         }
+        let draft = call.converter.draft(object).await?;
+        // Hundreds of requests may wait for one commit. Their trees would fill the CPU's
+        // caches, so an object that is stored as given waits as text.
+        let text = (kind.is_none() && !Allocator::serves(call.stored)).then(|| draft.bytes.clone());
+        if text.is_some() {
+            *given = Value::Null;
+        }
         // The object is the first write, so that its entry is the first result.
-        txn.writes.insert(0, Write::Put(own_key.clone(), call.converter.draft(object).await?));
-        match self.commit(call, txn).await {
+        txn.writes.insert(0, Write::Put(own_key.clone(), draft));
+        let committed = self.commit(call, txn).await;
+        if let (Err(StoreError::Conflict { .. }), Some(text)) = (&committed, text) {
+            *given = object::decode(&text)?;
+            object::canonicalize(call.stored, given);
+        }
+        match committed {
             Ok(committed) => {
                 let entry = committed
                     .entries

@@ -12,6 +12,7 @@ use skiff_api::selector::{FieldSelector, LabelSelector};
 use skiff_store::Entry;
 
 use super::field_cache::FieldCache;
+use super::object::Wanted;
 use super::pod_nodes::{self, PodNodes};
 use super::{Call, object};
 use crate::error::ApiError;
@@ -159,9 +160,12 @@ impl Filter {
         // A field with a dot is a path. Others, and those of old versions, may stand anywhere.
         let has =
             |part: &str, field: &str| field.split_once('.').is_none_or(|(first, _)| first == part);
-        let is_wanted =
-            |part: &str| self.view.is_some() || fields.iter().any(|field| has(part, field));
-        let object = object::decode_parts(&entry.value, &is_wanted)?;
+        let wanted = |part: &str| match self.view {
+            Some(_) => Wanted::Everything,
+            None if fields.iter().any(|field| has(part, field)) => Wanted::WithoutLists,
+            None => Wanted::Nothing,
+        };
+        let object = object::decode_parts(&entry.value, &wanted)?;
         let shown = self.view.map(|view| (view, object::view(view, object.clone())));
         let in_view = |field: &str| {
             let (view, shown) = shown.as_ref()?;

@@ -16,6 +16,7 @@ use skiff_api::catalogue::Resource;
 use skiff_api::shape::{Field, Full, Shape, left_out};
 use skiff_store::{Draft, Entry};
 
+pub(crate) use super::parts::Wanted;
 use crate::error::ApiError;
 
 const REVISION_FIELD: &[u8] = b"\"resourceVersion\":\"";
@@ -172,10 +173,10 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Value, ApiError> {
 /// Parses only some top-level fields of a stored object.
 pub(crate) fn decode_parts(
     bytes: &[u8],
-    is_wanted: &dyn Fn(&str) -> bool,
+    wanted: &dyn Fn(&str) -> Wanted,
 ) -> Result<Value, ApiError> {
     // The full parser reports the damage.
-    super::parts::read(bytes, is_wanted).or_else(|_| decode(bytes))
+    super::parts::read(bytes, wanted).or_else(|_| decode(bytes))
 }
 
 /// Parses an entry that will be deleted. `None` for an object that is damaged or too deep

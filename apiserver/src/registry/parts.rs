@@ -3,17 +3,26 @@
 
 use std::fmt;
 
-use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde::de::{Deserialize, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
+/// The part of a field that is needed.
+#[derive(Clone, Copy)]
+pub(crate) enum Wanted {
+    Nothing,
+    /// All but lists, which become null. Field selectors never look into one.
+    WithoutLists,
+    Everything,
+}
+
 /// Fails wherever a full parser would, so that damaged objects stay out of all views.
-pub(super) fn read(bytes: &[u8], is_wanted: &dyn Fn(&str) -> bool) -> serde_json::Result<Value> {
+pub(super) fn read(bytes: &[u8], wanted: &dyn Fn(&str) -> Wanted) -> serde_json::Result<Value> {
     let mut parser = serde_json::Deserializer::from_slice(bytes);
-    let parts = parser.deserialize_map(Parts(is_wanted))?;
+    let parts = parser.deserialize_map(Parts(wanted))?;
     parser.end().map(|()| Value::Object(parts))
 }
 
-struct Parts<'a>(&'a dyn Fn(&str) -> bool);
+struct Parts<'a>(&'a dyn Fn(&str) -> Wanted);
 
 impl<'de> Visitor<'de> for Parts<'_> {
     type Value = Map<String, Value>;
@@ -25,13 +34,55 @@ impl<'de> Visitor<'de> for Parts<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
         let mut parts = Map::new();
         while let Some(name) = fields.next_key::<String>()? {
-            if (self.0)(&name) {
-                parts.insert(name, fields.next_value()?);
-            } else {
-                fields.next_value::<Skipped>()?;
+            match (self.0)(&name) {
+                Wanted::Nothing => _ = fields.next_value::<Skipped>()?,
+                Wanted::WithoutLists => {
+                    _ = parts.insert(name, fields.next_value_seed(WithoutLists)?)
+                }
+                Wanted::Everything => _ = parts.insert(name, fields.next_value()?),
             }
         }
         Ok(parts)
+    }
+}
+
+struct WithoutLists;
+
+impl<'de> DeserializeSeed<'de> for WithoutLists {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+macro_rules! values {
+    ($($visit:ident($type:ty)),+) => {$(
+        fn $visit<E>(self, value: $type) -> Result<Value, E> {
+            Ok(value.into())
+        }
+    )+};
+}
+
+impl<'de> Visitor<'de> for WithoutLists {
+    type Value = Value;
+
+    fn expecting(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
+        text.write_str("any value")
+    }
+
+    values!(visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64), visit_str(&str));
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<Value, A::Error> {
+        Skipped.visit_seq(items).map(|_| Value::Null)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<Value, A::Error> {
+        Parts(&|_| Wanted::WithoutLists).visit_map(fields).map(Value::Object)
     }
 }
 
@@ -87,7 +138,16 @@ mod tests {
 
     #[test]
     fn other_fields_are_skipped_unless_they_are_damaged() {
-        let read = |text: &str| read(text.as_bytes(), &|name| name == "a").ok();
+        let wanted = |name: &str| match name {
+            "a" => Wanted::Everything,
+            "flat" => Wanted::WithoutLists,
+            _ => Wanted::Nothing,
+        };
+        let read = |text: &str| read(text.as_bytes(), &wanted).ok();
+        let flat =
+            serde_json::json!({"flat": {"list": null, "map": {"n": -1, "t": "\n"}, "on": true}});
+        let text = r#"{"flat": {"list": [{"x": 1}], "map": {"n": -1, "t": "\n"}, "on": true}}"#;
+        assert_eq!(read(text), Some(flat));
         let all = r#"{"b": [null, true, -1, 1, 0.5, "\n", {"a": {}}], "a": {"b": 1}}"#;
         assert_eq!(read(all), Some(json!({"a": {"b": 1}})));
         assert_eq!(read(&format!(r#"{{"b": {}{}}}"#, "[".repeat(200), "]".repeat(200))), None);

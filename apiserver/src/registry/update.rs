@@ -161,25 +161,28 @@ impl Registry {
         };
         // The object is the first write, so that its entry is the first result.
         txn.writes.insert(0, write);
-        match self.commit(call, txn).await {
-            Ok(committed) if gone => {
+        // Hundreds of requests may wait for one commit. Their trees would fill the CPU's caches.
+        drop(old);
+        let last_state = gone.then_some(new);
+        match (self.commit(call, txn).await, last_state) {
+            (Ok(committed), Some(last)) => {
                 let revision = committed.revision.to_string();
-                Ok(Replaced::Written(object::encode(call.stored, &new, &revision)?.0))
+                Ok(Replaced::Written(object::encode(call.stored, &last, &revision)?.0))
             }
-            Ok(committed) => {
+            (Ok(committed), None) => {
                 let entry = committed.entries.first();
                 let entry = entry.ok_or_else(|| ApiError::internal("the write left no entry"))?;
                 Ok(Replaced::Written(entry.value.clone()))
             }
             // A concurrent write changed the object or took an address. If the client has set
             // a resourceVersion, the next attempt refuses it.
-            Err(StoreError::Conflict { .. }) => {
+            (Err(StoreError::Conflict { .. }), _) => {
                 if kind.is_some() {
                     self.kinds.refresh(&self.latest().await?);
                 }
                 Ok(Replaced::Lost)
             }
-            Err(other) => Ok(Replaced::Failed(other.into())),
+            (Err(other), _) => Ok(Replaced::Failed(other.into())),
         }
     }
 
@@ -206,7 +209,12 @@ impl Registry {
         if part == Part::Main && Allocator::serves(call.stored) {
             carry_over(new, old);
         }
-        behaviour.default(new);
+        if part == Part::Other("binding") {
+            // It adds nothing that has defaults, and a burst of pods has many.
+            object::canonicalize(call.stored, new);
+        } else {
+            behaviour.default(new);
+        }
         behaviour.prepare_update(new, old, part);
         if part == Part::Main && definitions::is_definition(call.stored) {
             self.kinds.accept(new, &object::timestamp(Timestamp::now()));

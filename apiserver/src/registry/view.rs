@@ -79,7 +79,10 @@ impl View {
             return Ok(bytes.clone());
         }
         let stored = match self.form {
-            Form::Partial(_) => object::decode_parts(bytes, &|part| part == "metadata")?,
+            Form::Partial(_) => object::decode_parts(bytes, &|part| match part {
+                "metadata" => object::Wanted::Everything,
+                _ => object::Wanted::Nothing,
+            })?,
             _ => object::decode(bytes)?,
         };
         let value = self.object_value(stored, true);
