@@ -10,6 +10,7 @@
 //! To add a filter: a variant of [`Refusal`] with its message, a rule in `RULES`, and
 //! a row in the tests below.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use k8s_openapi::api::core::v1::Taint;
@@ -46,10 +47,10 @@ pub enum Refusal {
     /// The node has its maximum number of pods.
     TooManyPods,
     /// Too little of a resource is free.
-    Insufficient(String),
+    Insufficient(Cow<'static, str>),
     /// The node has less of a resource than the pod requests, even if it is
     /// empty.
-    TooSmall(String),
+    TooSmall(Cow<'static, str>),
     /// A spread constraint would be violated.
     Spread,
     /// The node lacks the topology label of a spread constraint.
@@ -219,12 +220,18 @@ fn short_of(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     }
     each_request(&pod.requests, node, |name, wants, has, used| {
         if wants > has {
-            short.push(Refusal::TooSmall(name.into()));
+            short.push(Refusal::TooSmall(shared(name)));
         } else if wants > has.saturating_sub(used) {
-            short.push(Refusal::Insufficient(name.into()));
+            short.push(Refusal::Insufficient(shared(name)));
         }
     });
     short
+}
+
+/// The name of a resource. The common ones need no copy for each of thousands of nodes.
+fn shared(name: &str) -> Cow<'static, str> {
+    let common = ["cpu", "memory"].into_iter().find(|common| *common == name);
+    common.map_or_else(|| name.to_owned().into(), Cow::Borrowed)
 }
 
 /// Calls `check` for each requested resource with its name, the request, and the

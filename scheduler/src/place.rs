@@ -142,7 +142,12 @@ impl Placer {
         for index in candidates {
             let local = local(index);
             if !local.refusals.is_empty() {
-                local.refusals.iter().for_each(|refusal| refusals.add(refusal));
+                // Refusals are reported only if no node fits.
+                local
+                    .refusals
+                    .iter()
+                    .filter(|_| fits.is_empty())
+                    .for_each(|refusal| refusals.add(refusal));
             } else if let Err(refusal) = check(index) {
                 refusals.add(&refusal);
             } else {

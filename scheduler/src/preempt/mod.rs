@@ -50,13 +50,19 @@ pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool
             .any(|other| other.terminating && other.preempted && other.priority < pod.priority)
 }
 
-/// Whether `pod` may run on a node after a change there: it fits, or it could
-/// preempt others.
-pub(crate) fn may_run(pod: &PodInfo, node: &NodeInfo) -> bool {
+/// Whether `pod` may run on one of the `changed` nodes: it fits, or it could preempt
+/// others. While it awaits its victims it cannot.
+pub(crate) fn may_run(pod: &PodInfo, changed: &[usize], cluster: &Cluster) -> bool {
+    let nominated = cluster.nominated_node(&pod.uid);
+    let awaits = nominated.is_some_and(|node| awaits_victims(pod, node, cluster));
+    changed.iter().any(|index| may_run_on(pod, &cluster.nodes()[*index], awaits))
+}
+
+fn may_run_on(pod: &PodInfo, node: &NodeInfo, awaits: bool) -> bool {
     if node.nominees.iter().any(|nominee| nominee.uid == pod.uid) {
-        return true;
+        return !awaits || filter(pod, node).is_empty();
     }
-    let is_lower = |other: &PodInfo| pod.may_preempt && other.priority < pod.priority;
+    let is_lower = |other: &PodInfo| pod.may_preempt && !awaits && other.priority < pod.priority;
     let supposed = node.pods.iter().any(|other| is_lower(other)).then(|| node.without(is_lower).0);
     let node = supposed.as_ref().unwrap_or(node);
     let with_nominees = node.with_nominees(pod.priority);

@@ -198,6 +198,19 @@ fn there_is_no_second_preemption_while_victims_are_ending() {
     }
 }
 
+#[test]
+fn a_pod_that_awaits_its_victims_wakes_only_where_it_fits() {
+    let victim = PodInfo { terminating: true, preempted: true, ..runs("v", 4, 0, 0) };
+    let nodes = ["empty", "full", "own"].map(|name| (name, json!({})));
+    let mut cluster = cluster(&nodes, vec![(runs("low", 4, 0, 0), "full"), (victim, "own")]);
+    let pod = Arc::new(runs("p", 4, 9, 0));
+    cluster.nominate(pod.clone(), "own");
+    let wakes = |cluster: &Cluster| [0, 1, 2].map(|node| may_run(&pod, &[node], cluster));
+    assert_eq!(wakes(&cluster), [true, false, false]);
+    cluster.remove_pod("v");
+    assert_eq!(wakes(&cluster), [true, true, true]);
+}
+
 /// A pod of the plain model.
 #[derive(Debug, Clone)]
 struct Plain {

@@ -301,9 +301,7 @@ impl Scheduler {
         self.checked = cluster.version();
         // After large changes an attempt is cheaper than a look at each node.
         let many = changed.len() > LOOKS;
-        self.queue.wake(changes, now, |pod| {
-            many || changed.iter().any(|index| may_run(pod, &cluster.nodes()[*index]))
-        });
+        self.queue.wake(changes, now, |pod| many || may_run(pod, &changed, cluster));
     }
 
     /// Schedules all ready pods. Returns false if there was none.
