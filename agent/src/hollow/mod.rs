@@ -157,7 +157,8 @@ impl Hollow {
         let bound = Config::default().fields("spec.nodeName!=");
         let mut events = watch(Api::<Pod>::all(self.client.clone()), bound);
         let mut addresses = Addresses::default();
-        let (mut tasks, slots) = (JoinSet::new(), Arc::new(Semaphore::new(POD_REPORTS)));
+        let [statuses, deletions] = [POD_REPORTS; 2].map(Semaphore::new);
+        let (mut tasks, slots) = (JoinSet::new(), Arc::new(Slots { statuses, deletions }));
         while let Some(event) = events.next().await {
             while tasks.try_join_next().is_some() {}
             let pod = match event {
@@ -182,13 +183,20 @@ impl Hollow {
     }
 }
 
+/// Limits concurrent reports. Deletions do not queue behind the statuses of a burst.
+struct Slots {
+    statuses: Semaphore,
+    deletions: Semaphore,
+}
+
 /// Sends a report until the API accepts it.
-async fn send(client: Client, slots: Arc<Semaphore>, pod: Pod, report: Report) {
+async fn send(client: Client, slots: Arc<Slots>, pod: Pod, report: Report) {
     if matches!(report, Report::Completed(_)) {
         tokio::time::sleep(WORK).await;
     }
     loop {
-        let slot = slots.acquire().await;
+        let queue = if matches!(report, Report::Gone) { &slots.deletions } else { &slots.statuses };
+        let slot = queue.acquire().await;
         let sent = match &report {
             Report::Gone => delete_object(&client, &pod).await,
             Report::Running(status) | Report::Completed(status) => {

@@ -43,7 +43,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const SILENCE: Duration = Duration::from_secs(2);
 const SILENCES: u32 = 3;
 
-/// Minimum interval between health checks on a connection.
+/// Minimum interval between health checks of a master for open connections.
 const ASK_PAUSE: Duration = Duration::from_secs(1);
 
 /// Health check of a master. Returns within a time-out.
@@ -60,6 +60,8 @@ struct State {
     servers: ServerList,
     /// Connections by the client's address.
     connections: HashMap<SocketAddr, Connection>,
+    /// Time of each master's last health check for open connections.
+    checked: HashMap<SocketAddr, Instant>,
 }
 
 /// A connection to a master.
@@ -70,6 +72,15 @@ struct Connection {
 }
 
 impl State {
+    /// Whether a health check is due. Its result applies to all connections to the master.
+    fn begin_check(&mut self, master: SocketAddr) -> bool {
+        let is_due = self.checked.get(&master).is_none_or(|last| last.elapsed() >= ASK_PAUSE);
+        if is_due {
+            self.checked.insert(master, Instant::now());
+        }
+        is_due
+    }
+
     fn close(&self, which: impl Fn(SocketAddr) -> bool) {
         self.connections.values().filter(|one| which(one.master)).for_each(|one| one.cut.cancel());
     }
@@ -78,8 +89,12 @@ impl State {
 impl LoadBalancer {
     /// Creates a load balancer for the masters given on the command line.
     pub(super) fn new(given: Vec<SocketAddr>) -> Self {
-        let (servers, connections) = (ServerList::new(given), HashMap::new());
-        Self { state: Arc::new(Mutex::new(State { servers, connections })), ready: None }
+        let state = State {
+            servers: ServerList::new(given),
+            connections: HashMap::new(),
+            checked: HashMap::new(),
+        };
+        Self { state: Arc::new(Mutex::new(state)), ready: None }
     }
 
     /// Creates a load balancer that prefers masters with a successful health
@@ -152,7 +167,8 @@ impl LoadBalancer {
         loop {
             tokio::time::sleep(ASK_PAUSE).await;
             asked.notified().await;
-            if !ready(master).await && self.is_another_ready(ready, master).await {
+            let is_due = self.state().begin_check(master);
+            if is_due && !ready(master).await && self.is_another_ready(ready, master).await {
                 self.lost_quorum(own);
             }
         }
