@@ -1,46 +1,73 @@
-//! A cache of small blocks for each thread, in front of the system's allocator.
+//! Caches of small blocks, in front of the system's allocator.
 //!
 //! A request builds and drops JSON trees of hundreds of blocks. glibc keeps seven of each
-//! size at hand, and searches the whole heap for the others. This cache keeps more, but
-//! only during a burst of work, so a quiet process holds no memory for it.
+//! size at hand, and searches the whole heap for the others. These caches keep more, but
+//! only during a burst of work, so a quiet process holds no memory for them.
+//!
+//! Each thread uses one cache. That has a lock all the same, so that another thread can
+//! empty it: the scattered blocks of a sleeping thread would keep most pages resident.
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
+use std::cell::{Cell, UnsafeCell};
 use std::ptr::{self, NonNull};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Distance between two size classes, and the alignment of their blocks.
 const STEP: usize = 16;
 /// glibc's blocks have `n * STEP + SPARE` usable bytes, so classes waste nothing.
 const SPARE: usize = 8;
 const CLASSES: usize = 65;
-/// Most bytes that a thread keeps in one class. Further blocks go to the system.
+/// Most bytes that a cache keeps in one class. Further blocks go to the system.
 const CLASS_BYTES: usize = 128 << 10;
 
 static ENABLED: AtomicBool = AtomicBool::new(false);
-
-thread_local! {
-    static CACHE: Cache = const { Cache::new() };
-}
+static CACHES: [Cache; 16] = [const { Cache::new() }; 16];
 
 /// The allocator of the program.
 pub struct Allocator;
 
-/// Turns the caches on or off. After that a thread empties its own at its next `free`.
-pub(crate) fn enable(enabled: bool) {
-    ENABLED.store(enabled, Ordering::Relaxed);
+/// Turns the caches on.
+pub(crate) fn enable() {
+    ENABLED.store(true, Ordering::Relaxed);
+}
+
+/// Turns the caches off and empties them.
+pub(crate) fn disable() {
+    ENABLED.store(false, Ordering::Relaxed);
+    for cache in &CACHES {
+        while cache.try_with(|lists| lists.clear()).is_none() {
+            std::thread::yield_now();
+        }
+    }
+}
+
+/// Runs `work` on this thread's cache, unless that is off or busy.
+fn with_cache<T>(work: impl FnOnce(&mut Lists) -> T) -> Option<T> {
+    static THREADS: AtomicUsize = AtomicUsize::new(0);
+    thread_local! {
+        static OWN: Cell<Option<&'static Cache>> = const { Cell::new(None) };
+    }
+    if !ENABLED.load(Ordering::Relaxed) {
+        return None;
+    }
+    let cache = OWN.get().unwrap_or_else(|| {
+        let next = &CACHES[THREADS.fetch_add(1, Ordering::Relaxed) % CACHES.len()];
+        OWN.set(Some(next));
+        next
+    });
+    cache.try_with(work)
 }
 
 // SAFETY: every small block comes from the system with the layout of its class, which
-// covers all layouts of that class, and is either in use or in the list of one thread.
+// covers all layouts of that class, and is either in use or in one list.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let Some(class) = Class::of(layout) else {
             // SAFETY: the caller's guarantees.
             return unsafe { System.alloc(layout) };
         };
-        match CACHE.try_with(|cache| cache.take(class)) {
-            Ok(Some(block)) => block.as_ptr().cast(),
+        match with_cache(|lists| lists.take(class)) {
+            Some(Some(block)) => block.as_ptr().cast(),
             // SAFETY: no class is empty.
             _ => unsafe { System.alloc(class.layout()) },
         }
@@ -55,7 +82,7 @@ unsafe impl GlobalAlloc for Allocator {
         // SAFETY: the caller gives up a block of this layout, and so of this class.
         unsafe {
             match Class::of(layout) {
-                Some(class) if CACHE.try_with(|cache| cache.keep(class, block)) == Ok(true) => {}
+                Some(class) if with_cache(|lists| lists.keep(class, block)) == Some(true) => {}
                 class => System.dealloc(block, class.map_or(layout, Class::layout)),
             }
         }
@@ -103,70 +130,74 @@ struct Free {
 }
 
 struct List {
-    first: Cell<Option<NonNull<Free>>>,
-    bytes: Cell<usize>,
+    first: Option<NonNull<Free>>,
+    bytes: usize,
 }
 
+struct Lists([List; CLASSES]);
+
+/// Not a `Mutex`, whose release costs a second atomic exchange.
+#[repr(align(64))]
 struct Cache {
-    lists: [List; CLASSES],
-    /// Whether any list may have a block.
-    is_used: Cell<bool>,
+    is_busy: AtomicBool,
+    lists: UnsafeCell<Lists>,
 }
+
+// SAFETY: `is_busy` guards the lists, and any thread may use their blocks.
+unsafe impl Sync for Cache {}
 
 impl Cache {
     const fn new() -> Self {
-        let lists = [const { List { first: Cell::new(None), bytes: Cell::new(0) } }; CLASSES];
-        Self { lists, is_used: Cell::new(false) }
+        let lists = Lists([const { List { first: None, bytes: 0 } }; CLASSES]);
+        Self { is_busy: AtomicBool::new(false), lists: UnsafeCell::new(lists) }
     }
 
-    fn take(&self, class: Class) -> Option<NonNull<Free>> {
-        let list = &self.lists[class.0];
-        let block = list.first.get()?;
+    /// Runs `work` on the lists, unless another thread has them.
+    fn try_with<T>(&self, work: impl FnOnce(&mut Lists) -> T) -> Option<T> {
+        if self.is_busy.swap(true, Ordering::Acquire) {
+            return None;
+        }
+        // SAFETY: this thread has set the flag.
+        let result = work(unsafe { &mut *self.lists.get() });
+        self.is_busy.store(false, Ordering::Release);
+        Some(result)
+    }
+}
+
+impl Lists {
+    fn take(&mut self, class: Class) -> Option<NonNull<Free>> {
+        let list = &mut self.0[class.0];
+        let block = list.first?;
         // SAFETY: `keep` has written the link, and the list owns the block.
-        list.first.set(unsafe { block.read() }.next);
-        list.bytes.set(list.bytes.get() - class.layout().size());
+        list.first = unsafe { block.read() }.next;
+        list.bytes -= class.layout().size();
         Some(block)
     }
 
-    /// Returns whether the cache has taken the block.
+    /// Returns whether there was room for the block.
     ///
     /// # Safety
     ///
     /// The block is of this class, and nobody uses it any more.
-    unsafe fn keep(&self, class: Class, block: *mut u8) -> bool {
-        if !ENABLED.load(Ordering::Relaxed) {
-            if self.is_used.get() {
-                self.clear();
-            }
-            return false;
-        }
-        let list = &self.lists[class.0];
-        if list.bytes.get() >= CLASS_BYTES {
+    unsafe fn keep(&mut self, class: Class, block: *mut u8) -> bool {
+        let list = &mut self.0[class.0];
+        if list.bytes >= CLASS_BYTES {
             return false;
         }
         // SAFETY: every class has the size and alignment for a link.
-        unsafe { block.cast::<Free>().write(Free { next: list.first.get() }) };
-        list.first.set(NonNull::new(block.cast()));
-        list.bytes.set(list.bytes.get() + class.layout().size());
-        self.is_used.set(true);
+        unsafe { block.cast::<Free>().write(Free { next: list.first }) };
+        list.first = NonNull::new(block.cast());
+        list.bytes += class.layout().size();
         true
     }
 
-    #[cold]
-    fn clear(&self) {
+    fn clear(&mut self) {
         for class in (1..CLASSES).map(Class) {
             while let Some(block) = self.take(class) {
                 // SAFETY: the system has allocated it with this layout.
                 unsafe { System.dealloc(block.as_ptr().cast(), class.layout()) };
             }
         }
-        self.is_used.set(false);
-    }
-}
-
-impl Drop for Cache {
-    fn drop(&mut self) {
-        self.clear();
     }
 }
 
@@ -175,7 +206,8 @@ mod tests {
     use super::*;
 
     fn cached_bytes() -> usize {
-        CACHE.with(|cache| cache.lists.iter().map(|list| list.bytes.get()).sum())
+        let bytes = |lists: &mut Lists| lists.0.iter().map(|list| list.bytes).sum::<usize>();
+        CACHES.iter().filter_map(|cache| cache.try_with(bytes)).sum()
     }
 
     /// Allocates a block for each layout and fills it, resizes each, checks it and frees it.
@@ -205,13 +237,14 @@ mod tests {
         let layouts = Vec::from_iter(sizes.flat_map(|(s, a)| Layout::from_size_align(s, a)));
         churn(&layouts);
         assert_eq!(cached_bytes(), 0);
-        enable(true);
+        enable();
         (0..3).for_each(|_| churn(&layouts));
         assert!(cached_bytes() > 0);
         churn(&vec![Layout::new::<[u8; 1000]>(); 100_000]);
-        let most = CACHE.with(|cache| cache.lists.iter().map(|list| list.bytes.get()).max());
+        let most = with_cache(|lists| lists.0.iter().map(|list| list.bytes).max()).flatten();
         assert!((CLASS_BYTES..CLASS_BYTES + 1100).contains(&most.unwrap_or(0)), "{most:?}");
-        enable(false);
+        std::thread::scope(|scope| (0..20).for_each(|_| _ = scope.spawn(|| churn(&layouts))));
+        disable();
         churn(&layouts);
         assert_eq!(cached_bytes(), 0);
     }

@@ -80,7 +80,7 @@ pub fn record_work(bytes: usize) {
         return;
     }
     let wait = || {
-        cache::enable(true);
+        cache::enable();
         loop {
             let before = USED.load(Ordering::Relaxed);
             std::thread::sleep(QUIET);
@@ -88,7 +88,7 @@ pub fn record_work(bytes: usize) {
                 break;
             }
         }
-        cache::enable(false);
+        cache::disable();
         let used = USED.swap(0, Ordering::Relaxed);
         let is_large = UNTRIMMED.fetch_add(used, Ordering::Relaxed) + used >= TRIM_AFTER;
         WAITING.store(false, Ordering::Relaxed);
