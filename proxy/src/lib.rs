@@ -88,7 +88,8 @@ pub async fn run(
         config.cluster_cidr,
         config.service_cidr,
     );
-    let server = DnsServer::bind(zone, Arc::clone(&view), ready.subscribe())
+    let (listed, listed_rx) = tokio::sync::watch::channel(false);
+    let server = DnsServer::bind(zone, Arc::clone(&view), listed_rx)
         .context("cannot start the DNS server")?;
     let mut tables = Vec::new();
     for family in config.service_cidr.families() {
@@ -105,8 +106,9 @@ pub async fn run(
         ended
     };
     let packets = async {
+        let stages = watch::Stages { listed, ready };
         let ended =
-            watch::run(&config.node_name, tables, health, view, client, ready, cancel.clone())
+            watch::run(&config.node_name, tables, health, view, client, stages, cancel.clone())
                 .await;
         cancel.cancel();
         ended

@@ -49,6 +49,14 @@ const BATCH: usize = 4096;
 /// Label of a node with its zone.
 const ZONE: &str = "topology.kubernetes.io/zone";
 
+/// Reports the stages of the start.
+pub(crate) struct Stages {
+    /// The view has all Services.
+    pub(crate) listed: tokio::sync::watch::Sender<bool>,
+    /// The kernel has their rules, too.
+    pub(crate) ready: tokio::sync::watch::Sender<bool>,
+}
+
 enum Change {
     Node(Box<Event<PartialObjectMeta<Node>>>),
     Service(Box<Event<Service>>),
@@ -162,7 +170,7 @@ pub(crate) async fn run(
     mut health: HealthChecks,
     view: Arc<RwLock<View>>,
     client: Client,
-    ready: tokio::sync::watch::Sender<bool>,
+    Stages { listed, ready }: Stages,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let all = watcher::Config::default;
@@ -206,6 +214,7 @@ pub(crate) async fn run(
                     }
                 }
                 tables.iter_mut().for_each(|rules| rules.set_zone(intake.zone.clone()));
+                listed.send_replace(intake.services.complete && intake.slices.complete);
             }
             touched = notices.changed() => {
                 if !touched.context("the kernel no longer tells of changed tables")?.own {

@@ -312,5 +312,5 @@ fn names_are_not_denied_before_the_services_are_listed() {
     };
     assert_eq!(early_reply(Duration::from_millis(300)), found);
     node.ip("route flush proto 116");
-    assert_eq!(early_reply(Duration::MAX), (ResponseCode::ServFail, vec![]));
+    assert_eq!(early_reply(Duration::MAX), (ResponseCode::NXDomain, vec![]));
 }

@@ -6,8 +6,9 @@
 //! pure; [`forward`] sends all other queries to the host's name servers.
 //!
 //! Until all Services are listed, a missing name proves nothing, and clients would treat
-//! NXDOMAIN as final. Queries for cluster names therefore wait after a start, and get
-//! SERVFAIL if no master answers in time.
+//! NXDOMAIN as final. Queries for cluster names therefore wait after a start. If no
+//! master answers in time they get NXDOMAIN after all: musl would end its search at a
+//! SERVFAIL, and never ask for the external name that the client means.
 
 pub mod answer;
 pub mod forward;
@@ -64,12 +65,12 @@ pub struct DnsServer {
 }
 
 impl DnsServer {
-    /// Binds a loopback port for both UDP and TCP. `ready` becomes true when the view
+    /// Binds a loopback port for both UDP and TCP. `listed` becomes true when the view
     /// has all Services.
     pub fn bind(
         zone: Zone,
         view: Arc<RwLock<View>>,
-        ready: watch::Receiver<bool>,
+        listed: watch::Receiver<bool>,
     ) -> io::Result<Self> {
         let ip = local::loopback(Family::of(zone.cluster_dns)).addr();
         let handler = |port| {
@@ -78,7 +79,7 @@ impl DnsServer {
             Handler {
                 zone: zone.clone(),
                 view: Arc::clone(&view),
-                ready: ready.clone(),
+                listed: listed.clone(),
                 grace_ends: skiff_clock::after(Instant::now(), LISTING_GRACE),
                 forwarder,
                 waiting: Places::default(),
@@ -138,10 +139,10 @@ fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
 struct Handler {
     zone: Zone,
     view: Arc<RwLock<View>>,
-    ready: watch::Receiver<bool>,
+    listed: watch::Receiver<bool>,
     grace_ends: Instant,
     forwarder: Forwarder,
-    /// Queries that wait for `ready`.
+    /// Queries that wait for `listed`.
     waiting: Places,
 }
 
@@ -152,9 +153,13 @@ impl Handler {
             let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
             answer(name, kind, &self.zone, &view)
         };
-        let is_ready = *self.ready.borrow();
-        if !is_ready && look_up() != Answer::Elsewhere && !self.wait_until_ready(client).await {
-            return Reply::failure(ResponseCode::ServFail);
+        let is_listed = *self.listed.borrow();
+        if !is_listed && look_up() != Answer::Elsewhere {
+            let Some(_place) = self.waiting.take(client) else {
+                return Reply::failure(ResponseCode::ServFail);
+            };
+            let mut listed = self.listed.clone();
+            let _ = timeout_at(self.grace_ends, listed.wait_for(|listed| *listed)).await;
         }
         match look_up() {
             Answer::Records { answers, additionals } => {
@@ -170,13 +175,6 @@ impl Handler {
                 reply
             }
         }
-    }
-
-    /// False if the grace period ends first, or too many queries wait.
-    async fn wait_until_ready(&self, client: IpAddr) -> bool {
-        let Some(_place) = self.waiting.take(client) else { return false };
-        let mut ready = self.ready.clone();
-        matches!(timeout_at(self.grace_ends, ready.wait_for(|ready| *ready)).await, Ok(Ok(_)))
     }
 
     fn negative(&self, code: ResponseCode) -> Reply {
