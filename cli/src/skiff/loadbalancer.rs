@@ -72,9 +72,10 @@ struct Connection {
 }
 
 impl State {
-    /// Whether a health check is due. Its result applies to all connections to the master.
-    fn begin_check(&mut self, master: SocketAddr) -> bool {
-        let is_due = self.checked.get(&master).is_none_or(|last| last.elapsed() >= ASK_PAUSE);
+    /// False if another connection has begun a check since `asked_at`. Its result applies
+    /// to all connections to the master.
+    fn begin_check(&mut self, master: SocketAddr, asked_at: Instant) -> bool {
+        let is_due = self.checked.get(&master).is_none_or(|last| *last < asked_at);
         if is_due {
             self.checked.insert(master, Instant::now());
         }
@@ -167,7 +168,10 @@ impl LoadBalancer {
         loop {
             tokio::time::sleep(ASK_PAUSE).await;
             asked.notified().await;
-            let is_due = self.state().begin_check(master);
+            let asked_at = Instant::now();
+            let last = self.state().checked.get(&master).map(Instant::elapsed);
+            tokio::time::sleep(ASK_PAUSE.saturating_sub(last.unwrap_or(ASK_PAUSE))).await;
+            let is_due = self.state().begin_check(master, asked_at);
             if is_due && !ready(master).await && self.is_another_ready(ready, master).await {
                 self.lost_quorum(own);
             }
