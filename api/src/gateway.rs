@@ -6,6 +6,9 @@ pub const NAME: &str = "skiff-gateway";
 pub const NAMESPACE: &str = "kube-system";
 /// Label of the gateway's pods, with [`NAME`] as its value.
 pub const POD_LABEL: &str = "app.kubernetes.io/name";
+/// Annotation of those pods with the host ports of other pods on the same node, such as
+/// `{"TCP/80": "shop/web"}`.
+pub const HOST_PORTS: &str = "skiff.dev/host-ports";
 /// The image that each agent makes from its own program.
 pub const IMAGE: &str = "skiff/gateway:built-in";
 /// Port of the pods for metrics, explanations and shared rate limits.

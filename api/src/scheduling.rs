@@ -17,9 +17,9 @@ pub struct Explanation {
     /// Time of the decision (RFC 3339).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub decided_at: Option<String>,
-    /// Number of nodes in the cluster, and of those that fit.
+    /// Number of all nodes.
     pub nodes: usize,
-    /// See `nodes`.
+    /// Number of nodes that were found to fit before the search ended.
     pub fitting: usize,
     /// The best nodes in order, the chosen one first.
     #[serde(skip_serializing_if = "Vec::is_empty")]

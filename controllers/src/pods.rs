@@ -73,6 +73,23 @@ pub(crate) fn strip(pod: &mut Pod) {
     }
 }
 
+/// The ports that the pod's node forwards to it from the network. They have no socket, so reserving
+/// them would succeed.
+pub(crate) fn host_ports(pod: &Pod) -> impl Iterator<Item = (i32, &str)> {
+    let spec = pod
+        .spec
+        .iter()
+        .filter(|spec| spec.host_network != Some(true) && !skiff_api::pod::is_terminal(pod));
+    let containers = spec.flat_map(|spec| {
+        let inits = spec.init_containers.iter().flatten();
+        spec.containers.iter().chain(inits.filter(|init| skiff_api::pod::is_sidecar(init)))
+    });
+    let is_loopback = |ip: &String| ip.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+    let ports = ports.filter(move |port| !port.host_ip.as_ref().is_some_and(is_loopback));
+    ports.filter_map(|port| Some((port.host_port?, port.protocol.as_deref().unwrap_or("TCP"))))
+}
+
 /// The live pods that count for or might be adopted by the controller `uid`.
 pub(crate) fn candidates(pods: &Cache<Pod>, namespace: &str, uid: &str) -> Vec<Arc<Pod>> {
     let mut found = pods.indexed(&by_controller(uid));

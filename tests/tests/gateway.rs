@@ -85,6 +85,16 @@ fn ingresses_take_free_ports(lab: &Lab) {
     answers(lab, &format!("-H Host:shop.test 172.29.1.2:{port}"), "shop v1");
     kubectl(lab, "delete pod squatter");
     shows(lab, ADDRESSES, "172.29.1.1 172.29.1.2");
+
+    step("a host port");
+    let host_port = SQUATTER.replace("  hostNetwork: true\n", "")
+        + "      ports: [{containerPort: 80, hostPort: 80}]\n";
+    lab.kubectl_with(&["apply", "-f", "-"], &host_port).ok();
+    warns(lab, "port 80 of node-2 is not available: it is a hostPort of the pod default/squatter");
+    shows(lab, ADDRESSES, "172.29.1.1");
+    answers(lab, "-H Host:shop.test 172.29.1.2", "squatter");
+    kubectl(lab, "delete pod squatter");
+    shows(lab, ADDRESSES, "172.29.1.1 172.29.1.2");
 }
 
 fn requests_are_counted(lab: &Lab) {

@@ -1,10 +1,11 @@
 //! Gateway controller: runs the gateway's pods while an Ingress or Gateway asks for them.
 //!
-//! Reads Ingresses, Gateways, their classes and Nodes. Writes the gateway's DaemonSet,
-//! ServiceAccount and Secret, and the status of GatewayClasses, which users await before
-//! any pod runs. The pods write every other status.
+//! Reads Ingresses, Gateways, their classes, Nodes and pods. Writes the gateway's DaemonSet,
+//! ServiceAccount and Secret, an annotation of its pods, and the status of GatewayClasses,
+//! which users await before any pod runs. The pods write every other status.
 
 mod class;
+mod host_ports;
 mod pods;
 
 use std::collections::HashMap;
@@ -16,8 +17,8 @@ use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams};
 use kube::runtime::watcher;
 use serde_json::{Value, json};
 use skiff_api::gateway::{
-    CLASS_ANNOTATION, CONTROLLER, DEFAULT_CLASS_ANNOTATION, GROUP, IngressClass, NAME, NAMESPACE,
-    serves_ingress,
+    CLASS_ANNOTATION, CONTROLLER, DEFAULT_CLASS_ANNOTATION, GROUP, HOST_PORTS, IngressClass, NAME,
+    NAMESPACE, serves_ingress,
 };
 use skiff_client::{Api, watch_optional};
 use tokio::time::Instant;
@@ -72,6 +73,9 @@ impl Gateways {
         queue.watches(&context.caches.nodes, |old, new| {
             (old.and_then(|node| pods::version(node)) != new.and_then(|node| pods::version(node)))
                 .then_some(NAME)
+        });
+        queue.watches(&context.caches.pods, |old, new| {
+            old.into_iter().chain(new).any(|pod| host_ports::matters(pod)).then_some(NAME)
         });
         let controller = Self {
             context: context.clone(),
@@ -141,6 +145,16 @@ impl Gateways {
         applied.map(drop).doing(|| format!("apply daemon set {NAMESPACE}/{NAME}"))
     }
 
+    async fn annotate_pods(&self) -> Result<(), Error> {
+        let (api, params) = (self.api("", "pods", NAMESPACE), PatchParams::default());
+        for (name, ports) in host_ports::plan_annotations(&self.context.caches.pods.all()) {
+            let patch = Patch::Merge(json!({"metadata": {"annotations": {HOST_PORTS: ports}}}));
+            ignore_not_found(api.patch(name, &params, &patch).await)
+                .doing(|| format!("annotate pod {NAMESPACE}/{name}"))?;
+        }
+        Ok(())
+    }
+
     async fn ensure_pods(&self, is_used: bool) -> Result<Next, Error> {
         let unused_for = {
             let mut since = self.unused_since.lock().unwrap_or_else(PoisonError::into_inner);
@@ -181,7 +195,8 @@ impl Controller for Gateways {
         let has_gateway = self.gateways.all().iter().any(|gateway| {
             classes.iter().any(|class| class.metadata.name.as_deref() == gateway.data.as_str())
         });
-        let next = self.ensure_pods(has_gateway || self.has_ingress()).await?;
+        let is_used = has_gateway || self.has_ingress();
+        let next = self.ensure_pods(is_used).await?;
         for class in classes {
             let Some(status) = class::plan_status(&class, jiff::Timestamp::now()) else { continue };
             let (name, patch) = (class.name_any(), json!({"status": status}));
@@ -189,6 +204,9 @@ impl Controller for Gateways {
             let written =
                 api.patch_status(&name, &PatchParams::default(), &Patch::Merge(&patch)).await;
             written.doing(|| format!("write the status of gateway class {name}"))?;
+        }
+        if is_used {
+            self.annotate_pods().await?;
         }
         Ok(next)
     }

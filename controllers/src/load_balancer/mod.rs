@@ -30,9 +30,9 @@ use crate::endpoints::{service_of, service_term};
 use crate::error::{Doing, Error, ignore_not_found};
 use crate::events::Severity;
 use crate::meta;
+use crate::pods::host_ports;
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};
-use nodes::host_ports;
 use plan::{Assignment, Cluster, is_balancer, plan_addresses, plan_status};
 use settings::Settings;
 

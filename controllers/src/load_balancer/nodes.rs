@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
 use skiff_api::load_balancer::{
     Frontend, UNAVAILABLE, accepts, frontends, is_excluded, is_local, node_addresses, requested,
     reserved,
@@ -13,6 +13,7 @@ use skiff_api::{node, pod};
 
 use super::plan::{Assignment, Cluster, HasEndpoint};
 use crate::meta;
+use crate::pods::host_ports;
 
 pub(super) fn from_nodes(
     services: &[&Service],
@@ -51,17 +52,6 @@ pub(super) fn from_nodes(
         }
     }
     all
-}
-
-/// The ports that the pod's node forwards to it. They have no socket, so reserving
-/// them would succeed.
-pub(super) fn host_ports(pod: &Pod) -> impl Iterator<Item = (i32, &str)> {
-    let spec =
-        pod.spec.iter().filter(|spec| spec.host_network != Some(true) && !pod::is_terminal(pod));
-    let containers =
-        spec.flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
-    let ports = containers.flat_map(|container| container.ports.iter().flatten());
-    ports.filter_map(|port| Some((port.host_port?, port.protocol.as_deref().unwrap_or("TCP"))))
 }
 
 /// One address of a node, with its ports.

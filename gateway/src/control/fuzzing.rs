@@ -22,7 +22,7 @@ pub fn routes(data: &[u8]) -> Option<Vec<String>> {
     }
     let changes = std::mem::take(&mut objects.changes);
     model.update(&objects, &changes, 0);
-    let (table, _) = model.plan_table(&objects, &[[192, 0, 2, 1].into()]);
+    let (table, _) = model.plan_table(&objects, &[[192, 0, 2, 1].into()], &[].into());
     let (objects, model, pods) = (&objects, &model, &ready_pods(&objects));
     if let Some(own) = pods.first() {
         let (ingress_reach, now) = (&Reach::default(), String::new());

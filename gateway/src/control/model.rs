@@ -20,6 +20,9 @@ use crate::table::{Port, Protocol, Socket, Table};
 /// Annotation of a Gateway, or of the IngressClass `skiff`, with the type of its Service.
 const SERVICE_TYPE: &str = "skiff.dev/service-type";
 
+/// The pods that have host ports on a node, by protocol and number: `TCP/80`.
+pub(super) type HostPorts = BTreeMap<String, String>;
+
 /// The results of all translations.
 #[derive(Default)]
 pub(super) struct Model {
@@ -114,6 +117,7 @@ impl Model {
         &self,
         objects: &Objects,
         addresses: &[IpAddr],
+        host_ports: &HostPorts,
     ) -> (Table, Vec<Placement>) {
         let (mut table, mut placements, mut holders) =
             (Table::default(), Vec::new(), BTreeMap::new());
@@ -137,6 +141,10 @@ impl Model {
                     Err("it has addresses of its own".to_owned())
                 } else if is_reserved(port.number) {
                     Err("it is reserved for the machine".to_owned())
+                } else if let Some(pod) =
+                    host_ports.get(&format!("{}/{}", transport(port), port.number))
+                {
+                    Err(format!("it is a hostPort of the pod {pod}"))
                 } else {
                     match *holders.entry((transport(port), port.number)).or_insert(&frontend.oldest)
                     {

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::kind::{Key, Kind};
-use super::model::{Frontend, Model};
+use super::model::{Frontend, HostPorts, Model};
 use super::objects::Objects;
 use super::publish::address::{Bound, Reach, service_key};
 use super::publish::{Pod, View, ready_pods};
@@ -82,6 +82,7 @@ pub async fn run(
         objects,
         model,
         pods,
+        host_ports: HostPorts::new(),
         bound,
         ingress_reach,
         rebind_at: None,
@@ -128,6 +129,7 @@ struct State {
     objects: Objects,
     model: Model,
     pods: Vec<Pod>,
+    host_ports: HostPorts,
     bound: Vec<Bound>,
     ingress_reach: Reach,
     rebind_at: Option<Instant>,
@@ -136,8 +138,11 @@ struct State {
 impl State {
     /// Whether the pod's status has other addresses than those of the sockets.
     fn has_moved(&self) -> bool {
-        let own = self.pods.iter().find(|pod| Some(&pod.name) == self.config.pod.as_ref());
-        own.is_some_and(|own| own.addresses != self.config.addresses)
+        self.own_pod().is_some_and(|own| own.addresses != self.config.addresses)
+    }
+
+    fn own_pod(&self) -> Option<&Pod> {
+        self.pods.iter().find(|pod| Some(&pod.name) == self.config.pod.as_ref())
     }
 
     fn apply_changes(&mut self) {
@@ -146,13 +151,18 @@ impl State {
         }
         let (changes, since) = (std::mem::take(&mut self.objects.changes), Instant::now());
         let translated = self.model.update(&self.objects, &changes, Timestamp::now().as_second());
-        if !translated.is_empty() {
+        let has_new_pods =
+            changes.touched.iter().any(|key| key.kind == Kind::Pod) && self.update_pods();
+        let new_ports = self.own_pod().map(|own| &own.host_ports);
+        let new_ports = new_ports.filter(|ports| **ports != self.host_ports).cloned();
+        if !translated.is_empty() || new_ports.is_some() {
+            if let Some(ports) = new_ports {
+                self.host_ports = ports;
+            }
             self.apply_table();
             debug!(objects = translated.len(), took = ?since.elapsed(), "new table");
             self.queue_kinds(&[Kind::BackendTlsPolicy, Kind::TrafficPolicy]);
         }
-        let has_new_pods =
-            changes.touched.iter().any(|key| key.kind == Kind::Pod) && self.update_pods();
         let has_new_address = self.model.frontends.iter().any(|frontend| {
             let service = service_key(&frontend.key);
             changes.touched.contains(&service) || changes.endpoints.contains(&service)
@@ -164,7 +174,8 @@ impl State {
     }
 
     fn apply_table(&mut self) {
-        let (table, placements) = self.model.plan_table(&self.objects, &self.config.addresses);
+        let (table, placements) =
+            self.model.plan_table(&self.objects, &self.config.addresses, &self.host_ports);
         let results = self.proxy.apply(&table);
         let had_failed = self.rebind_at.take().is_some();
         for (socket, result) in table.sockets.iter().zip(&results) {

@@ -177,7 +177,8 @@ fn a_port_of_the_node_has_one_holder() {
             .map(|(protocol, port)| format!("{{protocol: {protocol}, port: {port}}}"))
             .join(","),
     );
-    let (_, placements) = cluster.model.plan_table(&cluster.objects, &[[192, 0, 2, 1].into()]);
+    let (_, placements) =
+        cluster.model.plan_table(&cluster.objects, &[[192, 0, 2, 1].into()], &[].into());
     let found = Vec::from_iter(
         placements
             .iter()
@@ -194,7 +195,7 @@ fn a_port_of_the_node_has_one_holder() {
 fn each_family_has_its_sockets_and_its_slice() {
     let mut cluster = Cluster::new();
     let addresses = &ready_pods(&cluster.objects)[0].addresses;
-    let (table, _) = cluster.model.plan_table(&cluster.objects, addresses);
+    let (table, _) = cluster.model.plan_table(&cluster.objects, addresses, &[].into());
     let sockets = Vec::from_iter(table.sockets.iter().map(|socket| socket.bind.to_string()));
     assert_eq!(sockets, ["0.0.0.0:80", "[::]:80", "192.0.2.1:0", "[2001:db8::1]:0"]);
     let labels = "metadata: {labels: {app.kubernetes.io/managed-by: skiff-gateway}}";
@@ -213,7 +214,8 @@ fn a_load_balancer_gets_the_ports_of_the_node() {
     cluster.ingress("a/i", "", "/");
     let class = "{metadata: {annotations: {skiff.dev/service-type: LoadBalancer}}, spec: {controller: skiff.dev/gateway}}";
     assert_ne!(cluster.put(Kind::IngressClass, "/skiff", class), [], "the table is planned anew");
-    let (table, _) = cluster.model.plan_table(&cluster.objects, &[[192, 0, 2, 1].into()]);
+    let (table, _) =
+        cluster.model.plan_table(&cluster.objects, &[[192, 0, 2, 1].into()], &[].into());
     assert!(table.sockets.iter().all(|socket| socket.bind.port() != 443));
 }
 

@@ -12,14 +12,14 @@ mod route;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
-use skiff_api::gateway::NAME;
+use skiff_api::gateway::{HOST_PORTS, NAME};
 use skiff_api::meta;
 
 use self::address::{Bound, Reach};
 use self::conditions::Conditions;
 use super::json::{Json as _, short_hash};
 use super::kind::{Key, Kind};
-use super::model::{Frontend, Model};
+use super::model::{Frontend, HostPorts, Model};
 use super::objects::Objects;
 use super::references::Problem;
 
@@ -43,6 +43,7 @@ pub(super) struct Pod {
     pub(super) name: String,
     /// Those of its node, one for each family.
     pub(super) addresses: Vec<IpAddr>,
+    pub(super) host_ports: HostPorts,
     node: String,
     /// Reference to the DaemonSet.
     owner: Value,
@@ -64,6 +65,8 @@ pub(super) fn ready_pods(objects: &Objects) -> Vec<Pod> {
         (is_ready && !addresses.is_empty() && !meta::is_deleting(&pod)).then_some(Pod {
             name: key.name.to_string(),
             addresses,
+            host_ports: serde_json::from_str(pod["metadata"]["annotations"][HOST_PORTS].text())
+                .unwrap_or_default(),
             node: pod["spec"]["nodeName"].text().to_owned(),
             owner: pod["metadata"]["ownerReferences"][0].clone(),
         })
