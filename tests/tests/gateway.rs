@@ -95,6 +95,8 @@ fn ingresses_take_free_ports(lab: &Lab) {
     answers(lab, "-H Host:shop.test 172.29.1.2", "squatter");
     kubectl(lab, "delete pod squatter");
     shows(lab, ADDRESSES, "172.29.1.1 172.29.1.2");
+    // Without a grace period, the pod's object is gone before its rules.
+    answers(lab, "-H Host:shop.test -H X-Canary:never 172.29.1.2", "shop v1");
 }
 
 fn requests_are_counted(lab: &Lab) {

@@ -510,7 +510,9 @@ fn skiffctl_get_prints_the_same_as_kubectl() {
         "get deploy web -o jsonpath={.spec.replicas}",
         "get deploy web -o custom-columns=NAME:.metadata.name,IMAGE:.spec.template.spec.containers[0].image",
         "get svc kubernetes -n default -o wide --no-headers",
-        "get pods -l app=web -o name --sort-by=.metadata.name",
+        "get pods -l app=web -o name",
+        // No generated names: versions of kubectl disagree on the order of digits in text.
+        "get namespaces kube-system default kube-public -o name --sort-by=.metadata.name",
         "rollout history deployment/web",
     ] {
         // An age may change between two calls, so skiffctl runs before and after.
