@@ -1,7 +1,8 @@
 //! Reads current objects for authentication, admission and streams.
 //!
 //! Reads come from the store's newest snapshot and are no API requests of their
-//! own.
+//! own. Objects that every request reads, such as its namespace, stay parsed until
+//! they change.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

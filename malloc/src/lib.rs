@@ -6,7 +6,7 @@
 //! and calls [`trim`] once the burst is over. With another C library there is
 //! no limit and no trimming.
 //!
-//! Left out: mimalloc. It is as fast as [`Allocator`], but holds a third more memory.
+//! Left out: mimalloc. It also speeds up a burst, but holds more memory than [`Allocator`].
 
 mod cache;
 

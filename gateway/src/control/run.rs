@@ -129,6 +129,7 @@ struct State {
     objects: Objects,
     model: Model,
     pods: Vec<Pod>,
+    /// The own pod's, kept while that pod is not among the ready ones.
     host_ports: HostPorts,
     bound: Vec<Bound>,
     ingress_reach: Reach,
