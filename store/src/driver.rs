@@ -23,6 +23,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout_at;
 
+use crate::batching::Batching;
 use crate::core::{Core, Done, Effects, TICK, Ticket};
 use crate::log::LogStore;
 use crate::members::{Change, Members};
@@ -159,7 +160,7 @@ impl<L: LogStore> Driver<L> {
         requests: &mut mpsc::Receiver<Request>,
         runtime: &Handle,
     ) -> (Result<(), StoreError>, Option<Reply<()>>) {
-        let mut closer = None;
+        let (mut closer, mut batching) = (None, Batching::default());
         let mut next_tick = skiff_clock::after(tokio::time::Instant::now(), TICK);
         while closer.is_none() {
             let ticking = self.core.needs_ticks();
@@ -181,6 +182,10 @@ impl<L: LogStore> Driver<L> {
                 }
             }
             skiff_malloc::record_work(round.bytes);
+            // An idle member has ticks, but no transactions.
+            if !round.txns.is_empty() || round.taken == 0 {
+                batching.record(round.txns.len());
+            }
             self.core.propose(round.txns);
             self.core.read(round.reads);
             // After the messages: a member that was suspended first handles

@@ -25,6 +25,7 @@ mod store;
 mod validate;
 mod wire;
 
+mod batching;
 mod core;
 mod driver;
 mod log;
