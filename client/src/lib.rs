@@ -4,7 +4,7 @@
 //! `kube` compiles everything between the socket and the object (JSON parser,
 //! lists, watches, events) for every kind and every crate, which adds megabytes
 //! to the binary. Here only the last step converts an object to its type. The
-//! price is one more pass over each object.
+//! price is one more pass over each object, which only watches of pods avoid.
 //!
 //! - [`Api`] has the calls of [`kube::Api`] that we use, with the same names,
 //!   parameters and errors; [`watch()`] is `kube`'s `watcher`.
@@ -27,6 +27,7 @@
 mod api;
 mod error;
 mod object;
+mod pod;
 mod quorum;
 mod remote;
 mod tunnel;

@@ -4,11 +4,10 @@
 //! because of its flattened fields, from there into typed metadata and a value,
 //! and back into one complete value.
 
-use std::borrow::Cow;
 use std::fmt;
 
 use kube::Resource;
-use kube::core::{ApiResource, DynamicResourceScope, ObjectMeta};
+use kube::core::ObjectMeta;
 use serde::de::{Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
@@ -79,29 +78,37 @@ impl<'de> DeserializeSeed<'de> for Without {
     }
 }
 
+/// The items of a [`Resource`] whose kind is given at run time.
+macro_rules! untyped_resource {
+    () => {
+        type DynamicType = kube::core::ApiResource;
+        type Scope = kube::core::DynamicResourceScope;
+
+        fn kind(of: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
+            of.kind.as_str().into()
+        }
+
+        fn group(of: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
+            of.group.as_str().into()
+        }
+
+        fn version(of: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
+            of.version.as_str().into()
+        }
+
+        fn api_version(of: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
+            of.api_version.as_str().into()
+        }
+
+        fn plural(of: &kube::core::ApiResource) -> std::borrow::Cow<'_, str> {
+            of.plural.as_str().into()
+        }
+    };
+}
+pub(crate) use untyped_resource;
+
 impl Resource for Object {
-    type DynamicType = ApiResource;
-    type Scope = DynamicResourceScope;
-
-    fn kind(of: &ApiResource) -> Cow<'_, str> {
-        of.kind.as_str().into()
-    }
-
-    fn group(of: &ApiResource) -> Cow<'_, str> {
-        of.group.as_str().into()
-    }
-
-    fn version(of: &ApiResource) -> Cow<'_, str> {
-        of.version.as_str().into()
-    }
-
-    fn api_version(of: &ApiResource) -> Cow<'_, str> {
-        of.api_version.as_str().into()
-    }
-
-    fn plural(of: &ApiResource) -> Cow<'_, str> {
-        of.plural.as_str().into()
-    }
+    untyped_resource!();
 
     fn meta(&self) -> &ObjectMeta {
         &self.meta

@@ -1,8 +1,11 @@
 //! Watches the objects of one kind as typed events.
 
+use std::any::Any;
+
 use futures::future::ready;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
+use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::WatchStreamExt;
 use kube::runtime::utils::Backoff;
 use kube::runtime::watcher::{Config, DefaultBackoff, Error, Event, Result, watcher};
@@ -11,11 +14,12 @@ use tracing::error;
 
 use crate::Api;
 use crate::object::Object;
+use crate::pod::WatchedPod;
 
 /// Time between attempts to watch a kind that is not served.
 const MISSING_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
 
-type Untyped = kube::Api<Object>;
+type Events<K> = BoxStream<'static, Result<Event<K>>>;
 
 /// Lists the objects and watches them forever. A watch that fails yields its
 /// error and restarts after a delay.
@@ -38,8 +42,12 @@ pub fn watch_with<K>(
 where
     K: DeserializeOwned + Send + 'static,
 {
+    if (&api as &dyn Any).is::<Api<Pod>>() {
+        let events: Box<dyn Any> = Box::new(pods(api.of_kube(), config, Box::new(backoff)));
+        return *events.downcast().expect("the kind is Pod");
+    }
     events(api.of_kube(), config, Box::new(backoff))
-        .try_filter_map(|event| ready(Ok(typed(event))))
+        .try_filter_map(|event| ready(Ok(typed(event, read))))
         .boxed()
 }
 
@@ -69,17 +77,25 @@ where
 }
 
 /// Runs a watch over untyped objects. Not generic, so it is compiled once.
-fn events(
-    api: Untyped,
-    config: Config,
-    backoff: Box<dyn Backoff>,
-) -> BoxStream<'static, Result<Event<Object>>> {
+fn events(api: kube::Api<Object>, config: Config, backoff: Box<dyn Backoff>) -> Events<Object> {
     watcher(api, config).backoff(backoff).boxed()
+}
+
+fn pods(api: kube::Api<WatchedPod>, config: Config, backoff: Box<dyn Backoff>) -> Events<Pod> {
+    let read = |pod| match pod {
+        WatchedPod::Valid(pod) => Some(*pod),
+        WatchedPod::Invalid(object) => {
+            error!(name = ?object.name(), "an object is not a pod");
+            None
+        }
+    };
+    let events = watcher(api, config).backoff(backoff);
+    events.try_filter_map(move |event| ready(Ok(typed(event, read)))).boxed()
 }
 
 /// Converts the object of an event to its type; `None` if it does not
 /// deserialize.
-fn typed<K: DeserializeOwned>(event: Event<Object>) -> Option<Event<K>> {
+fn typed<T, K>(event: Event<T>, read: impl Fn(T) -> Option<K>) -> Option<Event<K>> {
     Some(match event {
         Event::Apply(object) => Event::Apply(read(object)?),
         Event::Delete(object) => Event::Delete(read(object)?),

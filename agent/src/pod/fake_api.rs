@@ -165,7 +165,7 @@ impl FakeApi {
         let (path, query) = (path.to_owned(), query.clone());
         let frames = futures::stream::iter(missed).chain(live).filter_map(move |change| {
             let wanted = belongs(&change.path, &path) && selected(&change.object, &query);
-            let line = format!("{}\n", json!({"type": change.kind, "object": change.object}));
+            let line = format!("{{\"type\":\"{}\",\"object\":{}}}\n", change.kind, change.object);
             async move { wanted.then(|| Ok(Frame::data(Bytes::from(line)))) }
         });
         Response::new(StreamBody::new(frames).boxed_unsync())
