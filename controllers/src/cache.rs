@@ -187,11 +187,15 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
 
 impl<K: Resource> State<K> {
     fn put(&mut self, key: Key, object: Arc<K>, index: fn(&K) -> Vec<String>) -> Option<Arc<K>> {
+        let terms = index(&object);
+        self.revision = self.revision.max(meta::revision(object.meta()));
+        if let Some(known) = self.objects.get_mut(&key).filter(|known| index(known) == terms) {
+            return Some(std::mem::replace(known, object));
+        }
         let old = self.take(&key, index);
-        for term in index(&object) {
+        for term in terms {
             self.index.entry(term).or_default().insert(key.clone());
         }
-        self.revision = self.revision.max(meta::revision(object.meta()));
         self.objects.insert(key, object);
         old
     }

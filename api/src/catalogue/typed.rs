@@ -104,7 +104,9 @@ where
     }
 
     fn validate_update(&self, object: &Value, old: &Value, part: Part) -> Vec<FieldError> {
-        let Some(validate) = self.validate_update else { return update_meta(object, old) };
+        // Of a binding, only the annotations come from the client.
+        let validate = self.validate_update.filter(|_| part != Part::Other("binding"));
+        let Some(validate) = validate else { return update_meta(object, old) };
         let old = match self.shape() {
             Some(shape) => shape::spelled_like(old, object, Shape::Struct(shape)),
             None => Cow::Borrowed(old),

@@ -7,8 +7,7 @@
 
 use std::ops::Range;
 
-use bytes::buf::Writer;
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -67,23 +66,23 @@ fn encode_in(
     let object = object.as_object().ok_or_else(broken)?;
     let empty = Map::new();
     let metadata = object.get("metadata").and_then(Value::as_object).unwrap_or(&empty);
-    let mut out = BytesMut::with_capacity(1024).writer();
-    let mut write = |text: &[u8]| out.get_mut().extend_from_slice(text);
+    let mut out = Vec::with_capacity(1024);
+    let mut write = |text: &[u8]| out.extend_from_slice(text);
     write(b"{\"kind\":\"");
     write(resource.kind.as_bytes());
     write(b"\",\"apiVersion\":\"");
     write(api_version.as_bytes());
     write(b"\",\"metadata\":{");
     write(REVISION_FIELD);
-    let hole = out.get_ref().len();
-    out.get_mut().extend_from_slice(revision.as_bytes());
-    out.get_mut().extend_from_slice(b"\"");
+    let hole = out.len();
+    out.extend_from_slice(revision.as_bytes());
+    out.extend_from_slice(b"\"");
     for (key, value) in metadata {
         if key != "resourceVersion" && key != "selfLink" {
             field(&mut out, key, value).map_err(|_| broken())?;
         }
     }
-    out.get_mut().extend_from_slice(b"}");
+    out.extend_from_slice(b"}");
     let shape = resource.behaviour.shape();
     for (key, value) in object {
         if key != "kind" && key != "apiVersion" && key != "metadata" {
@@ -96,19 +95,15 @@ fn encode_in(
             field(&mut out, key, &value).map_err(|_| broken())?;
         }
     }
-    out.get_mut().extend_from_slice(b"}");
+    out.extend_from_slice(b"}");
     let hole = u32::try_from(hole).map_err(|_| broken())?;
-    Ok((out.into_inner().freeze(), hole))
+    Ok((out.into(), hole))
 }
 
-fn field(
-    out: &mut Writer<BytesMut>,
-    key: &str,
-    value: &impl Serialize,
-) -> Result<(), serde_json::Error> {
-    out.get_mut().extend_from_slice(b",");
+fn field(out: &mut Vec<u8>, key: &str, value: &impl Serialize) -> Result<(), serde_json::Error> {
+    out.extend_from_slice(b",");
     serde_json::to_writer(&mut *out, key)?;
-    out.get_mut().extend_from_slice(b":");
+    out.extend_from_slice(b":");
     serde_json::to_writer(out, value)
 }
 

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skiff_api::catalogue::{self, FieldError, FieldReason, Part};
+use skiff_api::catalogue::{self, FieldError, FieldReason};
 use skiff_api::untyped::{Place as _, truthy};
 
-use super::update::check_uid;
+use super::update::{BINDING, check_uid};
 use super::{Call, Registry, body, object, typed, view};
 use super::{delete, managed};
 use crate::admission::Operation;
@@ -110,10 +110,7 @@ impl Registry {
         call.resource = pods;
         call.stored = pods;
         let at = object::timestamp(Timestamp::now());
-        self.replace(&call, pod, Part::Other("binding"), |old, _| {
-            plan_bind(&call, old, &binding, &at)
-        })
-        .await?;
+        self.replace(&call, pod, BINDING, |old, _| plan_bind(&call, old, &binding, &at)).await?;
         view::value(&call, StatusCode::CREATED, &created())
     }
 

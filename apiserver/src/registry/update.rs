@@ -21,6 +21,9 @@ use crate::error::ApiError;
 /// Attempts to apply a change without a resourceVersion before the client gets a conflict.
 const ATTEMPTS: usize = 30;
 
+/// The part of a pod that the scheduler writes.
+pub(super) const BINDING: Part = Part::Other("binding");
+
 impl Registry {
     /// PUT of an object, or of a subresource with the same type, such as `status`.
     pub(super) async fn update(&self, call: &Call, body: Body) -> Result<Reply, ApiError> {
@@ -119,9 +122,11 @@ impl Registry {
         let kind = call.stored.behaviour.custom();
         let mut old = call.converter.value(object::decode_entry(&entry)?).await?;
         object::canonicalize(call.stored, &mut old);
+        // A binding would only copy the list.
+        let kept = if part == BINDING { managed::take(&mut old) } else { None };
         let mut new = make(&old, &entry)?;
         remove_zero_version(&mut new);
-        let lists = (managed::take(&mut old), managed::take(&mut new));
+        let lists = (kept.or_else(|| managed::take(&mut old)), managed::take(&mut new));
         let expected = object::meta(&new, "resourceVersion");
         if !expected.is_empty() && expected.parse() != Ok(entry.modified.0) {
             return Err(call.modified(name));
@@ -209,7 +214,7 @@ impl Registry {
         if part == Part::Main && Allocator::serves(call.stored) {
             carry_over(new, old);
         }
-        if part == Part::Other("binding") {
+        if part == BINDING {
             // It adds nothing that has defaults, and a burst of pods has many.
             object::canonicalize(call.stored, new);
         } else {
