@@ -3,14 +3,10 @@
 //! Reads DaemonSets, Nodes, pods and ControllerRevisions. Writes pods,
 //! ControllerRevisions and the sets' `status`, nothing else. The scheduler
 //! binds the pods; each is tied to its node by node affinity (`placement`).
-//!
-//! A rolling update deletes old pods and lets the next pass create new ones. Old
-//! pods that do not serve go first, and never more than `maxUnavailable` at a time.
-//!
-//! Left out: `maxSurge`. A set that allows a surge and no pod unavailable is
-//! updated one pod at a time.
+//! `update` plans rolling updates.
 
 mod placement;
+mod update;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,10 +23,10 @@ use skiff_client::Api;
 use tokio::time::Instant;
 
 use self::placement::{Wanted, pin, target, wanted};
+use self::update::{Outdated, Successor, plan_update, surges};
 use crate::backoff::Failures;
 use crate::claim::{apply_claim, plan_claim};
 use crate::context::Context;
-use crate::deployment::{Rounding, scaled};
 use crate::error::{Doing, Error};
 use crate::expectations::Expectations;
 use crate::meta::{self, Key};
@@ -249,7 +245,7 @@ fn plan(
         ..DaemonSetStatus::default()
     };
     let (mut ready, mut available, mut updated) = (0, 0, 0);
-    let mut outdated: Vec<(bool, Arc<Pod>)> = Vec::new();
+    let (mut outdated, surges) = (Vec::new(), surges(set));
     for node in nodes {
         let name = meta::name(&node.metadata);
         let there = by_node.remove(name).unwrap_or_default();
@@ -284,8 +280,12 @@ fn plan(
                 plan.retried.extend(failed.then(|| name.to_owned()));
             }
         }
+        // An outdated pod may have a new one beside it.
+        let is_new = |pod: &&Arc<Pod>| hash_of(&pod.metadata) == hash;
+        let successor = active.iter().position(is_new).filter(|index| surges && *index > 0);
+        let successor = successor.map(|index| active.remove(index));
         plan.delete.extend(active.iter().skip(1).map(|pod| Arc::clone(pod)));
-        let Some(pod) = active.first() else {
+        let Some(&pod) = active.first() else {
             // Two daemons on one node would compete for ports and files.
             if ended.is_empty() && !deleting {
                 plan.create.push(name.to_owned());
@@ -294,17 +294,25 @@ fn plan(
         };
         status.current_number_scheduled += 1;
         ready += i32::from(pods::is_ready(pod));
-        let availability = pods::availability(pod, min_ready, now);
-        if let Availability::In(wait) = availability {
-            next = Some(next.map_or(wait, |known| known.min(wait)));
-        }
-        let is_available = availability == Availability::Available;
+        let mut serves = |pod: &Pod| {
+            let availability = pods::availability(pod, min_ready, now);
+            if let Availability::In(wait) = availability {
+                next = Some(next.map_or(wait, |known| known.min(wait)));
+            }
+            availability == Availability::Available
+        };
+        let is_available = serves(pod);
         available += i32::from(is_available);
-        if hash_of(&pod.metadata) == hash {
+        if is_new(&pod) {
             updated += 1;
-        } else {
-            outdated.push((is_available, Arc::clone(pod)));
+            continue;
         }
+        let successor = match successor {
+            Some(successor) if serves(successor) => Successor::Available,
+            None if ended.is_empty() && !deleting => Successor::Missing,
+            _ => Successor::Unavailable,
+        };
+        outdated.push(Outdated { node: name, pod, is_available, successor });
     }
     // A pod for a deleted node can never be bound. The pod collector deletes bound
     // ones.
@@ -318,30 +326,8 @@ fn plan(
     status.updated_number_scheduled = (updated != 0).then_some(updated);
     let unavailable = status.desired_number_scheduled.saturating_sub(available);
     status.number_unavailable = (unavailable > 0).then_some(unavailable);
-    plan.delete.extend(plan_update(set, status.desired_number_scheduled, unavailable, outdated));
+    plan_update(&mut plan, set, (status.desired_number_scheduled, unavailable), &outdated);
     (plan, status, next)
-}
-
-/// The outdated pods to delete now: all that do not serve, and as many others as
-/// `maxUnavailable` allows.
-fn plan_update(
-    set: &DaemonSet,
-    desired: i32,
-    unavailable: i32,
-    outdated: Vec<(bool, Arc<Pod>)>,
-) -> Vec<Arc<Pod>> {
-    let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
-    if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
-        return Vec::new();
-    }
-    let bound = strategy
-        .and_then(|strategy| strategy.rolling_update.as_ref())
-        .and_then(|rolling| rolling.max_unavailable.as_ref());
-    let bound = bound.map_or(1, |bound| scaled(bound, desired, Rounding::Up)).max(1);
-    let (serving, idle): (Vec<_>, Vec<_>) =
-        outdated.into_iter().partition(|(available, _)| *available);
-    let spare = usize::try_from(bound.saturating_sub(unavailable)).unwrap_or(0);
-    idle.into_iter().chain(serving.into_iter().take(spare)).map(|(_, pod)| pod).collect()
 }
 
 #[cfg(test)]

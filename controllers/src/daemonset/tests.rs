@@ -82,6 +82,35 @@ fn every_node_has_one_pod() {
 }
 
 #[test]
+fn a_surge_keeps_the_old_pod_until_the_new_one_is_available() {
+    let mut set = set(0);
+    let strategy = set.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();
+    strategy.rolling_update.as_mut().unwrap().max_surge = Some(IntOrString::String("10%".into()));
+    let second = |hash, ready, phase: &str| {
+        let mut pod = pod(1, hash, ready);
+        pod.metadata.name = Some("second".into());
+        pod.metadata.creation_timestamp = Some(meta::time(at(i32::MAX.into())));
+        pod.status.as_mut().unwrap().phase = Some(phase.into());
+        Some(pod)
+    };
+    let cases = [
+        ("one node at a time", true, None, "node-1", ""),
+        ("the new pod starts", true, second("new", false, "Pending"), "", ""),
+        ("it is available", true, second("new", true, "Running"), "node-2", "log-1"),
+        ("it has failed", true, second("new", false, "Failed"), "", "second"),
+        ("it is outdated too", true, second("newer", false, "Pending"), "node-1", "second"),
+        ("the old pod does not serve", false, None, "node-2", "log-1"),
+    ];
+    for (name, is_ready, second, create, delete) in cases {
+        let observed = [pod(1, "old", is_ready), pod(2, "old", true)].into_iter().chain(second);
+        let observed: Vec<_> = observed.map(Arc::new).collect();
+        let (plan, _, _) = plan(&set, &nodes(2), &observed, "new", |_| None, at(100));
+        let deleted: String = plan.delete.iter().map(|pod| meta::name(&pod.metadata)).collect();
+        assert_eq!((&*plan.create.concat(), &*deleted), (create, delete), "{name}");
+    }
+}
+
+#[test]
 fn status_counts_nodes() {
     let observed: Vec<Arc<Pod>> =
         [pod(1, "new", true), pod(2, "old", true)].into_iter().map(Arc::new).collect();
