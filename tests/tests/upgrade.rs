@@ -1,5 +1,5 @@
 //! Upgrades three masters and three nodes one by one, and goes back, under load on a
-//! Service, on an Ingress, on cluster DNS and on the API.
+//! Service, on an Ingress by its Service and by a node's port, on cluster DNS and on the API.
 //!
 //! `TEST_OLD_PROGRAM` names the `skiff` of an earlier version. Without it both versions
 //! are the same program, and the test shows that the restarts fail no request.
@@ -82,6 +82,9 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
         shop.kubectl("create ingress web --rule=test/*=web:80").ok();
         targets.push((service_address(&lab, "kube-system", "skiff-ingress"), INGRESS_RATE));
         gateway_rollout(&lab, "status");
+        let node = lab.machines().into_iter().find(|machine| machine["name"] == "node-1").unwrap();
+        let address = node["address"].as_str().unwrap().parse().unwrap();
+        targets.push((SocketAddr::new(address, 80), INGRESS_RATE));
     }
     let loads =
         Vec::from_iter(targets.into_iter().flat_map(|target| load_from_nodes(&lab, target)));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
-use skiff_api::gateway::{ADMIN_PORT, IMAGE, NAME, POD_LABEL};
+use skiff_api::gateway::{IMAGE, NAME, POD_LABEL};
 
 /// Annotation of the pod template with the releases in the cluster. A pod runs the program
 /// of its node's agent, so the pods are replaced when the last node has been upgraded.
@@ -41,6 +41,9 @@ pub(super) fn secret(token: &str) -> Value {
 
 /// The DaemonSet. In the host's network a pod sees its clients' addresses, and cannot bind
 /// a port that another program has; a `hostPort` would take it away from that program.
+///
+/// A new pod takes the sockets over from the old one. It declares no port, since the scheduler
+/// would then keep it off that node.
 pub(super) fn daemon_set(versions: &str) -> Value {
     let field = |name, path| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
     let container = json!({
@@ -53,7 +56,6 @@ pub(super) fn daemon_set(versions: &str) -> Value {
             field("SKIFF_GATEWAY_ADDRESS", "status.hostIPs"),
             {"name": "SKIFF_GATEWAY_TOKEN", "valueFrom": {"secretKeyRef": {"name": NAME, "key": "token"}}},
         ],
-        "ports": [{"name": "admin", "containerPort": ADMIN_PORT}],
         "resources": {"requests": {"cpu": "100m", "memory": "32Mi"}},
         "securityContext": {
             "allowPrivilegeEscalation": false,
@@ -71,7 +73,9 @@ pub(super) fn daemon_set(versions: &str) -> Value {
         "metadata": {"name": NAME, "labels": {POD_LABEL: NAME}},
         "spec": {
             "selector": {"matchLabels": {POD_LABEL: NAME}},
-            "minReadySeconds": 3,
+            // Time for a new pod to read the routes and take the sockets.
+            "minReadySeconds": 5,
+            "updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
             "template": {
                 "metadata": {"labels": {POD_LABEL: NAME}, "annotations": {VERSIONS: versions}},
                 "spec": {

@@ -28,7 +28,7 @@ use crate::proxy::{Options, Proxy};
 const REBIND: Duration = Duration::from_secs(5);
 /// Time for the nodes to take a stopping pod out of its Services.
 const WITHDRAW: Duration = Duration::from_secs(1);
-/// Time for running requests at a stop. The node's next pod waits meanwhile.
+/// Time for running requests at a stop.
 const DRAIN: Duration = Duration::from_secs(10);
 
 /// Configuration of one gateway.
@@ -54,14 +54,15 @@ pub async fn run(
     let (scale_tx, scale_rx) = mpsc::channel(256);
     let proxy = Proxy::start(Options {
         access_log: config.access_log,
+        handover_secret: config.pod.as_ref().and(config.token.clone()),
         scale_tx: Some(scale_tx),
         ..Options::default()
     })?;
-    if let Some(token) = config.token.clone() {
-        let named = |error| {
-            io::Error::other(format!("cannot listen on the admin port {ADMIN_PORT}: {error}"))
-        };
-        proxy.serve_admin(admin, token).map_err(named)?;
+    if let Some(token) = &config.token {
+        tokio::select! {
+            () = &mut stop => return Ok(()),
+            served = serve_admin(&proxy, admin, token) => served?,
+        }
     }
     info!(addresses = ?config.addresses, "the gateway starts");
     let mut tasks = JoinSet::new();
@@ -119,6 +120,25 @@ pub async fn run(
     }
     state.proxy.drain(DRAIN).await;
     Ok(())
+}
+
+/// Waits for a busy port: an old pod that cannot hand it over stops when this one runs.
+async fn serve_admin(proxy: &Proxy, admin: SocketAddr, token: &str) -> io::Result<()> {
+    let began = Instant::now();
+    loop {
+        match proxy.serve_admin(admin, token.to_owned()) {
+            Ok(_) => return Ok(()),
+            Err(error)
+                if error.kind() == io::ErrorKind::AddrInUse && began.elapsed() < 2 * DRAIN =>
+            {
+                sleep(Duration::from_millis(200)).await;
+            }
+            Err(error) => {
+                let message = format!("cannot listen on the admin port {ADMIN_PORT}: {error}");
+                return Err(io::Error::other(message));
+            }
+        }
+    }
 }
 
 struct State {

@@ -47,6 +47,8 @@ pub struct Options {
     pub client_timeout: Duration,
     /// Lets host names and URLs lead to the loopback interface; off by default.
     pub allow_loopback_names: bool,
+    /// Proxies with the same secret share the sockets of fixed ports; none by default.
+    pub handover_secret: Option<String>,
     /// Receives requests to scale Deployments.
     pub scale_tx: Option<mpsc::Sender<Scale>>,
 }
@@ -93,6 +95,7 @@ impl Default for Options {
             first_request_timeout: Duration::from_secs(10),
             client_timeout: Duration::from_secs(75),
             allow_loopback_names: false,
+            handover_secret: None,
             scale_tx: None,
         }
     }

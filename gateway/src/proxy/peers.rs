@@ -29,7 +29,10 @@ struct Members {
 
 impl Peers {
     pub(super) fn set(&self, own: SocketAddr, mut all: Vec<SocketAddr>) {
+        // The pods of one node have the same address.
         all.retain(|peer| *peer != own);
+        all.sort();
+        all.dedup();
         let mut members = self.0.write();
         (members.own, members.others) = (Some(own), all);
     }

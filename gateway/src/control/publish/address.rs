@@ -130,6 +130,7 @@ impl Reach {
         }
         reach.nodes.retain(|node| !reach.balancer.contains(node));
         reach.nodes.sort();
+        reach.nodes.dedup();
         reach.nodes.truncate(MAX_NODES);
         if !frontend.wants_node_ports(objects) {
             return reach;

@@ -2,6 +2,7 @@
 
 mod admission;
 mod connection;
+mod handover;
 mod linger;
 mod stream;
 mod udp;
@@ -81,9 +82,12 @@ impl Sockets {
 
 pub(super) fn serve_admin(shared: &Arc<Shared>, bind: SocketAddr) -> io::Result<SocketAddr> {
     let _runtime = shared.workers[0].enter();
-    let listener = listen(bind)?;
+    let secret = shared.options.handover_secret.as_deref();
+    let (socket, offering) = handover::bind_or_take(secret, (bind, false), || listen(bind))?;
+    let listener = register(socket)?;
     let address = listener.get_ref().local_addr()?;
     tokio::spawn(accept(shared.clone(), listener, Role::Admin, CancellationToken::new()));
+    tokio::spawn(offering);
     Ok(address)
 }
 
@@ -99,22 +103,26 @@ fn open(shared: &Arc<Shared>, socket: &Socket) -> io::Result<Open> {
     let (port_tx, port_rx) = watch::channel(socket.port.clone());
     let (closed_tx, closed_rx) = mpsc::channel();
     let stop = CancellationToken::new();
-    let (address, serve) = if key(socket).udp {
-        let udp = unbound(socket.bind, Type::DGRAM)?;
-        udp.bind(&socket.bind.into())?;
-        let udp = std::net::UdpSocket::from(udp);
+    let (Key { bind, udp, .. }, secret) = (key(socket), shared.options.handover_secret.as_deref());
+    let bind_anew = || if udp { bind_udp(bind) } else { listen(bind) };
+    let (socket, offering) = handover::bind_or_take(secret, (bind, udp), bind_anew)?;
+    let (address, serve) = if udp {
+        let udp = std::net::UdpSocket::from(socket);
         (
             udp.local_addr()?,
             udp::serve(shared.clone(), udp.try_into()?, port_rx, stop.clone()).boxed(),
         )
     } else {
-        let listener = listen(socket.bind)?;
+        let listener = register(socket)?;
         (
             listener.get_ref().local_addr()?,
             accept(shared.clone(), listener, Role::Traffic(port_rx), stop.clone()).boxed(),
         )
     };
-    tokio::spawn(serve.map(|()| drop(closed_tx)));
+    tokio::spawn(async move {
+        futures::future::select(serve, offering.boxed()).await;
+        drop(closed_tx);
+    });
     Ok(Open { address, port_tx, stop, closed_rx })
 }
 
@@ -130,13 +138,23 @@ fn unbound(address: SocketAddr, of_type: Type) -> io::Result<socket2::Socket> {
     Ok(socket)
 }
 
-fn listen(bind: SocketAddr) -> io::Result<Listener> {
+fn bind_udp(bind: SocketAddr) -> io::Result<socket2::Socket> {
+    let socket = unbound(bind, Type::DGRAM)?;
+    socket.bind(&bind.into())?;
+    Ok(socket)
+}
+
+fn listen(bind: SocketAddr) -> io::Result<socket2::Socket> {
     let socket = unbound(bind, Type::STREAM)?;
     socket.set_reuse_address(true)?;
     // Accepted connections inherit the options.
     super::tune(&socket)?;
     socket.bind(&bind.into())?;
     socket.listen(4096)?;
+    Ok(socket)
+}
+
+fn register(socket: socket2::Socket) -> io::Result<Listener> {
     // SAFETY: the listener owns its descriptor, and is never replaced or closed while registered.
     Ok(unsafe { AsyncFd::register(socket.into()) }?)
 }

@@ -1,0 +1,133 @@
+//! Shares listening sockets with the next gateway of the same cluster on this node.
+//!
+//! Each socket with a fixed port has an abstract Unix socket that is named after it. A
+//! gateway that finds the port taken connects there and receives both. The two gateways then
+//! accept from one queue, so the old one stops without a refused connection.
+//!
+//! Left out: `SO_REUSEPORT`. It would share the port with any program of root that sets it,
+//! and a socket that closes resets the connections in its queue.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self as unix, UnixListener};
+use std::time::Duration;
+
+use futures::future::{Either, pending};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg, sockopt,
+};
+use sha2::{Digest, Sha256};
+use socket2::{Domain, SockAddr, Socket, Type};
+
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Binds a socket, or takes it from a gateway with the same `secret`. The future offers it
+/// to later ones until it is dropped.
+pub(super) fn bind_or_take(
+    secret: Option<&str>,
+    (address, is_udp): (SocketAddr, bool),
+    bind: impl Fn() -> io::Result<Socket>,
+) -> io::Result<(Socket, impl Future<Output = ()> + 'static)> {
+    let Some(secret) = secret.filter(|_| address.port() != 0) else {
+        return Ok((bind()?, Either::Left(pending())));
+    };
+    let name =
+        format!("skiff-gateway/{:.32x}", Sha256::digest(format!("{secret} {address} {is_udp}")));
+    let (socket, listener) = match bind() {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => match take(&name) {
+            Ok((socket, listener)) => (socket, Ok(listener)),
+            // The other gateway may just have stopped.
+            Err(_) => (bind()?, listen(&name)),
+        },
+        bound => (bound?, listen(&name)),
+    };
+    let copy = socket.try_clone()?;
+    let offering = async move {
+        if let Err(error) = async { offer(&copy, listener?).await }.await {
+            tracing::warn!(%address, %error, "the next gateway cannot take this port over");
+        }
+        pending().await
+    };
+    Ok((socket, Either::Right(offering)))
+}
+
+fn listen(name: &str) -> io::Result<UnixListener> {
+    UnixListener::bind_addr(&unix::SocketAddr::from_abstract_name(name)?)
+}
+
+async fn offer(socket: &Socket, listener: UnixListener) -> io::Result<()> {
+    listener.set_nonblocking(true)?;
+    let listener = tokio::net::UnixListener::from_std(listener)?;
+    loop {
+        let (stream, _) = listener.accept().await?;
+        if !is_own_user(&stream) {
+            continue;
+        }
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        let both = [socket.as_fd(), listener.as_fd()];
+        control.push(SendAncillaryMessage::ScmRights(&both));
+        // The other side may have given up, and tries again.
+        let _ = sendmsg(&stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL);
+    }
+}
+
+fn take(name: &str) -> io::Result<(Socket, UnixListener)> {
+    let stream = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    stream.connect(&SockAddr::unix(format!("\0{name}"))?)?;
+    if !is_own_user(&stream) {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    recvmsg(&stream, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let received: Vec<OwnedFd> = match control.drain().next() {
+        Some(RecvAncillaryMessage::ScmRights(received)) => received.collect(),
+        _ => Vec::new(),
+    };
+    let [socket, listener]: [_; 2] = received.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
+    Ok((socket.into(), listener.into()))
+}
+
+/// Any user of the machine can see, bind and connect to an abstract socket.
+fn is_own_user(stream: &impl AsFd) -> bool {
+    sockopt::socket_peercred(stream).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_socket_passes_with_its_queue_through_gateways_of_one_cluster() {
+        let first = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = first.local_addr().unwrap();
+        let open = |secret| {
+            bind_or_take(secret, (address, false), || Ok(TcpListener::bind(address)?.into()))
+        };
+        let (mut socket, offering) =
+            bind_or_take(Some("ours"), (address, false), || Ok(first.try_clone()?.into())).unwrap();
+        drop(first);
+        let mut offering = tokio::spawn(offering);
+        for other in [None, Some("theirs")] {
+            assert_eq!(open(other).err().map(|error| error.kind()), Some(io::ErrorKind::AddrInUse));
+        }
+        for _ in 0..2 {
+            let client = TcpStream::connect(address).unwrap();
+            let (next, next_offering) = open(Some("ours")).unwrap();
+            offering.abort();
+            offering.await.unwrap_err();
+            (socket, offering) = (next, tokio::spawn(next_offering));
+            assert_eq!(socket.accept().unwrap().1.as_socket(), client.local_addr().ok());
+        }
+        drop(socket);
+    }
+}
