@@ -150,6 +150,7 @@ async fn run_on(
         name: config.node_name.clone(),
         addresses: ips.clone(),
         cluster_dns: config.cluster_dns,
+        kernel_release: node.kernel_release().to_owned(),
         interface: network::interface_name,
     };
     let (policies, enforcing) = skiff_policy::start(protected, client.clone(), cancel.clone());

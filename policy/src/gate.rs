@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 use kube::Client;
-use serde_json::Value;
+use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::pod::Pod;
-use crate::{items, revision, text};
+use crate::text;
 
 /// Time-out of the list of policies. Without an answer the cached policies apply.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,9 +89,28 @@ impl Gate {
             .header("accept", "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1")
             .body(Vec::new())
             .map_err(kube::Error::HttpError)?;
-        let list: Value = self.client.request(request).await?;
-        Ok(items(&list["items"]).iter().map(revision).max())
+        let list: Revisions = self.client.request(request).await?;
+        let revisions =
+            list.items.iter().flatten().map(|item| item.metadata.resource_version.parse());
+        Ok(revisions.map(Result::unwrap_or_default).max())
     }
+}
+
+/// A list, reduced to the revisions of its items. As JSON values, 10,000 items take 20 MB.
+#[derive(Deserialize)]
+struct Revisions {
+    items: Option<Vec<Item>>,
+}
+
+#[derive(Deserialize)]
+struct Item {
+    metadata: Metadata,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Metadata {
+    resource_version: String,
 }
 
 fn read(pod: &core::Pod) -> Option<Pod> {

@@ -7,7 +7,7 @@
 //! In reading order: `policy` and `pod` reduce objects to the fields that matter, and
 //! `view` caches them. `rules` plans the table and `table` loads the difference. `run`
 //! is the main loop; `gate` holds a new pod back until its rules are loaded. `explain`
-//! answers `skiffctl why connect` from the same view.
+//! and `counters` answer `skiffctl why connect` from the same view.
 //!
 //! Left out: pods in the host's network, which count as their node.
 
@@ -27,19 +27,21 @@ mod run;
 
 mod gate;
 
+mod counters;
 mod explain;
 
 mod ranges;
 mod selector;
 mod watch;
 
+pub use counters::{Counters, counters};
 pub use explain::{Connection, Verdict};
 pub use gate::{Gate, GateError};
 pub use pod::Pod;
 pub use policy::{Direction, Protocol};
 pub use rules::{Node, denied_counter, rule_counter};
 pub use run::start;
-pub use table::{Table, counters, teardown};
+pub use table::{Table, teardown};
 pub use view::{Kind, Name, View};
 
 use serde_json::Value;

@@ -6,12 +6,10 @@ use std::net::IpAddr;
 
 use skiff_hostnet::nft::{self, NftError};
 
-use crate::items;
-use crate::rules::{Groups, Node, Ruleset, plan_ruleset};
+use crate::rules::{Groups, Node, Ruleset, TABLE, cache, plan_ruleset, source};
 use crate::view::View;
 
 pub(crate) const NAME: &str = "skiff-policy";
-const TABLE: &str = "inet skiff-policy";
 /// The `add` allows the `delete` where there is no table.
 const DELETE: &str = "add table inet skiff-policy\ndelete table inet skiff-policy\n";
 const BASE: &str = include_str!("rules/base.nft");
@@ -60,8 +58,17 @@ impl Table {
         }
         let desired = plan_ruleset(view, &self.node, &mut self.groups);
         let script = match std::mem::take(&mut self.observed) {
-            Observed::Loaded(observed) => plan_script(String::new(), &desired, &observed),
-            _ => plan_script([DELETE, BASE].concat(), &desired, &Ruleset::default()),
+            Observed::Loaded(observed) if only_adds_members(&desired, &observed) => {
+                plan_script(String::new(), &desired, &observed)
+            }
+            Observed::Loaded(observed) => {
+                plan_script(cache::plan_delete() + &cache::plan_add(), &desired, &observed)
+            }
+            _ => {
+                let check = source::plan_check(&self.node.kernel_release);
+                let base = [DELETE, BASE, &check, &cache::plan_add()].concat();
+                plan_script(base, &desired, &Ruleset::default())
+            }
         };
         nft::apply_script(&script).await?;
         self.observed = Observed::Loaded(desired);
@@ -81,24 +88,19 @@ pub async fn teardown() -> Result<(), NftError> {
     if exists { nft::apply_script(DELETE).await } else { Ok(()) }
 }
 
-/// Numbers of packets by the name of their counter.
-pub async fn counters() -> Result<BTreeMap<String, u64>, NftError> {
-    let table = nft::observe(&["--terse", "list", "table", "inet", NAME]).await?;
-    let mut counters = BTreeMap::new();
-    for rule in table.iter().flat_map(nft::objects).map(|object| &object["rule"]) {
-        let packets =
-            items(&rule["expr"]).iter().find_map(|one| one["counter"]["packets"].as_u64());
-        if let Some((name, packets)) = rule["comment"].as_str().zip(packets) {
-            *counters.entry(name.to_owned()).or_default() += packets;
-        }
-    }
-    Ok(counters)
-}
-
 /// Whether the table was neither deleted nor flushed.
 pub(crate) async fn has_rules() -> bool {
     let chain = nft::observe(&["list", "chain", "inet", NAME, "deny"]).await;
     chain.iter().flatten().flat_map(nft::objects).any(|object| object["rule"].is_object())
+}
+
+/// Whether all that was allowed stays allowed, because groups of pods only grow.
+fn only_adds_members(desired: &Ruleset, observed: &Ruleset) -> bool {
+    desired.chains == observed.chains
+        && desired.pods == observed.pods
+        && changed(&observed.sets, &desired.sets).all(|(name, old)| {
+            desired.sets.get(name).is_some_and(|new| new.elements.is_superset(&old.elements))
+        })
 }
 
 /// Appends the commands that turn `observed` into `desired`. Objects are added before

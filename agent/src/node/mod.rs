@@ -144,6 +144,11 @@ impl NodeAgent {
         machine::for_pods(&self.capacity(), reserved, &thresholds.hard)
     }
 
+    /// The release of the kernel, such as `6.1.0-28-amd64`.
+    pub fn kernel_release(&self) -> &str {
+        &self.machine.kernel
+    }
+
     /// The node's resources.
     fn capacity(&self) -> BTreeMap<String, Quantity> {
         let mut resources =

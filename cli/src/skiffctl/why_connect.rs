@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 use serde::Serialize;
 use serde_json::Value;
 use skiff_policy::{Connection, Direction, Kind, Name, Pod, Protocol, Verdict, View};
-use skiff_policy::{denied_counter, rule_counter};
+use skiff_policy::{Counters, denied_counter, rule_counter};
 
 use super::connect::Session;
 use super::output::columns;
@@ -46,8 +46,8 @@ struct Check {
 struct Explainer<'a> {
     session: &'a Session,
     view: &'a View,
-    /// The counters of the nodes that were asked; null if one did not answer.
-    counters: BTreeMap<Box<str>, Value>,
+    /// The counters of the nodes that were asked; none if one did not answer.
+    counters: BTreeMap<Box<str>, Counters>,
 }
 
 pub(super) async fn run(
@@ -246,9 +246,11 @@ impl Explainer<'_> {
                 super::connect::warn(&format!("no counters from node {}: {error}", pod.node));
                 Value::Null
             });
+            let mut counters = serde_json::from_value(counters).unwrap_or_default();
+            self.view.add_cached(&pod.node, &mut counters);
             self.counters.insert(pod.node.clone(), counters);
         }
-        self.counters.get(&pod.node)?[counter].as_u64()
+        self.counters.get(&pod.node)?.get(counter).copied()
     }
 }
 

@@ -6,24 +6,27 @@
 //! ```text
 //! map ingress-pods { "skiff0a1b2c3d4e" : goto ingress-pod/skiff0a1b2c3d4e }
 //! chain ingress-pod/skiff0a1b2c3d4e {
+//!     jump clear
 //!     meta l4proto tcp jump ingress/shop/db
-//!     iifname "skiff0a1b2c3d4e" oifname "skiff0a1b2c3d4e" accept
+//!     meta mark & 0x8000 != 0 goto clear
+//!     iifname "skiff0a1b2c3d4e" oifname "skiff0a1b2c3d4e" return
 //!     counter goto deny comment "shop/db-0 ingress denied"
 //! }
 //! chain ingress/shop/db {
-//!     ct original ip saddr @pods-1-ip meta l4proto tcp ct reply proto-src 5432 counter accept comment "shop/db ingress[0]"
+//!     ct original ip saddr @pods-1-ip meta l4proto tcp ct reply proto-src 5432 counter goto allow comment "shop/db ingress[0]"
 //! }
 //! ```
 //!
 //! Rules match the packet's conntrack entry instead of its header: the client is the
 //! source of the original direction, the server the source of the reply direction. So
 //! they see the pod behind a Service, and one rule judges packets of both directions.
-//! Established connections have no shortcut, which ends them as soon as they are
-//! forbidden. One by conntrack mark would save only a third of the cost of a new
-//! connection, and would take the mark from other programs.
+//! Most packets pass by the `cache` instead. A change of the rules empties it, which ends
+//! open connections as soon as they are forbidden.
 
+pub(crate) mod cache;
 mod groups;
 mod jumps;
+pub(crate) mod source;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -38,6 +41,11 @@ use crate::policy::{Direction, Group, Peers, Policy, Port, Protocol, Rule};
 use crate::view::{Name, View};
 pub(crate) use groups::{Groups, Sets};
 
+pub(crate) const TABLE: &str = "inet skiff-policy";
+
+/// Matches a packet that has passed the chain `allow`.
+const IS_ALLOWED: &str = "meta mark & 0x8000 != 0";
+
 /// Longest object name in a rule. nftables limits comments to 128 bytes.
 const LONGEST_NAME: usize = 100;
 
@@ -50,6 +58,8 @@ pub struct Node {
     pub addresses: Vec<IpAddr>,
     /// The address of cluster DNS.
     pub cluster_dns: IpAddr,
+    /// The release of its kernel, such as `6.1.0-28-amd64`.
+    pub kernel_release: String,
     /// Returns the name of a pod's interface on the node, given the pod's UID.
     pub interface: fn(&str) -> String,
 }
@@ -97,7 +107,7 @@ struct Planner<'a> {
 impl Planner<'_> {
     fn add_pod(&mut self, pod: &Pod, direction: Direction, policies: &[(&Name, &Policy)]) {
         let interface = (self.node.interface)(&pod.uid);
-        let mut lines = Vec::new();
+        let mut lines = vec!["jump clear".to_owned()];
         if direction == Direction::Egress {
             let protocols = [Protocol::Udp, Protocol::Tcp];
             lines.extend(protocols.map(|protocol| self.dns_rule(pod, protocol, policies)));
@@ -111,9 +121,11 @@ impl Planner<'_> {
                 self.add_policy(chain, name, direction, rules);
             }
         }
-        lines.extend(jumps::plan_jumps(&chains));
+        for jump in jumps::plan_jumps(&chains) {
+            lines.extend([jump, format!("{IS_ALLOWED} goto clear")]);
+        }
         // A pod always reaches itself, also through a Service.
-        lines.push(format!("iifname \"{interface}\" oifname \"{interface}\" accept"));
+        lines.push(format!("iifname \"{interface}\" oifname \"{interface}\" return"));
         lines.push(deny(&pod.name, direction));
         let chain = format!("{direction}-pod/{interface}");
         self.ruleset.chains.insert(chain.clone(), lines.join("\n"));
@@ -128,7 +140,7 @@ impl Planner<'_> {
         let query =
             Connection { pod, direction, peer_address, peer: Some(&dns), protocol, port: 53 };
         let verdict = match self.view.decide_by(policies, &query) {
-            Verdict::Allowed(policy, index) => accept(&policy, direction, index),
+            Verdict::Allowed(policy, index) => allow(&policy, direction, index, "return"),
             Verdict::Denied(_) | Verdict::NotIsolated => deny(&pod.name, direction),
         };
         format!(
@@ -144,14 +156,14 @@ impl Planner<'_> {
             let any = || vec![String::new()];
             let peers = rule.peers.as_ref().map_or_else(any, |peers| self.peers(peers, direction));
             let ports = rule.ports.as_ref().map_or_else(any, |ports| self.ports(ports));
-            let accept = accept(name, direction, index);
-            let mut endings: Vec<_> = ports.iter().map(|port| format!("{port} {accept}")).collect();
+            let allow = allow(name, direction, index, "goto allow");
+            let mut endings: Vec<_> = ports.iter().map(|port| format!("{port} {allow}")).collect();
             // Several ports get their own chain, so that the number of rules is the sum
             // of peers and ports instead of their product. So do named ports, whose sets
             // may be of another family than the peer's.
             if ports.len() > 1 || ports.iter().any(|port| port.contains('@')) {
                 let ports_chain = format!("{chain}/{index}");
-                let jump = vec![format!("jump {ports_chain}")];
+                let jump = vec![format!("jump {ports_chain}\n{IS_ALLOWED} return")];
                 let rules = std::mem::replace(&mut endings, jump).join("\n");
                 self.ruleset.chains.insert(ports_chain, rules);
             }
@@ -214,8 +226,8 @@ impl Planner<'_> {
     }
 }
 
-fn accept(policy: &Name, direction: Direction, index: usize) -> String {
-    format!("counter accept comment \"{}\"", rule_counter(policy, direction, index))
+fn allow(policy: &Name, direction: Direction, index: usize, verdict: &str) -> String {
+    format!("counter {verdict} comment \"{}\"", rule_counter(policy, direction, index))
 }
 
 fn deny(pod: &Name, direction: Direction) -> String {

@@ -62,30 +62,6 @@ async fn no_first_packet_of_a_thousand_pods_slips_out() {
 }
 
 #[tokio::test]
-async fn a_pod_sends_only_from_its_own_address() {
-    if !is_root() {
-        return;
-    }
-    let (outside, sandbox, router) = (Namespace::new(), Namespace::new(), Namespace::router());
-    let (server, gate) = Server::start(false);
-    server.isolate("a");
-    gate.before_attach(&pod("a", 1)).await.unwrap();
-    router.connect("uplink", &outside, &[0]);
-    let listener = UdpSocket::bind(("::", ALLOWED)).unwrap();
-    listener.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    router.connect("skiff1", &sandbox, &[1]);
-    let [v4, v6] = addresses(2);
-    sandbox.ip(&format!("address add {v4} dev eth0\naddress add {v6} dev eth0 nodad\n"));
-    for family in 0..2 {
-        let [to, own, other] = [0, 1, 2].map(|host| addresses(host)[family]);
-        for source in [other, own] {
-            UdpSocket::bind((source, 0)).unwrap().send_to(b"x", (to, ALLOWED)).unwrap();
-        }
-        assert_eq!(listener.recv_from(&mut [0]).unwrap().1.ip().to_canonical(), own);
-    }
-}
-
-#[tokio::test]
 async fn pods_start_beside_an_older_master() {
     if !is_root() {
         return;

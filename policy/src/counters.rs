@@ -1,0 +1,83 @@
+//! Packet counters of rules.
+//!
+//! A rule counts the packets that it judges, and the cache counts the others for each flow.
+//! A node reports both; [`View::add_cached`] gives each flow's packets to its rules.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+
+use serde_json::Value;
+use skiff_hostnet::nft::{self, NftError};
+
+use crate::explain::{Connection, Verdict};
+use crate::policy::{Direction, Protocol};
+use crate::rules::{cache, rule_counter};
+use crate::table::NAME;
+use crate::view::View;
+use crate::{items, text};
+
+/// Numbers of packets by the name of their counter. That of a cached flow is
+/// `flow CLIENT SERVER PROTOCOL PORT`.
+pub type Counters = BTreeMap<String, u64>;
+
+/// Reads the counters of this node.
+pub async fn counters() -> Result<Counters, NftError> {
+    let mut counters = Counters::new();
+    let mut add = |name, packets: u64| {
+        let sum: &mut u64 = counters.entry(name).or_default();
+        *sum = sum.saturating_add(packets);
+    };
+    let table = nft::observe(&["--terse", "list", "table", "inet", NAME]).await?;
+    for rule in table.iter().flat_map(nft::objects).map(|object| &object["rule"]) {
+        let packets = items(&rule["expr"]).iter().find_map(packets);
+        if let Some((name, packets)) = rule["comment"].as_str().zip(packets) {
+            add(name.to_owned(), packets);
+        }
+    }
+    for (name, _, protocol) in cache::sets() {
+        let set = nft::observe(&["list", "set", "inet", NAME, &name]).await?;
+        let flows = set.iter().flat_map(nft::objects).flat_map(|one| items(&one["set"]["elem"]));
+        for (name, packets) in flows.filter_map(|flow| read_flow(&flow["elem"], protocol)) {
+            add(name, packets);
+        }
+    }
+    Ok(counters)
+}
+
+impl View {
+    /// Adds the packets of a node's cached flows to the counters of the rules that allow them.
+    pub fn add_cached(&self, node: &str, counters: &mut Counters) {
+        let pods: HashMap<_, _> =
+            self.pods().flat_map(|pod| pod.addresses.iter().map(move |ip| (*ip, pod))).collect();
+        let flows = counters.iter().filter_map(|(name, packets)| Some((parse(name)?, *packets)));
+        for ((client, server, protocol, port), packets) in flows.collect::<Vec<_>>() {
+            let sides = [(Direction::Egress, client, server), (Direction::Ingress, server, client)];
+            for (direction, own, peer_address) in sides {
+                let Some(pod) = pods.get(&own).filter(|pod| &*pod.node == node) else { continue };
+                let peer = pods.get(&peer_address).copied();
+                let connection = Connection { pod, direction, peer_address, peer, protocol, port };
+                if let Verdict::Allowed(policy, index) = self.decide(&connection) {
+                    let sum = counters.entry(rule_counter(&policy, direction, index)).or_default();
+                    *sum = sum.saturating_add(packets);
+                }
+            }
+        }
+    }
+}
+
+fn packets(object: &Value) -> Option<u64> {
+    object["counter"]["packets"].as_u64()
+}
+
+fn read_flow(element: &Value, protocol: Protocol) -> Option<(String, u64)> {
+    let [_, _, client, server, port] = items(&element["val"]["concat"]) else { return None };
+    let name = format!("flow {} {} {} {port}", text(client), text(server), protocol.keyword());
+    // The rules have counted the packet that added the flow.
+    Some((name, packets(element)?.saturating_sub(1)))
+}
+
+fn parse(name: &str) -> Option<(IpAddr, IpAddr, Protocol, u16)> {
+    let mut words = name.strip_prefix("flow ")?.split(' ');
+    let (client, server) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+    Some((client, server, Protocol::parse(words.next()?)?, words.next()?.parse().ok()?))
+}

@@ -1,0 +1,66 @@
+//! The kernel's cache of allowed flows.
+//!
+//! A flow has everything that the rules look at: both interfaces, client, server, protocol
+//! and the server's port. The rules judge its first packet and add it to a set. Further
+//! packets, also those of new connections, cost one look-up. A forged address comes from
+//! another interface, so it is not found.
+//!
+//! ```text
+//! ct direction original iif . oif . ip saddr . ip daddr . tcp dport @cache-ip-tcp accept
+//! ct direction reply oif . iif . ip daddr . ip saddr . tcp sport @cache-ip-tcp accept
+//! ```
+//!
+//! A transaction that may forbid something replaces the sets. A flush would not do: packets
+//! could add flows under the old rules until the transaction is committed.
+//!
+//! Left out: a mark on allowed connections. It would be slower for new ones, and would take
+//! the conntrack mark from other programs.
+
+use skiff_ip::Family;
+
+use super::TABLE;
+use crate::policy::Protocol;
+
+/// Flows in each set. Further ones are judged by the rules, packet by packet.
+const SIZE: usize = 8192;
+
+/// The sets. The protocol is no part of their keys, since `nft` lists at most five parts.
+pub(crate) fn sets() -> impl Iterator<Item = (String, Family, Protocol)> {
+    Family::ALL.into_iter().flat_map(|family| {
+        [Protocol::Tcp, Protocol::Udp]
+            .map(|l4| (format!("cache-{}-{}", family.nft(), l4.keyword()), family, l4))
+    })
+}
+
+/// The commands that add an empty cache.
+pub(crate) fn plan_add() -> String {
+    let mut script = String::new();
+    for (set, family, protocol) in sets() {
+        let (ip, address, l4) = (family.nft(), family.nft_address(), protocol.keyword());
+        // Nothing expires. The time-out flag only allows a long interval, without which
+        // the kernel would walk the set every second.
+        script += &format!(
+            "add set {TABLE} {set} {{ type iface_index . iface_index . {address} . {address} \
+             . inet_service; size {SIZE}; flags dynamic, timeout; gc-interval 1d; }}\n"
+        );
+        for (direction, flow) in [
+            ("original", format!("iif . oif . {ip} saddr . {ip} daddr . {l4} dport")),
+            ("reply", format!("oif . iif . {ip} daddr . {ip} saddr . {l4} sport")),
+        ] {
+            script += &format!(
+                "add rule {TABLE} cache-look-up ct direction {direction} {flow} @{set} accept\n\
+                 add rule {TABLE} cache-add ct direction {direction} add @{set} {{ {flow} counter }}\n"
+            );
+        }
+    }
+    script
+}
+
+/// The commands that remove the cache.
+pub(crate) fn plan_delete() -> String {
+    let chains = ["cache-look-up", "cache-add"].map(|name| format!("flush chain {TABLE} {name}\n"));
+    chains
+        .into_iter()
+        .chain(sets().map(|(set, ..)| format!("delete set {TABLE} {set}\n")))
+        .collect()
+}

@@ -1,0 +1,93 @@
+//! Packets that the cache knows: their source, their counters and the end of their flow.
+
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use skiff_policy::{Direction, Kind, Name, Table, View, counters, rule_counter};
+
+use crate::generate::NODES;
+use crate::network::{Namespace, addresses, is_root, node};
+
+const PORT: u16 = 7;
+const SERVER: usize = 0;
+const FRIEND: usize = 1;
+const FORGER: usize = 2;
+
+#[tokio::test]
+async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
+    if !is_root() {
+        return;
+    }
+    for (name, family) in NODES.into_iter().flat_map(|name| [(name, 0), (name, 1)]) {
+        let (router, hosts) = (Namespace::router(), [(); 3].map(|()| Namespace::new()));
+        let (mut table, mut view) = (Table::new(node(name)), View::default());
+        for (host, namespace) in hosts.iter().enumerate() {
+            router.connect(&format!("skiff{host}"), namespace, &[host]);
+            view.put(Kind::Pod, &pod(name, host, host == FRIEND));
+        }
+        let friends = json!([{"podSelector": {"matchLabels": {"friend": "true"}}}]);
+        let policy = json!({
+            "metadata": {"namespace": "a", "name": "friends"},
+            "spec": {
+                "policyTypes": ["Ingress", "Egress"],
+                "ingress": [{"from": friends}],
+                "egress": [{"ports": [{"protocol": "UDP", "port": PORT}]}],
+            },
+        });
+        view.put(Kind::Policy, &policy);
+        router.enter();
+        table.sync(&mut view).await.unwrap();
+
+        let address = |host| (addresses(host)[family], PORT);
+        let bind = |namespace: usize, host| {
+            hosts[namespace].enter();
+            let socket = UdpSocket::bind(address(host)).unwrap();
+            socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            socket
+        };
+        let flag = ["", "nodad"][family];
+        hosts[FORGER].ip(&format!("address add {} dev eth0 {flag}\n", address(FRIEND).0));
+        let [server, friend, forged, forger] =
+            [(SERVER, SERVER), (FRIEND, FRIEND), (FORGER, FRIEND), (FORGER, FORGER)]
+                .map(|(namespace, host)| bind(namespace, host));
+        let receive = |socket: &UdpSocket| {
+            let mut byte = [0];
+            socket.recv(&mut byte).unwrap();
+            byte
+        };
+        // The forged packets come before and after the flow is known.
+        for _ in 0..5 {
+            forged.send_to(b"!", address(SERVER)).unwrap();
+            friend.send_to(b"q", address(SERVER)).unwrap();
+            assert_eq!(&receive(&server), b"q");
+            server.send_to(b"a", address(FRIEND)).unwrap();
+            assert_eq!(&receive(&friend), b"a");
+        }
+
+        router.enter();
+        let mut counters = counters().await.unwrap();
+        let rules = [Direction::Ingress, Direction::Egress]
+            .map(|direction| rule_counter(&Name::of(&policy), direction, 0));
+        assert_eq!(rules.each_ref().map(|rule| counters[rule]), [1, 1], "judged by the rules");
+        view.add_cached(name, &mut counters);
+        assert_eq!(rules.each_ref().map(|rule| counters[rule]), [10, 10]);
+
+        // Only the members of a set change.
+        view.put(Kind::Pod, &pod(name, FRIEND, false));
+        view.put(Kind::Pod, &pod(name, FORGER, true));
+        table.sync(&mut view).await.unwrap();
+        friend.send_to(b"!", address(SERVER)).unwrap();
+        forger.send_to(b"q", address(SERVER)).unwrap();
+        assert_eq!(&receive(&server), b"q");
+    }
+}
+
+fn pod(node: &str, host: usize, is_friend: bool) -> Value {
+    let (name, labels) = (host.to_string(), json!({"friend": is_friend.to_string()}));
+    json!({
+        "metadata": {"namespace": "a", "name": name, "uid": name, "labels": labels},
+        "spec": {"nodeName": node},
+        "status": {"podIPs": addresses(host).map(|ip| json!({"ip": ip}))},
+    })
+}
