@@ -16,9 +16,10 @@ use std::os::unix::net::{self as unix, UnixListener};
 use std::time::Duration;
 
 use futures::future::{Either, pending};
+use nix::sys::socket::{getsockopt, sockopt};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg, sockopt,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use sha2::{Digest, Sha256};
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -97,7 +98,9 @@ fn take(name: &str) -> io::Result<(Socket, UnixListener)> {
 
 /// Any user of the machine can see, bind and connect to an abstract socket.
 fn is_own_user(stream: &impl AsFd) -> bool {
-    sockopt::socket_peercred(stream).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
+    // Not rustix's function, which fails for a peer in another PID namespace.
+    let peer = getsockopt(stream, sockopt::PeerCredentials);
+    peer.is_ok_and(|peer| peer.uid() == nix::unistd::geteuid().as_raw())
 }
 
 #[cfg(test)]
