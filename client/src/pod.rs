@@ -3,6 +3,9 @@
 //! Most events of a cluster are those of pods, and several components read each of them. So
 //! pods are parsed straight into their type, without the tree of an [`Object`].
 //!
+//! An event must have its `type` before its `object`, as API servers write it. Otherwise
+//! `serde` buffers the object, and its text is lost.
+//!
 //! [`Object`]: crate::object::Object
 
 use k8s_openapi::api::core::v1::Pod;

@@ -42,6 +42,7 @@ pub fn watch_with<K>(
 where
     K: DeserializeOwned + Send + 'static,
 {
+    // Callers such as the controllers' caches are generic, so the choice is made here.
     if (&api as &dyn Any).is::<Api<Pod>>() {
         let events: Box<dyn Any> = Box::new(pods(api.of_kube(), config, Box::new(backoff)));
         return *events.downcast().expect("the kind is Pod");

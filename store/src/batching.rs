@@ -1,8 +1,8 @@
 //! Lets batches grow while the CPUs are busy.
 //!
-//! The scheduler runs a thread that wakes at once, also in place of those that prepare the
-//! next writes. The driver would then sync the log for every two or three of them. Under
-//! `SCHED_BATCH` it waits for its turn instead, and a free CPU still runs it at once.
+//! Linux lets a waking thread preempt others. The driver would preempt those that prepare the
+//! next writes, and sync the log for every two or three writes. Under `SCHED_BATCH` it waits
+//! for its turn instead, and a free CPU still runs it at once.
 
 /// Transactions in one round that show concurrent clients.
 const CROWDED: usize = 4;
