@@ -24,7 +24,8 @@
 //!
 //! The last saved state keeps entries in memory that were deleted since. So a
 //! state that has become much smaller is saved again, regardless of the amount
-//! of new log.
+//! of new log. The end of a job wakes the driver, since the state may have
+//! shrunk meanwhile and no further write may come.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,7 +34,9 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::thread::JoinHandle;
 
 use imbl::ordmap::DiffItem;
+use tokio::sync::mpsc::WeakSender;
 
+use crate::driver::Request;
 use crate::encryption::Cipher;
 use crate::log::Position;
 use crate::snapshot_file::{self, SnapshotError};
@@ -138,7 +141,7 @@ impl Checkpointer for MemoryCheckpointer {
 /// The checkpointer of a store on disk, as the driver sees it.
 pub(crate) struct DiskCheckpointer {
     jobs_tx: SyncSender<Job>,
-    done_rx: Receiver<Result<Option<Position>, StoreError>>,
+    done_rx: Receiver<Result<Outcome, StoreError>>,
     thread: Option<JoinHandle<()>>,
     snapshots: PathBuf,
     cipher: Arc<Cipher>,
@@ -161,6 +164,14 @@ enum Job {
     End,
 }
 
+/// The result of a job.
+struct Outcome {
+    /// The position that a new snapshot covers.
+    covered: Option<Position>,
+    /// Bytes of the state that was saved, which may be newer than the job.
+    saved_bytes: u64,
+}
+
 /// State of the checkpointer's thread.
 pub(crate) struct Work {
     pub(crate) shared: Arc<Shared>,
@@ -177,6 +188,7 @@ impl DiskCheckpointer {
     /// covers yet.
     pub(crate) fn start(
         work: Work,
+        driver_tx: WeakSender<Request>,
         snapshot_log_bytes: u64,
         uncovered: u64,
     ) -> Result<Self, StoreError> {
@@ -188,7 +200,7 @@ impl DiskCheckpointer {
         let saved_bytes = work.shared.view().bytes;
         let thread = std::thread::Builder::new()
             .name("skiff-keeper".into())
-            .spawn(move || work.run(&jobs_rx, &done_tx))
+            .spawn(move || work.run(&jobs_rx, &done_tx, &driver_tx))
             .map_err(|error| {
                 StoreError::Unavailable(format!("cannot start the checkpointer's thread: {error}"))
             })?;
@@ -246,12 +258,11 @@ impl Checkpointer for DiskCheckpointer {
                 }
             };
             self.busy = false;
-            covered = done?;
+            Outcome { covered, saved_bytes: self.saved_bytes } = done?;
         }
         let shrunk = self.saved_bytes >= SHRUNK_FROM && self.saved_bytes / SHRUNK > state_bytes;
         if self.uncovered >= wanted || shrunk {
             self.uncovered = 0;
-            self.saved_bytes = state_bytes;
             self.send(Job::Checkpoint)?;
         }
         Ok(covered)
@@ -294,30 +305,36 @@ impl Work {
     fn run(
         mut self,
         jobs_rx: &Receiver<Job>,
-        done_tx: &SyncSender<Result<Option<Position>, StoreError>>,
+        done_tx: &SyncSender<Result<Outcome, StoreError>>,
+        driver_tx: &WeakSender<Request>,
     ) {
         while let Ok(job @ (Job::Checkpoint | Job::Save)) = jobs_rx.recv() {
             let done = self.work(&job);
             if done_tx.send(done).is_err() {
                 return;
             }
+            // A full queue keeps the driver awake anyway.
+            if let Some(driver_tx) = driver_tx.upgrade() {
+                let _ = driver_tx.try_send(Request::Wake);
+            }
         }
     }
 
-    /// Executes a job. Returns the position that a new snapshot covers.
-    fn work(&mut self, job: &Job) -> Result<Option<Position>, StoreError> {
+    fn work(&mut self, job: &Job) -> Result<Outcome, StoreError> {
         let covered = match job {
             Job::Checkpoint => match self.snapshot() {
                 Ok(position) => Some(position),
                 Err(error) if error.is_full() => {
                     tracing::warn!(%error, "no room for a snapshot, keeping the log instead");
-                    return Ok(None);
+                    // Zero: only new log starts another attempt.
+                    return Ok(Outcome { covered: None, saved_bytes: 0 });
                 }
                 Err(error) => return Err(StoreError::Disk(error.to_string())),
             },
             Job::Save | Job::End => None,
         };
-        if let Err(error) = self.save() {
+        let saved = self.save();
+        if let Err(error) = &saved {
             // Snapshot and log hold all of its content.
             tracing::warn!(%error, "the state tree is not saved, removing it until the next time");
             (self.saved, self.saved_revision) = (Entries::new(), Revision(0));
@@ -329,11 +346,11 @@ impl Work {
             .map_err(|error| StoreError::Disk(error.to_string()))?;
         let bytes = self.state.bytes() + snapshots;
         self.shared.counters.state_bytes.store(bytes, Ordering::Relaxed);
-        Ok(covered)
+        Ok(Outcome { covered, saved_bytes: saved.unwrap_or(0) })
     }
 
-    /// Writes the changes since the last save.
-    fn save(&mut self) -> Result<(), StateError> {
+    /// Writes the changes since the last save. Returns the bytes of the state.
+    fn save(&mut self) -> Result<u64, StateError> {
         let (entries, events, meta, state_bytes) = {
             let view = self.shared.view();
             let meta = meta(&view);
@@ -351,7 +368,7 @@ impl Work {
         if self.state.bytes() > TREE_SLACK + TREE_FACTOR * state_bytes {
             self.rewrite(&meta)?;
         }
-        Ok(())
+        Ok(state_bytes)
     }
 
     /// Rewrites the tree without the space of deleted rows.

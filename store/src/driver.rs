@@ -56,6 +56,8 @@ pub(crate) enum Request {
     Unreachable { id: u64 },
     /// Transfers the leadership, if this member leads.
     HandOver { begun_tx: oneshot::Sender<bool> },
+    /// Runs a turn, which collects the result of a checkpoint.
+    Wake,
     /// Saves the state and stops the driver.
     Close { reply: Reply<()> },
 }
@@ -226,6 +228,7 @@ impl<L: LogStore> Driver<L> {
             Request::Step { from, message } => self.core.step(from, message),
             Request::Unreachable { id } => self.core.unreachable(id),
             Request::HandOver { begun_tx } => _ = begun_tx.send(self.core.hand_over()),
+            Request::Wake => {}
             Request::Close { reply } => round.close = Some(reply),
         }
     }

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
 use skiff_store::{Draft, Key, KeyRange, Revision, Store, StoreConfig, Txn, Write};
 
@@ -111,6 +113,21 @@ async fn snapshots_and_truncation_lose_nothing() {
         assert!(loaded >= snapshot, "from a snapshot: {loaded}, the one before was {snapshot}");
         store.close().await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_checkpoint_completes_without_further_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let config =
+        StoreConfig { snapshot_log_bytes: 100_000, ..StoreConfig::new(dir.path(), [1; 32]) };
+    let store = Store::open(config).await.unwrap();
+    store.commit(put("large", &"x".repeat(200_000), false)).await.unwrap();
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while store.stats().snapshot_index < store.stats().applied_index {
+        assert!(Instant::now() < deadline, "{:?}", store.stats());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    store.close().await.unwrap();
 }
 
 fn copy_dir(from: &std::path::Path, to: &std::path::Path) {

@@ -102,10 +102,10 @@ pub(crate) fn open(
     let covered = snapshot_file::newest(&snapshots).map_err(|e| disk(&snapshots, &e))?;
     let uncovered = log.entry_bytes_after(covered.map_or(0, |position| position.index));
     let snapshot_log_bytes = config.snapshot_log_bytes;
-    let checkpointer: StartCheckpointer = Box::new(move |shared| {
+    let checkpointer: StartCheckpointer = Box::new(move |shared, driver_tx| {
         let (saved, saved_revision) = saved;
         let work = Work { shared, state: Box::new(tree), snapshots, cipher, saved, saved_revision };
-        let checkpointer = DiskCheckpointer::start(work, snapshot_log_bytes, uncovered)?;
+        let checkpointer = DiskCheckpointer::start(work, driver_tx, snapshot_log_bytes, uncovered)?;
         Ok(Box::new(checkpointer) as Box<dyn Checkpointer>)
     });
     Ok(Parts {

@@ -121,9 +121,13 @@ async fn serve(mirror: Mirror, writer: Writer, mut requests: mpsc::Receiver<Requ
                 drop(reply.send(Err(StoreError::Membership(why.into()))));
             }
             // Closing releases the leadership, and a store on etcd has no
-            // peers.
-            Some(Request::HandOver { .. } | Request::Step { .. } | Request::Unreachable { .. }) => {
-            }
+            // peers and no checkpoints.
+            Some(
+                Request::HandOver { .. }
+                | Request::Step { .. }
+                | Request::Unreachable { .. }
+                | Request::Wake,
+            ) => {}
             Some(Request::Close { reply }) => closer = Some(reply),
             None => break,
         }

@@ -41,8 +41,10 @@ pub(crate) struct Parts<L> {
 }
 
 /// Starts the checkpointer once the shared state exists.
-pub(crate) type StartCheckpointer =
-    Box<dyn FnOnce(Arc<Shared>) -> Result<Box<dyn Checkpointer>, StoreError> + Send>;
+pub(crate) type StartCheckpointer = Box<
+    dyn FnOnce(Arc<Shared>, mpsc::WeakSender<Request>) -> Result<Box<dyn Checkpointer>, StoreError>
+        + Send,
+>;
 
 /// Creates a member in memory.
 pub(super) fn in_memory(
@@ -58,7 +60,7 @@ pub(super) fn in_memory(
         machine: StateMachine::default(),
         applied: Applied { position: FIRST, members: Arc::new(members) },
         history: History::new(Revision(0), config.history_window, config.history_bytes),
-        checkpointer: Box::new(|_| Ok(Box::new(MemoryCheckpointer))),
+        checkpointer: Box::new(|_, _| Ok(Box::new(MemoryCheckpointer))),
         kept_log_bytes: checkpointer::MEMORY_KEPT_BYTES,
         lock: None,
     })
@@ -206,7 +208,7 @@ fn prepare<L: LogStore>(
         log,
         machine,
         applied,
-        checkpointer: checkpointer(shared.clone())?,
+        checkpointer: checkpointer(shared.clone(), wiring.incoming.clone())?,
         kept_log_bytes,
         cipher: wiring.cipher,
         shared: shared.clone(),

@@ -86,7 +86,7 @@ async fn faulty(appends_left: u32, delay: Duration) -> Result<Store, StoreError>
             machine: StateMachine::default(),
             applied: Applied { position: FIRST, members: Arc::new(members) },
             history: History::new(Revision(0), Duration::from_secs(1), 1000),
-            checkpointer: Box::new(|_| Ok(Box::new(MemoryCheckpointer))),
+            checkpointer: Box::new(|_, _| Ok(Box::new(MemoryCheckpointer))),
             kept_log_bytes: 0,
             lock: None,
         })
