@@ -234,7 +234,7 @@ impl Errors {
 /// A typed value as the JSON that an error shows. Types of the Kubernetes API
 /// always have a JSON form; were one to fail, the error would show `null`.
 pub fn json<T: Serialize + ?Sized>(value: &T) -> Value {
-    serde_json::to_value(value).unwrap_or(Value::Null)
+    skiff_codec::encode(value).unwrap_or(Value::Null)
 }
 
 /// The text of an optional string, empty when there is none: the API makes no

@@ -85,7 +85,7 @@ impl Scheduling {
         let here = self.here.read().unwrap_or_else(PoisonError::into_inner).clone();
         let explanation = match here {
             Some(explain) => {
-                let pod = serde_json::from_value(pod)
+                let pod = skiff_codec::decode(&pod)
                     .map_err(|error| ApiError::internal(error.to_string()))?;
                 explain(pod).await
             }

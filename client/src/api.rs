@@ -5,9 +5,10 @@ use std::marker::PhantomData;
 use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::{ApiResource, DynamicObject, DynamicResourceScope, ObjectMeta, Request, request};
 use kube::{Client, Error, Resource, Result};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use skiff_codec::{decode, encode};
 
 /// The objects of one kind, in one namespace or in all.
 pub struct Api<K> {
@@ -106,7 +107,7 @@ impl<K> Api<K> {
         let mut written = self.send(request).await?;
         let mut metadata = written.get_mut("metadata").map(Value::take).unwrap_or_default();
         drop_managed_fields(&mut metadata);
-        ObjectMeta::deserialize(metadata).map_err(Error::SerdeError)
+        decode(&metadata).map_err(Error::SerdeError)
     }
 
     /// Requests the deletion of an object.
@@ -225,7 +226,7 @@ fn read<T: DeserializeOwned>(mut value: Value) -> Result<T> {
     if let Some(metadata) = value.get_mut("metadata") {
         drop_managed_fields(metadata);
     }
-    T::deserialize(value).map_err(Error::SerdeError)
+    decode(&value).map_err(Error::SerdeError)
 }
 
 fn drop_managed_fields(metadata: &mut Value) {
@@ -235,6 +236,6 @@ fn drop_managed_fields(metadata: &mut Value) {
 }
 
 fn body(object: &impl Serialize) -> Result<Vec<u8>> {
-    let value = serde_json::to_value(object).map_err(Error::SerdeError)?;
+    let value = encode(object).map_err(Error::SerdeError)?;
     serde_json::to_vec(&value).map_err(Error::SerdeError)
 }

@@ -26,7 +26,7 @@ impl<'de> Deserialize<'de> for WatchedPod {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // An error in the middle of the pod would end the watch.
         let text = Box::<RawValue>::deserialize(deserializer)?;
-        match skiff_api::pod::parse(text.get()) {
+        match skiff_codec::parse_pod(text.get()) {
             Ok(pod) => Ok(Self::Valid(Box::new(pod))),
             Err(_) => serde_json::from_str(text.get())
                 .map(Self::Invalid)

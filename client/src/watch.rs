@@ -108,6 +108,6 @@ fn typed<T, K>(event: Event<T>, read: impl Fn(T) -> Option<K>) -> Option<Event<K
 
 fn read<K: DeserializeOwned>(object: Object) -> Option<K> {
     let name = object.name();
-    let read = K::deserialize(object.into_value());
+    let read = skiff_codec::decode(&object.into_value());
     read.inspect_err(|error| error!(?name, %error, "an object is not of its type")).ok()
 }

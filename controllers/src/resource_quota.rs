@@ -194,7 +194,7 @@ impl Controller for ResourceQuotas {
         let observed = serde_json::to_value(&quota.status).map_err(unreadable)?;
         if !is_reported(&observed, &hard, &used) {
             let status = json!({ "hard": spec["hard"], "used": quota::render(&used) });
-            quota.status = serde_json::from_value(status).map_err(unreadable)?;
+            quota.status = skiff_codec::decode(&status).map_err(unreadable)?;
             let written = api.replace_status(&key.name, &PostParams::default(), &quota).await;
             written.doing(|| format!("update status of resource quota {key}"))?;
         }

@@ -123,7 +123,7 @@ fn parse(text: &str, file: &Path, node: &str) -> Result<Pod, String> {
         return Err(format!("{}: {}", error.field, error.detail));
     }
     pod["metadata"]["uid"] = json!(hash);
-    serde_json::from_value(pod).map_err(|error| error.to_string())
+    skiff_codec::decode(&pod).map_err(|error| error.to_string())
 }
 
 /// Whether a UID belongs to a static pod. UIDs of the API contain dashes.

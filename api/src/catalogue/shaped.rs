@@ -2,8 +2,8 @@
 //! slow to read for what it says.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::Deserialize as _;
 use serde_json::{Value, json};
+use skiff_codec::{decode, encode};
 
 use crate::shape::{self, Shape, Struct, WrongType};
 
@@ -22,8 +22,8 @@ pub(crate) fn normalize(object: &mut Value, shape: &'static Struct) -> Result<Ve
     let Value::Object(map) = object else { return Err("it is not an object".into()) };
     // The server writes into metadata, and relies on its types.
     let metadata = map.remove("metadata").unwrap_or_else(|| json!({}));
-    let metadata = ObjectMeta::deserialize(metadata).map_err(|error| error.to_string())?;
-    let metadata = serde_json::to_value(metadata).map_err(|error| error.to_string())?;
+    let metadata = decode::<ObjectMeta>(&metadata).map_err(|error| error.to_string())?;
+    let metadata = encode(&metadata).map_err(|error| error.to_string())?;
     map.insert("metadata".to_owned(), metadata);
     shape::canonicalize(object, shape)?;
     Ok(unknown)

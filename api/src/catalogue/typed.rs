@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use skiff_codec::{decode, encode, schemas};
 
 use super::prepare::{self, Rules};
 use super::{Behaviour, Column, FieldError, FieldReason, Part};
@@ -60,13 +61,13 @@ where
 {
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
         let shape = self.shape();
-        let mut read = T::deserialize(&*object);
+        let mut read = decode::<T>(object);
         if read.is_err() && shape.is_some_and(|shape| shape::repair(object, Shape::Struct(shape))) {
-            read = T::deserialize(&*object);
+            read = decode::<T>(object);
         }
         let typed = read.map_err(|error| explain(T::KIND, object, shape, &error))?;
         let unknown = shape.map(|shape| shape::unknown_fields(object, shape)).unwrap_or_default();
-        *object = encode(&typed)?;
+        *object = encode(&typed).map_err(|error| error.to_string())?;
         if let Some(shape) = shape {
             shape::canonicalize(object, shape)?;
         }
@@ -134,7 +135,7 @@ where
     }
 
     fn schema(&self) -> Value {
-        schemars::SchemaGenerator::default().into_root_schema_for::<T>().to_value()
+        schemas::root(&T::schema_name())
     }
 }
 
@@ -162,7 +163,7 @@ pub(crate) fn update_meta(object: &Value, old: &Value) -> Vec<FieldError> {
 /// validation reports them later.
 fn change<T: Serialize + DeserializeOwned>(object: &mut Value, hook: Option<fn(&mut T)>) {
     let Some(hook) = hook else { return };
-    if let Ok(mut typed) = T::deserialize(&*object) {
+    if let Ok(mut typed) = decode::<T>(object) {
         hook(&mut typed);
         if let Ok(value) = encode(&typed) {
             *object = value;
@@ -170,12 +171,8 @@ fn change<T: Serialize + DeserializeOwned>(object: &mut Value, hook: Option<fn(&
     }
 }
 
-fn encode<T: Serialize>(typed: &T) -> Result<Value, String> {
-    serde_json::to_value(typed).map_err(|err| err.to_string())
-}
-
 fn read<T: DeserializeOwned>(object: &Value) -> Result<T, FieldError> {
-    T::deserialize(object).map_err(|error| FieldError {
+    decode(object).map_err(|error| FieldError {
         field: String::new(),
         reason: FieldReason::TypeInvalid,
         value: Value::Null,

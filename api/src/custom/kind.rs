@@ -9,7 +9,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 
 use super::definition::{Definition, Names, PrinterColumn, Scale, Version};
@@ -304,7 +303,7 @@ fn metadata(object: &mut Map<String, Value>, path: &str) -> Result<Vec<String>, 
     let mut metadata = if metadata.is_null() { json!({}) } else { metadata };
     let Some(shape) = Struct::named("meta.v1.ObjectMeta") else { return Ok(Vec::new()) };
     shape::repair(&mut metadata, Shape::Struct(shape));
-    let typed = ObjectMeta::deserialize(&metadata).map_err(|error| {
+    let typed = skiff_codec::decode::<ObjectMeta>(&metadata).map_err(|error| {
         let found = shape::wrong_type(&metadata, shape).map(|wrong| {
             format!(
                 "json: cannot unmarshal {} into Go struct field ObjectMeta.{path}metadata.{} of type {}",
@@ -314,7 +313,7 @@ fn metadata(object: &mut Map<String, Value>, path: &str) -> Result<Vec<String>, 
         found.unwrap_or_else(|| error.to_string())
     })?;
     let unknown = shape::unknown_fields(&metadata, shape);
-    let mut metadata = serde_json::to_value(typed).map_err(|error| error.to_string())?;
+    let mut metadata = skiff_codec::encode(&typed).map_err(|error| error.to_string())?;
     shape::canonicalize(&mut metadata, shape)?;
     object.insert("metadata".to_owned(), metadata);
     Ok(unknown

@@ -2,14 +2,13 @@
 
 use std::sync::LazyLock;
 
-use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::{Map, Value, json};
 
 use super::Kind;
 
 /// Schemas of `apiVersion`, `kind` and `metadata`, which are those of built-in kinds.
 static COMMON_FIELDS: LazyLock<[(&str, Value); 3]> = LazyLock::new(|| {
-    let built_in = schemars::schema_for!(ConfigMap).to_value();
+    let built_in = skiff_codec::schemas::root("io.k8s.api.core.v1.ConfigMap");
     ["apiVersion", "kind", "metadata"].map(|name| (name, built_in["properties"][name].clone()))
 });
 

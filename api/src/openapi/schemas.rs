@@ -8,7 +8,7 @@ use k8s_openapi::api::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ListMeta, Patch, Status};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use schemars::SchemaGenerator;
+use schemars::JsonSchema as _;
 use serde_json::{Map, Value, json};
 
 use super::{Dialect, legacy};
@@ -121,17 +121,20 @@ pub(super) fn name_of_kind(group: &str, version: &str, kind: &str) -> Option<Str
 
 /// Schemas in every document: the kinds of subresources, deletions and errors.
 fn common() -> Map<String, Value> {
-    let mut generator = SchemaGenerator::default();
-    generator.subschema_for::<DeleteOptions>();
-    generator.subschema_for::<Status>();
-    generator.subschema_for::<ListMeta>();
-    generator.subschema_for::<Patch>();
-    generator.subschema_for::<Scale>();
-    generator.subschema_for::<Eviction>();
-    generator.subschema_for::<TokenRequest>();
-    // The port of an old ingress.
-    generator.subschema_for::<IntOrString>();
-    generator.take_definitions(true)
+    let names = [
+        DeleteOptions::schema_name(),
+        Status::schema_name(),
+        ListMeta::schema_name(),
+        Scale::schema_name(),
+        Eviction::schema_name(),
+        TokenRequest::schema_name(),
+        // The port of an old ingress.
+        IntOrString::schema_name(),
+    ];
+    let mut schemas = skiff_codec::schemas::definitions(names.iter().map(|name| &**name));
+    // Not among the codec's types, since it has no decoder.
+    schemas.insert(PATCH.to_owned(), Patch::json_schema(&mut Default::default()).to_value());
+    schemas
 }
 
 fn list_of(resource: &Resource, schema: &Value, name: &str) -> Value {

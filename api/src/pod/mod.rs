@@ -3,8 +3,6 @@
 //! Pure, over the typed object. [`crate::quota`] and [`crate::table`] read JSON
 //! instead, for speed.
 
-mod parse;
-
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -17,7 +15,6 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::quantity::Quantity as Amount;
 
-pub use self::parse::parse;
 pub use crate::kinds::core::pod::resources::qos_class;
 
 /// Smallest priority of the pods that the cluster itself depends on.

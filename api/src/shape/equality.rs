@@ -24,7 +24,7 @@ pub fn equal<T: PartialEq + Serialize + JsonSchema>(one: &T, other: &T) -> bool 
     }
     let Some(shape) = Struct::named(&T::schema_name()) else { return false };
     let canonical = |value: &T| {
-        let mut value = serde_json::to_value(value).ok()?;
+        let mut value = skiff_codec::encode(value).ok()?;
         canonicalize(&mut value, shape).ok()?;
         Some(value)
     };

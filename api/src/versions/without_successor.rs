@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use schemars::SchemaGenerator;
+use schemars::JsonSchema as _;
 use serde_json::{Map, Value, json};
 
 use crate::catalogue::prepare::{self, Rules};
@@ -109,9 +109,7 @@ impl Behaviour for Kept {
 
 /// Schema definitions of metadata, which all kinds of a document share.
 fn metadata() -> BTreeMap<String, Value> {
-    let mut generator = SchemaGenerator::default();
-    generator.subschema_for::<ObjectMeta>();
-    generator.take_definitions(true).into_iter().collect()
+    skiff_codec::schemas::definitions([&*ObjectMeta::schema_name()]).into_iter().collect()
 }
 
 /// JSON schema of a type. Adds the types that it refers to to the definitions.

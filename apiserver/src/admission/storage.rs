@@ -2,7 +2,6 @@
 //! PersistentVolumeClaimResize.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_api::quantity::Quantity;
 use skiff_api::untyped::Place as _;
@@ -29,7 +28,7 @@ impl Plugin for DefaultStorageClass {
         let classes = request.objects.list(GROUP, "storageclasses", "");
         let classes: Vec<ObjectMeta> = classes
             .iter()
-            .filter_map(|class| ObjectMeta::deserialize(&class["metadata"]).ok())
+            .filter_map(|class| skiff_codec::decode::<ObjectMeta>(&class["metadata"]).ok())
             .collect();
         if let Some(class) = default_class(&classes)
             && claim["spec"].is_object()

@@ -332,7 +332,7 @@ pub(super) fn read_delete_options(
     if !value.is_object() {
         return Err(ApiError::bad_request("expected a DeleteOptions, which is an object"));
     }
-    let mut given: meta::DeleteOptions = serde_json::from_value(value).map_err(|why| {
+    let mut given: meta::DeleteOptions = skiff_codec::decode(&value).map_err(|why| {
         ApiError::bad_request(format!("DeleteOptions cannot be handled as a DeleteOptions: {why}"))
     })?;
     if let Some(kind) = given.kind.as_deref().filter(|kind| !matches!(*kind, "" | "DeleteOptions"))

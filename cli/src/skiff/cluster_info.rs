@@ -57,7 +57,9 @@ pub(super) struct ClusterInfo {
 pub(super) fn stored(store: &Store) -> Option<ClusterInfo> {
     let key = skiff_apiserver::object_keys::object("", "configmaps", NAMESPACE, NAME);
     let entry = store.snapshot().get(&key)?;
-    let map = serde_json::from_slice::<ConfigMap>(&entry.value).map_err(anyhow::Error::from);
+    let map = serde_json::from_slice(&entry.value)
+        .and_then(|map| skiff_codec::decode::<ConfigMap>(&map))
+        .map_err(anyhow::Error::from);
     map.and_then(|map| parse(&map))
         .inspect_err(|error| warn!(error = format!("{error:#}"), "the cluster's settings"))
         .ok()
@@ -86,7 +88,7 @@ where
         patched => return patched.map(drop).context("cannot publish the cluster's settings"),
     }
     desired["metadata"] = json!({"name": NAME});
-    let object = K::deserialize(&desired)?;
+    let object = skiff_codec::decode::<K>(&desired)?;
     api.create(&PostParams::default(), &object)
         .await
         .map(drop)

@@ -115,13 +115,13 @@ pub(crate) fn template_hash(
     collision: Option<i32>,
 ) -> Result<String, Error> {
     let invalid = |err: serde_json::Error| Error::Invalid(format!("pod template: {err}"));
-    let mut value = serde_json::to_value(template).map_err(invalid)?;
+    let mut value = skiff_codec::encode(template).map_err(invalid)?;
     if let Some(shape) = Struct::named("core.v1.PodTemplateSpec") {
         canonicalize(&mut value, shape)
             .map_err(|err| Error::Invalid(format!("pod template: {err}")))?;
     }
     // The types fix the order of the fields, on which existing names depend.
-    let canonical: PodTemplateSpec = serde_json::from_value(value).map_err(invalid)?;
+    let canonical: PodTemplateSpec = skiff_codec::decode(&value).map_err(invalid)?;
     let text = serde_json::to_vec(&canonical).map_err(invalid)?;
     let mut hasher = Sha256::new();
     hasher.update(&text);

@@ -8,7 +8,6 @@ use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
-use serde::Deserialize as _;
 use serde_json::{Value, json};
 use skiff_api::shape::equal;
 use skiff_api::untyped::Place as _;
@@ -93,7 +92,7 @@ pub(crate) fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSp
 }
 
 fn restored(data: &Value) -> Option<PodTemplateSpec> {
-    PodTemplateSpec::deserialize(data.pointer("/spec/template")?).ok()
+    skiff_codec::decode(data.pointer("/spec/template")?).ok()
 }
 
 /// The patch that restores the template, as `kubectl` applies it.

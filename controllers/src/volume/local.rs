@@ -214,7 +214,7 @@ fn plan(
 /// Converts the object that `plan` has built.
 #[expect(clippy::expect_used, reason = "the object is made of literals and typed parts")]
 fn typed(object: Value) -> PersistentVolume {
-    serde_json::from_value(object).expect("a persistent volume")
+    skiff_codec::decode(&object).expect("a persistent volume")
 }
 
 fn hostname(node: &Node) -> &str {

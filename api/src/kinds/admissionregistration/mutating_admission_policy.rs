@@ -34,7 +34,7 @@ pub(crate) const ENTRY: Resource = Resource {
 
 /// A part of a `v1beta1` object as the same part of `v1`, which has the same fields.
 pub(super) fn as_v1<T: DeserializeOwned + Default>(part: &impl Serialize) -> T {
-    serde_json::from_value(json(part)).unwrap_or_default()
+    skiff_codec::decode(&json(part)).unwrap_or_default()
 }
 
 /// Fills in a MutatingAdmissionPolicy.

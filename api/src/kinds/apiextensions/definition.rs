@@ -5,6 +5,7 @@
 //! ([`crate::custom::conditions`]), since they depend on the other definitions.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use schemars::JsonSchema as _;
 use serde_json::{Map, Value, json};
 
 use super::validate;
@@ -111,8 +112,7 @@ impl Behaviour for Definitions {
     }
 
     fn schema(&self) -> Value {
-        let generator = schemars::SchemaGenerator::default();
-        generator.into_root_schema_for::<CustomResourceDefinition>().to_value()
+        skiff_codec::schemas::root(&CustomResourceDefinition::schema_name())
     }
 }
 

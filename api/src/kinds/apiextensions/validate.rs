@@ -7,7 +7,6 @@
 use std::collections::HashSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::catalogue::Part;
@@ -24,7 +23,7 @@ const MAX_SELECTABLE: usize = 8;
 
 /// Rules for a new definition.
 pub(super) fn create(object: &Value) -> Vec<FieldError> {
-    let mut errors = match ObjectMeta::deserialize(&object["metadata"]) {
+    let mut errors = match skiff_codec::decode::<ObjectMeta>(&object["metadata"]) {
         Ok(meta) => generic_create(&meta, MetaRules::cluster(names::subdomain_name)),
         // Reading the object has refused such metadata.
         Err(_) => Vec::new(),

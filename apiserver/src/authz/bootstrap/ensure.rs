@@ -44,7 +44,7 @@ where
     let api: Api<K> = Api::all(client.clone());
     let mut observed = HashMap::new();
     for object in api.list(&ListParams::default()).await? {
-        let value = serde_json::to_value(&object).map_err(kube::Error::SerdeError)?;
+        let value = skiff_codec::encode(&object).map_err(kube::Error::SerdeError)?;
         observed.insert(value["metadata"]["name"].as_str().unwrap_or_default().to_owned(), value);
     }
     let api = &api;
@@ -53,7 +53,8 @@ where
         .map(Ok::<_, kube::Error>)
         .try_for_each_concurrent(CONCURRENCY, |desired| async move {
             let name = desired["metadata"]["name"].as_str().unwrap_or_default();
-            let read = |value: &Value| K::deserialize(value).map_err(kube::Error::SerdeError);
+            let read =
+                |value: &Value| skiff_codec::decode::<K>(value).map_err(kube::Error::SerdeError);
             let Some(observed) = observed.get(name) else {
                 return match api.create(&PostParams::default(), &read(&desired)?).await {
                     // Another master has created it.

@@ -9,7 +9,7 @@ use serde::de::value::{MapAccessDeserializer, StrDeserializer};
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 
 /// Parses a pod without its managed fields, which are often half of it.
-pub fn parse(text: &str) -> serde_json::Result<Pod> {
+pub fn parse_pod(text: &str) -> serde_json::Result<Pod> {
     let Parts { metadata, spec, status } = serde_json::from_str(text)?;
     Ok(Pod { metadata, spec, status })
 }
@@ -84,6 +84,6 @@ mod tests {
         });
         let mut expected = Pod::deserialize(&whole).unwrap();
         assert!(expected.metadata.managed_fields.take().is_some());
-        assert_eq!(parse(&whole.to_string()).unwrap(), expected);
+        assert_eq!(parse_pod(&whole.to_string()).unwrap(), expected);
     }
 }

@@ -1,0 +1,30 @@
+//! JSON decoders, encoders and schemas of Kubernetes' types, compiled once.
+//!
+//! Generic code is compiled in every crate that uses it, and the decoder of a pod alone takes
+//! up to 600 kB. The compiler makes an exception for a function that is never inlined: a crate
+//! links to the copy in one of its dependencies. So [`decode`] and [`encode`] are never inlined,
+//! and [`TYPES`] has them compiled here. Any other type works too, with a copy of its own.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod pod;
+pub mod schemas;
+mod types;
+
+pub use pod::parse_pod;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Result, Value};
+pub use types::TYPES;
+
+/// Converts JSON to a typed value.
+#[inline(never)]
+pub fn decode<T: DeserializeOwned>(value: &Value) -> Result<T> {
+    T::deserialize(value)
+}
+
+/// Converts a typed value to JSON.
+#[inline(never)]
+pub fn encode<T: Serialize + ?Sized>(typed: &T) -> Result<Value> {
+    typed.serialize(serde_json::value::Serializer)
+}
