@@ -2,6 +2,7 @@
 
 use std::marker::PhantomData;
 
+use futures::future::BoxFuture;
 use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::{ApiResource, DynamicObject, DynamicResourceScope, ObjectMeta, Request, request};
 use kube::{Client, Error, Resource, Result};
@@ -214,12 +215,12 @@ impl<K: DeserializeOwned> Api<K> {
     }
 }
 
-/// Sends a request and reads the response. Not generic, so it is compiled once.
-async fn send(
+/// Sends a request and reads the response. Boxed and not generic, so it is compiled once.
+fn send(
     client: Client,
     request: Result<http::Request<Vec<u8>>, request::Error>,
-) -> Result<Value> {
-    client.request(request.map_err(Error::BuildRequest)?).await
+) -> BoxFuture<'static, Result<Value>> {
+    Box::pin(async move { client.request(request.map_err(Error::BuildRequest)?).await })
 }
 
 fn read<T: DeserializeOwned>(mut value: Value) -> Result<T> {

@@ -1,5 +1,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    skiff_gateway::control::fuzzing::routes(data);
+    skiff_gateway_control::fuzzing::routes(data);
 });

@@ -146,7 +146,7 @@ impl ControlPlane {
             cluster_domain: config.cluster_domain.clone(),
             masters: Vec::new(),
         };
-        config.bundled = skiff_gateway::control::bundled;
+        config.bundled = skiff_gateway_control::bundled;
         let api = skiff_apiserver::serve(config, pki, store.clone()).await?;
         Ok(Self { api: Arc::new(api), info, store })
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
-use skiff_gateway::control::{self, Config};
+use skiff_gateway_control::{self as control, Config};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Flags of `skiff gateway`.

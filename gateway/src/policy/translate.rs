@@ -1,6 +1,6 @@
 //! Translates a TrafficPolicy into a policy of the route table.
 //!
-//! The API server has checked types and ranges against `definitions/policy.yaml`.
+//! The API server has checked types and ranges against the definition in `gateway-control/`.
 //! Any other mistake makes the policy invalid, which closes its routes.
 
 use std::collections::BTreeMap;

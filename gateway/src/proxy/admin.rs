@@ -50,7 +50,10 @@ async fn answer(busy: &Busy, head: Parts, body: Incoming) -> Result<Response<Bod
                 Limits { idle: Some(shared.options.first_request_timeout), ..Limits::default() };
             let (body, _) = Body::limited(body, limits).read().await?;
             match path {
-                "/explain" => json(explain::explain(&shared.table.lock(), &parse(&body)?)?),
+                "/explain" => json(
+                    explain::explain(&shared.table.lock(), &parse(&body)?)
+                        .map_err(Refusal::bad_request)?,
+                ),
                 "/peer/take" => json(shared.policies.counters.take(&parse(&body)?, Instant::now())),
                 "/peer/idle" => json(shared.policies.sleepers.idle_for(&parse(&body)?)),
                 _ => Err(Refusal::new(StatusCode::NOT_FOUND, "unknown path")),

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use admin::TOKEN_HEADER;
-pub use observe::explain::{Explanation, Question};
+pub use observe::explain::{Explanation, Question, explain};
 pub use observe::metrics::{RouteStats, Stats};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;

@@ -99,7 +99,7 @@ pub enum ValueMatch {
 pub struct Pattern {
     pub(crate) regex: Regex,
     /// The length as the user wrote it, which decides precedence.
-    pub(crate) length: usize,
+    pub length: usize,
 }
 
 impl Pattern {

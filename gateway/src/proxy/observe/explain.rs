@@ -33,18 +33,18 @@ pub struct Explanation {
 }
 
 /// Explains the request for each Gateway that has a route for it, or else for each that listens.
-pub(crate) fn explain(table: &Table, question: &Question) -> Result<Vec<Explanation>, Refusal> {
+pub fn explain(table: &Table, question: &Question) -> http::Result<Vec<Explanation>> {
     let builder = http::Request::builder().method(question.method.as_str()).uri(&question.url);
     let builder = question
         .headers
         .iter()
         .take(100)
         .fold(builder, |builder, (name, value)| builder.header(name, value));
-    let (mut head, ()) = builder.body(()).map_err(Refusal::bad_request)?.into_parts();
+    let (mut head, ()) = builder.body(())?.into_parts();
     let tls = head.uri.scheme_str() == Some("https");
     let number = head.uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
     if head.headers.contains_key(http::header::HOST) {
-        head.uri = message::target(&head.uri).parse().map_err(Refusal::bad_request)?;
+        head.uri = message::target(&head.uri).parse()?;
     }
     let mut all = Vec::new();
     for port in table

@@ -1,0 +1,64 @@
+//! Resolves the `backendRefs` of a route.
+
+use serde_json::Value;
+
+use super::gateway::Gateway;
+use super::route::Rules;
+use crate::json::Json as _;
+use crate::kind::Kind;
+use crate::model::Scope;
+use crate::references::{Problem, permitted};
+use skiff_gateway::table::{Backend, Upstream};
+
+/// Collects the rules of one route for one Gateway.
+pub(super) struct Builder<'a> {
+    pub(super) scope: Scope<'a>,
+    pub(super) gateway: &'a Gateway,
+    pub(super) rules: Rules,
+}
+
+impl Builder<'_> {
+    pub(super) fn backends(&mut self, rule: &Value) -> Vec<Backend> {
+        let backend = |reference: &Value| Backend {
+            weight: reference["weight"].number().unwrap_or(1),
+            upstream: self.upstream(reference),
+            filters: self.filters(&reference["filters"]),
+        };
+        rule["backendRefs"].list().iter().map(backend).collect()
+    }
+
+    /// Resolves a reference, with the TLS settings of its BackendTLSPolicy.
+    pub(super) fn upstream(&mut self, reference: &Value) -> Result<Upstream, String> {
+        let Scope { key, reader, services, policies } = self.scope;
+        let service = permitted(reader, key, reference, &[Kind::Service], "InvalidKind")
+            .map_err(|problem| self.unresolved(problem))?;
+        let protocol = if key.kind == Kind::UdpRoute { "UDP" } else { "TCP" };
+        let resolved = services.resolve(reader, &service, &reference["port"], protocol);
+        let (mut upstream, port) =
+            resolved.map_err(|error| self.unresolved(Problem::new("BackendNotFound", error)))?;
+        upstream.http2 |= key.kind == Kind::GrpcRoute;
+        if matches!(key.kind, Kind::HttpRoute | Kind::GrpcRoute) {
+            let found = policies.backend_tls_of(reader, &service, &port);
+            self.rules.tls_policies.extend(found.iter().map(|(key, _)| (*key).clone()));
+            if let Some((name, policy)) = found.first() {
+                let client = self.gateway.client.clone().map_err(|problem| problem.message)?;
+                upstream.tls =
+                    Some(policy.client(client).map_err(|error| format!("{name}: {error}"))?);
+            }
+        }
+        Ok(upstream)
+    }
+
+    /// Records an invalid reference, and returns its message.
+    pub(super) fn unresolved(&mut self, problem: Problem) -> String {
+        self.rules.unresolved.get_or_insert_with(|| problem.clone());
+        problem.message
+    }
+
+    /// Records an invalid rule. The API prescribes the message's first words.
+    pub(super) fn invalid(&mut self, error: &str) {
+        self.rules.invalid.get_or_insert_with(|| {
+            Problem::new("UnsupportedValue", format!("Dropped Rule: {error}"))
+        });
+    }
+}

@@ -1,0 +1,126 @@
+//! Translates the filters of rules and backends.
+//!
+//! A filter that cannot be applied is never skipped: its requests get a 500.
+
+use std::fmt::Display;
+use std::str::FromStr;
+
+use http::StatusCode;
+use serde_json::Value;
+
+use super::backends::Builder;
+use crate::json::Json as _;
+use crate::references::Problem;
+use skiff_gateway::table::{
+    AuthTarget, Cors, ExternalAuth, Filter, HeaderEdits, PathRewrite, Redirect,
+};
+
+impl Builder<'_> {
+    pub(super) fn filters(&mut self, specs: &Value) -> Vec<Filter> {
+        let mut filters = Vec::with_capacity(specs.list().len());
+        for spec in specs.list() {
+            if let Err(error) = self.add_filter(spec, &mut filters) {
+                self.invalid(&format!("filter {}: {error}", spec["type"].text()));
+                return vec![Filter::Refuse(StatusCode::INTERNAL_SERVER_ERROR, error)];
+            }
+        }
+        filters
+    }
+
+    fn add_filter(&mut self, spec: &Value, filters: &mut Vec<Filter>) -> Result<(), String> {
+        match spec["type"].text() {
+            "RequestHeaderModifier" => {
+                filters.push(Filter::RequestHeaders(header_edits(&spec["requestHeaderModifier"])?))
+            }
+            "ResponseHeaderModifier" => filters
+                .push(Filter::ResponseHeaders(header_edits(&spec["responseHeaderModifier"])?)),
+            "RequestRedirect" => filters.push(redirect(&spec["requestRedirect"])),
+            "URLRewrite" => {
+                let spec = &spec["urlRewrite"];
+                filters
+                    .extend(spec.get("hostname").map(parse).transpose()?.map(Filter::RewriteHost));
+                filters.extend(spec.get("path").map(path_rewrite).map(Filter::RewritePath));
+            }
+            "RequestMirror" => filters.extend(self.mirror(&spec["requestMirror"])),
+            "CORS" => filters.push(cors(&spec["cors"])),
+            "ExternalAuth" => filters.push(self.external_auth(&spec["externalAuth"])?),
+            "ExtensionRef" => {
+                let message = "Skiff has no extension filters; attach a TrafficPolicy instead";
+                return Err(self.unresolved(Problem::new("InvalidKind", message)));
+            }
+            _ => return Err("the type is not supported".to_owned()),
+        }
+        Ok(())
+    }
+
+    /// A mirror without a backend is left out, and does not affect the request.
+    fn mirror(&mut self, spec: &Value) -> Option<Filter> {
+        let part =
+            spec["percent"].as_f64().or(spec["fraction"]["numerator"].as_f64()).unwrap_or(100.0);
+        let whole = spec["fraction"]["denominator"].as_f64().unwrap_or(100.0).max(1.0);
+        Some(Filter::Mirror(
+            self.upstream(&spec["backendRef"]).ok()?,
+            (part / whole).clamp(0.0, 1.0),
+        ))
+    }
+
+    fn external_auth(&mut self, spec: &Value) -> Result<Filter, String> {
+        if spec["protocol"] != "HTTP" || spec["forwardBody"]["maxSize"].as_u64() > Some(0) {
+            return Err("only the protocol HTTP without forwardBody is supported".to_owned());
+        }
+        let names =
+            |field: &str| spec["http"][field].list().iter().map(parse).collect::<Result<_, _>>();
+        Ok(Filter::ExternalAuth(Box::new(ExternalAuth {
+            upstream: self.upstream(&spec["backendRef"])?,
+            target: AuthTarget::Prefix(spec["http"]["path"].text().to_owned()),
+            request_headers: Some(names("allowedHeaders")?),
+            response_headers: names("allowedResponseHeaders")?,
+            signin: None,
+        })))
+    }
+}
+
+pub(super) fn parse<T: FromStr<Err: Display>>(value: &Value) -> Result<T, String> {
+    value.text().parse().map_err(|error| format!("{value}: {error}"))
+}
+
+fn header_edits(spec: &Value) -> Result<HeaderEdits, String> {
+    let pairs = |field: &str| -> Result<_, String> {
+        spec[field]
+            .list()
+            .iter()
+            .map(|header| Ok((parse(&header["name"])?, parse(&header["value"])?)))
+            .collect()
+    };
+    let remove = spec["remove"].list().iter().map(parse).collect::<Result<_, _>>()?;
+    Ok(HeaderEdits { set: pairs("set")?, add: pairs("add")?, remove })
+}
+
+fn redirect(spec: &Value) -> Filter {
+    let status = spec["statusCode"].number().and_then(|code| StatusCode::from_u16(code).ok());
+    Filter::Redirect(Redirect {
+        status: status.unwrap_or(StatusCode::FOUND),
+        scheme: spec["scheme"].as_str().map(str::to_owned),
+        hostname: spec["hostname"].as_str().map(str::to_owned),
+        port: spec["port"].number(),
+        path: spec.get("path").map(path_rewrite),
+    })
+}
+
+fn path_rewrite(spec: &Value) -> PathRewrite {
+    match spec["type"].text() {
+        "ReplaceFullPath" => PathRewrite::Full(spec["replaceFullPath"].text().to_owned()),
+        _ => PathRewrite::Prefix(spec["replacePrefixMatch"].text().to_owned()),
+    }
+}
+
+fn cors(spec: &Value) -> Filter {
+    Filter::Cors(Box::new(Cors {
+        origins: spec["allowOrigins"].texts(),
+        methods: spec["allowMethods"].texts(),
+        headers: spec["allowHeaders"].texts(),
+        expose: spec["exposeHeaders"].texts(),
+        credentials: spec["allowCredentials"] == true,
+        max_age_seconds: spec["maxAge"].number().unwrap_or(5),
+    }))
+}

@@ -1,0 +1,241 @@
+//! Translates listeners: their route kinds, TLS settings and conflicts.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+use skiff_api::selector::LabelSelector;
+
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::memo::Reader;
+use crate::model::Scope;
+use crate::references::{Problem, ca_bundle, referenced_certificate};
+use skiff_gateway::table::{ClientValidation, Policy, ServerTls};
+
+pub(crate) struct Listener {
+    /// The Gateway or ListenerSet.
+    pub(crate) owner: Key,
+    pub(crate) name: String,
+    pub(crate) kinds: Vec<Kind>,
+    pub(crate) refused: Option<Problem>,
+    pub(crate) conflict: Option<Problem>,
+    pub(crate) unresolved: Option<Problem>,
+    /// Whether it asks for client certificates, but accepts clients without a valid one.
+    pub(crate) is_insecure: bool,
+    /// Whether `unresolved` keeps it from serving.
+    is_broken: bool,
+    pub(super) port: u16,
+    pub(super) hostname: String,
+    /// `None` for an unknown protocol.
+    pub(super) family: Option<Family>,
+    pub(super) namespaces: Namespaces,
+    pub(super) tls: Option<Arc<ServerTls>>,
+    pub(super) policies: Vec<Arc<Policy>>,
+}
+
+/// Protocols that can share a port.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Family {
+    Http,
+    Tls,
+    Tcp,
+    Udp,
+}
+
+/// The namespaces from which routes or ListenerSets may attach.
+pub(super) enum Namespaces {
+    None,
+    Same,
+    All,
+    Selected(LabelSelector),
+}
+
+/// Adds the listeners of `owner` to those of the Gateway with the spec `gateway`. In a
+/// conflict the earlier owner wins; within one owner, none does.
+pub(super) fn add_all(
+    scope: Scope<'_>,
+    gateway: &Value,
+    owner: &Key,
+    specs: &Value,
+    all: &mut Vec<Listener>,
+) {
+    let (first, mut remaining) = (all.len(), Vec::new());
+    for spec in specs.list() {
+        let mut new = Listener::new(scope, gateway, owner, spec);
+        let mut earlier = all[..first].iter().filter(|other| other.conflict.is_none());
+        new.conflict = earlier.find_map(|other| new.conflict_with(other));
+        if new.conflict.is_none() {
+            remaining.push(all.len());
+        }
+        all.push(new);
+    }
+    for &index in &remaining {
+        let mut others = remaining.iter().filter(|other| **other != index);
+        all[index].conflict = others.find_map(|other| all[index].conflict_with(&all[*other]));
+    }
+}
+
+impl Listener {
+    /// The reason why it does not serve.
+    pub(crate) fn problem(&self) -> Option<&Problem> {
+        self.conflict
+            .as_ref()
+            .or(self.refused.as_ref())
+            .or(self.unresolved.as_ref().filter(|_| self.is_broken))
+    }
+
+    fn new(scope: Scope<'_>, gateway: &Value, owner: &Key, spec: &Value) -> Self {
+        let (name, protocol) = (spec["name"].text(), spec["protocol"].text());
+        let (family, kinds): (_, &[Kind]) = match protocol {
+            "HTTP" => (Some(Family::Http), &[Kind::HttpRoute, Kind::GrpcRoute]),
+            "HTTPS" => (Some(Family::Tls), &[Kind::HttpRoute, Kind::GrpcRoute]),
+            "TLS" => (Some(Family::Tls), &[Kind::TlsRoute]),
+            "TCP" => (Some(Family::Tcp), &[Kind::TcpRoute]),
+            "UDP" => (Some(Family::Udp), &[Kind::UdpRoute]),
+            _ => (None, &[]),
+        };
+        let unknown = || {
+            Problem::new(
+                "UnsupportedProtocol",
+                format!("protocol {protocol} is not HTTP, HTTPS, TLS, TCP or UDP"),
+            )
+        };
+        let mut listener = Self {
+            owner: owner.clone(),
+            name: name.to_owned(),
+            kinds: kinds.to_vec(),
+            refused: family.is_none().then(unknown),
+            conflict: None,
+            unresolved: None,
+            is_insecure: false,
+            is_broken: false,
+            port: spec["port"].number().unwrap_or_default(),
+            hostname: spec["hostname"].text().to_owned(),
+            family,
+            namespaces: Namespaces::of(&spec["allowedRoutes"]["namespaces"], "Same"),
+            tls: None,
+            policies: scope.policies.traffic_of(
+                scope.reader,
+                scope.key,
+                if owner == scope.key { name } else { "" },
+            ),
+        };
+        listener.restrict_kinds(spec["allowedRoutes"]["kinds"].list());
+        if protocol == "HTTPS" || (protocol == "TLS" && spec["tls"]["mode"] != "Passthrough") {
+            let validation = listener.client_validation(scope, &gateway["tls"]["frontend"]);
+            match listener.server_tls(scope.reader, &spec["tls"], validation) {
+                Ok(tls) => listener.tls = Some(tls),
+                Err(problem) => {
+                    listener.unresolved.get_or_insert(problem);
+                    listener.is_broken = true;
+                }
+            }
+        }
+        listener
+    }
+
+    fn restrict_kinds(&mut self, allowed: &[Value]) {
+        let kind_of = |entry| Some(self.owner.target(entry, &self.kinds)?.kind);
+        if let Some(unfit) = allowed.iter().find(|entry| kind_of(entry).is_none()) {
+            self.unresolved = Some(Problem::new(
+                "InvalidRouteKinds",
+                format!("kind {} does not fit the listener's protocol", unfit["kind"]),
+            ));
+        }
+        if !allowed.is_empty() {
+            self.kinds = allowed.iter().filter_map(kind_of).collect();
+            self.is_broken = self.kinds.is_empty();
+        }
+    }
+
+    fn client_validation(
+        &mut self,
+        scope: Scope<'_>,
+        frontend: &Value,
+    ) -> Option<ClientValidation> {
+        let own = frontend["perPort"].list().iter().find(|entry| entry["port"] == self.port);
+        let validation = own.map_or(&frontend["default"], |own| &own["tls"]).get("validation")?;
+        let (ca_pem, problem) = ca_bundle(
+            scope.reader,
+            scope.key,
+            &validation["caCertificateRefs"],
+            "InvalidCACertificateKind",
+        );
+        self.unresolved = problem.or(self.unresolved.take());
+        self.is_insecure = validation["mode"] == "AllowInsecureFallback";
+        if ca_pem.is_empty() {
+            self.refused = Some(Problem::new(
+                "NoValidCACertificate",
+                "no CA for client certificates is valid; see ResolvedRefs",
+            ));
+        }
+        Some(ClientValidation { ca_pem, optional: self.is_insecure })
+    }
+
+    fn server_tls(
+        &self,
+        reader: &Reader<'_>,
+        tls: &Value,
+        validation: Option<ClientValidation>,
+    ) -> Result<Arc<ServerTls>, Problem> {
+        const INVALID: &str = "InvalidCertificateRef";
+        let mut certificates = Vec::new();
+        for reference in tls["certificateRefs"].list() {
+            certificates.push((
+                String::new(),
+                referenced_certificate(reader, &self.owner, reference, INVALID)?,
+            ));
+        }
+        if certificates.is_empty() {
+            return Err(Problem::new(
+                INVALID,
+                "the listener has no certificate; set tls.certificateRefs",
+            ));
+        }
+        ServerTls::new(certificates, validation).map_err(|error| Problem::new(INVALID, error))
+    }
+
+    fn conflict_with(&self, other: &Self) -> Option<Problem> {
+        let (own, theirs) = (self.family?, other.family?);
+        if self.port != other.port || (own == Family::Udp) != (theirs == Family::Udp) {
+            return None;
+        }
+        let (reason, how) = match own {
+            _ if own != theirs => ("ProtocolConflict", " with another protocol"),
+            Family::Tcp | Family::Udp => ("ProtocolConflict", ""),
+            _ if self.hostname == other.hostname => {
+                ("HostnameConflict", " with the same host name")
+            }
+            _ => return None,
+        };
+        Some(Problem::new(
+            reason,
+            format!("listener {} of {} uses port {}{how}", other.name, other.owner, self.port),
+        ))
+    }
+}
+
+impl Namespaces {
+    pub(super) fn of(spec: &Value, default: &str) -> Self {
+        match spec["from"].as_str().unwrap_or(default) {
+            "Same" => Self::Same,
+            "All" => Self::All,
+            "Selector" if spec["selector"].is_object() => {
+                LabelSelector::from_value(&spec["selector"]).map_or(Self::None, Self::Selected)
+            }
+            _ => Self::None,
+        }
+    }
+
+    pub(super) fn admits(&self, reader: &Reader<'_>, parent: &Key, child: &Key) -> bool {
+        match self {
+            Self::None => false,
+            Self::Same => parent.namespace == child.namespace,
+            Self::All => true,
+            Self::Selected(selector) => {
+                let namespace = reader.get(&Key::new(Kind::Namespace, "", &child.namespace));
+                namespace.is_some_and(|namespace| selector.matches_object(&namespace))
+            }
+        }
+    }
+}

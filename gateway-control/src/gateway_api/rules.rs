@@ -1,0 +1,156 @@
+//! Translates the rules of routes: matches, time-outs, retries and session persistence.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::backends::Builder;
+use super::filters::parse;
+use super::gateway::Gateway;
+use super::route::Rules;
+use crate::json::{Json as _, short_hash};
+use crate::kind::Kind;
+use crate::model::Scope;
+use skiff_gateway::table::{
+    Affinity, Condition, Match, PathMatch, Pattern, Retry, Route, StreamRoute, Timeouts, ValueMatch,
+};
+
+const REGEX: &str = "RegularExpression";
+
+pub(super) fn plan(scope: Scope<'_>, gateway: &Gateway, spec: &Value) -> Rules {
+    let mut builder = Builder { scope, gateway, rules: Rules::default() };
+    let rules = spec["rules"].list().iter();
+    if matches!(scope.key.kind, Kind::HttpRoute | Kind::GrpcRoute) {
+        for (index, rule) in rules.enumerate() {
+            match http_rule(&mut builder, index, rule) {
+                Ok(route) => builder.rules.http.push(Arc::new(route)),
+                Err(error) => builder.invalid(&format!("rules[{index}]: {error}")),
+            }
+        }
+    } else {
+        let backends = rules.flat_map(|rule| builder.backends(rule)).collect();
+        builder.rules.stream = Some(Arc::new(StreamRoute { source: scope.key.source(), backends }));
+    }
+    builder.rules
+}
+
+fn http_rule(builder: &mut Builder<'_>, index: usize, rule: &Value) -> Result<Route, String> {
+    let Scope { key, reader, policies, .. } = builder.scope;
+    let specs = match rule["matches"].list() {
+        [] => &[Value::Null],
+        specs => specs,
+    };
+    let mut matches = Vec::with_capacity(specs.len());
+    for spec in specs {
+        matches.push(request_match(key.kind, spec)?);
+    }
+    let affinity =
+        rule.get("sessionPersistence").map(|spec| affinity(spec, &format!("{key}/{index}")));
+    Ok(Route {
+        source: key.source(),
+        rule: rule["name"].as_str().map_or_else(|| index.to_string(), str::to_owned),
+        matches,
+        filters: builder.filters(&rule["filters"]),
+        backends: builder.backends(rule),
+        timeouts: Timeouts {
+            request: duration(&rule["timeouts"]["request"]),
+            backend_request: duration(&rule["timeouts"]["backendRequest"]),
+            ..Timeouts::default()
+        },
+        retry: rule.get("retry").map(|retry| Retry {
+            attempts: retry["attempts"].number().unwrap_or(1),
+            codes: retry["codes"].list().iter().filter_map(Value::number).collect(),
+            backoff: duration(&retry["backoff"]).unwrap_or_default(),
+        }),
+        affinity: affinity.transpose()?.map(Box::new),
+        policies: policies.traffic_of(reader, key, rule["name"].text()),
+        ..Route::default()
+    })
+}
+
+fn request_match(kind: Kind, spec: &Value) -> Result<Match, String> {
+    let value = |entry: &Value| match entry["type"].text() {
+        REGEX => Pattern::whole(entry["value"].text()).map(ValueMatch::Regex),
+        _ => Ok(ValueMatch::Exact(entry["value"].text().to_owned())),
+    };
+    let mut conditions = Vec::new();
+    for header in spec["headers"].list() {
+        let name: http::HeaderName = parse(&header["name"])?;
+        // Of names that differ only in case, the first counts.
+        if !conditions
+            .iter()
+            .any(|known| matches!(known, Condition::Header(known, _) if *known == name))
+        {
+            conditions.push(Condition::Header(name, value(header)?));
+        }
+    }
+    for parameter in spec["queryParams"].list() {
+        conditions.push(Condition::Query(parameter["name"].text().to_owned(), value(parameter)?));
+    }
+    if kind == Kind::GrpcRoute {
+        return Ok(Match { path: grpc_path(&spec["method"])?, method: None, conditions });
+    }
+    let text = spec["path"]["value"].as_str().unwrap_or("/");
+    let path = match spec["path"]["type"].text() {
+        "Exact" => PathMatch::Exact(text.to_owned()),
+        REGEX => PathMatch::Regex(Pattern::whole(text)?),
+        _ => PathMatch::Prefix(text.to_owned()),
+    };
+    Ok(Match { path, method: spec.get("method").map(parse).transpose()?, conditions })
+}
+
+/// A gRPC call is a request for `/SERVICE/METHOD`.
+fn grpc_path(spec: &Value) -> Result<PathMatch, String> {
+    let part = |text: Option<&str>| {
+        let text = text.unwrap_or("[^/]+").trim_start_matches('^').trim_end_matches('$');
+        Pattern::whole(text).map(|_| format!("/(?:{text})"))
+    };
+    Ok(match (spec["type"] == REGEX, spec["service"].as_str(), spec["method"].as_str()) {
+        (false, Some(service), Some(method)) => PathMatch::Exact(format!("/{service}/{method}")),
+        (false, service, None) => PathMatch::Prefix(format!("/{}", service.unwrap_or_default())),
+        (is_regex, service, method) => {
+            let mut pattern = Pattern::whole(&(part(service)? + &part(method)?))?;
+            if !is_regex {
+                // A method alone ranks below every service, and above the prefix `/`.
+                pattern.length = 2;
+            }
+            PathMatch::Regex(pattern)
+        }
+    })
+}
+
+fn affinity(spec: &Value, rule: &str) -> Result<Affinity, String> {
+    let name = spec
+        .get("sessionName")
+        .cloned()
+        .unwrap_or_else(|| format!("session-{}", short_hash(rule)).into());
+    // Names of cookies and of headers have the same characters.
+    let header = parse(&name)?;
+    if spec["type"] == "Header" {
+        return Ok(Affinity::Header(header));
+    }
+    let lifetime = duration(&spec["absoluteTimeout"])
+        .filter(|_| spec["cookieConfig"]["lifetimeType"] == "Permanent");
+    let max_age = lifetime.map(|time| format!("; Max-Age={}", time.as_secs())).unwrap_or_default();
+    Ok(Affinity::Cookie {
+        name: name.text().to_owned(),
+        attributes: format!("Path=/{max_age}; HttpOnly"),
+    })
+}
+
+/// Parses a duration such as `1m30s`, whose units may come in any order. Zero means no limit.
+fn duration(value: &Value) -> Option<Duration> {
+    let text = value.as_str()?;
+    let numbers = text.split(char::is_alphabetic).filter_map(|digits| digits.parse::<u32>().ok());
+    let units = text.split(char::is_numeric).filter_map(|unit| match unit {
+        "h" => Some(3_600_000),
+        "m" => Some(60_000),
+        "s" => Some(1000),
+        "ms" => Some(1),
+        _ => None,
+    });
+    let millis: u64 =
+        numbers.zip(units).take(4).map(|(number, unit)| u64::from(number) * unit).sum();
+    (millis > 0).then(|| Duration::from_millis(millis))
+}

@@ -1,0 +1,47 @@
+//! Reads fields of objects that the API server has validated and defaulted.
+
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+/// Accessors for which a missing field is an empty one.
+pub(crate) trait Json {
+    fn text(&self) -> &str;
+    fn list(&self) -> &[Value];
+    fn texts(&self) -> Vec<String>;
+    fn number<T: TryFrom<u64>>(&self) -> Option<T>;
+}
+
+impl Json for Value {
+    fn text(&self) -> &str {
+        self.as_str().unwrap_or_default()
+    }
+
+    fn list(&self) -> &[Value] {
+        self.as_array().map_or(&[], Vec::as_slice)
+    }
+
+    fn texts(&self) -> Vec<String> {
+        self.list().iter().map(|item| item.text().to_owned()).collect()
+    }
+
+    fn number<T: TryFrom<u64>>(&self) -> Option<T> {
+        self.as_u64()?.try_into().ok()
+    }
+}
+
+/// Whether `observed` has all fields of `desired`.
+pub(crate) fn contains(observed: &Value, desired: &Value) -> bool {
+    match desired {
+        Value::Object(fields) => fields.iter().all(|(key, value)| contains(&observed[key], value)),
+        Value::Array(items) => {
+            observed.list().len() == items.len()
+                && observed.list().iter().zip(items).all(|(own, item)| contains(own, item))
+        }
+        _ => observed == desired,
+    }
+}
+
+/// Ten hex digits for the names of objects, the same in every release.
+pub(crate) fn short_hash(text: &str) -> String {
+    Sha256::digest(text)[..5].iter().map(|byte| format!("{byte:02x}")).collect()
+}

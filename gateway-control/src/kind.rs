@@ -1,0 +1,132 @@
+//! The watched kinds, and the keys of their objects.
+
+use std::fmt;
+use std::sync::Arc;
+
+use kube::Client;
+use kube::runtime::watcher::Config;
+use serde_json::Value;
+use skiff_api::gateway::{GROUP, NAME, NAMESPACE, POD_LABEL};
+use skiff_client::Api;
+
+use crate::json::Json as _;
+use skiff_gateway::table::Source;
+
+macro_rules! kinds {
+    ($($kind:ident: $name:literal, $group:expr, $version:literal, $plural:literal;)+) => {
+        /// A watched kind. Those from `Gateway` on may get a status, in this order.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub(crate) enum Kind { $($kind),+ }
+
+        impl Kind {
+            pub(crate) const ALL: &[Self] = &[$(Self::$kind),+];
+
+            fn names(self) -> [&'static str; 4] {
+                match self { $(Self::$kind => [$name, $group, $version, $plural]),+ }
+            }
+        }
+    };
+}
+
+kinds! {
+    Namespace: "Namespace", "", "v1", "namespaces";
+    Pod: "Pod", "", "v1", "pods";
+    Service: "Service", "", "v1", "services";
+    Secret: "Secret", "", "v1", "secrets";
+    ConfigMap: "ConfigMap", "", "v1", "configmaps";
+    EndpointSlice: "EndpointSlice", "discovery.k8s.io", "v1", "endpointslices";
+    IngressClass: "IngressClass", "networking.k8s.io", "v1", "ingressclasses";
+    GatewayClass: "GatewayClass", GROUP, "v1", "gatewayclasses";
+    Gateway: "Gateway", GROUP, "v1", "gateways";
+    ListenerSet: "ListenerSet", GROUP, "v1", "listenersets";
+    Ingress: "Ingress", "networking.k8s.io", "v1", "ingresses";
+    HttpRoute: "HTTPRoute", GROUP, "v1", "httproutes";
+    GrpcRoute: "GRPCRoute", GROUP, "v1", "grpcroutes";
+    TlsRoute: "TLSRoute", GROUP, "v1", "tlsroutes";
+    TcpRoute: "TCPRoute", GROUP, "v1", "tcproutes";
+    UdpRoute: "UDPRoute", GROUP, "v1", "udproutes";
+    ReferenceGrant: "ReferenceGrant", GROUP, "v1beta1", "referencegrants";
+    BackendTlsPolicy: "BackendTLSPolicy", GROUP, "v1", "backendtlspolicies";
+    TrafficPolicy: "TrafficPolicy", "gateway.skiff.dev", "v1alpha1", "trafficpolicies";
+}
+
+impl Kind {
+    pub(crate) const ROUTES: &[Self] =
+        &[Self::HttpRoute, Self::GrpcRoute, Self::TlsRoute, Self::TcpRoute, Self::UdpRoute];
+
+    pub(crate) fn name(self) -> &'static str {
+        self.names()[0]
+    }
+
+    pub(crate) fn group(self) -> &'static str {
+        self.names()[1]
+    }
+
+    pub(crate) fn api_version(self) -> String {
+        let [_, group, version, _] = self.names();
+        if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
+    }
+
+    pub(crate) fn api(self, client: &Client, namespace: &str) -> Api<Value> {
+        let [_, group, version, plural] = self.names();
+        Api::of_resource(client.clone(), group, version, plural, namespace)
+    }
+
+    /// The namespace and selectors of the kind's watch.
+    pub(crate) fn selection(self) -> (&'static str, Config) {
+        // A parsed page is twenty times the size of its text.
+        let config = Config::default().page_size(100);
+        match self {
+            Self::Pod => (NAMESPACE, config.labels(&format!("{POD_LABEL}={NAME}"))),
+            Self::Secret => ("", config.fields("type!=helm.sh/release.v1")),
+            _ => ("", config),
+        }
+    }
+}
+
+/// Identifies an object.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Key {
+    pub(crate) kind: Kind,
+    pub(crate) namespace: Arc<str>,
+    pub(crate) name: Arc<str>,
+}
+
+impl Key {
+    pub(crate) fn new(kind: Kind, namespace: &str, name: &str) -> Self {
+        Self { kind, namespace: namespace.into(), name: name.into() }
+    }
+
+    pub(crate) fn of(kind: Kind, object: &Value) -> Self {
+        Self::new(kind, object["metadata"]["namespace"].text(), object["metadata"]["name"].text())
+    }
+
+    /// The target of a reference in this object, if it is one of `kinds`. The first is the default.
+    pub(crate) fn target(&self, reference: &Value, kinds: &[Kind]) -> Option<Self> {
+        let kind = kinds.iter().find(|kind| {
+            reference["kind"].as_str().is_none_or(|name| name == kind.name())
+                && reference["group"].as_str().is_none_or(|group| group == kind.group())
+        })?;
+        let namespace = reference["namespace"].as_str().unwrap_or(&self.namespace);
+        Some(Self::new(*kind, namespace, reference["name"].text()))
+    }
+
+    /// Whether the object is of `kind` and in `namespace`; an empty one stands for all.
+    pub(crate) fn is_in(&self, kind: Kind, namespace: &str) -> bool {
+        self.kind == kind && (namespace.is_empty() || *self.namespace == *namespace)
+    }
+
+    pub(crate) fn source(&self) -> Source {
+        Source {
+            kind: self.kind.name(),
+            namespace: self.namespace.to_string(),
+            name: self.name.to_string(),
+        }
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}/{}", self.kind.name(), self.namespace, self.name)
+    }
+}

@@ -1,0 +1,37 @@
+//! The gateway's control loop: watches objects, gives the proxy its table, and writes
+//! statuses.
+//!
+//! Watch events go into `objects`. `model` translates the changed ones through `ingress`
+//! and `gateway_api`, and plans the table. `publish` plans writes, and `writer` sends them.
+//! Without an API server the last table keeps serving.
+
+#![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
+
+mod run;
+
+mod kind;
+mod objects;
+
+mod memo;
+mod model;
+
+mod gateway_api;
+mod ingress;
+mod policies;
+mod references;
+mod services;
+
+mod publish;
+mod scale;
+mod writer;
+
+mod bundled;
+mod json;
+
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
+#[cfg(test)]
+mod tests;
+
+pub use bundled::bundled;
+pub use run::{Config, run};

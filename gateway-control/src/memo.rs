@@ -1,0 +1,163 @@
+//! Incremental translation: a result is kept until an object that it has read changes.
+//!
+//! Translations get other objects only from a `Reader`, which records each read, also
+//! that of a missing object. So no list of dependencies has to be maintained.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::Value;
+
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::objects::{Object, Objects};
+
+/// Hash of a read. An empty name or namespace stands for a list. A collision only costs
+/// a needless translation.
+fn read_hash(kind: Kind, namespace: &str, name: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((kind, namespace, name))
+}
+
+/// The reads that would have another result now.
+#[derive(Default)]
+pub(crate) struct Dirty(BTreeSet<u64>);
+
+impl Dirty {
+    pub(crate) fn add(&mut self, key: &Key) {
+        let reads = [(&*key.namespace, &*key.name), (&*key.namespace, ""), ("", "")];
+        self.0.extend(reads.map(|(namespace, name)| read_hash(key.kind, namespace, name)));
+    }
+}
+
+/// Gives objects to one translation.
+pub(crate) struct Reader<'a> {
+    objects: &'a Objects,
+    reads: RefCell<BTreeSet<u64>>,
+}
+
+impl Reader<'_> {
+    pub(crate) fn get(&self, key: &Key) -> Option<Value> {
+        self.record(key.kind, &key.namespace, &key.name);
+        self.objects.get(key).map(Object::value)
+    }
+
+    /// The objects of one namespace, or of all if it is empty; oldest first.
+    pub(crate) fn list(&self, kind: Kind, namespace: &str) -> Vec<Value> {
+        self.record(kind, namespace, "");
+        let mut objects = Vec::from_iter(self.objects.list(kind, namespace));
+        objects.sort_by_key(|(_, object)| object.created);
+        objects.iter().map(|(_, object)| object.value()).collect()
+    }
+
+    /// The decoded entries of a Secret or ConfigMap.
+    pub(crate) fn data(&self, key: &Key) -> Result<BTreeMap<String, Vec<u8>>, String> {
+        let object = self.get(key).ok_or_else(|| format!("{key} does not exist"))?;
+        let mut data = BTreeMap::new();
+        for (field, is_encoded) in [("data", key.kind == Kind::Secret), ("binaryData", true)] {
+            for (name, value) in object[field].as_object().into_iter().flatten() {
+                let bytes = if is_encoded {
+                    BASE64_STANDARD.decode(value.text()).unwrap_or_default()
+                } else {
+                    value.text().into()
+                };
+                data.insert(name.clone(), bytes);
+            }
+        }
+        Ok(data)
+    }
+
+    /// One entry of a Secret or ConfigMap.
+    pub(crate) fn entry(&self, key: &Key, name: &str) -> Result<Vec<u8>, String> {
+        self.data(key)?.remove(name).ok_or_else(|| format!("{key} has no key {name}"))
+    }
+
+    fn record(&self, kind: Kind, namespace: &str, name: &str) {
+        self.reads.borrow_mut().insert(read_hash(kind, namespace, name));
+    }
+}
+
+/// The translations of the objects of some kinds.
+pub(crate) struct Memos<T>(BTreeMap<Key, Memo<T>>);
+
+struct Memo<T> {
+    created: i64,
+    reads: Box<[u64]>,
+    /// `None` for an object of another controller.
+    plan: Option<T>,
+}
+
+impl<T> Default for Memos<T> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+/// The state of one pass over all memos.
+pub(crate) struct Pass<'a> {
+    pub(crate) objects: &'a Objects,
+    pub(crate) edited: &'a BTreeSet<Key>,
+    pub(crate) dirty: Dirty,
+    pub(crate) translated: Vec<Key>,
+}
+
+impl<T> Memos<T> {
+    /// Translates the objects that were edited or have a dirty read. They become dirty in turn.
+    pub(crate) fn update(
+        &mut self,
+        pass: &mut Pass<'_>,
+        kinds: &[Kind],
+        translate: &dyn Fn(&Reader<'_>, &Key, &Value) -> Option<T>,
+    ) {
+        let stale = self
+            .0
+            .iter()
+            .filter(|(_, memo)| memo.reads.iter().any(|read| pass.dirty.0.contains(read)));
+        let edited = pass.edited.iter().filter(|key| kinds.contains(&key.kind));
+        for key in BTreeSet::from_iter(stale.map(|(key, _)| key).chain(edited).cloned()) {
+            if let Some(object) = pass.objects.get(&key) {
+                let reader = Reader { objects: pass.objects, reads: RefCell::default() };
+                let plan = translate(&reader, &key, &object.value());
+                let reads = reader.reads.into_inner().into_iter().collect();
+                self.0.insert(key.clone(), Memo { created: object.created, reads, plan });
+            } else {
+                self.0.remove(&key);
+            }
+            pass.dirty.add(&key);
+            pass.translated.push(key);
+        }
+    }
+
+    pub(crate) fn get(&self, key: &Key) -> Option<&T> {
+        self.0.get(key)?.plan.as_ref()
+    }
+
+    /// As `get`, for another translation.
+    pub(crate) fn read(&self, reader: &Reader<'_>, key: &Key) -> Option<&T> {
+        reader.record(key.kind, &key.namespace, &key.name);
+        self.get(key)
+    }
+
+    /// The plans of one namespace, oldest first, for another translation.
+    pub(crate) fn read_all(
+        &self,
+        reader: &Reader<'_>,
+        kind: Kind,
+        namespace: &str,
+    ) -> Vec<(&Key, &T)> {
+        reader.record(kind, namespace, "");
+        let from = self.0.range(Key::new(kind, namespace, "")..);
+        by_age(from.take_while(|(key, _)| key.is_in(kind, namespace)).collect())
+    }
+
+    /// All plans by age, then by name.
+    pub(crate) fn oldest_first(&self) -> Vec<(&Key, &T)> {
+        by_age(self.0.iter().collect())
+    }
+}
+
+fn by_age<'a, T>(mut memos: Vec<(&'a Key, &'a Memo<T>)>) -> Vec<(&'a Key, &'a T)> {
+    memos.sort_by_key(|(_, memo)| memo.created);
+    memos.into_iter().filter_map(|(key, memo)| Some((key, memo.plan.as_ref()?))).collect()
+}

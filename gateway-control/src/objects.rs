@@ -1,0 +1,149 @@
+//! The watched objects, kept as JSON text: parsed, 5,000 routes would take 50 MB.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kube::runtime::watcher::Event;
+use serde_json::Value;
+use skiff_api::meta;
+
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+
+/// Label of an EndpointSlice with the name of its Service.
+pub(crate) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+
+/// All objects, and their changes since the last pass.
+#[derive(Default)]
+pub(crate) struct Objects {
+    all: BTreeMap<Key, Object>,
+    /// Pairs of a Service and one of its EndpointSlices.
+    slices: BTreeSet<(Key, Key)>,
+    /// The keys that the running list of each kind has shown so far.
+    listing: BTreeMap<Kind, BTreeSet<Key>>,
+    listed: BTreeSet<Kind>,
+    pub(crate) changes: Changes,
+}
+
+/// Keys of created, changed and deleted objects.
+#[derive(Default)]
+pub(crate) struct Changes {
+    /// With any change, also of the status alone.
+    pub(crate) touched: BTreeSet<Key>,
+    /// With a change outside the status.
+    pub(crate) edited: BTreeSet<Key>,
+    /// Services whose EndpointSlices have changed.
+    pub(crate) endpoints: BTreeSet<Key>,
+}
+
+pub(crate) struct Object {
+    /// Seconds since 1970. The older object wins a conflict.
+    pub(crate) created: i64,
+    pub(crate) revision: Box<str>,
+    content: Box<str>,
+    status: Box<str>,
+}
+
+impl Object {
+    /// The object without its status.
+    pub(crate) fn value(&self) -> Value {
+        serde_json::from_str(&self.content).unwrap_or_default()
+    }
+
+    pub(crate) fn status(&self) -> Value {
+        serde_json::from_str(&self.status).unwrap_or_default()
+    }
+
+    fn new(mut value: Value) -> Self {
+        let mut take = |parent: &str, field: &str| {
+            let parent = value.pointer_mut(parent).and_then(Value::as_object_mut);
+            parent.and_then(|parent| parent.remove(field)).unwrap_or_default()
+        };
+        take("", "kind");
+        take("", "apiVersion");
+        take("/metadata/annotations", "kubectl.kubernetes.io/last-applied-configuration");
+        let created = meta::parse_time(take("/metadata", "creationTimestamp").text());
+        Self {
+            created: created.map_or(0, |time| time.as_second()),
+            revision: take("/metadata", "resourceVersion").text().into(),
+            status: take("", "status").to_string().as_str().into(),
+            content: value.to_string().as_str().into(),
+        }
+    }
+}
+
+impl Objects {
+    pub(crate) fn apply(&mut self, kind: Kind, event: Event<Value>) {
+        match event {
+            Event::Apply(value) => self.put(Key::of(kind, &value), Some(value)),
+            Event::Delete(value) => self.put(Key::of(kind, &value), None),
+            Event::Init => _ = self.listing.remove(&kind),
+            Event::InitApply(value) => {
+                let key = Key::of(kind, &value);
+                self.listing.entry(kind).or_default().insert(key.clone());
+                self.put(key, Some(value));
+            }
+            Event::InitDone => {
+                let shown = self.listing.remove(&kind).unwrap_or_default();
+                for key in Vec::from_iter(self.keys(kind).filter(|key| !shown.contains(key))) {
+                    self.put(key, None);
+                }
+                self.listed.insert(kind);
+            }
+        }
+    }
+
+    /// Whether every kind has been listed. Before that, a route could lack its policy.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.listed.len() == Kind::ALL.len()
+    }
+
+    pub(crate) fn get(&self, key: &Key) -> Option<&Object> {
+        self.all.get(key)
+    }
+
+    /// The objects of a kind in one namespace, or in all if it is empty.
+    pub(crate) fn list(
+        &self,
+        kind: Kind,
+        namespace: &str,
+    ) -> impl Iterator<Item = (&Key, &Object)> {
+        self.all
+            .range(Key::new(kind, namespace, "")..)
+            .take_while(move |(key, _)| key.is_in(kind, namespace))
+    }
+
+    pub(crate) fn keys(&self, kind: Kind) -> impl Iterator<Item = Key> {
+        self.list(kind, "").map(|(key, _)| key.clone())
+    }
+
+    pub(crate) fn slices_of(&self, service: &Key) -> Vec<Value> {
+        let pairs = self.slices.range((service.clone(), Key::new(Kind::EndpointSlice, "", ""))..);
+        let own = pairs.take_while(|(of, _)| of == service);
+        own.filter_map(|(_, slice)| Some(self.get(slice)?.value())).collect()
+    }
+
+    fn put(&mut self, key: Key, value: Option<Value>) {
+        let (old, new) = (self.all.remove(&key), value.map(Object::new));
+        if key.kind == Kind::EndpointSlice {
+            let service = |slice: &Object| {
+                Key::new(
+                    Kind::Service,
+                    &key.namespace,
+                    slice.value()["metadata"]["labels"][SERVICE_LABEL].text(),
+                )
+            };
+            if let Some(service) = old.as_ref().map(service) {
+                self.slices.remove(&(service.clone(), key.clone()));
+                self.changes.endpoints.insert(service);
+            }
+            if let Some(service) = new.as_ref().map(service) {
+                self.slices.insert((service.clone(), key.clone()));
+                self.changes.endpoints.insert(service);
+            }
+        } else if old.as_ref().map(|old| &old.content) != new.as_ref().map(|new| &new.content) {
+            self.changes.edited.insert(key.clone());
+        }
+        self.changes.touched.insert(key.clone());
+        self.all.extend(new.map(|new| (key, new)));
+    }
+}

@@ -1,0 +1,148 @@
+//! Attaches TrafficPolicies and BackendTLSPolicies to their targets.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::memo::{Memos, Pass, Reader};
+use crate::references::{Problem, ca_bundle};
+use skiff_gateway::table::{AltName, Certificate, ClientTls, Policy, Trust};
+
+/// An object and one of its sections, or all if that is empty.
+pub(crate) type Target = (Key, String);
+
+#[derive(Default)]
+pub(crate) struct Policies {
+    pub(crate) traffic: Memos<Traffic>,
+    pub(crate) backend_tls: Memos<BackendTls>,
+}
+
+pub(crate) struct Traffic {
+    pub(crate) targets: Vec<Target>,
+    pub(crate) policy: Arc<Policy>,
+}
+
+pub(crate) struct BackendTls {
+    targets: Vec<Target>,
+    validation: Value,
+    ca_pem: Vec<u8>,
+    pub(crate) refused: Option<Problem>,
+    pub(crate) unresolved: Option<Problem>,
+}
+
+impl Policies {
+    pub(crate) fn update(&mut self, pass: &mut Pass<'_>) {
+        self.traffic.update(pass, &[Kind::TrafficPolicy], &|reader, key, object| {
+            Some(plan_traffic(reader, key, object))
+        });
+        self.backend_tls.update(pass, &[Kind::BackendTlsPolicy], &|reader, key, object| {
+            Some(plan_backend_tls(reader, key, object))
+        });
+    }
+
+    /// The TrafficPolicies of an object and of its listener or rule `section`.
+    pub(crate) fn traffic_of(
+        &self,
+        reader: &Reader<'_>,
+        key: &Key,
+        section: &str,
+    ) -> Vec<Arc<Policy>> {
+        let all = self.traffic.read_all(reader, Kind::TrafficPolicy, &key.namespace).into_iter();
+        all.filter(|(_, plan)| covers(&plan.targets, key, section))
+            .map(|(_, plan)| plan.policy.clone())
+            .collect()
+    }
+
+    /// The BackendTLSPolicies of a Service's port. The first applies: one that names the
+    /// port, then the oldest.
+    pub(crate) fn backend_tls_of(
+        &self,
+        reader: &Reader<'_>,
+        service: &Key,
+        port: &str,
+    ) -> Vec<(&Key, &BackendTls)> {
+        let mut all = self.backend_tls.read_all(reader, Kind::BackendTlsPolicy, &service.namespace);
+        all.retain(|(_, plan)| covers(&plan.targets, service, port));
+        all.sort_by_key(|(_, plan)| {
+            !plan.targets.iter().any(|(key, section)| key == service && section == port)
+        });
+        all
+    }
+}
+
+impl BackendTls {
+    /// The TLS settings for connections from a Gateway with the certificate `client`.
+    pub(crate) fn client(&self, client: Option<Certificate>) -> Result<Arc<ClientTls>, String> {
+        if let Some(problem) = &self.unresolved {
+            return Err(problem.message.clone());
+        }
+        let trust = match self.validation["wellKnownCACertificates"].as_str() {
+            None => Trust::Pem(self.ca_pem.clone()),
+            Some("System") => Trust::System,
+            Some(other) => {
+                return Err(format!("wellKnownCACertificates {other} is unknown; use System"));
+            }
+        };
+        let names = self.validation["subjectAltNames"].list().iter().map(|name| match name["type"]
+            .text()
+        {
+            "URI" => AltName::Uri(name["uri"].text().to_owned()),
+            _ => AltName::Dns(name["hostname"].text().to_owned()),
+        });
+        ClientTls::new(self.validation["hostname"].text(), trust, names.collect(), client)
+    }
+}
+
+fn plan_traffic(reader: &Reader<'_>, key: &Key, object: &Value) -> Traffic {
+    let read = |kind: &str, name: &str| {
+        let kind = if kind == "Secret" { Kind::Secret } else { Kind::ConfigMap };
+        reader.data(&Key::new(kind, &key.namespace, name)).ok()
+    };
+    let policy =
+        skiff_gateway::policy::translate(&key.namespace, &key.name, &object["spec"], &read);
+    // The kind alone decides: a wrong group must not leave a route unprotected.
+    let targets = object["spec"]["targetRefs"].list().iter().filter_map(|target| {
+        let kind = Kind::ALL.iter().find(|kind| target["kind"] == kind.name())?;
+        Some((
+            Key::new(*kind, &key.namespace, target["name"].text()),
+            target["sectionName"].text().to_owned(),
+        ))
+    });
+    Traffic { targets: targets.collect(), policy: Arc::new(policy) }
+}
+
+fn plan_backend_tls(reader: &Reader<'_>, key: &Key, object: &Value) -> BackendTls {
+    let targets_of = |policy: &Value| -> Vec<Target> {
+        let references = policy["spec"]["targetRefs"].list().iter();
+        references
+            .filter_map(|to| {
+                Some((key.target(to, &[Kind::Service])?, to["sectionName"].text().to_owned()))
+            })
+            .collect()
+    };
+    let validation = object["spec"]["validation"].clone();
+    let (ca_pem, unresolved) =
+        ca_bundle(reader, key, &validation["caCertificateRefs"], "InvalidKind");
+    let mut plan =
+        BackendTls { targets: targets_of(object), validation, ca_pem, refused: None, unresolved };
+    let all = reader.list(key.kind, &key.namespace);
+    let oldest = all
+        .iter()
+        .find(|other| targets_of(other).iter().any(|target| plan.targets.contains(target)));
+    plan.refused = match (oldest.map(|oldest| Key::of(key.kind, oldest)), &plan.unresolved) {
+        (Some(oldest), _) if oldest != *key => {
+            Some(Problem::new("Conflicted", format!("the older {oldest} has the same target")))
+        }
+        (_, Some(problem)) => {
+            plan.ca_pem.is_empty().then(|| Problem::new("NoValidCACertificate", &problem.message))
+        }
+        (_, None) => plan.client(None).err().map(|error| Problem::new("Invalid", error)),
+    };
+    plan
+}
+
+fn covers(targets: &[Target], key: &Key, section: &str) -> bool {
+    targets.iter().any(|(target, only)| target == key && (only.is_empty() || only == section))
+}

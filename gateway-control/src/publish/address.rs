@@ -1,0 +1,277 @@
+//! Gives each frontend an address of its own, so that several can use the same port.
+//!
+//! The address is that of a Service without a selector. Each pod listens on ports that the
+//! kernel picks, and announces them in an EndpointSlice of that Service. The slice also
+//! tells the leader which of the node's own ports the pod could not take.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use skiff_api::gateway::{NAME, NAMESPACE};
+use skiff_api::meta;
+use skiff_api::untyped::Place as _;
+
+use super::{Pod, View, Write};
+use crate::json::{Json as _, contains, short_hash};
+use crate::kind::{Key, Kind};
+use crate::model::{Frontend, transport};
+use crate::objects::{Objects, SERVICE_LABEL};
+use crate::references::Problem;
+use skiff_gateway::table::Port;
+
+const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+const SLICE_MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+/// Annotation with a hash of the applied object, which shows that a field has to go.
+const APPLIED: &str = "skiff.dev/applied";
+/// Prefix of a slice's annotations with the reason why a port of the node is not taken.
+const UNAVAILABLE: &str = "unavailable.skiff.dev/";
+/// A Gateway's status has room for 16 addresses.
+const MAX_NODES: usize = 12;
+
+/// The sockets of a frontend's port in this pod.
+pub(crate) struct Bound {
+    pub(crate) frontend: Key,
+    pub(crate) port: Arc<Port>,
+    pub(crate) private: Vec<SocketAddr>,
+    /// The reason why the pod does not listen on the node's port.
+    pub(crate) unavailable: Option<String>,
+}
+
+/// The addresses at which a frontend answers.
+#[derive(Default, PartialEq)]
+pub(crate) struct Reach {
+    pub(super) balancer: Vec<String>,
+    pub(super) cluster: Vec<String>,
+    /// Nodes that serve all its ports.
+    pub(super) nodes: Vec<String>,
+    pub(super) has_pods: bool,
+    /// Set until a pod serves all its ports.
+    pub(super) pending: Option<Problem>,
+    pub(super) warnings: Vec<Problem>,
+}
+
+/// The Service of a frontend.
+pub(crate) fn service_key(frontend: &Key) -> Key {
+    let name = &frontend.name;
+    if frontend.kind != Kind::Gateway {
+        Key::new(Kind::Service, NAMESPACE, "skiff-ingress")
+    } else if name.len() <= 57 && !name.contains('.') && name.starts_with(char::is_alphabetic) {
+        Key::new(Kind::Service, &frontend.namespace, &format!("{name}-skiff"))
+    } else {
+        Key::new(Kind::Service, &frontend.namespace, &format!("gateway-{}", short_hash(name)))
+    }
+}
+
+impl Reach {
+    pub(crate) fn of(objects: &Objects, pods: &[Pod], frontend: &Frontend) -> Self {
+        let key = service_key(&frontend.key);
+        let pending = |reason, message: String| Self {
+            pending: Some(Problem::new(reason, message)),
+            ..Self::default()
+        };
+        let Some(stored) = objects.get(&key) else {
+            return pending(
+                "Pending",
+                format!(
+                    "waiting for {key}; if this lasts, see the log of daemonset/{NAME} in {NAMESPACE}"
+                ),
+            );
+        };
+        let (service, status) = (stored.value(), stored.status());
+        if !is_managed(&service) {
+            return pending(
+                "AddressNotAssigned",
+                format!("{key} is not Skiff's; rename it or the Gateway"),
+            );
+        }
+        let mut reach = pending("Pending", "waiting for a pod to listen".to_owned());
+        let balancer = status["loadBalancer"]["ingress"]
+            .list()
+            .iter()
+            .filter_map(|entry| entry["ip"].as_str());
+        reach.balancer.extend(balancer.take(3).map(str::to_owned));
+        let cluster_ip = service["spec"]["clusterIP"].text();
+        reach.cluster.push(cluster_ip.to_owned());
+        let mut unavailable: BTreeMap<(u16, String), Vec<&str>> = BTreeMap::new();
+        for pod in pods {
+            let first = pod.addresses.first().map(|address| slice_key(&key, pod, *address));
+            let Some(slice) = first.and_then(|first| Some(objects.get(&first)?.value())) else {
+                continue;
+            };
+            reach.has_pods = true;
+            let has = |ports: &Value, port: &Port| {
+                ports.list().iter().any(|own| own["name"] == port_name(port))
+            };
+            if !frontend
+                .ports
+                .iter()
+                .all(|port| has(&slice["ports"], port) && has(&service["spec"]["ports"], port))
+            {
+                continue;
+            }
+            reach.pending = None;
+            let reason = |port: &Port| {
+                meta::annotation(&slice, &format!("{UNAVAILABLE}{}", port_name(port)))
+            };
+            let reasons = Vec::from_iter(
+                frontend
+                    .ports
+                    .iter()
+                    .filter_map(|port| Some((port.number, reason(port)?.to_owned()))),
+            );
+            if reasons.is_empty() {
+                reach.nodes.extend(pod.addresses.iter().map(IpAddr::to_string));
+            }
+            reasons
+                .into_iter()
+                .for_each(|reason| unavailable.entry(reason).or_default().push(&pod.node));
+        }
+        reach.nodes.retain(|node| !reach.balancer.contains(node));
+        reach.nodes.sort();
+        reach.nodes.dedup();
+        reach.nodes.truncate(MAX_NODES);
+        if !frontend.wants_node_ports(objects) {
+            return reach;
+        }
+        for ((number, reason), nodes) in unavailable {
+            let port = service["spec"]["ports"].list().iter().find(|port| port["port"] == number);
+            let node_port = port
+                .and_then(|port| port.get("nodePort"))
+                .map(|port| format!(" or node port {port}"));
+            let (nodes, node_port) = (nodes.join(", "), node_port.unwrap_or_default());
+            let other = cluster_ip
+                .parse()
+                .map(|ip| SocketAddr::new(ip, number).to_string())
+                .unwrap_or_default();
+            let message = format!(
+                "port {number} of {nodes:.200} is not available: {reason}; use {other}{node_port}"
+            );
+            reach.warnings.push(Problem::new("PortUnavailable", message));
+        }
+        reach
+    }
+}
+
+impl View<'_> {
+    /// The writes for the Service and the EndpointSlices of a frontend.
+    pub(super) fn plan_address(&self, frontend: &Key) -> Vec<Write> {
+        let key = service_key(frontend);
+        let service = self.objects.get(&key).map(|service| service.value());
+        if service.as_ref().is_some_and(|service| !is_managed(service)) {
+            return Vec::new();
+        }
+        let mut writes = Vec::new();
+        let is_ours = self.model.gateway_api.gateways.get(frontend).is_some();
+        if self.leads() {
+            match self.model.frontend(frontend) {
+                Some(frontend) => writes.extend(self.apply(key.clone(), self.service(frontend))),
+                // A Gateway keeps its address while it is invalid.
+                None if is_ours || service.is_none() => {}
+                None => return vec![Write::Delete(key)],
+            }
+            let live = Vec::from_iter(self.pods.iter().flat_map(|pod| {
+                pod.addresses.iter().map(|address| slice_key(&key, pod, *address))
+            }));
+            let slices = self.objects.slices_of(&key);
+            let own =
+                slices.iter().filter(|slice| meta::label(slice, SLICE_MANAGED_BY) == Some(NAME));
+            let keys = own.map(|slice| Key::of(Kind::EndpointSlice, slice));
+            writes.extend(keys.filter(|slice| !live.contains(slice)).map(Write::Delete));
+        }
+        let Some(service) = service else { return writes };
+        writes.extend(self.own.addresses.iter().filter_map(|&address| {
+            self.apply(slice_key(&key, self.own, address), self.slice(frontend, &service, address))
+        }));
+        writes
+    }
+
+    fn service(&self, frontend: &Frontend) -> Value {
+        let object =
+            self.objects.get(&frontend.key).map(|object| object.value()).unwrap_or_default();
+        let ports = frontend.ports.iter().map(|port| json!({"name": port_name(port), "protocol": transport(port), "port": port.number}));
+        let of_type = frontend.service_type(self.objects);
+        let mut service = json!({"spec": {
+            "type": of_type, "ipFamilyPolicy": "PreferDualStack",
+            "ports": Value::from_iter(ports), "externalIPs": frontend.addresses,
+        }});
+        if of_type != "ClusterIP" || !frontend.addresses.is_empty() {
+            // Keeps the client's address, which allow-lists and rate limits need.
+            service.put(&["spec", "externalTrafficPolicy"], json!("Local"));
+        }
+        for field in ["labels", "annotations"] {
+            service.put(
+                &["metadata", field],
+                object["spec"]["infrastructure"].get(field).cloned().unwrap_or(json!({})),
+            );
+        }
+        service.put(&["metadata", "labels", MANAGED_BY], json!(NAME));
+        let mut owner = self.own.owner.clone();
+        if frontend.key.kind == Kind::Gateway {
+            owner = owner_reference(Kind::Gateway, &object);
+            if frontend.key.name.len() <= 63 {
+                service.put(
+                    &["metadata", "labels", "gateway.networking.k8s.io/gateway-name"],
+                    json!(frontend.key.name),
+                );
+            }
+        }
+        service.put(&["metadata", "ownerReferences"], json!([owner]));
+        service
+    }
+
+    fn slice(&self, frontend: &Key, service: &Value, address: IpAddr) -> Value {
+        let bound = self.bound.iter().filter(|bound| bound.frontend == *frontend);
+        let ports = bound.clone().filter_map(|Bound { port, private, .. }| {
+            let number = private.iter().find(|socket| socket.ip() == address)?.port();
+            Some(json!({"name": port_name(port), "protocol": transport(port), "port": number}))
+        });
+        let reasons = bound.filter_map(|bound| {
+            Some((format!("{UNAVAILABLE}{}", port_name(&bound.port)), bound.unavailable.clone()?))
+        });
+        json!({
+            "metadata": {
+                "labels": {SERVICE_LABEL: meta::name(service), SLICE_MANAGED_BY: NAME},
+                "annotations": Value::from_iter(reasons),
+                "ownerReferences": [owner_reference(Kind::Service, service)],
+            },
+            "addressType": if address.is_ipv4() { "IPv4" } else { "IPv6" },
+            "endpoints": [{"addresses": [address], "nodeName": self.own.node, "conditions": {"ready": true}}],
+            "ports": Value::from_iter(ports),
+        })
+    }
+
+    /// Applies an object unless it is as desired.
+    fn apply(&self, key: Key, mut desired: Value) -> Option<Write> {
+        desired.put(&["metadata", "name"], json!(key.name));
+        desired.put(&["metadata", "annotations", APPLIED], json!(short_hash(&desired.to_string())));
+        if self.objects.get(&key).is_some_and(|observed| contains(&observed.value(), &desired)) {
+            return None;
+        }
+        desired.put(&["apiVersion"], json!(key.kind.api_version()));
+        desired.put(&["kind"], json!(key.kind.name()));
+        Some(Write::Apply(key, desired))
+    }
+}
+
+fn is_managed(service: &Value) -> bool {
+    meta::label(service, MANAGED_BY) == Some(NAME)
+}
+
+fn slice_key(service: &Key, pod: &Pod, address: IpAddr) -> Key {
+    let family = if address.is_ipv4() { "" } else { "-ipv6" };
+    let suffix = pod.name.rsplit('-').next().unwrap_or_default();
+    Key::new(Kind::EndpointSlice, &service.namespace, &format!("{}-{suffix}{family}", service.name))
+}
+
+fn port_name(port: &Port) -> String {
+    format!("{}-{}", transport(port).to_lowercase(), port.number)
+}
+
+fn owner_reference(kind: Kind, owner: &Value) -> Value {
+    json!({
+        "apiVersion": kind.api_version(), "kind": kind.name(),
+        "name": meta::name(owner), "uid": meta::uid(owner), "controller": true,
+    })
+}

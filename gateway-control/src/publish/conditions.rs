@@ -1,0 +1,63 @@
+//! Builds lists of status conditions.
+
+use serde_json::{Value, json};
+
+use crate::json::Json as _;
+use crate::references::Problem;
+
+/// One desired condition.
+pub(super) struct Condition {
+    name: &'static str,
+    holds: bool,
+    reason: &'static str,
+    message: String,
+}
+
+impl Condition {
+    pub(super) fn new(
+        name: &'static str,
+        holds: bool,
+        reason: &'static str,
+        message: &str,
+    ) -> Self {
+        Self { name, holds, reason, message: format!("{message:.1000}") }
+    }
+
+    /// A condition that holds unless there is a problem.
+    pub(super) fn unless(name: &'static str, problem: Option<&Problem>) -> Self {
+        match problem {
+            Some(problem) => Self::new(name, false, problem.reason, &problem.message),
+            None => Self::new(name, true, name, ""),
+        }
+    }
+
+    /// A condition that holds because of a problem.
+    pub(super) fn because(name: &'static str, problem: &Problem) -> Self {
+        Self::new(name, true, problem.reason, &problem.message)
+    }
+}
+
+/// The generation and time of one status.
+#[derive(Clone, Copy)]
+pub(super) struct Conditions<'a> {
+    pub(super) generation: &'a Value,
+    pub(super) now: &'a str,
+}
+
+impl Conditions<'_> {
+    /// The new `conditions` of `observed`. A condition keeps its time while its status
+    /// stays. Those of other controllers, which have a domain in their type, are kept.
+    pub(super) fn merge(self, observed: &Value, desired: Vec<Condition>) -> Value {
+        let observed = observed["conditions"].list();
+        let own = desired.into_iter().map(|new| {
+            let status = if new.holds { "True" } else { "False" };
+            let same = observed.iter().find(|old| old["type"] == new.name && old["status"] == status);
+            json!({
+                "type": new.name, "status": status, "reason": new.reason, "message": new.message,
+                "observedGeneration": self.generation,
+                "lastTransitionTime": same.map_or(self.now, |same| same["lastTransitionTime"].text()),
+            })
+        });
+        own.chain(observed.iter().filter(|old| old["type"].text().contains('/')).cloned()).collect()
+    }
+}

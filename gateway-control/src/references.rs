@@ -1,0 +1,109 @@
+//! References to other objects: ReferenceGrants, certificates and CA bundles.
+
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
+use serde_json::Value;
+
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::memo::Reader;
+use skiff_gateway::table::Certificate;
+
+/// The reason and message of a condition that does not hold.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Problem {
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
+}
+
+impl Problem {
+    pub(crate) fn new(reason: &'static str, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into() }
+    }
+}
+
+/// The target of a reference, if it is one of `kinds` and `from` may use it.
+pub(crate) fn permitted(
+    reader: &Reader<'_>,
+    from: &Key,
+    reference: &Value,
+    kinds: &[Kind],
+    wrong_kind: &'static str,
+) -> Result<Key, Problem> {
+    let to = from.target(reference, kinds).ok_or_else(|| {
+        let names = Vec::from_iter(kinds.iter().map(|kind| kind.name())).join(" or ");
+        Problem::new(
+            wrong_kind,
+            format!(
+                "kind {} of group {} is not supported; use a {names}",
+                reference["kind"], reference["group"]
+            ),
+        )
+    })?;
+    let is_kind = |entry: &Value, kind: Kind| {
+        entry["group"].text() == kind.group() && entry["kind"] == kind.name()
+    };
+    let is_from =
+        |entry: &Value| is_kind(entry, from.kind) && entry["namespace"] == *from.namespace;
+    let is_to = |entry: &Value| {
+        is_kind(entry, to.kind) && entry["name"].as_str().is_none_or(|name| *name == *to.name)
+    };
+    let grants = |grant: &Value| {
+        grant["spec"]["from"].list().iter().any(is_from)
+            && grant["spec"]["to"].list().iter().any(is_to)
+    };
+    if to.namespace == from.namespace
+        || reader.list(Kind::ReferenceGrant, &to.namespace).iter().any(grants)
+    {
+        return Ok(to);
+    }
+    Err(Problem::new(
+        "RefNotPermitted",
+        format!("{from} may not use {to}; create a ReferenceGrant in namespace {}", to.namespace),
+    ))
+}
+
+/// The certificate and key in a Secret.
+pub(crate) fn certificate(reader: &Reader<'_>, secret: &Key) -> Result<Certificate, String> {
+    let (chain, key) = (reader.entry(secret, "tls.crt")?, reader.entry(secret, "tls.key")?);
+    Certificate::from_pem(&chain, &key).map_err(|error| format!("{secret}: {error}"))
+}
+
+/// The certificate behind a reference. `invalid` is the reason for all but a missing grant.
+pub(crate) fn referenced_certificate(
+    reader: &Reader<'_>,
+    from: &Key,
+    reference: &Value,
+    invalid: &'static str,
+) -> Result<Certificate, Problem> {
+    let secret = permitted(reader, from, reference, &[Kind::Secret], invalid)?;
+    certificate(reader, &secret).map_err(|error| Problem::new(invalid, error))
+}
+
+/// The PEM of all valid `caCertificateRefs`, and the problem of the first invalid one.
+pub(crate) fn ca_bundle(
+    reader: &Reader<'_>,
+    from: &Key,
+    references: &Value,
+    wrong_kind: &'static str,
+) -> (Vec<u8>, Option<Problem>) {
+    let read = |reference| {
+        let key = permitted(reader, from, reference, &[Kind::ConfigMap, Kind::Secret], wrong_kind)?;
+        let invalid = |message| Problem::new("InvalidCACertificateRef", message);
+        let pem = reader.entry(&key, "ca.crt").map_err(invalid)?;
+        let first = CertificateDer::from_pem_slice(&pem);
+        if first.is_ok_and(|first| rustls::RootCertStore::empty().add(first).is_ok()) {
+            Ok(pem)
+        } else {
+            Err(invalid(format!("ca.crt of {key} is not a PEM certificate")))
+        }
+    };
+    let (mut bundle, mut first_problem) = (Vec::new(), None);
+    for reference in references.list() {
+        match read(reference) {
+            Ok(pem) => bundle.extend(pem.into_iter().chain([b'\n'])),
+            Err(problem) => _ = first_problem.get_or_insert(problem),
+        }
+    }
+    (bundle, first_problem)
+}

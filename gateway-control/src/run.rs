@@ -1,0 +1,305 @@
+//! Runs one gateway: its watches, its proxy and its writes.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt as _, stream};
+use jiff::Timestamp;
+use kube::Client;
+use kube::runtime::utils::Backoff;
+use skiff_api::gateway::ADMIN_PORT;
+use skiff_client::{chain, watch_optional};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{debug, info, warn};
+
+use crate::kind::{Key, Kind};
+use crate::model::{Frontend, HostPorts, Model};
+use crate::objects::Objects;
+use crate::publish::address::{Bound, Reach, service_key};
+use crate::publish::{Pod, View, ready_pods};
+use crate::writer::Writer;
+use skiff_gateway::proxy::{Options, Proxy};
+
+/// Pause before another attempt at a busy port. The kernel does not tell when it is free.
+const REBIND: Duration = Duration::from_secs(5);
+/// Time for the nodes to take a stopping pod out of its Services.
+const WITHDRAW: Duration = Duration::from_secs(1);
+/// Time for running requests at a stop.
+const DRAIN: Duration = Duration::from_secs(10);
+
+/// Configuration of one gateway.
+pub struct Config {
+    /// The node's addresses, one for each family. The admin port is on the first.
+    pub addresses: Vec<IpAddr>,
+    /// The name of its pod. Without one it writes no Service and no status.
+    pub pod: Option<String>,
+    /// The token of the admin port. Without one that port stays closed.
+    pub token: Option<String>,
+    /// Whether it logs every request.
+    pub access_log: bool,
+}
+
+/// Serves until `stop`, then lets running requests finish.
+pub async fn run(
+    client: Client,
+    config: Config,
+    mut stop: BoxFuture<'static, ()>,
+) -> io::Result<()> {
+    let address = *config.addresses.first().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    let admin = SocketAddr::new(address, ADMIN_PORT);
+    let (scale_tx, scale_rx) = mpsc::channel(256);
+    let proxy = Proxy::start(Options {
+        access_log: config.access_log,
+        handover_secret: config.pod.as_ref().and(config.token.clone()),
+        scale_tx: Some(scale_tx),
+        ..Options::default()
+    })?;
+    if let Some(token) = &config.token {
+        tokio::select! {
+            () = &mut stop => return Ok(()),
+            served = serve_admin(&proxy, admin, token) => served?,
+        }
+    }
+    info!(addresses = ?config.addresses, "the gateway starts");
+    let mut tasks = JoinSet::new();
+    tasks.spawn(super::scale::run(client.clone(), scale_rx));
+    let watches = stream::select_all(Kind::ALL.iter().map(|&kind| {
+        let (namespace, selection) = kind.selection();
+        watch_optional(kind.api(&client, namespace), selection, Reconnect)
+            .map(move |event| (kind, event))
+    }));
+    // Events that arrive together share one new table.
+    let mut batches = watches.ready_chunks(128);
+    let (objects, model, pods, bound, ingress_reach) = Default::default();
+    let mut state = State {
+        config,
+        admin,
+        proxy,
+        writer: Writer::new(client),
+        objects,
+        model,
+        pods,
+        host_ports: HostPorts::new(),
+        bound,
+        ingress_reach,
+        rebind_at: None,
+    };
+    loop {
+        // Every arm is cancel-safe.
+        tokio::select! {
+            () = &mut stop => break,
+            Some(batch) = batches.next() => {
+                for (kind, event) in batch {
+                    match event {
+                        Ok(event) => state.objects.apply(kind, event),
+                        Err(error) => warn!(kind = kind.name(), error = chain(&error), "watch interrupted"),
+                    }
+                }
+                state.apply_changes();
+            }
+            () = sleep_until(state.rebind_at.unwrap_or_else(Instant::now)), if state.rebind_at.is_some() => {
+                state.apply_table();
+                state.queue_frontends();
+            }
+            () = state.writer.ready() => {}
+        }
+        if state.has_moved() {
+            // The next container of this pod gets the new addresses.
+            info!("the node has other addresses");
+            break;
+        }
+        state.start_writes();
+    }
+    info!("stopping");
+    if state.pods.iter().any(|pod| Some(&pod.name) != state.config.pod.as_ref()) {
+        sleep(WITHDRAW).await;
+    }
+    state.proxy.drain(DRAIN).await;
+    Ok(())
+}
+
+/// Waits for a busy port: an old pod that cannot hand it over stops when this one runs.
+async fn serve_admin(proxy: &Proxy, admin: SocketAddr, token: &str) -> io::Result<()> {
+    let began = Instant::now();
+    loop {
+        match proxy.serve_admin(admin, token.to_owned()) {
+            Ok(_) => return Ok(()),
+            Err(error)
+                if error.kind() == io::ErrorKind::AddrInUse && began.elapsed() < 2 * DRAIN =>
+            {
+                sleep(Duration::from_millis(200)).await;
+            }
+            Err(error) => {
+                let message = format!("cannot listen on the admin port {ADMIN_PORT}: {error}");
+                return Err(io::Error::other(message));
+            }
+        }
+    }
+}
+
+struct State {
+    config: Config,
+    admin: SocketAddr,
+    proxy: Proxy,
+    writer: Writer,
+    objects: Objects,
+    model: Model,
+    pods: Vec<Pod>,
+    /// The own pod's, kept while that pod is not among the ready ones.
+    host_ports: HostPorts,
+    bound: Vec<Bound>,
+    ingress_reach: Reach,
+    rebind_at: Option<Instant>,
+}
+
+impl State {
+    /// Whether the pod's status has other addresses than those of the sockets.
+    fn has_moved(&self) -> bool {
+        self.own_pod().is_some_and(|own| own.addresses != self.config.addresses)
+    }
+
+    fn own_pod(&self) -> Option<&Pod> {
+        self.pods.iter().find(|pod| Some(&pod.name) == self.config.pod.as_ref())
+    }
+
+    fn apply_changes(&mut self) {
+        if !self.objects.is_complete() {
+            return;
+        }
+        let (changes, since) = (std::mem::take(&mut self.objects.changes), Instant::now());
+        let translated = self.model.update(&self.objects, &changes, Timestamp::now().as_second());
+        let has_new_pods =
+            changes.touched.iter().any(|key| key.kind == Kind::Pod) && self.update_pods();
+        let new_ports = self.own_pod().map(|own| &own.host_ports);
+        let new_ports = new_ports.filter(|ports| **ports != self.host_ports).cloned();
+        if !translated.is_empty() || new_ports.is_some() {
+            if let Some(ports) = new_ports {
+                self.host_ports = ports;
+            }
+            self.apply_table();
+            debug!(objects = translated.len(), took = ?since.elapsed(), "new table");
+            self.queue_kinds(&[Kind::BackendTlsPolicy, Kind::TrafficPolicy]);
+        }
+        let has_new_address = self.model.frontends.iter().any(|frontend| {
+            let service = service_key(&frontend.key);
+            changes.touched.contains(&service) || changes.endpoints.contains(&service)
+        });
+        if !translated.is_empty() || has_new_pods || has_new_address {
+            self.queue_frontends();
+        }
+        self.writer.queue.extend(changes.touched.into_iter().chain(translated).filter(has_status));
+    }
+
+    fn apply_table(&mut self) {
+        let (table, placements) =
+            self.model.plan_table(&self.objects, &self.config.addresses, &self.host_ports);
+        let results = self.proxy.apply(&table);
+        let had_failed = self.rebind_at.take().is_some();
+        for (socket, result) in table.sockets.iter().zip(&results) {
+            let Err(error) = result else { continue };
+            self.rebind_at = Some(skiff_clock::after(Instant::now(), REBIND));
+            if !had_failed {
+                warn!(address = %socket.bind, %error, "cannot listen, will try again");
+            }
+        }
+        let explain = |error: &io::Error| match error.kind() {
+            io::ErrorKind::AddrInUse => "another program listens on it".to_owned(),
+            _ => error.to_string(),
+        };
+        let bound = placements.into_iter().map(|placed| Bound {
+            frontend: placed.frontend,
+            port: placed.port,
+            private: placed
+                .private
+                .filter_map(|index| results[index].as_ref().ok().copied())
+                .collect(),
+            unavailable: match placed.node {
+                Ok(sockets) => {
+                    results[sockets].iter().find_map(|result| result.as_ref().err().map(explain))
+                }
+                Err(reason) => Some(reason),
+            },
+        });
+        self.bound = bound.collect();
+    }
+
+    /// Returns whether the ready pods have changed.
+    fn update_pods(&mut self) -> bool {
+        let pods = ready_pods(&self.objects);
+        if pods == self.pods {
+            return false;
+        }
+        if pods.first() != self.pods.first() {
+            self.queue_kinds(Kind::ALL);
+        }
+        self.pods = pods;
+        if self.config.token.is_some() {
+            let addresses = self.pods.iter().filter_map(|pod| pod.addresses.first());
+            let all = addresses.map(|address| SocketAddr::new(*address, ADMIN_PORT));
+            self.proxy.set_peers(self.admin, all.collect());
+        }
+        true
+    }
+
+    fn queue_frontends(&mut self) {
+        self.queue_kinds(&[Kind::Gateway, Kind::ListenerSet]);
+        let key = Frontend::ingress_key();
+        let reach = self
+            .model
+            .frontend(&key)
+            .map(|frontend| Reach::of(&self.objects, &self.pods, frontend))
+            .unwrap_or_default();
+        self.writer.queue.insert(key);
+        if reach != self.ingress_reach {
+            self.ingress_reach = reach;
+            self.queue_kinds(&[Kind::Ingress]);
+        }
+    }
+
+    fn queue_kinds(&mut self, kinds: &[Kind]) {
+        self.writer
+            .queue
+            .extend(kinds.iter().flat_map(|kind| self.objects.keys(*kind)).filter(has_status));
+    }
+
+    fn start_writes(&mut self) {
+        let Self { objects, model, pods, bound, ingress_reach, writer, config, .. } = self;
+        let Some(own) = pods.iter().find(|pod| Some(&pod.name) == config.pod.as_ref()) else {
+            // The pod's readiness queues its work again.
+            return writer.queue.clear();
+        };
+        let view = View {
+            objects,
+            model,
+            pods,
+            own,
+            bound,
+            ingress_reach,
+            now: skiff_api::meta::rfc3339(Timestamp::now()),
+        };
+        writer.start(&|key| view.plan_writes(key));
+    }
+}
+
+fn has_status(key: &Key) -> bool {
+    key.kind >= Kind::Gateway
+}
+
+/// A constant pause between attempts to watch: stale endpoints cost requests.
+struct Reconnect;
+
+impl Iterator for Reconnect {
+    type Item = Duration;
+
+    fn next(&mut self) -> Option<Duration> {
+        Some(Duration::from_secs(1))
+    }
+}
+
+impl Backoff for Reconnect {
+    fn reset(&mut self) {}
+}

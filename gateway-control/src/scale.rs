@@ -1,0 +1,54 @@
+//! Wakes sleeping Deployments and puts idle ones to sleep, as the proxy asks.
+
+use std::time::Duration;
+
+use kube::Client;
+use kube::api::{Patch, PatchParams};
+use kube::core::Request;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tracing::{info, warn};
+
+use skiff_gateway::proxy::Scale;
+
+const ATTEMPTS: u32 = 5;
+
+pub(crate) async fn run(client: Client, mut scale_rx: mpsc::Receiver<Scale>) {
+    while let Some(scale) = scale_rx.recv().await {
+        for attempt in 1..=ATTEMPTS {
+            let Err(error) = apply(&client, &scale).await else { break };
+            if attempt == ATTEMPTS
+                || matches!(&error, kube::Error::Api(status) if status.code == 404)
+            {
+                warn!(
+                    scale.namespace,
+                    scale.deployment,
+                    error = skiff_client::chain(&error),
+                    "cannot scale"
+                );
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(50 << attempt)).await;
+        }
+    }
+}
+
+async fn apply(client: &Client, scale: &Scale) -> kube::Result<()> {
+    // The name comes from a policy and becomes part of a URL.
+    let name =
+        scale.deployment.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '.', "_");
+    let requests =
+        Request::new(format!("/apis/apps/v1/namespaces/{}/deployments", scale.namespace));
+    let get = requests.get_subresource("scale", &name).map_err(kube::Error::BuildRequest)?;
+    let observed: Value = client.request(get).await?;
+    if (observed["spec"]["replicas"].as_u64() > Some(0)) == scale.awake {
+        return Ok(());
+    }
+    let replicas = u8::from(scale.awake);
+    let patch = json!({"metadata": {"resourceVersion": observed["metadata"]["resourceVersion"]}, "spec": {"replicas": replicas}});
+    let patch =
+        requests.patch_subresource("scale", &name, &PatchParams::default(), &Patch::Merge(&patch));
+    client.request::<Value>(patch.map_err(kube::Error::BuildRequest)?).await?;
+    info!(scale.namespace, scale.deployment, replicas, "scaled");
+    Ok(())
+}

@@ -1,0 +1,112 @@
+//! Resolves ports of Services to endpoints, and keeps those current without a new table.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Weak};
+
+use serde_json::Value;
+
+use crate::json::Json as _;
+use crate::kind::Key;
+use crate::memo::Reader;
+use crate::objects::Objects;
+use skiff_gateway::table::{Address, Endpoint, Endpoints, Upstream};
+
+/// The endpoint lists that routes use.
+#[derive(Default)]
+pub(crate) struct Services {
+    /// By Service and port name.
+    lists: RefCell<BTreeMap<(Key, String), Weak<Endpoints>>>,
+    /// Services with a new list, which `update` has to fill.
+    unfilled: RefCell<BTreeSet<Key>>,
+}
+
+impl Services {
+    /// Resolves a port, given by number or name. Also returns the port's name.
+    pub(crate) fn resolve(
+        &self,
+        reader: &Reader<'_>,
+        key: &Key,
+        port: &Value,
+        protocol: &str,
+    ) -> Result<(Upstream, String), String> {
+        let service = reader.get(key).ok_or_else(|| format!("{key} does not exist"))?;
+        let spec = &service["spec"];
+        let field = if port.is_string() { "name" } else { "port" };
+        let is_meant = |own: &&Value| {
+            own[field] == *port && own["protocol"].as_str().unwrap_or("TCP") == protocol
+        };
+        let found = spec["ports"].list().iter().find(is_meant).unwrap_or(&Value::Null);
+        let is_external = spec["type"] == "ExternalName";
+        let number = found["port"].number().or(port.number().filter(|_| is_external));
+        let number: u16 = number.ok_or_else(|| format!("{key} has no {protocol} port {port}"))?;
+        let port_name = found["name"].text().to_owned();
+        let endpoints = if is_external {
+            let address = Address::Name(
+                spec["externalName"].text().into(),
+                found["targetPort"].number().unwrap_or(number),
+            );
+            Endpoints::new(vec![Endpoint { address, pod: String::new() }])
+        } else {
+            self.list(key, &port_name)
+        };
+        let upstream = Upstream {
+            name: format!("{}/{}:{number}", key.namespace, key.name),
+            endpoints,
+            http2: matches!(found["appProtocol"].text(), "kubernetes.io/h2c" | "grpc"),
+            ..Upstream::default()
+        };
+        Ok((upstream, port_name))
+    }
+
+    /// Fills new lists and those of the `changed` Services.
+    pub(crate) fn update(&mut self, objects: &Objects, changed: &BTreeSet<Key>) {
+        let (lists, unfilled) = (self.lists.get_mut(), self.unfilled.take());
+        if !unfilled.is_empty() {
+            lists.retain(|_, list| list.strong_count() > 0);
+        }
+        for service in changed.union(&unfilled) {
+            let ports = lists.range((service.clone(), String::new())..);
+            for ((_, port), list) in ports.take_while(|((of, _), _)| of == service) {
+                if let Some(list) = list.upgrade() {
+                    list.set(endpoints(&objects.slices_of(service), port));
+                }
+            }
+        }
+    }
+
+    fn list(&self, service: &Key, port: &str) -> Arc<Endpoints> {
+        let mut lists = self.lists.borrow_mut();
+        let known = lists.entry((service.clone(), port.to_owned())).or_default();
+        known.upgrade().unwrap_or_else(|| {
+            let list = Arc::default();
+            *known = Arc::downgrade(&list);
+            self.unfilled.borrow_mut().insert(service.clone());
+            list
+        })
+    }
+}
+
+/// The ready endpoints of a port; without any, those that still serve while they terminate.
+fn endpoints(slices: &[Value], port_name: &str) -> Vec<Endpoint> {
+    let (mut ready, mut serving) = (BTreeMap::new(), BTreeMap::new());
+    for slice in slices {
+        let port = slice["ports"].list().iter().find(|port| port["name"].text() == port_name);
+        let Some(port) = port.and_then(|port| port["port"].number()) else { continue };
+        for endpoint in slice["endpoints"].list() {
+            let Ok(ip) = endpoint["addresses"][0].text().parse::<IpAddr>() else { continue };
+            let (address, pod) = (SocketAddr::new(ip, port), endpoint["targetRef"]["name"].text());
+            if endpoint["conditions"]["ready"] != false {
+                ready.insert(address, pod);
+            } else if endpoint["conditions"]["serving"] == true {
+                serving.insert(address, pod);
+            }
+        }
+    }
+    let chosen = if ready.is_empty() { serving } else { ready };
+    chosen
+        .into_iter()
+        .map(|(address, pod)| Endpoint { address: Address::Ip(address), pod: pod.to_owned() })
+        .collect()
+}

@@ -1,0 +1,291 @@
+//! Tests of translation and statuses, from watch events to planned writes.
+
+use kube::runtime::watcher::Event;
+use serde_json::{Value, json};
+
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::model::Model;
+use crate::objects::Objects;
+use crate::publish::address::Reach;
+use crate::publish::{View, Write, ready_pods};
+
+#[derive(Default)]
+struct Cluster {
+    objects: Objects,
+    model: Model,
+    now: i64,
+}
+
+fn key(kind: Kind, path: &str) -> Key {
+    let (namespace, name) = path.split_once('/').unwrap();
+    Key::new(kind, namespace, name)
+}
+
+impl Cluster {
+    /// Has a ready pod, the Gateway `a/gw` and the Services `a/web` and `b/web`.
+    fn new() -> Self {
+        let mut cluster = Self::default();
+        cluster.put(
+            Kind::Pod,
+            "kube-system/p",
+            "status: {hostIPs: [{ip: 192.0.2.1}, {ip: '2001:db8::1'}], conditions: [{type: Ready, status: 'True'}]}",
+        );
+        cluster.put(Kind::GatewayClass, "/skiff", "spec: {controllerName: skiff.dev/gateway}");
+        cluster.gateway("a/gw", "{name: l, protocol: HTTP, port: 80, hostname: '*.test'}");
+        for service in ["a/web", "b/web"] {
+            cluster.put(Kind::Service, service, "spec: {ports: [{port: 80}]}");
+        }
+        cluster
+    }
+
+    /// Writes an object, and returns the objects that were translated again.
+    fn put(&mut self, kind: Kind, path: &str, yaml: &str) -> Vec<Key> {
+        let mut object: Value = serde_yaml::from_str(yaml).unwrap();
+        object["metadata"]["namespace"] = json!(key(kind, path).namespace);
+        object["metadata"]["name"] = json!(key(kind, path).name);
+        self.event(kind, Event::Apply(object))
+    }
+
+    fn event(&mut self, kind: Kind, event: Event<Value>) -> Vec<Key> {
+        self.objects.apply(kind, event);
+        let changes = std::mem::take(&mut self.objects.changes);
+        self.model.update(&self.objects, &changes, self.now)
+    }
+
+    fn gateway(&mut self, path: &str, listeners: &str) {
+        self.put(
+            Kind::Gateway,
+            path,
+            &format!("spec: {{gatewayClassName: skiff, listeners: [{listeners}]}}"),
+        );
+    }
+
+    fn ingress(&mut self, path: &str, annotations: &str, url: &str) -> String {
+        let pairs = annotations.split(' ').filter_map(|pair| pair.split_once('='));
+        let annotations: Value = pairs
+            .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), value))
+            .collect();
+        let paths =
+            json!([{"path": url, "backend": {"service": {"name": "web", "port": {"number": 80}}}}]);
+        let ingress = json!({"metadata": {"annotations": annotations}, "spec": {"rules": [{"http": {"paths": paths}}]}});
+        self.put(Kind::Ingress, path, &ingress.to_string());
+        let warnings = self.model.ingresses.warnings(&key(Kind::Ingress, path)).unwrap();
+        warnings.into_iter().map(|warning| warning.message).collect()
+    }
+
+    fn writes(&self, kind: Kind, path: &str) -> Vec<Write> {
+        let (Self { objects, model, .. }, pods) = (self, &ready_pods(&self.objects));
+        let now = jiff::Timestamp::now().to_string();
+        View {
+            objects,
+            model,
+            pods,
+            own: &pods[0],
+            bound: &[],
+            ingress_reach: &Reach::default(),
+            now,
+        }
+        .plan_writes(&key(kind, path))
+    }
+
+    fn status(&self, kind: Kind, path: &str) -> Value {
+        match self.writes(kind, path).pop() {
+            Some(Write::Status(_, patch)) => patch["status"].clone(),
+            _ => Value::Null,
+        }
+    }
+
+    fn route_reasons(&self, path: &str) -> String {
+        reasons(&self.status(Kind::HttpRoute, path)["parents"][0])
+    }
+}
+
+fn reasons(status: &Value) -> String {
+    Vec::from_iter(status["conditions"].list().iter().map(|is| is["reason"].text())).join(" ")
+}
+
+const ROUTE: &str = "spec: {parentRefs: [{name: gw}], rules: [{backendRefs: [{namespace: b, name: web, port: 80}]}]}";
+
+#[test]
+fn a_change_translates_only_its_readers() {
+    let mut cluster = Cluster::new();
+    cluster.ingress("a/i", "", "/");
+    let route = [key(Kind::HttpRoute, "a/r")];
+    assert_eq!(cluster.put(Kind::HttpRoute, "a/r", ROUTE), route);
+    assert_eq!(cluster.route_reasons("a/r"), "Accepted RefNotPermitted");
+    let grant = "spec: {from: [{group: gateway.networking.k8s.io, kind: HTTPRoute, namespace: a}], to: [{kind: Service}]}";
+    assert_eq!(cluster.put(Kind::ReferenceGrant, "c/g", grant), []);
+    assert_eq!(cluster.put(Kind::ReferenceGrant, "b/g", grant), route);
+    assert_eq!(cluster.route_reasons("a/r"), "Accepted ResolvedRefs");
+    assert_eq!(
+        cluster.put(
+            Kind::EndpointSlice,
+            "b/s",
+            "metadata: {labels: {kubernetes.io/service-name: web}}"
+        ),
+        []
+    );
+    // The grant was deleted while the watch was interrupted.
+    assert_eq!(cluster.event(Kind::ReferenceGrant, Event::InitDone), route);
+    assert_eq!(cluster.route_reasons("a/r"), "Accepted RefNotPermitted");
+}
+
+#[test]
+fn a_status_is_written_once_and_keeps_foreign_entries() {
+    let mut cluster = Cluster::new();
+    cluster.put(
+        Kind::HttpRoute,
+        "a/r",
+        &format!("{ROUTE}\nstatus: {{parents: [{{controllerName: other}}]}}"),
+    );
+    let status = cluster.status(Kind::HttpRoute, "a/r");
+    assert_eq!(status["parents"][0], json!({"controllerName": "other"}));
+    assert_eq!(status["parents"][1]["parentRef"]["name"], "gw");
+    assert_eq!(cluster.put(Kind::HttpRoute, "a/r", &format!("{ROUTE}\nstatus: {status}")), []);
+    assert!(cluster.writes(Kind::HttpRoute, "a/r").is_empty());
+}
+
+#[test]
+fn routes_name_their_problems() {
+    let slow = "{matches: [{path: {type: RegularExpression, value: '((a{999}){999}){999}'}}]}";
+    for (path, parent, rest, expected) in [
+        ("a/r", "port: 81", "", "NoMatchingParent ResolvedRefs"),
+        ("b/r", "namespace: a", "", "NotAllowedByListeners ResolvedRefs"),
+        ("a/r", "", "hostnames: [test]", "NoMatchingListenerHostname ResolvedRefs"),
+        ("a/r", "", "rules: [{backendRefs: [{name: web, port: 1}]}]", "Accepted BackendNotFound"),
+        ("a/r", "", &format!("rules: [{slow}]"), "UnsupportedValue ResolvedRefs"),
+        ("a/r", "", &format!("rules: [{slow}, {{}}]"), "Accepted ResolvedRefs UnsupportedValue"),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.put(
+            Kind::HttpRoute,
+            path,
+            &format!("spec: {{parentRefs: [{{name: gw, {parent}}}], {rest}}}"),
+        );
+        assert_eq!(cluster.route_reasons(path), expected, "{parent} {rest}");
+    }
+}
+
+#[test]
+fn a_port_of_the_node_has_one_holder() {
+    let mut cluster = Cluster::new();
+    let listeners = [("HTTP", 80), ("UDP", 80), ("TCP", 22), ("TCP", 8080), ("HTTP", 8080)];
+    cluster.gateway(
+        "b/gw",
+        &listeners
+            .map(|(protocol, port)| format!("{{protocol: {protocol}, port: {port}}}"))
+            .join(","),
+    );
+    let (_, placements) =
+        cluster.model.plan_table(&cluster.objects, &[[192, 0, 2, 1].into()], &[].into());
+    let found = Vec::from_iter(
+        placements
+            .iter()
+            .map(|placed| (&*placed.frontend.namespace, placed.port.number, placed.node.is_ok())),
+    );
+    assert_eq!(found, [("a", 80, true), ("b", 22, false), ("b", 80, false), ("b", 80, true)]);
+    assert!(
+        reasons(&cluster.status(Kind::Gateway, "b/gw")["listeners"][3])
+            .starts_with("ProtocolConflict")
+    );
+}
+
+#[test]
+fn each_family_has_its_sockets_and_its_slice() {
+    let mut cluster = Cluster::new();
+    let addresses = &ready_pods(&cluster.objects)[0].addresses;
+    let (table, _) = cluster.model.plan_table(&cluster.objects, addresses, &[].into());
+    let sockets = Vec::from_iter(table.sockets.iter().map(|socket| socket.bind.to_string()));
+    assert_eq!(sockets, ["0.0.0.0:80", "[::]:80", "192.0.2.1:0", "[2001:db8::1]:0"]);
+    let labels = "metadata: {labels: {app.kubernetes.io/managed-by: skiff-gateway}}";
+    cluster.put(Kind::Service, "a/gw-skiff", labels);
+    let writes = cluster.writes(Kind::Gateway, "a/gw");
+    let families = writes.iter().filter_map(|write| match write {
+        Write::Apply(_, object) => object["addressType"].as_str(),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(families), ["IPv4", "IPv6"]);
+}
+
+#[test]
+fn a_load_balancer_gets_the_ports_of_the_node() {
+    let mut cluster = Cluster::new();
+    cluster.ingress("a/i", "", "/");
+    let class = "{metadata: {annotations: {skiff.dev/service-type: LoadBalancer}}, spec: {controller: skiff.dev/gateway}}";
+    assert_ne!(cluster.put(Kind::IngressClass, "/skiff", class), [], "the table is planned anew");
+    let (table, _) =
+        cluster.model.plan_table(&cluster.objects, &[[192, 0, 2, 1].into()], &[].into());
+    assert!(table.sockets.iter().all(|socket| socket.bind.port() != 443));
+}
+
+#[test]
+fn certificates_that_clients_refuse_are_named() {
+    use base64::prelude::*;
+
+    for (host, now, expected) in [
+        ("a.test", 0, ""),
+        ("b.test", 0, "is not valid for b.test"),
+        ("a.test", i64::MAX, "has expired"),
+    ] {
+        let mut cluster = Cluster { now, ..Cluster::new() };
+        let made = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+        let [certificate, private_key] = [made.cert.pem(), made.signing_key.serialize_pem()]
+            .map(|pem| BASE64_STANDARD.encode(pem));
+        let secret = json!({"type": "kubernetes.io/tls", "data": {"tls.crt": certificate, "tls.key": private_key}});
+        cluster.put(Kind::Secret, "a/tls", &secret.to_string());
+        let ingress = format!("spec: {{tls: [{{hosts: [{host}], secretName: tls}}]}}");
+        cluster.put(Kind::Ingress, "a/i", &ingress);
+        let warnings = cluster.model.ingresses.warnings(&key(Kind::Ingress, "a/i")).unwrap();
+        let found: String = warnings.into_iter().map(|warning| warning.message).collect();
+        assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{found}");
+    }
+}
+
+#[test]
+fn a_users_service_is_not_taken_over() {
+    let mut cluster = Cluster::new();
+    assert!(matches!(
+        cluster.writes(Kind::Gateway, "a/gw")[..],
+        [Write::Apply(..), Write::Status(..)]
+    ));
+    cluster.put(Kind::Service, "a/gw-skiff", "spec: {}");
+    assert!(matches!(cluster.writes(Kind::Gateway, "a/gw")[..], [Write::Status(..)]));
+    assert_eq!(
+        reasons(&cluster.status(Kind::Gateway, "a/gw")),
+        "Accepted AddressNotAssigned ResolvedRefs"
+    );
+}
+
+#[test]
+fn ingresses_name_their_problems() {
+    for (path, annotations, url, expected) in [
+        ("a/z", "canary=true canary-weight=30 canary-by-cookie=c", "/", ""),
+        ("a/z", "backend-protocol=GRPCS proxy-body-size=8M proxy-read-timeout=5", "/z", ""),
+        ("a/z", "affinity=cookie session-cookie-name=s upstream-vhost=a.test", "/z", ""),
+        ("a/z", "", "/", "served by the older Ingress a/main"),
+        ("b/z", "canary=true", "/", "no Ingress of this namespace"),
+        ("c/z", "", "/z", "Service c/web does not exist"),
+        ("a/z", "use-regex=true", "/(?!a)", "the path is not served"),
+        ("a/z", "configuration-snippet=x", "/z", "configuration-snippet has no effect"),
+        ("a/z", "canary-weight=5", "/z", "needs another annotation"),
+        ("a/z", "proxy-body-size=99999999999999g", "/z", "is not a size"),
+        ("a/z", "proxy-body-size=1é", "/z", "is not a size"),
+        ("a/z", "affinity=cookie session-cookie-path=/;x", "/z", "part of a cookie"),
+        ("a/z", "whitelist-source-range=,", "/z", "requests get a 503"),
+        ("a/z", "ssl-passthrough=true", "/z", "it needs the path /"),
+        ("a/z", "ssl-passthrough=true limit-rps=1", "/z", "it would bypass"),
+        ("a/z", "auth-url=https://$host/auth", "/z", "needs a rule with an exact host"),
+        ("a/z", "auth-url=https://$host.test/auth", "/z", "requests get a 503"),
+        ("a/z", "auth-tls-secret=ca", "/z", "requests get a 503"),
+        ("a/z", "auth-type=basic auth-secret=b/users", "/z", "in another namespace"),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.ingress("a/main", "", "/");
+        let found = cluster.ingress(path, annotations, url);
+        assert!(
+            found.contains(expected) && found.is_empty() == expected.is_empty(),
+            "{annotations}: {found}"
+        );
+    }
+}

@@ -1,0 +1,145 @@
+//! Sends planned writes to the API server, a few objects at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kube::Client;
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use serde_json::Value;
+use skiff_api::gateway::NAME;
+use skiff_api::meta;
+use skiff_client::{Api, chain};
+use tokio::task::JoinSet;
+use tracing::warn;
+
+use crate::kind::Key;
+use crate::publish::Write;
+
+/// Objects that are written at a time; the others wait in the queue.
+const CONCURRENCY: usize = 8;
+/// Objects that one turn plans, so that new routes do not wait behind thousands of statuses.
+const BATCH: usize = 16;
+/// Names of Events that are remembered. Beyond them the API server refuses the repetition.
+const REMEMBERED_EVENTS: usize = 10_000;
+
+/// A queue of objects whose writes have to be planned again.
+pub(crate) struct Writer {
+    client: Client,
+    pub(crate) queue: BTreeSet<Key>,
+    /// Objects that are being written, or wait after a failure.
+    busy: BTreeSet<Key>,
+    failures: BTreeMap<Key, u32>,
+    writes: JoinSet<(Key, bool)>,
+    pauses: JoinSet<Key>,
+    events: BTreeSet<String>,
+}
+
+impl Writer {
+    pub(crate) fn new(client: Client) -> Self {
+        let (queue, busy, failures, writes, pauses, events) = Default::default();
+        Self { client, queue, busy, failures, writes, pauses, events }
+    }
+
+    /// Plans and starts the writes of some queued objects.
+    pub(crate) fn start(&mut self, plan: &dyn Fn(&Key) -> Vec<Write>) {
+        for _ in 0..BATCH {
+            let Some(key) = self.next().cloned() else { return };
+            self.queue.remove(&key);
+            let mut writes = plan(&key);
+            if self.events.len() > REMEMBERED_EVENTS {
+                self.events.clear();
+            }
+            writes.retain(|write| match write {
+                Write::Event(event) => {
+                    self.events.insert(meta::name(event).to_owned())
+                        || self.failures.contains_key(&key)
+                }
+                _ => true,
+            });
+            if writes.is_empty() {
+                self.failures.remove(&key);
+            } else {
+                self.busy.insert(key.clone());
+                self.writes.spawn(send_all(self.client.clone(), key, writes));
+            }
+        }
+    }
+
+    /// Waits until `start` may have work. Cancel-safe.
+    pub(crate) async fn ready(&mut self) {
+        if self.next().is_some() {
+            return tokio::task::yield_now().await;
+        }
+        tokio::select! {
+            Some(Ok((key, succeeded))) = self.writes.join_next() => self.finish(key, succeeded),
+            Some(Ok(key)) = self.pauses.join_next() => {
+                self.busy.remove(&key);
+                self.queue.insert(key);
+            }
+            else => std::future::pending().await,
+        }
+    }
+
+    fn finish(&mut self, key: Key, succeeded: bool) {
+        if succeeded {
+            self.busy.remove(&key);
+            self.failures.remove(&key);
+            return;
+        }
+        let failures = self.failures.entry(key.clone()).or_default();
+        *failures = (*failures + 1).min(8);
+        let pause = Duration::from_millis(50 << *failures);
+        self.pauses.spawn(async move {
+            tokio::time::sleep(pause).await;
+            key
+        });
+    }
+
+    fn next(&self) -> Option<&Key> {
+        self.queue
+            .iter()
+            .find(|key| !self.busy.contains(key))
+            .filter(|_| self.writes.len() < CONCURRENCY)
+    }
+}
+
+async fn send_all(client: Client, key: Key, writes: Vec<Write>) -> (Key, bool) {
+    let mut succeeded = true;
+    for write in writes {
+        match send(&client, &write).await {
+            Ok(()) => {}
+            // The object has changed or is gone, and its watch will say so.
+            Err(kube::Error::Api(status))
+                if matches!(status.code, 404 | 409) && !matches!(write, Write::Apply(..)) => {}
+            Err(error) => {
+                warn!(object = %key, error = chain(&error), "a write failed, will try again");
+                succeeded = false;
+            }
+        }
+    }
+    (key, succeeded)
+}
+
+async fn send(client: &Client, write: &Write) -> kube::Result<()> {
+    let api = |key: &Key| key.kind.api(client, &key.namespace);
+    let params = PatchParams::apply(NAME);
+    match write {
+        Write::Apply(key, object) => {
+            api(key).patch(&key.name, &params.force(), &Patch::Apply(object)).await.map(drop)
+        }
+        Write::Delete(key) => api(key).delete(&key.name, &DeleteParams::default()).await,
+        Write::Status(key, patch) => {
+            api(key).patch_status(&key.name, &params, &Patch::Merge(patch)).await.map(drop)
+        }
+        Write::Event(event) => {
+            let events = Api::<Value>::of_resource(
+                client.clone(),
+                "",
+                "v1",
+                "events",
+                meta::namespace(event),
+            );
+            events.create(&PostParams::default(), event).await.map(drop)
+        }
+    }
+}
