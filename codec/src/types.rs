@@ -47,7 +47,7 @@ pub static TYPES: &[Type] = types![
     coordination::v1::{Lease},
     core::v1::{
         Binding, ComponentStatus, ConfigMap, Endpoints, Event, LimitRange, Namespace, Node,
-        PersistentVolume, PersistentVolumeClaim, Pod, PodTemplate, PodTemplateSpec,
+        PersistentVolume, PersistentVolumeClaim, Pod, PodStatus, PodTemplate, PodTemplateSpec,
         ReplicationController, ResourceQuota, Secret, Service, ServiceAccount,
     },
     discovery::v1::{EndpointSlice},

@@ -16,6 +16,7 @@ use super::prepare::{self, Rules};
 use super::{Behaviour, Column, FieldError, FieldReason, Part};
 use crate::shape::{self, Shape, Struct, WrongType};
 use crate::table::{self, Printer};
+use crate::untyped::Place as _;
 use crate::validation::{self, MetaRules, names};
 
 /// Checks a change: new, old, and which part is written.
@@ -31,6 +32,8 @@ pub struct Typed<T> {
     pub validate_update: Option<ValidateUpdate<T>>,
     /// Sets fields of a new object that depend on others, including name and UID.
     pub prepare: Option<fn(&mut T)>,
+    /// Computes the status of a new object. Unlike `prepare`, it does not encode the rest again.
+    pub status: Option<fn(T) -> Value>,
     /// Fields that creates and updates can write.
     pub rules: Rules,
     /// Columns and rows.
@@ -48,6 +51,7 @@ impl<T> Typed<T> {
         validate: None,
         validate_update: None,
         prepare: None,
+        status: None,
         rules: Rules::PLAIN,
         printer: &table::NAME_AND_AGE,
         selectable: &[],
@@ -86,6 +90,11 @@ where
     fn prepare_create(&self, object: &mut Value) {
         prepare::create(object, &self.rules);
         change(object, self.prepare);
+        if let Some(status) = self.status
+            && let Ok(typed) = decode(object)
+        {
+            object.put(&["status"], status(typed));
+        }
     }
 
     fn prepare_update(&self, object: &mut Value, old: &Value, part: Part) {

@@ -116,7 +116,11 @@ impl Struct {
 
     /// The field of that name.
     pub fn field(&self, name: &str) -> Option<&Field> {
-        self.fields.binary_search_by_key(&name, |field| field.name).ok().map(|at| &self.fields[at])
+        // A search by the whole name would call `memcmp` in every step.
+        let initial = |name: &str| name.bytes().next();
+        let start = self.fields.partition_point(|field| initial(field.name) < initial(name));
+        let same = |field: &&Field| initial(field.name) == initial(name);
+        self.fields[start..].iter().take_while(same).find(|field| field.name == name)
     }
 }
 

@@ -20,10 +20,11 @@ mod tests;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodSpec, ResourceRequirements};
+use serde_json::Value;
 
 use crate::catalogue::subresources::{PROXY_VERBS, STATUS_VERBS, STREAM_VERBS, status, sub};
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, fill, fill_nonzero, list, text};
+use crate::field::{Errors, FieldError, Path, fill, fill_nonzero, json, list, text};
 use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
@@ -52,7 +53,7 @@ pub(crate) const ENTRY: Resource = Resource {
         default: Some(default),
         validate: Some(validate),
         validate_update: Some(validate_update),
-        prepare: Some(prepare),
+        status: Some(initial_status),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::FULL },
         printer: &columns::PRINTER,
         selectable: POD_FIELDS,
@@ -75,8 +76,9 @@ const POD_FIELDS: &[&str] = &[
 
 /// Sets the QoS class of a new Pod, and the condition that its scheduling gates
 /// cause.
-fn prepare(pod: &mut Pod) {
-    let (Some(spec), Some(status)) = (&pod.spec, &mut pod.status) else { return };
+fn initial_status(pod: Pod) -> Value {
+    let mut status = pod.status.unwrap_or_default();
+    let Some(spec) = &pod.spec else { return json(&status) };
     status.qos_class = Some(resources::qos_class(spec).to_owned());
     if spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()) {
         status.conditions = Some(vec![PodCondition {
@@ -89,6 +91,7 @@ fn prepare(pod: &mut Pod) {
             ..PodCondition::default()
         }]);
     }
+    json(&status)
 }
 
 /// Fills in a Pod.

@@ -13,21 +13,20 @@
 //! backtrace without symbols is useless. The compiler writes the tables
 //! nevertheless, and no profile setting prevents it.
 
+mod layout;
+
 use std::ffi::{CStr, c_char};
 use std::path::Path;
 
 /// Target for which Rust includes LLD and uses it.
 const LLD_TARGET: &str = "x86_64-unknown-linux-gnu";
 
-/// Linker script that removes the tables.
-const NO_UNWIND_TABLES: &str = "no-unwind-tables.ld";
-
 unsafe extern "C" {
     safe fn gnu_get_libc_version() -> *const c_char;
 }
 
 fn main() {
-    println!("cargo:rerun-if-changed=build.rs");
+    println!("cargo:rerun-if-changed=build");
     let variable = |name| std::env::var(name).unwrap_or_default();
     if variable("PROFILE") != "release" {
         return;
@@ -37,9 +36,9 @@ fn main() {
         println!("cargo:rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
     if target == LLD_TARGET {
-        println!("cargo:rustc-link-arg-bins=-Wl,--icf=all,-O2");
-        let script = Path::new(&variable("CARGO_MANIFEST_DIR")).join(NO_UNWIND_TABLES);
-        println!("cargo:rerun-if-changed={NO_UNWIND_TABLES}");
+        println!("cargo:rustc-link-arg-bins=-Wl,--icf=all,-O2,--bp-compression-sort=both");
+        let script = Path::new(&variable("OUT_DIR")).join("layout.ld");
+        std::fs::write(&script, layout::script()).expect("Cargo's output directory is writable");
         println!("cargo:rustc-link-arg-bins=-T{}", script.display());
         println!("cargo:rustc-link-arg-bins=-Wl,--no-eh-frame-hdr");
     }
