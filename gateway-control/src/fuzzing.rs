@@ -2,13 +2,13 @@
 
 use kube::runtime::watcher::Event;
 use serde_json::Value;
+use skiff_gateway::proxy::{Question, explain};
 
 use crate::kind::Kind;
 use crate::model::Model;
 use crate::objects::Objects;
 use crate::publish::address::Reach;
 use crate::publish::{View, ready_pods};
-use skiff_gateway::proxy::{Question, explain};
 
 /// Translates a JSON list of objects, plans their statuses, and routes a request. The first
 /// line of `data` is its URL. Returns the outcomes.

@@ -8,9 +8,9 @@ use kube::runtime::watcher::Config;
 use serde_json::Value;
 use skiff_api::gateway::{GROUP, NAME, NAMESPACE, POD_LABEL};
 use skiff_client::Api;
+use skiff_gateway::table::Source;
 
 use crate::json::Json as _;
-use skiff_gateway::table::Source;
 
 macro_rules! kinds {
     ($($kind:ident: $name:literal, $group:expr, $version:literal, $plural:literal;)+) => {

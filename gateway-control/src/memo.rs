@@ -4,7 +4,7 @@
 //! that of a missing object. So no list of dependencies has to be maintained.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -22,7 +22,7 @@ fn read_hash(kind: Kind, namespace: &str, name: &str) -> u64 {
 
 /// The reads that would have another result now.
 #[derive(Default)]
-pub(crate) struct Dirty(BTreeSet<u64>);
+pub(crate) struct Dirty(HashSet<u64, foldhash::fast::RandomState>);
 
 impl Dirty {
     pub(crate) fn add(&mut self, key: &Key) {

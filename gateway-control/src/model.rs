@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use skiff_api::gateway::{ADMIN_PORT, CLASS};
 use skiff_api::meta;
+use skiff_gateway::table::{Port, Protocol, Socket, Table};
 
 use crate::gateway_api::GatewayApi;
 use crate::ingress::Ingresses;
@@ -15,7 +16,6 @@ use crate::memo::{Dirty, Pass, Reader};
 use crate::objects::{Changes, Objects};
 use crate::policies::Policies;
 use crate::services::Services;
-use skiff_gateway::table::{Port, Protocol, Socket, Table};
 
 /// Annotation of a Gateway, or of the IngressClass `skiff`, with the type of its Service.
 const SERVICE_TYPE: &str = "skiff.dev/service-type";

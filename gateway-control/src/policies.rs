@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use serde_json::Value;
+use skiff_gateway::table::{AltName, Certificate, ClientTls, Policy, Trust};
 
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::{Memos, Pass, Reader};
 use crate::references::{Problem, ca_bundle};
-use skiff_gateway::table::{AltName, Certificate, ClientTls, Policy, Trust};
 
 /// An object and one of its sections, or all if that is empty.
 pub(crate) type Target = (Key, String);

@@ -3,11 +3,11 @@
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::Value;
+use skiff_gateway::table::Certificate;
 
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::Reader;
-use skiff_gateway::table::Certificate;
 
 /// The reason and message of a condition that does not hold.
 #[derive(Clone, Debug, PartialEq)]

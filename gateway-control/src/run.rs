@@ -11,6 +11,7 @@ use kube::Client;
 use kube::runtime::utils::Backoff;
 use skiff_api::gateway::ADMIN_PORT;
 use skiff_client::{chain, watch_optional};
+use skiff_gateway::proxy::{Options, Proxy};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -22,7 +23,6 @@ use crate::objects::Objects;
 use crate::publish::address::{Bound, Reach, service_key};
 use crate::publish::{Pod, View, ready_pods};
 use crate::writer::Writer;
-use skiff_gateway::proxy::{Options, Proxy};
 
 /// Pause before another attempt at a busy port. The kernel does not tell when it is free.
 const REBIND: Duration = Duration::from_secs(5);
@@ -30,6 +30,10 @@ const REBIND: Duration = Duration::from_secs(5);
 const WITHDRAW: Duration = Duration::from_secs(1);
 /// Time for running requests at a stop.
 const DRAIN: Duration = Duration::from_secs(10);
+
+/// After this many events, the memory that they left free is returned in the next pause.
+const TRIM_EVENTS: usize = 500;
+const TRIM_PAUSE: Duration = Duration::from_millis(200);
 
 /// Configuration of one gateway.
 pub struct Config {
@@ -88,11 +92,13 @@ pub async fn run(
         ingress_reach,
         rebind_at: None,
     };
+    let mut untrimmed = 0;
     loop {
         // Every arm is cancel-safe.
         tokio::select! {
             () = &mut stop => break,
             Some(batch) = batches.next() => {
+                untrimmed += batch.len();
                 for (kind, event) in batch {
                     match event {
                         Ok(event) => state.objects.apply(kind, event),
@@ -106,6 +112,10 @@ pub async fn run(
                 state.queue_frontends();
             }
             () = state.writer.ready() => {}
+            () = sleep(TRIM_PAUSE), if untrimmed >= TRIM_EVENTS => {
+                untrimmed = 0;
+                skiff_malloc::trim();
+            }
         }
         if state.has_moved() {
             // The next container of this pod gets the new addresses.

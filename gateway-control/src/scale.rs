@@ -6,10 +6,9 @@ use kube::Client;
 use kube::api::{Patch, PatchParams};
 use kube::core::Request;
 use serde_json::{Value, json};
+use skiff_gateway::proxy::Scale;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
-
-use skiff_gateway::proxy::Scale;
 
 const ATTEMPTS: u32 = 5;
 

@@ -6,12 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 
 use serde_json::Value;
+use skiff_gateway::table::{Address, Endpoint, Endpoints, Upstream};
 
 use crate::json::Json as _;
 use crate::kind::Key;
 use crate::memo::Reader;
 use crate::objects::Objects;
-use skiff_gateway::table::{Address, Endpoint, Endpoints, Upstream};
 
 /// The endpoint lists that routes use.
 #[derive(Default)]

@@ -1,6 +1,7 @@
 //! Resolves the `backendRefs` of a route.
 
 use serde_json::Value;
+use skiff_gateway::table::{Backend, Upstream};
 
 use super::gateway::Gateway;
 use super::route::Rules;
@@ -8,7 +9,6 @@ use crate::json::Json as _;
 use crate::kind::Kind;
 use crate::model::Scope;
 use crate::references::{Problem, permitted};
-use skiff_gateway::table::{Backend, Upstream};
 
 /// Collects the rules of one route for one Gateway.
 pub(super) struct Builder<'a> {

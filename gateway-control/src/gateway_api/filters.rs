@@ -7,13 +7,13 @@ use std::str::FromStr;
 
 use http::StatusCode;
 use serde_json::Value;
+use skiff_gateway::table::{
+    AuthTarget, Cors, ExternalAuth, Filter, HeaderEdits, PathRewrite, Redirect,
+};
 
 use super::backends::Builder;
 use crate::json::Json as _;
 use crate::references::Problem;
-use skiff_gateway::table::{
-    AuthTarget, Cors, ExternalAuth, Filter, HeaderEdits, PathRewrite, Redirect,
-};
 
 impl Builder<'_> {
     pub(super) fn filters(&mut self, specs: &Value) -> Vec<Filter> {

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 use skiff_api::gateway::CONTROLLER;
+use skiff_gateway::table::Certificate;
 
 use super::listener::{self, Listener, Namespaces};
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::model::Scope;
 use crate::references::{Problem, referenced_certificate};
-use skiff_gateway::table::Certificate;
 
 pub(crate) struct Gateway {
     pub(crate) refused: Option<Problem>,

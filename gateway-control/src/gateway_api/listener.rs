@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_api::selector::LabelSelector;
+use skiff_gateway::table::{ClientValidation, Policy, ServerTls};
 
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::Reader;
 use crate::model::Scope;
 use crate::references::{Problem, ca_bundle, referenced_certificate};
-use skiff_gateway::table::{ClientValidation, Policy, ServerTls};
 
 pub(crate) struct Listener {
     /// The Gateway or ListenerSet.

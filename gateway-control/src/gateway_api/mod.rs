@@ -11,6 +11,8 @@ mod rules;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skiff_gateway::table::{Listener, Port, Protocol, Routes, Serves};
+
 use self::gateway::Gateway;
 use self::listener::Family;
 use self::route::Parent;
@@ -19,7 +21,6 @@ use super::memo::{Memos, Pass};
 use super::model::{Frontend, Scope};
 use super::policies::Policies;
 use super::services::Services;
-use skiff_gateway::table::{Listener, Port, Protocol, Routes, Serves};
 
 /// The Gateways of Skiff's classes, and their routes.
 #[derive(Default)]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::Value;
+use skiff_gateway::table::{Route, StreamRoute};
 
 use super::gateway::{Gateway, parent_of};
 use super::rules;
@@ -11,7 +12,6 @@ use crate::kind::{Key, Kind};
 use crate::memo::Memos;
 use crate::model::Scope;
 use crate::references::Problem;
-use skiff_gateway::table::{Route, StreamRoute};
 
 /// A route under one of its parents.
 pub(crate) struct Parent {

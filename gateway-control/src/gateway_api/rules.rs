@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use skiff_gateway::table::{
+    Affinity, Condition, Match, PathMatch, Pattern, Retry, Route, StreamRoute, Timeouts, ValueMatch,
+};
 
 use super::backends::Builder;
 use super::filters::parse;
@@ -12,9 +15,6 @@ use super::route::Rules;
 use crate::json::{Json as _, short_hash};
 use crate::kind::Kind;
 use crate::model::Scope;
-use skiff_gateway::table::{
-    Affinity, Condition, Match, PathMatch, Pattern, Retry, Route, StreamRoute, Timeouts, ValueMatch,
-};
 
 const REGEX: &str = "RegularExpression";
 

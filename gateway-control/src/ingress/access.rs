@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use http::StatusCode;
 use ipnet::IpNet;
+use skiff_gateway::table::{
+    AuthTarget, BasicAuth, ClientTls, ExternalAuth, Filter, Policy, RateLimit, Route, Template,
+    Trust, Upstream,
+};
 
 use super::annotations::{Annotations, items, parse};
 use crate::kind::{Key, Kind};
 use crate::model::Scope;
 use crate::references::certificate;
-use skiff_gateway::table::{
-    AuthTarget, BasicAuth, ClientTls, ExternalAuth, Filter, Policy, RateLimit, Route, Template,
-    Trust, Upstream,
-};
 
 /// An `auth-url` whose host is `$host`: the parts before and after it.
 ///

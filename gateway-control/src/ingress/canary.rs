@@ -1,9 +1,9 @@
 //! Canary annotations: a second Ingress takes a part of a path's requests.
 
 use http::HeaderName;
+use skiff_gateway::table::{Backend, Condition, Pattern, Route, ValueMatch};
 
 use super::annotations::Annotations;
-use skiff_gateway::table::{Backend, Condition, Pattern, Route, ValueMatch};
 
 /// Indexes of the backends in the joined route.
 const MAIN: usize = 0;

@@ -14,6 +14,10 @@ use std::collections::hash_map::Entry::{Occupied, Vacant};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use skiff_gateway::table::{
+    Certificate, Listener, Port, Protocol, Route, Routes, ServerTls, Serves, StreamRoute,
+};
+
 use self::translate::{HostCertificate, Path, Plan};
 use super::kind::{Key, Kind};
 use super::memo::{Memos, Pass};
@@ -21,9 +25,6 @@ use super::model::{Frontend, Scope};
 use super::policies::Policies;
 use super::references::Problem;
 use super::services::Services;
-use skiff_gateway::table::{
-    Certificate, Listener, Port, Protocol, Route, Routes, ServerTls, Serves, StreamRoute,
-};
 
 /// All Ingresses that Skiff serves.
 #[derive(Default)]
@@ -107,7 +108,8 @@ fn join<'a>(
     conflicts: &mut BTreeMap<Key, Vec<Problem>>,
 ) -> Vec<(&'a str, Arc<Route>)> {
     let mut routes = Vec::with_capacity(plans.len());
-    let mut owners = HashMap::with_capacity(plans.len());
+    let mut owners =
+        HashMap::with_capacity_and_hasher(plans.len(), foldhash::fast::RandomState::default());
     let mut warn = |key: &Key, reason, message| {
         conflicts.entry(key.clone()).or_default().push(Problem::new(reason, message))
     };

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, StatusCode};
+use skiff_gateway::table::{
+    Affinity, ClientTls, Cors, Filter, HeaderEdits, PathRewrite, Route, Template,
+};
 
 use super::access;
 use super::annotations::{Annotations, items, parse};
 use crate::model::Scope;
-use skiff_gateway::table::{
-    Affinity, ClientTls, Cors, Filter, HeaderEdits, PathRewrite, Route, Template,
-};
 
 /// The settings that all paths of an Ingress share.
 #[derive(Default)]

@@ -10,6 +10,9 @@ use skiff_api::gateway::{
     CLASS_ANNOTATION, DEFAULT_CLASS_ANNOTATION, IngressClass, serves_ingress,
 };
 use skiff_api::meta;
+use skiff_gateway::table::{
+    Backend, Certificate, Filter, Match, PathMatch, Pattern, Redirect, Route, Upstream,
+};
 
 use super::annotations::Annotations;
 use super::canary::Canary;
@@ -18,9 +21,6 @@ use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::model::Scope;
 use crate::references::{Problem, certificate};
-use skiff_gateway::table::{
-    Backend, Certificate, Filter, Match, PathMatch, Pattern, Redirect, Route, Upstream,
-};
 
 /// Regular expressions of one Ingress. Each may take a quarter of a megabyte.
 const MAX_EXPRESSIONS: usize = 500;

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use skiff_api::gateway::{NAME, NAMESPACE};
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
+use skiff_gateway::table::Port;
 
 use super::{Pod, View, Write};
 use crate::json::{Json as _, contains, short_hash};
@@ -19,7 +20,6 @@ use crate::kind::{Key, Kind};
 use crate::model::{Frontend, transport};
 use crate::objects::{Objects, SERVICE_LABEL};
 use crate::references::Problem;
-use skiff_gateway::table::Port;
 
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 const SLICE_MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";

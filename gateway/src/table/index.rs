@@ -12,13 +12,16 @@ use std::sync::Arc;
 
 use http::request::Parts;
 
-use super::{Condition, Match, PathMatch, Route, ValueMatch};
+use super::{Condition, Match, PathMatch, Route, ValueMatch, is_same};
 use crate::message;
 
 /// The HTTP routes of a listener.
 #[derive(Default)]
 pub struct Routes {
     entries: Vec<Entry>,
+    /// For each range of hashes, the position of its first entry. A binary search would
+    /// miss the CPU's cache in most of its steps.
+    starts: Vec<u32>,
     /// The host patterns of all entries, end to end.
     hosts: String,
     /// Bounds the work for a long path.
@@ -75,6 +78,10 @@ impl Routes {
         }
         let rank = |entry: &Entry| Reverse(precedence(entry.found().matched));
         index.entries.sort_by(|a, b| a.hash.cmp(&b.hash).then_with(|| rank(a).cmp(&rank(b))));
+        index.starts = Vec::with_capacity(index.entries.len());
+        for (position, entry) in (0..).zip(&index.entries) {
+            index.starts.resize(index.range_of(entry.hash) + 1, position);
+        }
         index
     }
 
@@ -109,13 +116,21 @@ impl Routes {
 
     fn candidates<'a>(&'a self, host: &str, key: Key<'_>) -> impl Iterator<Item = Found<'a>> {
         let hash = self.hasher.hash_one((host, key));
-        self.entries[self.entries.partition_point(|entry| entry.hash < hash)..]
-            .iter()
+        let start = self.starts.get(self.range_of(hash));
+        let rest = start.map_or(&[][..], |&start| &self.entries[start as usize..]);
+        rest.iter()
+            .skip_while(move |entry| entry.hash < hash)
             .take_while(move |entry| entry.hash == hash)
             .filter(move |entry| {
-                self.hosts[entry.host.clone()] == *host && key_of(entry.found().matched) == key
+                is_same(&self.hosts[entry.host.clone()], host)
+                    && key_of(entry.found().matched) == key
             })
             .map(Entry::found)
+    }
+
+    /// Divides the hashes into as many equal ranges as there are entries.
+    fn range_of(&self, hash: u64) -> usize {
+        (u128::from(hash).wrapping_mul(self.entries.len() as u128) >> 64) as usize
     }
 }
 
@@ -233,6 +248,25 @@ mod tests {
                 expected,
                 "{host}{target}"
             );
+        }
+    }
+
+    #[test]
+    fn every_route_is_found_in_tables_of_all_sizes() {
+        let (request, ()) = http::Request::get("/").body(()).unwrap().into_parts();
+        for size in [0, 1, 2, 3, 500] {
+            let route = |n: u32| {
+                let matches =
+                    vec![Match { path: PathMatch::Any, conditions: vec![], method: None }];
+                Arc::new(Route { rule: format!("{n}.test"), matches, ..Route::default() })
+            };
+            let routes: Vec<_> = (0..size).map(route).collect();
+            let index = Routes::new(routes.iter().map(|route| (&*route.rule, route)));
+            for n in 0..size + 50 {
+                let host = format!("{n}.test");
+                let found = index.find(&host, "/", &request).map(|found| &found.route.rule);
+                assert_eq!(found, (n < size).then_some(&host));
+            }
         }
     }
 

@@ -121,12 +121,19 @@ impl Port {
     }
 }
 
+/// Compares strings that are often empty. An empty string points to no memory, and the
+/// AVX-512 `memcmp` stalls on such a pointer.
+fn is_same(one: &str, other: &str) -> bool {
+    one.len() == other.len() && (one.is_empty() || one == other)
+}
+
 /// Returns the first item among those whose host name covers `host` most closely.
 pub(crate) fn most_specific<'a, T>(
     items: &'a [T],
     host: &str,
     name: fn(&T) -> &str,
 ) -> Option<&'a T> {
-    host_patterns(host)
-        .find_map(|pattern| items.iter().find(|item| name(item).trim_start_matches('*') == pattern))
+    host_patterns(host).find_map(|pattern| {
+        items.iter().find(|item| is_same(name(item).trim_start_matches('*'), pattern))
+    })
 }

@@ -10,6 +10,9 @@ pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id"
 
 /// Removes the headers that concern one connection only. Fails on framing that cannot be forwarded.
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Result<(), &'static str> {
+    if !headers.keys().any(|name| is_hop_by_hop(name.as_str())) {
+        return Ok(());
+    }
     if headers.contains_key(TRANSFER_ENCODING) {
         if !message::joined(headers, &TRANSFER_ENCODING)
             .is_some_and(|coding| coding.eq_ignore_ascii_case("chunked"))
@@ -49,6 +52,10 @@ pub(crate) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
 
 /// Cleans a client's headers. Keeps a WebSocket or SPDY upgrade, and `TE: trailers`.
 pub(super) fn sanitize(headers: &mut HeaderMap) -> Result<(), &'static str> {
+    let repeats = headers.len() > headers.keys_len();
+    if !repeats && !headers.keys().any(|name| is_hop_by_hop(name.as_str())) {
+        return Ok(());
+    }
     // After an upgrade to h2c, the client could send requests that no route has checked.
     let tunnels = |value: &&HeaderValue| {
         ["websocket", "spdy/3.1"]

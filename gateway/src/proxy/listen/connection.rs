@@ -9,11 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::{Either, select};
 use http::HeaderValue;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::Role;
 use super::admission::Ticket;
@@ -113,12 +115,10 @@ impl Connection {
         });
         let io = Lingering::new(io, this.clone());
         let mut serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(io), service));
-        let stalled = tokio::select! {
-            biased;
-            _ = &mut serving => return,
-            () = this.stalled() => true,
-            () = this.stop.cancelled().then(|()| sleep(CLOSE_DELAY)) => false,
-        };
+        // A task of its own, so that its timers are not polled with every request.
+        let watchdog = AbortOnDropHandle::new(tokio::spawn(this.clone().watch()));
+        let Either::Right((stalled, _)) = select(&mut serving, watchdog).await else { return };
+        let stalled = stalled.unwrap_or(false);
         serving.as_mut().graceful_shutdown();
         // A request that arrived at the last moment still finishes.
         if stalled
@@ -129,6 +129,14 @@ impl Connection {
         tokio::select! {
             _ = serving => {}
             () = this.stalled() => {}
+        }
+    }
+
+    /// Returns when the connection is to close, with `true` if the client has stalled.
+    async fn watch(self: Arc<Self>) -> bool {
+        tokio::select! {
+            () = self.stalled() => true,
+            () = self.stop.cancelled().then(|()| sleep(CLOSE_DELAY)) => false,
         }
     }
 
