@@ -34,6 +34,17 @@ fn service(name: &str, kind: &str) -> Value {
 }
 
 #[tokio::test]
+async fn admission_leaves_no_nulls_in_a_pod() {
+    let server = start().await;
+    let limits = json!([{ "type": "Container", "default": { "cpu": "1" } }]);
+    let range = json!({ "metadata": { "name": "r" }, "spec": { "limits": limits } });
+    server.post("/api/v1/namespaces/default/limitranges", range).await.expect(201);
+    let created = server.post(PODS, pod("p")).await.expect(201);
+    assert_eq!(created["spec"]["containers"][0]["resources"]["limits"]["cpu"], "1");
+    assert!(!created["spec"].to_string().contains("null"), "{}", created["spec"]);
+}
+
+#[tokio::test]
 async fn concurrent_creations_do_not_exceed_a_quota() {
     let server = start().await;
     quota(&server, "q", json!({ "hard": { "pods": "5", "requests.cpu": "10" } })).await;

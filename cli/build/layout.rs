@@ -35,8 +35,8 @@ pub(crate) fn script() -> String {
         let sections: String = group.split(' ').map(|name| format!(" .text.*{name}*")).collect();
         text += &format!("*({sections})\n");
     }
-    // A line cannot name several files, only exclude them. Each takes what the lines before
-    // it left, without the groups after it.
+    // A linker pattern can exclude several files but select only one. So each pattern takes
+    // the remaining code except that of the later groups.
     for next in 0..CRATES.len() {
         let later = CRATES[next..].iter().flat_map(|group| group.split(' '));
         let files: String = later.map(|name| format!(" *lib{name}-*")).collect();

@@ -17,6 +17,7 @@ mod layout;
 
 use std::ffi::{CStr, c_char};
 use std::path::Path;
+use std::process::Command;
 
 /// Target for which Rust includes LLD and uses it.
 const LLD_TARGET: &str = "x86_64-unknown-linux-gnu";
@@ -35,7 +36,7 @@ fn main() {
     if variable("HOST") == target && glibc_version() >= (2, 36) {
         println!("cargo:rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
-    if target == LLD_TARGET {
+    if target == LLD_TARGET && includes_lld(&variable("RUSTC")) {
         println!("cargo:rustc-link-arg-bins=-Wl,--icf=all,-O2,--bp-compression-sort=both");
         let script = Path::new(&variable("OUT_DIR")).join("layout.ld");
         std::fs::write(&script, layout::script()).expect("Cargo's output directory is writable");
@@ -45,6 +46,15 @@ fn main() {
     // The profile requests this too, but its tool does not change programs with
     // packed relocations.
     println!("cargo:rustc-link-arg-bins=-Wl,--strip-all");
+}
+
+/// A distribution's compiler may come without LLD, and use the system's linker.
+fn includes_lld(rustc: &str) -> bool {
+    let Ok(output) = Command::new(rustc).args(["--print", "sysroot"]).output() else {
+        return false;
+    };
+    let sysroot = String::from_utf8_lossy(&output.stdout);
+    Path::new(sysroot.trim()).join("lib/rustlib").join(LLD_TARGET).join("bin/gcc-ld").exists()
 }
 
 /// Major and minor, such as (2, 36); zeros when it cannot be read.

@@ -1,9 +1,9 @@
 //! JSON decoders, encoders and schemas of Kubernetes' types, compiled once.
 //!
-//! Generic code is compiled in every crate that uses it, and the decoder of a pod alone takes
+//! Every crate monomorphizes the generic code that it uses, and the decoder of a pod takes
 //! up to 600 kB. The compiler makes an exception for a function that is never inlined: a crate
 //! links to the copy in one of its dependencies. So [`decode`] and [`encode`] are never inlined,
-//! and [`TYPES`] has them compiled here. Any other type works too, with a copy of its own.
+//! and [`TYPES`] instantiates them here. Any other type works too, with a copy of its own.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -8,7 +8,7 @@ use serde_json::{Result, Value};
 
 /// A type of `k8s-openapi`.
 pub struct Type {
-    /// Decodes and encodes a value. Naming this function has both compiled.
+    /// Decodes and encodes a value. Forces this crate to compile both functions.
     pub round_trip: fn(&Value) -> Result<Value>,
     #[cfg(test)]
     pub(crate) schema: fn() -> schemars::Schema,

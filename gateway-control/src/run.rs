@@ -31,7 +31,7 @@ const WITHDRAW: Duration = Duration::from_secs(1);
 /// Time for running requests at a stop.
 const DRAIN: Duration = Duration::from_secs(10);
 
-/// After this many events, the memory that they left free is returned in the next pause.
+/// The heap is trimmed after this many events, once the loop is idle for the pause.
 const TRIM_EVENTS: usize = 500;
 const TRIM_PAUSE: Duration = Duration::from_millis(200);
 
@@ -70,7 +70,7 @@ pub async fn run(
     }
     info!(addresses = ?config.addresses, "the gateway starts");
     let mut tasks = JoinSet::new();
-    tasks.spawn(super::scale::run(client.clone(), scale_rx));
+    tasks.spawn(crate::scale::run(client.clone(), scale_rx));
     let watches = stream::select_all(Kind::ALL.iter().map(|&kind| {
         let (namespace, selection) = kind.selection();
         watch_optional(kind.api(&client, namespace), selection, Reconnect)

@@ -168,7 +168,7 @@ enum Job {
 struct Outcome {
     /// The position that a new snapshot covers.
     covered: Option<Position>,
-    /// Bytes of the state that was saved, which may be newer than the job.
+    /// Size of the saved state, including writes made after the job was queued.
     saved_bytes: u64,
 }
 
@@ -228,7 +228,7 @@ impl DiskCheckpointer {
     fn settle(&mut self) -> Result<(), StoreError> {
         if self.busy {
             self.busy = false;
-            self.done_rx.recv().map_err(|_| gone())??;
+            self.saved_bytes = self.done_rx.recv().map_err(|_| gone())??.saved_bytes;
         }
         Ok(())
     }
@@ -245,7 +245,7 @@ impl Checkpointer for DiskCheckpointer {
         _: u64,
         _: Position,
     ) -> Result<Option<Position>, StoreError> {
-        let wanted = self.snapshot_log_bytes.max(state_bytes);
+        let wanted = self.snapshot_log_bytes.max(state_bytes).max(1);
         let mut covered = None;
         if self.busy {
             let done = if self.uncovered > wanted.saturating_mul(PATIENCE) {
@@ -326,7 +326,7 @@ impl Work {
                 Ok(position) => Some(position),
                 Err(error) if error.is_full() => {
                     tracing::warn!(%error, "no room for a snapshot, keeping the log instead");
-                    // Zero: only new log starts another attempt.
+                    // Zero disables the shrink check, so a full disk causes no retry loop.
                     return Ok(Outcome { covered: None, saved_bytes: 0 });
                 }
                 Err(error) => return Err(StoreError::Disk(error.to_string())),

@@ -94,6 +94,8 @@ where
             && let Ok(typed) = decode(object)
         {
             object.put(&["status"], status(typed));
+            // Admission may have left nulls. Validation reports a malformed quantity.
+            let _ = self.shape().map(|shape| shape::canonicalize(object, shape));
         }
     }
 

@@ -132,7 +132,7 @@ fn common() -> Map<String, Value> {
         IntOrString::schema_name(),
     ];
     let mut schemas = skiff_codec::schemas::definitions(names.iter().map(|name| &**name));
-    // Not among the codec's types, since it has no decoder.
+    // `Patch` has no decoder, so it is not among the codec's types.
     schemas.insert(PATCH.to_owned(), Patch::json_schema(&mut Default::default()).to_value());
     schemas
 }

@@ -16,11 +16,11 @@ use skiff_gateway::table::{Listener, Port, Protocol, Routes, Serves};
 use self::gateway::Gateway;
 use self::listener::Family;
 use self::route::Parent;
-use super::kind::{Key, Kind};
-use super::memo::{Memos, Pass};
-use super::model::{Frontend, Scope};
-use super::policies::Policies;
-use super::services::Services;
+use crate::kind::{Key, Kind};
+use crate::memo::{Memos, Pass};
+use crate::model::{Frontend, Scope};
+use crate::policies::Policies;
+use crate::services::Services;
 
 /// The Gateways of Skiff's classes, and their routes.
 #[derive(Default)]

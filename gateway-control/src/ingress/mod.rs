@@ -19,12 +19,12 @@ use skiff_gateway::table::{
 };
 
 use self::translate::{HostCertificate, Path, Plan};
-use super::kind::{Key, Kind};
-use super::memo::{Memos, Pass};
-use super::model::{Frontend, Scope};
-use super::policies::Policies;
-use super::references::Problem;
-use super::services::Services;
+use crate::kind::{Key, Kind};
+use crate::memo::{Memos, Pass};
+use crate::model::{Frontend, Scope};
+use crate::policies::Policies;
+use crate::references::Problem;
+use crate::services::Services;
 
 /// All Ingresses that Skiff serves.
 #[derive(Default)]

@@ -17,11 +17,11 @@ use skiff_api::meta;
 
 use self::address::{Bound, Reach};
 use self::conditions::Conditions;
-use super::json::{Json as _, short_hash};
-use super::kind::{Key, Kind};
-use super::model::{Frontend, HostPorts, Model};
-use super::objects::Objects;
-use super::references::Problem;
+use crate::json::{Json as _, short_hash};
+use crate::kind::{Key, Kind};
+use crate::model::{Frontend, HostPorts, Model};
+use crate::objects::Objects;
+use crate::references::Problem;
 
 /// Events of one object at a time.
 const MAX_EVENTS: usize = 50;

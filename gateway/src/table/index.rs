@@ -58,8 +58,13 @@ enum Key<'a> {
 impl Routes {
     /// Indexes routes by host: a name, `*.` and a domain, or empty. Of equal matches the first wins.
     pub fn new<'a>(routes: impl IntoIterator<Item = (&'a str, &'a Arc<Route>)>) -> Self {
-        let mut index = Self::default();
-        for (host, route) in routes {
+        Self::index(&Vec::from_iter(routes))
+    }
+
+    /// Not generic, so it is compiled in this crate, which is built for speed.
+    fn index(routes: &[(&str, &Arc<Route>)]) -> Self {
+        let mut index = Self { entries: Vec::with_capacity(routes.len()), ..Self::default() };
+        for &(host, route) in routes {
             let (host, start) = (host.trim_start_matches('*'), index.hosts.len());
             index.hosts.push_str(host);
             for (position, matched) in route.matches.iter().enumerate() {
