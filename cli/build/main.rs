@@ -9,6 +9,8 @@
 //! to the same machine code under many names; one copy is enough. LLD supports
 //! this, and is Rust's linker for this target.
 //!
+//! Similar functions side by side: `layout.rs` orders the code for compression.
+//!
 //! No unwinding tables: a release aborts on a panic, so nothing unwinds, and a
 //! backtrace without symbols is useless. The compiler writes the tables
 //! nevertheless, and no profile setting prevents it.

@@ -74,8 +74,8 @@ const POD_FIELDS: &[&str] = &[
     "status.podIP",
 ];
 
-/// Sets the QoS class of a new Pod, and the condition that its scheduling gates
-/// cause.
+/// Returns the status of a new Pod, with its QoS class and the condition that its
+/// scheduling gates cause.
 fn initial_status(pod: Pod) -> Value {
     let mut status = pod.status.unwrap_or_default();
     let Some(spec) = &pod.spec else { return json(&status) };
