@@ -13,6 +13,7 @@ pub(crate) mod exchange;
 mod listen;
 pub(crate) mod observe;
 pub(crate) mod peers;
+mod socket;
 pub(crate) mod upstream;
 
 use std::io;
@@ -177,18 +178,5 @@ fn start_worker(options: &Options, stop: CancellationToken) -> io::Result<Handle
     Ok(handle)
 }
 
-/// A TCP or TLS stream. Boxing it keeps one copy of hyper in the binary.
-trait Io: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin {}
-impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> Io for T {}
-
 /// Limits the head of a request, and hyper's buffers for a client.
 const MAX_HEAD_BYTES: usize = 64 << 10;
-
-/// Sends small writes at once, and detects peers that vanish.
-fn tune(socket: &socket2::Socket) -> io::Result<()> {
-    let keepalive = socket2::TcpKeepalive::new()
-        .with_time(Duration::from_secs(60))
-        .with_interval(Duration::from_secs(10));
-    socket.set_tcp_keepalive(&keepalive)?;
-    socket.set_tcp_nodelay(true)
-}

@@ -116,12 +116,15 @@ pub(super) fn request_id(headers: &HeaderMap) -> HeaderValue {
     let plausible = |id: &&HeaderValue| {
         (1..=128).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic)
     };
-    headers.get(REQUEST_ID).filter(plausible).cloned().unwrap_or_else(|| {
+    let mut id = headers.get(REQUEST_ID).filter(plausible).cloned().unwrap_or_else(|| {
         let random: u128 = rand::random();
         let digits: [u8; 32] =
             std::array::from_fn(|place| b"0123456789abcdef"[(random >> (4 * place)) as usize & 15]);
         HeaderValue::from_bytes(&digits).expect("hexadecimal digits are valid in a header")
-    })
+    });
+    // Keeps it out of HPACK's table, where it would displace the values that do repeat.
+    id.set_sensitive(true);
+    id
 }
 
 fn dashed(name: &str) -> impl Iterator<Item = u8> {

@@ -24,10 +24,11 @@ use hyper_util::rt::TokioIo;
 pub(crate) use refusal::Refusal;
 pub(crate) use request::{Request, escape};
 
+use super::admin;
 use super::body::{Body, BodyError, Polled};
 use super::listen::{Busy, Connection};
+use super::socket::Io;
 use super::upstream::balance::Chosen;
-use super::{Io, admin};
 use crate::table::{Listener, Port, Protocol, Route, Source};
 use crate::{message, policy};
 

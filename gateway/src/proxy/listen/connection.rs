@@ -20,7 +20,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::Role;
 use super::admission::Ticket;
 use super::linger::Lingering;
-use crate::proxy::{Io, MAX_HEAD_BYTES, Shared, exchange};
+use crate::proxy::socket::Io;
+use crate::proxy::{MAX_HEAD_BYTES, Shared, exchange};
 use crate::table::{ClientValidation, Port};
 
 /// Closing an idle HTTP/1 connection races with the client's next request. A

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
 use super::Connection;
-use crate::proxy::Io;
+use crate::proxy::socket::Io;
 
 const LIMIT: Duration = Duration::from_secs(5);
 

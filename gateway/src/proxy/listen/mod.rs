@@ -148,7 +148,7 @@ fn listen(bind: SocketAddr) -> io::Result<socket2::Socket> {
     let socket = unbound(bind, Type::STREAM)?;
     socket.set_reuse_address(true)?;
     // Accepted connections inherit the options.
-    super::tune(&socket)?;
+    super::socket::tune(&socket)?;
     socket.bind(&bind.into())?;
     socket.listen(4096)?;
     Ok(socket)

@@ -7,13 +7,13 @@ use std::time::Instant;
 use http::StatusCode;
 use rustls::server::{Accepted, Acceptor};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::server::StartHandshake;
 
 use super::connection::{Connection, Handshake};
+use crate::proxy::MAX_HEAD_BYTES;
+use crate::proxy::socket::{Io, Socket};
 use crate::proxy::upstream::{balance, pool};
-use crate::proxy::{Io, MAX_HEAD_BYTES};
 use crate::table::{Protocol, Serves, StreamRoute, most_specific};
 
 enum Opened {
@@ -28,7 +28,7 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     stream.set_nonblocking(true)?;
     let limit = connection.shared.options.first_request_timeout;
-    match timeout(limit, Box::pin(open(&mut connection, stream.try_into()?))).await?? {
+    match timeout(limit, Box::pin(open(&mut connection, Socket(stream.try_into()?)))).await?? {
         Opened::Http(io) => connection.serve_http(io).await,
         Opened::Stream(mut client, route, read) => {
             let started = Instant::now();
@@ -43,7 +43,7 @@ pub(super) async fn serve(
     Ok(())
 }
 
-async fn open(connection: &mut Connection, mut stream: TcpStream) -> io::Result<Opened> {
+async fn open(connection: &mut Connection, mut stream: Socket) -> io::Result<Opened> {
     let Some(port) = connection.port() else { return Ok(Opened::Http(Box::new(stream))) };
     match &port.protocol {
         Protocol::Http(_) => return Ok(Opened::Http(Box::new(stream))),
@@ -75,7 +75,7 @@ async fn open(connection: &mut Connection, mut stream: TcpStream) -> io::Result<
 }
 
 /// Reads the ClientHello, and keeps its bytes for passthrough.
-async fn read_hello(stream: &mut TcpStream) -> io::Result<(Accepted, Vec<u8>)> {
+async fn read_hello(stream: &mut Socket) -> io::Result<(Accepted, Vec<u8>)> {
     let (mut acceptor, mut read) = (Acceptor::default(), Vec::new());
     while read.len() < MAX_HEAD_BYTES {
         let mut chunk = [0; 2048];

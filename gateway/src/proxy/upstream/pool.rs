@@ -12,8 +12,9 @@ use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 
+use crate::proxy::MAX_HEAD_BYTES;
 use crate::proxy::body::Body;
-use crate::proxy::{Io, MAX_HEAD_BYTES, tune};
+use crate::proxy::socket::{Io, Socket, tune};
 use crate::table::{Address, ClientTls};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -82,6 +83,7 @@ pub(in crate::proxy) async fn connect(
         tune(&socket)?;
         // Not for TCP routes, whose backends may stop reading for any time.
         socket.set_tcp_user_timeout(alpn.map(|_| ACKNOWLEDGE_TIMEOUT))?;
+        let stream = Socket(stream);
         let Some(tls) = tls else { return Ok(Box::new(stream) as Box<dyn Io>) };
         let name = match (&tls.server_name, address) {
             (Some(name), _) => name.clone(),
