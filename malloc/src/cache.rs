@@ -9,14 +9,12 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::{Cell, UnsafeCell};
-use std::ptr::{self, NonNull};
+use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// Distance between two size classes, and the alignment of their blocks.
-const STEP: usize = 16;
-/// glibc's blocks have `n * STEP + SPARE` usable bytes, so classes waste nothing.
-const SPARE: usize = 8;
-const CLASSES: usize = 65;
+use crate::lists::{Class, Lists};
+use crate::local;
+
 /// Most bytes that a cache keeps in one class. Further blocks go to the system.
 const CLASS_BYTES: usize = 128 << 10;
 
@@ -62,12 +60,16 @@ fn with_cache<T>(work: impl FnOnce(&mut Lists) -> T) -> Option<T> {
 // covers all layouts of that class, and is either in use or in one list.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the reference ends here.
+        if let Some(block) = unsafe { local::current() }.and_then(|local| local.take(layout)) {
+            return block.as_ptr();
+        }
         let Some(class) = Class::of(layout) else {
             // SAFETY: the caller's guarantees.
             return unsafe { System.alloc(layout) };
         };
         match with_cache(|lists| lists.take(class)) {
-            Some(Some(block)) => block.as_ptr().cast(),
+            Some(Some(block)) => block.as_ptr(),
             // SAFETY: no class is empty.
             _ => unsafe { System.alloc(class.layout()) },
         }
@@ -81,8 +83,12 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         // SAFETY: the caller gives up a block of this layout, and so of this class.
         unsafe {
+            if local::current().is_some_and(|local| local.keep(layout, block)) {
+                return;
+            }
+            let keep = |class| with_cache(|lists| lists.keep(class, block, CLASS_BYTES));
             match Class::of(layout) {
-                Some(class) if with_cache(|lists| lists.keep(class, block)) == Some(true) => {}
+                Some(class) if keep(class) == Some(true) => {}
                 class => System.dealloc(block, class.map_or(layout, Class::layout)),
             }
         }
@@ -108,34 +114,6 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// A size class, from 1 to `CLASSES - 1`.
-#[derive(Clone, Copy, PartialEq)]
-struct Class(usize);
-
-impl Class {
-    fn of(layout: Layout) -> Option<Self> {
-        let class = layout.size().saturating_sub(SPARE).div_ceil(STEP).max(1);
-        (class < CLASSES && layout.align() <= STEP).then_some(Self(class))
-    }
-
-    fn layout(self) -> Layout {
-        // SAFETY: the size is small, and the alignment a power of two.
-        unsafe { Layout::from_size_align_unchecked(self.0 * STEP + SPARE, STEP) }
-    }
-}
-
-/// The start of a block in a list.
-struct Free {
-    next: Option<NonNull<Free>>,
-}
-
-struct List {
-    first: Option<NonNull<Free>>,
-    bytes: usize,
-}
-
-struct Lists([List; CLASSES]);
-
 /// Not a `Mutex`, whose release costs a second atomic exchange.
 #[repr(align(64))]
 struct Cache {
@@ -148,8 +126,7 @@ unsafe impl Sync for Cache {}
 
 impl Cache {
     const fn new() -> Self {
-        let lists = Lists([const { List { first: None, bytes: 0 } }; CLASSES]);
-        Self { is_busy: AtomicBool::new(false), lists: UnsafeCell::new(lists) }
+        Self { is_busy: AtomicBool::new(false), lists: UnsafeCell::new(Lists::new()) }
     }
 
     /// Runs `work` on the lists, unless another thread has them.
@@ -164,49 +141,12 @@ impl Cache {
     }
 }
 
-impl Lists {
-    fn take(&mut self, class: Class) -> Option<NonNull<Free>> {
-        let list = &mut self.0[class.0];
-        let block = list.first?;
-        // SAFETY: `keep` has written the link, and the list owns the block.
-        list.first = unsafe { block.read() }.next;
-        list.bytes -= class.layout().size();
-        Some(block)
-    }
-
-    /// Returns whether there was room for the block.
-    ///
-    /// # Safety
-    ///
-    /// The block is of this class, and nobody uses it any more.
-    unsafe fn keep(&mut self, class: Class, block: *mut u8) -> bool {
-        let list = &mut self.0[class.0];
-        if list.bytes >= CLASS_BYTES {
-            return false;
-        }
-        // SAFETY: every class has the size and alignment for a link.
-        unsafe { block.cast::<Free>().write(Free { next: list.first }) };
-        list.first = NonNull::new(block.cast());
-        list.bytes += class.layout().size();
-        true
-    }
-
-    fn clear(&mut self) {
-        for class in (1..CLASSES).map(Class) {
-            while let Some(block) = self.take(class) {
-                // SAFETY: the system has allocated it with this layout.
-                unsafe { System.dealloc(block.as_ptr().cast(), class.layout()) };
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn cached_bytes() -> usize {
-        let bytes = |lists: &mut Lists| lists.0.iter().map(|list| list.bytes).sum::<usize>();
+        let bytes = |lists: &mut Lists| lists.bytes().sum::<usize>();
         CACHES.iter().filter_map(|cache| cache.try_with(bytes)).sum()
     }
 
@@ -241,10 +181,11 @@ mod tests {
         (0..3).for_each(|_| churn(&layouts));
         assert!(cached_bytes() > 0);
         churn(&vec![Layout::new::<[u8; 1000]>(); 100_000]);
-        let most = with_cache(|lists| lists.0.iter().map(|list| list.bytes).max()).flatten();
+        let most = with_cache(|lists| lists.bytes().max()).flatten();
         assert!((CLASS_BYTES..CLASS_BYTES + 1100).contains(&most.unwrap_or(0)), "{most:?}");
         std::thread::scope(|scope| (0..20).for_each(|_| _ = scope.spawn(|| churn(&layouts))));
         disable();
+        crate::with_thread_cache(|| (0..3).for_each(|_| churn(&layouts)));
         churn(&layouts);
         assert_eq!(cached_bytes(), 0);
     }

@@ -1,5 +1,5 @@
-//! Memory allocation: glibc's arena limit, a cache during a burst of work, and trimming
-//! after it.
+//! Memory allocation: glibc's arena limit, a cache during a burst of work, trimming
+//! after it, and a cache for a gateway's worker thread.
 //!
 //! By itself glibc returns only memory that is free at the end of an arena. A
 //! burst leaves free blocks between live ones, so [`record_work`] counts bytes
@@ -9,11 +9,14 @@
 //! Left out: mimalloc. It also speeds up a burst, but holds more memory than [`Allocator`].
 
 mod cache;
+mod lists;
+mod local;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use cache::Allocator;
+pub use local::with_thread_cache;
 
 /// Bytes of work that begin a burst, and those of all bursts between two trims.
 const BURST: u64 = 1 << 20;
