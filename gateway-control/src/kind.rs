@@ -119,8 +119,8 @@ impl Key {
     pub(crate) fn source(&self) -> Source {
         Source {
             kind: self.kind.name(),
-            namespace: self.namespace.to_string(),
-            name: self.name.to_string(),
+            namespace: self.namespace.clone(),
+            name: self.name.clone(),
         }
     }
 }

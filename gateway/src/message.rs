@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use http::header::{AsHeaderName, CONTENT_TYPE, COOKIE};
+use http::header::{AsHeaderName, CONTENT_TYPE, COOKIE, TRANSFER_ENCODING};
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 /// Returns the first value of a header.
@@ -45,6 +45,11 @@ pub(crate) fn target(uri: &Uri) -> &str {
 /// Converts text to a header value. Control characters make it empty.
 pub(crate) fn value(text: String) -> HeaderValue {
     text.try_into().unwrap_or(HeaderValue::from_static(""))
+}
+
+/// Tests that `chunked` is the only transfer coding.
+pub(crate) fn is_chunked(headers: &HeaderMap) -> bool {
+    joined(headers, &TRANSFER_ENCODING).is_some_and(|coding| coding.eq_ignore_ascii_case("chunked"))
 }
 
 /// Tests for gRPC, but not gRPC-Web.

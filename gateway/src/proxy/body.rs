@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
 /// The limit for a body that is held in memory.
@@ -58,7 +57,10 @@ impl Body {
         Self::Full(Bytes::new())
     }
 
-    pub(crate) fn limited(incoming: Incoming, limits: Limits) -> Self {
+    pub(crate) fn limited(
+        incoming: impl HttpBody<Data = Bytes> + Send + Unpin + 'static,
+        limits: Limits,
+    ) -> Self {
         if incoming.is_end_stream() {
             return Self::empty();
         }
@@ -80,7 +82,8 @@ impl Body {
     /// Streams the body unchanged, and calls `done` with a copy if it completes and fits in memory.
     pub(crate) fn tee(self, done: Box<dyn FnOnce(Bytes) + Send>) -> Self {
         if let Self::Full(bytes) = &self {
-            done(bytes.clone());
+            // A clone would keep a connection's whole read buffer alive.
+            done(Bytes::copy_from_slice(bytes));
             return self;
         }
         Self::Stream(Box::pin(Tee { body: self, buffer: Buffer::default(), done: Some(done) }))
@@ -115,17 +118,21 @@ impl HttpBody for Body {
     }
 }
 
-struct Limited {
-    incoming: Incoming,
+struct Limited<B> {
+    incoming: B,
     limits: Limits,
     bytes: u64,
     /// Runs only while the sender keeps us waiting.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Limited {
+impl<B: HttpBody<Data = Bytes> + Unpin> Limited<B> {
     fn poll_within_limits(&mut self, cx: &mut Context<'_>) -> Polled {
         let Limits { max_bytes, idle, deadline, .. } = self.limits;
+        // A fast sender never keeps us waiting.
+        if deadline.is_some_and(|end| end <= Instant::now()) && !self.incoming.is_end_stream() {
+            return Poll::Ready(Some(Err(BodyError::TimedOut)));
+        }
         let Poll::Ready(frame) = Pin::new(&mut self.incoming).poll_frame(cx) else {
             let Some(end) = earliest(deadline, idle) else { return Poll::Pending };
             ready!(
@@ -158,7 +165,7 @@ pub(crate) fn earliest(deadline: Option<Instant>, period: Option<Duration>) -> O
         .min()
 }
 
-impl HttpBody for Limited {
+impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for Limited<B> {
     type Data = Bytes;
     type Error = BodyError;
 

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 pub use admin::TOKEN_HEADER;
 pub use observe::explain::{Explanation, Question, explain};
-pub use observe::metrics::{RouteStats, Stats};
+pub use observe::metrics::{Counters, RouteStats, Stats};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -173,7 +173,7 @@ fn start_worker(options: &Options, stop: CancellationToken) -> io::Result<Handle
     let allow_loopback = options.allow_loopback_names;
     std::thread::Builder::new().name("gateway".into()).spawn(move || {
         upstream::resolve::ALLOW_LOOPBACK.set(allow_loopback);
-        runtime.block_on(stop.cancelled());
+        skiff_malloc::with_thread_cache(|| runtime.block_on(stop.cancelled()));
     })?;
     Ok(handle)
 }

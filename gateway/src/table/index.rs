@@ -4,15 +4,17 @@
 //! A lookup probes the path's prefixes, longest first, so its cost depends on the
 //! depth of the path and hardly on the number of routes. Only the regular
 //! expressions of a host are tried one by one.
+//!
+//! In a large table, most of a lookup's time goes to cache misses. So an entry holds
+//! enough to decide the common case without reading its route.
 
 use std::cmp::Reverse;
 use std::hash::BuildHasher;
-use std::ops::Range;
 use std::sync::Arc;
 
 use http::request::Parts;
 
-use super::{Condition, Match, PathMatch, Route, ValueMatch, is_same};
+use super::{Condition, Match, PathMatch, Pattern, Route, ValueMatch};
 use crate::message;
 
 /// The HTTP routes of a listener.
@@ -22,8 +24,10 @@ pub struct Routes {
     /// For each range of hashes, the position of its first entry. A binary search would
     /// miss the CPU's cache in most of its steps.
     starts: Vec<u32>,
-    /// The host patterns of all entries, end to end.
-    hosts: String,
+    /// The host pattern and the path of all entries, end to end.
+    text: String,
+    /// For each kind, a bit for each length of a path, modulo 64. Saves most failing probes.
+    lengths: [u64; 4],
     /// Bounds the work for a long path.
     longest_prefix: usize,
     hasher: foldhash::fast::RandomState,
@@ -38,22 +42,33 @@ pub struct Found<'a> {
     pub matched: &'a Match,
     /// The position of that match in the route.
     pub position: usize,
+    /// The match's regular expression for the path.
+    pub pattern: Option<&'a Pattern>,
 }
 
 struct Entry {
     hash: u64,
-    host: Range<usize>,
     route: Arc<Route>,
-    position: usize,
+    position: u32,
+    /// The place of host and path in `Routes::text`.
+    start: u32,
+    host_bytes: u16,
+    path_bytes: u32,
+    kind: Kind,
+    /// The match tests more than its key.
+    is_conditional: bool,
 }
 
 #[derive(Clone, Copy, Hash, PartialEq)]
-enum Key<'a> {
-    Exact(&'a str),
-    Prefix(&'a str),
+enum Kind {
+    Exact,
+    Prefix,
     Regex,
     Any,
 }
+
+/// The indexed part of a match. Only `Exact` and `Prefix` have a path.
+type Key<'a> = (Kind, &'a str);
 
 impl Routes {
     /// Indexes routes by host: a name, `*.` and a domain, or empty. Of equal matches the first wins.
@@ -65,23 +80,12 @@ impl Routes {
     fn index(routes: &[(&str, &Arc<Route>)]) -> Self {
         let mut index = Self { entries: Vec::with_capacity(routes.len()), ..Self::default() };
         for &(host, route) in routes {
-            let (host, start) = (host.trim_start_matches('*'), index.hosts.len());
-            index.hosts.push_str(host);
-            for (position, matched) in route.matches.iter().enumerate() {
-                let key = key_of(matched);
-                if let Key::Prefix(prefix) = key {
-                    index.longest_prefix = index.longest_prefix.max(prefix.len());
-                }
-                let hash = index.hasher.hash_one((host, key));
-                index.entries.push(Entry {
-                    hash,
-                    host: start..index.hosts.len(),
-                    route: route.clone(),
-                    position,
-                });
+            for (position, matched) in (0..).zip(&route.matches) {
+                index.add(host.trim_start_matches('*'), route, position, matched);
             }
         }
-        let rank = |entry: &Entry| Reverse(precedence(entry.found().matched));
+        index.text.shrink_to_fit();
+        let rank = |entry: &Entry| Reverse(precedence(entry.matched()));
         index.entries.sort_by(|a, b| a.hash.cmp(&b.hash).then_with(|| rank(a).cmp(&rank(b))));
         index.starts = Vec::with_capacity(index.entries.len());
         for (position, entry) in (0..).zip(&index.entries) {
@@ -90,28 +94,48 @@ impl Routes {
         index
     }
 
+    fn add(&mut self, host: &str, route: &Arc<Route>, position: u32, matched: &Match) {
+        let key @ (kind, path) = key_of(matched);
+        if kind == Kind::Prefix {
+            self.longest_prefix = self.longest_prefix.max(path.len());
+        }
+        self.lengths[kind as usize] |= length_bit(path);
+        self.entries.push(Entry {
+            hash: self.hasher.hash_one((host, key)),
+            route: route.clone(),
+            position,
+            start: self.text.len() as u32,
+            host_bytes: host.len() as u16,
+            path_bytes: path.len() as u32,
+            kind,
+            is_conditional: kind == Kind::Regex
+                || matched.method.is_some()
+                || !matched.conditions.is_empty(),
+        });
+        self.text.extend([host, path]);
+    }
+
     /// Finds the route for a host in lower case and a normalized path.
     pub fn find(&self, host: &str, path: &str, request: &Parts) -> Option<Found<'_>> {
-        host_patterns(host).find_map(|pattern| {
+        let entry = host_patterns(host).find_map(|pattern| {
             let deep = !pattern.is_empty() && host[..host.len() - pattern.len()].contains('.');
             let probe = |key| {
-                self.candidates(pattern, key).find(|found| {
-                    !(deep && found.route.single_label_wildcard)
-                        && holds(found.matched, path, request)
+                self.candidates(pattern, key).find(|entry| {
+                    !(deep && entry.route.single_label_wildcard)
+                        && (!entry.is_conditional || holds(entry.matched(), path, request))
                 })
             };
             let partial = || {
                 let ends = (0..=path.len().min(self.longest_prefix)).rev();
                 let mut ends =
                     ends.filter(|&end| path.as_bytes().get(end).is_none_or(|&byte| byte == b'/'));
-                let prefix = ends.find_map(|end| probe(Key::Prefix(&path[..end])));
-                probe(Key::Regex)
-                    .into_iter()
-                    .chain(prefix)
-                    .max_by_key(|found| precedence(found.matched))
+                let prefix = ends.find_map(|end| probe((Kind::Prefix, &path[..end])));
+                let both = probe((Kind::Regex, "")).into_iter().chain(prefix);
+                both.max_by(|a, b| precedence(a.matched()).cmp(&precedence(b.matched())))
             };
-            probe(Key::Exact(path)).or_else(partial).or_else(|| probe(Key::Any))
-        })
+            probe((Kind::Exact, path)).or_else(partial).or_else(|| probe((Kind::Any, "")))
+        });
+        entry.map(Entry::found)
     }
 
     /// Iterates over the routes, once for each host and match.
@@ -119,18 +143,25 @@ impl Routes {
         self.entries.iter().map(|entry| &entry.route)
     }
 
-    fn candidates<'a>(&'a self, host: &str, key: Key<'_>) -> impl Iterator<Item = Found<'a>> {
-        let hash = self.hasher.hash_one((host, key));
-        let start = self.starts.get(self.range_of(hash));
-        let rest = start.map_or(&[][..], |&start| &self.entries[start as usize..]);
+    fn candidates(&self, host: &str, key: Key<'_>) -> impl Iterator<Item = &Entry> {
+        let (kind, path) = key;
+        let (hash, rest) = if self.lengths[kind as usize] & length_bit(path) == 0 {
+            (0, &[][..])
+        } else {
+            let hash = self.hasher.hash_one((host, key));
+            let start = self.starts.get(self.range_of(hash));
+            (hash, start.map_or(&[][..], |&start| &self.entries[start as usize..]))
+        };
         rest.iter()
             .skip_while(move |entry| entry.hash < hash)
             .take_while(move |entry| entry.hash == hash)
             .filter(move |entry| {
-                is_same(&self.hosts[entry.host.clone()], host)
-                    && key_of(entry.found().matched) == key
+                let (own_host, rest) =
+                    self.text[entry.start as usize..].split_at(entry.host_bytes.into());
+                entry.kind == kind
+                    && is_same(own_host, host)
+                    && is_same(&rest[..entry.path_bytes as usize], path)
             })
-            .map(Entry::found)
     }
 
     /// Divides the hashes into as many equal ranges as there are entries.
@@ -146,12 +177,17 @@ pub fn host_patterns(host: &str) -> impl Iterator<Item = &str> {
 }
 
 impl Entry {
+    fn matched(&self) -> &Match {
+        &self.route.matches[self.position as usize]
+    }
+
     fn found(&self) -> Found<'_> {
-        Found {
-            route: &self.route,
-            matched: &self.route.matches[self.position],
-            position: self.position,
-        }
+        let matched = self.matched();
+        let pattern = match self.is_conditional.then_some(&matched.path) {
+            Some(PathMatch::Regex(pattern)) => Some(pattern),
+            _ => None,
+        };
+        Found { route: &self.route, matched, position: self.position as usize, pattern }
     }
 }
 
@@ -174,11 +210,21 @@ impl Condition {
 
 fn key_of(matched: &Match) -> Key<'_> {
     match &matched.path {
-        PathMatch::Exact(path) => Key::Exact(path),
-        PathMatch::Prefix(prefix) => Key::Prefix(prefix.trim_end_matches('/')),
-        PathMatch::Regex(_) => Key::Regex,
-        PathMatch::Any => Key::Any,
+        PathMatch::Exact(path) => (Kind::Exact, path),
+        PathMatch::Prefix(prefix) => (Kind::Prefix, prefix.trim_end_matches('/')),
+        PathMatch::Regex(_) => (Kind::Regex, ""),
+        PathMatch::Any => (Kind::Any, ""),
     }
+}
+
+/// Compares strings that are often empty. An empty string points to no memory, and the
+/// AVX-512 `memcmp` stalls on such a pointer.
+fn is_same(one: &str, other: &str) -> bool {
+    one.len() == other.len() && (one.is_empty() || one == other)
+}
+
+fn length_bit(path: &str) -> u64 {
+    1 << (path.len() % 64)
 }
 
 /// Gateway API's order: path length, method, number of headers, number of query parameters.
@@ -206,7 +252,6 @@ fn holds(matched: &Match, path: &str, request: &Parts) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table::Pattern;
 
     #[test]
     fn the_most_specific_match_wins() {

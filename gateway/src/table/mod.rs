@@ -12,6 +12,7 @@ mod route;
 mod template;
 mod tls;
 
+use std::cmp::Reverse;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -121,19 +122,17 @@ impl Port {
     }
 }
 
-/// Compares strings that are often empty. An empty string points to no memory, and the
-/// AVX-512 `memcmp` stalls on such a pointer.
-fn is_same(one: &str, other: &str) -> bool {
-    one.len() == other.len() && (one.is_empty() || one == other)
-}
-
 /// Returns the first item among those whose host name covers `host` most closely.
 pub(crate) fn most_specific<'a, T>(
     items: &'a [T],
     host: &str,
     name: fn(&T) -> &str,
 ) -> Option<&'a T> {
-    host_patterns(host).find_map(|pattern| {
-        items.iter().find(|item| is_same(name(item).trim_start_matches('*'), pattern))
-    })
+    let pattern = |item: &'a T| name(item).trim_start_matches('*');
+    let covers = |item: &&'a T| match pattern(item) {
+        "" => true,
+        domain if domain.starts_with('.') => host.ends_with(domain),
+        exact => exact == host,
+    };
+    items.iter().filter(covers).min_by_key(|item| Reverse(pattern(item).len()))
 }

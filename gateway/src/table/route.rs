@@ -8,6 +8,7 @@ use http::{HeaderName, Method};
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::{Backend, Filter, Policy};
+use crate::proxy::Counters;
 
 /// The object that defines a route. Metrics are kept for each source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -15,9 +16,9 @@ pub struct Source {
     /// `Ingress`, `HTTPRoute` and so on.
     pub kind: &'static str,
     /// The object's namespace.
-    pub namespace: String,
+    pub namespace: Arc<str>,
     /// The object's name.
-    pub name: String,
+    pub name: Arc<str>,
 }
 
 /// One rule of an HTTPRoute or GRPCRoute, or one path of an Ingress.
@@ -47,6 +48,8 @@ pub struct Route {
     pub affinity: Option<Box<Affinity>>,
     /// A request must pass all of these.
     pub policies: Vec<Arc<Policy>>,
+    /// The proxy sets this with the first request.
+    pub counters: Counters,
 }
 
 /// Conditions that must all hold. The default matches every request.

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod authentication;
+mod backends;
 mod bad_input;
 mod harness;
 mod policies;

@@ -14,9 +14,7 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Result<(), &'static 
         return Ok(());
     }
     if headers.contains_key(TRANSFER_ENCODING) {
-        if !message::joined(headers, &TRANSFER_ENCODING)
-            .is_some_and(|coding| coding.eq_ignore_ascii_case("chunked"))
-        {
+        if !message::is_chunked(headers) {
             return Err("unsupported Transfer-Encoding");
         }
         headers.remove(CONTENT_LENGTH);

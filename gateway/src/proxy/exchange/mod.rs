@@ -23,12 +23,14 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 pub(crate) use refusal::Refusal;
 pub(crate) use request::{Request, escape};
+use tokio::io::AsyncWriteExt;
 
 use super::admin;
 use super::body::{Body, BodyError, Polled};
 use super::listen::{Busy, Connection};
 use super::socket::Io;
 use super::upstream::balance::Chosen;
+use super::upstream::http1::Upgraded;
 use crate::table::{Listener, Port, Protocol, Route, Source};
 use crate::{message, policy};
 
@@ -88,11 +90,11 @@ pub(super) async fn serve(busy: Busy, request: http::Request<Incoming>) -> Respo
     let mut response = exchange.respond(outcome, grpc);
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         connection.uploading.store(false, Relaxed);
-        connection.shared.tasks.spawn(tunnel(exchange, hyper::upgrade::on(&mut response)));
+        connection.shared.tasks.spawn(tunnel(exchange, response.extensions_mut().remove()));
         return response.map(|body| Reply { body, exchange: None });
     }
     let malformed = exchange.status == StatusCode::BAD_REQUEST && exchange.reason.is_some();
-    if version < Version::HTTP_2 && (malformed || connection.stop.is_cancelled()) {
+    if version < Version::HTTP_2 && (malformed || connection.is_closing()) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     exchange.busy.set(false);
@@ -126,7 +128,7 @@ impl Exchange {
             self.reason = Some(refusal.reason);
             response
         });
-        // An HTTP/1.0 backend must not end the client's keep-alive.
+        // The response may come from an HTTP/2 backend.
         *response.version_mut() = Version::HTTP_11;
         if self.method == http::Method::HEAD {
             *response.body_mut() = Body::empty();
@@ -163,31 +165,33 @@ fn listener<'a>(
         }
     };
     if !current {
-        connection.stop.cancel();
+        connection.close();
         return misdirected("the listener's TLS settings changed");
     }
     Ok(listener)
 }
 
-async fn tunnel(mut exchange: Box<Exchange>, backend: OnUpgrade) -> Option<()> {
+async fn tunnel(mut exchange: Box<Exchange>, backend: Option<Upgraded>) -> Option<()> {
     let head = &mut exchange.request.head;
     let client =
         head.extensions.remove::<OnUpgrade>().filter(|_| head.headers.contains_key(UPGRADE))?;
     let mut client: Box<dyn Io> = Box::new(TokioIo::new(client.await.ok()?));
-    let mut backend: Box<dyn Io> = Box::new(TokioIo::new(backend.await.ok()?));
-    (_, exchange.sent_bytes) =
-        tokio::io::copy_bidirectional(&mut client, &mut backend).await.ok()?;
+    let (mut backend, early) = backend?.take()?;
+    client.write_all(&early).await.ok()?;
+    client.flush().await.ok()?;
+    exchange.sent_bytes = early.len() as u64;
+    drop(early);
+    exchange.sent_bytes += tokio::io::copy_bidirectional(&mut client, &mut backend).await.ok()?.1;
     Some(())
 }
 
 impl Drop for Exchange {
     fn drop(&mut self) {
         let (shared, elapsed) = (&self.busy.connection.shared, self.started.elapsed());
-        shared.metrics.record(
-            self.route.as_ref().map_or(&Source::default(), |route| &route.source),
-            self.status,
-            elapsed,
-        );
+        match &self.route {
+            Some(route) => shared.metrics.record_route(route, self.status, elapsed),
+            None => shared.metrics.record(&Source::default(), self.status, elapsed),
+        }
         if let Some(log) = &shared.access_log {
             log.record(self, &self.busy.connection.client_header, elapsed);
         }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{Refusal, headers, path};
 use crate::message;
-use crate::table::{Filter, Found, Listener, PathMatch, Route, Serves, Template, Variable};
+use crate::table::{Filter, Found, Listener, Route, Serves, Template, Variable};
 
 const MAX_TARGET_BYTES: usize = 16 << 10;
 
@@ -65,6 +65,9 @@ impl Request {
         let path = path::normalize(self.target.path()).map_err(Refusal::bad_request)?;
         match self.target.path_and_query() {
             Some(target) if path == target.path() && target.as_str().starts_with('/') => {
+                if self.target.authority().is_none() {
+                    return Ok(());
+                }
                 self.head.uri = target.clone().into()
             }
             _ => self.set_path(path.into_owned())?,
@@ -113,7 +116,7 @@ impl Request {
                 return Err(Refusal::bad_request("the path is ambiguous"));
             }
         }
-        if let PathMatch::Regex(pattern) = &found.matched.path
+        if let Some(pattern) = found.pattern
             && pattern.regex.captures_len() > 1
         {
             self.captures = pattern.groups(path);

@@ -34,10 +34,11 @@ pub(crate) struct Connection {
     /// The client's address and the port's number, formatted once.
     pub(crate) client_header: HeaderValue,
     pub(crate) port_header: HeaderValue,
-    /// Closes the connection gracefully.
-    pub(crate) stop: CancellationToken,
     /// The client may still be sending: a body, or a first head that is too large.
     pub(crate) uploading: AtomicBool,
+    stop: CancellationToken,
+    /// Follows `stop`, which has a lock.
+    is_closing: AtomicBool,
     role: Role,
     ticket: Ticket,
     requests: AtomicU32,
@@ -67,6 +68,7 @@ impl Connection {
         stop: CancellationToken,
     ) -> Self {
         let client_header = crate::message::value(ticket.client.to_string());
+        let is_closing = stop.is_cancelled().into();
         let port_header = match &role {
             Role::Traffic(port_rx) => port_rx.borrow().number.into(),
             Role::Admin => 0.into(),
@@ -77,6 +79,7 @@ impl Connection {
             client_header,
             port_header,
             stop,
+            is_closing,
             role,
             ticket,
             uploading: true.into(),
@@ -88,6 +91,16 @@ impl Connection {
 
     pub(crate) fn client(&self) -> IpAddr {
         self.ticket.client
+    }
+
+    /// Closes the connection gracefully.
+    pub(crate) fn close(&self) {
+        self.is_closing.store(true, Relaxed);
+        self.stop.cancel();
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(Relaxed)
     }
 
     /// Returns the newest configuration, or `None` on the admin port.
@@ -135,9 +148,14 @@ impl Connection {
 
     /// Returns when the connection is to close, with `true` if the client has stalled.
     async fn watch(self: Arc<Self>) -> bool {
+        let stopped = async {
+            self.stop.cancelled().await;
+            self.close();
+            sleep(CLOSE_DELAY).await;
+        };
         tokio::select! {
             () = self.stalled() => true,
-            () = self.stop.cancelled().then(|()| sleep(CLOSE_DELAY)) => false,
+            () = stopped => false,
         }
     }
 

@@ -7,6 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt::{self, Write};
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::StatusCode;
@@ -14,7 +15,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::proxy::Shared;
-use crate::table::{Protocol, Serves, Source, Table};
+use crate::table::{Protocol, Route, Serves, Source, Table};
 
 /// Upper bounds of the latency buckets, in seconds.
 const BOUNDS: [f64; 15] = [
@@ -75,20 +76,37 @@ impl Stats {
     }
 }
 
+/// A route's shortcut to the counters of its source. Finding them by name takes several
+/// cache misses in a large table.
+#[derive(Default)]
+pub struct Counters(OnceLock<Arc<Mutex<Stats>>>);
+
+/// A copy of a route may get another source, so it looks for its counters again.
+impl Clone for Counters {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Metrics {
-    routes: Mutex<HashMap<Source, Box<Stats>, foldhash::fast::RandomState>>,
+    routes: Mutex<HashMap<Source, Arc<Mutex<Stats>>, foldhash::fast::RandomState>>,
     /// The number of routes after the last pruning.
     kept: AtomicUsize,
 }
 
 impl Metrics {
     pub(crate) fn record(&self, source: &Source, status: StatusCode, elapsed: Duration) {
-        let mut routes = self.routes.lock();
-        match routes.get_mut(source) {
-            Some(stats) => stats.record(status, elapsed.as_secs_f64()),
-            None => routes.entry(source.clone()).or_default().record(status, elapsed.as_secs_f64()),
-        }
+        self.stats(source).lock().record(status, elapsed.as_secs_f64());
+    }
+
+    pub(crate) fn record_route(&self, route: &Route, status: StatusCode, elapsed: Duration) {
+        let stats = route.counters.0.get_or_init(|| self.stats(&route.source));
+        stats.lock().record(status, elapsed.as_secs_f64());
+    }
+
+    fn stats(&self, source: &Source) -> Arc<Mutex<Stats>> {
+        self.routes.lock().entry(source.clone()).or_default().clone()
     }
 
     /// Bounds the memory of deleted routes without a pass over the table at each change.
@@ -114,7 +132,10 @@ impl Metrics {
             }
         }
         let mut routes = self.routes.lock();
-        routes.retain(|source, _| source.kind.is_empty() || live.contains(source));
+        // A route that has lost a conflict may return to the table with its shortcut.
+        routes.retain(|source, stats| {
+            source.kind.is_empty() || live.contains(source) || Arc::strong_count(stats) > 1
+        });
         self.kept.store(routes.len(), Relaxed);
     }
 }
@@ -125,9 +146,9 @@ pub(crate) fn snapshot(shared: &Shared) -> Vec<RouteStats> {
     routes
         .map(|(Source { kind, namespace, name }, stats)| RouteStats {
             kind: kind.into(),
-            namespace,
-            name,
-            stats: *stats,
+            namespace: namespace.to_string(),
+            name: name.to_string(),
+            stats: stats.lock().clone(),
         })
         .collect()
 }

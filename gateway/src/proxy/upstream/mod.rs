@@ -5,6 +5,8 @@
 //! idempotent or its route asks for retries.
 
 pub(crate) mod balance;
+pub(super) mod http1;
+mod http2;
 pub(crate) mod pool;
 pub(super) mod resolve;
 
@@ -13,12 +15,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use futures::future::Either;
+use http::header::{HOST, UPGRADE};
 use http::request::Parts;
-use http::uri::Scheme;
-use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use http::{Request, Response, StatusCode};
 use http_body::Body as _;
-use pool::{Key, Sender};
+use pool::{Connection, Key};
 use tokio::time::{Instant, timeout_at};
 
 use super::body::{Body, Limits, Progress, earliest};
@@ -168,25 +170,29 @@ impl Call<'_> {
             tls_fingerprint: tls.map(|tls| tls.fingerprint),
             http2,
         };
-        let mut sender = match reuse.then(|| Sender::pooled(&key)).flatten() {
-            Some(sender) => sender,
-            None => match until(deadline, Box::pin(Sender::open(&key, tls, self.timeouts.connect)))
-                .await
-            {
-                Some(Ok(sender)) => sender,
-                Some(Err(err)) => {
-                    return Err(Failure::Unsent(
-                        body,
-                        format!("cannot connect to {address}: {err}"),
-                    ));
+        let connection = match reuse.then(|| pool::take(&key)).flatten() {
+            Some(connection) => connection,
+            None => {
+                match until(deadline, Box::pin(pool::open(key, tls, self.timeouts.connect))).await {
+                    Some(Ok(connection)) => connection,
+                    Some(Err(err)) => {
+                        return Err(Failure::Unsent(
+                            body,
+                            format!("cannot connect to {address}: {err}"),
+                        ));
+                    }
+                    None => return Err(Failure::TimedOut),
                 }
-                None => return Err(Failure::TimedOut),
-            },
+            }
         };
         let mut response = {
-            let request =
-                self.request(body, http2).map_err(|err| Failure::Malformed(err.to_string()))?;
-            let mut sending = pin!(sender.send(request));
+            let limits = Limits { idle, deadline, ..Limits::default() };
+            let mut sending = pin!(match connection {
+                Connection::Http1(own) => Either::Left(own.send(self.head, body, limits)),
+                Connection::Http2(shared) => {
+                    Either::Right(Box::pin(shared.send(self.head, body, limits)))
+                }
+            });
             let uploaded = || self.upload.map(|upload| upload.bytes.load(Relaxed));
             // Sampled in quarters: a backend is not idle while it takes the request's body.
             let (samples, mut quiet) = (if self.upload.is_some() { 4 } else { 1 }, 0);
@@ -205,46 +211,12 @@ impl Call<'_> {
         };
         let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         if upgraded && !self.head.headers.contains_key(UPGRADE) {
-            return Err(Failure::Malformed("the backend switched protocols unasked".into()));
+            return Err(Failure::malformed("it switches protocols unasked"));
         }
         if !upgraded {
-            headers::remove_hop_by_hop(response.headers_mut())
-                .map_err(|cause| Failure::Malformed(cause.into()))?;
+            headers::remove_hop_by_hop(response.headers_mut()).map_err(Failure::malformed)?;
         }
-        let limits = Limits { idle, deadline, _stream: sender.release(key), ..Limits::default() };
-        Ok(response.map(|incoming| Body::limited(incoming, limits)))
-    }
-
-    fn request(&self, body: Body, http2: bool) -> Result<Request<Body>, http::Error> {
-        let (mut headers, mut uri) = (self.head.headers.clone(), self.head.uri.clone());
-        // Framing follows the body itself, whatever the client or a filter declared.
-        match body.size_hint().exact() {
-            Some(0) if self.head.method.is_safe() => _ = headers.remove(CONTENT_LENGTH),
-            Some(length) => _ = headers.insert(CONTENT_LENGTH, length.into()),
-            None if http2 => _ = headers.remove(CONTENT_LENGTH),
-            None => {
-                headers.remove(CONTENT_LENGTH);
-                headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-            }
-        }
-        if http2 {
-            let scheme = if self.upstream.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
-            let host = headers.remove(HOST);
-            let authority = host.as_ref().map_or(&[][..], HeaderValue::as_bytes);
-            uri = Uri::builder()
-                .scheme(scheme)
-                .authority(authority)
-                .path_and_query(message::target(&uri))
-                .build()?;
-        } else if headers.contains_key(TE) {
-            headers.append(CONNECTION, HeaderValue::from_static("te"));
-        }
-        let mut request = Request::new(body);
-        *request.method_mut() = self.head.method.clone();
-        *request.version_mut() = if http2 { Version::HTTP_2 } else { Version::HTTP_11 };
-        *request.uri_mut() = uri;
-        *request.headers_mut() = headers;
-        Ok(request)
+        Ok(response)
     }
 }
 
@@ -255,16 +227,9 @@ async fn until<T>(deadline: Option<Instant>, future: impl Future<Output = T>) ->
     }
 }
 
-impl From<hyper::client::conn::TrySendError<Request<Body>>> for Failure {
-    fn from(mut err: hyper::client::conn::TrySendError<Request<Body>>) -> Self {
-        let (unsent, err) = (err.take_message(), err.into_error());
-        let cause = std::error::Error::source(&err)
-            .map_or_else(|| err.to_string(), |source| format!("{err}: {source}"));
-        match unsent {
-            Some(request) => Self::Unsent(request.into_body(), cause),
-            None if err.is_parse() => Self::Malformed(cause),
-            None => Self::Broken(cause),
-        }
+impl Failure {
+    fn malformed(cause: &str) -> Self {
+        Self::Malformed(format!("the backend's response is invalid: {cause}"))
     }
 }
 

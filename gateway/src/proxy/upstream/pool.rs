@@ -2,18 +2,16 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use http::{Request, Response};
-use hyper::body::Incoming;
-use hyper::client::conn::{TrySendError, http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
+use tokio::task::coop::has_budget_remaining;
 
-use crate::proxy::MAX_HEAD_BYTES;
-use crate::proxy::body::Body;
+use super::{http1, http2};
 use crate::proxy::socket::{Io, Socket, tune};
 use crate::table::{Address, ClientTls};
 
@@ -24,9 +22,9 @@ const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(90);
 const DOWN_PERIOD: Duration = Duration::from_secs(5);
 /// A connection is closed when it was not used between two sweeps.
 const SWEEP_PERIOD: Duration = Duration::from_secs(25);
+/// The sweeper finds a closed connection by testing all, at most this often.
+const SCAN_PAUSE: Duration = Duration::from_millis(200);
 const MAX_IDLE_PER_ENDPOINT: usize = 512;
-/// The number of streams that RFC 9113 recommends every server to allow.
-const MAX_STREAMS: usize = 100;
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Key {
@@ -35,21 +33,21 @@ pub(super) struct Key {
     pub(super) http2: bool,
 }
 
-pub(super) enum Sender {
-    Http1(http1::SendRequest<Body>),
-    /// The reference count is the number of open streams, plus one for the pool.
-    Http2(http2::SendRequest<Body>, Arc<()>),
+pub(super) enum Connection {
+    Http1(Box<http1::Connection>),
+    Http2(http2::Connection),
 }
 
 #[derive(Default)]
 struct Pool {
     connections: HashMap<Key, Vec<Pooled>, foldhash::fast::RandomState>,
     down_since: HashMap<Address, Instant>,
-    sweeping: bool,
+    /// Wakes the sweeper, which runs only while the pool holds something.
+    sweeper: Option<Waker>,
 }
 
 struct Pooled {
-    sender: Sender,
+    connection: Connection,
     used: bool,
 }
 
@@ -68,6 +66,47 @@ pub(crate) fn mark_down(address: &Address) {
         pool.down_since.insert(address.clone(), Instant::now());
         pool.ensure_sweeper();
     });
+}
+
+/// Takes the HTTP/1 connection that was used last, or shares an HTTP/2 connection.
+pub(super) fn take(key: &Key) -> Option<Connection> {
+    POOL.with_borrow_mut(|pool| {
+        let (list, sweeper) = (pool.connections.get_mut(key)?, pool.sweeper.as_ref()?);
+        if !key.http2 {
+            // Without budget, Tokio makes every socket look quiet.
+            return std::iter::from_fn(|| list.pop_if(|_| has_budget_remaining()))
+                .find_map(|mut last| last.connection.is_open(sweeper).then_some(last.connection));
+        }
+        list.retain_mut(|pooled| pooled.connection.is_open(sweeper));
+        list.iter_mut().find_map(|pooled| match &pooled.connection {
+            Connection::Http2(shared) if shared.has_room() => {
+                pooled.used = true;
+                Some(Connection::Http2(shared.clone()))
+            }
+            _ => None,
+        })
+    })
+}
+
+/// Keeps an idle HTTP/1 connection.
+pub(super) fn put(connection: Box<http1::Connection>) {
+    POOL.with_borrow_mut(|pool| pool.add(connection.key.clone(), Connection::Http1(connection)));
+}
+
+/// Opens a connection. Other requests can use it at once if it speaks HTTP/2.
+pub(super) async fn open(
+    key: Key,
+    tls: Option<&ClientTls>,
+    limit: Option<Duration>,
+) -> io::Result<Connection> {
+    let alpn = if key.http2 { "h2" } else { "http/1.1" };
+    let io = connect(&key.address, tls, Some(alpn), limit).await?;
+    if !key.http2 {
+        return Ok(Connection::Http1(http1::Connection::new(key, io)));
+    }
+    let shared = http2::Connection::handshake(io, tls.is_some()).await?;
+    POOL.with_borrow_mut(|pool| pool.add(key, Connection::Http2(shared.clone())));
+    Ok(Connection::Http2(shared))
 }
 
 /// Opens a TCP or TLS stream.
@@ -107,119 +146,73 @@ pub(in crate::proxy) async fn connect(
     })
 }
 
-impl Sender {
-    /// Takes the HTTP/1 connection that was used last, or shares an HTTP/2 connection.
-    pub(super) fn pooled(key: &Key) -> Option<Self> {
-        POOL.with_borrow_mut(|pool| {
-            let list = pool.connections.get_mut(key)?;
-            if !key.http2 {
-                return std::iter::from_fn(|| list.pop())
-                    .map(|pooled| pooled.sender)
-                    .find(Self::is_open);
-            }
-            list.retain(|pooled| pooled.sender.is_open());
-            list.iter_mut().find_map(|pooled| match &pooled.sender {
-                Self::Http2(sender, streams) if Arc::strong_count(streams) <= MAX_STREAMS => {
-                    pooled.used = true;
-                    Some(Self::Http2(sender.clone(), streams.clone()))
-                }
-                _ => None,
-            })
-        })
-    }
-
-    pub(super) async fn open(
-        key: &Key,
-        tls: Option<&ClientTls>,
-        limit: Option<Duration>,
-    ) -> io::Result<Self> {
-        let io = TokioIo::new(
-            connect(&key.address, tls, Some(if key.http2 { "h2" } else { "http/1.1" }), limit)
-                .await?,
-        );
-        if key.http2 {
-            let mut builder = http2::Builder::new(TokioExecutor::new());
-            // The connection's window holds all streams' windows, so a slow client stalls no other.
-            builder.initial_stream_window_size(256 << 10).initial_connection_window_size(32 << 20);
-            builder.max_header_list_size(MAX_HEAD_BYTES as u32);
-            let (sender, connection) = builder.handshake(io).await.map_err(io::Error::other)?;
-            tokio::spawn(connection);
-            let streams = Arc::new(());
-            Self::Http2(sender.clone(), streams.clone()).put(key.clone());
-            return Ok(Self::Http2(sender, streams));
-        }
-        let mut builder = http1::Builder::new();
-        builder.title_case_headers(true).max_buf_size(2 * MAX_HEAD_BYTES);
-        let (sender, connection) = builder.handshake(io).await.map_err(io::Error::other)?;
-        tokio::spawn(connection.with_upgrades());
-        Ok(Self::Http1(sender))
-    }
-
-    pub(super) fn send(
-        &mut self,
-        request: Request<Body>,
-    ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Body>>>> {
+impl Connection {
+    /// The end of an idle HTTP/1 connection wakes `sweeper`. HTTP/2 has a task for that.
+    fn is_open(&mut self, sweeper: &Waker) -> bool {
         match self {
-            Self::Http1(sender) => futures::future::Either::Left(sender.try_send_request(request)),
-            Self::Http2(sender, _) => {
-                futures::future::Either::Right(sender.try_send_request(request))
-            }
+            Self::Http1(connection) => connection.is_quiet(sweeper),
+            Self::Http2(connection) => connection.is_open(),
         }
-    }
-
-    /// Returns an HTTP/1 connection to the pool once both bodies are through.
-    /// For HTTP/2, returns the stream's count for the response body to hold.
-    pub(super) fn release(self, key: Key) -> Option<Arc<()>> {
-        match self {
-            Self::Http2(_, stream) => return Some(stream),
-            Self::Http1(ref sender) if sender.is_ready() => self.put(key),
-            Self::Http1(mut sender) => {
-                tokio::spawn(
-                    async move { sender.ready().await.map(|()| Self::Http1(sender).put(key)) },
-                );
-            }
-        }
-        None
-    }
-
-    fn is_open(&self) -> bool {
-        match self {
-            Self::Http1(sender) => sender.is_ready(),
-            Self::Http2(sender, _) => sender.is_ready(),
-        }
-    }
-
-    fn put(self, key: Key) {
-        POOL.with_borrow_mut(|pool| {
-            let list = pool.connections.entry(key).or_default();
-            if list.len() < MAX_IDLE_PER_ENDPOINT {
-                list.push(Pooled { sender: self, used: true });
-            }
-            pool.ensure_sweeper();
-        });
     }
 }
 
 impl Pool {
-    /// The sweeper runs only while the pool holds something.
-    fn ensure_sweeper(&mut self) {
-        if !std::mem::replace(&mut self.sweeping, true) {
-            tokio::spawn(async {
-                while POOL.with_borrow(|pool| pool.sweeping) {
-                    tokio::time::sleep(SWEEP_PERIOD).await;
-                    POOL.with_borrow_mut(Self::sweep);
-                }
-                skiff_malloc::trim();
-            });
+    fn add(&mut self, key: Key, mut connection: Connection) {
+        if connection.is_open(self.ensure_sweeper()) {
+            let list = self.connections.entry(key).or_default();
+            if list.len() < MAX_IDLE_PER_ENDPOINT {
+                list.push(Pooled { connection, used: true });
+            }
         }
     }
 
-    fn sweep(&mut self) {
+    /// The sweeper sets the real waker when it starts, and then tests all connections.
+    fn ensure_sweeper(&mut self) -> &Waker {
+        self.sweeper.get_or_insert_with(|| {
+            tokio::spawn(run_sweeper());
+            Waker::noop().clone()
+        })
+    }
+
+    fn drop_closed(&mut self, sweeper: Waker) {
+        let sweeper = self.sweeper.insert(sweeper);
+        for list in self.connections.values_mut() {
+            list.retain_mut(|pooled| pooled.connection.is_open(sweeper));
+        }
+    }
+
+    /// Drops unused connections and old failures. Returns whether anything is left.
+    fn sweep(&mut self) -> bool {
         self.connections.retain(|_, list| {
-            list.retain_mut(|pooled| std::mem::take(&mut pooled.used));
+            for unused in list.extract_if(.., |pooled| !std::mem::take(&mut pooled.used)) {
+                if let Connection::Http1(mut connection) = unused.connection {
+                    connection.close();
+                }
+            }
             !list.is_empty()
         });
         self.down_since.retain(|_, since| since.elapsed() < DOWN_PERIOD);
-        self.sweeping = !self.connections.is_empty() || !self.down_since.is_empty();
+        self.sweeper.take_if(|_| self.connections.is_empty() && self.down_since.is_empty());
+        self.sweeper.is_some()
+    }
+}
+
+async fn run_sweeper() {
+    loop {
+        let _ = tokio::time::timeout(SWEEP_PERIOD, watch_idle()).await;
+        if !POOL.with_borrow_mut(Pool::sweep) {
+            return skiff_malloc::trim();
+        }
+    }
+}
+
+/// Drops idle connections that their backends have closed.
+async fn watch_idle() {
+    loop {
+        let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+        POOL.with_borrow_mut(|pool| pool.drop_closed(waker));
+        // Resumes when a socket wakes this task.
+        futures::pending!();
+        tokio::time::sleep(SCAN_PAUSE).await;
     }
 }

@@ -1,0 +1,190 @@
+//! HTTP/1 connections to backends: framing, reuse, and early or late bytes.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use tokio::sync::mpsc;
+
+use crate::harness::*;
+
+const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+
+/// A gateway with one worker, and so with one pool.
+fn gateway(backend: SocketAddr) -> Gateway {
+    Gateway::with(Options { workers: 1, ..options() }, http([route("/", &[backend])]))
+}
+
+/// A gateway, and the connections that it opens, for the test to serve.
+async fn staged() -> (Gateway, mpsc::UnboundedReceiver<TcpStream>) {
+    let (stream_tx, stream_rx) = mpsc::unbounded_channel();
+    (gateway(server(move |stream| std::future::ready(stream_tx.send(stream))).await), stream_rx)
+}
+
+async fn send(stream: &mut dyn Io, text: &str) {
+    soon(stream.write_all(text.as_bytes())).await.unwrap();
+}
+
+async fn is_closed(stream: &mut dyn Io) -> bool {
+    soon(stream.read_u8()).await.is_err()
+}
+
+#[tokio::test]
+async fn only_a_clean_exchange_leaves_its_connection_for_the_next() {
+    let chunked = "Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n";
+    for (reply, connections) in [
+        (OK.to_owned(), 1),
+        (format!("HTTP/1.1 100 Continue\r\n\r\n{OK}"), 1),
+        (format!("HTTP/1.1 200 OK\r\n{chunked}"), 1),
+        (format!("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n{chunked}"), 3),
+        (format!("HTTP/1.1 200 OK\r\nConnection: close\r\n{chunked}"), 3),
+        (OK.replace("1.1", "1.0"), 3),
+        // The surplus must not answer the next client.
+        (format!("{OK}{}", OK.replace("ok", "no")), 3),
+    ] {
+        let (count, text) = (Arc::new(AtomicUsize::new(0)), reply.clone());
+        let counted = count.clone();
+        let backend = server(move |mut stream| {
+            counted.fetch_add(1, Ordering::Relaxed);
+            let text = text.clone();
+            async move {
+                while stream.read_u8().await.is_ok() {
+                    read_until(&mut stream, "\r\n\r\n").await;
+                    send(&mut stream, &text).await;
+                }
+            }
+        });
+        let gateway = gateway(backend.await);
+        for request in ["GET /", "POST /", "GET http://a/"] {
+            assert_eq!(gateway.ask(request).await.body, "ok", "{reply}");
+        }
+        assert_eq!(count.load(Ordering::Relaxed), connections, "{reply}");
+    }
+}
+
+#[tokio::test]
+async fn an_idle_connection_is_closed_when_the_backend_closes_or_sends() {
+    let (gateway, mut stream_rx) = staged().await;
+    for late in ["", OK, "", OK] {
+        let mut client = connect(gateway.address).await;
+        // Not idempotent, so a stale connection would end in a 502.
+        send(&mut client, "POST / HTTP/1.1\r\nHost: a\r\n\r\n").await;
+        let mut backend = soon(stream_rx.recv()).await.unwrap();
+        read_until(&mut backend, "Content-Length: 0\r\n\r\n").await;
+        send(&mut backend, OK).await;
+        read_until(&mut client, "\r\nok").await;
+        match late {
+            "" => backend.shutdown().await.unwrap(),
+            _ => send(&mut backend, late).await,
+        }
+        // Sooner than a sweep would close it.
+        assert!(tokio::time::timeout(100 * BRIEF, is_closed(&mut backend)).await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn both_bodies_stream_at_once_with_their_trailers() {
+    let (gateway, mut stream_rx) = staged().await;
+    let mut client = connect(gateway.address).await;
+    let head = "PUT /a?b HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nTrailer: sum, host";
+    send(&mut client, &format!("{head}\r\nTransfer-Encoding: chunked\r\n\r\n")).await;
+    let mut backend = soon(stream_rx.recv()).await.unwrap();
+    let head = read_until(&mut backend, "\r\n\r\n").await;
+    for line in ["PUT /a?b HTTP/1.1", "Connection: te", "X-Forwarded-Host: a", "chunked"] {
+        assert!(head.contains(&format!("{line}\r\n")), "{head}");
+    }
+    send(&mut backend, "HTTP/1.1 200 Fine\r\nTrailer: sum\r\nTransfer-Encoding: chunked\r\n\r\n")
+        .await;
+    assert!(read_until(&mut client, "\r\n\r\n").await.starts_with("HTTP/1.1 200 Fine\r\n"));
+    for _ in 0..3 {
+        send(&mut client, "4\r\nping\r\n").await;
+        assert_eq!(read_until(&mut backend, "ping\r\n").await, "4\r\nping\r\n");
+        send(&mut backend, "4\r\npong\r\n").await;
+        assert_eq!(read_until(&mut client, "pong\r\n").await, "4\r\npong\r\n");
+    }
+    send(&mut client, "0\r\nsum: 1\r\nhost: b\r\nundeclared: 1\r\n\r\n").await;
+    assert_eq!(read_until(&mut backend, "\r\n\r\n").await, "0\r\nSum: 1\r\n\r\n");
+    send(&mut backend, "0\r\nsum: 2\r\n\r\n").await;
+    assert_eq!(read_until(&mut client, "\r\n\r\n").await, "0\r\nSum: 2\r\n\r\n");
+}
+
+#[tokio::test]
+async fn an_upload_outlasts_an_early_response() {
+    let (gateway, mut stream_rx) = staged().await;
+    let mut client = connect(gateway.address).await;
+    send(&mut client, "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 8\r\n\r\nsome").await;
+    let mut backend = soon(stream_rx.recv()).await.unwrap();
+    read_until(&mut backend, "\r\n\r\nsome").await;
+    send(&mut backend, OK).await;
+    read_until(&mut client, "\r\nok").await;
+
+    let mut other = connect(gateway.address).await;
+    send(&mut other, "GET /other HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    let mut second = soon(stream_rx.recv()).await.unwrap();
+    assert!(read_until(&mut second, "\r\n").await.starts_with("GET /other"));
+
+    send(&mut client, "more").await;
+    assert_eq!(read_until(&mut backend, "more").await, "more");
+}
+
+#[tokio::test]
+async fn an_upload_goes_on_while_the_client_does_not_read() {
+    let (gateway, mut stream_rx) = staged().await;
+    let (mut client, body) = (connect(gateway.address).await, vec![b'x'; 64 << 20]);
+    let length = format!("Content-Length: {}\r\n\r\n", body.len());
+    send(&mut client, &format!("PUT / HTTP/1.1\r\nHost: a\r\n{length}")).await;
+    let mut backend = soon(stream_rx.recv()).await.unwrap();
+    read_until(&mut backend, "\r\n\r\n").await;
+    send(&mut backend, &format!("HTTP/1.1 200 OK\r\n{length}")).await;
+    // Fills all buffers on the way to the client.
+    assert!(tokio::time::timeout(5 * BRIEF, backend.write_all(&body)).await.is_err());
+    let mut received = vec![0; body.len()];
+    let upload =
+        async { tokio::try_join!(client.write_all(&body), backend.read_exact(&mut received)) };
+    soon(upload).await.unwrap();
+    assert!(received == body);
+}
+
+#[tokio::test]
+async fn a_backend_may_refuse_an_upload_and_close() {
+    let refusal = "HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n";
+    let gateway = gateway(scripted(refusal, false).await);
+    let (mut client, body) = (connect(gateway.address).await, "x".repeat(16 << 20));
+    let head = format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", body.len());
+    send(&mut client, &(head + &body)).await;
+    assert_eq!(read_until(&mut client, "\r\n").await, "HTTP/1.1 413 Too Large\r\n");
+}
+
+#[tokio::test]
+async fn a_client_that_leaves_ends_the_backends_connection() {
+    let (gateway, mut stream_rx) = staged().await;
+    let partial = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nsome";
+    for (rest, reply) in
+        [("\r\n", ""), ("\r\n", partial), ("Transfer-Encoding: chunked\r\n\r\n", "")]
+    {
+        let mut client = connect(gateway.address).await;
+        send(&mut client, &format!("POST / HTTP/1.1\r\nHost: a\r\n{rest}")).await;
+        let mut backend = soon(stream_rx.recv()).await.unwrap();
+        read_until(&mut backend, "\r\n\r\n").await;
+        if !reply.is_empty() {
+            send(&mut backend, reply).await;
+            read_until(&mut client, "some").await;
+        }
+        drop(client);
+        // Above all, no last chunk makes half a body look whole.
+        assert!(is_closed(&mut backend).await, "{rest}{reply}");
+    }
+}
+
+#[tokio::test]
+async fn bodies_of_all_sizes_arrive_unchanged() {
+    let gateway = gateway(echo().await);
+    let text: String = (0..500_000).map(|number| format!("{number} ")).collect();
+    for size in [0, 1, 7900, 8192, 8193, 131_072, text.len(), 1] {
+        for head in ["POST /", "POST /\ntransfer-encoding: chunked", "POST http://a/"] {
+            let answer = gateway.ask(&format!("{head}\n\n{}", &text[..size])).await;
+            assert!(answer.status == 200 && answer.body == text[..size], "{head} {size}");
+        }
+    }
+    let head = gateway.ask("HEAD /\nreply-content-length: 5").await;
+    assert_eq!((head.header("content-length"), &*head.body), ("5", ""));
+    assert_eq!(gateway.ask("GET /").await.header("peer"), head.header("peer"));
+}
