@@ -14,6 +14,8 @@
 //! No unwinding tables: a release aborts on a panic, so nothing unwinds, and a
 //! backtrace without symbols is useless. The compiler writes the tables
 //! nevertheless, and no profile setting prevents it.
+//!
+//! `SKIFF_SYMBOLS=1` keeps the symbols, for a profiler.
 
 mod layout;
 
@@ -30,6 +32,7 @@ unsafe extern "C" {
 
 fn main() {
     println!("cargo:rerun-if-changed=build");
+    println!("cargo:rerun-if-env-changed=SKIFF_SYMBOLS");
     let variable = |name| std::env::var(name).unwrap_or_default();
     if variable("PROFILE") != "release" {
         return;
@@ -47,7 +50,9 @@ fn main() {
     }
     // The profile requests this too, but its tool does not change programs with
     // packed relocations.
-    println!("cargo:rustc-link-arg-bins=-Wl,--strip-all");
+    if variable("SKIFF_SYMBOLS").is_empty() {
+        println!("cargo:rustc-link-arg-bins=-Wl,--strip-all");
+    }
 }
 
 /// A distribution's compiler may come without LLD, and use the system's linker.
