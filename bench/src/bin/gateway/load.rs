@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -22,6 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::ADDRESS;
 
 const CONNECTIONS: u32 = 16;
+static SERIAL: AtomicUsize = AtomicUsize::new(0);
 static PAGE: [u8; 1024] = [b'x'; 1024];
 
 #[derive(Clone, Copy, PartialEq)]
@@ -57,18 +59,20 @@ pub(crate) struct Backend {
 
 /// Spreads requests evenly over time and routes.
 pub(crate) async fn run(
-    clients: Vec<Client>,
+    clients: &mut [Client],
     routes: usize,
     rate: u32,
     stop: CancellationToken,
 ) -> Outcome {
     let (start, gap, stop) = (Instant::now(), Duration::from_secs(1) / rate, &stop);
-    let drive = |(number, mut client): (u32, Client)| async move {
+    // A short run must not always ask for the same few routes.
+    let first = SERIAL.fetch_add(211, Ordering::Relaxed);
+    let drive = async |number: u32, client: &mut Client| {
         let (mut ticks, mut results) =
             (tokio::time::interval_at(start + gap * number, gap * CONNECTIONS), Vec::new());
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             let (sent, serial) =
-                (Instant::now(), results.len() * CONNECTIONS as usize + number as usize);
+                (Instant::now(), first + results.len() * CONNECTIONS as usize + number as usize);
             results.push(
                 client
                     .get(serial * 7919 % routes)
@@ -78,8 +82,11 @@ pub(crate) async fn run(
         }
         results
     };
-    let results: Vec<_> =
-        join_all((0..).zip(clients).map(drive)).await.into_iter().flatten().collect();
+    let mut driven = Vec::new();
+    for (number, client) in (0..).zip(clients) {
+        driven.push(drive(number, client));
+    }
+    let results: Vec<_> = join_all(driven).await.into_iter().flatten().collect();
     let mut millis: Vec<f64> = results.iter().flatten().copied().collect();
     millis.sort_by(f64::total_cmp);
     Outcome { failed: results.len() - millis.len(), millis }

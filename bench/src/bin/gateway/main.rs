@@ -4,6 +4,7 @@
 //! namespace of its own. No proxy logs requests; all add the same headers.
 
 mod cluster;
+mod compare;
 mod load;
 mod peers;
 
@@ -36,10 +37,10 @@ struct Args {
     #[arg(long, default_value_t = 2000)]
     rate: u32,
     /// Length of one turn
-    #[arg(long, default_value_t = 0.7)]
+    #[arg(long, default_value_t = 0.1)]
     seconds: f64,
     /// Turns for each proxy; the table has the median
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 45)]
     turns: usize,
 }
 
@@ -66,8 +67,8 @@ async fn run(args: Args) -> anyhow::Result<()> {
     let mut skiff = Target { ports: [80, 443], root: made.cert.der().clone(), routes: 0 };
 
     let names = &["Skiff", "nginx", "HAProxy", "Envoy"][..3 + usize::from(args.envoy.is_some())];
-    println!("| CPU time per request, p99 | {} |", names.join(" | "));
-    println!("|---|{}", "---|".repeat(names.len()));
+    println!("| CPU time per request, p99 | {} | Skiff ÷ the best |", names.join(" | "));
+    println!("|---|{}", "---|".repeat(names.len() + 1));
     for &routes in &args.routes {
         cluster.add_routes(skiff.routes..routes).await?;
         skiff.routes = routes;
@@ -83,48 +84,10 @@ async fn run(args: Args) -> anyhow::Result<()> {
                 .into_iter()
                 .chain(envoy.iter().map(|envoy| (envoy, peers::ENVOY)))
                 .map(|(process, ports)| (process, Target { ports, ..skiff.clone() }));
-        compare(&args, &proxies.collect::<Vec<_>>()).await?;
+        compare::run(&args, &proxies.collect::<Vec<_>>()).await?;
     }
     println!();
     churn(&args, &cluster, &skiff, backend).await
-}
-
-async fn compare(args: &Args, proxies: &[(&Process, Target)]) -> anyhow::Result<()> {
-    let routes = proxies[0].1.routes;
-    for (_, target) in proxies {
-        target.await_routes(0..routes).await?;
-    }
-    for (name, mode) in [("plain", Mode::Plain), ("TLS", Mode::Tls), ("HTTP/2", Mode::Http2)] {
-        let mut samples = vec![(Vec::new(), Vec::new()); proxies.len()];
-        for _ in 0..args.turns {
-            for ((process, target), (cpu, p99)) in proxies.iter().zip(&mut samples) {
-                let (clients, stop) = (target.clients(mode).await?, CancellationToken::new());
-                let before = process.cpu_micros()?;
-                let load = tokio::spawn(load::run(clients, routes, args.rate, stop.clone()));
-                tokio::time::sleep(Duration::from_secs_f64(args.seconds)).await;
-                stop.cancel();
-                let outcome = load.await?;
-                ensure!(
-                    outcome.failed == 0,
-                    "{} requests failed on ports {:?}",
-                    outcome.failed,
-                    target.ports
-                );
-                cpu.push((process.cpu_micros()? - before) / outcome.millis.len() as f64);
-                p99.push(outcome.millis[outcome.millis.len() * 99 / 100]);
-            }
-        }
-        let cells = samples.into_iter().map(|(mut cpu, mut p99)| {
-            format!("{:.1} µs, {:.2} ms", report::spread(&mut cpu).1, report::spread(&mut p99).1)
-        });
-        println!("| {routes} routes, {name} | {} |", cells.collect::<Vec<_>>().join(" | "));
-    }
-    print!("| {routes} routes, resident memory |");
-    for (process, _) in proxies {
-        print!(" {:.1} MB |", report::megabytes(process::resident(process.0.id())?));
-    }
-    println!();
-    Ok(())
 }
 
 /// Adds routes and replaces the backend under load.
@@ -135,12 +98,9 @@ async fn churn(
     mut backend: Backend,
 ) -> anyhow::Result<()> {
     let (stop, mut delays) = (CancellationToken::new(), Vec::new());
-    let load = tokio::spawn(load::run(
-        skiff.clients(Mode::Plain).await?,
-        skiff.routes,
-        args.rate,
-        stop.clone(),
-    ));
+    let (mut clients, routes, rate) = (skiff.clients(Mode::Plain).await?, skiff.routes, args.rate);
+    let stopped = stop.clone();
+    let load = tokio::spawn(async move { load::run(&mut clients, routes, rate, stopped).await });
     for route in skiff.routes..skiff.routes + 100 {
         cluster.add_routes(route..route + 1).await?;
         let written = Instant::now();
