@@ -5,7 +5,7 @@
 //! roles, and each process would keep 4 to 7 MB more resident. So it sorts within groups.
 
 /// The functions that a gateway runs for each request, by their mangled names. Side by side
-/// they fill half as many pages, which saves about 4% of its CPU time. An outdated name
+/// they fill half as many pages, which saves 3 to 8% of its CPU time. An outdated name
 /// matches nothing.
 const HOT: &str = include_str!("hot-functions.txt");
 

@@ -6,6 +6,7 @@
 //!
 //! Each thread uses one cache. That has a lock all the same, so that another thread can
 //! empty it: the scattered blocks of a sleeping thread would keep most pages resident.
+//! A thread with a permanent cache (`local.rs`) tries that one first.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::{Cell, UnsafeCell};

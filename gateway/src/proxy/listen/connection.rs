@@ -37,7 +37,7 @@ pub(crate) struct Connection {
     /// The client may still be sending: a body, or a first head that is too large.
     pub(crate) uploading: AtomicBool,
     stop: CancellationToken,
-    /// Follows `stop`, which has a lock.
+    /// Mirrors `stop`, so that a response can test it without taking its lock.
     is_closing: AtomicBool,
     role: Role,
     ticket: Ticket,

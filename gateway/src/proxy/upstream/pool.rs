@@ -73,7 +73,7 @@ pub(super) fn take(key: &Key) -> Option<Connection> {
     POOL.with_borrow_mut(|pool| {
         let (list, sweeper) = (pool.connections.get_mut(key)?, pool.sweeper.as_ref()?);
         if !key.http2 {
-            // Without budget, Tokio makes every socket look quiet.
+            // Once the task has used up its cooperative budget, every socket looks quiet.
             return std::iter::from_fn(|| list.pop_if(|_| has_budget_remaining()))
                 .find_map(|mut last| last.connection.is_open(sweeper).then_some(last.connection));
         }
