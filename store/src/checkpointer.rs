@@ -16,7 +16,7 @@
 //! slow writes are better than a full disk.
 //!
 //! A tree that takes far more space than its content is deleted and rewritten.
-//! So is one that could not be saved.
+//! One that could not be saved is deleted too.
 //!
 //! If the disk has no room for a snapshot, the log is kept instead, and the
 //! next checkpoint tries again. Only a failed write to the log itself stops the

@@ -20,7 +20,11 @@
 //!   records are split into rows of 16 KiB, with segments of 256 KiB.
 //! - A batch keeps all replaced values in memory until its end, so a save
 //!   consists of many small batches; the marker makes it atomic.
+//! - After a failed write, closing the tree may wait forever, and hold a lock
+//!   that all trees share. So such a tree is abandoned. That leaks its memory,
+//!   so no further tree is opened until the next start.
 
+use std::cell::Cell;
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -56,12 +60,13 @@ const CLOSE_PAUSE: Duration = Duration::from_millis(5);
 pub(crate) struct TreeState {
     dir: PathBuf,
     cipher: Arc<Cipher>,
+    is_abandoned: Cell<bool>,
 }
 
 impl TreeState {
     /// Uses the tree in `dir`, which may not exist yet.
     pub(crate) fn new(dir: &Path, cipher: Arc<Cipher>) -> Self {
-        Self { dir: dir.to_path_buf(), cipher }
+        Self { dir: dir.to_path_buf(), cipher, is_abandoned: false.into() }
     }
 
     /// Marker file that exists while the tree is in use.
@@ -75,6 +80,9 @@ impl TreeState {
     }
 
     fn open(&self) -> Result<Db, StateError> {
+        if self.is_abandoned.get() {
+            return Err(failure("opened", &"it failed earlier; a restart enables it again"));
+        }
         sled::Config::new()
             .path(&self.dir)
             .segment_size(SEGMENT_BYTES)
@@ -90,12 +98,23 @@ impl TreeState {
     fn with<T>(&self, work: impl FnOnce(&Db) -> Result<T, StateError>) -> Result<T, StateError> {
         let db = self.open()?;
         let result = work(&db);
+        if let Err(StateError::Io { .. }) = result {
+            self.abandon(db);
+            return result;
+        }
         drop(db);
         self.wait_closed()?;
         skiff_malloc::trim();
         let result = result?;
         checksums::record(&self.dir, &self.sums()).map_err(|error| failure("synced", &error))?;
         Ok(result)
+    }
+
+    fn abandon(&self, db: Db) {
+        std::mem::forget(db);
+        self.is_abandoned.set(true);
+        // The file stays open, so deleting it would not free its space.
+        let _ = File::options().write(true).truncate(true).open(self.dir.join("db"));
     }
 
     /// `sled` holds a lock on its file for as long as any of its threads may
@@ -331,4 +350,35 @@ fn failure(doing: &'static str, error: &dyn std::fmt::Display) -> StateError {
 
 fn damaged(error: &WireError) -> StateError {
     StateError::Damaged(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_write_returns_and_blocks_no_other_tree() {
+        let dir = tempfile::tempdir().unwrap();
+        let cipher = Arc::new(Cipher::new(&[1; 32]).unwrap());
+        let state = |name| TreeState::new(&dir.path().join(name), cipher.clone());
+        let fill = |db: &Db| {
+            let mut writer = Writer { db, batch: Batch::default(), records: 0 };
+            writer.put(ENTRY, b"large", &vec![1; 4 * SEGMENT_BYTES], 0)?;
+            writer.commit()
+        };
+        let (failing, other) = (state("failing"), state("other"));
+        let (done_tx, done_rx) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            let failed = failing.with(|db| {
+                // As on a full disk, `sled` cannot create the file of a large page.
+                std::fs::remove_dir(failing.dir.join("blobs")).unwrap();
+                fill(db)
+            });
+            done_tx.send((failed, failing.with(fill), other.with(fill))).unwrap();
+        });
+        let (failed, again, other) = done_rx.recv_timeout(Duration::from_secs(60)).unwrap();
+        assert!(matches!(failed, Err(StateError::Io { doing: "written", .. })), "{failed:?}");
+        assert!(again.unwrap_err().to_string().contains("a restart enables it"));
+        other.unwrap();
+    }
 }
