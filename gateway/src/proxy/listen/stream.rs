@@ -13,7 +13,7 @@ use tokio_rustls::server::StartHandshake;
 use super::connection::{Connection, Handshake};
 use crate::proxy::MAX_HEAD_BYTES;
 use crate::proxy::socket::{Io, Socket};
-use crate::proxy::upstream::{balance, pool};
+use crate::proxy::upstream::{self, balance};
 use crate::table::{Protocol, Serves, StreamRoute, most_specific};
 
 enum Opened {
@@ -95,7 +95,7 @@ async fn connect(route: &StreamRoute) -> Option<Box<dyn Io>> {
     let upstream = balance::by_weight(&route.backends)?.upstream.as_ref().ok()?;
     for _ in 0..3 {
         let endpoint = balance::endpoint(&upstream.endpoints, None, None)?;
-        match pool::connect(&endpoint.address, upstream.tls.as_deref(), None, None).await {
+        match upstream::connect(&endpoint.address, upstream.tls.as_deref(), None, None).await {
             Ok(io) => return Some(io),
             Err(err) => tracing::debug!(route = %route.source, error = %err, "cannot connect"),
         }

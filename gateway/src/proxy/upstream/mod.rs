@@ -5,6 +5,7 @@
 //! idempotent or its route asks for retries.
 
 pub(crate) mod balance;
+mod connect;
 pub(super) mod http1;
 mod http2;
 pub(crate) mod pool;
@@ -15,6 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub(super) use connect::connect;
 use futures::future::Either;
 use http::header::{HOST, UPGRADE};
 use http::request::Parts;

@@ -4,20 +4,14 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
-use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use tokio::net::TcpStream;
 use tokio::task::coop::has_budget_remaining;
 
-use super::{http1, http2};
-use crate::proxy::socket::{Io, Socket, tune};
+use super::{connect, http1, http2};
 use crate::table::{Address, ClientTls};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Ends a request to a vanished pod even if its route has no time-out.
-const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(90);
 /// An endpoint that cannot be reached is avoided this long.
 const DOWN_PERIOD: Duration = Duration::from_secs(5);
 /// A connection is closed when it was not used between two sweeps.
@@ -107,43 +101,6 @@ pub(super) async fn open(
     let shared = http2::Connection::handshake(io, tls.is_some()).await?;
     POOL.with_borrow_mut(|pool| pool.add(key, Connection::Http2(shared.clone())));
     Ok(Connection::Http2(shared))
-}
-
-/// Opens a TCP or TLS stream.
-pub(in crate::proxy) async fn connect(
-    address: &Address,
-    tls: Option<&ClientTls>,
-    alpn: Option<&str>,
-    limit: Option<Duration>,
-) -> io::Result<Box<dyn Io>> {
-    let opening = async {
-        let stream = TcpStream::connect(&*super::resolve::resolve(address).await?).await?;
-        let socket = socket2::SockRef::from(&stream);
-        tune(&socket)?;
-        // Not for TCP routes, whose backends may stop reading for any time.
-        socket.set_tcp_user_timeout(alpn.map(|_| ACKNOWLEDGE_TIMEOUT))?;
-        let stream = Socket(stream);
-        let Some(tls) = tls else { return Ok(Box::new(stream) as Box<dyn Io>) };
-        let name = match (&tls.server_name, address) {
-            (Some(name), _) => name.clone(),
-            (None, Address::Ip(address)) => address.ip().into(),
-            (None, Address::Name(host, _)) => {
-                host.to_string().try_into().map_err(io::Error::other)?
-            }
-        };
-        let mut config = tls.config.clone();
-        config.alpn_protocols.extend(alpn.map(Vec::from));
-        Ok(Box::new(
-            tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await?,
-        ))
-    };
-    let opened = tokio::time::timeout(limit.unwrap_or(CONNECT_TIMEOUT), opening).await;
-    opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|err: &io::Error| {
-        // A TLS error may concern only the settings of one route.
-        if err.kind() != io::ErrorKind::InvalidData {
-            mark_down(address);
-        }
-    })
 }
 
 impl Connection {
