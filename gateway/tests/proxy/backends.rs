@@ -188,3 +188,73 @@ async fn bodies_of_all_sizes_arrive_unchanged() {
     assert_eq!((head.header("content-length"), &*head.body), ("5", ""));
     assert_eq!(gateway.ask("GET /").await.header("peer"), head.header("peer"));
 }
+
+#[tokio::test]
+async fn http2_streams_are_answered_and_cancelled_one_by_one() {
+    let (gateway, mut stream_rx) = staged().await;
+    let io = hyper_util::rt::TokioIo::new(connect(gateway.address).await);
+    let executor = hyper_util::rt::TokioExecutor::new();
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(executor, io).await.unwrap();
+    tokio::spawn(connection);
+    let mut open = async || {
+        let response =
+            sender.send_request(http::Request::get("http://a/").body(String::new()).unwrap());
+        let mut backend = soon(stream_rx.recv()).await.unwrap();
+        read_until(&mut backend, "\r\n\r\n").await;
+        (response, backend)
+    };
+    let (first, second, (answered, mut backend)) = (open().await, open().await, open().await);
+    send(&mut backend, OK).await;
+    assert_eq!(soon(answered).await.unwrap().status(), 200);
+    for (response, mut backend) in [first, second] {
+        drop(response);
+        assert!(is_closed(&mut backend).await);
+    }
+}
+
+#[tokio::test]
+async fn the_deadline_ends_a_download_that_never_pauses() {
+    let endless = server(async |mut stream: TcpStream| {
+        read_until(&mut stream, "\r\n\r\n").await;
+        send(&mut stream, "HTTP/1.1 200 OK\r\n\r\n").await;
+        tokio::io::copy(&mut tokio::io::repeat(b'x'), &mut stream).await
+    });
+    let mut route = route("/", &[endless.await]);
+    route.timeouts.request = Some(5 * BRIEF);
+    let gateway = Gateway::new([route]);
+    let mut client = connect(gateway.address).await;
+    send(&mut client, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    assert_eq!(read_until(&mut client, "\r\n").await, "HTTP/1.1 200 OK\r\n");
+    // A slow reader keeps the backend's socket full.
+    let mut buffer = vec![0; 256 << 10];
+    soon(async {
+        while client.read(&mut buffer).await.is_ok_and(|length| length > 0) {
+            tokio::time::sleep(BRIEF / 20).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_reset_during_the_upload_does_not_complete_the_response() {
+    let (gateway, mut stream_rx) = staged().await;
+    let mut client = connect(gateway.address).await;
+    send(&mut client, "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 99999999999\r\n\r\n").await;
+    let mut backend = soon(stream_rx.recv()).await.unwrap();
+    read_until(&mut backend, "\r\n\r\n").await;
+    // Only an orderly close ends this body.
+    send(&mut backend, "HTTP/1.1 200 OK\r\n\r\n").await;
+    read_until(&mut client, "\r\n\r\n").await;
+    // With all buffers full in both directions, only the upload notices the reset.
+    let mut endless = tokio::io::repeat(b'x');
+    for stream in [&mut backend as &mut dyn Io, &mut *client] {
+        let _ = tokio::time::timeout(5 * BRIEF, tokio::io::copy(&mut endless, stream)).await;
+    }
+    // Closing with unread data sends a reset.
+    drop(backend);
+    tokio::time::sleep(BRIEF).await;
+    let mut rest = Vec::new();
+    let _ = soon(client.read_to_end(&mut rest)).await;
+    assert!(!rest.is_empty() && !rest.ends_with(b"\r\n0\r\n\r\n"));
+}

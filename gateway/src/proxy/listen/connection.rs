@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{Either, select};
 use http::HeaderValue;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -19,6 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Role;
 use super::admission::Ticket;
+use super::executor::Executor;
 use super::linger::Lingering;
 use crate::proxy::socket::Io;
 use crate::proxy::{MAX_HEAD_BYTES, Shared, exchange};
@@ -113,7 +114,8 @@ impl Connection {
 
     pub(super) async fn serve_http(self, io: Box<dyn Io>) {
         let this = Arc::new(self);
-        let mut builder = auto::Builder::new(TokioExecutor::new());
+        let executor = Executor::for_this_task().await;
+        let mut builder = auto::Builder::new(executor.clone());
         builder
             .http1()
             .max_buf_size(MAX_HEAD_BYTES)
@@ -128,12 +130,13 @@ impl Connection {
             exchange::serve(Busy::new(this.clone()), request).map(Ok::<_, Infallible>).boxed()
         });
         let io = Lingering::new(io, this.clone());
-        let mut serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(io), service));
+        let serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(io), service));
+        let mut serving = executor.drive(serving);
         // A task of its own, so that its timers are not polled with every request.
         let watchdog = AbortOnDropHandle::new(tokio::spawn(this.clone().watch()));
         let Either::Right((stalled, _)) = select(&mut serving, watchdog).await else { return };
         let stalled = stalled.unwrap_or(false);
-        serving.as_mut().graceful_shutdown();
+        serving.connection().graceful_shutdown();
         // A request that arrived at the last moment still finishes.
         if stalled
             && (timeout(CLOSE_DELAY, &mut serving).await.is_ok() || this.busy.load(Relaxed) == 0)

@@ -2,6 +2,7 @@
 
 mod admission;
 mod connection;
+mod executor;
 mod handover;
 mod linger;
 mod stream;
