@@ -193,7 +193,7 @@ impl Drop for Exchange {
             None => shared.metrics.record(&Source::default(), self.status, elapsed),
         }
         if let Some(log) = &shared.access_log {
-            log.record(self, &self.busy.connection.client_header, elapsed);
+            log.record(self, elapsed);
         }
     }
 }
