@@ -9,7 +9,7 @@ use anyhow::Context;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 
-use crate::{ADDRESS, Process};
+use crate::{ADDRESS, Args, Process};
 
 pub(crate) struct Cluster {
     pub(crate) gateway: Process,
@@ -19,29 +19,25 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) async fn start(
-        binaries: &Path,
+        args: &Args,
         dir: &Path,
         certificate: &str,
         key: &str,
     ) -> anyhow::Result<Self> {
         let skiff = |words: &[&str], path: &Path| {
-            Process::start(
-                Command::new(binaries.join("skiff"))
-                    .args(words)
-                    .arg(path)
-                    .env("SKIFF_LOG", "error")
-                    .stdout(Stdio::piped()),
-            )
+            let mut command = Command::new(args.binaries.join("skiff"));
+            command.args(words).arg(path).env("SKIFF_LOG", "error");
+            command
         };
         let mut server =
-            skiff(&["server", "--node-ip", "127.0.0.1", "--data-dir"], &dir.join("data"))?;
+            skiff(&["server", "--node-ip", "127.0.0.1", "--data-dir"], &dir.join("data"));
+        let mut server = Process::start(server.stdout(Stdio::piped()))?;
         BufReader::new(server.0.stdout.as_mut().context("no output")?)
             .read_line(&mut String::new())?;
         let kubeconfig = dir.join("data/admin.kubeconfig");
-        let gateway = skiff(
-            &["gateway", "--no-access-log", "--address", ADDRESS, "--kubeconfig"],
-            &kubeconfig,
-        )?;
+        let mut gateway = skiff(&["gateway", "--address", ADDRESS, "--kubeconfig"], &kubeconfig);
+        gateway.args((!args.access_log).then_some("--no-access-log")).stdout(Stdio::null());
+        let gateway = Process::start(&mut gateway)?;
         let mut config = kube::Config::from_custom_kubeconfig(
             kube::config::Kubeconfig::read_from(kubeconfig)?,
             &Default::default(),

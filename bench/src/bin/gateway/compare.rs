@@ -1,7 +1,8 @@
 //! CPU time and latency of all proxies under the same load.
 //!
 //! The machine's speed drifts more than the proxies differ. So they take short turns, in
-//! a rotating order, and a ratio compares only turns of the same round.
+//! a rotating order, and a ratio compares only turns of the same round. Each round covers all
+//! protocols, so that a noisy minute does not spoil one row.
 
 use std::time::Duration;
 
@@ -27,24 +28,30 @@ pub(crate) async fn run(args: &Args, proxies: &[(&Process, Target)]) -> anyhow::
     for (_, target) in proxies {
         target.await_routes(0..routes).await?;
     }
+    let mut rows = Vec::new();
     for (name, mode) in [("plain", Mode::Plain), ("TLS", Mode::Tls), ("HTTP/2", Mode::Http2)] {
         let mut all = Vec::new();
         for (process, target) in proxies {
             let (clients, cpu_micros, p99_millis) = (target.clients(mode).await?, vec![], vec![]);
             all.push(Series { process, target, clients, cpu_micros, p99_millis });
         }
-        for round in 0..args.turns {
+        rows.push((name, all));
+    }
+    for round in 0..args.turns {
+        for (_, all) in &mut rows {
             for turn in 0..proxies.len() {
                 all[(round + turn) % proxies.len()].take_turn(args).await?;
             }
         }
+    }
+    for (name, all) in rows {
         print!("| {routes} routes, {name} |");
         for Series { cpu_micros, p99_millis, .. } in &all {
             print!(" {:.1} µs, {:.2} ms |", median(cpu_micros), median(p99_millis));
         }
         let cpu = ratio(&Vec::from_iter(all.iter().map(|series| &*series.cpu_micros)));
         let p99 = ratio(&Vec::from_iter(all.iter().map(|series| &*series.p99_millis)));
-        println!(" {cpu:.2}, {p99:.2} |");
+        println!(" {cpu}, {p99} |");
     }
     print!("| {routes} routes, resident memory |");
     for (process, _) in proxies {
@@ -64,6 +71,10 @@ impl Series<'_> {
                 stop.cancel();
             }
         );
+        if args.access_log {
+            // The log's thread writes a batch after 100 ms.
+            tokio::time::sleep(Duration::from_millis(120)).await;
+        }
         let (failed, ports) = (outcome.failed, self.target.ports);
         ensure!(failed == 0, "{failed} requests failed on ports {ports:?}");
         self.cpu_micros.push((self.process.cpu_micros()? - before) / outcome.millis.len() as f64);
@@ -72,12 +83,28 @@ impl Series<'_> {
     }
 }
 
-/// Returns the median of Skiff's ratio by round, against the peer that makes it highest.
-fn ratio(series: &[&[f64]]) -> f64 {
-    let against = |peer: &&[f64]| {
-        median(&Vec::from_iter(series[0].iter().zip(*peer).map(|(own, peer)| own / peer)))
-    };
-    series[1..].iter().map(against).fold(0.0, f64::max)
+/// Formats the median of Skiff's ratio by round, and its interval. Each of the three
+/// numbers is against the peer that makes it highest.
+fn ratio(series: &[&[f64]]) -> String {
+    let mut highest = [0.0_f64; 3];
+    for peer in &series[1..] {
+        let mut ratios = Vec::from_iter(series[0].iter().zip(*peer).map(|(own, peer)| own / peer));
+        ratios.sort_by(f64::total_cmp);
+        let (low, high) = confidence_interval(&ratios);
+        for (highest, value) in highest.iter_mut().zip([median(&ratios), low, high]) {
+            *highest = highest.max(value);
+        }
+    }
+    let [median, low, high] = highest;
+    format!("{median:.2} ({low:.2}–{high:.2})")
+}
+
+/// Returns the 95% interval of the median, whatever the distribution: the number of samples
+/// below the median is binomial, with a standard deviation of √n ÷ 2. Needs 6 samples.
+fn confidence_interval(sorted: &[f64]) -> (f64, f64) {
+    let count = sorted.len() as f64;
+    let outside = ((count - 1.96 * count.sqrt()) / 2.0 - 1.0).round().max(0.0) as usize;
+    (sorted[outside], sorted[sorted.len() - 1 - outside])
 }
 
 fn median(samples: &[f64]) -> f64 {
