@@ -21,25 +21,22 @@ const GENERIC: &[&str] = &[
 ];
 
 /// Crates that run in the same processes. All others form one more group.
-const CRATES: &[&str] = &[
-    // A master, and features that most processes never use.
-    "skiff_apiserver skiff_api skiff_codec skiff_controllers skiff_store skiff_scheduler \
-     skiff_observe skiff_cel skiff_lab sled protobuf raft raft_engine raft_proto prometheus axum \
-     clap_complete clap_mangen aho_corasick regex* tar tungstenite zlib_rs url idna \
-     zbus zvariant prost_reflect prost_types jsonpath_rust pest annotate_snippets",
-    // A node.
-    "skiff_agent skiff_cli skiff_proxy skiff_policy skiff_balancer skiff_hostnet \
-     netlink_packet_route rtnetlink hickory_* bollard*",
-    // A gateway.
-    "skiff_gateway skiff_gateway_control",
-];
+const CRATES: &[&str] = &[MASTER, NODE, GATEWAY];
+/// Includes features that most processes never use.
+const MASTER: &str = "skiff_apiserver skiff_api skiff_codec skiff_controllers skiff_store \
+    skiff_scheduler skiff_observe skiff_cel skiff_lab sled protobuf raft raft_engine raft_proto \
+    prometheus axum clap_complete clap_mangen aho_corasick regex* tar tungstenite zlib_rs url \
+    idna zbus zvariant prost_reflect prost_types jsonpath_rust pest annotate_snippets";
+const NODE: &str = "skiff_agent skiff_cli skiff_proxy skiff_policy skiff_balancer skiff_hostnet \
+    netlink_packet_route rtnetlink hickory_* bollard*";
+const GATEWAY: &str = "skiff_gateway skiff_gateway_control";
 
 /// Returns a script that adds to the linker's own layout.
 pub(crate) fn script() -> String {
     let names = HOT.lines().filter(|line| !line.starts_with('#'));
     let hot: String = names.map(|name| format!(" .text.{name} .text.unlikely.{name}")).collect();
     // The master and the node have their own copies of generic functions.
-    let mut text = format!("*(EXCLUDE_FILE({}){hot})\n", files(&CRATES[..2]));
+    let mut text = format!("*(EXCLUDE_FILE({}){hot})\n", files(&[MASTER, NODE]));
     for group in GENERIC {
         let sections: String = group.split(' ').map(|name| format!(" .text.*{name}*")).collect();
         text += &format!("*({sections})\n");
