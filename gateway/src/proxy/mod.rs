@@ -15,6 +15,7 @@ pub(crate) mod observe;
 pub(crate) mod peers;
 mod socket;
 pub(crate) mod upstream;
+mod worker;
 
 use std::io;
 use std::net::SocketAddr;
@@ -109,7 +110,7 @@ impl Proxy {
         let guard = stop.clone().drop_guard();
         let shared = Arc::new(Shared {
             workers: (0..options.workers.max(1))
-                .map(|_| start_worker(&options, stop.clone()))
+                .map(|_| worker::start(&options, stop.clone()))
                 .collect::<io::Result<_>>()?,
             peers: Default::default(),
             policies: Default::default(),
@@ -162,20 +163,6 @@ impl Proxy {
             log.flush();
         }
     }
-}
-
-fn start_worker(options: &Options, stop: CancellationToken) -> io::Result<Handle> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .max_blocking_threads(32)
-        .build()?;
-    let handle = runtime.handle().clone();
-    let allow_loopback = options.allow_loopback_names;
-    std::thread::Builder::new().name("gateway".into()).spawn(move || {
-        upstream::resolve::ALLOW_LOOPBACK.set(allow_loopback);
-        skiff_malloc::with_thread_cache(|| runtime.block_on(stop.cancelled()));
-    })?;
-    Ok(handle)
 }
 
 /// Limits the head of a request, and hyper's buffers for a client.
