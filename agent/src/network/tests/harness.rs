@@ -1,0 +1,292 @@
+//! Network namespaces, sandboxes and a running pod network for the tests.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt, stream};
+use k8s_openapi::api::core::v1::Node;
+use kube::runtime::watcher::Event;
+use nix::sched::{CloneFlags, setns};
+use tokio_util::sync::CancellationToken;
+
+use crate::network::nodes::NodeView;
+use crate::network::*;
+
+static NEXT: AtomicU32 = AtomicU32::new(0);
+
+/// A network namespace, removed on drop.
+pub(super) struct Namespace {
+    pub(super) name: String,
+}
+
+impl Namespace {
+    pub(super) fn new() -> Self {
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        let name = format!("skifft-{}-{number}", std::process::id());
+        run("ip", &["netns", "add", &name]);
+        let namespace = Self { name };
+        namespace.ip("link set lo up");
+        namespace
+    }
+
+    /// Runs `ip ARGS` in this namespace.
+    pub(super) fn ip(&self, args: &str) -> String {
+        let args: Vec<_> = ["-n", &self.name].into_iter().chain(args.split(' ')).collect();
+        run("ip", &args)
+    }
+
+    /// Runs a command line in this namespace.
+    pub(super) fn exec(&self, line: &str) -> String {
+        let args = ["netns", "exec", &self.name].into_iter();
+        run("ip", &args.chain(line.split(' ')).collect::<Vec<_>>())
+    }
+
+    pub(super) fn nft(&self, script: &str) {
+        let mut nft = Command::new("ip")
+            .args(["netns", "exec", &self.name, "nft", "-f", "-"])
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap();
+        nft.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
+        assert!(nft.wait().unwrap().success(), "{script}");
+    }
+
+    /// Runs `work` on a thread in this namespace.
+    pub(super) fn enter<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let path = format!("/run/netns/{}", self.name);
+        let thread = thread::spawn(move || {
+            setns(File::open(path).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
+            work()
+        });
+        thread.join().unwrap()
+    }
+
+    /// Runs a future in this namespace, as the agent on a node.
+    pub(super) fn block_on<T, F>(&self, make: impl FnOnce() -> F + Send + 'static) -> T
+    where
+        T: Send + 'static,
+        F: Future<Output = T>,
+    {
+        self.enter(move || {
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(make())
+        })
+    }
+
+    /// Answers every TCP connection with the client's address.
+    pub(super) fn serve(&self, ip: IpAddr) {
+        let listener = self.enter(move || TcpListener::bind((ip, 8080)).unwrap());
+        thread::spawn(move || {
+            for stream in listener.incoming() {
+                let mut stream = stream.unwrap();
+                let caller = stream.peer_addr().unwrap().ip();
+                write!(stream, "{caller}").unwrap();
+            }
+        });
+    }
+
+    /// Connects from this namespace and returns the server's answer or the error.
+    pub(super) fn call(&self, ip: IpAddr) -> Result<String, std::io::ErrorKind> {
+        self.enter(move || {
+            let address = SocketAddr::new(ip, 8080);
+            let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(3))
+                .map_err(|err| err.kind())?;
+            let mut answer = String::new();
+            stream.read_to_string(&mut answer).map_err(|err| err.kind())?;
+            Ok(answer)
+        })
+    }
+
+    /// All host state that teardown must restore.
+    pub(super) fn dump(&self) -> String {
+        let lines =
+            ["ip address", "ip route", "ip neighbour show nud permanent", "nft list ruleset"];
+        let mut dump: String = lines.iter().map(|line| self.exec(line)).collect();
+        dump += &self.exec("sysctl net.ipv4.ip_forward net.ipv4.conf.all.rp_filter");
+        // Lifetimes and IPv6's duplicate detection change by themselves.
+        let still = |line: &&str| !line.contains("valid_lft") && !line.contains("inet6");
+        dump.lines().filter(still).collect::<Vec<_>>().join("\n")
+    }
+}
+
+impl Drop for Namespace {
+    fn drop(&mut self) {
+        run("ip", &["netns", "delete", &self.name]);
+    }
+}
+
+/// A pod's sandbox: a process in its own network namespace.
+pub(super) struct Sandbox {
+    process: Child,
+    pub(super) namespace: Namespace,
+}
+
+impl Sandbox {
+    pub(super) fn start() -> Self {
+        let namespace = Namespace::new();
+        let process = Command::new("ip")
+            .args(["netns", "exec", &namespace.name, "sleep", "300"])
+            .spawn()
+            .unwrap();
+        let ours = fs::read_link("/proc/self/ns/net").unwrap();
+        let theirs = format!("/proc/{}/ns/net", process.id());
+        let deadline = Instant::now() + Duration::from_secs(5);
+        while fs::read_link(&theirs).is_ok_and(|link| link == ours) {
+            assert!(Instant::now() < deadline, "sandbox did not start");
+            thread::yield_now();
+        }
+        Self { process, namespace }
+    }
+
+    pub(super) fn pid(&self) -> u32 {
+        self.process.id()
+    }
+}
+
+impl Drop for Sandbox {
+    fn drop(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+    }
+}
+
+pub(super) fn run(program: &str, args: &[&str]) -> String {
+    let output = Command::new(program).args(args).output().unwrap();
+    assert!(output.status.success(), "{program} {args:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+pub(super) fn is_root() -> bool {
+    let root = nix::unistd::geteuid().is_root();
+    if !root {
+        eprintln!("skipped: network namespaces need root");
+    }
+    root
+}
+
+pub(super) fn config(node_ip: [u8; 4], pod_cidr: &str) -> Config {
+    Config {
+        node_ips: IpAddr::from(node_ip).into(),
+        pod_cidr: pod_cidr.parse().unwrap(),
+        cluster_cidr: "10.244.0.0/16".parse().unwrap(),
+        data_dir: data_dir(),
+    }
+}
+
+/// A unique data directory.
+pub(super) fn data_dir() -> PathBuf {
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tmp/network");
+    dir.join(format!("{}-{number}", std::process::id()))
+}
+
+/// A veth pair between two namespaces, each end with its address.
+pub(super) fn join(a: &Namespace, a_end: (&str, &str), b: &Namespace, b_end: (&str, &str)) {
+    a.ip(&format!("link add {} type veth peer name {} netns {}", a_end.0, b_end.0, b.name));
+    for (namespace, (name, address)) in [(a, a_end), (b, b_end)] {
+        namespace.ip(&format!("address add {address} dev {name}"));
+        namespace.ip(&format!("link set {name} up"));
+    }
+}
+
+/// The Node object for this configuration.
+pub(super) fn node_object(name: &str, config: &Config) -> Node {
+    serde_json::from_value(serde_json::json!({
+        "metadata": {"name": name},
+        "spec": {"podCIDR": config.pod_cidr.to_string()},
+        "status": {"addresses": [{"type": "InternalIP", "address": config.node_ips.to_string()}]},
+    }))
+    .unwrap()
+}
+
+/// The initial events of a watch on these nodes.
+pub(super) fn list_of(configs: &[Config]) -> Vec<Event<Node>> {
+    let nodes = configs.iter().enumerate();
+    let nodes = nodes.map(|(number, config)| node_object(&format!("node-{number}"), config));
+    let mut events = vec![Event::Init];
+    events.extend(nodes.map(Event::InitApply));
+    events.push(Event::InitDone);
+    events
+}
+
+/// A running pod network, reconciled until the end of the test.
+pub(super) struct Kept {
+    cancel: CancellationToken,
+    thread: Option<thread::JoinHandle<()>>,
+    /// The address of its only pod.
+    pub(super) pod: IpAddr,
+}
+
+impl Kept {
+    pub(super) fn start(
+        node: &Arc<Namespace>,
+        own: &Config,
+        configs: &[Config],
+        sandbox: &Sandbox,
+    ) -> Self {
+        let (own, events, pid) = (own.clone(), list_of(configs), sandbox.pid());
+        let cancel = CancellationToken::new();
+        let (pod_tx, pod_rx) = std::sync::mpsc::channel();
+        let (there, child) = (Arc::clone(node), cancel.clone());
+        let work = move || async move {
+            let network = PodNetwork::open(own).await.unwrap();
+            pod_tx.send(network.attach("pod", pid, &[]).await.unwrap().primary()).unwrap();
+            let events = stream::iter(events.into_iter().map(Ok)).chain(stream::pending());
+            network.keep_for(events, child).await.unwrap();
+        };
+        let thread = Some(thread::spawn(move || there.block_on(work)));
+        Self { cancel, thread, pod: pod_rx.recv().unwrap() }
+    }
+}
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        self.cancel.cancel();
+        if let Some(thread) = self.thread.take() {
+            // A panic was already reported.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Waits until the state of `node` equals `before`, and prints how long that took.
+#[track_caller]
+pub(super) fn comes_back(node: &Namespace, before: &str, what: &str) {
+    let removed = Instant::now();
+    loop {
+        let now = node.dump();
+        if now == before {
+            break println!("{what}: back after {:?}", removed.elapsed());
+        }
+        // Usually 60 ms; more on a busy machine.
+        assert!(removed.elapsed() < Duration::from_secs(5), "{what}:\n{now}\ninstead of\n{before}");
+    }
+}
+
+/// Opens the network on `node`, attaches one pod and routes to all `configs`.
+pub(super) fn bring_up(
+    node: &Namespace,
+    own: &Config,
+    configs: &[Config],
+    sandbox: &Sandbox,
+) -> IpAddr {
+    let (own, configs, pid) = (own.clone(), configs.to_vec(), sandbox.pid());
+    node.block_on(move || async move {
+        let network = PodNetwork::open(own).await.unwrap();
+        let mut view = NodeView::default();
+        for event in list_of(&configs) {
+            view.observe(event);
+        }
+        network.sync_routes(&view, &mut BTreeMap::new()).await.unwrap();
+        network.attach("pod", pid, &[]).await.unwrap().primary()
+    })
+}
