@@ -17,7 +17,8 @@
 //!   finds the marker, it discards the tree: snapshot and log hold everything
 //!   except the history window.
 //! - Values above a quarter of a segment go to separate files that leak, so
-//!   records are split into rows of 16 KiB, with segments of 256 KiB.
+//!   records are split into rows of 16 KiB, with segments of 256 KiB. A page
+//!   of several full rows still gets such a file.
 //! - A batch keeps all replaced values in memory until its end, so a save
 //!   consists of many small batches; the marker makes it atomic.
 //! - After a failed write, closing the tree may wait forever, and hold a lock

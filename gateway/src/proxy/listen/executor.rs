@@ -21,7 +21,7 @@ type Stream = BoxFuture<'static, ()>;
 #[derive(Clone)]
 pub(super) struct Executor(Arc<State>);
 
-/// Also the connection's waker.
+/// The state of an executor, which is also the connection's waker.
 struct State {
     task: Waker,
     inline: Mutex<Inline>,
@@ -33,7 +33,8 @@ struct State {
 enum Inline {
     Free,
     Running(Stream),
-    /// Until the next poll. The streams of a burst get tasks, so that their responses share writes.
+    /// Refuses streams until the next poll. The rest of a burst gets tasks, so that its
+    /// responses share writes.
     Used,
 }
 
@@ -94,7 +95,8 @@ impl<C: Future> Future for Driver<'_, C> {
         let Self { connection, state, waker } = self.get_mut();
         let mut inline = state.inline.lock();
         if let Inline::Running(stream) = std::mem::replace(&mut *inline, Inline::Free) {
-            // Swaps, so that the connection sees the cause of a wake-up that is skipped.
+            // A swap pairs with the waker's `fetch_or`, so the connection sees the event
+            // behind a skipped wake-up. A plain store would not.
             state.is_due.swap(true, AcqRel);
             if let running @ Inline::Running(_) = advance(stream, cx.waker()) {
                 *inline = running;
