@@ -1,13 +1,11 @@
 # What people and CI run. Everything installs what it needs on Debian or Ubuntu.
 
 SHELL := bash
-CARGO ?= cargo
+export CARGO ?= cargo
 PREFIX ?= /usr/local
 export CARGO_TERM_COLOR ?= auto
 
-# `unit` and `etcd` select the same crates, so that they share one build.
-CRATES := --workspace --exclude skiff-tests --exclude skiff-bench --exclude site-operator
-API_TESTS := $(basename $(notdir $(wildcard apiserver/tests/*.rs) $(subst /main.rs,,$(wildcard apiserver/tests/*/main.rs))))
+BUILD = $(CARGO) build --release -p skiff-cli
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway dashboard
 
 .PHONY: help build install packages box demo down test lint unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance
@@ -16,7 +14,7 @@ help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
 
 build: ## Build target/release/skiff and target/release/skiffctl
-	$(CARGO) build --release --bin skiff --bin skiffctl
+	$(BUILD)
 
 install: build ## Install programs, units, man pages and completions below PREFIX [/usr/local]
 	target/release/skiff install --prefix $(PREFIX) $(if $(DESTDIR),--root $(DESTDIR))
@@ -38,16 +36,23 @@ demo: deps ## Build everything and walk through the guestbook on a new cluster
 down: ## Remove the demo's cluster and prove that nothing is left
 	@scripts/down
 
-test: test-deps images lint doc unit etcd e2e ## Everything CI checks
+# The release build takes the CPU time that the other steps leave; `e2e` waits for it.
+test: test-deps images ## Everything CI checks
+	@nice -n 19 $(BUILD) --quiet & trap 'kill $$(jobs -p) 2>/dev/null' EXIT; \
+	for target in lint doc unit etcd build e2e; do \
+		begun=$$SECONDS; $(MAKE) --no-print-directory $$target || exit; \
+		echo "make $$target took $$((SECONDS - begun)) s"; \
+	done
 
 lint: ## Formatting, headers, dependencies, and clippy with warnings denied
 	$(CARGO) fmt --all --check
 	@scripts/check-headers
+	shellcheck --external-sources scripts/run-tests
 	$(CARGO) deny check bans licenses sources
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
 unit: ## Unit and integration tests of every crate but the end-to-end ones
-	$(CARGO) test $(CRATES) --no-fail-fast
+	@scripts/run-tests unit $(TESTS)
 
 sim: ## Simulate groups of masters and their faults: make sim SEEDS=N [FROM=SEED]
 	SKIFF_SIM_SEEDS=$(or $(SEEDS),2000) SKIFF_SIM_FROM=$(or $(FROM),0) $(CARGO) test -p skiff-store --lib sim::no_seed -- --nocapture
@@ -59,15 +64,15 @@ faults: build ## Real masters killed, paused, cut off and out of disk: make faul
 gateway-conformance: build ## Upstream's Gateway API conformance suite in a lab; needs Go
 	@scripts/gateway-conformance
 
-etcd: ## The store's and the API server's tests on Debian's etcd-server
-	SKIFF_NEED_ETCD=1 $(CARGO) test $(CRATES) --test store --test etcd
-	SKIFF_NEED_ETCD=1 SKIFF_TEST_STORE=etcd $(CARGO) test $(CRATES) $(addprefix --test ,$(API_TESTS))
+etcd: ## The API server's tests on Debian's etcd-server
+	@scripts/run-tests etcd $(TESTS)
 
-e2e: build ## End-to-end tests: real binaries, real kubectl, real Docker
-	$(CARGO) test -p skiff-tests -p site-operator --no-fail-fast -- --test-threads=1
+e2e: build ## End-to-end tests: real binaries, kubectl and Docker; all or TESTS="NAME ..."
+	@scripts/run-tests e2e $(TESTS)
 
+# With --examples, dependencies have the same features as for clippy, which has checked them.
 doc: ## API documentation with warnings denied
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --lib --bins --examples
 
 bench: test-deps images ## Measure, all or BENCHES="NAME ..."; bench/README.md has the method and the figures
 	@scripts/install-deps --bench
