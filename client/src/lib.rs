@@ -7,7 +7,8 @@
 //! price is one more pass over each object, which only watches of pods avoid.
 //!
 //! - [`Api`] has the calls of [`kube::Api`] that we use, with the same names,
-//!   parameters and errors; [`watch()`] is `kube`'s `watcher`.
+//!   parameters and errors; [`watch()`] is `kube`'s `watcher`, and also lists again after
+//!   a restore.
 //! - [`chain`] formats errors.
 //! - [`connect`] makes a client over the network, given the cluster's CA, for
 //!   nodes and for the administrator on a control-plane node. [`on_lost_quorum`]
@@ -40,7 +41,7 @@ pub use quorum::on_lost_quorum;
 pub use remote::{Credentials, RemoteError, connect};
 pub use tunnel::tunnel;
 pub use unchecked::{any_certificate, any_verifier};
-pub use watch::{watch, watch_optional, watch_with};
+pub use watch::{watch, watch_optional, watch_untyped, watch_with};
 
 #[cfg(test)]
 mod tests;

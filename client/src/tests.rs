@@ -151,3 +151,30 @@ async fn a_watch_yields_typed_events_and_skips_malformed_objects() {
     assert_eq!(seen, ["init", "listed red", "done", "changed blue", "deleted blue"]);
     assert!(log.lock().unwrap()[0].1.starts_with("/api/v1/configmaps?"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_lists_again_only_if_its_revision_is_useless() {
+    let cases = [
+        (504, "ResourceVersionTooLarge", true),
+        (410, "", true),
+        (404, "", true),
+        (504, "NoQuorum", false),
+    ];
+    for (code, cause, lists) in cases {
+        let list = json!({"metadata": {"resourceVersion": "7"}, "items": []});
+        let status = json!({
+            "kind": "Status", "apiVersion": "v1", "status": "Failure", "message": "no",
+            "reason": "", "code": code, "details": {"causes": [{"reason": cause}]},
+        });
+        let as_event = (StatusCode::OK, vec![json!({"type": "ERROR", "object": status})]);
+        let as_response = (StatusCode::from_u16(code).unwrap(), vec![status]);
+        for failure in [as_event, as_response] {
+            let (client, log) = server(vec![(StatusCode::OK, vec![list.clone()]), failure]);
+            let events = watch(Api::<ConfigMap>::all(client), Config::default());
+            let minute = std::time::Duration::from_secs(60);
+            tokio::time::timeout(minute, events.count()).await.unwrap_err();
+            let third = log.lock().unwrap()[2].1.clone();
+            assert_eq!(!third.contains("watch=true"), lists, "{code} {cause}: {third}");
+        }
+    }
+}

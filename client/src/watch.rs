@@ -1,6 +1,7 @@
 //! Watches the objects of one kind as typed events.
 
 use std::any::Any;
+use std::fmt::Debug;
 
 use futures::future::ready;
 use futures::stream::BoxStream;
@@ -79,7 +80,44 @@ where
 
 /// Runs a watch over untyped objects. Not generic, so it is compiled once.
 fn events(api: kube::Api<Object>, config: Config, backoff: Box<dyn Backoff>) -> Events<Object> {
-    watcher(api, config).backoff(backoff).boxed()
+    watch_untyped(api, config, backoff)
+}
+
+/// [`watch_with`] for an API of `kube`, such as one of a kind that is known only at run time.
+///
+/// `kube` lists again only after an event with the code 410, and otherwise asks for the same
+/// revision forever. This watch lists again whenever the server cannot continue it.
+pub fn watch_untyped<K>(
+    api: kube::Api<K>,
+    config: Config,
+    backoff: Box<dyn Backoff>,
+) -> BoxStream<'static, Result<Event<K>>>
+where
+    K: kube::Resource + Clone + Debug + DeserializeOwned + Send + 'static,
+{
+    let begin = move || watcher(api.clone(), config.clone()).boxed();
+    let events = futures::stream::unfold((begin(), begin), |(mut events, begin)| async {
+        let event = events.next().await?;
+        if event.as_ref().is_err_and(needs_list) {
+            events = begin();
+        }
+        Some((event, (events, begin)))
+    });
+    events.backoff(backoff).boxed()
+}
+
+/// Whether the revision of a failed watch is of no further use: the kind is gone, the
+/// revision is too old, or the store was restored to an earlier one.
+fn needs_list(error: &Error) -> bool {
+    let (Error::WatchError(status)
+    | Error::WatchStartFailed(kube::Error::Api(status))
+    | Error::WatchFailed(kube::Error::Api(status))) = error
+    else {
+        return false;
+    };
+    let mut causes = status.details.iter().flat_map(|details| &details.causes);
+    matches!(status.code, 404 | 410)
+        || causes.any(|cause| cause.reason == "ResourceVersionTooLarge")
 }
 
 fn pods(api: kube::Api<WatchedPod>, config: Config, backoff: Box<dyn Backoff>) -> Events<Pod> {
@@ -90,7 +128,7 @@ fn pods(api: kube::Api<WatchedPod>, config: Config, backoff: Box<dyn Backoff>) -
             None
         }
     };
-    let events = watcher(api, config).backoff(backoff);
+    let events = watch_untyped(api, config, backoff);
     events.try_filter_map(move |event| ready(Ok(typed(event, read)))).boxed()
 }
 

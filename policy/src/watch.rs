@@ -100,8 +100,13 @@ impl Watches {
     }
 
     fn take(&mut self, view: &mut View, (kind, event): Change) {
-        if let (Kind::Policy, Ok(Event::InitApply(one) | Event::Apply(one))) = (kind, &event) {
-            self.newest_policy = self.newest_policy.max(revision(one));
+        match (kind, &event) {
+            // A restored etcd may have lower revisions.
+            (Kind::Policy, Ok(Event::Init)) => self.newest_policy = 0,
+            (Kind::Policy, Ok(Event::InitApply(one) | Event::Apply(one))) => {
+                self.newest_policy = self.newest_policy.max(revision(one));
+            }
+            _ => {}
         }
         match event {
             Ok(Event::Init) => drop(self.listing.insert(kind, BTreeSet::new())),
