@@ -130,9 +130,9 @@ pub(crate) fn explain(
     let mut result = explain_pending(&info, placer, cluster);
     if let Some(node) = nominated {
         let on_node = cluster.node(&node).map_or(&[][..], |node| &node.pods);
-        let ending: Vec<String> = (on_node.iter().filter(|pod| pod.terminating))
-            .map(|pod| format!("{}/{}", pod.namespace, pod.name))
-            .collect();
+        let ending = on_node.iter().filter(|pod| pod.terminating);
+        let ending =
+            visible_names(&info.namespace, ending.map(|pod| (&*pod.namespace, &*pod.name)));
         if result.verdict == Verdict::Unschedulable && !ending.is_empty() {
             result.verdict = Verdict::Preempting;
             result.changes =
@@ -145,6 +145,13 @@ pub(crate) fn explain(
         result.message = reported.to_owned();
     }
     result
+}
+
+/// Names the pods of the asker's namespace, and only counts those of others.
+fn visible_names<'a>(own: &str, pods: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<String> {
+    let (visible, hidden): (Vec<_>, Vec<_>) = pods.partition(|(namespace, _)| *namespace == own);
+    let hidden = (!hidden.is_empty()).then(|| format!("{} in other namespaces", hidden.len()));
+    visible.iter().map(|(namespace, name)| format!("{namespace}/{name}")).chain(hidden).collect()
 }
 
 /// Explains a pod that waits for a node.
@@ -278,4 +285,15 @@ fn short_of(resource: &str, pod: &PodInfo, node: &NodeInfo) -> String {
         }
     });
     change
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pods_of_other_namespaces_are_only_counted() {
+        let pods = [("hidden", "payroll"), ("mine", "web"), ("other", "db")];
+        assert_eq!(visible_names("mine", pods.into_iter()), ["mine/web", "2 in other namespaces"]);
+    }
 }
