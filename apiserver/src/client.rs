@@ -5,16 +5,30 @@ use axum::body::Body;
 use http::{HeaderValue, Request, header};
 use tower::{Service as _, ServiceExt as _, service_fn};
 
+use crate::registry::Reviewed;
 use crate::request_handler::ApiService;
 use crate::user::UserInfo;
 
 /// A client that acts as `user`.
 pub(crate) fn client(service: ApiService, user: UserInfo) -> kube::Client {
+    build(service, user, None)
+}
+
+/// A client for the objects that the cluster itself needs. Webhooks and admission policies
+/// are not asked about its requests: a webhook's pod may not start without these objects.
+pub(crate) fn unreviewed(service: ApiService, user: UserInfo) -> kube::Client {
+    build(service, user, Some(Reviewed))
+}
+
+fn build(service: ApiService, user: UserInfo, reviewed: Option<Reviewed>) -> kube::Client {
     let program = program_of(&user);
     let service = service_fn(move |request: Request<kube::client::Body>| {
         let mut service = service.clone();
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(user.clone());
+        if let Some(reviewed) = reviewed {
+            request.extensions_mut().insert(reviewed);
+        }
         request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| program.clone());
         async move { service.ready().await?.call(request).await }
     });

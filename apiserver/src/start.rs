@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kube::core::Status;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -18,9 +20,11 @@ use crate::audit::{Audit, AuditError};
 use crate::authn::Authenticator;
 use crate::authz::policy_cache::PolicyCache;
 use crate::authz::{self, Authorizer, aggregation as role_aggregation};
+use crate::bootstrap::attempt;
 use crate::config::{Config, ConfigError};
 use crate::definitions::{self, Kinds};
 use crate::discovery::Discovery;
+use crate::error::ApiError;
 use crate::health::Health;
 use crate::in_flight::{InFlightLimits, Pool};
 use crate::leader_tasks::while_leading;
@@ -28,9 +32,9 @@ use crate::metrics::Metrics;
 use crate::objects::Objects;
 use crate::openapi::Documents;
 use crate::pki::{Pki, PkiConfig, PkiError, signer};
-use crate::registry::Registry;
 use crate::registry::field_cache::FieldCache;
 use crate::registry::pod_nodes::PodNodes;
+use crate::registry::{Registry, kind_check};
 use crate::request_handler::{ApiService, LARGE_AT_ONCE, State};
 use crate::scheduling::{Explain, Scheduling};
 use crate::server::{Shutdown, Timeouts};
@@ -41,6 +45,9 @@ use crate::{bootstrap, client, observe, server};
 
 /// Time that the start waits for the rules of aggregated roles.
 const AGGREGATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time that the start waits for the admission of the StorageClass `local`.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An error that prevents the server from starting.
 #[derive(Debug, thiserror::Error)]
@@ -233,41 +240,37 @@ pub async fn serve(
 
 impl ApiServer {
     /// Creates the missing ones of the objects that every cluster starts with. Waits
-    /// until the store has a quorum.
+    /// until the store has a quorum. Objects that are refused are written later.
     pub async fn bootstrap(&self) -> Result<(), kube::Error> {
-        let client = self.client(UserInfo::loopback());
-        let mut leadership = self.service.0.registry.store.leadership();
-        loop {
-            let ensured = async {
-                bootstrap::ensure(&client, &self.service.0.config, &self.pki, &self.masters())
-                    .await?;
-                authz::bootstrap::ensure(&client).await
-            };
-            match ensured.await {
-                Ok(()) => break,
-                // There is no leader, or it has changed.
-                Err(kube::Error::Api(status)) if matches!(status.code, 503 | 504) => {
-                    tracing::warn!(error = %status, "the store takes no writes yet, waiting");
-                    let led = leadership.wait_for(|leadership| leadership.leader.is_some());
-                    if led.await.is_err() {
-                        return Err(kube::Error::Api(status));
-                    }
-                }
-                Err(error) => return Err(error),
-            }
+        let (service, pki, advertise) =
+            (self.service.clone(), Arc::clone(&self.pki), self.advertise);
+        let ensure = move || ensure_essentials(service.clone(), Arc::clone(&pki), advertise);
+        match attempt::with_quorum(&self.service.0.registry.store, &ensure).await {
+            Ok(()) => {}
+            Err(closed) if attempt::lacks_quorum(&closed) => return Err(closed),
+            Err(_) => drop(self.spawn(attempt::until_accepted(ensure))),
         }
+        // The cluster works without this class, so its policies and webhooks have a say.
+        let client = self.client(UserInfo::loopback());
+        let class = self.spawn(async move {
+            attempt::until_accepted(|| bootstrap::ensure_local_class(&client)).await;
+        });
+        let _ = tokio::time::timeout(ADMISSION_TIMEOUT, class).await;
         self.install_bundled().await;
         // Until then, users with the roles `admin`, `edit` and `view` may be refused.
         role_aggregation::settled(self.service.0.authorizer.policy_cache(), AGGREGATION_TIMEOUT)
             .await;
         // The store has caught up, so new revisions get their true times.
         let registry = Arc::clone(&self.service.0.registry);
-        self.tasks.spawn(async move {
-            registry.closing.run_until_cancelled(registry.marks.follow(&registry.store)).await;
-        });
+        self.spawn(async move { registry.marks.follow(&registry.store).await });
         self.service.0.health.set_bootstrapped();
         self.tasks.spawn(self.keep_masters());
         Ok(())
+    }
+
+    /// Runs a task until it ends or the server stops.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<Option<()>> {
+        self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(task))
     }
 
     /// Installs the bundled objects. The cluster works without them, so a failure is logged.
@@ -295,7 +298,8 @@ impl ApiServer {
         let store = service.0.registry.store.clone();
         let leadership = store.leadership();
         let leader = service.clone();
-        let client_of = move |term| leader.client(UserInfo::loopback().in_term(term));
+        let client_of =
+            move |term| client::unreviewed(leader.clone(), UserInfo::loopback().in_term(term));
         let work = move |client| {
             let service = service.clone();
             let ensure = async move |client: &kube::Client| {
@@ -314,7 +318,7 @@ impl ApiServer {
 
     /// Updates the endpoints of `default/kubernetes` after a change of masters.
     pub async fn ensure_masters(&self) -> Result<(), kube::Error> {
-        let client = self.client(UserInfo::loopback());
+        let client = self.unreviewed_client(UserInfo::loopback());
         let (config, masters) = (&self.service.0.config, self.masters());
         bootstrap::ensure_kubernetes_service(&client, config, &masters).await
     }
@@ -328,6 +332,12 @@ impl ApiServer {
     /// A client that acts as `user` without a connection.
     pub fn client(&self, user: UserInfo) -> kube::Client {
         self.service.client(user)
+    }
+
+    /// Like [`ApiServer::client`], but past webhooks and admission policies. For objects
+    /// without which nodes cannot work.
+    pub fn unreviewed_client(&self, user: UserInfo) -> kube::Client {
+        client::unreviewed(self.service.clone(), user)
     }
 
     /// The service itself, for other transports. The caller sets the user as a
@@ -357,6 +367,24 @@ impl ApiServer {
         self.tasks.close();
         self.tasks.wait().await;
     }
+}
+
+/// Writes the objects without which no cluster works.
+async fn ensure_essentials(
+    service: ApiService,
+    pki: Arc<Pki>,
+    advertise: SocketAddr,
+) -> Result<(), kube::Error> {
+    let client = client::unreviewed(service.clone(), UserInfo::loopback());
+    let State { registry, config, .. } = &*service.0;
+    // As the first step, this also finds out whether there is a quorum.
+    kind_check::repair(&registry.store).await.map_err(|error| {
+        let ApiError { message, reason, code, .. } = &error.into();
+        kube::Error::Api(Status::failure(message, reason).with_code(code.as_u16()).boxed())
+    })?;
+    let objects =
+        bootstrap::ensure(&client, config, &pki, &masters(&registry.store, advertise)).await;
+    authz::bootstrap::ensure(&client).await.and(objects)
 }
 
 /// API server addresses of the store's voters; `advertise` if there are none.

@@ -508,6 +508,23 @@ async fn evictions_respect_the_disruption_budget() {
     assert_eq!(refused["details"]["causes"][0]["reason"], "DisruptionBudget");
     server.get(&format!("{pods}/b")).await.expect(200);
     server.get(&format!("{pods}/a")).await.expect(404);
+
+    let web = format!("{budgets}/web");
+    let recounted = json!({"status": {"disruptionsAllowed": 1}});
+    server.patch(&format!("{web}/status"), "merge-patch", recounted).await.expect(200);
+    evict("b", "").await.expect(201);
+    let budget = server.get(&web).await.expect(200);
+    assert_eq!((&budget["kind"], &budget["spec"]), (&json!("PodDisruptionBudget"), &spec));
+}
+
+#[tokio::test]
+async fn a_pod_that_is_bound_through_the_collection_stays_a_pod() {
+    let server = start().await;
+    server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
+    let binding = json!({"metadata": {"name": "p"}, "target": {"name": "n"}});
+    server.post("/api/v1/namespaces/default/bindings", binding).await.expect(201);
+    let bound = server.get("/api/v1/namespaces/default/pods/p").await.expect(200);
+    assert_eq!((&bound["kind"], &bound["spec"]["nodeName"]), (&json!("Pod"), &json!("n")));
 }
 
 #[tokio::test]

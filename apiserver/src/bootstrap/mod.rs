@@ -4,8 +4,12 @@
 //!
 //! All writes go through the API. An object is only written if it differs from the
 //! desired one, so a restart writes nothing unless the server's address has changed.
+//!
+//! No refusal ends or holds up a master's start (`attempt`): only a master that serves lets
+//! its administrator remove the cause.
 
 mod api_services;
+pub(crate) mod attempt;
 pub(crate) mod bundled;
 pub(crate) mod kubernetes_service;
 
@@ -44,17 +48,21 @@ pub(crate) async fn ensure(
 ) -> Result<(), kube::Error> {
     let trust = aggregation::authentication_objects(pki).into_iter();
     let trust = trust.map(|(collection, object)| Desired::new(collection, object));
-    for desired in plan(config, masters).into_iter().chain(trust) {
-        apply(client, &desired).await?;
-    }
+    let mut ensured =
+        apply_all(client, plan(config, masters).into_iter().chain(trust).collect()).await;
     if config.service_cidr.secondary().is_some() {
         match apply(client, &Desired { once: false, ..service_range(config) }).await {
             // The object has other ranges, which cannot change.
             Err(kube::Error::Api(status)) if status.code == 422 => {}
-            other => other?,
+            other => ensured = ensured.and(other),
         }
     }
-    api_services::ensure(client).await
+    api_services::ensure(client).await.and(ensured)
+}
+
+/// Creates the StorageClass `local` if it is missing.
+pub(crate) async fn ensure_local_class(client: &Client) -> Result<(), kube::Error> {
+    apply(client, &local_class()).await
 }
 
 /// All objects, each after those that it depends on.
@@ -79,7 +87,6 @@ fn plan(config: &Config, masters: &[SocketAddr]) -> Vec<Desired> {
     plan.extend(kubernetes_service(config, masters));
     plan.push(service_range(config));
     plan.push(dns_service(config));
-    plan.push(local_class());
     plan
 }
 
@@ -89,10 +96,7 @@ pub(crate) async fn ensure_kubernetes_service(
     config: &Config,
     masters: &[SocketAddr],
 ) -> Result<(), kube::Error> {
-    for desired in kubernetes_service(config, masters) {
-        apply(client, &desired).await?;
-    }
-    Ok(())
+    apply_all(client, kubernetes_service(config, masters)).await
 }
 
 /// The Service `default/kubernetes`, through which pods reach the masters, and its
@@ -189,6 +193,18 @@ fn local_class() -> Desired {
         "volumeBindingMode": WAIT_FOR_CONSUMER,
     });
     Desired { once: true, ..Desired::new("/apis/storage.k8s.io/v1/storageclasses", class) }
+}
+
+/// Applies all objects, also those after one that is refused.
+async fn apply_all(client: &Client, all: Vec<Desired>) -> Result<(), kube::Error> {
+    let mut ensured = Ok(());
+    for desired in all {
+        match apply(client, &desired).await {
+            Err(error) if attempt::lacks_quorum(&error) => return Err(error),
+            applied => ensured = ensured.and(applied),
+        }
+    }
+    ensured
 }
 
 async fn apply(client: &Client, desired: &Desired) -> Result<(), kube::Error> {

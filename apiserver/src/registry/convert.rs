@@ -31,6 +31,11 @@ impl Converter {
         Self { resource, services: Arc::clone(services) }
     }
 
+    /// The converter of another kind.
+    pub(super) fn of(&self, resource: &'static Resource) -> Self {
+        Self::new(resource, &self.services)
+    }
+
     /// Stored bytes in the version of the request.
     pub(super) async fn read(&self, bytes: Bytes) -> Result<Bytes, ApiError> {
         let Some(kind) = self.resource.behaviour.custom() else { return Ok(bytes) };

@@ -15,6 +15,7 @@ use skiff_api::untyped::Place as _;
 use skiff_store::KeyRange;
 
 use super::delete::{self, DeleteOptions};
+use super::update::check_uid;
 use super::{Call, Registry, body, key, object, typed, view};
 use crate::admission::Operation;
 use crate::error::{ApiError, Cause};
@@ -80,6 +81,13 @@ impl Registry {
         let snapshot = self.latest().await?;
         let entry = snapshot.get(&call.key(name)).ok_or_else(|| call.not_found(name))?;
         let pod = object::decode_entry(&entry)?;
+        // A deletion that is going to fail must not use up a disruption.
+        check_uid(
+            call,
+            name,
+            options.uid.as_deref().unwrap_or_default(),
+            object::meta(&pod, "uid"),
+        )?;
         let kind = catalogue::find("policy", "v1", "poddisruptionbudgets")
             .ok_or_else(ApiError::no_such_resource)?;
         let range = KeyRange::prefix(&key::collection(kind, &call.info.namespace));
@@ -101,8 +109,7 @@ impl Registry {
                 options.resource_version.get_or_insert_with(|| entry.modified.to_string());
             }
             Permission::Budget(budget) => {
-                let mut asked = call.with_name(&budget);
-                (asked.resource, asked.stored) = (kind, kind);
+                let mut asked = call.with_object(kind, &budget);
                 asked.info.subresource = "status".to_owned();
                 asked.options.dry_run |= options.dry_run;
                 // The server manages the budget's status, not the evicting client.

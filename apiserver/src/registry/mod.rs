@@ -16,6 +16,7 @@ mod eviction;
 pub(crate) mod field_cache;
 mod filter;
 mod key;
+pub(crate) mod kind_check;
 mod managed;
 pub(crate) mod object;
 mod options;
@@ -185,12 +186,14 @@ impl Registry {
         check_path(info, found.ok_or_else(ApiError::no_such_resource)?)
     }
 
-    /// Commits a write. Writes that are bound to a leader's term get that as a condition.
+    /// Commits a write, unless an object is not of its key's kind. Writes that are bound
+    /// to a leader's term get that as a condition.
     pub(super) async fn commit(
         &self,
         call: &Call,
         mut txn: skiff_store::Txn,
     ) -> Result<skiff_store::Committed, skiff_store::StoreError> {
+        kind_check::check(&txn, call.stored)?;
         if let Some(term) = call.user.term() {
             txn = txn.when(skiff_store::Compare::Term(term));
         }
@@ -330,6 +333,12 @@ impl Call {
             reviewed: self.reviewed,
             recorder: Arc::clone(&self.recorder),
         }
+    }
+
+    /// The same call for an object of another built-in kind.
+    fn with_object(&self, resource: &'static Resource, name: &str) -> Self {
+        let stored = resource.stored();
+        Self { resource, stored, converter: self.converter.of(stored), ..self.with_name(name) }
     }
 
     fn key(&self, name: &str) -> String {

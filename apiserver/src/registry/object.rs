@@ -125,6 +125,13 @@ pub(crate) fn full(resource: &Resource, object: &Value) -> Result<Value, ApiErro
         .map_err(|_| ApiError::internal("an object could not be encoded"))
 }
 
+/// `kind` and `apiVersion` of stored bytes.
+pub(crate) fn stored_type(bytes: &[u8]) -> Option<(&str, &str)> {
+    let head = std::str::from_utf8(&bytes[..revision_digits(bytes)?.start]).ok()?;
+    let (kind, rest) = head.strip_prefix(r#"{"kind":""#)?.split_once(r#"","apiVersion":""#)?;
+    Some((kind, rest.split_once('"')?.0))
+}
+
 /// The range of the revision's digits in stored bytes.
 fn revision_digits(bytes: &[u8]) -> Option<Range<usize>> {
     // Only kind and apiVersion come before it, and they are short.

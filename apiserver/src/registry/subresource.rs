@@ -104,11 +104,8 @@ impl Registry {
     ) -> Result<Response<Body>, ApiError> {
         let binding = typed::BINDING.parse(call, bytes)?;
         let pods = catalogue::find("", "v1", "pods").ok_or_else(ApiError::no_such_resource)?;
-        let mut call = call.with_name(pod);
-        let binding = self.review_sent(&call, binding).await?;
-        call.reviewed = true;
-        call.resource = pods;
-        call.stored = pods;
+        let binding = self.review_sent(&call.with_name(pod), binding).await?;
+        let call = Call { reviewed: true, ..call.with_object(pods, pod) };
         let at = object::timestamp(Timestamp::now());
         self.replace(&call, pod, BINDING, |old, _| plan_bind(&call, old, &binding, &at)).await?;
         view::value(&call, StatusCode::CREATED, &created())

@@ -1,0 +1,79 @@
+//! The start of a master on a store that users and earlier versions have written.
+
+#![allow(clippy::unwrap_used)]
+
+mod common;
+
+use common::{DEADLINE, Server, join_on, start};
+use serde_json::{Value, json};
+use skiff_apiserver::Config;
+use skiff_store::{Draft, Txn, Write};
+
+const WEBHOOKS: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+const CLASS: &str = "/apis/storage.k8s.io/v1/storageclasses/local";
+const DNS: &str = "/api/v1/namespaces/kube-system/services/kube-dns";
+
+/// A budget as release `6608394` stores it after an eviction.
+const DAMAGED_BUDGET: &str = concat!(
+    r#"{"kind":"Pod","apiVersion":"v1","metadata":{"resourceVersion":"1","generation":1,"#,
+    r#""name":"b","namespace":"default","uid":"u"},"#,
+    r#""spec":{"maxUnavailable":0,"selector":{},"containers":[]},"status":{"conditions":[{"#,
+    r#""lastTransitionTime":"2026-01-01T00:00:00Z","reason":"InsufficientPods","status":"False","#,
+    r#""type":"DisruptionAllowed","lastProbeTime":null}],"currentHealthy":3}}"#,
+);
+
+async fn appears(server: &Server, path: &str) {
+    let found = async {
+        while server.get(path).await.code != 200 {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(2 * DEADLINE, found).await.expect(path);
+}
+
+#[tokio::test]
+async fn a_budget_that_is_stored_as_a_pod_opens_as_a_budget() {
+    let first = start().await;
+    let draft = Draft { bytes: DAMAGED_BUDGET.into(), revision_at: None, encrypted: false };
+    let write = Write::Put("/policy/poddisruptionbudgets/default/b".into(), draft);
+    first.store.commit(Txn::default().write(write)).await.unwrap();
+    first.server.shutdown().await;
+
+    let server = join_on(first.store, |config| config).await;
+    let path = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/b";
+    let budget = server.get(path).await.expect(200);
+    assert_eq!(budget["kind"], "PodDisruptionBudget");
+    assert_eq!(budget["metadata"]["uid"], "u");
+    assert_eq!(budget["spec"], json!({"maxUnavailable": 0, "selector": {}}));
+    assert_eq!(budget["status"]["currentHealthy"], 3);
+    server.put(&format!("{path}?fieldValidation=Strict"), budget).await.expect(200);
+}
+
+#[tokio::test]
+async fn a_master_starts_although_its_writes_are_refused() {
+    let first = start().await;
+    first.delete(CLASS, Value::Null).await.expect(200);
+    let address = first.delete(DNS, Value::Null).await.expect(200)["spec"]["clusterIP"].take();
+    let spec = json!({"clusterIP": address, "ports": [{"port": 53}]});
+    let services = "/api/v1/namespaces/default/services";
+    first.post(services, json!({"metadata": {"name": "dns"}, "spec": spec})).await.expect(201);
+    let all = ["*"];
+    let dead = json!({"metadata": {"name": "dead"}, "webhooks": [{
+        "name": "dead.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None",
+        "clientConfig": {"service": {"namespace": "default", "name": "uninstalled"}},
+        "rules": [{"apiGroups": all, "apiVersions": all, "resources": all, "operations": all}],
+    }]});
+    first.post(WEBHOOKS, dead).await.expect(201);
+    first.server.shutdown().await;
+
+    let moved = |config| Config { advertise: [192, 0, 2, 11].into(), ..config };
+    let server = join_on(first.store, moved).await;
+    let endpoints = server.get("/api/v1/namespaces/default/endpoints/kubernetes").await.expect(200);
+    assert_eq!(endpoints["subsets"][0]["addresses"], json!([{"ip": "192.0.2.11"}]));
+    server.get(CLASS).await.expect(404);
+
+    server.delete(&format!("{WEBHOOKS}/dead"), Value::Null).await.expect(200);
+    server.delete(&format!("{services}/dns"), Value::Null).await.expect(200);
+    appears(&server, CLASS).await;
+    appears(&server, DNS).await;
+}
