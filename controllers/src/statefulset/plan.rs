@@ -73,6 +73,11 @@ pub(super) struct Plan {
 /// Plans the next writes.
 pub(super) fn plan(view: &View<'_>) -> Plan {
     let mut plan = Plan::default();
+    // This waits for nothing: a pod that was surplus a moment ago still owns its claims,
+    // and would take them with it.
+    for (ordinal, pod) in view.pods.range(view.ordinals()) {
+        plan.own_claims(view, *ordinal, pod);
+    }
     if plan.complete(view) && plan.scale_down(view) && view.rolling_update().is_some() {
         plan.update(view);
     }
@@ -184,7 +189,6 @@ impl Plan {
         if !has_identity(pod, ordinal) {
             self.steps.push(Step::Label(ordinal, Arc::clone(pod)));
         }
-        self.own_claims(view, ordinal, pod);
         view.is_available(pod)
     }
 

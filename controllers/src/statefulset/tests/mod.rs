@@ -247,6 +247,12 @@ fn claims_are_created_and_change_owners() {
     assert_eq!(steps(&[], None), ["+0 new"], "its claim may be there already");
     assert!(steps(&[], Some(&first)).is_empty(), "the claim of the last pod 0 has to go first");
     assert_eq!(steps(&[first, second], None), ["own data-web-1 1", "-1"]);
+    for (state, expected) in
+        [("deleting", &["own data-web-0 0"][..]), ("failed", &["own data-web-0 0", "-0"])]
+    {
+        let pods = [pod(0, "new", state)];
+        assert_eq!(steps(&pods, Some(&pods[0])), expected, "scaled down and up again");
+    }
     assert_eq!(planned(&set, &[pod(0, "new", "unready")]), ["claim 0"], "a pending pod needs it");
 }
 
