@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    Container, Pod, PodCondition, PodSpec, PodStatus, PodTemplateSpec,
+    Container, Node, NodeSpec, Pod, PodCondition, PodSpec, PodStatus, PodTemplateSpec, Taint,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::Config;
 use crate::context::{Caches, Context};
+use crate::runner::{Controller, Next};
 use crate::{events, meta};
 
 /// The requests to a fake server: method with path, and body.
@@ -38,7 +39,10 @@ pub(crate) fn server<const N: usize>(codes: [u16; N]) -> (Client, Asked) {
             let code = codes[(*count).min(N - 1)];
             *count += 1;
             if code >= 400 {
-                body = json!({ "status": "Failure", "message": "refused", "reason": "", "code": code });
+                body = json!({
+                    "status": "Failure", "message": "refused", "reason": "", "code": code,
+                    "details": { "name": head.uri.path().rsplit('/').next() },
+                });
             }
             let body = Body::from(body.to_string().into_bytes());
             Ok::<_, Infallible>(http::Response::builder().status(code).body(body).unwrap())
@@ -52,6 +56,24 @@ pub(crate) fn context(client: Client) -> Context {
     let (recorder, _) = events::channel(client.clone());
     let (caches, config) = (Arc::new(Caches::new()), Arc::new(Config::default()));
     Context { client, caches, events: recorder, config }
+}
+
+/// Runs passes on a paused clock until none asks for another. Returns the seconds that took.
+pub(crate) async fn settle<C: Controller>(controller: &C, key: &C::Key) -> u64 {
+    let begun = tokio::time::Instant::now();
+    while let Next::After(wait) = controller.pass(key).await.unwrap() {
+        tokio::time::advance(wait).await;
+    }
+    begun.elapsed().as_secs()
+}
+
+/// The node of [`ready_pod`].
+pub(crate) fn node(taints: Vec<Taint>) -> Node {
+    Node {
+        metadata: ObjectMeta { namespace: None, ..meta("node-1") },
+        spec: Some(NodeSpec { taints: Some(taints), ..NodeSpec::default() }),
+        status: None,
+    }
 }
 
 /// Metadata in namespace `default`; the uid is derived from the name.

@@ -23,7 +23,7 @@ use skiff_client::Api;
 use tokio::time::Instant;
 
 use self::placement::{Wanted, pin, target, wanted};
-use self::update::{Outdated, Successor, plan_update, surges};
+use self::update::{Nodes, Outdated, Successor, plan_update, surges};
 use crate::backoff::Failures;
 use crate::claim::{apply_claim, plan_claim};
 use crate::context::Context;
@@ -238,13 +238,21 @@ fn plan(
     let min_ready = meta::seconds(seconds);
     let mut plan = Plan::default();
     let mut next: Option<Duration> = None;
+    let is_new = |pod: &&Arc<Pod>| hash_of(&pod.metadata) == hash;
+    let serves = |pod: &Pod, next: &mut Option<Duration>| {
+        let availability = pods::availability(pod, min_ready, now);
+        if let Availability::In(wait) = availability {
+            *next = Some(next.map_or(wait, |known| known.min(wait)));
+        }
+        availability == Availability::Available
+    };
     let mut status = DaemonSetStatus {
         observed_generation: set.metadata.generation,
         collision_count: set.status.as_ref().and_then(|status| status.collision_count),
         conditions: set.status.as_ref().and_then(|status| status.conditions.clone()),
         ..DaemonSetStatus::default()
     };
-    let (mut ready, mut available, mut updated) = (0, 0, 0);
+    let (mut ready, mut available, mut updated, mut stranded) = (0, 0, 0, 0);
     let (mut outdated, surges) = (Vec::new(), surges(set));
     for node in nodes {
         let name = meta::name(&node.metadata);
@@ -266,6 +274,8 @@ fn plan(
             }
             Wanted::Stay => {
                 status.number_misscheduled += i32::from(!active.is_empty());
+                let mut new = active.into_iter().chain(ended).filter(is_new);
+                stranded += i32::from(new.any(|pod| !serves(pod, &mut next)));
                 continue;
             }
             Wanted::Run => status.desired_number_scheduled += 1,
@@ -281,7 +291,6 @@ fn plan(
             }
         }
         // An outdated pod may have a new one beside it.
-        let is_new = |pod: &&Arc<Pod>| hash_of(&pod.metadata) == hash;
         let successor = active.iter().position(is_new).filter(|index| surges && *index > 0);
         let successor = successor.map(|index| active.remove(index));
         plan.delete.extend(active.iter().skip(1).map(|pod| Arc::clone(pod)));
@@ -294,21 +303,14 @@ fn plan(
         };
         status.current_number_scheduled += 1;
         ready += i32::from(pods::is_ready(pod));
-        let mut serves = |pod: &Pod| {
-            let availability = pods::availability(pod, min_ready, now);
-            if let Availability::In(wait) = availability {
-                next = Some(next.map_or(wait, |known| known.min(wait)));
-            }
-            availability == Availability::Available
-        };
-        let is_available = serves(pod);
+        let is_available = serves(pod, &mut next);
         available += i32::from(is_available);
         if is_new(&pod) {
             updated += 1;
             continue;
         }
         let successor = match successor {
-            Some(successor) if serves(successor) => Successor::Available,
+            Some(successor) if serves(successor, &mut next) => Successor::Available,
             None if ended.is_empty() && !deleting => Successor::Missing,
             _ => Successor::Unavailable,
         };
@@ -326,7 +328,8 @@ fn plan(
     status.updated_number_scheduled = (updated != 0).then_some(updated);
     let unavailable = status.desired_number_scheduled.saturating_sub(available);
     status.number_unavailable = (unavailable > 0).then_some(unavailable);
-    plan_update(&mut plan, set, (status.desired_number_scheduled, unavailable), &outdated);
+    let nodes = Nodes { desired: status.desired_number_scheduled, unavailable, stranded };
+    plan_update(&mut plan, set, nodes, &outdated);
     (plan, status, next)
 }
 

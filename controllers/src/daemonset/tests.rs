@@ -1,6 +1,7 @@
 //! Tables over nodes and pods.
 
 use k8s_openapi::api::apps::v1::{DaemonSetSpec, DaemonSetUpdateStrategy, RollingUpdateDaemonSet};
+use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::*;
@@ -107,6 +108,25 @@ fn a_surge_keeps_the_old_pod_until_the_new_one_is_available() {
         let (plan, _, _) = plan(&set, &nodes(2), &observed, "new", |_| None, at(100));
         let deleted: String = plan.delete.iter().map(|pod| meta::name(&pod.metadata)).collect();
         assert_eq!((&*plan.create.concat(), &*deleted), (create, delete), "{name}");
+    }
+}
+
+#[test]
+fn an_update_waits_for_a_node_that_was_lost_with_the_new_version() {
+    let lost = Taint { key: "lost".into(), effect: "NoSchedule".into(), ..Taint::default() };
+    let mut nodes = nodes(2);
+    nodes[0] = Arc::new(testing::node(vec![lost]));
+    let mut surging = set(0);
+    let strategy = surging.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();
+    strategy.rolling_update.as_mut().unwrap().max_surge = Some(IntOrString::Int(1));
+    for set in [set(1), surging] {
+        for (hash, is_ready, waits) in
+            [("new", false, true), ("new", true, false), ("old", false, false)]
+        {
+            let observed = [pod(1, hash, is_ready), pod(2, "old", true)].map(Arc::new);
+            let (plan, _, _) = plan(&set, &nodes, &observed, "new", |_| None, at(100));
+            assert_eq!(plan == Plan::default(), waits, "{hash}, ready: {is_ready}");
+        }
     }
 }
 

@@ -13,6 +13,18 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::Plan;
 use crate::deployment::{Rounding, scaled};
 
+/// Numbers of nodes that limit an update.
+#[derive(Clone, Copy)]
+pub(super) struct Nodes {
+    /// Eligible nodes.
+    pub(super) desired: i32,
+    /// Eligible nodes without an available pod.
+    pub(super) unavailable: i32,
+    /// Tainted nodes with a new pod that is not available. The status leaves them out, but
+    /// the new version may be what took them down.
+    pub(super) stranded: i32,
+}
+
 /// A node with an outdated pod.
 pub(super) struct Outdated<'a> {
     pub(super) node: &'a str,
@@ -39,20 +51,21 @@ pub(super) fn surges(set: &DaemonSet) -> bool {
 pub(super) fn plan_update(
     plan: &mut Plan,
     set: &DaemonSet,
-    (desired, unavailable): (i32, i32),
+    Nodes { desired, unavailable, stranded }: Nodes,
     outdated: &[Outdated<'_>],
 ) {
     let Some((max_unavailable, max_surge)) = limits(set, desired) else { return };
     let (serving, idle): (Vec<_>, Vec<_>) = outdated.iter().partition(|one| one.is_available);
     let count = |number: i32| usize::try_from(number).unwrap_or(0);
     if max_surge == 0 {
-        let spare = count(max_unavailable.max(1).saturating_sub(unavailable));
+        let spare =
+            count(max_unavailable.max(1).saturating_sub(unavailable).saturating_sub(stranded));
         let replaced = idle.into_iter().chain(serving.into_iter().take(spare));
         return plan.delete.extend(replaced.map(|one| Arc::clone(one.pod)));
     }
     let surging = serving.iter().filter(|one| one.successor == Successor::Unavailable).count();
     let waiting = serving.iter().filter(|one| one.successor == Successor::Missing);
-    let spare = count(max_surge).saturating_sub(surging);
+    let spare = count(max_surge.saturating_sub(stranded)).saturating_sub(surging);
     plan.create.extend(waiting.take(spare).map(|one| one.node.to_owned()));
     let replaced = serving.into_iter().filter(|one| one.successor == Successor::Available);
     plan.delete.extend(idle.into_iter().chain(replaced).map(|one| Arc::clone(one.pod)));
