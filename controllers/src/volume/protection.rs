@@ -49,13 +49,20 @@ fn plan(deleting: bool, protected: bool, used: bool) -> Plan {
 }
 
 /// The claims that a pod uses, none before it has a node: the agent does not start a
-/// pod whose claim is being deleted.
+/// pod whose claim is being deleted. A pod that is shut down has released its ephemeral
+/// claims; in a foreground deletion it waits for them.
 fn claims_used(pod: &Pod) -> impl Iterator<Item = Key> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let (namespace, name) = (meta::namespace(&pod.metadata), meta::name(&pod.metadata));
     volumes
         .filter(|_| !pods::node_name(pod).is_empty())
+        .filter(|volume| volume.ephemeral.is_none() || !is_shut_down(pod))
         .filter_map(move |volume| Some(Key::new(namespace, &claim_name(name, volume)?)))
+}
+
+/// Whether only finalizers hold the pod. Its agent sets this when all containers have ended.
+fn is_shut_down(pod: &Pod) -> bool {
+    meta::is_deleting(&pod.metadata) && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
 impl ClaimProtection {
@@ -69,8 +76,10 @@ impl ClaimProtection {
             (plan != Plan::Keep).then(|| Key::of(claim))
         });
         queue.watches(&caches.pods, |old, new| {
-            let deleted = old.filter(|_| new.is_none());
-            deleted.map_or_else(Vec::new, |pod| claims_used(pod).collect())
+            let ended = old.filter(|old| {
+                new.is_none_or(|new| is_shut_down(new) || new.metadata.uid != old.metadata.uid)
+            });
+            ended.map_or_else(Vec::new, |pod| claims_used(pod).collect())
         });
         (Arc::new(Self { context: context.clone() }), queue)
     }
@@ -174,5 +183,11 @@ mod tests {
         pod.spec.as_mut().unwrap().node_name = Some("n".into());
         let names: Vec<String> = claims_used(&pod).map(|key| key.name).collect();
         assert_eq!(names, ["data", "web-b"]);
+
+        pod.metadata.deletion_timestamp = Some(meta::time(meta::now()));
+        for (grace, used) in [(30, &["data", "web-b"][..]), (0, &["data"])] {
+            pod.metadata.deletion_grace_period_seconds = Some(grace);
+            assert_eq!(Vec::from_iter(claims_used(&pod).map(|key| key.name)), used);
+        }
     }
 }
