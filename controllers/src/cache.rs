@@ -123,6 +123,11 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         self.read().revision
     }
 
+    /// Whether the first list is in.
+    pub(crate) fn is_synced(&self) -> bool {
+        *self.0.synced.borrow()
+    }
+
     /// Waits until the first list is in.
     pub(crate) async fn synced(&self) {
         // The sender lives in `self`, so the wait cannot fail.
@@ -240,6 +245,8 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         cancel: CancellationToken,
     ) {
         let mut listed = Vec::new();
+        // Every attempt to list resets the watch's own back-off.
+        let mut failed_lists = Reconnect::default();
         loop {
             let event = tokio::select! {
                 () = cancel.cancelled() => return,
@@ -253,10 +260,15 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
                 Some(Ok(Event::InitDone)) => {
                     self.replace(std::mem::take(&mut listed));
                     self.0.synced.send_replace(true);
+                    failed_lists.reset();
                     debug!(kind, objects = self.read().objects.len(), "listed");
                 }
                 Some(Err(err)) => {
-                    warn!(kind, error = chain(&err), "watch interrupted, will reconnect")
+                    warn!(kind, error = chain(&err), "watch interrupted, will reconnect");
+                    if matches!(err, watcher::Error::InitialListFailed(_)) {
+                        let pause = tokio::time::sleep(failed_lists.next().unwrap_or_default());
+                        cancel.run_until_cancelled(pause).await;
+                    }
                 }
                 None => return,
             }

@@ -56,7 +56,25 @@ pub(crate) fn ignore_not_found<T>(
     }
 }
 
-/// The object is not there.
+/// The object `name`, or `None` if the server says that this very object does not exist.
+/// A 404 for a kind or version that is not served stays an error. Use it where the absence
+/// of one object is the reason to delete another.
+pub(crate) fn unless_absent<T>(
+    name: &str,
+    result: Result<T, kube::Error>,
+) -> Result<Option<T>, kube::Error> {
+    match result {
+        Err(kube::Error::Api(status))
+            if status.code == 404
+                && status.details.as_ref().is_some_and(|details| details.name == name) =>
+        {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
+/// The object or its kind is not there.
 pub(crate) fn is_not_found(err: &kube::Error) -> bool {
     matches!(err, kube::Error::Api(status) if status.code == 404)
 }

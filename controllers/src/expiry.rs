@@ -127,7 +127,7 @@ impl<K: Expiring> Controller for Expiry<K> {
             return Ok(Next::After(rest));
         }
         let api: Api<K> = Api::within(self.context.client.clone(), &key.namespace);
-        let params = DeleteParams::default().preconditions(meta::identity(object.meta()));
+        let params = DeleteParams::default().preconditions(meta::unchanged(object.meta()));
         let deleted = ignore_not_found(api.delete(&key.name, &params).await);
         deleted.map(|_| Next::OnChange).doing(|| format!("delete expired {} {key}", K::kind(&())))
     }

@@ -67,6 +67,7 @@ mod backoff;
 mod cache;
 mod claim;
 mod context;
+mod countdown;
 mod discovery;
 mod error;
 mod events;
@@ -79,6 +80,7 @@ mod pods;
 mod queue;
 mod revisions;
 mod runner;
+mod scale;
 mod supervisor;
 mod triggers;
 

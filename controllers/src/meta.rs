@@ -134,6 +134,12 @@ pub(crate) fn identity(meta: &ObjectMeta) -> Preconditions {
     Preconditions { uid: meta.uid.clone(), resource_version: None }
 }
 
+/// Preconditions of a deletion that was decided by the object's content: it fails if the
+/// cache has missed a change.
+pub(crate) fn unchanged(meta: &ObjectMeta) -> Preconditions {
+    Preconditions { resource_version: meta.resource_version.clone(), ..identity(meta) }
+}
+
 /// A reference to `object`, as events carry it.
 pub(crate) fn object_reference<K: Resource<DynamicType = ()>>(object: &K) -> ObjectReference {
     reference(K::api_version(&()), K::kind(&()), object.meta())

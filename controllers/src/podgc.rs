@@ -4,13 +4,13 @@
 //!
 //! - pods of nodes that do not exist,
 //! - pods being deleted that never got a node,
-//! - pods being deleted on a node with the taint `out-of-service`,
+//! - pods being deleted on an unready node with the taint `out-of-service`,
 //! - the oldest ended pods beyond a number.
 //!
 //! Pods that have not ended are marked as failed first.
 //!
-//! A node missing in the cache may be new, so the server is asked before its pods are
-//! deleted.
+//! The agent of a deleted Node may register again and keep its pods. So pods are deleted
+//! only after their node has been missing for a while, and the server confirms that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +18,14 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::json;
-use skiff_api::node::taints;
+use skiff_api::node::{is_ready, taints};
 use skiff_api::untyped::Place as _;
 use skiff_client::Api;
 use tracing::info;
 
 use crate::context::Context;
-use crate::error::{Doing, Error, ignore_not_found};
+use crate::countdown::Countdowns;
+use crate::error::{Doing, Error, ignore_not_found, unless_absent};
 use crate::meta::{self, Key};
 use crate::pods;
 use crate::queue::Queue;
@@ -33,9 +34,8 @@ use crate::runner::{Controller, Next};
 /// Taint with which an administrator marks a node that will not come back.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// Least age of a pod that is deleted because its node is missing. A template that names a
-/// missing node would otherwise have its pods replaced without a pause.
-const LEAST_AGE: Duration = Duration::from_secs(10);
+/// Time for which a pod waits for its missing node, as upstream.
+const QUARANTINE: Duration = Duration::from_secs(40);
 
 /// Subject of a pass.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -49,6 +49,7 @@ pub(crate) enum Task {
 /// The pod garbage collector.
 pub(crate) struct PodCollector {
     context: Context,
+    countdowns: Countdowns<Key>,
 }
 
 impl PodCollector {
@@ -70,22 +71,40 @@ impl PodCollector {
         });
         let pods = caches.pods.clone();
         queue.watches(&caches.nodes, move |old, new| {
-            let lost = new.is_none_or(|node| is_out_of_service(node));
-            let Some(node) = new.or(old).filter(|_| lost) else { return Vec::new() };
+            // The return of a node ends the countdowns of its pods.
+            let matters = old.is_none() || new.is_none_or(|node| is_out_of_service(node));
+            let Some(node) = new.or(old).filter(|_| matters) else { return Vec::new() };
             let pods = pods.indexed(&pods::on_node(meta::name(&node.metadata)));
             pods.iter().map(|pod| Task::Pod(Key::of(&pod.metadata))).collect()
         });
-        (Arc::new(Self { context: context.clone() }), queue)
+        (Arc::new(Self { context: context.clone(), countdowns: Countdowns::new() }), queue)
+    }
+
+    /// Deletes a pod if no other component will.
+    async fn collect(&self, key: &Key) -> Result<Next, Error> {
+        if let Some(pod) = self.context.caches.pods.get(key) {
+            let name = pods::node_name(&pod);
+            let node = self.context.caches.nodes.get(&Key::new("", name));
+            let is_missing = !name.is_empty() && node.is_none();
+            let uid = meta::uid(&pod.metadata);
+            if is_missing && let Some(wait) = self.countdowns.step(key, uid, &[(name, QUARANTINE)])
+            {
+                return Ok(Next::After(wait));
+            }
+            let gone = is_missing && self.node_is_gone(name).await?;
+            if let Some(why) = plan_removal(&pod, node.as_deref(), gone) {
+                self.remove(&pod, why).await?;
+            }
+        }
+        self.countdowns.forget(key);
+        Ok(Next::OnChange)
     }
 
     /// Whether the node does not exist, according to the server.
     async fn node_is_gone(&self, node: &str) -> Result<bool, Error> {
-        if self.context.caches.nodes.get(&Key::new("", node)).is_some() {
-            return Ok(false);
-        }
         let api: Api<Node> = Api::all(self.context.client.clone());
         let live = api.into_untyped().get_metadata(node).await;
-        let live = ignore_not_found(live).doing(|| format!("get node {node}"))?;
+        let live = unless_absent(node, live).doing(|| format!("get node {node}"))?;
         Ok(live.is_none())
     }
 
@@ -127,22 +146,7 @@ impl Controller for PodCollector {
 
     async fn pass(&self, task: &Task) -> Result<Next, Error> {
         match task {
-            Task::Pod(key) => {
-                let Some(pod) = self.context.caches.pods.get(key) else {
-                    return Ok(Next::OnChange);
-                };
-                let name = pods::node_name(&pod);
-                let gone = !name.is_empty() && self.node_is_gone(name).await?;
-                let created = pod.metadata.creation_timestamp.as_ref();
-                let age = created.map_or(LEAST_AGE, |at| skiff_clock::elapsed(at.0, meta::now()));
-                if gone && age < LEAST_AGE && !meta::is_deleting(&pod.metadata) {
-                    return Ok(Next::After(LEAST_AGE.saturating_sub(age)));
-                }
-                let node = self.context.caches.nodes.get(&Key::new("", name));
-                if let Some(why) = plan_removal(&pod, node.as_deref(), gone) {
-                    self.remove(&pod, why).await?;
-                }
-            }
+            Task::Pod(key) => self.collect(key).await,
             Task::Ended => {
                 let surplus = plan_surplus(
                     self.context.caches.pods.all(),
@@ -151,9 +155,9 @@ impl Controller for PodCollector {
                 for pod in surplus {
                     self.remove(&pod, Why::TooMany).await?;
                 }
+                Ok(Next::OnChange)
             }
         }
-        Ok(Next::OnChange)
     }
 }
 
@@ -167,7 +171,7 @@ enum Why {
 }
 
 fn is_out_of_service(node: &Node) -> bool {
-    taints(node).iter().any(|taint| taint.key == OUT_OF_SERVICE)
+    !is_ready(node) && taints(node).iter().any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
 /// The reason to delete the pod, if no other component will.
@@ -273,5 +277,26 @@ mod tests {
             assert_eq!(asked[0].1["status"]["phase"], "Failed", "{why:?}");
             assert!(asked[1].0.starts_with("DELETE"), "{why:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pods_wait_for_a_missing_node_each_time() {
+        let (client, asked) = testing::server([404, 200]);
+        let context = testing::context(client);
+        let (controller, _queue) = PodCollector::new(&context);
+        let pod = testing::ready_pod("a", Timestamp::UNIX_EPOCH);
+        let (task, node) = (Task::Pod(Key::of(&pod.metadata)), testing::node(vec![]));
+        context.caches.pods.apply(pod);
+        let waiting = testing::settle(&*controller, &task);
+        tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap_err();
+        context.caches.nodes.apply(node.clone());
+        assert_eq!(testing::settle(&*controller, &task).await, 0);
+        assert!(asked.lock().unwrap().is_empty());
+
+        context.caches.nodes.remove(&node);
+        assert_eq!(testing::settle(&*controller, &task).await, 40);
+        let asked = asked.lock().unwrap();
+        assert_eq!(asked[0].0, "GET /api/v1/nodes/node-1");
+        assert_eq!(asked[2].0, "DELETE /api/v1/namespaces/default/pods/a");
     }
 }

@@ -25,15 +25,15 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ResourceQuota, Service};
 use kube::Api;
 use kube::api::{DynamicObject, ListParams, PostParams};
-use kube::core::ApiResource;
+use kube::core::{ApiResource, GroupVersionKind};
 use serde_json::{Value, json};
+use skiff_api::catalogue;
 use skiff_api::quota::{self, Usage};
-use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
 use crate::cache::Cache;
 use crate::context::Context;
-use crate::discovery::{self, Served};
+use crate::discovery::discover;
 use crate::error::{Doing, Error, ignore_not_found};
 use crate::meta::{self, Key};
 use crate::pods;
@@ -55,11 +55,6 @@ pub(crate) type Deleted = Arc<dyn Fn(&str, &str, &str) + Send + Sync>;
 /// The quota controller.
 pub(crate) struct ResourceQuotas {
     context: Context,
-    /// The kinds that the server serves, discovered again when one is missing.
-    served: AsyncMutex<Vec<Served>>,
-    /// Kinds that quotas name and the server does not serve, remembered to avoid a
-    /// discovery in every pass.
-    unknown: Mutex<Vec<quota::Kind>>,
     /// Time of the last count of each quota.
     counted: Mutex<HashMap<Key, Instant>>,
 }
@@ -86,36 +81,22 @@ impl ResourceQuotas {
             }
             _ => Vec::new(),
         });
-        let controller = Self {
-            context: context.clone(),
-            served: AsyncMutex::default(),
-            unknown: Mutex::default(),
-            counted: Mutex::default(),
-        };
+        let controller = Self { context: context.clone(), counted: Mutex::default() };
         (Arc::new(controller), queue)
     }
 
-    /// The resource under which a kind is served.
-    async fn resolve(&self, kind: &quota::Kind) -> Result<Option<ApiResource>, Error> {
-        let find = |served: &[Served]| {
-            let mut served = served.iter().map(|served| &served.resource);
-            served.find(|known| known.group == kind.0 && known.plural == kind.1).cloned()
-        };
-        let mut served = self.served.lock().await;
-        if let Some(found) = find(&served) {
-            return Ok(Some(found));
+    /// The resource under which a kind is served now. Only built-in kinds never change.
+    async fn resolve(&self, (group, plural): &quota::Kind) -> Result<Option<ApiResource>, Error> {
+        let mut built_in =
+            catalogue::all().filter(|kind| kind.legacy.is_none() && kind.is_stored());
+        if let Some(kind) = built_in.find(|kind| kind.group == group && kind.plural == plural) {
+            let name = GroupVersionKind::gvk(group, kind.version, kind.kind);
+            return Ok(kind.namespaced.then(|| ApiResource::from_gvk_with_plural(&name, plural)));
         }
-        let asked = || self.unknown.lock().unwrap_or_else(PoisonError::into_inner);
-        if asked().contains(kind) {
-            return Ok(None);
-        }
-        let kinds = discovery::namespaced(&self.context.client).await;
-        *served = kinds.doing(|| "discover what quotas count".to_owned())?;
-        let found = find(&served);
-        if found.is_none() {
-            asked().push(kind.clone());
-        }
-        Ok(found)
+        let discovered = discover(&self.context.client).await;
+        let served = discovered.doing(|| "discover what quotas count".to_owned())?.served;
+        let found = served.into_iter().find(|kind| kind.namespaced && kind.is(group, plural));
+        Ok(found.map(|kind| kind.resource))
     }
 
     /// Usage of the objects of one kind. `hard` is the part of the quota that

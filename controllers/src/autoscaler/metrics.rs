@@ -22,8 +22,8 @@ use skiff_api::validation::cron::duration_seconds;
 use tokio::sync::OnceCell;
 
 use super::replicas::{Reading, Readings};
-use super::targets::Targets;
 use crate::error::{chain, is_not_found};
+use crate::scale::Targets;
 
 /// Window of a custom metric that does not name one.
 const CUSTOM_WINDOW: Duration = Duration::from_secs(60);

@@ -15,7 +15,6 @@ mod behavior;
 mod replicas;
 
 mod metrics;
-mod targets;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -33,7 +32,6 @@ use tokio::time::Instant;
 use self::behavior::History;
 use self::metrics::Source;
 use self::plan::{Need, Now, Plan, need, replicas_of};
-use self::targets::Targets;
 use crate::context::Context;
 use crate::error::{Doing, Error};
 use crate::events::Notice;
@@ -41,6 +39,7 @@ use crate::events::Severity::Normal;
 use crate::meta::{self, Key};
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};
+use crate::scale::Targets;
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::json;
 use skiff_client::Api;
 
@@ -256,12 +256,7 @@ impl Deployments {
         for set in plan_cleanup(deployment, sets) {
             let name = meta::name(&set.metadata);
             // The server refuses if another client has scaled it up meanwhile.
-            let preconditions = Preconditions {
-                uid: set.metadata.uid.clone(),
-                resource_version: set.metadata.resource_version.clone(),
-            };
-            let params =
-                DeleteParams { preconditions: Some(preconditions), ..DeleteParams::default() };
+            let params = DeleteParams::default().preconditions(meta::unchanged(&set.metadata));
             let deleted = self.sets_api(key).delete(name, &params).await;
             ignore_not_found(deleted)
                 .doing(|| format!("delete replica set {}/{name}", key.namespace))?;

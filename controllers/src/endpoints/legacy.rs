@@ -70,8 +70,10 @@ impl Controller for LegacyEndpoints {
                     .get(MANAGED_BY)
                     .is_some_and(|manager| manager == MANAGER)
             };
-            if observed.is_some_and(|observed| ours(&observed)) {
-                let deleted = api.delete(&key.name, &DeleteParams::default()).await;
+            if let Some(observed) = observed.filter(|observed| ours(observed)) {
+                let params =
+                    DeleteParams::default().preconditions(meta::unchanged(&observed.metadata));
+                let deleted = api.delete(&key.name, &params).await;
                 ignore_not_found(deleted).doing(|| format!("delete endpoints {key}"))?;
             }
             return Ok(Next::OnChange);

@@ -121,7 +121,8 @@ pub(super) async fn apply(
     for slice in plan.delete {
         let (name, uid) = (meta::name(&slice.metadata), meta::uid(&slice.metadata));
         expectations.deleting(key, uid);
-        let deleted = ignore_not_found(api.delete(name, &DeleteParams::default()).await);
+        let params = DeleteParams::default().preconditions(meta::identity(&slice.metadata));
+        let deleted = ignore_not_found(api.delete(name, &params).await);
         if let Err(err) = deleted {
             expectations.kept(key, uid);
             return Err(err).doing(|| format!("delete endpoint slice {}/{name}", key.namespace));

@@ -4,7 +4,7 @@
 //! that are not in the graph. The caller finds out whether those exist, and passes
 //! the `Verdict`s to `plan`.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -15,6 +15,9 @@ use crate::meta;
 pub(crate) const FOREGROUND: &str = "foregroundDeletion";
 /// Finalizer of an object whose dependents stay.
 pub(crate) const ORPHAN: &str = "orphan";
+
+/// Number of owners whose deletion with the policy `Orphan` is remembered.
+const ORPHANINGS_KEPT: usize = 1000;
 
 /// A uid.
 pub(crate) type Uid = Arc<str>;
@@ -66,6 +69,13 @@ impl Object {
         self.deleting && self.foreground
     }
 
+    /// Whether `owner`, a reference of `dependent` with this object's uid, is valid. An
+    /// object in another namespace is no owner, whatever its uid.
+    fn can_own(&self, dependent: &Self, owner: &OwnerReference) -> bool {
+        (&self.name, &self.kind.kind) == (&owner.name, &owner.kind)
+            && (self.namespace.is_empty() || self.namespace == dependent.namespace)
+    }
+
     /// Whether it blocks the deletion of the owner of this uid.
     fn blocks(&self, owner: &str) -> bool {
         self.owners
@@ -79,11 +89,17 @@ impl Object {
 pub(crate) struct Graph {
     objects: HashMap<Uid, Object>,
     dependents: HashMap<Uid, BTreeSet<Uid>>,
+    /// Owners whose deletion a watch has shown, as long as they have dependents.
+    deleted: HashMap<Uid, Object>,
+    /// The last owners that were deleted without their dependents, some of which a watch
+    /// may show only later.
+    orphaning: VecDeque<Uid>,
 }
 
 impl Graph {
     /// Adds or updates an object. Returns the objects that need a pass.
     pub(crate) fn put(&mut self, uid: Uid, object: Object) -> Vec<Uid> {
+        self.deleted.remove(&uid);
         let old = self.objects.insert(Arc::clone(&uid), object.clone());
         let old_owners = old.as_ref().map(|old| old.owners.clone()).unwrap_or_default();
         for owner in &old_owners {
@@ -117,6 +133,32 @@ impl Graph {
     /// Removes a deleted object. Returns the objects that need a pass: its dependents,
     /// and the owners that waited for it.
     pub(crate) fn remove(&mut self, uid: &str) -> Vec<Uid> {
+        if let Some(owner) = self.objects.get(uid).filter(|_| self.dependents.contains_key(uid)) {
+            self.deleted.insert(uid.into(), owner.clone());
+        }
+        self.take(uid)
+    }
+
+    /// Removes the objects of a kind without taking them for deleted. Returns the objects
+    /// that need a pass.
+    pub(crate) fn forget(&mut self, kind: &Kind) -> Vec<Uid> {
+        let of_kind = self.objects.iter().filter(|(_, object)| *object.kind == *kind);
+        let uids: Vec<Uid> = of_kind.map(|(uid, _)| Arc::clone(uid)).collect();
+        uids.iter().flat_map(|uid| self.take(uid)).collect()
+    }
+
+    /// Notes that the dependents of this owner stay without it.
+    pub(crate) fn note_orphaning(&mut self, uid: &str) {
+        self.orphaning.push_front(uid.into());
+        self.orphaning.truncate(ORPHANINGS_KEPT);
+    }
+
+    /// Whether a watch has shown the deletion of this owner.
+    pub(crate) fn was_deleted(&self, object: &Object, owner: &OwnerReference) -> bool {
+        self.deleted.get(owner.uid.as_str()).is_some_and(|known| known.can_own(object, owner))
+    }
+
+    fn take(&mut self, uid: &str) -> Vec<Uid> {
         let mut look: Vec<Uid> = self.dependents.get(uid).into_iter().flatten().cloned().collect();
         if let Some(old) = self.objects.remove(uid) {
             for owner in &old.owners {
@@ -134,6 +176,7 @@ impl Graph {
             dependents.remove(dependent);
             if dependents.is_empty() {
                 self.dependents.remove(owner);
+                self.deleted.remove(owner);
             }
         }
     }
@@ -159,18 +202,13 @@ impl Graph {
     /// The state of an owner according to the graph; `None` when the server has to be
     /// asked.
     pub(crate) fn verdict(&self, object: &Object, owner: &OwnerReference) -> Option<Verdict> {
-        let known = self.objects.get(owner.uid.as_str())?;
-        let named = known.name == owner.name && known.kind.kind == owner.kind;
-        // An object in another namespace is no owner, whatever its uid.
-        if !named || !(known.namespace.is_empty() || known.namespace == object.namespace) {
-            return None;
-        }
+        let known =
+            self.objects.get(owner.uid.as_str()).filter(|known| known.can_own(object, owner))?;
         Some(if known.awaits_dependents() { Verdict::Awaiting } else { Verdict::Solid })
     }
 
     /// The action for an object, given the state of each of its owners.
-    pub(crate) fn plan(&self, uid: &str, verdicts: &[Verdict]) -> Action {
-        let Some(object) = self.objects.get(uid) else { return Action::Nothing };
+    pub(crate) fn plan(&self, uid: &str, object: &Object, verdicts: &[Verdict]) -> Action {
         if object.deleting {
             if object.orphans {
                 return Action::Orphan(
@@ -189,7 +227,8 @@ impl Graph {
         if object.owners.is_empty() {
             return Action::Nothing;
         }
-        if of(Verdict::Solid).next().is_some() {
+        let is_orphan = uids(Verdict::Gone).any(|owner| self.orphaning.contains(&owner.into()));
+        if is_orphan || of(Verdict::Solid).next().is_some() {
             let useless: Vec<String> = uids(Verdict::Gone).chain(uids(Verdict::Awaiting)).collect();
             return if useless.is_empty() { Action::Nothing } else { Action::Disown(useless) };
         }
@@ -254,7 +293,7 @@ pub(crate) enum Action {
     /// Remove the foreground finalizer, since nothing blocks it. These dependents are
     /// deleted afterwards.
     Release(Vec<Uid>),
-    /// Remove these owners: others remain.
+    /// Remove these owners: others remain, or one has orphaned it.
     Disown(Vec<String>),
     /// Delete it: no owner is left.
     Delete {
@@ -306,7 +345,7 @@ mod tests {
             .iter()
             .map(|owner| graph.verdict(object, owner).unwrap_or(Verdict::Gone))
             .collect();
-        graph.plan(&uid, &verdicts)
+        graph.plan(&uid, object, &verdicts)
     }
 
     #[test]
@@ -404,5 +443,12 @@ mod tests {
         assert_eq!(graph.put(uid, deleting), vec![], "nothing changed");
         assert_eq!(graph.remove("uid-x"), uids(&["o"]), "its owner waits for it");
         assert_eq!(graph.remove("uid-o"), uids(&["y"]), "what it owned");
+    }
+
+    #[test]
+    fn a_dependent_that_appears_after_its_orphaning_stays() {
+        let mut graph = graph(&[object("x", &["o"], None)]);
+        graph.note_orphaning("uid-o");
+        assert_eq!(plan(&graph, "x"), Action::Disown(vec!["uid-o".into()]));
     }
 }

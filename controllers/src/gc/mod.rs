@@ -5,43 +5,33 @@
 //! to owners that are gone, and serves the finalizers `foregroundDeletion`
 //! (an object is deleted after its dependents) and `orphan` (its dependents stay).
 //!
-//! Watching every kind is cheap. Kinds that another controller watches come from its
-//! cache. For the others it requests only metadata and keeps only what the graph
-//! needs. An idle watch costs some kilobytes and one request in five minutes.
-//! Lookups on demand would not serve the two finalizers, which need an object's
-//! dependents of every kind before it is deleted.
+//! An owner that is missing in the graph may still exist: its event may be late, or its
+//! kind cannot be listed. An owner is gone only if the server says so of that object: by
+//! a 404 that names it, by another uid under its name, or by the event of its deletion.
 //!
-//! An owner that is missing in the graph may still exist, since its event may be
-//! late. So the collector deletes nothing before it has asked the server for the
-//! owner by name, and got no object or one with another uid.
-//!
-//! Custom kinds come and go with their definitions, and so do their watches.
+//! `kinds` fills the `graph`, which plans; this file acts.
 
 mod graph;
+mod kinds;
 
-use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::StreamExt;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, Preconditions};
-use kube::core::PartialObjectMeta;
-use kube::runtime::WatchStreamExt;
-use kube::runtime::watcher::{self, watcher};
-use kube::{Api, Resource};
+use kube::Api;
+use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::json;
+use skiff_api::meta::split_api_version;
 use skiff_api::untyped::Place as _;
-use tokio::sync::Notify;
-use tokio::task::JoinSet;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use self::graph::{Action, FOREGROUND, Graph, Kind, ORPHAN, Object, Policy, Uid, Verdict};
-use crate::cache::{Cache, Reconnect, Shape};
+use self::kinds::{Kinds, Metadata};
 use crate::context::Context;
-use crate::discovery::{self, Served};
-use crate::error::{Doing, Error, ignore_not_found};
+use crate::discovery::Served;
+use crate::error::{Doing, Error, is_not_found, unless_absent};
 use crate::events::Severity::Warning;
 use crate::meta;
 use crate::queue::Queue;
@@ -50,193 +40,41 @@ use crate::runner::{self, Controller, Next};
 
 const COMPONENT: &str = "garbage-collector-controller";
 
-/// Time from the change of a definition to the look-up of its kind.
-const GATHER: Duration = Duration::from_millis(500);
+/// Time after which the server is asked again about a living owner that no watch shows.
+const RECHECK: Duration = Duration::from_secs(15);
 
-/// Group and plural name of a kind.
-type Name = (String, String);
-
-/// Metadata of an object of any kind.
-type Metadata = PartialObjectMeta<DynamicObject>;
+/// Number of passes that may wait for an owner whose kind cannot be listed. Its conversion
+/// webhook may hang, and other garbage needs passes too.
+const SLOW_LOOKUPS: usize = 4;
 
 /// The garbage collector.
 pub(crate) struct Collector {
     context: Context,
     graph: Arc<Mutex<Graph>>,
     queue: Queue<Uid>,
-    deleted: Deleted,
-    kinds: Mutex<HashMap<Kind, Served>>,
-    shared: Vec<Kind>,
+    kinds: Kinds,
+    slow_lookups: Semaphore,
 }
 
 impl Collector {
     /// The collector, subscribed to the caches of other controllers. As it sees every
     /// kind, it also calls `deleted` for each deleted object.
     pub(crate) fn new(context: &Context, deleted: Deleted) -> Self {
-        let mut collector = Self {
-            context: context.clone(),
-            graph: Arc::default(),
-            queue: Queue::new(),
-            deleted,
-            kinds: Mutex::default(),
-            shared: Vec::new(),
-        };
-        let caches = Arc::clone(&context.caches);
-        collector.share(&caches.pods);
-        collector.share(&caches.replica_sets);
-        collector.share(&caches.replication_controllers);
-        collector.share(&caches.deployments);
-        collector.share(&caches.services);
-        collector.share(&caches.slices);
-        collector.share(&caches.endpoints);
-        collector.share(&caches.namespaces);
-        collector.share(&caches.nodes);
-        collector.share(&caches.leases);
-        collector.share(&caches.daemon_sets);
-        collector.share(&caches.controller_revisions);
-        collector.share(&caches.jobs);
-        collector.share(&caches.disruption_budgets);
-        collector.share(&caches.signing_requests);
-        collector
+        let (graph, queue) = (Arc::default(), Queue::new());
+        let kinds = Kinds::new(context, &graph, &queue, deleted);
+        let slow_lookups = Semaphore::new(SLOW_LOOKUPS);
+        Self { context: context.clone(), graph, queue, kinds, slow_lookups }
     }
 
-    /// Uses the cache of another controller for a kind.
-    fn share<K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static>(
-        &mut self,
-        cache: &Cache<K>,
-    ) {
-        let kind = Kind { group: K::group(&()).into_owned(), kind: K::kind(&()).into_owned() };
-        self.shared.push(kind.clone());
-        self.subscribe(kind, K::plural(&()).into_owned(), cache);
-    }
-
-    fn subscribe<K: Resource + Clone + Send + Sync + 'static>(
-        &self,
-        kind: Kind,
-        plural: String,
-        cache: &Cache<K>,
-    ) {
-        let (graph, kind) = (Arc::clone(&self.graph), Arc::new(kind));
-        let deleted = Arc::clone(&self.deleted);
-        self.queue.watches(cache, move |old, new| {
-            let mut graph = graph.lock().unwrap_or_else(PoisonError::into_inner);
-            let mut look = Vec::new();
-            // Another object may have taken the name.
-            let replaced = old.filter(|old| new.is_none_or(|new| new.meta().uid != old.meta().uid));
-            if let Some(old) = replaced {
-                look.extend(graph.remove(meta::uid(old.meta())));
-            }
-            if let Some(new) = new {
-                let uid = Uid::from(meta::uid(new.meta()));
-                look.extend(graph.put(uid, Object::of(&kind, new.meta())));
-            }
-            drop(graph);
-            if let Some(replaced) = replaced {
-                deleted(&kind.group, &plural, meta::namespace(replaced.meta()));
-            }
-            look
-        });
-    }
-
-    /// Collects until cancelled. Starts when every kind has been listed once:
-    /// before that, an object could seem to have no dependents.
+    /// Collects until cancelled.
     pub(crate) async fn run(self: Arc<Self>, cancel: CancellationToken) -> anyhow::Result<()> {
-        let mut tasks = JoinSet::new();
-        let served = tokio::select! {
-            () = cancel.cancelled() => return Ok(()),
-            served = discovery::all_with_retries(&self.context.client) => served,
+        let collect = async {
+            cancel.run_until_cancelled(self.kinds.listed()).await;
+            runner::run(Arc::clone(&self), self.queue.clone(), cancel.clone()).await
         };
-        let changed = Arc::new(Notify::new());
-        let mut caches = Vec::new();
-        for served in served {
-            let name = name_of(&served);
-            // The deletion of a definition cancels this token, and must stop nothing else.
-            let until = cancel.child_token();
-            let Some((cache, feed)) = self.watch(served, &until) else { continue };
-            if name.1 == "customresourcedefinitions" {
-                let changed = Arc::clone(&changed);
-                cache.subscribe(move |_, _| changed.notify_one());
-            }
-            tasks.spawn(feed);
-            caches.push((name, cache, until));
-        }
-        for (_, cache, _) in &caches {
-            tokio::select! {
-                () = cancel.cancelled() => return Ok(()),
-                () = cache.synced() => {}
-            }
-        }
-        debug!(kinds = caches.len(), "garbage collector watches");
-        let known = caches.into_iter().map(|(name, _, until)| (name, until)).collect();
-        tasks.spawn(Arc::clone(&self).follow(changed, known, cancel.clone()));
-        let queue = self.queue.clone();
-        runner::run(self, queue, cancel).await
-    }
-
-    /// Makes a kind known. Returns its cache and the task that feeds it, unless another
-    /// controller has one or the kind needs none.
-    fn watch(
-        &self,
-        served: Served,
-        cancel: &CancellationToken,
-    ) -> Option<(Cache<Metadata>, impl Future<Output = ()> + Send + use<>)> {
-        let kind =
-            Kind { group: served.resource.group.clone(), kind: served.resource.kind.clone() };
-        let own = !self.shared.contains(&kind) && served.watchable && !is_fleeting(&kind);
-        let resource = served.resource.clone();
-        self.kinds.lock().unwrap_or_else(PoisonError::into_inner).insert(kind.clone(), served);
-        if !own {
-            return None;
-        }
-        let cache = Cache::<Metadata>::new(Shape { strip: strip_metadata, ..Shape::default() });
-        self.subscribe(kind, resource.plural.clone(), &cache);
-        let api = Api::<Metadata>::all_with(self.context.client.clone(), &resource);
-        let (fed, cancel) = (cache.clone(), cancel.clone());
-        let feed = async move {
-            let events = watcher(api, watcher::Config::default());
-            let events = events.backoff(Reconnect::default()).boxed();
-            fed.feed("metadata", events, cancel).await;
-        };
-        Some((cache, feed))
-    }
-
-    /// Begins and ends the watches of custom kinds after changes of definitions. `running`
-    /// has the kinds that are watched.
-    async fn follow(
-        self: Arc<Self>,
-        changed: Arc<Notify>,
-        mut running: HashMap<Name, CancellationToken>,
-        cancel: CancellationToken,
-    ) {
-        let mut tasks = JoinSet::new();
-        loop {
-            tokio::select! {
-                () = cancel.cancelled() => return,
-                () = changed.notified() => {}
-            }
-            // Definitions come by the dozen.
-            tokio::time::sleep(GATHER).await;
-            let served = discovery::all_with_retries(&self.context.client).await;
-            let names: HashSet<Name> = served.iter().map(name_of).collect();
-            running.retain(|name, until| {
-                let stays = names.contains(name);
-                if !stays {
-                    until.cancel();
-                }
-                stays
-            });
-            for served in served {
-                let name = name_of(&served);
-                if running.contains_key(&name) {
-                    continue;
-                }
-                let until = cancel.child_token();
-                if let Some((_, feed)) = self.watch(served, &until) {
-                    tasks.spawn(feed);
-                    running.insert(name, until);
-                }
-            }
-            while tasks.try_join_next().is_some() {}
+        tokio::select! {
+            ended = collect => ended,
+            never = self.kinds.follow() => match never {},
         }
     }
 
@@ -244,16 +82,8 @@ impl Collector {
         self.graph.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn served(&self, group: &str, kind: &str) -> Option<Served> {
-        let kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
-        kinds.get(&Kind { group: group.to_owned(), kind: kind.to_owned() }).cloned()
-    }
-
     fn api(&self, object: &Object) -> Result<Api<Metadata>, Error> {
-        let served = self.served(&object.kind.group, &object.kind.kind).ok_or_else(|| {
-            Error::Unfinished(format!("the server does not serve {}", object.kind.kind))
-        })?;
-        Ok(self.api_in(&served, &object.namespace))
+        Ok(self.api_in(&self.kinds.served(&object.kind)?, &object.namespace))
     }
 
     fn api_in(&self, served: &Served, namespace: &str) -> Api<Metadata> {
@@ -265,18 +95,20 @@ impl Collector {
         }
     }
 
-    /// The state of one owner, from the graph if it has the owner, else from the
-    /// server.
-    async fn judge(&self, object: &Object, owner: &OwnerReference) -> Result<Verdict, Error> {
-        if let Some(verdict) = self.graph().verdict(object, owner) {
-            return Ok(verdict);
-        }
-        let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
-        let Some(served) = self.served(group, &owner.kind) else {
-            return Err(Error::Unfinished(format!(
-                "owner {} {} is of an unknown kind",
-                owner.kind, owner.name
-            )));
+    /// The state of an owner that the graph lacks, according to the server.
+    async fn judge(
+        &self,
+        uid: &Uid,
+        object: &Object,
+        owner: &OwnerReference,
+    ) -> Result<Verdict, Error> {
+        let group = split_api_version(&owner.api_version).0.to_owned();
+        let kind = Kind { group, kind: owner.kind.clone() };
+        // Nobody can be asked about an owner that went together with its definition.
+        let was_deleted = self.graph().was_deleted(object, owner);
+        let served = match self.kinds.served(&kind) {
+            Err(_) if was_deleted => return Ok(Verdict::Gone),
+            served => served?,
         };
         if served.namespaced && object.namespace.is_empty() {
             // Such a reference cannot be resolved, so it is no reason to delete the
@@ -284,13 +116,21 @@ impl Collector {
             self.report_invalid_owner(object, owner);
             return Ok(Verdict::Solid);
         }
+        let doing = || format!("get owner {} {}", owner.kind, owner.name);
+        let permit = (!self.kinds.is_listed(&kind)).then(|| self.slow_lookups.try_acquire());
+        let _permit = permit.transpose().map_err(|_| Error::Unfinished(doing()))?;
         let live = self.api_in(&served, &object.namespace).get(&owner.name).await;
-        let live =
-            ignore_not_found(live).doing(|| format!("get owner {} {}", owner.kind, owner.name))?;
+        let live = unless_absent(&owner.name, live);
+        if live.as_ref().is_err_and(is_not_found) {
+            self.kinds.discover_again();
+        }
+        let live = live.doing(doing)?;
         Ok(match live {
             Some(live) if live.metadata.uid.as_deref() == Some(owner.uid.as_str()) => {
                 let waits = meta::is_deleting(&live.metadata)
                     && meta::has_finalizer(&live.metadata, FOREGROUND);
+                // No event tells of its deletion unless it reaches the graph.
+                self.queue.add_after(Arc::clone(uid), RECHECK);
                 if waits { Verdict::Awaiting } else { Verdict::Solid }
             }
             _ => {
@@ -326,7 +166,7 @@ impl Collector {
 
     /// The object as the server has it now, `None` when it is gone or another.
     async fn live(&self, uid: &str, object: &Object) -> Result<Option<ObjectMeta>, Error> {
-        let live = ignore_not_found(self.api(object)?.get(&object.name).await);
+        let live = unless_absent(&object.name, self.api(object)?.get(&object.name).await);
         let live = live.doing(|| format!("get {} {}", object.kind.kind, object.name))?;
         Ok(live.map(|live| live.metadata).filter(|meta| meta::uid(meta) == uid))
     }
@@ -374,27 +214,25 @@ impl Collector {
             .api(object)?
             .patch(&object.name, &PatchParams::default(), &Patch::Merge(&patch))
             .await;
-        ignore_not_found(patched)
+        unless_absent(&object.name, patched)
             .map(drop)
             .doing(|| format!("patch {} {}", object.kind.kind, object.name))
     }
 
     async fn delete(&self, uid: &str, object: &Object, policy: Policy) -> Result<(), Error> {
         let Some(live) = self.live(uid, object).await? else { return Ok(()) };
-        // Another client may just have changed its owners.
-        if live.owner_references.unwrap_or_default() != object.owners {
-            return Err(Error::Unfinished(format!("the owners of {} have changed", object.name)));
+        // Another client may just have changed its owners, or deleted it with another policy.
+        if Object::of(&object.kind, &live) != *object {
+            return Err(Error::Unfinished(format!("{} has changed", object.name)));
         }
-        let preconditions =
-            Preconditions { uid: Some(uid.to_owned()), resource_version: live.resource_version };
         let params = match policy {
             Policy::Orphan => DeleteParams::orphan(),
             Policy::Foreground => DeleteParams::foreground(),
             Policy::Background => DeleteParams::background(),
         };
-        let params = DeleteParams { preconditions: Some(preconditions), ..params };
+        let params = params.preconditions(meta::unchanged(&live));
         let deleted = self.api(object)?.delete(&object.name, &params).await;
-        ignore_not_found(deleted)
+        unless_absent(&object.name, deleted)
             .doing(|| format!("delete {} {}", object.kind.kind, object.name))?;
         debug!(kind = object.kind.kind, name = object.name, ?policy, "collected");
         Ok(())
@@ -420,6 +258,7 @@ impl Collector {
                     })
                     .await?;
                 }
+                self.graph().note_orphaning(uid);
                 self.remove_finalizer(uid, object, ORPHAN).await
             }
             Action::Disown(useless) => {
@@ -454,33 +293,20 @@ impl Controller for Collector {
     async fn pass(&self, uid: &Uid) -> Result<Next, Error> {
         let Some(object) = self.graph().get(uid).cloned() else { return Ok(Next::OnChange) };
         let mut verdicts = Vec::with_capacity(object.owners.len());
-        if !object.deleting {
+        if object.deleting {
+            // It may have dependents of a new kind.
+            self.kinds.listed().await;
+        } else {
             for owner in &object.owners {
-                verdicts.push(self.judge(&object, owner).await?);
+                let known = self.graph().verdict(&object, owner);
+                verdicts.push(match known {
+                    Some(verdict) => verdict,
+                    None => self.judge(uid, &object, owner).await?,
+                });
             }
         }
-        let action = self.graph().plan(uid, &verdicts);
+        let action = self.graph().plan(uid, &object, &verdicts);
         self.apply(uid, &object, action).await?;
         Ok(Next::OnChange)
     }
-}
-
-fn name_of(served: &Served) -> Name {
-    (served.resource.group.clone(), served.resource.plural.clone())
-}
-
-/// Whether objects of this kind change too often to be worth a place in the graph.
-/// Events expire by themselves.
-fn is_fleeting(kind: &Kind) -> bool {
-    kind.kind == "Event"
-}
-
-/// Drops the metadata that `Object::of` does not read.
-fn strip_metadata(object: &mut Metadata) {
-    let meta = &mut object.metadata;
-    meta.annotations = None;
-    meta.labels = None;
-    meta.creation_timestamp = None;
-    meta.generate_name = None;
-    object.types = None;
 }

@@ -182,7 +182,7 @@ impl Jobs {
 
     async fn delete_expired(&self, key: &Key, job: &Job) -> Result<(), Error> {
         let api: Api<Job> = Api::namespaced(self.context.client.clone(), &key.namespace);
-        let params = DeleteParams::background().preconditions(meta::identity(&job.metadata));
+        let params = DeleteParams::background().preconditions(meta::unchanged(&job.metadata));
         ignore_not_found(api.delete(&key.name, &params).await)
             .map(drop)
             .doing(|| format!("delete job {key}"))

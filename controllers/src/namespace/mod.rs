@@ -9,21 +9,28 @@
 //! keeps its ConfigMaps, Secrets and network policies. Every pass begins anew with
 //! the existing objects. If finalizers hold some, the next pass follows with
 //! back-off; the end of the last pod queues one at once.
+//!
+//! A namespace stays as long as the cluster's own store has objects in it. For an
+//! aggregated API server that does not answer it waits only for a while; upstream waits
+//! until someone deletes the APIService.
 
 mod defaults;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus};
 use kube::api::{DeleteParams, DynamicObject, ListParams, PostParams};
 use kube::core::PartialObjectMeta;
 use kube::discovery::ApiResource;
 use kube::{Api, Client};
+use tracing::warn;
 
 pub(crate) use self::defaults::NamespaceDefaults;
 use crate::context::Context;
-use crate::discovery::{self, Served};
+use crate::countdown::Countdowns;
+use crate::discovery::{Served, discover};
 use crate::error::{Doing, Error, chain, ignore_not_found, is_not_found};
 use crate::meta::{self, Key};
 use crate::queue::Queue;
@@ -32,9 +39,13 @@ use crate::runner::{Controller, Next};
 /// The finalizer in `spec` that stands for the namespace's content.
 const FINALIZER: &str = "kubernetes";
 
+/// Time for which an otherwise empty namespace waits for an aggregated API server.
+const PATIENCE: Duration = Duration::from_secs(40);
+
 /// The namespace controller.
 pub(crate) struct Namespaces {
     context: Context,
+    countdowns: Countdowns<String>,
 }
 
 impl Namespaces {
@@ -51,21 +62,23 @@ impl Namespaces {
             let namespace = namespaces.get(&Key::new("", name))?;
             meta::is_deleting(&namespace.metadata).then(|| name.to_owned())
         });
-        (Arc::new(Self { context: context.clone() }), queue)
+        (Arc::new(Self { context: context.clone(), countdowns: Countdowns::new() }), queue)
     }
 
     /// Deletes the namespace's content and returns the rest.
     async fn delete_content(&self, namespace: &str) -> Left {
         let client = &self.context.client;
         let mut left = Left::default();
-        let served = match discovery::namespaced(client).await {
-            Ok(served) => served,
+        let discovered = match discover(client).await {
+            Ok(discovered) => discovered,
             Err(err) => {
                 left.discovery_failure = Some(chain(&err));
                 return left;
             }
         };
-        let (pods, others): (Vec<_>, Vec<_>) = served.into_iter().partition(Served::is_pods);
+        left.unavailable = discovered.unavailable;
+        let served = discovered.served.into_iter().filter(|served| served.namespaced);
+        let (pods, others): (Vec<_>, Vec<_>) = served.partition(|served| served.is("", "pods"));
         for served in &pods {
             left.delete(client, namespace, served).await;
         }
@@ -111,24 +124,39 @@ impl Controller for Namespaces {
     const NAME: &'static str = "namespace";
 
     async fn pass(&self, name: &String) -> Result<Next, Error> {
-        let Some(namespace) = self.context.caches.namespaces.get(&Key::new("", name)) else {
+        // The cache may still show an earlier namespace of this name.
+        let api = skiff_client::Api::<Namespace>::all(self.context.client.clone());
+        let live = api.get_opt(name).await.doing(|| format!("get namespace {name}"))?;
+        let Some(namespace) = live.filter(awaits_cleanup) else {
+            self.countdowns.forget(name);
             return Ok(Next::OnChange);
         };
-        let mut finalizers =
-            namespace.spec.iter().flat_map(|spec| spec.finalizers.iter().flatten());
-        if !meta::is_deleting(&namespace.metadata)
-            || !finalizers.any(|finalizer| finalizer == FINALIZER)
-        {
-            return Ok(Next::OnChange);
-        }
         let left = self.delete_content(name).await;
-        if left.is_nothing() {
-            self.finalize(&namespace).await?;
-            return Ok(Next::OnChange);
+        if left.has_content() {
+            self.write_conditions(&namespace, &left).await?;
+            return Err(Error::Unfinished(format!(
+                "namespace {name} still has {}",
+                left.summary()
+            )));
         }
-        self.write_conditions(&namespace, &left).await?;
-        Err(Error::Unfinished(format!("namespace {name} still has {}", left.summary())))
+        if !left.unavailable.is_empty() {
+            let uid = meta::uid(&namespace.metadata);
+            if let Some(wait) = self.countdowns.step(name, uid, &[("discovery", PATIENCE)]) {
+                self.write_conditions(&namespace, &left).await?;
+                return Ok(Next::After(wait));
+            }
+            let groups = &left.unavailable;
+            warn!(name, ?groups, "aggregated API servers may keep objects of a deleted namespace");
+        }
+        self.finalize(&namespace).await?;
+        self.countdowns.forget(name);
+        Ok(Next::OnChange)
     }
+}
+
+fn awaits_cleanup(namespace: &Namespace) -> bool {
+    let mut finalizers = namespace.spec.iter().flat_map(|spec| spec.finalizers.iter().flatten());
+    meta::is_deleting(&namespace.metadata) && finalizers.any(|finalizer| finalizer == FINALIZER)
 }
 
 /// The rest of a namespace's content.
@@ -136,6 +164,8 @@ impl Controller for Namespaces {
 struct Left {
     /// Error of the discovery of kinds.
     discovery_failure: Option<String>,
+    /// Groups whose aggregated API server does not answer.
+    unavailable: Vec<String>,
     /// Errors of deletions.
     deletion_failures: Vec<String>,
     /// Number of remaining objects of each resource.
@@ -148,9 +178,14 @@ impl Left {
     /// Deletes all objects of one resource and counts the rest.
     async fn delete(&mut self, client: &Client, namespace: &str, served: &Served) {
         let resource = &served.resource;
-        if let Err(err) = self.try_delete(client, namespace, served).await {
-            self.deletion_failures.push(format!("{}: {}", qualified(resource), chain(&err)));
+        let Err(err) = self.try_delete(client, namespace, served, resource).await else { return };
+        // The stored version needs no conversion webhook, whose pods may be gone already.
+        for other in &served.other_versions {
+            if self.try_delete(client, namespace, served, other).await.is_ok() {
+                return;
+            }
         }
+        self.deletion_failures.push(format!("{}: {}", qualified(resource), chain(&err)));
     }
 
     async fn try_delete(
@@ -158,8 +193,8 @@ impl Left {
         client: &Client,
         namespace: &str,
         served: &Served,
+        resource: &ApiResource,
     ) -> Result<(), kube::Error> {
-        let resource = &served.resource;
         let api: Api<PartialObjectMeta<DynamicObject>> =
             Api::namespaced_with(client.clone(), namespace, resource);
         let all = ListParams::default();
@@ -188,8 +223,11 @@ impl Left {
         Ok(())
     }
 
-    fn is_nothing(&self) -> bool {
-        *self == Self::default()
+    /// Whether objects are left, or may be, in a server that answers.
+    fn has_content(&self) -> bool {
+        self.discovery_failure.is_some()
+            || !self.deletion_failures.is_empty()
+            || !self.resources.is_empty()
     }
 
     fn summary(&self) -> String {
@@ -226,6 +264,9 @@ fn plan_conditions(
     left: &Left,
     now: jiff::Timestamp,
 ) -> Vec<NamespaceCondition> {
+    let unavailable = (!left.unavailable.is_empty()).then(|| {
+        format!("The API servers of these groups do not answer: {}", left.unavailable.join(", "))
+    });
     let refused = (!left.deletion_failures.is_empty()).then(|| {
         let (count, failures) = (left.deletion_failures.len(), left.deletion_failures.join(", "));
         format!("Failed to delete all resource types, {count} remaining: {failures}")
@@ -240,7 +281,7 @@ fn plan_conditions(
     let desired = [
         (
             "NamespaceDeletionDiscoveryFailure",
-            (left.discovery_failure.clone(), "DiscoveryFailed"),
+            (left.discovery_failure.clone().or(unavailable), "DiscoveryFailed"),
             ("ResourcesDiscovered", "All resources successfully discovered"),
         ),
         (

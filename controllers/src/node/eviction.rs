@@ -4,17 +4,14 @@
 //! Reads Nodes and pods. Deletes pods, after giving them the condition
 //! `DisruptionTarget`, nothing else.
 //!
-//! `tolerationSeconds` count from the taint's `timeAdded`, so a restart of this
-//! controller neither shortens nor prolongs them. Taints set by users mostly have no
-//! `timeAdded`: then they count from the moment at which this controller first saw
-//! the pod on the tainted node. If the taint is removed in time, the next pass has
+//! `tolerationSeconds` count from the moment at which this controller first saw the pod
+//! under the taint, as upstream, and not from the taint's `timeAdded`. So they begin anew
+//! with each leader (`countdown`). If the taint is removed in time, the next pass has
 //! nothing to do.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::json;
@@ -22,7 +19,9 @@ use skiff_api::node::taints;
 use skiff_api::placement::tolerates;
 use skiff_client::Api;
 
+use super::taints::{NOT_READY, UNREACHABLE};
 use crate::context::Context;
+use crate::countdown::Countdowns;
 use crate::error::{Doing, Error, ignore_not_found};
 use crate::events::Severity::Normal;
 use crate::meta::{self, Key};
@@ -35,9 +34,7 @@ const COMPONENT: &str = "taint-eviction-controller";
 /// The taint eviction controller.
 pub(crate) struct TaintEvictions {
     context: Context,
-    /// Uid of each pod on a node that evicts pods, and the time at which it was first
-    /// seen there.
-    seen: Mutex<BTreeMap<Key, (Option<String>, Timestamp)>>,
+    countdowns: Countdowns<Key>,
 }
 
 impl TaintEvictions {
@@ -66,21 +63,7 @@ impl TaintEvictions {
             let node = nodes.get(&Key::new("", pods::node_name(pod)))?;
             (!evicting(&node).is_empty()).then(|| Key::of(&pod.metadata))
         });
-        (Arc::new(Self { context: context.clone(), seen: Mutex::default() }), queue)
-    }
-
-    /// Time at which this pod was first seen under a taint, `now` for a new one. An
-    /// untainted pod is forgotten.
-    fn seen_since(&self, key: &Key, tainted: Option<&Pod>, now: Timestamp) -> Timestamp {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(pod) = tainted else {
-            seen.remove(key);
-            return now;
-        };
-        let known = seen.get(key).filter(|(uid, _)| *uid == pod.metadata.uid);
-        let since = known.map_or(now, |(_, since)| *since);
-        seen.insert(key.clone(), (pod.metadata.uid.clone(), since));
-        since
+        (Arc::new(Self { context: context.clone(), countdowns: Countdowns::new() }), queue)
     }
 
     async fn evict(&self, key: &Key, pod: &Pod) -> Result<(), Error> {
@@ -114,23 +97,20 @@ impl Controller for TaintEvictions {
     const NAME: &'static str = "taint-eviction";
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
-        let now = meta::now();
         let pod = self.context.caches.pods.get(key).filter(|pod| pods::is_active(pod));
         let node = pod
             .as_ref()
             .and_then(|pod| self.context.caches.nodes.get(&Key::new("", pods::node_name(pod))));
         let taints = node.as_deref().map_or_else(Vec::new, evicting);
-        let tainted = pod.as_deref().filter(|_| !taints.is_empty());
-        let since = self.seen_since(key, tainted, now);
-        let Some(pod) = pod else { return Ok(Next::OnChange) };
-        match plan_eviction(&taints, tolerations(&pod), since, now) {
-            Stay::ForGood => Ok(Next::OnChange),
-            Stay::For(rest) => Ok(Next::After(rest)),
-            Stay::NoLonger => {
-                self.evict(key, &pod).await?;
-                Ok(Next::OnChange)
+        let limits = plan_limits(&taints, pod.as_deref().map_or(&[], tolerations));
+        if let Some(pod) = pod.filter(|_| !limits.is_empty()) {
+            if let Some(wait) = self.countdowns.step(key, meta::uid(&pod.metadata), &limits) {
+                return Ok(Next::After(wait));
             }
+            self.evict(key, &pod).await?;
         }
+        self.countdowns.forget(key);
+        Ok(Next::OnChange)
     }
 }
 
@@ -143,70 +123,36 @@ fn tolerations(pod: &Pod) -> &[Toleration] {
     pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default()
 }
 
-/// Time for which a pod may stay.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stay {
-    ForGood,
-    For(Duration),
-    NoLonger,
-}
-
-/// Time for which a pod with these `tolerations` may stay on a node with these
-/// taints. The toleration that ends first decides. A taint without `timeAdded`
-/// counts from `seen`.
-fn plan_eviction(
-    taints: &[&Taint],
-    tolerations: &[Toleration],
-    seen: Timestamp,
-    now: Timestamp,
-) -> Stay {
-    let mut stay = Stay::ForGood;
-    for taint in taints {
-        let mut matching =
-            tolerations.iter().filter(|toleration| tolerates(toleration, taint)).peekable();
-        if matching.peek().is_none() {
-            return Stay::NoLonger;
-        }
-        let Some(seconds) = matching.filter_map(|toleration| toleration.toleration_seconds).min()
-        else {
-            continue;
-        };
-        let tolerated = meta::seconds(seconds);
-        let since = taint.time_added.as_ref().map_or(seen, |time| time.0);
-        match tolerated.checked_sub(skiff_clock::elapsed(since, now)) {
-            Some(rest) if !rest.is_zero() => {
-                stay = match stay {
-                    Stay::For(known) => Stay::For(known.min(rest)),
-                    Stay::ForGood | Stay::NoLonger => Stay::For(rest),
-                };
-            }
-            _ => return Stay::NoLonger,
-        }
-    }
-    stay
+/// The taints that a pod does not tolerate for good, each with the time for which it may
+/// stay. The first toleration that matches a taint decides.
+fn plan_limits<'a>(taints: &[&'a Taint], tolerations: &[Toleration]) -> Vec<(&'a str, Duration)> {
+    let limit = |taint: &&'a Taint| {
+        let first = tolerations.iter().find(|toleration| tolerates(toleration, taint));
+        let seconds = first.map_or(Some(0), |toleration| toleration.toleration_seconds)?;
+        // A node that alternates between these two has one outage.
+        let reason = if taint.key == UNREACHABLE { NOT_READY } else { &taint.key };
+        Some((reason, meta::seconds(seconds)))
+    };
+    taints.iter().filter_map(limit).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use jiff::Timestamp;
+
     use super::*;
-    use crate::node::taints::{NOT_READY, UNREACHABLE};
+    use crate::testing;
 
-    fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).unwrap()
+    /// A taint that was added long ago.
+    fn taint(key: &str) -> Taint {
+        let time_added = Some(meta::time(Timestamp::UNIX_EPOCH));
+        Taint { key: key.into(), effect: "NoExecute".into(), value: None, time_added }
     }
 
-    fn taint(key: &str, added: i64) -> Taint {
-        Taint {
-            key: key.into(),
-            effect: "NoExecute".into(),
-            value: None,
-            time_added: Some(meta::time(at(added))),
-        }
-    }
-
+    /// An empty key tolerates every taint.
     fn exists(key: &str, seconds: Option<i64>) -> Toleration {
         Toleration {
-            key: Some(key.into()),
+            key: (!key.is_empty()).then(|| key.into()),
             operator: Some("Exists".into()),
             effect: Some("NoExecute".into()),
             toleration_seconds: seconds,
@@ -215,72 +161,42 @@ mod tests {
     }
 
     #[test]
-    fn toleration_seconds_count_from_time_added() {
-        let second = Duration::from_secs(1);
-        let all = Toleration { operator: Some("Exists".into()), ..Toleration::default() };
+    fn the_first_matching_toleration_sets_the_limit() {
         let cases = [
-            ("no taint", vec![], vec![], Stay::ForGood),
-            (
-                "not tolerated",
-                vec![taint(UNREACHABLE, 90)],
-                vec![exists(NOT_READY, None)],
-                Stay::NoLonger,
-            ),
-            (
-                "tolerated for good",
-                vec![taint(UNREACHABLE, 90)],
-                vec![exists(UNREACHABLE, None)],
-                Stay::ForGood,
-            ),
-            ("everything tolerated", vec![taint("example.com/x", 90)], vec![all], Stay::ForGood),
-            (
-                "time left",
-                vec![taint(UNREACHABLE, 90)],
-                vec![exists(UNREACHABLE, Some(30))],
-                Stay::For(20 * second),
-            ),
-            (
-                "time over",
-                vec![taint(UNREACHABLE, 90)],
-                vec![exists(UNREACHABLE, Some(10))],
-                Stay::NoLonger,
-            ),
-            (
-                "no time at all",
-                vec![taint(UNREACHABLE, 100)],
-                vec![exists(UNREACHABLE, Some(0))],
-                Stay::NoLonger,
-            ),
-            (
-                "the shortest counts",
-                vec![taint(UNREACHABLE, 90), taint(NOT_READY, 95)],
-                vec![exists(UNREACHABLE, Some(30)), exists(NOT_READY, Some(10))],
-                Stay::For(5 * second),
-            ),
+            ("not tolerated", vec![exists("b", None)], Some(0)),
+            ("for good", vec![exists("a", None)], None),
+            ("everything for good", vec![exists("", None)], None),
+            ("for a time", vec![exists("a", Some(30))], Some(30)),
+            ("for good, others for a time", vec![exists("a", None), exists("", Some(60))], None),
+            ("the other way round", vec![exists("", Some(60)), exists("a", None)], Some(60)),
+            ("the smallest", vec![exists("a", Some(i64::MIN))], Some(0)),
+            ("the largest", vec![exists("a", Some(i64::MAX))], Some(u64::MAX / 2)),
         ];
-        for (name, taints, tolerations, expected) in cases {
-            let taints: Vec<&Taint> = taints.iter().collect();
-            assert_eq!(plan_eviction(&taints, &tolerations, at(0), at(100)), expected, "{name}");
+        let taint = taint("a");
+        for (name, tolerations, seconds) in cases {
+            let expected = Vec::from_iter(seconds.map(|limit| ("a", Duration::from_secs(limit))));
+            assert_eq!(plan_limits(&[&taint], &tolerations), expected, "{name}");
         }
     }
 
-    #[test]
-    fn a_taint_without_time_added_counts_from_its_first_sight() {
-        let taint = Taint { time_added: None, ..taint("example.com/x", 0) };
-        let tolerations = [exists("example.com/x", Some(5))];
-        let stay = |now| plan_eviction(&[&taint], &tolerations, at(100), at(now));
-        assert_eq!(stay(100), Stay::For(Duration::from_secs(5)));
-        assert_eq!(stay(103), Stay::For(Duration::from_secs(2)));
-        assert_eq!(stay(105), Stay::NoLonger);
-    }
+    #[tokio::test(start_paused = true)]
+    async fn a_toleration_counts_from_the_first_sight_of_its_taint() {
+        let (client, asked) = testing::server([200]);
+        let context = testing::context(client);
+        let (controller, _queue) = TaintEvictions::new(&context);
+        let mut pod = testing::ready_pod("p", Timestamp::UNIX_EPOCH);
+        pod.spec.as_mut().unwrap().tolerations =
+            Some(vec![exists("a", None), exists("", Some(20))]);
+        let key = Key::of(&pod.metadata);
+        context.caches.pods.apply(pod);
 
-    #[test]
-    fn the_largest_toleration_seconds_do_not_overflow() {
-        let tolerations = [exists(UNREACHABLE, Some(i64::MAX))];
-        let stay = plan_eviction(&[&taint(UNREACHABLE, 90)], &tolerations, at(0), at(100));
-        assert!(matches!(stay, Stay::For(rest) if rest > Duration::from_secs(1 << 60)));
-        let none = [exists(UNREACHABLE, Some(i64::MIN))];
-        let stay = plan_eviction(&[&taint(UNREACHABLE, 90)], &none, at(0), at(100));
-        assert_eq!(stay, Stay::NoLonger);
+        context.caches.nodes.apply(testing::node(vec![taint("a")]));
+        assert_eq!(testing::settle(&*controller, &key).await, 0);
+        tokio::time::advance(Duration::from_secs(3600)).await;
+        assert!(asked.lock().unwrap().is_empty());
+
+        context.caches.nodes.apply(testing::node(vec![taint("a"), taint(UNREACHABLE)]));
+        assert_eq!(testing::settle(&*controller, &key).await, 20);
+        assert_eq!(asked.lock().unwrap()[1].0, "DELETE /api/v1/namespaces/default/pods/p");
     }
 }

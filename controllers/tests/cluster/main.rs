@@ -6,6 +6,7 @@
 mod autoscaling;
 mod collection;
 mod cronjobs;
+mod custom_kinds;
 mod faults;
 mod hollow;
 mod lab;

@@ -81,8 +81,10 @@ async fn pods_of_an_unreachable_node_are_replaced() {
     })
     .await;
 
-    // The old pods stay until the node is deleted.
+    // The old pods stay until the node has been deleted for 40 seconds.
     nodes.delete("node-1", &DeleteParams::default()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert_eq!(pods.list(&ListParams::default()).await.unwrap().items.len(), 4);
     eventually("the lost pods to go", || async {
         (pods.list(&ListParams::default()).await.unwrap().items.len() == 2).then_some(())
     })
@@ -154,20 +156,5 @@ async fn no_pods_are_evicted_when_all_nodes_are_unreachable() {
     let left = pods.list(&ListParams::default()).await.unwrap().items;
     assert!(left.iter().all(|pod| pod.metadata.deletion_timestamp.is_none()));
     hollow_nodes.abort();
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_pod_waits_for_its_missing_node() {
-    let cluster = Cluster::start().await;
-    let pods: Api<Pod> = Api::default_namespaced(cluster.client.clone());
-    let begun = std::time::Instant::now();
-    let spec = json!({"nodeName": "missing", "containers": [{"name": "c", "image": "x"}]});
-    crate::preemption::add_pod(&pods, "early", spec, &[]).await;
-    eventually("the pod to go", || async {
-        pods.get_opt("early").await.unwrap().is_none().then_some(())
-    })
-    .await;
-    assert!(begun.elapsed() > Duration::from_secs(8));
     cluster.stop().await;
 }

@@ -6,10 +6,12 @@
 //! `disruptionsAllowed` and adds the pod to `disruptedPods`. This controller removes
 //! the entry when the pod is being deleted, or after two minutes without a deletion.
 //!
-//! Left out: percentages over pods of custom resources, whose replicas are not looked
-//! up. Each such pod counts as one wanted pod.
+//! `maxUnavailable` and percentages refer to the pods that the workloads want (`replicas`).
+//! While that number is unknown, the budget allows no eviction.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod replicas;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,16 +25,20 @@ use kube::core::SelectorExt;
 use skiff_api::shape::equal;
 use skiff_client::Api;
 
-use crate::context::{Caches, Context};
+use self::replicas::wanted_pods;
+use crate::context::Context;
 use crate::deployment::{Rounding, scaled};
 use crate::error::{Doing, Error};
+use crate::events::Severity::Warning;
 use crate::expectations::Expectations;
 use crate::meta::{self, Key};
 use crate::pods;
 use crate::queue::Queue;
-use crate::replicaset::Replicated;
 use crate::runner::{Controller, Next};
+use crate::scale::Targets;
 use crate::triggers::selecting;
+
+const COMPONENT: &str = "disruption-controller";
 
 /// Time after an eviction in which the pod's deletion has to begin.
 const EVICTION_PATIENCE: Duration = Duration::from_secs(120);
@@ -42,6 +48,7 @@ pub(crate) struct Disruptions {
     context: Context,
     /// Writes to the budgets themselves.
     own: Expectations<Key>,
+    targets: Targets,
 }
 
 impl Disruptions {
@@ -60,7 +67,8 @@ impl Disruptions {
         queue.watches(&caches.stateful_sets, move |_, new| {
             selecting(&budgets, None, new, |_, _| true)
         });
-        (Arc::new(Self { context: context.clone(), own: Expectations::new() }), queue)
+        let (own, targets) = (Expectations::new(), Targets::new(context.client.clone()));
+        (Arc::new(Self { context: context.clone(), own, targets }), queue)
     }
 }
 
@@ -80,8 +88,15 @@ impl Controller for Disruptions {
         }
         let mut covered = caches.pods.in_namespace(&key.namespace);
         covered.retain(|pod| covers(&budget, pod));
-        let wanted = wanted_pods(caches, &covered);
-        let (desired, next) = plan_status(&budget, &covered, wanted, meta::now());
+        let wanted = if is_relative(&budget) {
+            wanted_pods(caches, &self.targets, &covered).await
+        } else {
+            Ok(0)
+        };
+        let (desired, next) = match &wanted {
+            Ok(wanted) => plan_status(&budget, &covered, *wanted, meta::now()),
+            Err(error) => (plan_closed(&budget, &error.to_string(), meta::now()), None),
+        };
         if !budget.status.as_ref().is_some_and(|status| equal(status, &desired)) {
             let update = PodDisruptionBudget { status: Some(desired), ..(*budget).clone() };
             let api: Api<PodDisruptionBudget> =
@@ -89,8 +104,19 @@ impl Controller for Disruptions {
             let updated = api.replace_status(&key.name, &PostParams::default(), &update).await;
             let updated = updated.doing(|| format!("update status of disruption budget {key}"))?;
             self.own.wrote(key, &updated.metadata);
+            if let Err(error) = &wanted {
+                let (regarding, reason) =
+                    (meta::object_reference(&*budget), "CalculateExpectedPodCountFailed");
+                self.context.events.record(
+                    COMPONENT,
+                    &regarding,
+                    Warning,
+                    reason,
+                    error.to_string(),
+                );
+            }
         }
-        Ok(next.into())
+        wanted.map(|_| next.into())
     }
 }
 
@@ -102,50 +128,22 @@ fn covers(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
     selector.is_some_and(|selector| selector.matches(meta::labels(&pod.metadata)))
 }
 
-/// Sum of the replicas of the workloads that own these pods.
-fn wanted_pods(caches: &Caches, pods: &[Arc<Pod>]) -> i32 {
-    let mut workloads = BTreeSet::new();
-    let mut wanted: i32 = 0;
-    for pod in pods {
-        let namespace = meta::namespace(&pod.metadata);
-        let Some(owner) = meta::controller_of(&pod.metadata) else { continue };
-        let key = Key::new(namespace, &owner.name);
-        let (uid, size) = match owner.kind.as_str() {
-            "ReplicaSet" => match caches.replica_sets.get(&key) {
-                Some(set) => {
-                    let parent = meta::controller_of(&set.metadata);
-                    let parent = parent.and_then(|owner| {
-                        caches.deployments.get(&Key::new(namespace, &owner.name))
-                    });
-                    match parent {
-                        Some(parent) => {
-                            let size =
-                                parent.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
-                            (meta::uid(&parent.metadata).to_owned(), size)
-                        }
-                        None => (owner.uid.clone(), set.replicas()),
-                    }
-                }
-                None => continue,
-            },
-            "ReplicationController" => match caches.replication_controllers.get(&key) {
-                Some(set) => (owner.uid.clone(), set.replicas()),
-                None => continue,
-            },
-            "StatefulSet" => match caches.stateful_sets.get(&key) {
-                Some(set) => {
-                    let size = set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
-                    (owner.uid.clone(), size)
-                }
-                None => continue,
-            },
-            _ => (meta::uid(&pod.metadata).to_owned(), 1),
-        };
-        if workloads.insert(uid) {
-            wanted = wanted.saturating_add(size);
-        }
-    }
-    wanted
+/// Whether the budget's bound depends on the number of wanted pods.
+fn is_relative(budget: &PodDisruptionBudget) -> bool {
+    budget.spec.as_ref().is_some_and(|spec| {
+        spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
+    })
+}
+
+/// The status of a budget that cannot be computed: it allows nothing.
+fn plan_closed(
+    budget: &PodDisruptionBudget,
+    why: &str,
+    now: Timestamp,
+) -> PodDisruptionBudgetStatus {
+    let known = budget.status.clone().unwrap_or_default();
+    let conditions = Some(conditions(budget, &known, ("False", "SyncFailed", why), now));
+    PodDisruptionBudgetStatus { conditions, disruptions_allowed: 0, ..known }
 }
 
 /// The budget's status, and the time until it changes without an event.
@@ -167,8 +165,13 @@ fn plan_status(
     });
     let healthy = i32::try_from(healthy.count()).unwrap_or(i32::MAX);
     let allowed = if expected > 0 { healthy.saturating_sub(desired).max(0) } else { 0 };
+    let verdict = if allowed > 0 {
+        ("True", "SufficientPods", "")
+    } else {
+        ("False", "InsufficientPods", "")
+    };
     let status = PodDisruptionBudgetStatus {
-        conditions: Some(conditions(budget, &known, allowed, now)),
+        conditions: Some(conditions(budget, &known, verdict, now)),
         current_healthy: healthy,
         desired_healthy: desired,
         disrupted_pods: (!disrupted.is_empty()).then_some(disrupted),
@@ -215,12 +218,10 @@ fn plan_disrupted(
 fn conditions(
     budget: &PodDisruptionBudget,
     known: &PodDisruptionBudgetStatus,
-    allowed: i32,
+    (status, reason, message): (&str, &str, &str),
     now: Timestamp,
 ) -> Vec<Condition> {
     const DISRUPTION_ALLOWED: &str = "DisruptionAllowed";
-    let (status, reason) =
-        if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
     let mut conditions = known.conditions.clone().unwrap_or_default();
     let old = conditions.iter().find(|condition| condition.type_ == DISRUPTION_ALLOWED);
     let since = old.filter(|old| old.status == status).map(|old| old.last_transition_time.clone());
@@ -229,7 +230,7 @@ fn conditions(
         type_: DISRUPTION_ALLOWED.into(),
         status: status.into(),
         reason: reason.into(),
-        message: String::new(),
+        message: message.into(),
         observed_generation: budget.metadata.generation,
         last_transition_time: since.unwrap_or_else(|| meta::time(now)),
     });

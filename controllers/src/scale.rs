@@ -1,4 +1,5 @@
-//! Finds the objects that autoscalers scale, by the kind in their reference.
+//! Finds the subresource `scale` of an object by a reference, for autoscalers and
+//! disruption budgets.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -14,7 +15,7 @@ use skiff_api::meta::split_api_version;
 use crate::error::chain;
 
 /// Reads and writes the subresource `scale` of any kind that has one.
-pub(super) struct Targets {
+pub(crate) struct Targets {
     client: Client,
     /// Resources by group and kind, as discovered.
     known: Mutex<HashMap<(String, String), ApiResource>>,
@@ -22,12 +23,12 @@ pub(super) struct Targets {
 
 impl Targets {
     /// Nothing is discovered yet.
-    pub(super) fn new(client: Client) -> Self {
+    pub(crate) fn new(client: Client) -> Self {
         Self { client, known: Mutex::default() }
     }
 
     /// The resource of a kind, in the most stable version that has it.
-    pub(super) async fn resource(
+    pub(crate) async fn resource(
         &self,
         api_version: &str,
         kind: &str,
@@ -61,7 +62,7 @@ impl Targets {
     }
 
     /// The target's scale.
-    pub(super) async fn scale(
+    pub(crate) async fn scale(
         &self,
         namespace: &str,
         target: &CrossVersionObjectReference,
@@ -75,7 +76,7 @@ impl Targets {
     }
 
     /// Sets the number of the target's replicas.
-    pub(super) async fn rescale(
+    pub(crate) async fn rescale(
         &self,
         namespace: &str,
         target: &CrossVersionObjectReference,

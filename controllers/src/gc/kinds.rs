@@ -1,0 +1,275 @@
+//! Watches the metadata of every served kind for the collector's graph, and follows
+//! discovery as definitions and APIServices change.
+//!
+//! Watching every kind is cheap. Kinds that another controller watches come from its
+//! cache. For the others it requests only metadata and keeps only what the graph
+//! needs. An idle watch costs some kilobytes and one request in five minutes.
+//! Lookups on demand would not serve the collector's two finalizers, which need an
+//! object's dependents of every kind before it is deleted.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use kube::api::DynamicObject;
+use kube::core::PartialObjectMeta;
+use kube::runtime::watcher::Config;
+use kube::{Api, Client, Resource};
+use skiff_client::watch_untyped;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
+
+use super::graph::{Graph, Kind, Object, Uid};
+use crate::cache::{Cache, Reconnect, Shape};
+use crate::context::Context;
+use crate::discovery::{Discovered, Served, discover};
+use crate::error::{Error, chain};
+use crate::meta;
+use crate::queue::Queue;
+use crate::resource_quota::Deleted;
+
+/// Time from a change to the next discovery. Definitions come by the dozen.
+const GATHER: Duration = Duration::from_millis(500);
+/// Time until an aggregated API server that did not answer is asked again.
+const RETRY: Duration = Duration::from_secs(30);
+/// Time for which the collector waits for the first list of a kind.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Metadata of an object of any kind.
+pub(super) type Metadata = PartialObjectMeta<DynamicObject>;
+
+/// The served kinds and their watches.
+pub(super) struct Kinds {
+    client: Client,
+    graph: Arc<Mutex<Graph>>,
+    queue: Queue<Uid>,
+    deleted: Deleted,
+    /// Kinds that come from the caches of other controllers.
+    shared: Vec<Kind>,
+    /// Empty before the first discovery.
+    known: watch::Sender<HashMap<Kind, Known>>,
+    outdated: Arc<Notify>,
+}
+
+struct Known {
+    served: Served,
+    /// `None` if another controller watches the kind, or nobody.
+    watch: Option<Watch>,
+}
+
+/// Ends when it is dropped.
+struct Watch {
+    cache: Cache<Metadata>,
+    awaited_until: Instant,
+    _feed: AbortOnDropHandle<()>,
+}
+
+impl Kinds {
+    /// Subscribes to the caches of other controllers. Changes go into `graph`, and the
+    /// objects that they concern into `queue`.
+    pub(super) fn new(
+        context: &Context,
+        graph: &Arc<Mutex<Graph>>,
+        queue: &Queue<Uid>,
+        deleted: Deleted,
+    ) -> Self {
+        let mut kinds = Self {
+            client: context.client.clone(),
+            graph: Arc::clone(graph),
+            queue: queue.clone(),
+            deleted,
+            shared: Vec::new(),
+            known: watch::Sender::default(),
+            outdated: Arc::default(),
+        };
+        let caches = &context.caches;
+        kinds.share(&caches.pods);
+        kinds.share(&caches.replica_sets);
+        kinds.share(&caches.replication_controllers);
+        kinds.share(&caches.deployments);
+        kinds.share(&caches.services);
+        kinds.share(&caches.slices);
+        kinds.share(&caches.endpoints);
+        kinds.share(&caches.namespaces);
+        kinds.share(&caches.nodes);
+        kinds.share(&caches.leases);
+        kinds.share(&caches.daemon_sets);
+        kinds.share(&caches.controller_revisions);
+        kinds.share(&caches.jobs);
+        kinds.share(&caches.disruption_budgets);
+        kinds.share(&caches.signing_requests);
+        kinds
+    }
+
+    /// Keeps the watches in line with discovery.
+    pub(super) async fn follow(&self) -> Infallible {
+        loop {
+            match discover(&self.client).await {
+                Ok(discovered) => {
+                    let is_partial = !discovered.unavailable.is_empty();
+                    self.known.send_modify(|known| self.renew(known, discovered));
+                    tokio::select! {
+                        () = self.outdated.notified() => {}
+                        () = sleep(RETRY), if is_partial => {}
+                    }
+                }
+                Err(err) => warn!(error = chain(&err), "cannot discover kinds, will try again"),
+            }
+            sleep(GATHER).await;
+        }
+    }
+
+    /// Asks for a new discovery. An aggregated API server changes its kinds without an event.
+    pub(super) fn discover_again(&self) {
+        self.outdated.notify_one();
+    }
+
+    /// The resource of a kind.
+    pub(super) fn served(&self, kind: &Kind) -> Result<Served, Error> {
+        self.known.borrow().get(kind).map(|known| known.served.clone()).ok_or_else(|| {
+            self.discover_again();
+            Error::Unfinished(format!("the server does not serve {}.{}", kind.kind, kind.group))
+        })
+    }
+
+    /// Whether no list of this kind is outstanding.
+    pub(super) fn is_listed(&self, kind: &Kind) -> bool {
+        let known = self.known.borrow();
+        let watch = known.get(kind).and_then(|known| known.watch.as_ref());
+        watch.is_none_or(|watch| watch.cache.is_synced())
+    }
+
+    /// Waits until each kind is listed or has had its time. Before that, an object could
+    /// seem to have no dependents.
+    pub(super) async fn listed(&self) {
+        // The sender lives in `self`, so the wait cannot fail.
+        let _ = self.known.subscribe().wait_for(|known| !known.is_empty()).await;
+        let awaited: Vec<_> = (self.known.borrow().iter())
+            .filter_map(|(kind, known)| Some((kind, known.watch.as_ref()?)))
+            .filter(|(_, watch)| !watch.cache.is_synced() && Instant::now() < watch.awaited_until)
+            .map(|(kind, watch)| (kind.clone(), watch.cache.clone(), watch.awaited_until))
+            .collect();
+        for (Kind { group, kind }, cache, until) in awaited {
+            if timeout_at(until, cache.synced()).await.is_err() {
+                warn!(group, kind, "cannot list this kind, collecting garbage without it");
+            }
+        }
+    }
+
+    /// Begins, moves and ends watches.
+    fn renew(&self, known: &mut HashMap<Kind, Known>, discovered: Discovered) {
+        let mut before = std::mem::take(known);
+        for served in discovered.served {
+            let resource = &served.resource;
+            let kind = Kind { group: resource.group.clone(), kind: resource.kind.clone() };
+            let watch = match before.remove(&kind) {
+                Some(old) if old.served == served => old.watch,
+                // In the same cache, the new version's list shows what was deleted meanwhile.
+                Some(Known { served: old, watch: Some(watch) })
+                    if old.resource.plural == resource.plural =>
+                {
+                    Some(self.feed(watch.cache, &served))
+                }
+                Some(_) if !self.shared.contains(&kind) => {
+                    self.forget(&kind);
+                    self.watch(&kind, &served)
+                }
+                _ => self.watch(&kind, &served),
+            };
+            known.insert(kind, Known { served, watch });
+        }
+        for (kind, old) in before {
+            if discovered.unavailable.contains(&kind.group) {
+                known.insert(kind, old);
+            } else {
+                drop(old);
+                self.forget(&kind);
+            }
+        }
+    }
+
+    /// Takes a kind out of the graph. Its objects may exist and be served again.
+    fn forget(&self, kind: &Kind) {
+        let concerned = self.graph.lock().unwrap_or_else(PoisonError::into_inner).forget(kind);
+        concerned.into_iter().for_each(|uid| self.queue.add(uid));
+    }
+
+    /// Begins to watch a kind, if it needs that.
+    fn watch(&self, kind: &Kind, served: &Served) -> Option<Watch> {
+        // Events change too often to be worth a place in the graph, and expire by themselves.
+        let is_event = served.is("", "events") || served.is("events.k8s.io", "events");
+        if self.shared.contains(kind) || !served.watchable || is_event {
+            return None;
+        }
+        let cache = Cache::new(Shape { strip: strip_metadata, ..Shape::default() });
+        self.subscribe(kind.clone(), served.resource.plural.clone(), &cache);
+        if served.is("apiextensions.k8s.io", "customresourcedefinitions")
+            || served.is("apiregistration.k8s.io", "apiservices")
+        {
+            let outdated = Arc::clone(&self.outdated);
+            cache.subscribe(move |_, _| outdated.notify_one());
+        }
+        Some(self.feed(cache, served))
+    }
+
+    fn feed(&self, cache: Cache<Metadata>, Served { resource, .. }: &Served) -> Watch {
+        let api = Api::all_with(self.client.clone(), resource);
+        let events = watch_untyped(api, Config::default(), Box::<Reconnect>::default());
+        let (fed, name) = (cache.clone(), format!("{}/{}", resource.api_version, resource.plural));
+        let feed = async move { fed.feed(&name, events, CancellationToken::new()).await };
+        let awaited_until = skiff_clock::after(Instant::now(), PATIENCE);
+        Watch { cache, awaited_until, _feed: AbortOnDropHandle::new(tokio::spawn(feed)) }
+    }
+
+    /// Uses the cache of another controller for a kind.
+    fn share<K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static>(
+        &mut self,
+        cache: &Cache<K>,
+    ) {
+        let kind = Kind { group: K::group(&()).into_owned(), kind: K::kind(&()).into_owned() };
+        self.shared.push(kind.clone());
+        self.subscribe(kind, K::plural(&()).into_owned(), cache);
+    }
+
+    fn subscribe<K: Resource + Clone + Send + Sync + 'static>(
+        &self,
+        kind: Kind,
+        plural: String,
+        cache: &Cache<K>,
+    ) {
+        let (graph, kind) = (Arc::clone(&self.graph), Arc::new(kind));
+        let deleted = Arc::clone(&self.deleted);
+        self.queue.watches(cache, move |old, new| {
+            let mut graph = graph.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut look = Vec::new();
+            // Another object may have taken the name.
+            let replaced = old.filter(|old| new.is_none_or(|new| new.meta().uid != old.meta().uid));
+            if let Some(old) = replaced {
+                look.extend(graph.remove(meta::uid(old.meta())));
+            }
+            if let Some(new) = new {
+                let uid = Uid::from(meta::uid(new.meta()));
+                look.extend(graph.put(uid, Object::of(&kind, new.meta())));
+            }
+            drop(graph);
+            if let Some(replaced) = replaced {
+                deleted(&kind.group, &plural, meta::namespace(replaced.meta()));
+            }
+            look
+        });
+    }
+}
+
+/// Drops the metadata that `Object::of` does not read.
+fn strip_metadata(object: &mut Metadata) {
+    let meta = &mut object.metadata;
+    meta.annotations = None;
+    meta.labels = None;
+    meta.creation_timestamp = None;
+    meta.generate_name = None;
+    object.types = None;
+}

@@ -1,0 +1,218 @@
+//! Collector, namespaces and disruption budgets while definitions change and fail.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::{Cluster, eventually};
+
+const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const NAMESPACE: &str = "/api/v1/namespaces/shop";
+
+fn map(name: &str) -> String {
+    format!("{NAMESPACE}/configmaps/{name}")
+}
+
+fn database(version: &str, name: &str) -> String {
+    format!("/apis/example.com/{version}/namespaces/shop/databases/{name}")
+}
+
+fn owned_by(owner: &Value) -> Value {
+    json!({"ownerReferences": [{
+        "apiVersion": owner["apiVersion"], "kind": owner["kind"], "controller": true,
+        "name": owner["metadata"]["name"], "uid": owner["metadata"]["uid"],
+    }]})
+}
+
+/// A conversion webhook without a Service.
+fn dead_webhook() -> Value {
+    json!({"strategy": "Webhook", "webhook": {
+        "conversionReviewVersions": ["v1"],
+        "clientConfig": {"service": {"namespace": "default", "name": "uninstalled"}},
+    }})
+}
+
+impl Cluster {
+    async fn with_shop() -> Self {
+        let cluster = Self::start().await;
+        cluster.apply(NAMESPACE, json!({"apiVersion": "v1", "kind": "Namespace"})).await;
+        cluster
+    }
+
+    async fn apply(&self, path: &str, mut object: Value) -> Value {
+        object["metadata"]["name"] = json!(path.rsplit('/').next());
+        let request = http::Request::patch(format!("{path}?fieldManager=test"))
+            .header("content-type", "application/apply-patch+yaml");
+        self.client.request(request.body(object.to_string().into()).unwrap()).await.unwrap()
+    }
+
+    async fn get(&self, path: &str) -> Option<Value> {
+        match self.client.request(http::Request::get(path).body(vec![]).unwrap()).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => None,
+            found => Some(found.unwrap()),
+        }
+    }
+
+    async fn delete(&self, path: &str) {
+        self.client.request_text(http::Request::delete(path).body(vec![]).unwrap()).await.unwrap();
+    }
+
+    async fn gone(&self, path: &str) {
+        eventually(path, || async { self.get(path).await.is_none().then_some(()) }).await;
+    }
+
+    /// Applies a definition with versions that are served or not; the first is stored.
+    async fn define(&self, kind: &str, versions: &[(&str, bool)], conversion: Option<Value>) {
+        let plural = format!("{}s", kind.to_lowercase());
+        let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+        let scale = json!({"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"});
+        let version = |(name, served): &(&str, bool)| {
+            json!({
+                "name": name, "served": served, "storage": *name == versions[0].0,
+                "schema": {"openAPIV3Schema": schema}, "subresources": {"scale": scale},
+            })
+        };
+        let definition = json!({
+            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "spec": {
+                "group": "example.com", "scope": "Namespaced",
+                "names": {"plural": plural, "kind": kind},
+                "versions": Vec::from_iter(versions.iter().map(version)),
+                "conversion": conversion.unwrap_or(json!({"strategy": "None"})),
+            },
+        });
+        self.apply(&format!("{DEFINITIONS}/{plural}.example.com"), definition).await;
+    }
+
+    /// Creates a Database and a ConfigMap of the same name that it owns.
+    async fn add_owner(&self, version: &str, name: &str) -> Value {
+        let api_version = format!("example.com/{version}");
+        let owner = json!({"apiVersion": api_version, "kind": "Database", "spec": {"size": 3}});
+        let owner = self.apply(&database(version, name), owner).await;
+        self.add_map(name, owned_by(&owner)).await;
+        owner
+    }
+
+    async fn add_map(&self, name: &str, metadata: Value) -> Value {
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+        self.apply(&map(name), object).await
+    }
+
+    /// Waits until the collector knows the definitions and has collected other garbage.
+    async fn collects(&self) {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let owner = self.add_map("probe-owner", json!({})).await;
+        self.add_map("probe", owned_by(&owner)).await;
+        self.delete(&map("probe-owner")).await;
+        self.gone(&map("probe")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dependents_stay_while_versions_are_retired_and_go_with_their_owner() {
+    let cluster = Cluster::with_shop().await;
+    let mut versions = Vec::new();
+    for version in ["v1alpha1", "v1", "v2"] {
+        versions.insert(0, (version, true));
+        cluster.define("Database", &versions, None).await;
+        cluster.add_owner(version, version).await;
+        cluster.collects().await;
+        versions[0].1 = false;
+    }
+    // For a while no version is served at all.
+    cluster.define("Database", &versions, None).await;
+    cluster.collects().await;
+    versions[0].1 = true;
+    cluster.define("Database", &versions, None).await;
+    cluster.collects().await;
+    for (name, _) in versions {
+        assert!(cluster.get(&map(name)).await.is_some(), "{name}");
+    }
+
+    cluster.delete(&database("v2", "v1alpha1")).await;
+    cluster.gone(&map("v1alpha1")).await;
+    cluster.delete(&format!("{DEFINITIONS}/databases.example.com")).await;
+    cluster.gone(&map("v1")).await;
+    cluster.gone(&map("v2")).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_kind_that_the_preferred_version_lacks_is_collected() {
+    let cluster = Cluster::with_shop().await;
+    cluster.define("Table", &[("v1", true)], None).await;
+    cluster.define("Database", &[("v1alpha1", true)], None).await;
+    cluster.add_owner("v1alpha1", "a").await;
+    cluster.add_owner("v1alpha1", "b").await;
+    cluster.delete(&database("v1alpha1", "a")).await;
+    cluster.gone(&map("a")).await;
+    cluster.delete(NAMESPACE).await;
+    cluster.gone(NAMESPACE).await;
+    assert_eq!(cluster.get(&database("v1alpha1", "b")).await, None);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_conversion_webhook_holds_up_neither_garbage_nor_a_namespace() {
+    let mut cluster = Cluster::with_shop().await;
+    cluster.define("Database", &[("v1beta1", true), ("v1", true)], Some(dead_webhook())).await;
+    cluster.add_owner("v1beta1", "a").await;
+    cluster.change_leader().await;
+    cluster.collects().await;
+    assert!(cluster.get(&map("a")).await.is_some(), "its owner lives");
+    cluster.delete(NAMESPACE).await;
+    cluster.gone(NAMESPACE).await;
+    assert_eq!(cluster.get(&database("v1beta1", "a")).await, None);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_namespace_waits_for_a_dead_aggregated_server_only_for_a_while() {
+    let cluster = Cluster::with_shop().await;
+    let service = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "spec": {
+        "group": "dead.example.com", "version": "v1", "insecureSkipTLSVerify": true,
+        "groupPriorityMinimum": 1, "versionPriority": 1,
+        "service": {"namespace": "default", "name": "uninstalled"},
+    }});
+    cluster.apply("/apis/apiregistration.k8s.io/v1/apiservices/v1.dead.example.com", service).await;
+    cluster.collects().await;
+    cluster.delete(NAMESPACE).await;
+    tokio::time::sleep(Duration::from_secs(35)).await;
+    let condition = cluster.get(NAMESPACE).await.unwrap()["status"]["conditions"][0].take();
+    assert!(condition["message"].as_str().unwrap().ends_with("dead.example.com"), "{condition}");
+    cluster.gone(NAMESPACE).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_budget_expects_the_scale_of_a_custom_owner_or_closes() {
+    let cluster = Cluster::with_shop().await;
+    cluster.define("Database", &[("v1", true)], None).await;
+    let account = format!("{NAMESPACE}/serviceaccounts/default");
+    eventually("the account", || cluster.get(&account)).await;
+    let add_pod = async |name: &str, owner: &Value| {
+        let spec = json!({"containers": [{"name": "c", "image": "x"}]});
+        let pod =
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": owned_by(owner), "spec": spec});
+        cluster.apply(&format!("{NAMESPACE}/pods/{name}"), pod).await;
+    };
+    add_pod("one-of-three", &cluster.add_owner("v1", "a").await).await;
+    let path = "/apis/policy/v1/namespaces/shop/poddisruptionbudgets/b";
+    let spec = json!({"maxUnavailable": 1, "selector": {}});
+    let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "spec": spec});
+    cluster.apply(path, budget).await;
+    let status_with = async |reason: &str| {
+        let status = cluster.get(path).await?["status"].take();
+        (status["conditions"][0]["reason"] == reason).then_some(status)
+    };
+    eventually("three expected pods", || async {
+        let status = status_with("InsufficientPods").await?;
+        (status["expectedPods"] == 3 && status["desiredHealthy"] == 2).then_some(())
+    })
+    .await;
+
+    add_pod("without-scale", &cluster.add_map("m", json!({})).await).await;
+    let closed = eventually("the closed budget", || status_with("SyncFailed")).await;
+    assert_eq!(closed["disruptionsAllowed"], 0);
+    cluster.stop().await;
+}
