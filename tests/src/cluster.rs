@@ -11,7 +11,8 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{Output, eventually, kubectl_in, run, skiff};
+use crate::read_back::note_started;
+use crate::{Output, eventually, kubectl_in, read_back, run, skiff};
 
 /// Time-out for the start of `skiff up` on a busy machine. `bench/` measures the usual
 /// time.
@@ -52,6 +53,7 @@ impl Cluster {
         let ready_line = String::new();
         let mut cluster = Self { dir, namespace, port, process: None, variables, ready_line };
         cluster.start();
+        note_started(cluster.kubeconfig(), cluster.namespace.clone());
         cluster
     }
 
@@ -141,6 +143,7 @@ impl Cluster {
 
     /// Sends the process a signal, waits for its end and returns its exit code.
     pub fn end(&mut self, signal: Signal) -> Option<i32> {
+        self.read_back().expect("all objects are of their kinds");
         let mut process = self.process.take().expect("it runs");
         kill(Pid::from_raw(process.id().cast_signed()), signal).expect("it can be signalled");
         process.wait().expect("it ends").code()
@@ -148,18 +151,27 @@ impl Cluster {
 
     /// Removes the cluster with `skiff down`.
     pub fn down(&mut self) -> Output {
+        let read = self.read_back();
         let mut command = skiff(&["down", "--purge", "--data-dir"]);
         command.arg(self.data_dir());
         let output = run(self.within(command), None);
         if let Some(mut process) = self.process.take() {
             process.wait().expect("it ends");
         }
+        read.expect("all objects are of their kinds");
         output
     }
 
     /// The log of the process.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("skiff.log")).unwrap_or_default()
+    }
+
+    fn read_back(&self) -> Result<(), String> {
+        // `end` has read the objects of a stopped cluster.
+        self.process
+            .as_ref()
+            .map_or(Ok(()), |_| read_back(&self.kubeconfig(), self.namespace.as_deref()))
     }
 }
 
@@ -221,6 +233,7 @@ impl Lab {
         let output = self.lab(&["up", "--masters", &masters, "--nodes", &nodes]);
         assert_eq!(output.code, 0, "lab up failed: {}\n{}", output.stderr, self.logs());
         self.ready_line = output.ok();
+        note_started(self.kubeconfig(), None);
     }
 
     /// The lab's directory.
@@ -233,7 +246,10 @@ impl Lab {
         let mut command = skiff(&["lab", "--dir"]);
         command.arg(self.path()).args(arguments);
         command.envs(self.variables.iter().map(|(name, value)| (name, value)));
-        run(command, None)
+        let read = if arguments == ["down"] { read_back(&self.kubeconfig(), None) } else { Ok(()) };
+        let output = run(command, None);
+        read.expect("all objects are of their kinds");
+        output
     }
 
     /// Runs a command on one machine.

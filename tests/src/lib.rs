@@ -3,7 +3,7 @@
 //!
 //! Tests of one file can share a cluster ([`Shared`]); each creates its objects in a
 //! [`Namespace`] of its own. Tests wait for conditions with a time-out
-//! ([`eventually`]) instead of sleeping.
+//! ([`eventually`]) instead of sleeping. Each ends by reading all objects back ([`read_back()`]).
 
 mod browser;
 mod client;
@@ -16,6 +16,7 @@ mod footprint;
 mod load;
 mod master;
 mod namespace;
+mod read_back;
 mod registry;
 mod sandbox;
 mod shared;
@@ -31,6 +32,7 @@ pub use footprint::{Footprint, assert_no_sandbox_image, containers_of};
 pub use load::{Load, fetch};
 pub use master::Master;
 pub use namespace::Namespace;
+pub use read_back::read_back;
 pub use registry::Registry;
 pub use sandbox::Sandbox;
 pub use shared::{InUse, Shared};

@@ -9,6 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
+use crate::read_back::{note_started, read_back};
 use crate::{Kubectl, Output, run, skiff};
 
 /// One `skiff server` on the loopback address.
@@ -42,6 +43,7 @@ impl Master {
         BufReader::new(stdout).read_line(&mut said).expect("a line");
         let master = Self { dir, process, client };
         assert!(said.starts_with("skiff: serving on"), "{said:?}\n{}", master.log());
+        note_started(master.kubeconfig(), None);
         master
     }
 
@@ -85,8 +87,10 @@ impl Drop for Master {
         if std::thread::panicking() {
             eprintln!("skiff's log:\n{}", self.log());
         }
+        let read = read_back(&self.kubeconfig(), None);
         // It may have ended already.
         let _ = kill(Pid::from_raw(self.process.id().cast_signed()), Signal::SIGTERM);
         let _ = self.process.wait();
+        read.expect("all objects are of their kinds");
     }
 }

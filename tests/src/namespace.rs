@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use crate::{Lab, Output, eventually, kubectl_in, run, skiffctl};
+use crate::{Lab, Output, eventually, kubectl_in, read_back, run, skiffctl};
 
 /// Time-out for what a test waits for.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -82,6 +82,7 @@ impl Drop for Namespace<'_> {
     fn drop(&mut self) {
         // After a failure the whole lab is removed, and shows its objects first.
         if !std::thread::panicking() {
+            read_back(&self.lab.kubeconfig(), None).expect("all objects are of their kinds");
             self.kubectl(&format!(
                 "delete namespace {} --ignore-not-found --wait=false",
                 self.name

@@ -8,6 +8,8 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 
+use crate::read_back::read_back_all;
+
 /// A cluster for all tests of a file, for use in a `static`.
 pub struct Shared<T: 'static> {
     start: fn() -> T,
@@ -62,6 +64,8 @@ impl<T> Drop for InUse<T> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.take();
+        } else {
+            read_back_all().expect("all objects are of their kinds");
         }
     }
 }

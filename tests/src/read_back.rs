@@ -1,0 +1,116 @@
+//! The last step of every end-to-end test: all stored objects are read back as their kinds.
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::core::{ApiResource, DynamicObject, Request};
+use kube::discovery::{Discovery, verbs};
+use kube::{Client, Config, Resource as _};
+use serde_json::Value;
+
+use crate::Sandbox;
+
+/// Time for a cluster to answer after the faults of a test.
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Kubeconfig and network namespace of each cluster that this program has started.
+static STARTED: Mutex<Vec<(PathBuf, Option<String>)>> = Mutex::new(Vec::new());
+
+/// Notes a cluster for [`read_back_all`].
+pub(crate) fn note_started(kubeconfig: PathBuf, namespace: Option<String>) {
+    STARTED.lock().expect("nothing panics with the lock").push((kubeconfig, namespace));
+}
+
+/// [`read_back`] for the clusters that outlive a test.
+pub(crate) fn read_back_all() -> Result<(), String> {
+    let started = STARTED.lock().expect("nothing panics with the lock").clone();
+    started
+        .iter()
+        .try_for_each(|(kubeconfig, namespace)| read_back(kubeconfig, namespace.as_deref()))
+}
+
+/// Fails with the objects that are not of their kind, or if the cluster does not answer.
+/// Does nothing after a failed test, or for a cluster that was never made or is removed.
+pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), String> {
+    if std::thread::panicking() || !kubeconfig.exists() {
+        return Ok(());
+    }
+    let read = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let (runtime, begun) = (runtime.expect("a runtime"), Instant::now());
+        loop {
+            match runtime.block_on(wrong_objects(kubeconfig)) {
+                Ok(wrong) if wrong.is_empty() => return Ok(()),
+                Ok(wrong) => return Err(wrong.join("; ")),
+                Err(error) if begun.elapsed() > LIMIT => return Err(error.to_string()),
+                Err(_) => std::thread::sleep(Duration::from_millis(200)),
+            }
+        }
+    };
+    match namespace {
+        Some(name) => {
+            let network = Sandbox::at(format!("/run/netns/{name}"), Vec::new());
+            network.map_err(|error| format!("network namespace {name}: {error}"))?.run(read)
+        }
+        // The test may have a runtime of its own on this thread.
+        None => std::thread::scope(|scope| scope.spawn(read).join().expect("the reading ends")),
+    }
+}
+
+async fn wrong_objects(kubeconfig: &Path) -> Result<Vec<String>, Box<dyn Error>> {
+    let file = Kubeconfig::read_from(kubeconfig)?;
+    let mut config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
+    config.read_timeout = Some(LIMIT / 4);
+    let client = Client::try_from(config)?;
+    let discovery = Discovery::new(client.clone()).run_aggregated().await?;
+    let mut wrong = Vec::new();
+    for (resource, can) in discovery.groups().flat_map(|group| group.resources_by_stability()) {
+        // Only stored kinds can be watched.
+        if !can.supports_operation(verbs::WATCH) {
+            continue;
+        }
+        let path = DynamicObject::url_path(&resource, None);
+        let list = client.request::<Value>(Request::new(&path).list(&Default::default())?).await;
+        let mut list = list.map_err(|error| format!("{path}: {error}"))?;
+        for object in list["items"].as_array_mut().ok_or("a list has no items")? {
+            let name = object["metadata"]["name"].clone();
+            wrong.extend(check(&resource, object).err().map(|why| format!("{path} {name}: {why}")));
+        }
+    }
+    Ok(wrong)
+}
+
+/// Checks the type of an object, and for a built-in kind all its fields.
+fn check(resource: &ApiResource, object: &mut Value) -> Result<(), String> {
+    if object["kind"] != resource.kind || object["apiVersion"] != resource.api_version {
+        return Err(format!("it is a {} of {}", object["kind"], object["apiVersion"]));
+    }
+    let built_in = skiff_api::catalogue::find(&resource.group, &resource.version, &resource.plural);
+    let unknown = built_in.map_or(Ok(Vec::new()), |kind| kind.decode(object))?;
+    if unknown.is_empty() { Ok(()) } else { Err(format!("it has the fields {unknown:?}")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_type_or_a_field_of_another_kind_is_found() {
+        let budgets = ApiResource::erase::<PodDisruptionBudget>(&());
+        let cases = [
+            ("PodDisruptionBudget", json!({"minAvailable": 1}), true),
+            ("Pod", json!({"minAvailable": 1}), false),
+            ("PodDisruptionBudget", json!({"containers": []}), false),
+        ];
+        for (kind, spec, is_right) in cases {
+            let mut object = json!({"apiVersion": "policy/v1", "kind": kind, "spec": spec});
+            assert_eq!(check(&budgets, &mut object).is_ok(), is_right, "{kind} {spec}");
+        }
+    }
+}
