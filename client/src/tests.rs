@@ -158,6 +158,7 @@ async fn a_watch_lists_again_only_if_its_revision_is_useless() {
         (504, "ResourceVersionTooLarge", true),
         (410, "", true),
         (404, "", true),
+        (500, "", true),
         (504, "NoQuorum", false),
     ];
     for (code, cause, lists) in cases {

@@ -107,7 +107,8 @@ where
 }
 
 /// Whether the revision of a failed watch is of no further use: the kind is gone, the
-/// revision is too old, or the store was restored to an earlier one.
+/// revision is too old, the next event cannot be converted, or the store was restored to
+/// an earlier revision.
 fn needs_list(error: &Error) -> bool {
     let (Error::WatchError(status)
     | Error::WatchStartFailed(kube::Error::Api(status))
@@ -116,7 +117,7 @@ fn needs_list(error: &Error) -> bool {
         return false;
     };
     let mut causes = status.details.iter().flat_map(|details| &details.causes);
-    matches!(status.code, 404 | 410)
+    matches!(status.code, 404 | 410 | 500)
         || causes.any(|cause| cause.reason == "ResourceVersionTooLarge")
 }
 

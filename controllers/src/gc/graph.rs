@@ -121,9 +121,10 @@ impl Graph {
                 .map(|owner| Uid::from(owner.uid.as_str()))
                 .filter(|owner| self.awaits(owner)),
         );
-        let asks = |object: &Object| object.deleting && (object.foreground || object.orphans);
+        let asks = object.deleting && (object.foreground || object.orphans);
         let owners_changed = old.as_ref().is_none_or(|old| old.owners != object.owners);
-        let began = asks(&object) && !old.as_ref().is_some_and(asks);
+        // A second deletion may change the policy.
+        let began = asks && old.as_ref() != Some(&object);
         if began || (owners_changed && !object.owners.is_empty()) {
             look.push(uid);
         }
@@ -450,5 +451,12 @@ mod tests {
         let mut graph = graph(&[object("x", &["o"], None)]);
         graph.note_orphaning("uid-o");
         assert_eq!(plan(&graph, "x"), Action::Disown(vec!["uid-o".into()]));
+    }
+
+    #[test]
+    fn a_change_of_the_policy_queues_the_owner() {
+        let mut graph = graph(&[object("o", &[], Some(&[FOREGROUND]))]);
+        let (uid, orphaning) = object("o", &[], Some(&[ORPHAN]));
+        assert_eq!(graph.put(Arc::clone(&uid), orphaning), [uid]);
     }
 }

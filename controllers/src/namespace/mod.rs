@@ -82,7 +82,7 @@ impl Namespaces {
         for served in &pods {
             left.delete(client, namespace, served).await;
         }
-        if left.resources.is_empty() {
+        if !left.has_content() {
             for served in &others {
                 left.delete(client, namespace, served).await;
             }

@@ -38,6 +38,8 @@ use crate::runner::{Controller, Next};
 const COMPONENT: &str = "node-controller";
 /// Namespace of the nodes' leases.
 const LEASES: &str = "kube-node-lease";
+/// Delay of a timer from which this master counts as having been stopped.
+const LATE: Duration = Duration::from_secs(5);
 
 /// The node lifecycle controller.
 pub(crate) struct NodeLifecycle {
@@ -97,14 +99,19 @@ impl NodeLifecycle {
     }
 
     /// Rest of the node's grace period; `None` when it is over.
-    fn grace_left(&self, name: &str) -> Option<Duration> {
+    fn grace_left(&self, name: &str, node: &Node) -> Option<Duration> {
         let grace = self.context.config.node_monitor_grace;
+        let mut heartbeats = lock(&self.heartbeats);
         // A node seen for the first time gets the full grace period: this controller
         // may have started just now.
-        let (lasts, silence) = lock(&self.heartbeats)
-            .get(name)
-            .map_or_else(Default::default, |last| (last.lasts, last.seen.elapsed()));
-        grace.max(lasts).checked_sub(silence).filter(|left| !left.is_zero())
+        let Some(last) = heartbeats.get_mut(name) else { return Some(grace) };
+        let grace = grace.max(last.lasts);
+        // A master that missed the end of the period could not hear heartbeats either.
+        if readiness(node) != Readiness::Unknown && last.seen.elapsed() > grace.saturating_add(LATE)
+        {
+            last.seen = Instant::now();
+        }
+        grace.checked_sub(last.seen.elapsed()).filter(|left| !left.is_zero())
     }
 
     async fn mark_unreachable(&self, name: &str, node: &Node) -> Result<(), Error> {
@@ -187,7 +194,7 @@ impl Controller for NodeLifecycle {
             lock(&self.marked).remove(name);
             return Ok(Next::OnChange);
         };
-        let grace_left = self.grace_left(name);
+        let grace_left = self.grace_left(name, &node);
         if grace_left.is_none() && readiness(&node) != Readiness::Unknown {
             // The event of this write queues the next pass, which sets the taints.
             self.mark_unreachable(name, &node).await?;
@@ -254,6 +261,7 @@ fn duration(lease: &Lease) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing;
 
     #[tokio::test(start_paused = true)]
     async fn only_a_changed_lease_is_a_heartbeat() {
@@ -266,5 +274,17 @@ mod tests {
         assert_eq!(lock(&heartbeats)["node-1"].seen, first, "the same lease listed again");
         record(&heartbeats, "node-1", |known| known.lease = at(2));
         assert_eq!(lock(&heartbeats)["node-1"].seen, first + Duration::from_secs(10));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_grace_period_begins_anew_after_the_master_was_stopped() {
+        let context = testing::context(testing::server([200]).0);
+        let (controller, _queue) = NodeLifecycle::new(&context);
+        let (node, grace) = (testing::node(vec![]), context.config.node_monitor_grace);
+        context.caches.nodes.apply(node.clone());
+        tokio::time::advance(Duration::from_secs(3600)).await;
+        assert_eq!(controller.grace_left("node-1", &node), Some(grace));
+        tokio::time::advance(grace).await;
+        assert_eq!(controller.grace_left("node-1", &node), None);
     }
 }
