@@ -6,6 +6,7 @@
 //! labels and annotations. Other fields are refused by name, so nothing is
 //! silently left out. `references` keeps references to renamed objects intact.
 
+mod fields;
 mod patches;
 mod references;
 
@@ -15,6 +16,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use ring::digest;
 use serde_json::{Map, Value, json};
+use skiff_api::patch::apply_merge;
 
 use super::connect::Session;
 use super::create::{Sources, config_map, secret};
@@ -134,48 +136,21 @@ fn accumulate(
         [] => &json!({}),
         _ => bail!("{} is not one mapping", file.display()),
     };
-    check_fields(kustomization).with_context(|| file.display().to_string())?;
+    fields::check(kustomization).with_context(|| file.display().to_string())?;
     let built = apply_fields(directory, kustomization, &mut objects, depth);
     built.with_context(|| file.display().to_string())?;
     Ok(objects)
 }
 
-fn check_fields(kustomization: &Value) -> anyhow::Result<()> {
-    const KNOWN: [&str; 25] = [
-        "apiVersion",
-        "kind",
-        "metadata",
-        "resources",
-        "bases",
-        "components",
-        "namespace",
-        "namePrefix",
-        "nameSuffix",
-        "labels",
-        "commonLabels",
-        "commonAnnotations",
-        "images",
-        "replicas",
-        "patches",
-        "patchesStrategicMerge",
-        "patchesJson6902",
-        "configMapGenerator",
-        "secretGenerator",
-        "generatorOptions",
-        "buildMetadata",
-        "sortOptions",
-        "openapi",
-        "configurations",
-        "crds",
-    ];
-    for field in kustomization.as_object().into_iter().flatten().map(|(field, _)| field) {
-        if !KNOWN.contains(&field.as_str()) {
-            bail!(
-                "the field {field} is not supported; build with the program `kustomize`, and apply its output with -f -"
-            );
-        }
+/// Path of a file that a kustomization names. As in `kubectl` it has to be inside the
+/// directory, so that somebody else's kustomization cannot upload private files.
+fn file_in(directory: &Path, name: &str) -> anyhow::Result<PathBuf> {
+    let path =
+        directory.join(name).canonicalize().with_context(|| format!("cannot read {name:?}"))?;
+    if !path.starts_with(directory.canonicalize()?) || !path.is_file() {
+        bail!("{name:?} is not a file below {}; copy it there", directory.display());
     }
-    Ok(())
+    Ok(path)
 }
 
 fn apply_fields(
@@ -191,7 +166,8 @@ fn apply_fields(
         if path.is_dir() {
             own.extend(accumulate(&path, Vec::new(), depth + 1)?);
         } else if path.is_file() {
-            let parsed = manifest::read(&path).and_then(|text| manifest::parse(&text));
+            let parsed =
+                manifest::read(&file_in(directory, &name)?).and_then(|text| manifest::parse(&text));
             own.extend(parsed.with_context(|| format!("resource {name}"))?);
         } else {
             bail!(
@@ -211,10 +187,17 @@ fn apply_fields(
             generate(directory, generator, kind, options, objects)?;
         }
     }
-    patches::run(directory, kustomization, objects)?;
+    patches::run(directory, &kustomization["patchesStrategicMerge"], objects)?;
+    patches::run(directory, &kustomization["patches"], objects)?;
+    if let Some(namespace) = kustomization["namespace"].as_str().filter(|name| !name.is_empty()) {
+        references::set_namespace(objects, namespace);
+    }
     for object in objects.iter_mut() {
         rename(object, kustomization);
         label(object, kustomization)?;
+    }
+    patches::run(directory, &kustomization["patchesJson6902"], objects)?;
+    for object in objects.iter_mut() {
         references::for_each_container(object, &mut |container| {
             set_image(container, list(&kustomization["images"]));
         });
@@ -253,9 +236,12 @@ fn generate(
     env.extend(generator["env"].as_str().map(str::to_owned));
     let sources = Sources {
         from_file: texts(&generator["files"]),
-        from_literal: texts(&generator["literals"]),
+        from_literal: texts(&generator["literals"]).into_iter().map(unquote).collect(),
         from_env_file: env,
     };
+    for source in sources.from_file.iter().chain(&sources.from_env_file) {
+        file_in(directory, source.split_once('=').map_or(source, |(_key, file)| file))?;
+    }
     let values = sources.read(directory).with_context(|| format!("generator {name}"))?;
     let mut object = match kind {
         "Secret" => secret(generator["type"].as_str().unwrap_or("Opaque"), values),
@@ -281,37 +267,49 @@ fn generate(
     if hashes {
         object["metadata"]["annotations"][HASHED] = "true".into();
     }
-    let existing = objects
-        .iter()
-        .position(|known| known["kind"] == *kind && references::original_name(known) == name);
+    let existing = references::find(objects, &object);
     match (generator["behavior"].as_str().unwrap_or("create"), existing) {
         ("create", None) => objects.push(object),
         ("create", Some(_)) => {
             bail!("generator {name}: the {kind} exists; set behavior to merge or replace")
         }
         (_, None) => bail!("generator {name}: there is no {kind} to merge with or replace"),
-        ("replace", Some(place)) => {
-            let metadata = objects[place]["metadata"].clone();
-            object["metadata"] = metadata;
-            objects[place] = object;
-        }
-        (_, Some(place)) => {
-            for field in ["data", "binaryData"] {
-                for (key, value) in object[field].as_object().into_iter().flatten() {
-                    objects[place][field][key] = value.clone();
+        (behavior @ ("merge" | "replace"), Some(place)) => {
+            let old = &mut objects[place];
+            let mut metadata = old["metadata"].take();
+            for field in ["labels", "annotations"] {
+                let added = object["metadata"][field].as_object().into_iter().flatten();
+                for (key, value) in added.filter(|(key, _)| *key != HASHED) {
+                    metadata[field][key] = value.clone();
                 }
             }
+            if let (false, Some(Value::Object(marks))) = (hashes, metadata.get_mut("annotations")) {
+                marks.remove(HASHED);
+            }
+            if behavior == "merge" {
+                apply_merge(old, &object);
+            } else {
+                *old = object;
+            }
+            old["metadata"] = metadata;
         }
+        (other, _) => bail!("generator {name}: behavior {other:?} is not create, merge or replace"),
     }
     Ok(())
 }
 
-/// Sets prefix, suffix and namespace.
+/// Removes the quotes around the value of a literal `KEY="VALUE"`.
+fn unquote(literal: String) -> String {
+    let unquoted = ['"', '\''].into_iter().find_map(|quote| {
+        let (key, value) = literal.split_once('=')?;
+        Some(format!("{key}={}", value.strip_prefix(quote)?.strip_suffix(quote)?))
+    });
+    unquoted.unwrap_or(literal)
+}
+
+/// Sets prefix and suffix.
 fn rename(object: &mut Value, kustomization: &Value) {
     let kind = text(&object["kind"]);
-    if let Some(namespace) = kustomization["namespace"].as_str() {
-        references::set_namespace(object, namespace);
-    }
     // These names have a meaning of their own.
     if ["Namespace", "CustomResourceDefinition", "APIService"].contains(&kind.as_str()) {
         return;
@@ -490,6 +488,11 @@ spec:
     fn mistakes_are_named() {
         let cases = [
             ("vars: []\n", "vars"),
+            ("configurations: [a]", "configurations"),
+            ("patches: [{target: {names: a}}]", "patches.target.names"),
+            ("patches: [{target: {name: 1}, patch: '[]'}]", "name"),
+            ("labels: [{fields: [{path: a}]}]", "labels.fields"),
+            ("secretGenerator: [{name: a, files: [..]}]", "not a file below"),
             ("resources: [none.yaml]\n", "none.yaml"),
             ("resources: ['.']\n", "refers to itself"),
             ("replicas: [{name: x, count: 1}]\n", "\"x\""),

@@ -9,24 +9,25 @@ use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
 use skiff_api::selector::LabelSelector;
 
 use super::super::{manifest, yaml};
-use super::references::original_name;
-use super::{list, text};
+use super::references::{find, names, namespaces};
+use super::{file_in, list, text};
 
+/// Applies a list of patches.
 pub(super) fn run(
     directory: &Path,
-    kustomization: &Value,
+    entries: &Value,
     objects: &mut Vec<Value>,
 ) -> anyhow::Result<()> {
-    // The older fields are the same patches without, and with, a target.
-    let merges = list(&kustomization["patchesStrategicMerge"]).iter().map(|patch| {
-        let text = text(patch);
-        if text.contains('\n') { json!({"patch": text}) } else { json!({"path": text}) }
-    });
-    let operations = list(&kustomization["patchesJson6902"]).iter().cloned();
-    for entry in list(&kustomization["patches"]).iter().cloned().chain(merges).chain(operations) {
+    for entry in list(entries) {
+        // An entry of `patchesStrategicMerge` is a patch or its path.
+        let entry = match entry.as_str() {
+            Some(text) if text.contains('\n') => &json!({"patch": text}),
+            Some(path) => &json!({"path": path}),
+            None => entry,
+        };
         let (content, shown) = match entry["path"].as_str() {
             Some(path) => {
-                let read = manifest::read(&directory.join(path));
+                let read = manifest::read(&file_in(directory, path)?);
                 (read.with_context(|| format!("patch {path}"))?, path.to_owned())
             }
             None => (text(&entry["patch"]), "patch".to_owned()),
@@ -42,91 +43,94 @@ fn apply(patch: &Value, target: &Value, objects: &mut Vec<Value>) -> anyhow::Res
     if target.is_null() && !patch.is_object() {
         bail!("a list of operations needs a target");
     }
-    let selector = match target["labelSelector"].as_str() {
-        Some(text) => Some(LabelSelector::parse(text)?),
-        None => None,
+    let places = if target.is_null() {
+        let (kind, name) = (text(&patch["kind"]), text(&patch["metadata"]["name"]));
+        let missing =
+            || format!("no object matches the patch for {kind} {name:?} and its namespace");
+        vec![find(objects, patch).with_context(missing)?]
+    } else {
+        select(target, objects)?
     };
-    let mut found = false;
-    let mut deleted = Vec::new();
-    for (place, object) in objects.iter_mut().enumerate() {
-        let chosen = if target.is_null() {
-            is_meant(patch, object)
-        } else {
-            matches(target, object)
-                && selector.as_ref().is_none_or(|selector| selector.matches_object(object))
-        };
-        if !chosen {
-            continue;
-        }
-        found = true;
+    for place in places.into_iter().rev() {
         if patch["$patch"] == "delete" {
-            deleted.push(place);
-            continue;
+            objects.remove(place);
+        } else {
+            merge(&mut objects[place], patch)?;
         }
-        merge(object, patch)?;
-    }
-    if !found && target.is_null() {
-        bail!(
-            "no object matches the patch for {} {:?}",
-            text(&patch["kind"]),
-            text(&patch["metadata"]["name"])
-        );
-    }
-    for place in deleted.into_iter().rev() {
-        objects.remove(place);
     }
     Ok(())
 }
 
-/// Whether a patch names an object, by its present or its original name.
-fn is_meant(patch: &Value, object: &Value) -> bool {
-    let name = text(&patch["metadata"]["name"]);
-    patch["kind"] == object["kind"]
-        && patch["apiVersion"] == object["apiVersion"]
-        && (object["metadata"]["name"] == *name || original_name(object) == name)
+/// Finds the objects that fulfil every field of a target.
+fn select(target: &Value, objects: &[Value]) -> anyhow::Result<Vec<usize>> {
+    let mut places: Vec<usize> = (0..objects.len()).collect();
+    for (field, wanted) in target.as_object().context("the target is not a mapping")? {
+        if wanted.is_null() || wanted == "" {
+            continue;
+        }
+        let wanted =
+            wanted.as_str().with_context(|| format!("the target's {field} is not text"))?;
+        let mut kept = Vec::new();
+        for place in places {
+            if fulfils(&objects[place], field, wanted)? {
+                kept.push(place);
+            }
+        }
+        places = kept;
+    }
+    Ok(places)
 }
 
-/// Whether a target selects an object. A name may contain `.*`.
-fn matches(target: &Value, object: &Value) -> bool {
+fn fulfils(object: &Value, field: &str, wanted: &str) -> anyhow::Result<bool> {
     let api_version = text(&object["apiVersion"]);
     let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
-    let namespace = text(&object["metadata"]["namespace"]);
-    let same = |field: &str, value: &str| {
-        target[field]
-            .as_str()
-            .filter(|wanted| !wanted.is_empty())
-            .is_none_or(|wanted| glob(wanted, value))
+    let selects = |map: &str| {
+        Ok(LabelSelector::parse(wanted)?.matches(|key| object["metadata"][map][key].as_str()))
     };
-    let name = text(&object["metadata"]["name"]);
-    same("group", group)
-        && same("version", version)
-        && same("kind", &text(&object["kind"]))
-        && same("namespace", &namespace)
-        && (same("name", &name) || same("name", &original_name(object)))
+    match field {
+        "group" => matches(wanted, &[group]),
+        "version" => matches(wanted, &[version]),
+        "kind" => matches(wanted, &[&text(&object["kind"])]),
+        "name" => matches(wanted, &names(object).each_ref().map(String::as_str)),
+        "namespace" => matches(wanted, &namespaces(object)),
+        "labelSelector" => selects("labels"),
+        "annotationSelector" => selects("annotations"),
+        _ => bail!("a target has no field {field}"),
+    }
 }
 
-fn glob(pattern: &str, text: &str) -> bool {
-    let pattern = pattern.trim_start_matches('^').trim_end_matches('$');
-    let mut parts = pattern.split(".*");
-    let first = parts.next().unwrap_or_default();
-    let Some(mut rest) = text.strip_prefix(first) else { return false };
-    let mut open = false;
-    for part in parts {
-        match rest.find(part) {
-            Some(place) => rest = &rest[place + part.len()..],
-            None => return false,
+/// Whether a regular expression of `|`, `.` and `*` matches one of the texts as a whole.
+fn matches(pattern: &str, texts: &[&str]) -> anyhow::Result<bool> {
+    fn whole(pattern: &[u8], text: &[u8]) -> bool {
+        let starts =
+            |wanted: u8| text.first().is_some_and(|first| [*first, b'.'].contains(&wanted));
+        match *pattern {
+            [] => text.is_empty(),
+            [one, b'*', ..] => {
+                whole(&pattern[2..], text) || starts(one) && whole(pattern, &text[1..])
+            }
+            [one, ..] => starts(one) && whole(&pattern[1..], &text[1..]),
         }
-        open = part.is_empty();
     }
-    rest.is_empty() || open
+    let mut found = false;
+    for choice in pattern.split('|') {
+        let choice = choice.trim_start_matches('^').trim_end_matches('$');
+        if choice.starts_with('*') || choice.contains(|c| r"\+?()[]{}^$".contains(c)) {
+            bail!("the pattern {pattern:?} is not supported; {}", super::fields::WAY_OUT);
+        }
+        found |= texts.iter().any(|text| whole(choice.as_bytes(), text.as_bytes()));
+    }
+    Ok(found)
 }
 
 fn merge(object: &mut Value, patch: &Value) -> anyhow::Result<()> {
     if patch.is_array() {
         return Ok(apply_json(object, patch)?);
     }
-    // The patch's names may be older than the object's.
+    // The object keeps its identity; that of the patch may be older, or a placeholder.
     let mut patch = patch.clone();
+    let fields = patch.as_object_mut().context("the patch is neither a mapping nor a list")?;
+    fields.retain(|field, _| field != "apiVersion" && field != "kind");
     if let Some(metadata) = patch.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("name");
         metadata.remove("namespace");
@@ -154,10 +158,13 @@ mod tests {
             ("web.*", "web-1", true),
             (".*-1", "web-1", true),
             ("^w.*1$", "web-1", true),
+            ("web|db", "db", true),
+            (".*-1", "a-1-1", true),
             (".*x", "web", false),
         ];
         for (pattern, name, expected) in cases {
-            assert_eq!(glob(pattern, name), expected, "{pattern} {name}");
+            assert_eq!(matches(pattern, &[name]).unwrap(), expected, "{pattern} {name}");
         }
+        assert!(matches("web-[12]", &["web-1"]).is_err());
     }
 }

@@ -1,12 +1,15 @@
 //! Places in objects that refer to others, or repeat labels. They follow when an
 //! object gets another name.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use super::super::discover::Kind;
 use super::{HASHED, append_hash, text};
 
 /// Mark with the name from the file; removed from the output.
 const ORIGINAL: &str = "skiffctl-original-name";
+/// Mark with the namespace from the file; removed from the output.
+const ORIGINAL_NAMESPACE: &str = "skiffctl-original-namespace";
 
 /// Items of a list. Unlike indexing, this adds no missing fields.
 fn items<'a>(value: &'a mut Value, path: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
@@ -26,6 +29,37 @@ pub(super) fn original_name(object: &Value) -> String {
     marked.map_or_else(|| text(&object["metadata"]["name"]), str::to_owned)
 }
 
+/// The present name, and that from the file.
+pub(super) fn names(object: &Value) -> [String; 2] {
+    [text(&object["metadata"]["name"]), original_name(object)]
+}
+
+/// The present namespace, and that from the file; empty for cluster-wide objects.
+pub(super) fn namespaces(object: &Value) -> [&str; 2] {
+    if !is_namespaced(object) {
+        return [""; 2];
+    }
+    let metadata = &object["metadata"];
+    let present =
+        metadata["namespace"].as_str().filter(|name| !name.is_empty()).unwrap_or("default");
+    [present, metadata["annotations"][ORIGINAL_NAMESPACE].as_str().unwrap_or(present)]
+}
+
+/// Finds the object that a patch or a generator names.
+pub(super) fn find(objects: &[Value], wanted: &Value) -> Option<usize> {
+    objects.iter().position(|object| {
+        object["kind"] == wanted["kind"]
+            && object["apiVersion"] == wanted["apiVersion"]
+            && names(object).contains(&text(&wanted["metadata"]["name"]))
+            && namespaces(object).contains(&namespaces(wanted)[0])
+    })
+}
+
+fn is_namespaced(object: &Value) -> bool {
+    let known = Kind::built_in(&text(&object["apiVersion"]), &text(&object["kind"]));
+    known.is_none_or(|kind| kind.namespaced)
+}
+
 /// Appends hashes, corrects references, and removes marks.
 pub(super) fn finish_names(objects: &mut [Value]) -> anyhow::Result<()> {
     for object in objects.iter_mut() {
@@ -40,6 +74,7 @@ pub(super) fn finish_names(objects: &mut [Value]) -> anyhow::Result<()> {
         {
             annotations.remove(HASHED);
             annotations.remove(ORIGINAL);
+            annotations.remove(ORIGINAL_NAMESPACE);
             if annotations.is_empty() {
                 metadata.remove("annotations");
             }
@@ -72,22 +107,24 @@ pub(super) fn finish_names(objects: &mut [Value]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sets the namespace of an object, and of the accounts that bindings name.
-pub(super) fn set_namespace(object: &mut Value, namespace: &str) {
-    let (api_version, kind) = (text(&object["apiVersion"]), text(&object["kind"]));
-    if kind == "Namespace" {
-        object["metadata"]["name"] = namespace.into();
-        return;
-    }
-    let known = super::super::discover::Kind::built_in(&api_version, &kind);
-    if known.is_none_or(|kind| kind.namespaced) {
-        object["metadata"]["namespace"] = namespace.into();
-    }
-    for subject in items(object, "/subjects") {
-        if subject["kind"] == "ServiceAccount"
-            && (subject["name"] == "default" || !subject["namespace"].is_null())
-        {
-            subject["namespace"] = namespace.into();
+/// Moves objects to a namespace. Subjects of bindings follow if their account moves, or
+/// is the default one.
+pub(super) fn set_namespace(objects: &mut [Value], namespace: &str) {
+    let accounts: Vec<Value> =
+        objects.iter().filter(|object| object["kind"] == "ServiceAccount").cloned().collect();
+    for object in objects {
+        if object["kind"] == "Namespace" {
+            object["metadata"]["name"] = namespace.into();
+        } else if is_namespaced(object) {
+            object["metadata"]["annotations"][ORIGINAL_NAMESPACE] = namespaces(object)[1].into();
+            object["metadata"]["namespace"] = namespace.into();
+        }
+        for subject in items(object, "/subjects").filter(|one| one["kind"] == "ServiceAccount") {
+            let account =
+                json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": subject});
+            if subject["name"] == "default" || find(&accounts, &account).is_some() {
+                subject["namespace"] = namespace.into();
+            }
         }
     }
 }

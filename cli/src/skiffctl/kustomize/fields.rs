@@ -1,0 +1,64 @@
+//! Supported fields of a kustomization. All others are refused, at every depth.
+
+use anyhow::bail;
+use serde_json::{Value, json};
+
+/// Advice for everything that is not supported.
+pub(super) const WAY_OUT: &str =
+    "build with the program `kustomize`, and apply its output with -f -";
+
+/// Refuses a field that the build would not read.
+pub(super) fn check(kustomization: &Value) -> anyhow::Result<()> {
+    check_below("", kustomization)
+}
+
+/// Fields of the mapping at a path; `None` if its keys are the user's.
+fn supported(path: &str) -> Option<&'static str> {
+    Some(match path {
+        "" => {
+            "apiVersion kind metadata resources bases components namespace namePrefix nameSuffix \
+             labels commonLabels commonAnnotations images replicas patches patchesStrategicMerge \
+             patchesJson6902 configMapGenerator secretGenerator generatorOptions"
+        }
+        "labels." => "pairs includeSelectors includeTemplates",
+        "images." => "name newName newTag digest",
+        "replicas." => "name count",
+        "patches." | "patchesJson6902." => "path patch target",
+        "patches.target." | "patchesJson6902.target." => {
+            "group version kind name namespace labelSelector annotationSelector"
+        }
+        "configMapGenerator." => "name namespace behavior files literals envs env options",
+        "secretGenerator." => "name namespace behavior files literals envs env options type",
+        "generatorOptions." | "configMapGenerator.options." | "secretGenerator.options." => {
+            "labels annotations disableNameSuffixHash immutable"
+        }
+        _ => return None,
+    })
+}
+
+fn check_below(path: &str, value: &Value) -> anyhow::Result<()> {
+    if let Some(items) = value.as_array() {
+        return items.iter().try_for_each(|item| check_below(path, item));
+    }
+    let (Some(fields), Some(supported)) = (value.as_object(), supported(path)) else {
+        return Ok(());
+    };
+    for (field, value) in fields {
+        if !supported.split(' ').any(|known| known == field) && !is_default(field, value) {
+            bail!("the field {path}{field} is not supported; {WAY_OUT}");
+        }
+        check_below(&format!("{path}{field}."), value)?;
+    }
+    Ok(())
+}
+
+/// Whether an unsupported field asks for what happens anyway.
+fn is_default(field: &str, value: &Value) -> bool {
+    match field {
+        "buildMetadata" | "configurations" | "crds" | "openapi" | "options" => {
+            [Value::Null, json!([]), json!({})].contains(value)
+        }
+        "sortOptions" => *value == json!({"order": "legacy"}),
+        _ => false,
+    }
+}
