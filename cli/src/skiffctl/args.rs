@@ -5,7 +5,8 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{ArgAction, Args, CommandFactory, Parser};
+use anyhow::bail;
+use clap::{Arg, ArgAction, ArgMatches, Args, CommandFactory, Parser};
 
 use super::verbs::Command;
 
@@ -68,8 +69,8 @@ pub(super) struct GlobalArgs {
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub(super) client_key: Option<PathBuf>,
     /// Do not verify the server's certificate
-    #[arg(long, global = true, hide_short_help = true)]
-    pub(super) insecure_skip_tls_verify: bool,
+    #[arg(long, global = true, hide_short_help = true, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true, hide_possible_values = true)]
+    pub(super) insecure_skip_tls_verify: Option<bool>,
     /// Name in the server's certificate, if it is not that of the address
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub(super) tls_server_name: Option<String>,
@@ -79,6 +80,13 @@ pub(super) struct GlobalArgs {
     /// Exit with code 1 after warnings of the server
     #[arg(long, global = true, hide_short_help = true)]
     pub(super) warnings_as_errors: bool,
+}
+
+impl GlobalArgs {
+    /// The namespace of `-n`. An empty one counts as not given.
+    pub(super) fn given_namespace(&self) -> Option<&str> {
+        self.namespace.as_deref().filter(|name| !name.is_empty())
+    }
 }
 
 /// Files that hold objects.
@@ -101,26 +109,6 @@ impl FileArgs {
     }
 }
 
-/// Selection of objects other than by name.
-#[derive(Debug, Clone, Default, Args)]
-pub(super) struct SelectArgs {
-    /// Objects named by files.
-    #[command(flatten)]
-    pub(super) files: FileArgs,
-    /// Only objects with these labels, such as app=web,tier!=back
-    #[arg(short = 'l', long)]
-    pub(super) selector: Option<String>,
-    /// Only objects with these fields, such as status.phase=Running
-    #[arg(long)]
-    pub(super) field_selector: Option<String>,
-    /// All objects of the type
-    #[arg(long)]
-    pub(super) all: bool,
-    /// In all namespaces
-    #[arg(short = 'A', long)]
-    pub(super) all_namespaces: bool,
-}
-
 /// Whether a command changes the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, clap::ValueEnum)]
 pub(super) enum DryRun {
@@ -128,6 +116,24 @@ pub(super) enum DryRun {
     None,
     Client,
     Server,
+}
+
+impl DryRun {
+    /// Finds the dry run of a command line, whichever verb declares the flag. `--local`
+    /// and `diff` are dry runs too.
+    pub(super) fn of(matches: &ArgMatches) -> anyhow::Result<Self> {
+        let given = matches.try_get_one("dry_run").ok().flatten().copied().unwrap_or_default();
+        let local = matches!(matches.try_get_one("local"), Ok(Some(&true)));
+        match (given, matches.subcommand()) {
+            (Self::Server, _) if local => {
+                bail!("--local asks no server; use it without --dry-run=server")
+            }
+            _ if local => Ok(Self::Client),
+            (Self::None, Some(("diff", _))) => Ok(Self::Server),
+            (Self::None, Some((_, below))) => Self::of(below),
+            _ => Ok(given),
+        }
+    }
 }
 
 /// Flags of verbs that write objects.
@@ -181,6 +187,9 @@ pub(super) fn global_of(flags: &[String]) -> GlobalArgs {
 /// Normalizes what `kubectl` accepts and clap does not: `--watch=false` for flags
 /// without a value, `--dry-run` without one, and a `--user` that is the subject of
 /// a binding instead of the global flag.
+///
+/// A switch that is false is left out. So a flag whose default is true, or whose
+/// absence has a meaning, has to take a value (`ArgAction::Set`).
 pub(super) fn normalize(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut command = Cli::command();
     command.build();
@@ -212,22 +221,35 @@ pub(super) fn normalize(words: impl Iterator<Item = OsString>) -> Vec<OsString> 
             normal.push(if has_value { word } else { "--dry-run=client".into() });
             continue;
         }
-        let switch = text.strip_prefix("--").and_then(|text| text.split_once('=')).and_then(
-            |(name, value)| {
-                let is_switch = |arg: &&clap::Arg| {
-                    arg.get_long() == Some(name) && matches!(arg.get_action(), ArgAction::SetTrue)
-                };
-                current.get_arguments().find(is_switch)?;
-                go_bool(value).map(|value| (name.to_owned(), value))
-            },
-        );
-        match switch {
-            Some((name, true)) => normal.push(format!("--{name}").into()),
-            Some((_, false)) => {}
-            None => normal.push(word),
+        let (flag, value) = text.split_once('=').unwrap_or((text, ""));
+        let arg = current.get_arguments().find(|arg| spells(flag, arg));
+        match (arg, go_bool(value)) {
+            (Some(arg), Some(on)) if matches!(arg.get_action(), ArgAction::SetTrue) => {
+                // The last mention of a switch counts.
+                normal.retain(|earlier| !spells(&earlier.to_string_lossy(), arg));
+                normal.extend(on.then(|| flag.into()));
+            }
+            // The next word is a value, even if a verb has the same name.
+            (Some(arg), _) if flag == text && needs_value(arg) => {
+                normal.push(word);
+                normal.extend(words.next());
+            }
+            _ => normal.push(word),
         }
     }
     normal
+}
+
+/// Whether a word is the long or the short form of a flag.
+fn spells(word: &str, arg: &Arg) -> bool {
+    match word.strip_prefix("--") {
+        Some(long) => arg.get_long_and_visible_aliases().is_some_and(|all| all.contains(&long)),
+        None => arg.get_short().is_some_and(|short| word.chars().eq(['-', short])),
+    }
+}
+
+fn needs_value(arg: &Arg) -> bool {
+    arg.get_num_args().is_some_and(|range| range.min_values() > 0)
 }
 
 /// Parses a boolean like Go's flags.
@@ -264,6 +286,56 @@ mod tests {
         }
     }
 
+    /// Verb, name and help of a flag. Subcommands that share a declaration share these.
+    fn identity(verb: &clap::Command, arg: &Arg) -> String {
+        let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+        format!("{} --{}: {help}", verb.get_name(), arg.get_long().unwrap_or_default())
+    }
+
+    /// The flags of a command and its subcommands that their own code has to honour.
+    fn own_flags(command: &clap::Command) -> Vec<&Arg> {
+        // The same code reads these for all verbs; the group's other flags show that it runs.
+        const SHARED: [(&str, &[&str]); 3] = [
+            ("SelectArgs", &["filename", "field_selector", "all", "all_namespaces"]),
+            ("FileArgs", &["recursive", "kustomize"]),
+            ("WriteArgs", &["show_managed_fields"]),
+        ];
+        let has = |name: &str| command.get_groups().any(|group| group.get_id() == name);
+        let is_shared =
+            |id: &str| SHARED.iter().any(|(group, ids)| has(group) && ids.contains(&id));
+        (command.get_arguments())
+            .filter(|arg| !arg.is_positional() && !is_shared(arg.get_id().as_str()))
+            .chain(command.get_subcommands().flat_map(own_flags))
+            .collect()
+    }
+
+    /// The compiler misses a flag that nobody reads, since the parser uses its field.
+    #[test]
+    fn every_flag_has_a_row_in_the_comparison_with_kubectl() {
+        let root = Cli::command();
+        let mut missing = std::collections::BTreeSet::new();
+        for verb in root.get_subcommands() {
+            missing.extend(own_flags(verb).into_iter().map(|arg| identity(verb, arg)));
+        }
+        let table = include_str!("../../../tests/tests/skiffctl/lines.txt");
+        let table = table.replace("--user=", "--subject-user=");
+        for call in table.lines().flat_map(|row| row.split(" k ").skip(1)) {
+            let mut words = call.split([' ', ';', '=']).take_while(|word| *word != "|");
+            let verb = root.find_subcommand(words.next().unwrap()).expect(call);
+            let mut command = verb;
+            for word in words {
+                command = command.find_subcommand(word).unwrap_or(command);
+                if let Some(arg) = command.get_arguments().find(|arg| spells(word, arg)) {
+                    missing.remove(&identity(verb, arg));
+                }
+            }
+        }
+        assert!(
+            missing.is_empty(),
+            "show their effect in tests/tests/skiffctl/lines.txt: {missing:#?}"
+        );
+    }
+
     #[test]
     fn every_verb_has_examples() {
         let root = Cli::command();
@@ -282,6 +354,8 @@ mod tests {
             ("skiffctl run a --dry-run -o yaml", "skiffctl run a --dry-run=client -o yaml"),
             ("skiffctl run a --dry-run server", "skiffctl run a --dry-run server"),
             ("skiffctl exec a -- x --tty=false", "skiffctl exec a -- x --tty=false"),
+            ("skiffctl delete a -A --all-namespaces=false", "skiffctl delete a"),
+            ("skiffctl -n get delete a -i=false", "skiffctl -n get delete a"),
             ("skiffctl get a --user=b", "skiffctl get a --user=b"),
             ("skiffctl set subject a --user=b", "skiffctl set subject a --subject-user=b"),
         ];

@@ -59,7 +59,12 @@ enum What {
 pub(super) async fn run(session: &Session, args: AuthArgs) -> anyhow::Result<ExitCode> {
     match args.what {
         What::Whoami { output } => whoami(session, output).await.map(|()| ExitCode::SUCCESS),
-        What::CanI { list: true, no_headers, .. } => {
+        What::CanI { list: true, no_headers, words, subresource, all_namespaces, quiet } => {
+            if !words.is_empty() || subresource.is_some() || all_namespaces || quiet {
+                bail!(
+                    "--list shows one whole namespace; it takes no action, --subresource, -A or -q"
+                );
+            }
             permissions(session, no_headers).await.map(|()| ExitCode::SUCCESS)
         }
         What::CanI { words, subresource, all_namespaces, quiet, .. } => {
@@ -94,13 +99,15 @@ async fn attributes(
         _ => bail!("you must specify two arguments: verb resource or verb resource/resourceName"),
     };
     if what.starts_with('/') {
+        if subresource.is_some() {
+            bail!("the path {what} has no --subresource");
+        }
         return Ok(json!({"nonResourceAttributes": {"path": what, "verb": verb}}));
     }
     let (resource, below) = what.split_once('/').unwrap_or((what, ""));
     if resource == "*" {
-        return Ok(
-            json!({"resourceAttributes": {"verb": verb, "group": "*", "resource": "*", "namespace": namespace}}),
-        );
+        return Ok(json!({"resourceAttributes": {"verb": verb, "group": "*", "resource": "*",
+                "subresource": subresource.unwrap_or_default(), "namespace": namespace}}));
     }
     let mut attributes = json!({"verb": verb, "resource": resource, "namespace": namespace});
     let mut name = name.to_owned();

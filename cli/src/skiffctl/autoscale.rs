@@ -4,8 +4,9 @@ use anyhow::bail;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::args::{SelectArgs, WriteArgs};
+use super::args::WriteArgs;
 use super::connect::Session;
+use super::select::SelectArgs;
 use super::target;
 use super::write::{Report, create};
 

@@ -9,8 +9,9 @@ use std::time::Duration;
 use clap::{Args, Command, CommandFactory, ValueEnum};
 use serde_json::Value;
 
-use super::args::{Cli, SelectArgs};
+use super::args::Cli;
 use super::connect::Session;
+use super::select::SelectArgs;
 use super::target;
 
 /// Time for the server's answer: a prompt must not hang.
@@ -108,7 +109,9 @@ pub(super) async fn complete(session: &Session, args: CompleteArgs) -> anyhow::R
             let session = if global.is_empty() {
                 session
             } else {
-                opened = Session::open(&super::args::global_of(&global)).await;
+                opened =
+                    Session::open(&super::args::global_of(&global), super::args::DryRun::Client)
+                        .await;
                 &opened
             };
             let asked = tokio::time::timeout(LIMIT, ask(session, &wanted)).await;
@@ -289,7 +292,8 @@ async fn ask(session: &Session, wanted: &Wanted) -> anyhow::Result<Vec<Candidate
         }
         Wanted::Names(word, typed) => {
             let kind = session.kinds().await?.find(word)?;
-            let found = target::list(session, kind, &SelectArgs::default()).await?;
+            let found =
+                target::list(session, kind, &session.namespace, &SelectArgs::default()).await?;
             let name =
                 |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
             let prefix = if *typed { format!("{word}/") } else { String::new() };

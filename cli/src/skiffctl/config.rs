@@ -9,6 +9,7 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use super::args::GlobalArgs;
 use super::connect::{Session, kubeconfig_paths};
 use super::output::{columns, json_text, to_base64};
 use super::{manifest, yaml};
@@ -172,13 +173,17 @@ impl Files {
         self.0.get_mut(place).context("there is no kubeconfig; name one with --kubeconfig")
     }
 
-    /// Changes the content of an entry, which is created if it is missing.
+    /// Changes the content of an entry, which is created if it is missing. A field
+    /// that becomes null, empty or false is removed.
     fn set(
         &mut self,
         list: (&str, &str),
         name: &str,
         fields: &[(&str, Option<Value>)],
     ) -> anyhow::Result<bool> {
+        if name.is_empty() {
+            bail!("the name of a {} may not be empty", list.1);
+        }
         let (path, file) = self.place(list, name)?;
         if !file[list.0].is_array() {
             file[list.0] = json!([]);
@@ -191,7 +196,7 @@ impl Files {
         for entry in entries.iter_mut().filter(|entry| entry["name"] == name) {
             for (field, value) in fields {
                 match value {
-                    Some(Value::Null) => {
+                    Some(value) if value.is_null() || *value == "" || *value == false => {
                         if let Some(content) = entry[list.1].as_object_mut() {
                             content.remove(*field);
                         }
@@ -250,7 +255,7 @@ pub(super) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
     let text = |value: &Option<String>| value.clone().map(Value::from);
     match args.action {
         Action::View { minify, flatten, raw, output } => {
-            view(session, &files, minify, flatten, raw || flatten, &output)?;
+            view(session, &mut files, minify, flatten, raw || flatten, &output)?;
         }
         Action::GetContexts { name, output, no_headers } => {
             contexts(&files, name, output.is_some(), no_headers)?;
@@ -281,18 +286,13 @@ pub(super) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
             println!("Context {name:?} {}.", if existed { "modified" } else { "created" });
         }
         Action::SetCluster { name, embed_certs } => {
-            let ca = certificate(&global.certificate_authority, embed_certs)?;
-            let fields = [
-                ("server", text(&global.server)),
-                ("certificate-authority", ca.0),
-                ("certificate-authority-data", ca.1),
-                ("insecure-skip-tls-verify", global.insecure_skip_tls_verify.then(|| true.into())),
-                ("tls-server-name", text(&global.tls_server_name)),
-            ];
-            files.set(CLUSTERS, &name, &fields)?;
+            files.set(CLUSTERS, &name, &cluster_fields(global, embed_certs)?)?;
             println!("Cluster {name:?} set.");
         }
         Action::SetCredentials { name, embed_certs } => {
+            if embed_certs && global.client_certificate.is_none() && global.client_key.is_none() {
+                bail!("--embed-certs needs --client-certificate or --client-key");
+            }
             let certificate_of = certificate(&global.client_certificate, embed_certs)?;
             let key = certificate(&global.client_key, embed_certs)?;
             let fields = [
@@ -325,6 +325,32 @@ pub(super) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
         }
     }
     Ok(())
+}
+
+/// Changes of `set-cluster`. An authority and skipping its check replace each other.
+fn cluster_fields(
+    global: &GlobalArgs,
+    embeds: bool,
+) -> anyhow::Result<[(&'static str, Option<Value>); 5]> {
+    let authority = &global.certificate_authority;
+    let ((path, data), insecure) = match (authority, global.insecure_skip_tls_verify) {
+        (Some(_), Some(true)) => {
+            bail!("--certificate-authority and --insecure-skip-tls-verify cannot go together")
+        }
+        (Some(_), _) => (certificate(authority, embeds)?, Some(false)),
+        (None, _) if embeds => bail!("--embed-certs needs --certificate-authority"),
+        (None, Some(true)) => ((Some(Value::Null), Some(Value::Null)), Some(true)),
+        (None, insecure) => ((None, None), insecure),
+    };
+    // The name in the old server's certificate does not hold for a new server.
+    let tls_name = global.tls_server_name.as_deref().or(global.server.as_ref().map(|_| ""));
+    Ok([
+        ("server", global.server.as_deref().map(Value::from)),
+        ("certificate-authority", path),
+        ("certificate-authority-data", data),
+        ("insecure-skip-tls-verify", insecure.map(Value::from)),
+        ("tls-server-name", tls_name.map(Value::from)),
+    ])
 }
 
 fn rename(files: &mut Files, from: &str, to: &str) -> anyhow::Result<()> {
@@ -408,7 +434,7 @@ fn contexts(
 
 fn view(
     session: &Session,
-    files: &Files,
+    files: &mut Files,
     minify: bool,
     flatten: bool,
     raw: bool,
@@ -443,9 +469,10 @@ fn view(
     ];
     for list in [CLUSTERS, USERS] {
         for entry in merged[list.0].as_array_mut().into_iter().flatten() {
+            let (file, _) = files.place(list, entry["name"].as_str().unwrap_or_default())?;
             let Some(content) = entry[list.1].as_object_mut() else { continue };
             if flatten {
-                embed(content)?;
+                embed(content, file)?;
             }
             for field in hidden.iter().filter(|_| !raw) {
                 if let Some(value) = content.get_mut(*field) {
@@ -467,12 +494,13 @@ fn view(
     Ok(())
 }
 
-/// Replaces the paths of files by their content.
-fn embed(content: &mut serde_json::Map<String, Value>) -> anyhow::Result<()> {
+/// Replaces the paths of files by their content. Relative ones start beside `kubeconfig`.
+fn embed(content: &mut serde_json::Map<String, Value>, kubeconfig: &Path) -> anyhow::Result<()> {
     for field in ["certificate-authority", "client-certificate", "client-key"] {
         if let Some(path) = content.remove(field) {
-            let path = path.as_str().unwrap_or_default().to_owned();
-            let bytes = std::fs::read(&path).with_context(|| format!("cannot read {path}"))?;
+            let path = kubeconfig.with_file_name(path.as_str().unwrap_or_default());
+            let bytes =
+                std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
             content.insert(format!("{field}-data"), to_base64(&bytes).into());
         }
     }

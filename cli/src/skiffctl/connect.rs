@@ -14,9 +14,9 @@ use kube::client::Body;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::Value;
 
-use super::args::GlobalArgs;
+use super::args::{DryRun, GlobalArgs};
 use super::discover::{Kind, Kinds};
-use super::duration;
+use super::{duration, request};
 
 /// Default path of Skiff's own kubeconfig.
 const SKIFF_KUBECONFIG: &str = "/var/lib/skiff/admin.kubeconfig";
@@ -27,6 +27,8 @@ pub(super) struct Session {
     pub(super) global: GlobalArgs,
     /// Namespace from the command line or the context.
     pub(super) namespace: String,
+    /// Holds for every request of the command.
+    dry_run: DryRun,
     /// Address of the server; the reason if there is none.
     client: Result<(Client, http::Uri), String>,
     kinds: tokio::sync::OnceCell<Kinds>,
@@ -39,12 +41,14 @@ pub(super) struct Session {
 impl Session {
     /// Reads the kubeconfig. Without a usable one, the first request fails: some
     /// commands send none.
-    pub(super) async fn open(global: &GlobalArgs) -> Self {
+    pub(super) async fn open(global: &GlobalArgs, dry_run: DryRun) -> Self {
         let opened = connect(global).await;
-        let context = opened.as_ref().ok().map(|(namespace, _, _)| namespace.clone());
+        let context = opened.as_ref().ok().map(|(namespace, _, _)| namespace.as_str());
+        let context = context.filter(|namespace| !namespace.is_empty());
         Self {
             global: global.clone(),
-            namespace: global.namespace.clone().or(context).unwrap_or_else(|| "default".into()),
+            namespace: global.given_namespace().or(context).unwrap_or("default").to_owned(),
+            dry_run,
             client: opened
                 .map(|(_, client, server)| (client, server))
                 .map_err(|error| format!("{error:#}")),
@@ -54,8 +58,15 @@ impl Session {
         }
     }
 
-    /// The client.
+    /// The bare client, for streams and proxies. It knows no dry run, so none gets it.
     pub(super) fn client(&self) -> anyhow::Result<&Client> {
+        if self.dry_run != DryRun::None {
+            bail!("this command needs a direct connection; run it without --dry-run");
+        }
+        self.connection()
+    }
+
+    fn connection(&self) -> anyhow::Result<&Client> {
         self.client.as_ref().map(|(client, _)| client).map_err(|why| anyhow!("{why}"))
     }
 
@@ -133,8 +144,38 @@ impl Session {
         path: &str,
         accept: &str,
     ) -> anyhow::Result<impl AsyncBufRead + use<>> {
+        request::check_path(path)?;
         let request = Request::get(path).header("Accept", accept).body(Vec::new())?;
-        self.client()?.request_stream(request).await.map_err(|error| self.explain(error))
+        let opened = self.in_time(self.connection()?.request_stream(request)).await?;
+        opened.map_err(|error| self.explain(error))
+    }
+
+    /// Watches a collection from a resource version on, until `--request-timeout`.
+    pub(super) async fn watch(
+        &self,
+        list_path: &str,
+        version: &str,
+        accept: &str,
+    ) -> anyhow::Result<impl AsyncBufRead + use<>> {
+        let joint = if list_path.contains('?') { '&' } else { '?' };
+        let mut path = format!("{list_path}{joint}watch=true&resourceVersion={version}");
+        if let Some(limit) = self.request_timeout()? {
+            path += &format!("&timeoutSeconds={}", limit.as_secs().max(1));
+        }
+        self.stream(&path, accept).await
+    }
+
+    /// Gives up on a request after `--request-timeout`.
+    pub(super) async fn in_time<T>(&self, request: impl Future<Output = T>) -> anyhow::Result<T> {
+        let Some(limit) = self.request_timeout()? else { return Ok(request.await) };
+        tokio::time::timeout(limit, request).await.with_context(|| {
+            format!("the server did not answer within --request-timeout={limit:?}")
+        })
+    }
+
+    fn request_timeout(&self) -> anyhow::Result<Option<Duration>> {
+        let limit = self.global.request_timeout.as_deref().map(duration::parse).transpose()?;
+        Ok(limit.filter(|limit| !limit.is_zero()))
     }
 
     async fn send(
@@ -145,6 +186,7 @@ impl Session {
         accept: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
+        request::check_path(path)?;
         let body = body.map(serde_json::to_vec).transpose()?.unwrap_or_default();
         let request = Request::builder()
             .method(method)
@@ -157,22 +199,16 @@ impl Session {
     }
 
     /// Sends a request and returns the body of its response.
-    pub(super) async fn raw(&self, request: Request<Vec<u8>>) -> anyhow::Result<Vec<u8>> {
-        let client = self.client()?;
+    pub(super) async fn raw(&self, mut request: Request<Vec<u8>>) -> anyhow::Result<Vec<u8>> {
+        request::enforce(self.dry_run, &mut request)?;
+        let client = self.connection()?;
         let sent = async {
             let response = client.send(request.map(Body::from)).await?;
             self.warn(response.headers());
             let status = response.status();
             Ok((status, collect(response).await?))
         };
-        let limit = self.global.request_timeout.as_deref().map(duration::parse).transpose()?;
-        let answered = match limit.filter(|limit| !limit.is_zero()) {
-            Some(limit) => tokio::time::timeout(limit, sent).await.with_context(|| {
-                format!("the server did not answer within --request-timeout={limit:?}")
-            })?,
-            None => sent.await,
-        };
-        let (status, body) = answered.map_err(|error| self.explain(error))?;
+        let (status, body) = self.in_time(sent).await?.map_err(|error| self.explain(error))?;
         if !status.is_client_error() && !status.is_server_error() {
             return Ok(body);
         }
@@ -262,6 +298,15 @@ async fn connect(global: &GlobalArgs) -> anyhow::Result<(String, Client, http::U
         Some(file) => kube::Config::from_custom_kubeconfig(file, &options)
             .await
             .context("the kubeconfig cannot be used")?,
+        None if [&global.context, &global.cluster, &global.user]
+            .into_iter()
+            .flatten()
+            .any(|name| !name.is_empty()) =>
+        {
+            bail!(
+                "no kubeconfig found for --context, --cluster or --user; give one with --kubeconfig"
+            )
+        }
         None => match (&global.server, kube::Config::incluster()) {
             // In a pod the service account replaces the file.
             (_, Ok(config)) => config,
@@ -289,12 +334,21 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
     if let Some(path) = &global.certificate_authority {
         config.root_cert_file = Some(path.clone());
         config.root_cert = None;
+        config.accept_invalid_certs = false;
     }
-    config.accept_invalid_certs |= global.insecure_skip_tls_verify;
+    config.accept_invalid_certs =
+        global.insecure_skip_tls_verify.unwrap_or(config.accept_invalid_certs);
     config.tls_server_name = global.tls_server_name.clone().or(config.tls_server_name.take());
     let user = &mut config.auth_info;
     if let Some(token) = &global.token {
-        *user = kube::config::AuthInfo { token: Some(token.clone().into()), ..Default::default() };
+        // The token replaces the credentials, not the user to act as.
+        *user = kube::config::AuthInfo {
+            token: Some(token.clone().into()),
+            impersonate: user.impersonate.take(),
+            impersonate_uid: user.impersonate_uid.take(),
+            impersonate_groups: user.impersonate_groups.take(),
+            ..Default::default()
+        };
     }
     let text = |path: &PathBuf| path.display().to_string();
     if let Some(path) = &global.client_certificate {
@@ -303,10 +357,11 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
     if let Some(path) = &global.client_key {
         (user.client_key, user.client_key_data) = (Some(text(path)), None);
     }
-    if global.as_user.is_none() && (!global.as_group.is_empty() || global.as_uid.is_some()) {
+    let as_user = global.as_user.clone().filter(|name| !name.is_empty());
+    if as_user.is_none() && (!global.as_group.is_empty() || global.as_uid.is_some()) {
         bail!("--as-group and --as-uid need --as");
     }
-    user.impersonate = global.as_user.clone().or(user.impersonate.take());
+    user.impersonate = as_user.or(user.impersonate.take());
     user.impersonate_uid = global.as_uid.clone().or(user.impersonate_uid.take());
     if !global.as_group.is_empty() {
         user.impersonate_groups = Some(global.as_group.clone());

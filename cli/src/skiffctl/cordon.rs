@@ -3,8 +3,9 @@
 use anyhow::bail;
 use clap::Args;
 
-use super::args::{DryRun, SelectArgs, WriteArgs};
+use super::args::{DryRun, WriteArgs};
 use super::connect::Session;
+use super::select::{SelectArgs, Selector};
 use super::target::{self, Found};
 use super::write::{suffix, update};
 
@@ -20,8 +21,8 @@ pub(super) struct CordonArgs {
     /// The nodes
     nodes: Vec<String>,
     /// Only nodes with these labels
-    #[arg(short = 'l', long)]
-    selector: Option<String>,
+    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
+    selector: Selector,
     /// Only show what would be sent (client), or let the server check it without changes (server)
     #[arg(
         long,
@@ -52,19 +53,21 @@ async fn run(session: &Session, args: &CordonArgs, closed: bool) -> anyhow::Resu
 pub(super) async fn nodes(
     session: &Session,
     names: &[String],
-    selector: &Option<String>,
+    selector: &Selector,
 ) -> anyhow::Result<Vec<Found>> {
-    if names.is_empty() && selector.is_none() {
+    if names.is_empty() && !selector.is_given() {
         bail!("name the nodes, or select them with -l");
     }
     // Both `node-1` and `node/node-1` are names.
-    let names = names.iter().map(|name| match name.split_once('/') {
-        Some((_, name)) => name.to_owned(),
-        None => name.clone(),
-    });
-    let words: Vec<String> = std::iter::once("nodes".to_owned()).chain(names).collect();
-    let select = SelectArgs { selector: selector.clone(), ..SelectArgs::default() };
-    target::find(session, &words, &select, false).await
+    let typed =
+        |name: &String| if name.contains('/') { name.clone() } else { format!("nodes/{name}") };
+    let words =
+        if names.is_empty() { vec!["nodes".into()] } else { names.iter().map(typed).collect() };
+    let found = target::find(session, &words, &SelectArgs::of_labels(selector), false).await?;
+    if let Some(other) = found.iter().find(|found| found.kind.full_plural() != "nodes") {
+        bail!("{} is not a node", other.shown());
+    }
+    Ok(found)
 }
 
 /// Closes or opens a node, and says so.

@@ -58,6 +58,9 @@ pub(super) async fn run(session: &Session, args: CpArgs) -> anyhow::Result<()> {
 
 /// Parses `[NAMESPACE/]POD:PATH`; `None` for a local path.
 fn remote(text: &str) -> anyhow::Result<Option<Remote>> {
+    if text.is_empty() {
+        bail!("a path may not be empty; the working directory is `.`");
+    }
     let Some((pod, path)) = text.split_once(':') else { return Ok(None) };
     // Local paths may contain colons.
     if pod.starts_with(['.', '/']) {

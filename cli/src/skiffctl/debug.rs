@@ -7,10 +7,12 @@ use anyhow::{Context, bail};
 use clap::Args;
 use http::Method;
 use serde_json::{Value, json};
+use skiff_api::patch::apply_merge;
 
 use super::connect::Session;
 use super::discover::Kind;
-use super::{attach, run, wait};
+use super::target::Found;
+use super::{attach, run, wait, write};
 
 /// Time for the container to start.
 const START: Duration = Duration::from_secs(60);
@@ -85,15 +87,15 @@ pub(super) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
     let (pod, container) = match (kind.kind.as_str(), &args.copy_to) {
         ("Node", _) => {
             let pod = plan_node(&args, name, &suffix())?;
-            let container = "debugger".to_owned();
+            let container = args.container.as_deref().unwrap_or("debugger").to_owned();
             (create(session, &args, pods, pod).await?, container)
         }
         ("Pod", Some(copy)) => {
             let (pod, container) = plan_copy(&args, &object, copy, &suffix())?;
             let copied = create(session, &args, pods, pod).await?;
             if args.replace {
-                session
-                    .call(Method::DELETE, &kind.object_path(&session.namespace, name), None)
+                let namespace = session.namespace.clone();
+                write::delete(session, &Found { kind: kind.clone(), namespace, object }, None)
                     .await?;
             }
             (copied, container)
@@ -107,7 +109,7 @@ pub(super) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
             let patch = json!({"spec": {"ephemeralContainers": [container]}});
             let path =
                 format!("{}/ephemeralcontainers", pods.object_path(&session.namespace, name));
-            session.patch(&path, super::write::STRATEGIC, &patch).await?;
+            session.patch(&path, write::STRATEGIC, &patch).await?;
             (name.to_owned(), container_name)
         }
         (other, _) => bail!("cannot debug a {other}; name a pod or a node"),
@@ -175,25 +177,46 @@ fn rights(profile: &str, on_node: bool) -> Value {
     }
 }
 
+/// Adds the rights of a profile to a container's own. The two strict profiles replace them.
+fn grant(profile: &str, container: &mut Value) {
+    if let ("baseline" | "restricted", Some(fields)) = (profile, container.as_object_mut()) {
+        fields.remove("securityContext");
+    }
+    let mut rights = rights(profile, false);
+    if let Some(Value::Array(added)) = rights.pointer_mut("/capabilities/add") {
+        let own = container["securityContext"]["capabilities"]["add"].as_array();
+        added.splice(..0, own.into_iter().flatten().cloned());
+    }
+    if !rights.is_null() {
+        apply_merge(&mut container["securityContext"], &rights);
+    }
+}
+
 /// The new container.
 fn plan_container(args: &DebugArgs, suffix: &str) -> anyhow::Result<Value> {
     let image =
         args.image.as_deref().context("you must specify --image when not using --copy-to")?;
     let name = args.container.clone().unwrap_or_else(|| format!("debugger-{suffix}"));
     let mut container = json!({"name": name, "image": image, "terminationMessagePolicy": "File"});
+    configure(args, &mut container)?;
+    Ok(container)
+}
+
+/// Applies the flags to a new container, or to that of a copy.
+fn configure(args: &DebugArgs, container: &mut Value) -> anyhow::Result<()> {
     let fields = [
         ("stdin", args.stdin.then(|| true.into())),
         ("tty", args.tty.then(|| true.into())),
         ("command", (!args.command.is_empty()).then(|| json!(args.command))),
         ("imagePullPolicy", args.image_pull_policy.clone().map(Value::from)),
         ("targetContainerName", args.of.clone().map(Value::from)),
-        ("securityContext", Some(rights(&args.profile, false)).filter(|rights| !rights.is_null())),
     ];
     for (field, value) in fields {
         if let Some(value) = value {
             container[field] = value;
         }
     }
+    grant(&args.profile, container);
     let env = args.env.iter().map(|pair| {
         let (name, value) =
             pair.split_once('=').with_context(|| format!("{pair:?} is not NAME=VALUE"))?;
@@ -203,33 +226,40 @@ fn plan_container(args: &DebugArgs, suffix: &str) -> anyhow::Result<Value> {
     if !env.is_empty() {
         container["env"] = env.into();
     }
-    Ok(container)
+    Ok(())
 }
 
-/// A pod with the node's namespaces and files.
+/// A pod with the node's namespaces and files, as far as the profile allows.
 fn plan_node(args: &DebugArgs, node: &str, suffix: &str) -> anyhow::Result<Value> {
+    if args.copy_to.is_some() || args.of.is_some() {
+        bail!("--copy-to and --target are for pods, and {node} is a node");
+    }
     let mut container = plan_container(args, suffix)?;
-    container["name"] = "debugger".into();
-    container["volumeMounts"] = json!([{"name": "host-root", "mountPath": "/host"}]);
+    container["name"] = args.container.as_deref().unwrap_or("debugger").into();
     if let Some(fields) = container.as_object_mut() {
         fields.remove("securityContext");
-        fields.remove("targetContainerName");
     }
     let rights = rights(&args.profile, true);
     if !rights.is_null() {
         container["securityContext"] = rights;
     }
     let shares = args.profile != "restricted" && args.profile != "baseline";
-    Ok(json!({
+    let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": format!("node-debugger-{node}-{suffix}"), "labels": {"app.kubernetes.io/managed-by": "kubectl-debug"}},
         "spec": {
             "nodeName": node, "restartPolicy": "Never", "containers": [container],
             "hostNetwork": shares, "hostPID": shares, "hostIPC": shares,
-            "tolerations": [{"operator": "Exists"}],
-            "volumes": [{"name": "host-root", "hostPath": {"path": "/"}}]
+            "tolerations": [{"operator": "Exists"}]
         }
-    }))
+    });
+    if shares && args.profile != "netadmin" {
+        let spec = &mut pod["spec"];
+        spec["volumes"] = json!([{"name": "host-root", "hostPath": {"path": "/"}}]);
+        spec["containers"][0]["volumeMounts"] =
+            json!([{"name": "host-root", "mountPath": "/host"}]);
+    }
+    Ok(pod)
 }
 
 /// A copy of a pod, in which a container is changed or added. Returns its name.
@@ -249,7 +279,10 @@ fn plan_copy(
     spec["shareProcessNamespace"] = args.share_processes.into();
     let containers = spec["containers"].as_array_mut().context("the pod has no containers")?;
     for container in containers.iter_mut() {
-        for change in &args.set_image {
+        // A container's name wins over `*`.
+        let (all, named): (Vec<_>, Vec<_>) =
+            args.set_image.iter().partition(|change| change.starts_with('*'));
+        for change in all.into_iter().chain(named) {
             let (name, image) = change
                 .split_once('=')
                 .with_context(|| format!("{change:?} is not CONTAINER=IMAGE"))?;
@@ -268,14 +301,9 @@ fn plan_copy(
                 container["image"] = image.clone().into();
             }
             if !args.command.is_empty() {
-                container["command"] = json!(args.command);
                 container["args"] = json!([]);
             }
-            for (field, wanted) in [("stdin", args.stdin), ("tty", args.tty)] {
-                if wanted {
-                    container[field] = true.into();
-                }
-            }
+            configure(args, container)?;
             // Probes would restart a container that is debugged.
             for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
                 if let Some(fields) = container.as_object_mut() {
@@ -285,6 +313,9 @@ fn plan_copy(
             container["name"].as_str().unwrap_or_default().to_owned()
         }
         None if args.image.is_none() && !args.set_image.is_empty() => {
+            if !args.command.is_empty() || !args.env.is_empty() || args.container.is_some() {
+                bail!("name an existing container with --container, or add one with --image");
+            }
             containers[0]["name"].as_str().unwrap_or_default().to_owned()
         }
         None => {
@@ -296,7 +327,8 @@ fn plan_copy(
     };
     let annotations = &pod["metadata"]["annotations"];
     let mut metadata = json!({"name": copy});
-    if annotations.is_object() {
+    // With the annotation of `apply`, the next `--prune` would delete the copy.
+    if annotations.is_object() && args.profile == "legacy" {
         metadata["annotations"] = annotations.clone();
     }
     // Without labels, no controller and no service takes the copy for its own.
@@ -327,7 +359,8 @@ mod tests {
             plan_copy(&args("web --copy-to=c --container=a -- sh"), &pod, "c", "x").unwrap();
         assert_eq!(name, "a");
         assert_eq!(copy["metadata"], json!({"name": "c"}));
-        let expected = json!({"name": "a", "image": "x", "command": ["sh"], "args": []});
+        let expected = json!({"name": "a", "image": "x", "command": ["sh"], "args": [],
+            "securityContext": {"capabilities": {"add": ["SYS_PTRACE"]}}});
         assert_eq!(copy["spec"]["containers"], json!([expected]));
         assert!(copy["spec"]["nodeName"].is_null());
         let (copy, name) = plan_copy(&args("web --copy-to=c --image=y"), &pod, "c", "x").unwrap();

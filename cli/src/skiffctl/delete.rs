@@ -7,12 +7,13 @@ use clap::Args;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::args::{DryRun, SelectArgs};
+use super::args::DryRun;
 use super::connect::{Session, warn};
 use super::discover::Kind;
 use super::errors::{Failures, is_not_found};
+use super::select::SelectArgs;
 use super::write::suffix;
-use super::{duration, manifest, target, wait};
+use super::{duration, target, wait};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -48,9 +49,9 @@ pub(super) struct DeleteArgs {
     /// Give up waiting after; 0s means never
     #[arg(long, default_value = "0s")]
     timeout: String,
-    /// No error when an object does not exist
-    #[arg(long)]
-    ignore_not_found: bool,
+    /// No error when an object does not exist [default: with a selector or --all]
+    #[arg(long, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true, hide_possible_values = true)]
+    ignore_not_found: Option<bool>,
     /// Ask before deleting
     #[arg(short, long)]
     interactive: bool,
@@ -104,6 +105,7 @@ pub(super) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
             "Immediate deletion does not wait for confirmation that the running resource has been terminated. The resource may continue to run on the cluster indefinitely.",
         );
     }
+    let may_miss = args.ignore_not_found.unwrap_or(args.select.selects());
     let options = options(&args);
     let mut failures = Failures::default();
     let mut going = Vec::new();
@@ -119,11 +121,11 @@ pub(super) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
                 say(&args, &object);
                 going.push((object, answer));
             }
-            Err(error) if args.ignore_not_found && is_not_found(&error) => {}
+            Err(error) if may_miss && is_not_found(&error) => {}
             Err(error) => failures.add(error),
         }
     }
-    if args.wait && !args.force && args.dry_run == DryRun::None {
+    if args.wait && args.dry_run == DryRun::None {
         let limit = if limit.is_zero() { duration::FOREVER } else { limit };
         let deadline = skiff_clock::after(tokio::time::Instant::now(), limit);
         for (object, answer) in &going {
@@ -162,9 +164,6 @@ fn options(args: &DeleteArgs) -> Value {
         // Without --force a pod needs a moment to end.
         options["gracePeriodSeconds"] = if args.force { seconds } else { seconds.max(1) }.into();
     }
-    if args.dry_run == DryRun::Server {
-        options["dryRun"] = json!(["All"]);
-    }
     options
 }
 
@@ -179,37 +178,13 @@ fn confirmed(victims: &[Victim]) -> anyhow::Result<bool> {
 }
 
 async fn victims(session: &Session, args: &DeleteArgs) -> anyhow::Result<Vec<Victim>> {
-    let select = &args.select;
+    let select = args.select.by_file_labels();
     let mut victims = Vec::new();
-    if !select.files.is_empty() {
-        if !args.targets.is_empty() {
-            bail!("when files are given, TYPE and NAME are not allowed");
-        }
-        for manifest in manifest::load(&select.files).await? {
-            let object = manifest.object;
-            let Some(name) = object["metadata"]["name"].as_str() else {
-                bail!("an object of {} has no metadata.name", manifest.source)
-            };
-            victims.push(Victim {
-                kind: session.kind_of(&object, false).await?,
-                namespace: target::namespace_of(session, &object)?,
-                name: name.into(),
-            });
-        }
-        return Ok(victims);
-    }
-    let selects = select.selector.is_some() || select.field_selector.is_some() || select.all;
-    for target in target::parse(session, &args.targets).await? {
-        let kind = target.kind;
-        match target.name {
-            Some(_) if selects => bail!("a name cannot go together with a selector or --all"),
-            Some(name) => victims.push(Victim { kind, namespace: session.namespace.clone(), name }),
-            None if !selects => bail!(
-                "resource(s) were provided, but no name was specified; name the {}, or select them with -l or --all",
-                kind.plural
-            ),
+    for target::Target { kind, namespace, name } in select.targets(session, &args.targets).await? {
+        match name {
+            Some(name) => victims.push(Victim { kind, namespace, name }),
             None => {
-                let found = target::list(session, &kind, select).await?;
+                let found = target::list(session, &kind, &namespace, &select).await?;
                 victims.extend(found.into_iter().map(|found| Victim {
                     name: found.name().to_owned(),
                     namespace: found.namespace,

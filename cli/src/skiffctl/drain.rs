@@ -6,17 +6,18 @@
 
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context, anyhow, bail};
 use clap::Args;
 use http::Method;
+use jiff::Timestamp;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use super::args::DryRun;
 use super::connect::{Session, warn};
 use super::cordon;
 use super::discover::encode;
 use super::errors::{Failures, is_not_found, status};
+use super::select::Selector;
 use super::write::suffix;
 use super::{duration, target, wait};
 
@@ -38,8 +39,8 @@ pub(super) struct DrainArgs {
     /// The nodes
     nodes: Vec<String>,
     /// Only nodes with these labels
-    #[arg(short = 'l', long)]
-    selector: Option<String>,
+    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
+    selector: Selector,
     /// Leave pods of DaemonSets where they are
     #[arg(long)]
     ignore_daemonsets: bool,
@@ -56,8 +57,8 @@ pub(super) struct DrainArgs {
     #[arg(long)]
     disable_eviction: bool,
     /// Only pods with these labels
-    #[arg(long)]
-    pod_selector: Option<String>,
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pod_selector: Selector,
     /// Give up after, such as 60s; 0s means never
     #[arg(long, default_value = "0s")]
     timeout: String,
@@ -78,6 +79,7 @@ pub(super) struct DrainArgs {
 pub(super) async fn run(session: &Session, args: DrainArgs) -> anyhow::Result<()> {
     let limit = duration::parse(&args.timeout)?;
     let limit = if limit.is_zero() { duration::FOREVER } else { limit };
+    args.pod_selector.labels().context("invalid --pod-selector")?;
     let nodes = cordon::nodes(session, &args.nodes, &args.selector).await?;
     for node in &nodes {
         cordon::close(session, node, true, args.dry_run).await?;
@@ -101,10 +103,11 @@ pub(super) async fn run(session: &Session, args: DrainArgs) -> anyhow::Result<()
 async fn evict_all(session: &Session, args: &DrainArgs, node: &str) -> anyhow::Result<()> {
     let pods = session.kinds().await?.find("pods")?;
     let mut path = format!("{}?fieldSelector=spec.nodeName%3D{}", pods.path(None), encode(node));
-    if let Some(selector) = &args.pod_selector {
+    if let Some(selector) = args.pod_selector.text() {
         path.push_str(&format!("&labelSelector={}", encode(selector)));
     }
-    let listed = target::items(session.get(&path).await?);
+    let mut listed = target::items(session.get(&path).await?);
+    listed.retain(|pod| patience(args, pod, Timestamp::now()) != Some(Duration::ZERO));
     let plan = plan(&listed, args)?;
     if !plan.warnings.is_empty() {
         warn(&plan.warnings.join("; "));
@@ -199,12 +202,8 @@ async fn evict(session: &Session, args: &DrainArgs, pod: &Value) -> anyhow::Resu
     if args.grace_period >= 0 {
         options["gracePeriodSeconds"] = args.grace_period.into();
     }
-    if args.dry_run == DryRun::Server {
-        options["dryRun"] = json!(["All"]);
-    }
     let pods = session.kinds().await?.find("pods")?;
     let path = pods.object_path(namespace, name);
-    let started = Instant::now();
     loop {
         let sent = if args.disable_eviction {
             session.call(Method::DELETE, &path, Some(&options)).await
@@ -227,14 +226,29 @@ async fn evict(session: &Session, args: &DrainArgs, pod: &Value) -> anyhow::Resu
             Err(error) => return Err(error),
         }
     }
-    let leaving = args.skip_wait_for_delete_timeout;
-    if args.dry_run == DryRun::None
-        && (leaving == 0 || started.elapsed().as_secs() as i64 <= leaving)
-    {
-        wait::until_gone(session, pods, namespace, name, Some(text("uid"))).await?;
+    if args.dry_run != DryRun::None {
+        return Ok(());
+    }
+    // The eviction has set the time of the deletion.
+    let limit = match session.get(&path).await {
+        Ok(pod) => patience(args, &pod, Timestamp::now()),
+        Err(error) if is_not_found(&error) => None,
+        Err(error) => return Err(error),
+    };
+    let gone = wait::until_gone(session, pods, namespace, name, Some(text("uid")));
+    if let Ok(gone) = tokio::time::timeout(limit.unwrap_or(Duration::MAX), gone).await {
+        gone?;
         println!("pod/{name} {}", if args.disable_eviction { "deleted" } else { "evicted" });
     }
     Ok(())
+}
+
+/// Time until `--skip-wait-for-delete-timeout` gives up on a pod; `None` for never.
+fn patience(args: &DrainArgs, pod: &Value, now: Timestamp) -> Option<Duration> {
+    let limit = Some(args.skip_wait_for_delete_timeout).filter(|seconds| *seconds > 0)?;
+    let due: Timestamp = pod["metadata"]["deletionTimestamp"].as_str()?.parse().ok()?;
+    let left = limit.saturating_sub(now.duration_since(due).as_secs());
+    Some(Duration::from_secs(left.try_into().unwrap_or(0)))
 }
 
 #[cfg(test)]

@@ -9,9 +9,10 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::args::{SelectArgs, WriteArgs};
+use super::args::WriteArgs;
 use super::connect::Session;
 use super::errors;
+use super::select::SelectArgs;
 use super::target::{self, Found};
 use super::write::{self, Report};
 use super::{manifest, output, yaml};
@@ -48,9 +49,14 @@ pub(super) struct EditArgs {
 }
 
 pub(super) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()> {
-    let found = target::find(session, &args.targets, &args.select, false).await?;
+    let mut found = target::find(session, &args.targets, &args.select, false).await?;
     if found.is_empty() {
         bail!("edit cancelled, no objects found");
+    }
+    if args.subresource.is_some() {
+        for found in &mut found {
+            found.object = session.get(&found.path_of(args.subresource.as_deref())).await?;
+        }
     }
     // Only the user can read the file, as secrets may be in it.
     let suffix = format!(".{}", args.output);
@@ -162,11 +168,7 @@ async fn send(
             println!("{} skipped", found.shown());
             continue;
         }
-        let mut path = found.path();
-        if let Some(subresource) = &args.subresource {
-            path = format!("{path}/{subresource}");
-        }
-        let path = path + &write::query(&write_args, "edit");
+        let path = found.path_of(args.subresource.as_deref()) + &write::query(&write_args, "edit");
         let edited = session.patch(&path, content_type, &patch).await?;
         report.show(&found.kind, edited, "edited")?;
     }

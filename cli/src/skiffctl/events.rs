@@ -68,21 +68,42 @@ pub(super) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
     let mut events = target::items(list);
     events.retain(&is_wanted);
     events.sort_by_key(last_seen);
-    if let Some(output) = &args.output {
+    let format = args.output.as_deref().map(Format::parse).transpose()?;
+    if let Some(format) = &format {
         for event in &mut events {
             event["apiVersion"] = "v1".into();
             event["kind"] = "Event".into();
         }
         let events = events.into_iter().map(|event| (kind.clone(), event)).collect();
-        return Format::parse(output)?.print(events, false);
-    }
-    if events.is_empty() && !args.watch {
+        format.print(events, false)?;
+    } else if events.is_empty() && !args.watch {
         match namespace {
             Some(namespace) => eprintln!("No events found in {namespace} namespace."),
             None => eprintln!("No events found."),
         }
+    } else {
+        print_table(&args, &events);
+    }
+    if !args.watch {
         return Ok(());
     }
+    let mut lines = session.watch(&path, &version, "application/json").await?.lines();
+    while let Some(line) = lines.try_next().await? {
+        let change: Value = serde_json::from_str(&line)?;
+        let event = &change["object"];
+        match change["type"].as_str() {
+            Some("ERROR") => bail!("the watch failed: {}", cell(&change["object"]["message"])),
+            Some("ADDED" | "MODIFIED") if is_wanted(event) => match &format {
+                Some(format) => format.print(vec![(kind.clone(), event.clone())], true)?,
+                None => print!("{}", output::columns(&[row(event, args.all_namespaces)])),
+            },
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn print_table(args: &EventsArgs, events: &[Value]) {
     let mut rows = Vec::new();
     if !args.no_headers {
         let names = ["NAMESPACE", "LAST SEEN", "TYPE", "REASON", "OBJECT", "MESSAGE"];
@@ -95,25 +116,6 @@ pub(super) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
     }
     rows.extend(events.iter().map(|event| row(event, args.all_namespaces)));
     print!("{}", output::columns(&rows));
-    if !args.watch {
-        return Ok(());
-    }
-    let joint = if path.contains('?') { '&' } else { '?' };
-    let stream = session
-        .stream(&format!("{path}{joint}watch=true&resourceVersion={version}"), "application/json")
-        .await?;
-    let mut lines = stream.lines();
-    while let Some(line) = lines.try_next().await? {
-        let change: Value = serde_json::from_str(&line)?;
-        match change["type"].as_str() {
-            Some("ERROR") => bail!("the watch failed: {}", cell(&change["object"]["message"])),
-            Some("ADDED" | "MODIFIED") if is_wanted(&change["object"]) => {
-                print!("{}", output::columns(&[row(&change["object"], args.all_namespaces)]));
-            }
-            _ => {}
-        }
-    }
-    Ok(())
 }
 
 fn row(event: &Value, with_namespace: bool) -> Vec<String> {

@@ -4,8 +4,9 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Map, Value, json};
 
-use super::args::{FileArgs, SelectArgs, WriteArgs};
+use super::args::{FileArgs, WriteArgs};
 use super::connect::Session;
+use super::select::SelectArgs;
 use super::target;
 use super::write::{Report, create};
 
@@ -62,7 +63,7 @@ pub(super) struct ExposeArgs {
 pub(super) async fn run(session: &Session, args: ExposeArgs) -> anyhow::Result<()> {
     let report = Report::new(&args.write)?;
     let services = session.kinds().await?.find("services")?;
-    let select = SelectArgs { files: args.files.clone(), ..SelectArgs::default() };
+    let select = SelectArgs::of_files(&args.files);
     for found in target::find(session, &args.targets, &select, false).await? {
         let service = plan_service(&args, &found.object, found.name())?;
         let made =
@@ -76,6 +77,10 @@ pub(super) async fn run(session: &Session, args: ExposeArgs) -> anyhow::Result<(
 fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result<Value> {
     let selector = match &args.selector {
         Some(text) => labels(text)?,
+        // Without the expressions the service would select more pods than the object.
+        None if object["spec"]["selector"]["matchExpressions"].get(0).is_some() => {
+            bail!("a service cannot select with the matchExpressions of {name}; use --selector")
+        }
         None => {
             pod_labels(object).context("the object selects no pods; say which with --selector")?
         }

@@ -11,12 +11,12 @@ use skiff_api::jsonpath::Template;
 use skiff_api::quantity::Quantity;
 use tokio::io::AsyncWriteExt;
 
-use super::args::SelectArgs;
-use super::connect::Session;
+use super::connect::{Session, warn};
 use super::discover::{Kind, encode};
 use super::errors::{Failures, is_not_found};
 use super::output::{self, Format, cell, table_cell};
-use super::target;
+use super::select::SelectArgs;
+use super::target::{self, Target};
 
 /// Accepts a table, or plain objects from servers without tables.
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
@@ -86,14 +86,8 @@ pub(super) struct GetArgs {
     chunk_size: Option<i64>,
 }
 
-/// A collection or an object to read.
-struct Place {
-    kind: Kind,
-    namespace: String,
-    name: Option<String>,
-}
-
 pub(super) async fn run(session: &Session, args: GetArgs) -> anyhow::Result<()> {
+    check(&args)?;
     if let Some(path) = &args.raw {
         return raw(session, path).await;
     }
@@ -106,7 +100,7 @@ pub(super) async fn run(session: &Session, args: GetArgs) -> anyhow::Result<()> 
     if args.no_headers {
         format = format.without_headers();
     }
-    let places = places(session, &args).await?;
+    let places = args.select.all_by_default().targets(session, &args.targets).await?;
     if args.watch || args.watch_only {
         return watch(session, &args, &format, &places).await;
     }
@@ -127,45 +121,40 @@ async fn raw(session: &Session, path: &str) -> anyhow::Result<()> {
     Ok(stdout.flush().await?)
 }
 
-async fn places(session: &Session, args: &GetArgs) -> anyhow::Result<Vec<Place>> {
-    if !args.select.files.is_empty() {
-        if !args.targets.is_empty() {
-            bail!("when files are given, TYPE and NAME are not allowed");
-        }
-        let mut places = Vec::new();
-        for manifest in super::manifest::load(&args.select.files).await? {
-            places.push(Place {
-                kind: session.kind_of(&manifest.object, false).await?,
-                namespace: target::namespace_of(session, &manifest.object)?,
-                name: manifest.object["metadata"]["name"].as_str().map(str::to_owned),
-            });
-        }
-        return Ok(places);
+/// Refuses flags that would have no effect.
+fn check(args: &GetArgs) -> anyhow::Result<()> {
+    let watches = args.watch || args.watch_only;
+    let selects = !args.targets.is_empty() || args.select.selects() || args.select.has_files();
+    let formats = args.output.is_some() || args.template.is_some() || args.sort_by.is_some();
+    if args.raw.is_some() && (watches || selects || formats || args.subresource.is_some()) {
+        bail!("--raw prints the answer unchanged; put selectors and options into its path");
     }
-    let place = |target: target::Target| Place {
-        kind: target.kind,
-        namespace: session.namespace.clone(),
-        name: target.name,
-    };
-    Ok(target::parse(session, &args.targets).await?.into_iter().map(place).collect())
+    if args.output_watch_events && !watches {
+        bail!("--output-watch-events needs --watch or --watch-only");
+    }
+    if watches && has_own_object(args) {
+        bail!("--watch shows whole objects; use it without --subresource");
+    }
+    if watches && args.sort_by.is_some() {
+        warn("--watch prints changes as they happen, regardless of --sort-by");
+    }
+    Ok(())
 }
 
-/// Path of a place, with the selectors.
-fn path(args: &GetArgs, place: &Place) -> anyhow::Result<String> {
-    let select = &args.select;
-    let path = match &place.name {
-        Some(_) if select.selector.is_some() || select.field_selector.is_some() => {
-            bail!("a name and a selector cannot go together")
+/// Whether the subresource differs from the object, which that of the status does not.
+fn has_own_object(args: &GetArgs) -> bool {
+    args.subresource.as_ref().is_some_and(|name| name != "status")
+}
+
+/// Path of a target, with the selectors.
+fn path(args: &GetArgs, place: &Target) -> anyhow::Result<String> {
+    let Some(name) = &place.name else {
+        if has_own_object(args) {
+            bail!("a list has no such --subresource; name the {}", place.kind.plural);
         }
-        Some(_) if select.all_namespaces => {
-            bail!("a resource cannot be retrieved by name across all namespaces")
-        }
-        Some(name) => place.kind.object_path(&place.namespace, name),
-        None => {
-            let namespace = (!select.all_namespaces).then_some(place.namespace.as_str());
-            return Ok(place.kind.path(namespace) + &target::selectors(select));
-        }
+        return Ok(args.select.list_path(&place.kind, &place.namespace));
     };
+    let path = place.kind.object_path(&place.namespace, name);
     Ok(match &args.subresource {
         Some(subresource) => format!("{path}/{}", encode(subresource)),
         None => path,
@@ -176,7 +165,7 @@ async fn objects(
     session: &Session,
     args: &GetArgs,
     format: &Format,
-    places: &[Place],
+    places: &[Target],
 ) -> anyhow::Result<()> {
     let mut found = Vec::new();
     let mut failures = Failures::default();
@@ -259,7 +248,7 @@ async fn tables(
     session: &Session,
     args: &GetArgs,
     wide: bool,
-    places: &[Place],
+    places: &[Target],
 ) -> anyhow::Result<()> {
     // Objects of one kind share a table. With several kinds the names have the
     // kind as a prefix.
@@ -300,7 +289,7 @@ async fn tables(
     }
     if shown == 0 && listed > 0 && !args.ignore_not_found {
         let scoped = places.iter().any(|place| place.kind.namespaced);
-        if scoped && !args.select.all_namespaces {
+        if scoped && !args.select.all_namespaces() {
             eprintln!("No resources found in {} namespace.", session.namespace);
         } else {
             eprintln!("No resources found");
@@ -342,7 +331,7 @@ impl<'a> Layout<'a> {
             args,
             kind,
             places,
-            with_namespace: args.select.all_namespaces && kind.namespaced,
+            with_namespace: args.select.all_namespaces() && kind.namespaced,
             with_kind,
         }
     }
@@ -398,7 +387,7 @@ async fn watch(
     session: &Session,
     args: &GetArgs,
     format: &Format,
-    places: &[Place],
+    places: &[Target],
 ) -> anyhow::Result<()> {
     let [place] = places else {
         bail!("you may only specify a single resource type, or a single name, with --watch")
@@ -427,11 +416,7 @@ async fn watch(
     if !args.watch_only {
         printer.show(list, "ADDED")?;
     }
-    let joint = if list_path.contains('?') { '&' } else { '?' };
-    let stream = session
-        .stream(&format!("{list_path}{joint}watch=true&resourceVersion={version}"), accept)
-        .await?;
-    let mut lines = stream.lines();
+    let mut lines = session.watch(&list_path, &version, accept).await?.lines();
     while let Some(line) = lines.try_next().await? {
         let event: Value = serde_json::from_str(&line)?;
         match event["type"].as_str() {
@@ -489,7 +474,11 @@ impl Printer<'_> {
         let fallback =
             Layout { places: (0..places).map(|place| (place, String::new())).collect(), ..layout };
         lines.extend(rows.iter().map(|row| fallback.row(row)));
-        for line in &lines {
+        let headers = lines.len() - rows.len();
+        for (index, line) in lines.iter().enumerate() {
+            if self.args.output_watch_events {
+                print!("{:<11}", if index < headers { "EVENT" } else { event });
+            }
             self.widths.resize(self.widths.len().max(line.len()), 0);
             for (width, cell) in self.widths.iter_mut().zip(line) {
                 *width = (*width).max(cell.chars().count());

@@ -4,9 +4,10 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Map, Value};
 
-use super::args::{SelectArgs, WriteArgs};
+use super::args::WriteArgs;
 use super::connect::Session;
 use super::errors::Failures;
+use super::select::SelectArgs;
 use super::target;
 use super::write::{Report, update};
 
@@ -63,21 +64,14 @@ pub(super) async fn write(
         let one = field.trim_end_matches('s');
         bail!("at least one {one} update is required, as KEY=VALUE or KEY-");
     }
+    if args.list && args.write.output.is_some() {
+        bail!("--list and --output cannot go together; leave one out");
+    }
     let report = Report::new(&args.write)?;
     let mut failures = Failures::default();
-    for found in target::find(session, &targets, &args.select, args.local).await? {
-        if args.list {
-            println!(
-                "Listing {field} for {}.{}/{}:",
-                found.kind.kind,
-                found.kind.group,
-                found.name()
-            );
-            for (key, value) in found.object["metadata"][field].as_object().into_iter().flatten() {
-                println!(" {key}={}", value.as_str().unwrap_or_default());
-            }
-            continue;
-        }
+    let objects = target::find(session, &targets, &args.select, args.local).await?;
+    let version = target::version_of_one(args.resource_version.as_deref(), &objects)?;
+    for mut found in objects {
         let changed = change(&found.object, field, &changes, args.overwrite);
         let (mut after, done) = match changed {
             Ok(changed) => changed,
@@ -86,8 +80,22 @@ pub(super) async fn write(
                 continue;
             }
         };
-        if let Some(version) = &args.resource_version {
-            after["metadata"]["resourceVersion"] = version.clone().into();
+        if args.list {
+            println!(
+                "Listing {field} for {}.{}/{}:",
+                found.kind.kind,
+                found.kind.group,
+                found.name()
+            );
+            for (key, value) in after["metadata"][field].as_object().into_iter().flatten() {
+                println!(" {key}={}", value.as_str().unwrap_or_default());
+            }
+            continue;
+        }
+        if let Some(version) = version {
+            // The patch has to carry the version even if it is the one that was read.
+            found.object["metadata"]["resourceVersion"] = Value::Null;
+            after["metadata"]["resourceVersion"] = version.into();
         }
         let sent = if args.local {
             Ok(after)

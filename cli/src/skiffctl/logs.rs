@@ -9,6 +9,7 @@ use tokio::io::AsyncWriteExt;
 use super::connect::Session;
 use super::discover::{Kind, encode};
 use super::errors::{self, Failures};
+use super::select::Selector;
 use super::target::{self, Purpose};
 use super::{duration, streams};
 
@@ -37,8 +38,8 @@ pub(super) struct LogsArgs {
     #[arg(long)]
     all_pods: bool,
     /// Pods with these labels
-    #[arg(short = 'l', long)]
-    selector: Option<String>,
+    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
+    selector: Selector,
     /// Keep printing new output
     #[arg(short, long)]
     follow: bool,
@@ -72,8 +73,12 @@ pub(super) struct LogsArgs {
 }
 
 pub(super) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()> {
+    let ways = [args.all_containers, args.container.is_some(), args.container_word.is_some()];
+    if ways.into_iter().filter(|given| *given).count() > 1 {
+        bail!("choose containers with only one of -c, a second word and --all-containers");
+    }
     let kind = session.kinds().await?.find("pods")?;
-    let pods = match (&args.target, &args.selector) {
+    let pods = match (&args.target, args.selector.text()) {
         (Some(word), None) if args.all_pods => target::pods(session, word).await?,
         (Some(word), None) => vec![target::pod(session, word, Purpose::Logs).await?],
         (None, Some(selector)) => {
@@ -97,6 +102,16 @@ pub(super) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
             sources.push((name(pod)?, container));
         }
     }
+    let show = async |(pod, container): &(String, String)| match session
+        .in_time(print(session, kind, &args, pod, container))
+        .await?
+    {
+        Err(error) if args.ignore_errors => {
+            eprintln!("{}", errors::explain(&error));
+            Ok(())
+        }
+        printed => printed,
+    };
     if args.follow && sources.len() > 1 {
         if sources.len() > args.max_log_requests {
             bail!(
@@ -105,16 +120,13 @@ pub(super) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
                 args.max_log_requests
             );
         }
-        let streams =
-            sources.iter().map(|(pod, container)| print(session, kind, &args, pod, container));
+        let streams = sources.iter().map(&show);
         return futures::future::try_join_all(streams).await.map(drop);
     }
     let mut failures = Failures::default();
-    for (pod, container) in &sources {
-        match print(session, kind, &args, pod, container).await {
-            Err(error) if args.ignore_errors => eprintln!("{}", errors::explain(&error)),
-            Err(error) => failures.add(error),
-            Ok(()) => {}
+    for source in &sources {
+        if let Err(error) = show(source).await {
+            failures.add(error);
         }
     }
     failures.result()
@@ -171,7 +183,7 @@ async fn print(
 fn query(args: &LogsArgs, container: &str) -> anyhow::Result<String> {
     // As `kubectl`: the last lines for a selector, the whole log for a named
     // pod.
-    let tail = args.tail.or(args.selector.is_some().then_some(10)).filter(|lines| *lines >= 0);
+    let tail = args.tail.or(args.selector.is_given().then_some(10)).filter(|lines| *lines >= 0);
     let since = args.since.as_deref().map(duration::seconds).transpose()?;
     let pairs = [
         ("container", Some(encode(container))),

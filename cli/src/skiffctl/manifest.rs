@@ -28,6 +28,9 @@ pub(super) async fn load(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
         bail!("must specify one of -f and -k; name the files");
     }
     if let Some(directory) = &files.kustomize {
+        if files.recursive {
+            bail!("-R has no meaning for -k; list the directories in the kustomization");
+        }
         let source = directory.display().to_string();
         let objects = kustomize::build(directory)?;
         return Ok(objects
@@ -84,29 +87,35 @@ fn files_of(path: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>> {
         }
         return Ok(vec![path.to_owned()]);
     }
-    let mut entries = fs::read_dir(path)?
-        .map(|entry| entry.map(|entry| entry.path()))
-        .collect::<Result<Vec<_>, _>>()?;
-    entries.sort();
-    let mut files = Vec::new();
-    for entry in entries {
-        if entry.is_dir() {
-            if recursive {
-                // A directory without manifests is no mistake below the named one.
-                files.extend(files_of(&entry, true).unwrap_or_default());
-            }
-        } else if entry
-            .extension()
-            .is_some_and(|ending| ENDINGS.iter().any(|known| ending == *known))
-        {
-            files.push(entry);
-        }
-    }
+    let files = files_below(path, recursive)?;
     if files.is_empty() {
         bail!(
             "no files of objects in {}; expected one of .yaml, .yml, .json, or -R for subdirectories",
             path.display()
         );
+    }
+    Ok(files)
+}
+
+/// Lists the manifests of a directory, in order. A subdirectory that is unreadable or a
+/// link is an error: if it were left out, `--prune` would delete its objects.
+fn files_below(directory: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(directory).and_then(Iterator::collect);
+    let mut entries: Vec<fs::DirEntry> =
+        entries.with_context(|| format!("cannot read {}", directory.display()))?;
+    entries.sort_by_key(fs::DirEntry::file_name);
+    let mut files = Vec::new();
+    for entry in entries {
+        let path = entry.path();
+        if entry.file_type()?.is_dir() {
+            if recursive {
+                files.extend(files_below(&path, true)?);
+            }
+        } else if recursive && path.is_dir() {
+            bail!("-R does not follow the link {}; name the directories with -f", path.display());
+        } else if path.extension().is_some_and(|end| ENDINGS.iter().any(|known| end == *known)) {
+            files.push(path);
+        }
     }
     Ok(files)
 }

@@ -2,9 +2,9 @@
 //!
 //! It has the same verbs, flags and output formats, and uses the same public
 //! API. In reading order: [`args`] defines the command line, `verbs` lists the
-//! verbs; `connect` finds the cluster, `discover` its resource types, `target` the
-//! objects of a command; then one file per verb. `write` sends changes, `output`
-//! prints, `errors` words failures.
+//! verbs; `connect` finds the cluster, `discover` its resource types, `select` and
+//! `target` the objects of a command; then one file per verb. `write` sends changes,
+//! `request` guards them, `output` prints, `errors` words failures.
 
 pub mod args;
 mod verbs;
@@ -13,6 +13,9 @@ mod connect;
 mod discover;
 mod errors;
 mod manifest;
+mod recreate;
+mod request;
+mod select;
 mod target;
 mod write;
 
@@ -71,9 +74,9 @@ pub(crate) mod yaml;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
-use args::Cli;
+use args::{Cli, DryRun};
 use connect::Session;
 
 /// Exit code of a command that failed.
@@ -81,7 +84,7 @@ const FAILED: u8 = 1;
 
 /// Parses the command line and runs the verb.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse_from(args::normalize(std::env::args_os()));
+    let matches = Cli::command().get_matches_from(args::normalize(std::env::args_os()));
     if let Err(error) = restore_sigpipe() {
         return fail(&error);
     }
@@ -91,7 +94,7 @@ pub fn main() -> ExitCode {
     };
     // Selects rustls' cryptography library; a second call has no effect.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let code = match runtime.block_on(perform(cli)) {
+    let code = match runtime.block_on(perform(&matches)) {
         Ok(code) => code,
         Err(error) => fail(&error),
     };
@@ -114,8 +117,9 @@ fn fail(error: &anyhow::Error) -> ExitCode {
     ExitCode::from(errors::code(error))
 }
 
-async fn perform(cli: Cli) -> anyhow::Result<ExitCode> {
-    let session = Session::open(&cli.global).await;
+async fn perform(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
+    let cli = Cli::from_arg_matches(matches)?;
+    let session = Session::open(&cli.global, DryRun::of(matches)?).await;
     let code = cli.command.run(&session).await?;
     Ok(if session.must_fail_for_warnings() { ExitCode::from(FAILED) } else { code })
 }

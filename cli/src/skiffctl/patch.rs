@@ -6,10 +6,10 @@ use serde_json::Value;
 use skiff_api::catalogue;
 use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
 
-use super::args::{DryRun, SelectArgs, WriteArgs};
+use super::args::{DryRun, WriteArgs};
 use super::connect::Session;
-use super::discover::encode;
 use super::errors::status;
+use super::select::SelectArgs;
 use super::target::{self, Found};
 use super::write::{JSON_PATCH, MERGE, Report, STRATEGIC, query};
 use super::{manifest, yaml};
@@ -72,15 +72,15 @@ pub(super) async fn run(session: &Session, args: PatchArgs) -> anyhow::Result<()
         );
     }
     let report = Report::new(&args.write)?;
-    for found in target::find(session, &args.targets, &args.select, args.local).await? {
+    for mut found in target::find(session, &args.targets, &args.select, args.local).await? {
+        let path = found.path_of(args.subresource.as_deref());
+        if args.subresource.is_some() && !args.local {
+            found.object = session.get(&path).await?;
+        }
         let before = &found.object;
         let after = if args.local || args.write.dry_run == DryRun::Client {
             apply(&found, patch, content_type)?
         } else {
-            let mut path = found.path();
-            if let Some(subresource) = &args.subresource {
-                path = format!("{path}/{}", encode(subresource));
-            }
             let path = path + &query(&args.write, "patch");
             session.patch(&path, content_type, patch).await.map_err(|error| {
                 // Custom kinds have no strategic merge.

@@ -3,13 +3,14 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use http::Method;
-use serde_json::json;
+use serde_json::Value;
 
 use super::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use super::connect::Session;
 use super::errors::{During, Failures, is_not_found};
+use super::target::{self, Found};
 use super::write::{Report, query};
-use super::{manifest, target, wait};
+use super::{manifest, recreate};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -42,6 +43,15 @@ pub(super) struct ReplaceArgs {
 }
 
 pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<()> {
+    if args.force && args.write.dry_run != DryRun::None {
+        bail!("--force deletes the object, so it cannot go together with --dry-run");
+    }
+    if args.force && args.subresource.is_some() {
+        bail!("--force deletes the whole object, so it cannot go together with --subresource");
+    }
+    if !args.force && args.grace_period.is_some_and(|seconds| seconds >= 0) {
+        bail!("--grace-period needs --force");
+    }
     let report = Report::new(&args.write)?;
     let mut failures = Failures::default();
     for manifest in manifest::load(&args.files).await? {
@@ -58,35 +68,8 @@ pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
         if args.save_config {
             super::apply::annotate(&mut object)?;
         }
-        let mut path = kind.object_path(&namespace, &name);
-        let query =
-            format!("{}&fieldValidation={}", query(&args.write, "replace"), args.validate.level());
-        let replaced = if args.write.dry_run == DryRun::Client {
-            Ok(object)
-        } else if args.force {
-            let mut options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "propagationPolicy": "Background"});
-            if let Some(seconds) = args.grace_period {
-                options["gracePeriodSeconds"] = seconds.into();
-            }
-            match session.call(Method::DELETE, &path, Some(&options)).await {
-                Ok(_) => {
-                    println!("{} {name:?} deleted", kind.full_singular());
-                    wait::until_gone(session, &kind, &namespace, &name, None).await?;
-                }
-                Err(error) if is_not_found(&error) => {}
-                Err(error) => return Err(error),
-            }
-            if let Some(metadata) = object["metadata"].as_object_mut() {
-                metadata.remove("resourceVersion");
-                metadata.remove("uid");
-            }
-            session.call(Method::POST, &(kind.path(Some(&namespace)) + &query), Some(&object)).await
-        } else {
-            if let Some(subresource) = &args.subresource {
-                path = format!("{path}/{subresource}");
-            }
-            session.call(Method::PUT, &(path + &query), Some(&object)).await
-        };
+        let new = Found { kind: kind.clone(), namespace, object };
+        let replaced = replace(session, &args, &report, new).await;
         let during = || During(format!("error when replacing {:?}", manifest.source));
         match replaced.with_context(during) {
             Ok(object) => report.show(&kind, object, "replaced")?,
@@ -94,4 +77,35 @@ pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
         }
     }
     failures.result()
+}
+
+async fn replace(
+    session: &Session,
+    args: &ReplaceArgs,
+    report: &Report,
+    new: Found,
+) -> anyhow::Result<Value> {
+    if args.write.dry_run == DryRun::Client {
+        return Ok(new.object);
+    }
+    let query = query(&args.write, "replace") + "&fieldValidation=" + args.validate.level();
+    if !args.force {
+        let path = new.path_of(args.subresource.as_deref()) + &query;
+        return session.call(Method::PUT, &path, Some(&new.object)).await;
+    }
+    let old = match session.get(&new.path()).await {
+        Ok(object) => Found { object, ..new.clone() },
+        Err(error) if is_not_found(&error) => {
+            let path = new.kind.path(Some(&new.namespace)) + &query;
+            return recreate::create(session, &path, &new.object).await;
+        }
+        Err(error) => return Err(error),
+    };
+    // With 0 the new pod could start while the old one still runs.
+    let grace = args.grace_period.filter(|seconds| *seconds >= 0).map(|seconds| seconds.max(1));
+    let created = recreate::run(session, &old, &new.object, &query, grace).await?;
+    if !report.prints_objects() {
+        println!("{} {:?} deleted", old.kind.full_singular(), old.name());
+    }
+    Ok(created)
 }

@@ -1,16 +1,17 @@
 //! `run`: runs an image in a pod, and connects to it on request.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use http::Method;
 use serde_json::{Map, Value, json};
 use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
 
 use super::args::{DryRun, WriteArgs};
 use super::connect::Session;
 use super::discover::Kind;
+use super::target::Found;
 use super::write::{self, Report};
 use super::{attach, duration, streams, wait, yaml};
 
@@ -98,12 +99,13 @@ pub(super) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
             if args.write.dry_run == DryRun::Client { "client" } else { "server" }
         );
     }
+    let limit = duration::parse(&args.pod_running_timeout)?;
     let mut pod = plan_pod(&args)?;
     if let Some(text) = &args.overrides {
         change(&mut pod, text, &args.override_type)?;
     }
-    if let Some(namespace) = &session.global.namespace {
-        pod["metadata"]["namespace"] = namespace.clone().into();
+    if let Some(namespace) = session.global.given_namespace() {
+        pod["metadata"]["namespace"] = namespace.into();
     }
     let kind = session.kind_of(&pod, true).await?;
     let report = Report::new(&args.write)?;
@@ -112,39 +114,47 @@ pub(super) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
     if !attaches {
         report.show(&kind, created.clone(), "created")?;
     }
+    let mut made = vec![Found { kind, namespace: namespace.clone(), object: created.clone() }];
     if args.expose {
         let service = plan_service(&args, &created);
         let services = session.kind_of(&service, true).await?;
         let service =
             write::create(session, &args.write, "run", &services, namespace, service).await?;
-        report.show(&services, service, "created")?;
+        report.show(&services, service.clone(), "created")?;
+        made.push(Found { kind: services, namespace: namespace.clone(), object: service });
     }
     if !attaches {
         return Ok(ExitCode::SUCCESS);
     }
-    let connected = follow(session, &args, &kind).await;
+    let connected = follow(session, &args, &made[0], limit).await;
     if args.rm {
-        let path = kind.object_path(namespace, &args.name);
-        session.call(Method::DELETE, &path, None).await?;
-        if !args.quiet {
-            println!("pod {:?} deleted", args.name);
+        for found in &made {
+            write::delete(session, found, None).await?;
+            if !args.quiet {
+                println!("{} {:?} deleted", found.kind.singular, found.name());
+            }
         }
     }
     connected
 }
 
 /// Connects to the container as soon as it runs. Returns its exit code.
-async fn follow(session: &Session, args: &RunArgs, kind: &Kind) -> anyhow::Result<ExitCode> {
-    let limit = duration::parse(&args.pod_running_timeout)?;
-    let pod = started(session, kind, &args.name, limit).await?;
+async fn follow(
+    session: &Session,
+    args: &RunArgs,
+    pod: &Found,
+    limit: Duration,
+) -> anyhow::Result<ExitCode> {
+    // `--overrides` may have changed the name.
+    let (kind, name) = (&pod.kind, pod.name());
+    let pod = started(session, kind, name, limit).await?;
     let container = streams::container(&pod, None, args.quiet)?;
     let (stdin, tty, quiet) = (args.stdin, args.tty, args.quiet);
-    attach::attach_or_log(session, &args.name, &container, stdin, tty, quiet).await?;
+    attach::attach_or_log(session, name, &container, stdin, tty, quiet).await?;
     if args.restart == "Always" {
         if !args.rm {
             eprintln!(
-                "Session ended, resume using 'skiffctl attach {} -c {container} -i -t' command when the pod is running",
-                args.name
+                "Session ended, resume using 'skiffctl attach {name} -c {container} -i -t' command when the pod is running"
             );
         }
         return Ok(ExitCode::SUCCESS);
@@ -154,10 +164,10 @@ async fn follow(session: &Session, args: &RunArgs, kind: &Kind) -> anyhow::Resul
         let status = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
         status["exitCode"].as_i64().map(Some)
     };
-    let code = wait::watch(session, kind, &session.namespace, &args.name, false, ended).await?;
+    let code = wait::watch(session, kind, &session.namespace, name, false, ended).await?;
     let code = code.flatten().unwrap_or(0);
     if code != 0 {
-        eprintln!("pod {}/{} terminated (Error)", session.namespace, args.name);
+        eprintln!("pod {}/{name} terminated (Error)", session.namespace);
     }
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
@@ -167,7 +177,7 @@ pub(super) async fn started(
     session: &Session,
     kind: &Kind,
     name: &str,
-    limit: std::time::Duration,
+    limit: Duration,
 ) -> anyhow::Result<Value> {
     let mut told = Vec::new();
     let started = |pod: Option<&Value>| {
@@ -210,11 +220,16 @@ fn change(pod: &mut Value, text: &str, form: &str) -> anyhow::Result<()> {
 }
 
 fn plan_service(args: &RunArgs, pod: &Value) -> Value {
-    json!({
+    let labels = &pod["metadata"]["labels"];
+    let mut service = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"name": args.name},
-        "spec": {"selector": pod["metadata"]["labels"],
+        "spec": {"selector": labels,
             "ports": [{"port": args.port, "targetPort": args.port, "protocol": "TCP"}]}
-    })
+    });
+    if args.labels.is_some() {
+        service["metadata"]["labels"] = labels.clone();
+    }
+    service
 }
 
 fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {

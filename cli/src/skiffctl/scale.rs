@@ -1,14 +1,19 @@
 //! `scale`: sets the number of replicas.
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::json;
 
-use super::args::{DryRun, SelectArgs, WriteArgs};
+use super::args::{DryRun, WriteArgs};
 use super::connect::Session;
-use super::errors::Failures;
+use super::errors::{Failures, is_conflict};
+use super::select::SelectArgs;
+use super::target::{self, Found};
 use super::write::{MERGE, Report, query};
-use super::{duration, target, wait};
+use super::{duration, wait};
+
+/// Number of attempts after conflicts with other writers.
+const ATTEMPTS: u32 = 5;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -49,31 +54,19 @@ pub(super) async fn run(session: &Session, args: ScaleArgs) -> anyhow::Result<()
     let limit = duration::parse(&args.timeout)?;
     let report = Report::new(&args.write)?;
     let mut failures = Failures::default();
-    for found in target::find(session, &args.targets, &args.select, false).await? {
+    let select = args.select.narrowing_all().by_file_labels();
+    let objects = target::find(session, &args.targets, &select, false).await?;
+    if objects.is_empty() {
+        bail!("no objects passed to scale; check the selector and the namespace");
+    }
+    let version = target::version_of_one(args.resource_version.as_deref(), &objects)?;
+    for mut found in objects {
         if !found.kind.subresources.iter().any(|subresource| subresource == "scale") {
             bail!("{} cannot be scaled", found.kind.plural);
         }
-        let path = format!("{}/scale", found.path());
-        if let Some(expected) = args.current_replicas.filter(|expected| *expected >= 0) {
-            let now = session.get(&path).await?["spec"]["replicas"].as_i64().unwrap_or(0);
-            if now != expected {
-                failures.add(anyhow::anyhow!(
-                    "Expected replicas to be {expected}, was {now}: {}",
-                    found.shown()
-                ));
-                continue;
-            }
-        }
-        let mut patch = json!({"spec": {"replicas": args.replicas}});
-        if let Some(version) = &args.resource_version {
-            patch["metadata"]["resourceVersion"] = version.clone().into();
-        }
-        if args.write.dry_run != DryRun::Client {
-            let path = path + &query(&args.write, "scale");
-            if let Err(error) = session.patch(&path, MERGE, &patch).await {
-                failures.add(error);
-                continue;
-            }
+        if let Err(error) = scale(session, &args, &found, version).await {
+            failures.add(error);
+            continue;
         }
         if !limit.is_zero() && args.write.dry_run == DryRun::None {
             let done = |object: Option<&serde_json::Value>| {
@@ -86,11 +79,45 @@ pub(super) async fn run(session: &Session, args: ScaleArgs) -> anyhow::Result<()
             };
             let scaled =
                 wait::watch(session, &found.kind, &found.namespace, found.name(), false, done);
-            if tokio::time::timeout(limit, scaled).await.is_err() {
-                bail!("timed out waiting for {:?} to be synced", found.name());
-            }
+            let late = || format!("timed out waiting for {:?} to be synced", found.name());
+            tokio::time::timeout(limit, scaled).await.with_context(late)??;
         }
-        report.show(&found.kind, found.object.clone(), "scaled")?;
+        if let Some(replicas) = found.object.pointer_mut("/spec/replicas") {
+            *replicas = args.replicas.into();
+        }
+        report.show(&found.kind, found.object, "scaled")?;
     }
     failures.result()
+}
+
+/// Sets the replicas of one object if the preconditions hold at the time of the write.
+async fn scale(
+    session: &Session,
+    args: &ScaleArgs,
+    found: &Found,
+    version: Option<&str>,
+) -> anyhow::Result<()> {
+    let path = found.path_of(Some("scale"));
+    for _ in 0..ATTEMPTS {
+        let mut patch = json!({"spec": {"replicas": args.replicas}});
+        if let Some(expected) = args.current_replicas.filter(|expected| *expected != -1) {
+            let scale = session.get(&path).await?;
+            let now = scale["spec"]["replicas"].as_i64().unwrap_or(0);
+            if now != expected {
+                bail!("Expected replicas to be {expected}, was {now}: {}", found.shown());
+            }
+            patch["metadata"]["resourceVersion"] = scale["metadata"]["resourceVersion"].clone();
+        }
+        if let Some(version) = version {
+            patch["metadata"]["resourceVersion"] = version.into();
+        }
+        if args.write.dry_run == DryRun::Client {
+            return Ok(());
+        }
+        match session.patch(&(path.clone() + &query(&args.write, "scale")), MERGE, &patch).await {
+            Err(error) if version.is_none() && is_conflict(&error) => {}
+            patched => return patched.map(drop),
+        }
+    }
+    bail!("others keep changing {}; try again", found.shown())
 }

@@ -4,9 +4,10 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::args::{SelectArgs, WriteArgs};
+use super::args::WriteArgs;
 use super::connect::Session;
 use super::errors::Failures;
+use super::select::SelectArgs;
 use super::target;
 use super::write::{Report, update};
 
@@ -92,10 +93,19 @@ fn parse(words: &[String]) -> anyhow::Result<Changes> {
             changes.set.push(taint);
         }
     }
+    for (key, effect) in &changes.removed {
+        if changes.set.iter().any(|taint| is_meant(taint, key, effect.as_deref())) {
+            bail!("the taint {key:?} is both set and removed; to change it, use --overwrite");
+        }
+    }
     if changes == Changes::default() {
         bail!("at least one taint update is required, as KEY=VALUE:EFFECT or KEY-");
     }
     Ok(changes)
+}
+
+fn is_meant(taint: &Value, key: &str, effect: Option<&str>) -> bool {
+    taint["key"] == key && effect.is_none_or(|effect| taint["effect"] == effect)
 }
 
 /// Plans the taints of a node. Returns what happened.
@@ -105,10 +115,7 @@ fn plan(node: &Value, changes: &Changes, overwrite: bool) -> anyhow::Result<(Val
     let mut replaced = false;
     for (key, effect) in &changes.removed {
         let before = taints.len();
-        taints.retain(|taint| {
-            taint["key"] != **key
-                || effect.as_ref().is_some_and(|effect| taint["effect"] != **effect)
-        });
+        taints.retain(|taint| !is_meant(taint, key, effect.as_deref()));
         if taints.len() == before {
             bail!("taint {key:?} not found on node {name}");
         }

@@ -5,15 +5,16 @@ use anyhow::{Context, bail};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::args::SelectArgs;
 use super::connect::Session;
 use super::discover::{Kind, encode};
-use super::manifest;
+use super::request::check_name;
+use super::select::SelectArgs;
 
 /// A type, and one of its objects or all of them.
 #[derive(Debug, Clone)]
 pub(super) struct Target {
     pub(super) kind: Kind,
+    pub(super) namespace: String,
     pub(super) name: Option<String>,
 }
 
@@ -34,6 +35,14 @@ impl Found {
         self.kind.object_path(&self.namespace, self.name())
     }
 
+    /// Path of a subresource, or of the object itself.
+    pub(super) fn path_of(&self, subresource: Option<&str>) -> String {
+        match subresource.filter(|name| !name.is_empty()) {
+            Some(name) => format!("{}/{}", self.path(), encode(name)),
+            None => self.path(),
+        }
+    }
+
     /// `deployment.apps/web`.
     pub(super) fn shown(&self) -> String {
         self.kind.named(self.name())
@@ -49,50 +58,47 @@ pub(super) async fn find(
     local: bool,
 ) -> anyhow::Result<Vec<Found>> {
     let mut found = Vec::new();
-    if !select.files.is_empty() {
-        if !words.is_empty() {
-            bail!("when files are given, TYPE and NAME are not allowed");
-        }
-        for manifest in manifest::load(&select.files).await? {
-            let kind = session.kind_of(&manifest.object, local).await?;
-            let namespace = namespace_of(session, &manifest.object)?;
-            let mut one = Found { kind, namespace, object: manifest.object };
-            if !local {
-                one.object = session.get(&one.path()).await?;
-            }
-            found.push(one);
+    if local {
+        for (Target { kind, namespace, .. }, object) in
+            select.manifests(session, words, true).await?
+        {
+            found.push(Found { kind, namespace, object });
         }
         return Ok(found);
     }
-    if local {
-        bail!("--local reads objects from files only; name them with -f");
-    }
-    let selects = select.selector.is_some() || select.field_selector.is_some() || select.all;
-    for target in parse(session, words).await? {
-        let Target { kind, name } = target;
+    for Target { kind, namespace, name } in select.targets(session, words).await? {
         match name {
-            Some(_) if selects => bail!("a name cannot go together with a selector or --all"),
             Some(name) => {
-                let object = session.get(&kind.object_path(&session.namespace, &name)).await?;
-                found.push(Found { kind, namespace: session.namespace.clone(), object });
+                let object = session.get(&kind.object_path(&namespace, &name)).await?;
+                found.push(Found { kind, namespace, object });
             }
-            None if !selects => {
-                bail!("name the {} that are meant, or select them with -l or --all", kind.plural)
-            }
-            None => found.extend(list(session, &kind, select).await?),
+            None => found.extend(list(session, &kind, &namespace, select).await?),
         }
     }
     Ok(found)
+}
+
+/// Checks `--resource-version`, which is that of one object. An empty one counts as
+/// not given.
+pub(super) fn version_of_one<'a>(
+    version: Option<&'a str>,
+    found: &[Found],
+) -> anyhow::Result<Option<&'a str>> {
+    let version = version.filter(|version| !version.is_empty());
+    if version.is_some() && found.len() > 1 {
+        bail!("--resource-version is for a single object, but {} are selected", found.len());
+    }
+    Ok(version)
 }
 
 /// Lists the selected objects of a type.
 pub(super) async fn list(
     session: &Session,
     kind: &Kind,
+    namespace: &str,
     select: &SelectArgs,
 ) -> anyhow::Result<Vec<Found>> {
-    let namespace = (!select.all_namespaces).then_some(session.namespace.as_str());
-    let path = kind.path(namespace) + &selectors(select);
+    let path = select.list_path(kind, namespace);
     let typed = |mut object: Value| {
         // Items of a typed list have no `apiVersion` and `kind`.
         object["apiVersion"] = kind.api_version().into();
@@ -103,21 +109,10 @@ pub(super) async fn list(
     Ok(items(session.get(&path).await?).into_iter().map(typed).collect())
 }
 
-/// Query with the selectors; empty without any.
-pub(super) fn selectors(select: &SelectArgs) -> String {
-    let selectors =
-        [("labelSelector", &select.selector), ("fieldSelector", &select.field_selector)];
-    let terms: Vec<String> = selectors
-        .iter()
-        .filter_map(|(key, value)| Some(format!("{key}={}", encode(value.as_ref()?))))
-        .collect();
-    if terms.is_empty() { String::new() } else { format!("?{}", terms.join("&")) }
-}
-
 /// Namespace of an object from a file. It must not contradict `--namespace`.
 pub(super) fn namespace_of(session: &Session, object: &Value) -> anyhow::Result<String> {
     let own = object["metadata"]["namespace"].as_str().filter(|name| !name.is_empty());
-    match (own, &session.global.namespace) {
+    match (own, session.global.given_namespace()) {
         (Some(own), Some(given)) if own != given => bail!(
             "the namespace from the provided object {own:?} does not match the namespace {given:?}. You must pass '--namespace={own}' to perform this operation."
         ),
@@ -129,6 +124,11 @@ pub(super) fn namespace_of(session: &Session, object: &Value) -> anyhow::Result<
 /// Parses the arguments of a command.
 pub(super) async fn parse(session: &Session, words: &[String]) -> anyhow::Result<Vec<Target>> {
     let kinds = session.kinds().await?;
+    let target = |kind: &Kind, name: Option<&str>| {
+        name.map(check_name).transpose()?;
+        let namespace = session.namespace.clone();
+        anyhow::Ok(Target { kind: kind.clone(), namespace, name: name.map(str::to_owned) })
+    };
     if words.iter().any(|word| word.contains('/')) {
         return words
             .iter()
@@ -139,22 +139,22 @@ pub(super) async fn parse(session: &Session, words: &[String]) -> anyhow::Result
                 if name.is_empty() || name.contains('/') {
                     bail!("{word:?} is not TYPE/NAME");
                 }
-                Ok(Target { kind: kinds.find(kind)?.clone(), name: Some(name.to_owned()) })
+                target(kinds.find(kind)?, Some(name))
             })
             .collect();
     }
-    let Some((types, names)) = words.split_first() else {
+    let Some((types, names)) = words.split_first().filter(|(types, _)| !types.is_empty()) else {
         bail!("you must say what; a type such as `pods`, or TYPE/NAME");
     };
     let mut targets = Vec::new();
     for word in types.split(',').filter(|word| !word.is_empty()) {
         for kind in kinds.expand(word)? {
             if names.is_empty() {
-                targets.push(Target { kind: kind.clone(), name: None });
+                targets.push(target(kind, None)?);
             }
-            targets.extend(
-                names.iter().map(|name| Target { kind: kind.clone(), name: Some(name.clone()) }),
-            );
+            for name in names {
+                targets.push(target(kind, Some(name))?);
+            }
         }
     }
     Ok(targets)

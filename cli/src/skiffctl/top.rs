@@ -10,6 +10,7 @@ use skiff_api::quantity::Quantity;
 use super::connect::Session;
 use super::discover::encode;
 use super::errors::is_not_found;
+use super::select::{self, Selector};
 use super::{output, routes, target};
 
 /// Root of the metrics API.
@@ -48,11 +49,11 @@ struct TopFlags {
     /// Only this one
     name: Option<String>,
     /// Only those with these labels
-    #[arg(short = 'l', long)]
-    selector: Option<String>,
+    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
+    selector: Selector,
     /// Pods: only those with these fields
-    #[arg(long)]
-    field_selector: Option<String>,
+    #[arg(long, default_value = "", hide_default_value = true)]
+    field_selector: Selector,
     /// Pods: in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
@@ -117,16 +118,11 @@ async fn metrics(
     collection: &str,
     flags: &TopFlags,
 ) -> anyhow::Result<Vec<Value>> {
+    let query = select::query(&flags.selector, &flags.field_selector);
     let path = match &flags.name {
+        Some(_) if !query.is_empty() => bail!("a name cannot go together with a selector"),
         Some(name) => format!("{collection}/{}", encode(name)),
-        None => {
-            let select = super::args::SelectArgs {
-                selector: flags.selector.clone(),
-                field_selector: flags.field_selector.clone(),
-                ..Default::default()
-            };
-            collection.to_owned() + &target::selectors(&select)
-        }
+        None => format!("{collection}{query}"),
     };
     match session.get(&path).await {
         Ok(one) if flags.name.is_some() => Ok(vec![one]),
@@ -147,6 +143,9 @@ fn sort<T>(rows: &mut [T], flags: &TopFlags, usage: impl Fn(&T) -> Use) {
 }
 
 async fn nodes(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
+    if flags.containers || flags.sum {
+        bail!("--containers and --sum are for `top pod`");
+    }
     let mut metrics = metrics(session, &format!("{METRICS}/nodes"), flags).await?;
     if metrics.is_empty() {
         bail!("metrics not available yet");
@@ -189,7 +188,10 @@ async fn nodes(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
 }
 
 async fn pods(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
-    let collection = if flags.all_namespaces && flags.name.is_none() {
+    if flags.all_namespaces && flags.name.is_some() {
+        bail!("a resource cannot be retrieved by name across all namespaces");
+    }
+    let collection = if flags.all_namespaces {
         format!("{METRICS}/pods")
     } else {
         format!("{METRICS}/namespaces/{}/pods", encode(&session.namespace))

@@ -52,6 +52,7 @@ pub(super) struct TraceArgs {
 pub(super) async fn run(session: &Session, args: TraceArgs) -> anyhow::Result<ExitCode> {
     let target = args.target.join("/");
     let (word, name) = target.split_once('/').unwrap_or(("pods", &target));
+    super::request::check_name(name)?;
     let kind = session.kinds().await?.find(word)?;
     if !Kind::of_resource(&kind.group, &kind.plural).is_some_and(Kind::is_traceable) {
         bail!("{target} has no trace; name a pod, a workload, a Service, an Ingress or a route");

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{anyhow, bail};
 use clap::Args;
 use futures::{AsyncBufReadExt, TryStreamExt};
 use serde_json::Value;
 use skiff_api::jsonpath::Template;
 
-use super::args::SelectArgs;
 use super::connect::Session;
 use super::discover::{Kind, encode};
 use super::errors::{Failures, is_not_found};
+use super::select::SelectArgs;
 use super::{duration, target};
 
 /// Time for the answer when `--timeout=0` looks only once.
@@ -143,23 +143,17 @@ async fn objects(
     // Objects that may be missing are named only.
     let may_miss = goals.contains(&Goal::Create) || goals.contains(&Goal::Delete);
     let mut objects = Vec::new();
-    if !args.select.files.is_empty() {
-        for manifest in super::manifest::load(&args.select.files).await? {
-            let kind = session.kind_of(&manifest.object, false).await?;
-            let namespace = target::namespace_of(session, &manifest.object)?;
-            let name =
-                manifest.object["metadata"]["name"].as_str().context("an object has no name")?;
-            objects.push(Awaited { kind, namespace, name: name.to_owned(), uid: None });
-        }
-        return Ok(objects);
-    }
-    for target in target::parse(session, &args.targets).await? {
-        let (kind, namespace) = (target.kind, session.namespace.clone());
-        let Some(name) = target.name else {
-            objects
-                .extend(target::list(session, &kind, &args.select).await?.into_iter().map(awaited));
+    let select = args.select.all_by_default().by_file_labels();
+    for target::Target { kind, namespace, name } in select.targets(session, &args.targets).await? {
+        let Some(name) = name else {
+            let listed = target::list(session, &kind, &namespace, &select).await?;
+            objects.extend(listed.into_iter().map(awaited));
             continue;
         };
+        if select.has_files() {
+            objects.push(Awaited { kind, namespace, name, uid: None });
+            continue;
+        }
         match session.get(&kind.object_path(&namespace, &name)).await {
             Ok(object) => objects.push(awaited(target::Found { kind, namespace, object })),
             Err(error) if may_miss && is_not_found(&error) => {
@@ -216,10 +210,7 @@ pub(super) async fn watch<T>(
         if once {
             return Ok(None);
         }
-        let stream = session
-            .stream(&format!("{path}&watch=true&resourceVersion={version}"), "application/json")
-            .await?;
-        let mut lines = stream.lines();
+        let mut lines = session.watch(&path, &version, "application/json").await?.lines();
         while let Some(line) = lines.try_next().await? {
             let event: Value = serde_json::from_str(&line)?;
             let decided = match event["type"].as_str() {

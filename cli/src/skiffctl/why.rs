@@ -36,13 +36,14 @@ pub(super) struct WhyArgs {
 }
 
 pub(super) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> {
+    let question = routes::question(&args.target, &args.header)?;
     if let [verb, words @ ..] = &args.target[..]
         && verb == "connect"
         && !words.is_empty()
     {
         return super::why_connect::run(session, words, args.output.as_deref()).await;
     }
-    if let Some(question) = routes::question(&args.target, &args.header)? {
+    if let Some(question) = question {
         return routes::why(session, &question, args.output.as_deref()).await;
     }
     let pod = target::pod(session, &args.target.join("/"), Purpose::Logs).await?;

@@ -1,4 +1,4 @@
-//! Sends new and changed objects, and reports the results.
+//! Sends creations, changes and deletions, and reports the results.
 
 use anyhow::bail;
 use http::Method;
@@ -9,6 +9,7 @@ use skiff_api::patch::three_way;
 use super::args::{DryRun, WriteArgs};
 use super::connect::Session;
 use super::discover::{Kind, encode};
+use super::errors::is_not_found;
 use super::output::Format;
 use super::target::Found;
 
@@ -66,8 +67,7 @@ pub(super) fn suffix(dry_run: DryRun) -> &'static str {
 /// Query of a write. `verb` is part of the default field manager.
 pub(super) fn query(write: &WriteArgs, verb: &str) -> String {
     let manager = write.field_manager.clone().unwrap_or_else(|| format!("skiffctl-{verb}"));
-    let dry_run = if write.dry_run == DryRun::Server { "&dryRun=All" } else { "" };
-    format!("?fieldManager={}{dry_run}", encode(&manager))
+    format!("?fieldManager={}", encode(&manager))
 }
 
 /// Creates an object, unless the command only shows it.
@@ -100,6 +100,24 @@ pub(super) async fn update(
         return Ok(after.clone());
     }
     session.patch(&(found.path() + &query(write, verb)), content_type, &patch).await
+}
+
+/// Deletes exactly the object that was read, never a later one of its name. It may be
+/// gone already.
+pub(super) async fn delete(
+    session: &Session,
+    found: &Found,
+    grace_seconds: Option<i64>,
+) -> anyhow::Result<()> {
+    let mut options = json!({"kind": "DeleteOptions", "apiVersion": "v1",
+        "propagationPolicy": "Background", "preconditions": {"uid": found.object["metadata"]["uid"]}});
+    if let Some(seconds) = grace_seconds {
+        options["gracePeriodSeconds"] = seconds.into();
+    }
+    match session.call(Method::DELETE, &found.path(), Some(&options)).await {
+        Err(error) if !is_not_found(&error) => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Computes the patch from one state of an object to another, and its content

@@ -5,6 +5,7 @@
 //! field removed from the file is removed from the object, while fields set by
 //! others stay. With `--server-side` the server merges.
 
+mod overwrite;
 mod prune;
 mod server_side;
 
@@ -17,8 +18,10 @@ use super::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use super::connect::{Session, warn};
 use super::discover::{Kind, encode};
 use super::errors::{During, is_conflict, is_not_found};
+use super::select::Selector;
+use super::target::{self, Found};
 use super::write::{self, Report};
-use super::{manifest, target};
+use super::{manifest, recreate};
 
 /// Annotation with the last applied manifest, the same as `kubectl`'s.
 pub(super) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -60,13 +63,13 @@ pub(super) struct ApplyArgs {
     #[arg(long, visible_alias = "prune-whitelist", requires = "prune")]
     prune_allowlist: Vec<String>,
     /// Only objects with these labels
-    #[arg(short = 'l', long)]
-    selector: Option<String>,
+    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
+    selector: Selector,
     /// With --prune: all objects of the namespaces
     #[arg(long)]
     all: bool,
-    /// Ignored; changes of others to fields of the files are replaced
-    #[arg(long, hide = true)]
+    /// Replace changes of others to fields of the files; false refuses the object
+    #[arg(long, default_value = "true", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true, hide_possible_values = true)]
     overwrite: bool,
 }
 
@@ -79,21 +82,35 @@ impl ApplyArgs {
     ) -> Self {
         let write =
             WriteArgs { dry_run: DryRun::Server, field_manager: manager, ..WriteArgs::default() };
-        Self { write, server_side, force_conflicts, ..Self::default() }
+        Self { write, server_side, force_conflicts, overwrite: true, ..Self::default() }
+    }
+
+    /// Refuses flags that contradict each other.
+    fn check(&self) -> anyhow::Result<()> {
+        let dry_run = self.write.dry_run;
+        let pairs = [
+            (self.server_side && dry_run == DryRun::Client, "--server-side and --dry-run=client"),
+            (self.force && dry_run == DryRun::Server, "--force and --dry-run=server"),
+            (self.force && self.server_side, "--force and --server-side"),
+            (self.force && self.prune, "--force and --prune"),
+            (self.prune && self.server_side, "--prune and --server-side"),
+            (self.all && self.selector.is_given(), "--all and --selector"),
+            (self.force_conflicts && !self.overwrite, "--force-conflicts and --overwrite=false"),
+        ];
+        if let Some((_, flags)) = pairs.iter().find(|(both, _)| *both) {
+            bail!("{flags} cannot go together; leave one out");
+        }
+        if self.prune && !self.selector.is_given() && !self.all {
+            bail!(
+                "all resources selected for prune without explicitly passing --all. To prune all resources, pass the --all flag. If you did not mean to prune all resources, specify a label selector"
+            );
+        }
+        Ok(())
     }
 }
 
 pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()> {
-    if args.server_side && args.write.dry_run == DryRun::Client {
-        bail!(
-            "--dry-run=client doesn't work with --server-side (did you mean --dry-run=server instead?)"
-        );
-    }
-    if args.prune && args.selector.is_none() && !args.all {
-        bail!(
-            "all resources selected for prune without explicitly passing --all. To prune all resources, pass the --all flag. If you did not mean to prune all resources, specify a label selector"
-        );
-    }
+    args.check()?;
     let report = Report::new(&args.write)?;
     let manifests = manifest::load(&args.files).await.map_err(|error| {
         if error.to_string().ends_with("holds no objects") {
@@ -102,13 +119,12 @@ pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
             error
         }
     })?;
-    let selector =
-        args.selector.as_deref().map(skiff_api::selector::LabelSelector::parse).transpose()?;
+    let selector = args.selector.labels()?;
     // All objects are checked before the first change.
     let mut planned = Vec::new();
     for manifest in manifests {
         let object = manifest.object;
-        if selector.as_ref().is_some_and(|selector| !selector.matches_object(&object)) {
+        if !selector.matches_object(&object) {
             continue;
         }
         let during = || During(format!("error when applying {:?}", manifest.source));
@@ -121,13 +137,17 @@ pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
         let namespace = target::namespace_of(session, &object).with_context(during)?;
         planned.push((kind, namespace, object, manifest.source));
     }
+    if planned.is_empty() {
+        bail!("no objects passed to apply; the files have none, or none that match -l");
+    }
+    let prunable = if args.prune { prune::kinds(session, &args).await? } else { Vec::new() };
     let mut failed = 0;
     let mut applied = Vec::new();
     for (kind, namespace, object, source) in planned {
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         match apply(session, &args, &kind, &namespace, object).await {
             Ok((done, live)) => {
-                applied.push((kind.clone(), live["metadata"]["uid"].clone(), namespace));
+                applied.push(Found { kind: kind.clone(), namespace, object: live.clone() });
                 report.show(&kind, live, done)?;
             }
             // A refused object must not prevent the others.
@@ -142,10 +162,7 @@ pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
     if failed > 0 {
         bail!("{failed} of the objects could not be applied");
     }
-    if args.prune {
-        prune::run(session, &args, &applied).await?;
-    }
-    Ok(())
+    prune::run(session, &args, &prunable, &applied, &report).await
 }
 
 /// Applies one object. Returns the action and the resulting object.
@@ -167,10 +184,6 @@ pub(super) async fn apply(
     }
     annotate(&mut wanted)?;
     let query = options(args, args.write.field_manager.as_deref().unwrap_or(CLIENT_SIDE));
-    let create = || async {
-        let path = kind.path(Some(namespace)) + &query;
-        session.call(Method::POST, &path, Some(&wanted)).await
-    };
     for attempt in 1.. {
         let live = match session.get(&path).await {
             Ok(live) => live,
@@ -178,7 +191,8 @@ pub(super) async fn apply(
                 if args.write.dry_run == DryRun::Client {
                     return Ok(("created", wanted));
                 }
-                return Ok(("created", create().await?));
+                let path = kind.path(Some(namespace)) + &query;
+                return Ok(("created", session.call(Method::POST, &path, Some(&wanted)).await?));
             }
             Err(error) => return Err(error),
         };
@@ -199,25 +213,28 @@ pub(super) async fn apply(
         if patch == json!({}) {
             return Ok(("unchanged", live));
         }
+        if !args.overwrite {
+            let (of_others, _) = write::difference(kind, &original, &live);
+            if let Some(field) = overwrite::conflict(&patch, &of_others) {
+                bail!("{field} has another value in the cluster, and --overwrite is false");
+            }
+        }
         if args.write.dry_run == DryRun::Client {
+            wanted["metadata"]["uid"] = live["metadata"]["uid"].clone();
             return Ok(("configured", wanted));
         }
         match session.patch(&format!("{path}{query}"), content_type, &patch).await {
             Ok(changed) => {
-                let same =
-                    changed["metadata"]["resourceVersion"] == live["metadata"]["resourceVersion"];
-                return Ok((if same { "unchanged" } else { "configured" }, changed));
+                return Ok((if changed == live { "unchanged" } else { "configured" }, changed));
             }
             Err(error) if attempt < ATTEMPTS && is_conflict(&error) => {}
             Err(error)
                 if args.force
                     && super::errors::status(&error).is_some_and(|status| status.code == 422) =>
             {
-                let options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "propagationPolicy": "Background"});
-                session.call(Method::DELETE, &path, Some(&options)).await?;
-                let uid = live["metadata"]["uid"].as_str();
-                super::wait::until_gone(session, kind, namespace, &name, uid).await?;
-                return Ok(("configured", create().await?));
+                let old = Found { kind: kind.clone(), namespace: namespace.into(), object: live };
+                let created = recreate::run(session, &old, &wanted, &query, None).await?;
+                return Ok(("configured", created));
             }
             Err(error) => return Err(error),
         }
@@ -227,9 +244,8 @@ pub(super) async fn apply(
 
 /// Query with the options of a write.
 fn options(args: &ApplyArgs, manager: &str) -> String {
-    let dry_run = if args.write.dry_run == DryRun::Server { "&dryRun=All" } else { "" };
     let validation = args.validate.level();
-    format!("?fieldManager={}&fieldValidation={validation}{dry_run}", encode(manager))
+    format!("?fieldManager={}&fieldValidation={validation}", encode(manager))
 }
 
 /// Adds the manifest as an annotation, exactly as `kubectl` does, so that

@@ -1,19 +1,21 @@
 //! `apply --prune`: deletes objects that were applied earlier and are no longer in
 //! the files.
 
-use anyhow::Context;
-use http::Method;
-use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
-use super::super::args::{DryRun, SelectArgs};
+use anyhow::bail;
+use serde_json::json;
+
+use super::super::args::DryRun;
 use super::super::connect::Session;
 use super::super::discover::Kind;
-use super::super::target;
-use super::super::write::suffix;
+use super::super::select::SelectArgs;
+use super::super::target::{self, Found};
+use super::super::write::{self, Report};
 use super::{ApplyArgs, LAST_APPLIED};
 
 /// Types that are pruned without `--prune-allowlist`, the same as `kubectl`'s.
-const KINDS: [&str; 15] = [
+const KINDS: [&str; 16] = [
     "/v1/ConfigMap",
     "/v1/Endpoints",
     "/v1/Namespace",
@@ -28,60 +30,57 @@ const KINDS: [&str; 15] = [
     "networking.k8s.io/v1/Ingress",
     "apps/v1/DaemonSet",
     "apps/v1/Deployment",
+    "apps/v1/ReplicaSet",
     "apps/v1/StatefulSet",
 ];
 
-/// Deletes applied objects that are not among `kept`: pairs of type and UID, with
-/// the namespace in which pruning looks.
+/// Finds the types to prune.
+pub(super) async fn kinds(session: &Session, args: &ApplyArgs) -> anyhow::Result<Vec<Kind>> {
+    let given: Vec<&str> = args.prune_allowlist.iter().map(String::as_str).collect();
+    let mut kinds = Vec::new();
+    for name in if given.is_empty() { KINDS.to_vec() } else { given } {
+        let Some((api_version, kind)) = name.trim_start_matches("core/").rsplit_once('/') else {
+            bail!("--prune-allowlist {name:?} is not GROUP/VERSION/KIND");
+        };
+        let object = json!({"apiVersion": api_version.trim_start_matches('/'), "kind": kind});
+        kinds.push(session.kind_of(&object, false).await?);
+    }
+    Ok(kinds)
+}
+
+/// Deletes the objects of earlier applies that are not among `applied`. It looks in the
+/// namespaces of these and in that of `-n`, not in that of the context.
 pub(super) async fn run(
     session: &Session,
     args: &ApplyArgs,
-    kept: &[(Kind, Value, String)],
+    kinds: &[Kind],
+    applied: &[Found],
+    report: &Report,
 ) -> anyhow::Result<()> {
-    let mut names: Vec<String> = args.prune_allowlist.clone();
-    if names.is_empty() {
-        names = KINDS.map(str::to_owned).to_vec();
-    }
-    let mut namespaces: Vec<&String> = kept.iter().map(|(_, _, namespace)| namespace).collect();
-    namespaces.sort();
-    namespaces.dedup();
-    for name in &names {
-        let (api_version, kind) = name
-            .trim_start_matches("core/")
-            .rsplit_once('/')
-            .with_context(|| format!("--prune-allowlist {name:?} is not GROUP/VERSION/KIND"))?;
-        let object = json!({"apiVersion": api_version.trim_start_matches('/'), "kind": kind});
-        let kind = session.kind_of(&object, false).await?;
-        let select = SelectArgs {
-            selector: args.selector.clone(),
-            all_namespaces: !kind.namespaced,
-            ..SelectArgs::default()
-        };
-        let none = String::new();
-        let places = if kind.namespaced { namespaces.clone() } else { vec![&none] };
-        for namespace in places {
-            let path = kind.path(Some(namespace)) + &target::selectors(&select);
-            for object in target::items(session.get(&path).await?) {
-                let metadata = &object["metadata"];
-                let was_applied = metadata["annotations"][LAST_APPLIED].is_string();
-                let is_kept = kept.iter().any(|(_, uid, _)| *uid == metadata["uid"]);
-                let is_going = metadata["deletionTimestamp"].is_string();
-                if !was_applied || is_kept || is_going {
-                    continue;
-                }
-                let name = metadata["name"].as_str().unwrap_or_default();
-                let mut options = json!({"kind": "DeleteOptions", "apiVersion": "v1",
-                    "propagationPolicy": "Background", "preconditions": {"uid": metadata["uid"]}});
-                if args.write.dry_run == DryRun::Server {
-                    options["dryRun"] = json!(["All"]);
-                }
+    let namespaces: BTreeSet<&str> = (applied.iter())
+        .filter(|found| found.kind.namespaced)
+        .map(|found| found.namespace.as_str())
+        .chain(session.global.given_namespace())
+        .collect();
+    let cluster_wide = BTreeSet::from([""]);
+    let select = SelectArgs::of_labels(&args.selector);
+    for kind in kinds {
+        for namespace in if kind.namespaced { &namespaces } else { &cluster_wide } {
+            let listed = target::list(session, kind, namespace, &select).await?;
+            for found in listed.into_iter().filter(|found| is_dropped(found, applied)) {
                 if args.write.dry_run != DryRun::Client {
-                    let path = kind.object_path(namespace, name);
-                    session.call(Method::DELETE, &path, Some(&options)).await?;
+                    write::delete(session, &found, None).await?;
                 }
-                println!("{} pruned{}", kind.named(name), suffix(args.write.dry_run));
+                report.show(kind, found.object, "pruned")?;
             }
         }
     }
     Ok(())
+}
+
+fn is_dropped(found: &Found, applied: &[Found]) -> bool {
+    let metadata = &found.object["metadata"];
+    metadata["annotations"][LAST_APPLIED].is_string()
+        && metadata["deletionTimestamp"].is_null()
+        && applied.iter().all(|kept| kept.object["metadata"]["uid"] != metadata["uid"])
 }

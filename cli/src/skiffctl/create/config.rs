@@ -227,7 +227,7 @@ impl Generator for DockerRegistry {
     async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         const KEY: &str = ".dockerconfigjson";
         let text = match (&self.from_file, &self.docker_username, &self.docker_password) {
-            (Some(file), ..) => {
+            (Some(file), None, None) => {
                 let file = file.split_once('=').map_or(file.as_str(), |(_, file)| file);
                 std::fs::read(file).with_context(|| format!("error reading {file}"))?
             }

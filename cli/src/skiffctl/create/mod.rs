@@ -145,8 +145,8 @@ pub(super) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<(
 async fn make<T: Args + Generator>(session: &Session, named: &Named<T>) -> anyhow::Result<()> {
     let mut object = named.flags.object(session, &named.name).await?;
     let kind = session.kind_of(&object, true).await?;
-    if let Some(namespace) = session.global.namespace.as_ref().filter(|_| kind.namespaced) {
-        object["metadata"]["namespace"] = namespace.clone().into();
+    if let Some(namespace) = session.global.given_namespace().filter(|_| kind.namespaced) {
+        object["metadata"]["namespace"] = namespace.into();
     }
     if named.save_config {
         super::apply::annotate(&mut object)?;
@@ -220,7 +220,7 @@ mod tests {
         let words = line.split_whitespace().map(|word| word.replace('_', " "));
         let cli =
             Cli::parse_from(["skiffctl".to_owned(), "create".to_owned()].into_iter().chain(words));
-        let session = Session::open(&cli.global).await;
+        let session = Session::open(&cli.global, DryRun::Client).await;
         let Command::Create(args) = cli.command else { panic!("not create") };
         let object = match args.generator.unwrap() {
             What::Deployment(named) => named.flags.object(&session, &named.name).await,

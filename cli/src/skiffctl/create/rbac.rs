@@ -90,6 +90,9 @@ impl Generator for ClusterRole {
     async fn object(&self, session: &Session, name: &str) -> anyhow::Result<Value> {
         let mut role =
             json!({"apiVersion": VERSION, "kind": "ClusterRole", "metadata": {"name": name}});
+        if !self.resource_name.is_empty() && self.resource.is_empty() {
+            bail!("--resource-name needs --resource");
+        }
         if !self.aggregation_rule.is_empty() {
             let labels: Map<String, Value> = pairs(&self.aggregation_rule)?;
             role["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": labels}]});

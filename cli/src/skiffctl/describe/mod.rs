@@ -18,9 +18,9 @@ mod workload;
 use clap::Args;
 use serde_json::Value;
 
-use super::args::SelectArgs;
 use super::connect::Session;
 use super::errors::{Failures, is_not_found};
+use super::select::SelectArgs;
 use super::target::{self, Found};
 use page::Page;
 use related::Related;
@@ -64,7 +64,7 @@ pub(super) async fn run(session: &Session, args: DescribeArgs) -> anyhow::Result
     let mut failures = Failures::default();
     let found = objects(session, &args, &mut failures).await?;
     if found.is_empty() {
-        let scope = if args.select.all_namespaces {
+        let scope = if args.select.all_namespaces() {
             String::new()
         } else {
             format!(" in {} namespace.", session.namespace)
@@ -93,21 +93,18 @@ async fn objects(
     args: &DescribeArgs,
     failures: &mut Failures,
 ) -> anyhow::Result<Vec<Found>> {
-    if !args.select.files.is_empty() {
-        return target::find(session, &args.targets, &args.select, false).await;
-    }
+    let select = args.select.all_by_default().by_file_labels();
     let mut found = Vec::new();
-    for target in target::parse(session, &args.targets).await? {
-        let (kind, namespace) = (target.kind, session.namespace.clone());
-        let Some(name) = target.name else {
-            found.extend(target::list(session, &kind, &args.select).await?);
+    for target::Target { kind, namespace, name } in select.targets(session, &args.targets).await? {
+        let Some(name) = name else {
+            found.extend(target::list(session, &kind, &namespace, &select).await?);
             continue;
         };
         match session.get(&kind.object_path(&namespace, &name)).await {
             Ok(object) => found.push(Found { kind, namespace, object }),
             // The beginning of a name is enough.
-            Err(error) if is_not_found(&error) => {
-                let mut all = target::list(session, &kind, &args.select).await?;
+            Err(error) if is_not_found(&error) && !select.has_files() => {
+                let mut all = target::list(session, &kind, &namespace, &select).await?;
                 all.retain(|found| found.name().starts_with(&name));
                 if all.is_empty() {
                     failures.add(error);

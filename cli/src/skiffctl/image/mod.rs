@@ -235,6 +235,9 @@ fn rows(known: &[(&str, Value)]) -> Vec<Vec<String>> {
 }
 
 async fn remove(session: &Session, nodes: &[String], names: &[String]) -> anyhow::Result<()> {
+    if names.iter().any(|name| name.trim().is_empty()) {
+        bail!("the name of an image may not be empty; is a variable unset?");
+    }
     let mut failures = Failures::default();
     for name in names {
         let mut found = false;

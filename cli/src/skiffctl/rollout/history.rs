@@ -6,6 +6,7 @@
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
+use super::super::apply::LAST_APPLIED;
 use super::super::args::{DryRun, WriteArgs};
 use super::super::connect::Session;
 use super::super::describe;
@@ -23,6 +24,16 @@ const CAUSE: &str = "kubernetes.io/change-cause";
 /// Label that distinguishes replica sets. It is not part of the user's
 /// template.
 const TEMPLATE_HASH: &str = "pod-template-hash";
+
+/// Annotations that controllers and `apply` maintain. A rollback leaves them alone.
+const MAINTAINED: [&str; 6] = [
+    LAST_APPLIED,
+    REVISION,
+    "deployment.kubernetes.io/revision-history",
+    "deployment.kubernetes.io/desired-replicas",
+    "deployment.kubernetes.io/max-replicas",
+    "deprecated.deployment.rollback.to",
+];
 
 /// A number with the object that holds the template.
 type Revision = (i64, Value);
@@ -69,7 +80,7 @@ fn template(revision: &Value) -> Value {
 pub(super) async fn run(session: &Session, objects: &[Found], revision: i64) -> anyhow::Result<()> {
     for found in objects {
         let revisions = revisions(session, found).await?;
-        if revision > 0 {
+        if revision != 0 {
             let wanted = revisions.into_iter().find(|(number, _)| *number == revision);
             let (_, wanted) = wanted
                 .with_context(|| format!("unable to find the specified revision {revision}"))?;
@@ -124,7 +135,9 @@ async fn undo_one(
     let current = revision_of(object).or(revisions.last().map(|(number, _)| *number)).unwrap_or(0);
     let (number, wanted) = plan_undo(current, &revisions, to_revision)?;
     if write.dry_run == DryRun::Client {
-        print!("{}", describe::template(&template(wanted)));
+        if write.output.is_none() {
+            print!("{}", describe::template(&template(wanted)));
+        }
         return Ok((object.clone(), "rolled back".into()));
     }
     let path = found.path() + &query(write, "rollout");
@@ -135,9 +148,16 @@ async fn undo_one(
         if let Some(labels) = template["metadata"]["labels"].as_object_mut() {
             labels.remove(TEMPLATE_HASH);
         }
-        // The whole template is replaced, to remove fields that the old one lacks.
-        let patch = json!([{"op": "replace", "path": "/spec/template", "value": template}]);
-        session.patch(&path, JSON_PATCH, &patch).await?
+        if template == object["spec"]["template"] {
+            object.clone()
+        } else {
+            // The whole template is replaced, to remove fields that the old one lacks.
+            let patch = json!([
+                {"op": "replace", "path": "/spec/template", "value": template},
+                {"op": "add", "path": "/metadata/annotations", "value": annotations(object, wanted)},
+            ]);
+            session.patch(&path, JSON_PATCH, &patch).await?
+        }
     };
     let same = changed["metadata"]["generation"] == object["metadata"]["generation"];
     let done = if same {
@@ -146,6 +166,15 @@ async fn undo_one(
         "rolled back".into()
     };
     Ok((changed, done))
+}
+
+/// Annotations of a deployment after its rollback to a replica set.
+fn annotations(deployment: &Value, replica_set: &Value) -> Value {
+    let of = |object: &Value, maintained: bool| {
+        let all = object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
+        all.into_iter().filter(move |(key, _)| MAINTAINED.contains(&key.as_str()) == maintained)
+    };
+    of(deployment, true).chain(of(replica_set, false)).collect()
 }
 
 /// Finds `to_revision`, or for 0 the one before the current.

@@ -8,10 +8,11 @@ use anyhow::bail;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::args::{SelectArgs, WriteArgs};
+use super::args::WriteArgs;
 use super::connect::Session;
 use super::discover::Kind;
 use super::errors::Failures;
+use super::select::SelectArgs;
 use super::target::{self, Found};
 use super::write::{Report, update};
 
@@ -109,11 +110,8 @@ pub(super) async fn run(session: &Session, args: RolloutArgs) -> anyhow::Result<
 }
 
 async fn find(session: &Session, objects: &Objects) -> anyhow::Result<Vec<Found>> {
-    // A type alone means all of them.
-    let words = &objects.targets;
-    let all = words.len() == 1 && !words[0].contains('/');
-    let select = SelectArgs { all: objects.select.all || all, ..objects.select.clone() };
-    let found = target::find(session, words, &select, false).await?;
+    let select = objects.select.all_by_default();
+    let found = target::find(session, &objects.targets, &select, false).await?;
     if found.is_empty() {
         bail!("no resources found");
     }

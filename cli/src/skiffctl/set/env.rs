@@ -47,12 +47,12 @@ pub(super) async fn run(session: &Session, args: EnvArgs) -> anyhow::Result<()> 
     let is_change = |word: &String| word.contains('=') || word.ends_with('-');
     let (words, targets): (Vec<String>, Vec<String>) =
         args.common.words.iter().cloned().partition(is_change);
-    if args.list {
-        return list(session, &args, &targets).await;
-    }
     let mut changes = parse(&words, &args.env)?;
     if let Some(from) = &args.from {
         changes.set.extend(references(session, &args, from).await?);
+    }
+    if args.list {
+        return list(session, &args, &targets, &changes).await;
     }
     if changes == Changes::default() {
         bail!("at least one environment variable must be provided");
@@ -63,8 +63,20 @@ pub(super) async fn run(session: &Session, args: EnvArgs) -> anyhow::Result<()> 
     .await
 }
 
-async fn list(session: &Session, args: &EnvArgs, targets: &[String]) -> anyhow::Result<()> {
+/// Prints the variables as the changes would leave them.
+async fn list(
+    session: &Session,
+    args: &EnvArgs,
+    targets: &[String],
+    changes: &Changes,
+) -> anyhow::Result<()> {
+    if args.common.write.output.is_some() {
+        bail!("--list and --output cannot go together; leave one out");
+    }
     for mut found in target::find(session, targets, &args.common.select, args.common.local).await? {
+        if *changes != Changes::default() {
+            edit(&mut found.object, &args.containers, changes, args.overwrite)?;
+        }
         let (plural, name) = (found.kind.plural.clone(), found.name().to_owned());
         for container in containers(pod_spec(&mut found.object)?, &args.containers) {
             println!(
@@ -134,7 +146,7 @@ fn edit(
         let mut variables = container["env"].as_array().cloned().unwrap_or_default();
         for wanted in &changes.set {
             match variables.iter_mut().find(|variable| variable["name"] == wanted["name"]) {
-                Some(existing) if !overwrite => {
+                Some(existing) if !overwrite && existing != wanted => {
                     bail!("{} already has a value, and --overwrite is false", existing["name"]);
                 }
                 Some(existing) => *existing = wanted.clone(),

@@ -8,9 +8,10 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use super::args::{SelectArgs, WriteArgs};
+use super::args::WriteArgs;
 use super::connect::Session;
 use super::errors::Failures;
+use super::select::SelectArgs;
 use super::target;
 use super::write::{Report, update};
 
@@ -81,7 +82,8 @@ pub(super) async fn run(session: &Session, args: SetArgs) -> anyhow::Result<()> 
             .await
         }
         Part::ServiceAccount(common) => {
-            let Some((account, targets)) = common.words.split_last() else {
+            let words = common.words.split_last().filter(|(account, _)| !account.is_empty());
+            let Some((account, targets)) = words else {
                 bail!("name the objects, then the service account");
             };
             change(session, &common, targets, "serviceaccount updated", |object| {

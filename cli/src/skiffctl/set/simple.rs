@@ -15,6 +15,9 @@ pub(super) fn images(words: &[String]) -> anyhow::Result<Vec<(String, String)>> 
     }
     let pair = |word: &String| {
         let (container, image) = word.split_once('=').context("not CONTAINER=IMAGE")?;
+        if container.contains('*') && (container != "*" || words.len() > 1) {
+            bail!("{word:?}: name each container, or all of them with a single *=IMAGE");
+        }
         Ok((container.to_owned(), image.to_owned()))
     };
     words.iter().map(pair).collect()

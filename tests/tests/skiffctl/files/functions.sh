@@ -1,0 +1,38 @@
+# shellcheck shell=sh
+# Functions for the rows of ../lines.txt.
+
+# The client under test.
+k() { eval "timeout 30 $CLIENT"' "$@"'; }
+
+# map NAME TIER DATA [NAMESPACE]: prints a ConfigMap.
+map() {
+    printf -- '---\napiVersion: v1\nkind: ConfigMap\ndata: {%s}\n' "$3"
+    echo "metadata: {name: '$1', labels: {tier: $2}${4:+, namespace: $4}}"
+}
+
+# The ConfigMaps web and db, with new data.
+maps() { map web web 'a: new'; map db db 'a: new'; }
+
+# world NAME: prints an object of world.yaml.
+world() { awk -v RS='---\n' "/metadata: .name: $1,/ { printf \"---\\n%s\", \$0 }" world.yaml; }
+
+# A namespace with its ConfigMap.
+shop() { world shop; map cart web 'a: new' shop; }
+
+# kustomization LINE…: writes one to $T, for the objects of base.yaml.
+kustomization() {
+    cp base.yaml "$T"
+    printf '%s\n' 'resources: [base.yaml]' "$@" >"$T/kustomization.yaml"
+}
+
+# patching TARGET: writes a kustomization that marks the target's objects.
+patching() { kustomization "patches: [{target: {$1}, patch: '- {op: add, path: /hit, value: 1}'}]"; }
+
+# cluster FIELDS: switches to a kubeconfig in $T with the cluster a.
+cluster() {
+    export KUBECONFIG="$T/config"
+    echo own >"$T/ca.crt"
+    printf '%s\n' 'apiVersion: v1' 'kind: Config' 'current-context: a' \
+        'contexts: [{name: a, context: {cluster: a, user: a, namespace: shop}}]' 'users: [{name: a, user: {}}]' \
+        "clusters: [{name: a, cluster: {server: 'https://127.0.0.1:1', $1}}]" >"$KUBECONFIG"
+}

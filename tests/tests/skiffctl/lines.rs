@@ -1,0 +1,118 @@
+//! Runs the table in `lines.txt` with both clients, each on a master of its own, and
+//! compares exit codes and what is left in the cluster.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde::Deserialize;
+use serde_json::Value;
+use skiff_tests::{Kubectl, Master, Output, kubectl_in, repository, run, skiffctl};
+
+use crate::world::{Changes, World, essence};
+
+/// The oldest `kubectl` whose behaviour `skiffctl` follows.
+const REFERENCE: u32 = 32;
+
+struct Row {
+    expected: &'static str,
+    /// Whether `kubectl` has to do the same.
+    compared: bool,
+    line: &'static str,
+}
+
+#[derive(Debug)]
+struct Outcome {
+    output: Output,
+    changes: Changes,
+}
+
+#[test]
+fn both_clients_leave_the_same_cluster() {
+    let rows = rows();
+    let (ours, theirs) = std::thread::scope(|scope| {
+        let theirs = scope.spawn(|| play(rows.iter().filter(|row| row.compared), kubectl_in));
+        (play(rows.iter(), skiffctl), theirs.join().unwrap())
+    });
+    let is_reference = Kubectl::machines().minor() >= REFERENCE;
+    let mut theirs = theirs.iter();
+    let mut wrong = String::new();
+    for (row, ours) in rows.iter().zip(&ours) {
+        let theirs = row.compared.then(|| theirs.next().unwrap());
+        let agree = theirs.is_none_or(|theirs| agree(row, ours, theirs));
+        if !is_expected(row, ours) || (is_reference && !agree) {
+            let Row { expected, line, .. } = row;
+            wrong += &format!("{expected} {line}\nskiffctl: {ours}\n");
+            wrong += &theirs.map_or("\n".into(), |theirs| format!("kubectl:  {theirs}\n\n"));
+        } else if !agree {
+            println!("kubectl before 1.{REFERENCE} differs: {}", row.line);
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong}");
+}
+
+fn rows() -> Vec<Row> {
+    let lines = include_str!("lines.txt").lines().filter_map(|line| line.split_once(' '));
+    lines
+        .filter(|(mark, _)| !["#", "listed"].contains(mark))
+        .map(|(mark, line)| Row {
+            expected: mark.trim_end_matches('!'),
+            compared: !mark.ends_with('!'),
+            line: line.trim(),
+        })
+        .collect()
+}
+
+/// Runs each row from the same state.
+fn play<'a>(
+    rows: impl Iterator<Item = &'a Row>,
+    client: fn(&Path, &[&str]) -> Command,
+) -> Vec<Outcome> {
+    let master = Master::up();
+    let mut world = World::new(&master);
+    let client = client(&master.kubeconfig(), &[]);
+    let words = std::iter::once(client.get_program()).chain(client.get_args());
+    let words: Vec<String> = words.map(|word| format!("'{}'", word.display())).collect();
+    let outcome = |row: &Row| {
+        let scratch = tempfile::tempdir().unwrap();
+        let mut shell = Command::new("sh");
+        shell.current_dir(repository().join("tests/tests/skiffctl/files"));
+        shell.env("KUBECONFIG", master.kubeconfig()).env("CLIENT", words.join(" "));
+        shell.env("T", scratch.path()).env("HOME", master.directory());
+        shell.args(["-c", &format!(". ./functions.sh; {}", row.line)]);
+        Outcome { output: run(shell, None), changes: world.undo() }
+    };
+    rows.map(outcome).collect()
+}
+
+fn is_expected(row: &Row, Outcome { output, changes }: &Outcome) -> bool {
+    match row.expected {
+        "changes" => output.code == 0 && !changes.is_empty(),
+        "keeps" | "prints" | "builds" => output.code == 0 && changes.is_empty(),
+        "fails" => output.code == 1 && changes.is_empty(),
+        "stops" => output.code == 1 && !changes.is_empty(),
+        other => panic!("unknown mark {other:?}"),
+    }
+}
+
+fn agree(row: &Row, ours: &Outcome, theirs: &Outcome) -> bool {
+    let [our_words, their_words] = [ours, theirs].map(|one| one.output.stdout.split_whitespace());
+    (ours.output.code, &ours.changes) == (theirs.output.code, &theirs.changes)
+        && match row.expected {
+            "prints" => our_words.eq(their_words),
+            "builds" => objects(&ours.output) == objects(&theirs.output),
+            _ => true,
+        }
+}
+
+/// Parses the printed objects.
+fn objects(output: &Output) -> Vec<Value> {
+    let documents = serde_yaml::Deserializer::from_str(&output.stdout);
+    documents.map(|document| essence(&Value::deserialize(document).unwrap())).collect()
+}
+
+impl std::fmt::Display for Outcome {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Output { code, stdout, stderr, .. } = &self.output;
+        write!(formatter, "exit {code} {stdout:?} {stderr:?} {}", serde_json::json!(self.changes))
+    }
+}

@@ -1,0 +1,216 @@
+//! The cluster in which each row of the table starts. Finds a row's changes and undoes them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
+use kube::core::Request;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use skiff_tests::{Master, client_of, eventually};
+
+/// Changed fields by object. A new object has all of its fields, a deleted one null.
+pub(crate) type Changes = BTreeMap<String, Value>;
+
+/// Objects by collection and name.
+type Objects = BTreeMap<(String, String), Value>;
+
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+/// Types that rows change.
+const TYPES: [(&str, &str); 4] = [
+    ("/api/v1", "namespaces nodes configmaps secrets services pods"),
+    ("/apis/apps/v1", "deployments"),
+    ("/apis/autoscaling/v2", "horizontalpodautoscalers"),
+    ("/apis/rbac.authorization.k8s.io/v1", "rolebindings"),
+];
+
+pub(crate) struct World {
+    runtime: tokio::runtime::Runtime,
+    client: kube::Client,
+    manifests: Vec<Value>,
+    before: Objects,
+    revision: Value,
+}
+
+impl World {
+    pub(crate) fn new(master: &Master) -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let server = master.kubectl("config view -o jsonpath={.clusters[0].cluster.server}").ok();
+        let client = runtime.block_on(client_of(&master.kubeconfig(), &server));
+        eventually("the default service account", Duration::from_secs(30), || {
+            master.kubectl("get serviceaccount default").result()
+        });
+        let documents = serde_yaml::Deserializer::from_str(include_str!("files/world.yaml"));
+        let manifests = documents.map(|document| Value::deserialize(document).unwrap()).collect();
+        let mut world =
+            Self { runtime, client, manifests, before: Objects::new(), revision: Value::Null };
+        world.fill();
+        world
+    }
+
+    /// Returns the changes since the last call, and undoes them.
+    pub(crate) fn undo(&mut self) -> Changes {
+        let mut changes = Changes::new();
+        if self.revision() == self.revision {
+            return changes;
+        }
+        let after = self.read();
+        for (collection, name) in self.before.keys().filter(|key| !after.contains_key(key)) {
+            changes.insert(format!("{collection}/{name}"), Value::Null);
+        }
+        let before = std::mem::take(&mut self.before);
+        for (key, object) in after {
+            let uid = &object["metadata"]["uid"];
+            let old = before.get(&key).filter(|old| old["metadata"]["uid"] == *uid);
+            let Some(change) = difference(&old.map_or(Value::Null, essence), &essence(&object))
+            else {
+                self.before.insert(key, object);
+                continue;
+            };
+            let (collection, name) = &key;
+            changes.insert(format!("{collection}/{name}"), change);
+            let request = Request::new(collection);
+            // Deleting a node would delete its pods, at some later time.
+            if let Some(old) = old.filter(|_| collection.ends_with("/nodes")) {
+                let spec = &old["spec"];
+                let patch = json!({"spec": {"taints": spec["taints"], "unschedulable": spec["unschedulable"]}});
+                let patch = request.patch(name, &PatchParams::default(), &Patch::Merge(patch));
+                let node = self.runtime.block_on(self.client.request(patch.unwrap()));
+                self.before.insert(key, node.unwrap());
+            } else {
+                let delete = request.delete(name, &DeleteParams::default().grace_period(0));
+                self.runtime.block_on(self.client.request_text(delete.unwrap())).unwrap();
+            }
+        }
+        self.fill();
+        changes
+    }
+
+    /// Creates the missing objects as `apply` would.
+    fn fill(&mut self) {
+        for mut object in self.manifests.clone() {
+            let plural = text(&object["kind"]).to_lowercase() + "s";
+            let (root, _) = TYPES.iter().find(|(_, plurals)| plurals.contains(&plural)).unwrap();
+            let key = key(root, &plural, &object);
+            if !self.before.contains_key(&key) {
+                object["metadata"]["annotations"] = json!({});
+                object["metadata"]["annotations"][LAST_APPLIED] = format!("{object}\n").into();
+                let create =
+                    Request::new(&key.0).create(&PostParams::default(), object.to_string().into());
+                let created = self.runtime.block_on(self.client.request(create.unwrap()));
+                self.before.insert(key, created.unwrap());
+            }
+        }
+        self.revision = self.revision();
+    }
+
+    fn read(&self) -> Objects {
+        let mut objects = Objects::new();
+        for (root, plurals) in TYPES {
+            for plural in plurals.split(' ') {
+                let list = self.list(&format!("{root}/{plural}"));
+                for object in list["items"].as_array().unwrap().iter().filter(|one| is_users(one)) {
+                    objects.insert(key(root, plural, object), object.clone());
+                }
+            }
+        }
+        objects
+    }
+
+    /// Revision of the whole store.
+    fn revision(&self) -> Value {
+        self.list("/api/v1/limitranges")["metadata"]["resourceVersion"].take()
+    }
+
+    fn list(&self, collection: &str) -> Value {
+        let list = Request::new(collection).list(&ListParams::default()).unwrap();
+        self.runtime.block_on(self.client.request(list)).unwrap()
+    }
+}
+
+fn key(root: &str, plural: &str, object: &Value) -> (String, String) {
+    let namespace = object["metadata"]["namespace"].as_str();
+    let namespace = namespace.map(|name| format!("/namespaces/{name}")).unwrap_or_default();
+    (format!("{root}{namespace}/{plural}"), text(&object["metadata"]["name"]).into())
+}
+
+/// Whether a client has made the object, not the master.
+fn is_users(object: &Value) -> bool {
+    let metadata = &object["metadata"];
+    let (name, namespace) = (text(&metadata["name"]), text(&metadata["namespace"]));
+    ["", "default", "shop"].contains(&namespace)
+        && !name.starts_with("kube")
+        && name != "default"
+        && metadata["generateName"].is_null()
+}
+
+/// An object without the fields that depend on chance, time or the client's name.
+pub(crate) fn essence(object: &Value) -> Value {
+    let mut object = object.clone();
+    for field in ["apiVersion", "kind", "status"] {
+        object[field] = Value::Null;
+    }
+    let metadata = &mut object["metadata"];
+    let mut managers = metadata["managedFields"].as_array().into_iter().flatten();
+    metadata["managedByMe"] = managers.any(|entry| entry["manager"] == "me").into();
+    metadata["generation"] = Value::Null;
+    metadata["annotations"]["deployment.kubernetes.io/revision"] = Value::Null;
+    for path in [
+        "/metadata/deletionTimestamp",
+        "/metadata/annotations/kubectl.kubernetes.io~1last-applied-configuration",
+        "/spec/template/metadata/annotations/kubectl.kubernetes.io~1restartedAt",
+    ] {
+        if let Some(value) = object.pointer_mut(path) {
+            *value = "set".into();
+        }
+    }
+    if let Value::Array(taints) = object["spec"]["taints"].take() {
+        let own = taints.into_iter().filter(|taint| !text(&taint["key"]).starts_with("node."));
+        object["spec"]["taints"] =
+            own.map(|taint| (text(&taint["key"]).to_owned(), taint)).collect();
+    }
+    without_chance(object)
+}
+
+/// Removes what the server chooses anew for every object, and empty fields, which
+/// `kubectl` adds to known types.
+fn without_chance(value: Value) -> Value {
+    const CHOSEN: [&str; 10] = [
+        "batch.kubernetes.io/controller-uid",
+        "clusterIP",
+        "clusterIPs",
+        "controller-uid",
+        "creationTimestamp",
+        "managedFields",
+        "podCIDR",
+        "podCIDRs",
+        "resourceVersion",
+        "uid",
+    ];
+    match value {
+        Value::Object(fields) => {
+            let kept = fields.into_iter().filter(|(name, _)| !CHOSEN.contains(&name.as_str()));
+            let kept = kept.map(|(name, value)| (name, without_chance(value)));
+            kept.filter(|(_, value)| ![Value::Null, json!({}), json!([])].contains(value)).collect()
+        }
+        Value::Array(items) => items.into_iter().map(without_chance).collect(),
+        // A volume whose name ends with random letters.
+        Value::String(text) if text.starts_with("kube-api-access-") => json!("kube-api-access"),
+        plain => plain,
+    }
+}
+
+/// The fields of `after` that differ; removed ones are null.
+fn difference(before: &Value, after: &Value) -> Option<Value> {
+    (before != after).then(|| match (before.as_object(), after.as_object()) {
+        (Some(old), Some(new)) => (old.keys().chain(new.keys()))
+            .filter_map(|key| Some((key.clone(), difference(&before[key], &after[key])?)))
+            .collect(),
+        _ => after.clone(),
+    })
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
