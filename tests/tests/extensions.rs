@@ -1,9 +1,7 @@
 //! Software that extends a cluster: webhooks and an aggregated API server in a pod, and a
 //! Helm chart. The master of a lab has no route into the pod network.
 
-use std::process::Command;
-
-use skiff_tests::{Lab, Namespace, deploy_extension, repository, run};
+use skiff_tests::{Lab, Namespace, deploy_extension, helm};
 
 #[test]
 fn a_pod_extends_the_api() {
@@ -24,15 +22,9 @@ fn a_pod_extends_the_api() {
 
 #[test]
 fn helm_installs_upgrades_rolls_back_and_removes() {
-    run(Command::new(repository().join("scripts/fetch-helm")), None).ok();
     let lab = Lab::up(1);
     let charts = Namespace::new(&lab, "charts");
-    let helm = |line: &str| {
-        let mut helm = Command::new(repository().join("target/helm/helm"));
-        helm.current_dir(repository()).env("KUBECONFIG", lab.kubeconfig()).env("HOME", lab.path());
-        helm.args(line.split(' ')).args(["-n", charts.name(), "--wait", "--timeout=60s"]);
-        run(helm, None)
-    };
+    let helm = |line: &str| helm(&lab, charts.name(), line);
     let assert_deployed = |text: &str| {
         assert_eq!(charts.kubectl("get note demo -o jsonpath={.text}").ok(), text);
         assert_eq!(charts.kubectl("logs demo-0").ok(), text);
