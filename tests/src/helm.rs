@@ -7,11 +7,7 @@ use crate::{Lab, Output, repository, run};
 /// Runs `helm`, its words separated by spaces, and waits for the release's objects.
 /// Paths start at the repository. The first call downloads the program.
 pub fn helm(lab: &Lab, namespace: &str, line: &str) -> Output {
-    // Test programs may run side by side.
-    let script = repository().join("scripts/fetch-helm");
-    let mut fetch = Command::new("flock");
-    fetch.args([&script, &script]);
-    run(fetch, None).ok();
+    run(Command::new(repository().join("scripts/fetch-helm")), None).ok();
     let mut helm = Command::new(repository().join("target/helm/helm"));
     helm.current_dir(repository()).env("KUBECONFIG", lab.kubeconfig()).env("HOME", lab.path());
     helm.args(line.split(' ')).args(["-n", namespace, "--wait", "--timeout=60s"]);

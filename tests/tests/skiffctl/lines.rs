@@ -29,6 +29,17 @@ struct Outcome {
 #[test]
 fn both_clients_leave_the_same_cluster() {
     let rows = rows();
+    // Starting `kubectl` takes most of the time, so two halves run side by side.
+    let (first, second) = rows.split_at(rows.len() / 2);
+    let wrong = std::thread::scope(|scope| {
+        let second = scope.spawn(|| compare(second));
+        compare(first) + &second.join().unwrap()
+    });
+    assert!(wrong.is_empty(), "{wrong}");
+}
+
+/// Describes the rows with a wrong outcome.
+fn compare(rows: &[Row]) -> String {
     let (ours, theirs) = std::thread::scope(|scope| {
         let theirs = scope.spawn(|| play(rows.iter().filter(|row| row.compared), kubectl_in));
         (play(rows.iter(), skiffctl), theirs.join().unwrap())
@@ -47,7 +58,7 @@ fn both_clients_leave_the_same_cluster() {
             println!("kubectl before 1.{REFERENCE} differs: {}", row.line);
         }
     }
-    assert!(wrong.is_empty(), "{wrong}");
+    wrong
 }
 
 fn rows() -> Vec<Row> {
