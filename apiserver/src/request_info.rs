@@ -3,7 +3,10 @@
 //! Authorization, admission, metrics and dispatch all use this one value, so they
 //! cannot disagree on the object that a path names.
 
+use std::iter::Peekable;
+
 use http::{Method, Uri};
+use skiff_api::selector::FieldSelector;
 use skiff_api::untyped::truthy;
 
 /// Verb and object of a request, as Kubernetes' `RequestInfo`.
@@ -53,6 +56,7 @@ impl RequestInfo {
         // The old spelling `/api/v1/watch/pods` of `?watch=true`.
         let mut watch_path = false;
         if first == "watch"
+            && matches!(*method, Method::GET | Method::HEAD)
             && let Some(resource) = parts.next()
         {
             (watch_path, first) = (true, resource);
@@ -60,6 +64,7 @@ impl RequestInfo {
         info.is_resource_request = true;
         group.clone_into(&mut info.api_group);
         version.clone_into(&mut info.api_version);
+        let mut parts = parts.peekable();
         info.read_object(first, &mut parts);
         info.rest = parts.collect::<Vec<_>>().join("/");
         if !info.rest.is_empty() && info.path.ends_with('/') {
@@ -98,20 +103,30 @@ impl RequestInfo {
     }
 
     /// Reads the path from the resource, or its namespace, to the subresource.
-    fn read_object<'a>(&mut self, first: &str, parts: &mut impl Iterator<Item = &'a str>) {
+    fn read_object<'a>(
+        &mut self,
+        first: &str,
+        parts: &mut Peekable<impl Iterator<Item = &'a str>>,
+    ) {
         self.resource = decode(first);
         if self.resource == "namespaces"
             && let Some(namespace) = parts.next().map(decode)
         {
-            match parts.next().map(decode) {
+            // Namespaces are not namespaced. In `/namespaces/a/namespaces/b` the object is a,
+            // and the rest of the path leads nowhere.
+            let is_core = self.api_group.is_empty();
+            match parts.next_if(|part| !is_core || decode(part) != "namespaces").map(decode) {
                 Some(resource) if resource != "status" && resource != "finalize" => {
                     self.resource = resource;
                     self.namespace = namespace;
                 }
                 // `/namespaces/x` and its subresources are about the object x.
                 subresource => {
-                    self.name.clone_from(&namespace);
-                    self.namespace = namespace;
+                    // A custom kind with the same plural is no Namespace.
+                    if is_core {
+                        self.namespace.clone_from(&namespace);
+                    }
+                    self.name = namespace;
                     self.subresource = subresource.unwrap_or_default();
                     return;
                 }
@@ -150,12 +165,9 @@ pub fn param(query: &str, key: &str) -> Option<String> {
 
 /// The one value that a field selector allows `field` to have.
 pub(crate) fn selected(selector: &str, field: &str) -> Option<String> {
-    selector.split(',').find_map(|term| {
-        let value = term.trim().strip_prefix(field)?.strip_prefix('=')?;
-        let value = value.strip_prefix('=').unwrap_or(value);
-        // A slash is invalid in names, and would change the meaning of a path.
-        (!value.is_empty() && !value.contains('/')).then(|| value.to_owned())
-    })
+    let selector = FieldSelector::parse(selector).ok()?;
+    // A slash is invalid in names, and would change the meaning of a path.
+    selector.exact(field).filter(|value| !value.is_empty() && !value.contains('/')).map(Into::into)
 }
 
 fn decode(part: &str) -> String {
@@ -193,6 +205,10 @@ mod tests {
             ("GET", "/api/v1/namespaces/a", "get", "v1", "a", "namespaces", "a", "", ""),
             ("PUT", "/api/v1/namespaces/a/finalize", "update", "v1", "a", "namespaces", "a", "finalize", ""),
             ("PUT", "/api/v1/namespaces/a/status", "update", "v1", "a", "namespaces", "a", "status", ""),
+            ("GET", "/api/v1/namespaces/a/namespaces", "get", "v1", "a", "namespaces", "a", "", "namespaces"),
+            ("DELETE", "/api/v1/namespaces/a/%6Eamespaces/b", "delete", "v1", "a", "namespaces", "a", "", "%6Eamespaces/b"),
+            ("GET", "/apis/x.test/v1/namespaces/a", "get", "x.test/v1", "", "namespaces", "a", "", ""),
+            ("DELETE", "/api/v1/watch/pods", "delete", "v1", "", "watch", "pods", "", ""),
             ("POST", "/api/v1/namespaces/a/pods", "create", "v1", "a", "pods", "", "", ""),
             ("DELETE", "/api/v1/namespaces/a/pods", "deletecollection", "v1", "a", "pods", "", "", ""),
             ("DELETE", "/api/v1/namespaces/a/pods/b", "delete", "v1", "a", "pods", "b", "", ""),
@@ -219,6 +235,7 @@ mod tests {
             ("status.phase%3DRunning,spec.nodeName%3D%3Dn1", "n1"),
             ("spec.nodeName!%3Dn1", ""),
             ("spec.nodeName%3D", ""),
+            ("status.phase!%3Dx%5C,spec.nodeName%3Dn1", ""),
         ];
         for (selector, node) in cases {
             let uri = format!("/api/v1/pods?fieldSelector={selector}");

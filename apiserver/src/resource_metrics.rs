@@ -44,6 +44,7 @@ pub(crate) async fn answer(
     query: &str,
 ) -> Result<Response<Body>, ApiError> {
     let known = RESOURCES.iter().find(|(plural, ..)| *plural == info.resource);
+    let known = known.filter(|(.., namespaced)| *namespaced || info.namespace.is_empty());
     let Some((_, kind, _)) = known.filter(|_| info.api_version == VERSION) else {
         return Err(ApiError::no_such_resource());
     };
@@ -56,10 +57,12 @@ pub(crate) async fn answer(
         .transpose()
         .map_err(|error| ApiError::bad_request(error.to_string()))?
         .unwrap_or_default();
-    let measured = match info.verb {
+    let mut measured = match info.verb {
         "get" => Vec::from_iter(objects.get("", &info.resource, &info.namespace, &info.name)),
         _ => objects.list("", &info.resource, &info.namespace),
     };
+    // A list with a field selector for one name is authorized for only that name.
+    measured.retain(|object| info.name.is_empty() || object["metadata"]["name"] == info.name);
     let summaries = summaries(streams, nodes_of(info, &measured)).await;
     let items: Vec<Value> = measured
         .iter()
