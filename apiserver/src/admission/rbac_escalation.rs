@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::{Attributes, Operation, Plugin};
+use super::{Attributes, Plugin};
 use crate::{
     authz::{
         MASTERS,
@@ -21,22 +21,20 @@ impl Plugin for RbacEscalation {
         if !is_rbac || request.user.in_group(MASTERS) {
             return Ok(());
         }
+        // The garbage collector holds few permissions, and must release any role or binding.
+        let old = request.old.unwrap_or(&Value::Null);
+        if without_bookkeeping(old) == without_bookkeeping(object) {
+            return Ok(());
+        }
         let (user, info) = (request.user, request.info);
         let resource = info.resource.as_str();
         match resource {
             "roles" | "clusterroles" => {
-                let old = request.old.unwrap_or(&Value::Null);
-                if old["rules"] == object["rules"]
-                    && old["aggregationRule"] == object["aggregationRule"]
-                    && request.operation == Operation::Update
-                {
-                    return Ok(());
-                }
                 if request.may("escalate", GROUP, resource, &info.namespace, &info.name) {
                     return Ok(());
                 }
                 // An aggregation rule can select any role.
-                if object["aggregationRule"].is_object() {
+                if object["aggregationRule"].is_object() || old["aggregationRule"].is_object() {
                     let all = request.policy_cache.policy(|policy| policy.rules_for(user, ""));
                     if !uncovered(&all, &everything()).is_empty() {
                         return Err(request.forbidden(
@@ -67,6 +65,17 @@ impl Plugin for RbacEscalation {
             _ => Ok(()),
         }
     }
+}
+
+/// An object without the fields that cannot grant anything. Labels can, through aggregation.
+fn without_bookkeeping(object: &Value) -> Value {
+    let mut object = object.clone();
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        for field in ["ownerReferences", "finalizers", "managedFields", "resourceVersion"] {
+            metadata.remove(field);
+        }
+    }
+    object
 }
 
 fn everything() -> [Rule; 2] {
