@@ -9,10 +9,11 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
+use skiff_api::meta;
 
 use super::Authenticator;
 use crate::objects::Objects;
@@ -20,6 +21,9 @@ use crate::user::UserInfo;
 
 /// Number of cached tokens. A full cache is emptied.
 const CACHE_SIZE: usize = 4096;
+
+/// Time that tokens outlive the `deletionTimestamp` of an object that is still stored.
+const DELETION_LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 
 /// Claims of a ServiceAccount token.
 #[derive(Debug, Clone, Deserialize)]
@@ -104,7 +108,9 @@ fn check(claims: &Claims, issuer: &str, now: Timestamp, objects: &Objects) -> Op
     }
     let exists = |resource: &str, namespace: &str, wanted: &Ref| {
         let object = objects.get("", resource, namespace, &wanted.name)?;
-        (object["metadata"]["uid"] == wanted.uid.as_str()).then_some(())
+        let is_deleted = meta::parse_time(meta::text(&object, "deletionTimestamp"))
+            .is_some_and(|at| now.duration_since(at) > DELETION_LEEWAY);
+        (meta::uid(&object) == wanted.uid && !is_deleted).then_some(())
     };
     exists("serviceaccounts", namespace, serviceaccount)?;
     for (resource, bound) in [("pods", pod), ("secrets", secret)] {

@@ -38,6 +38,10 @@ impl Fixture {
     async fn put(&self, resource: &str, name: &str, uid: &str, spec: Value) {
         let object =
             json!({ "metadata": { "namespace": "a", "name": name, "uid": uid }, "spec": spec });
+        self.write(resource, name, &object).await;
+    }
+
+    async fn write(&self, resource: &str, name: &str, object: &Value) {
         let draft = Draft { bytes: object.to_string().into(), revision_at: None, encrypted: false };
         let key = object_keys::object("", resource, "a", name);
         let txn = Txn::default().write(Write::Put(key.as_str().into(), draft));
@@ -95,6 +99,18 @@ async fn tokens_expire_with_account_pod_and_time() {
     assert!(refused(&plain, now), "the account is gone");
     fixture.put("serviceaccounts", "bot", "sa-2", json!({})).await;
     assert!(refused(&plain, now), "another account of the same name");
+}
+
+#[tokio::test]
+async fn tokens_end_a_minute_after_a_deletion_that_a_finalizer_holds() {
+    for (resource, name, uid) in [("serviceaccounts", "bot", "sa-1"), ("pods", "p", "pod-1")] {
+        let fixture = Fixture::new().await;
+        let (token, now) = (fixture.token(bound("p", "pod-1")).unwrap(), Timestamp::now());
+        let metadata = json!({ "uid": uid, "deletionTimestamp": skiff_api::meta::rfc3339(now) });
+        fixture.write(resource, name, &json!({ "metadata": metadata })).await;
+        let is_valid = |seconds| fixture.ask(&token, now + Duration::from_secs(seconds)).is_ok();
+        assert_eq!([58, 61].map(is_valid), [true, false], "{resource}");
+    }
 }
 
 #[tokio::test]
