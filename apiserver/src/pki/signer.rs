@@ -41,6 +41,7 @@ use kube::{
 };
 use rcgen::{CertificateSigningRequestParams, DnType, DnValue, SanType};
 use skiff_api::node::is_ready;
+use skiff_api::validation::names::dns1123_subdomain;
 use skiff_client::Api;
 
 use super::{AGENT_CLIENT_USER, Leaf, PEER_USER, Pki, ca::LEAF_VALIDITY};
@@ -278,7 +279,10 @@ fn plan_request(
         }
         NODE_CLIENT if is_node => Step::Approve("a node renews its client certificate"),
         NODE_SERVING if is_node => {
-            let foreign = requested.dns_names.iter().any(|name| !own.dns_names.contains(name))
+            let foreign = requested
+                .dns_names
+                .iter()
+                .any(|name| !own.dns_names.contains(name) || names_service(name))
                 || requested.addresses.iter().any(|address| !own.addresses.contains(address));
             // Not an error: the node may not have reported its addresses yet.
             if foreign { Step::Wait } else { Step::Approve("a node asks for its own names") }
@@ -337,12 +341,13 @@ fn node_serving(
         return Err("only DNS names and addresses are allowed".to_owned());
     }
     // With such a certificate a node could impersonate the API server.
-    if let Some(name) = requested.dns_names.iter().find(|name| reserved.dns_names.contains(*name)) {
-        return Err(format!("{name} is a name of the API server"));
+    for name in &requested.dns_names {
+        if reserved.dns_names.iter().any(|reserved| is_valid_for(name, reserved)) {
+            return Err(format!("{name} is a name of the API server"));
+        }
     }
-    if let Some(address) =
-        requested.addresses.iter().find(|address| reserved.addresses.contains(address))
-    {
+    let mut addresses = requested.addresses.iter().map(IpAddr::to_canonical);
+    if let Some(address) = addresses.find(|address| reserved.addresses.contains(address)) {
         return Err(format!("{address} is an address of the API server"));
     }
     check_usages(usages, "server auth")?;
@@ -352,6 +357,18 @@ fn node_serving(
         requested.addresses.clone(),
     );
     Ok(Leaf { organizations: vec![NODES.to_owned()], ..leaf })
+}
+
+/// Whether TLS clients accept a certificate with `name` for `host`. They ignore case and a
+/// final dot, and `*` stands for the first label.
+fn is_valid_for(name: &str, host: &str) -> bool {
+    let [name, host] = [name, host].map(|text| text.trim_end_matches('.').to_ascii_lowercase());
+    name == host || host.split_once('.').is_some_and(|(_, domain)| name == format!("*.{domain}"))
+}
+
+/// Whether a name has the form of a Service's, as that of a webhook: `NAME.NAMESPACE.svc…`.
+fn names_service(name: &str) -> bool {
+    name.split('.').nth(2) == Some("svc")
 }
 
 fn user_client(requested: &Requested, usages: &BTreeSet<&str>) -> Result<Leaf, String> {
@@ -379,7 +396,10 @@ fn check_node_subject(requested: &Requested) -> Result<&str, String> {
         return Err(format!("the subject's organization must be {NODES}"));
     }
     match node_of(&requested.common_name) {
-        Some(name) => Ok(name),
+        Some(name) if dns1123_subdomain(name).is_empty() => Ok(name),
+        Some(name) => Err(format!(
+            "{name:?} is not a valid node name; use lower-case letters, digits, '-' and '.'"
+        )),
         None => Err(format!("the subject's common name must start with {NODE_PREFIX}")),
     }
 }
@@ -419,6 +439,7 @@ fn reported(node: &Node) -> impl Iterator<Item = IpAddr> {
     addresses
         .filter(|address| address.type_.ends_with("IP"))
         .filter_map(|address| address.address.parse().ok())
+        .map(|address: IpAddr| address.to_canonical())
 }
 
 /// The names of the API server on all `masters`, without the machine's own name: on a

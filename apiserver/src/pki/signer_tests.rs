@@ -40,11 +40,11 @@ fn request(
 #[test]
 fn requests_are_checked_by_signer() {
     let own = NodeNames {
-        dns_names: ["n1".to_owned()].into(),
+        dns_names: ["n1", "hook.a.svc"].map(str::to_owned).into(),
         addresses: ["192.0.2.1".parse().unwrap()].into(),
     };
     let reserved = NodeNames {
-        dns_names: ["kubernetes".to_owned()].into(),
+        dns_names: ["kubernetes", "API.example.com"].map(str::to_owned).into(),
         addresses: ["192.0.2.10".parse().unwrap()].into(),
     };
     let node = |name: &str| names(name, NODES, &[], &[]);
@@ -68,6 +68,14 @@ fn requests_are_checked_by_signer() {
         ("another's address", NODE_SERVING, n1, serving(&["n1"], &["192.0.2.2"]), "server auth", "wait"),
         ("the API server's name", NODE_SERVING, n1, serving(&["kubernetes"], &[]), "server auth", "fail"),
         ("the API server's address", NODE_SERVING, n1, serving(&["n1"], &["192.0.2.10"]), "server auth", "fail"),
+        ("that name in capitals", NODE_SERVING, n1, serving(&["Kubernetes"], &[]), "server auth", "fail"),
+        ("that name with a dot", NODE_SERVING, n1, serving(&["kubernetes."], &[]), "server auth", "fail"),
+        ("a name configured in capitals", NODE_SERVING, n1, serving(&["api.example.com"], &[]), "server auth", "fail"),
+        ("a wildcard for it", NODE_SERVING, n1, serving(&["*.example.com"], &[]), "server auth", "fail"),
+        ("that address as IPv6", NODE_SERVING, n1, serving(&["n1"], &["::ffff:192.0.2.10"]), "server auth", "fail"),
+        ("a Service's name", NODE_SERVING, n1, serving(&["hook.a.svc"], &[]), "server auth", "wait"),
+        ("a node in capitals", NODE_CLIENT, boot, node("system:node:N1"), "client auth", "fail"),
+        ("a wildcard as a node", NODE_CLIENT, boot, node("system:node:*.default.svc"), "client auth", "fail"),
         ("no name", NODE_SERVING, n1, serving(&[], &[]), "server auth", "fail"),
         ("a bootstrapper serves", NODE_SERVING, boot, serving(&["n1"], &[]), "server auth", "wait"),
         ("a user without approval", USER_CLIENT, jane, names("jane", "dev", &[], &[]), "client auth", "wait"),
