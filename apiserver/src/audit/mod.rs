@@ -157,7 +157,8 @@ impl AuditContext {
         user: &UserInfo,
         long_running: bool,
     ) {
-        self.apply_policy(user);
+        // Otherwise a user could choose a silent rule by impersonation.
+        self.apply_policy(&authenticated);
         self.event.impersonated = (authenticated != *user).then(|| user.clone());
         self.event.user = authenticated;
         self.long_running = long_running;

@@ -37,6 +37,9 @@ rules:
     send(&server, "POST", PODS, JSON, &body(pod("p"))).await;
     send(&server, "POST", PODS, JSON, &body(pod("p"))).await;
     server.send_as(UserInfo::new("jane", []), http::Method::GET, PODS, &[], "").await.expect(403);
+    let silent =
+        [("impersonate-user", "system:apiserver"), ("impersonate-group", "system:masters")];
+    server.send(http::Method::GET, PODS, &silent, "").await.expect(200);
     get(&server, "/version").await;
     get(&server, &format!("{MAPS}?watch=1&timeoutSeconds=1")).await;
     let text = std::fs::read_to_string(&log).unwrap();
@@ -66,6 +69,7 @@ rules:
             "Request ResponseComplete admin create pods 201",
             "Request ResponseComplete admin create pods 409",
             "Request ResponseComplete jane list pods 403",
+            "Request ResponseComplete admin list pods 200",
             "RequestResponse ResponseStarted admin watch configmaps 200",
             "RequestResponse ResponseComplete admin watch configmaps 200",
         ]
