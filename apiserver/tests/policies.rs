@@ -336,3 +336,26 @@ async fn custom_kinds_are_matched_and_can_be_parameters() {
     let text = "widgets.a.example \"b\" is forbidden: ValidatingAdmissionPolicy 'size' with binding 'size' denied request: large";
     refused(server.post(&path, widget("b", 4)).await, 422, text);
 }
+
+#[tokio::test]
+async fn policies_see_webhook_configurations_but_no_reviews_or_policies() {
+    let server = start().await;
+    let refuse = json!({ "validations": [{ "expression": "false" }] });
+    for name in ["first", "second"] {
+        validating(&server, name, &["*"], refuse.clone(), json!({})).await;
+    }
+    let spec = json!({ "token": "t", "user": "u", "resourceAttributes": { "verb": "get" } });
+    for (path, code) in [
+        ("admissionregistration.k8s.io/v1/mutatingwebhookconfigurations", 422),
+        ("admissionregistration.k8s.io/v1/validatingwebhookconfigurations", 422),
+        ("authentication.k8s.io/v1/tokenreviews", 201),
+        ("authentication.k8s.io/v1/selfsubjectreviews", 201),
+        ("authorization.k8s.io/v1/selfsubjectaccessreviews", 201),
+        ("authorization.k8s.io/v1beta1/subjectaccessreviews", 201),
+    ] {
+        let object = json!({ "metadata": { "name": "a" }, "spec": spec });
+        let answer = server.post(&format!("/apis/{path}"), object).await;
+        assert_eq!(answer.code, code, "{path}: {}", answer.body);
+        assert_eq!(answer.body.to_string().contains("denied request"), code == 422, "{path}");
+    }
+}

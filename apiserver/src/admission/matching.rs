@@ -38,10 +38,20 @@ struct Rule {
     scope: Option<String>,
 }
 
-/// Whether webhooks and policies never see a request, since it is for one of their own
-/// configurations: a broken one could not be repaired otherwise.
-pub(crate) fn is_exempt(request: &Attributes<'_>) -> bool {
+/// Whether webhooks never see a request, since it is for a webhook configuration or a policy:
+/// a broken one could not be repaired otherwise.
+pub(crate) fn is_exempt_from_webhooks(request: &Attributes<'_>) -> bool {
     request.info.api_group == GROUP
+}
+
+/// Whether policies never see a request: it is for a policy or its binding, or it is a review,
+/// on which authentication and authorization in other servers depend.
+pub(crate) fn is_exempt_from_policies(request: &Attributes<'_>) -> bool {
+    match request.info.api_group.as_str() {
+        GROUP => !request.info.resource.ends_with("webhookconfigurations"),
+        "authentication.k8s.io" | "authorization.k8s.io" => !request.resource.is_stored(),
+        _ => false,
+    }
 }
 
 impl Matching {

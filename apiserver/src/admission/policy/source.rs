@@ -11,7 +11,7 @@ use skiff_cel::Program;
 use super::params::{self, ParamRef};
 use crate::admission::conditions::MatchConditions;
 use crate::admission::conversion::Conversions;
-use crate::admission::matching::{Matching, is_exempt};
+use crate::admission::matching::{Matching, is_exempt_from_policies};
 use crate::admission::parsed::ParsedObjects;
 use crate::admission::{Attributes, items};
 
@@ -85,7 +85,7 @@ impl<R: Rules> Source<R> {
 
     /// Reads what applies to any request of this kind; `None` if there is nothing.
     pub(super) fn read(&self, request: &Attributes<'_>) -> Option<Current<R>> {
-        if request.reviewed || is_exempt(request) {
+        if request.reviewed || is_exempt_from_policies(request) {
             return None;
         }
         let snapshot = request.objects.store().snapshot();

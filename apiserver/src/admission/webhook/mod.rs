@@ -17,7 +17,7 @@ use skiff_api::patch::apply_json;
 use skiff_api::untyped::Place as _;
 
 use super::conversion::Conversions;
-use super::matching::is_exempt;
+use super::matching::is_exempt_from_webhooks;
 use super::parsed::ParsedObjects;
 use super::reinvocation::Round;
 use super::{Attributes, review};
@@ -209,7 +209,7 @@ impl Webhooks {
 
 /// The configurations that apply to a request.
 fn read(source: &ParsedObjects<Vec<Hook>>, request: &Attributes<'_>) -> Vec<Arc<Vec<Hook>>> {
-    if request.reviewed || is_exempt(request) {
+    if request.reviewed || is_exempt_from_webhooks(request) {
         return Vec::new();
     }
     source.read(&request.objects.store().snapshot())
