@@ -20,7 +20,7 @@ use crate::admission::Recorder;
 use crate::aggregation::{Aggregation, Remote};
 use crate::audit::{Audit, AuditContext};
 use crate::authn::{self, Authenticator, Peer};
-use crate::authz::{Attributes, Authorizer};
+use crate::authz::{Attributes, Authorizer, gateway};
 use crate::backup;
 use crate::compress;
 use crate::config::Config;
@@ -157,7 +157,7 @@ impl State {
 
     async fn answer(
         self: &Arc<Self>,
-        info: RequestInfo,
+        mut info: RequestInfo,
         request: Request<Body>,
         recorder: &Arc<Recorder>,
         mut audit_context: Option<&mut AuditContext>,
@@ -173,6 +173,7 @@ impl State {
             audit_context.received(authenticated, &acting, is_long_running(&info));
         }
         let user = user?;
+        gateway::narrow(&user, &mut info, parts.uri.query().unwrap_or_default());
         let allowed = self.authorize(&user, &info).await;
         if let Some(audit_context) = &mut audit_context {
             audit_context.authorized(allowed.is_ok());
@@ -296,6 +297,14 @@ impl State {
         }
         if Scheduling::serves(&info) {
             return self.scheduling.answer(&self.registry, &info, &user).await;
+        }
+        if gateway::is_narrowed(&info) {
+            info.subresource.clear();
+            // For pods the request's own selector is enough.
+            if info.resource != "pods" {
+                let options = Options::parse(parts.uri.query().unwrap_or_default())?;
+                return gateway::answer(&self.registry, &info, &options).await;
+            }
         }
         let identities = pod_identity::redirect(&mut info);
         if self.registry.kinds.find(&info.api_group, &info.api_version, &info.resource).is_none()

@@ -1,7 +1,6 @@
 //! Reads fields of objects that the API server has validated and defaulted.
 
 use serde_json::Value;
-use sha2::{Digest as _, Sha256};
 
 /// Accessors for which a missing field is an empty one.
 pub(crate) trait Json {
@@ -39,9 +38,4 @@ pub(crate) fn contains(observed: &Value, desired: &Value) -> bool {
         }
         _ => observed == desired,
     }
-}
-
-/// Ten hex digits for the names of objects, the same in every release.
-pub(crate) fn short_hash(text: &str) -> String {
-    Sha256::digest(text)[..5].iter().map(|byte| format!("{byte:02x}")).collect()
 }

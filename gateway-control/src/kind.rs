@@ -6,7 +6,9 @@ use std::sync::Arc;
 use kube::Client;
 use kube::runtime::watcher::Config;
 use serde_json::Value;
-use skiff_api::gateway::{GROUP, NAME, NAMESPACE, POD_LABEL};
+use skiff_api::gateway::{
+    GROUP, NAME, NAMESPACE, POD_LABEL, POLICY_GROUP, SECRET_SELECTOR, references,
+};
 use skiff_client::Api;
 use skiff_gateway::table::Source;
 
@@ -21,7 +23,7 @@ macro_rules! kinds {
         impl Kind {
             pub(crate) const ALL: &[Self] = &[$(Self::$kind),+];
 
-            fn names(self) -> [&'static str; 4] {
+            pub(crate) fn names(self) -> [&'static str; 4] {
                 match self { $(Self::$kind => [$name, $group, $version, $plural]),+ }
             }
         }
@@ -47,7 +49,7 @@ kinds! {
     UdpRoute: "UDPRoute", GROUP, "v1", "udproutes";
     ReferenceGrant: "ReferenceGrant", GROUP, "v1beta1", "referencegrants";
     BackendTlsPolicy: "BackendTLSPolicy", GROUP, "v1", "backendtlspolicies";
-    TrafficPolicy: "TrafficPolicy", "gateway.skiff.dev", "v1alpha1", "trafficpolicies";
+    TrafficPolicy: "TrafficPolicy", POLICY_GROUP, "v1alpha1", "trafficpolicies";
 }
 
 impl Kind {
@@ -72,13 +74,15 @@ impl Kind {
         Api::of_resource(client.clone(), group, version, plural, namespace)
     }
 
-    /// The namespace and selectors of the kind's watch.
+    /// The namespace and selectors of the kind's watch. The API server allows pods, Secrets and
+    /// ConfigMaps only with exactly these, and sends only those Secrets and ConfigMaps that
+    /// [`references`] finds.
     pub(crate) fn selection(self) -> (&'static str, Config) {
         // A parsed page is twenty times the size of its text.
         let config = Config::default().page_size(100);
         match self {
             Self::Pod => (NAMESPACE, config.labels(&format!("{POD_LABEL}={NAME}"))),
-            Self::Secret => ("", config.fields("type!=helm.sh/release.v1")),
+            Self::Secret => ("", config.fields(SECRET_SELECTOR)),
             _ => ("", config),
         }
     }
@@ -114,6 +118,11 @@ impl Key {
     /// Whether the object is of `kind` and in `namespace`; an empty one stands for all.
     pub(crate) fn is_in(&self, kind: Kind, namespace: &str) -> bool {
         self.kind == kind && (namespace.is_empty() || *self.namespace == *namespace)
+    }
+
+    pub(crate) fn object(&self) -> references::Object {
+        let (namespace, name) = (self.namespace.to_string(), self.name.to_string());
+        references::Object { group: self.kind.group(), kind: self.kind.name(), namespace, name }
     }
 
     pub(crate) fn source(&self) -> Source {

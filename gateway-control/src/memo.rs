@@ -31,10 +31,14 @@ impl Dirty {
     }
 }
 
+/// The Secrets and ConfigMaps that the translation of each object did not find.
+pub(crate) type Missing = BTreeMap<Key, Vec<Key>>;
+
 /// Gives objects to one translation.
 pub(crate) struct Reader<'a> {
     objects: &'a Objects,
     reads: RefCell<BTreeSet<u64>>,
+    missing: RefCell<Vec<Key>>,
 }
 
 impl Reader<'_> {
@@ -53,7 +57,10 @@ impl Reader<'_> {
 
     /// The decoded entries of a Secret or ConfigMap.
     pub(crate) fn data(&self, key: &Key) -> Result<BTreeMap<String, Vec<u8>>, String> {
-        let object = self.get(key).ok_or_else(|| format!("{key} does not exist"))?;
+        let Some(object) = self.get(key) else {
+            self.missing.borrow_mut().push(key.clone());
+            return Err(format!("{key} does not exist"));
+        };
         let mut data = BTreeMap::new();
         for (field, is_encoded) in [("data", key.kind == Kind::Secret), ("binaryData", true)] {
             for (name, value) in object[field].as_object().into_iter().flatten() {
@@ -100,6 +107,7 @@ pub(crate) struct Pass<'a> {
     pub(crate) edited: &'a BTreeSet<Key>,
     pub(crate) dirty: Dirty,
     pub(crate) translated: Vec<Key>,
+    pub(crate) missing: &'a mut Missing,
 }
 
 impl<T> Memos<T> {
@@ -116,9 +124,15 @@ impl<T> Memos<T> {
             .filter(|(_, memo)| memo.reads.iter().any(|read| pass.dirty.0.contains(read)));
         let edited = pass.edited.iter().filter(|key| kinds.contains(&key.kind));
         for key in BTreeSet::from_iter(stale.map(|(key, _)| key).chain(edited).cloned()) {
+            pass.missing.remove(&key);
             if let Some(object) = pass.objects.get(&key) {
-                let reader = Reader { objects: pass.objects, reads: RefCell::default() };
+                let (reads, missing) = Default::default();
+                let reader = Reader { objects: pass.objects, reads, missing };
                 let plan = translate(&reader, &key, &object.value());
+                let missing = reader.missing.into_inner();
+                if !missing.is_empty() {
+                    pass.missing.insert(key.clone(), missing);
+                }
                 let reads = reader.reads.into_inner().into_iter().collect();
                 self.0.insert(key.clone(), Memo { created: object.created, reads, plan });
             } else {

@@ -5,20 +5,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
 
-use skiff_api::gateway::{ADMIN_PORT, CLASS};
-use skiff_api::meta;
+use skiff_api::gateway::{ADMIN_PORT, CLASS, service_type};
 use skiff_gateway::table::{Port, Protocol, Socket, Table};
 
 use crate::gateway_api::GatewayApi;
 use crate::ingress::Ingresses;
 use crate::kind::{Key, Kind};
-use crate::memo::{Dirty, Pass, Reader};
+use crate::memo::{Dirty, Missing, Pass, Reader};
 use crate::objects::{Changes, Objects};
 use crate::policies::Policies;
 use crate::services::Services;
-
-/// Annotation of a Gateway, or of the IngressClass `skiff`, with the type of its Service.
-const SERVICE_TYPE: &str = "skiff.dev/service-type";
 
 /// The pods that have host ports on a node, by protocol and number: `TCP/80`.
 pub(crate) type HostPorts = BTreeMap<String, String>;
@@ -32,6 +28,8 @@ pub(crate) struct Model {
     pub(crate) gateway_api: GatewayApi,
     /// Oldest first.
     pub(crate) frontends: Vec<Frontend>,
+    /// Filled by translations, and emptied by the caller when it stops waiting.
+    pub(crate) missing: Missing,
 }
 
 /// The ports behind one address: those of a Gateway, or those of all Ingresses.
@@ -72,7 +70,7 @@ impl Frontend {
     /// The type of its Service.
     pub(crate) fn service_type(&self, objects: &Objects) -> String {
         let object = objects.get(&self.key).map(|object| object.value()).unwrap_or_default();
-        meta::annotation(&object, SERVICE_TYPE).unwrap_or("NodePort").to_owned()
+        service_type(&object).to_owned()
     }
 
     /// Whether it listens on the nodes' ports. A load balancer without a pool needs them itself.
@@ -90,6 +88,7 @@ impl Model {
             edited: &changes.edited,
             dirty: Dirty::default(),
             translated: Vec::new(),
+            missing: &mut self.missing,
         };
         if !changes.edited.is_empty() {
             changes.edited.iter().for_each(|key| pass.dirty.add(key));

@@ -3,6 +3,7 @@
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::Value;
+use skiff_api::gateway::references::permits;
 use skiff_gateway::table::Certificate;
 
 use crate::json::Json as _;
@@ -40,18 +41,7 @@ pub(crate) fn permitted(
             ),
         )
     })?;
-    let is_kind = |entry: &Value, kind: Kind| {
-        entry["group"].text() == kind.group() && entry["kind"] == kind.name()
-    };
-    let is_from =
-        |entry: &Value| is_kind(entry, from.kind) && entry["namespace"] == *from.namespace;
-    let is_to = |entry: &Value| {
-        is_kind(entry, to.kind) && entry["name"].as_str().is_none_or(|name| *name == *to.name)
-    };
-    let grants = |grant: &Value| {
-        grant["spec"]["from"].list().iter().any(is_from)
-            && grant["spec"]["to"].list().iter().any(is_to)
-    };
+    let grants = |grant: &Value| permits(&grant["spec"], &from.object(), &to.object());
     if to.namespace == from.namespace
         || reader.list(Kind::ReferenceGrant, &to.namespace).iter().any(grants)
     {

@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 use crate::kind::{Key, Kind};
 use crate::model::{Frontend, HostPorts, Model};
-use crate::objects::Objects;
+use crate::objects::{Changes, Objects};
 use crate::publish::address::{Bound, Reach, service_key};
 use crate::publish::{Pod, View, ready_pods};
 use crate::writer::Writer;
@@ -30,6 +30,10 @@ const REBIND: Duration = Duration::from_secs(5);
 const WITHDRAW: Duration = Duration::from_secs(1);
 /// Time for running requests at a stop.
 const DRAIN: Duration = Duration::from_secs(10);
+
+/// Time that a new table waits for a Secret or ConfigMap. It comes and goes with the route that
+/// names it, but on another watch, so either may be first.
+const AWAIT_DATA: Duration = Duration::from_millis(250);
 
 /// The heap is trimmed after this many events, once the loop is idle for the pause.
 const TRIM_EVENTS: usize = 500;
@@ -91,9 +95,11 @@ pub async fn run(
         bound,
         ingress_reach,
         rebind_at: None,
+        held: None,
     };
     let mut untrimmed = 0;
     loop {
+        let held_until = state.held.as_ref().map(|held| held.until);
         // Every arm is cancel-safe.
         tokio::select! {
             () = &mut stop => break,
@@ -107,11 +113,14 @@ pub async fn run(
                 }
                 state.apply_changes();
             }
-            () = sleep_until(state.rebind_at.unwrap_or_else(Instant::now)), if state.rebind_at.is_some() => {
+            () = sleep_until(held_until.unwrap_or_else(Instant::now)), if held_until.is_some() => {
+                state.apply_changes();
+            }
+            () = sleep_until(state.rebind_at.unwrap_or_else(Instant::now)), if state.rebind_at.is_some() && held_until.is_none() => {
                 state.apply_table();
                 state.queue_frontends();
             }
-            () = state.writer.ready() => {}
+            () = state.writer.ready(), if held_until.is_none() => {}
             () = sleep(TRIM_PAUSE), if untrimmed >= TRIM_EVENTS => {
                 untrimmed = 0;
                 skiff_malloc::trim();
@@ -122,7 +131,9 @@ pub async fn run(
             info!("the node has other addresses");
             break;
         }
-        state.start_writes();
+        if state.held.is_none() {
+            state.start_writes();
+        }
     }
     info!("stopping");
     if state.pods.iter().any(|pod| Some(&pod.name) != state.config.pod.as_ref()) {
@@ -164,6 +175,14 @@ struct State {
     bound: Vec<Bound>,
     ingress_reach: Reach,
     rebind_at: Option<Instant>,
+    held: Option<Held>,
+}
+
+/// Changes that are in the model, but not yet in the table and the statuses.
+struct Held {
+    changes: Changes,
+    translated: Vec<Key>,
+    until: Instant,
 }
 
 impl State {
@@ -176,12 +195,31 @@ impl State {
         self.pods.iter().find(|pod| Some(&pod.name) == self.config.pod.as_ref())
     }
 
+    /// Translates the changes. Returns all unapplied ones, unless they wait for missing data.
+    fn translate(&mut self, now: Instant) -> Option<Held> {
+        let changes = std::mem::take(&mut self.objects.changes);
+        let translated = self.model.update(&self.objects, &changes, Timestamp::now().as_second());
+        let mut held = Held { changes, translated, until: skiff_clock::after(now, AWAIT_DATA) };
+        if let Some(earlier) = self.held.take() {
+            held.changes.touched.extend(earlier.changes.touched);
+            held.changes.endpoints.extend(earlier.changes.endpoints);
+            held.translated.extend(earlier.translated);
+            held.until = earlier.until;
+        }
+        if !self.model.missing.is_empty() && now < held.until {
+            self.held = Some(held);
+            return None;
+        }
+        self.model.missing.clear();
+        Some(held)
+    }
+
     fn apply_changes(&mut self) {
         if !self.objects.is_complete() {
             return;
         }
-        let (changes, since) = (std::mem::take(&mut self.objects.changes), Instant::now());
-        let translated = self.model.update(&self.objects, &changes, Timestamp::now().as_second());
+        let since = Instant::now();
+        let Some(Held { changes, translated, .. }) = self.translate(since) else { return };
         let has_new_pods =
             changes.touched.iter().any(|key| key.kind == Kind::Pod) && self.update_pods();
         let new_ports = self.own_pod().map(|own| &own.host_ports);

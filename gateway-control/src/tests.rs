@@ -1,7 +1,10 @@
 //! Tests of translation and statuses, from watch events to planned writes.
 
+use std::collections::BTreeSet;
+
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
+use skiff_api::gateway::references::{SOURCES, named};
 
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
@@ -240,6 +243,45 @@ fn certificates_that_clients_refuse_are_named() {
         let found: String = warnings.into_iter().map(|warning| warning.message).collect();
         assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{found}");
     }
+}
+
+#[test]
+fn the_api_server_sends_exactly_the_data_that_translations_read() {
+    #[rustfmt::skip]
+    let objects = [
+        (Kind::Ingress, "spec: {tls: [{secretName: tls}]}"),
+        (Kind::Ingress, "spec: {ingressClassName: other, tls: [{secretName: unserved}]}"),
+        (Kind::Ingress, "metadata: {annotations: {ingress.kubernetes.io/auth-type: basic, ingress.kubernetes.io/auth-secret: ' a/users'}}"),
+        (Kind::Ingress, "metadata: {annotations: {ingress.kubernetes.io/auth-type: basic, ingress.kubernetes.io/auth-secret: b/foreign}}"),
+        (Kind::Ingress, "metadata: {annotations: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS, nginx.ingress.kubernetes.io/proxy-ssl-secret: proxy}}"),
+        (Kind::Gateway, "spec: {gatewayClassName: skiff, allowedListeners: {namespaces: {from: All}},
+            listeners: [{protocol: HTTPS, port: 1, tls: {certificateRefs: [{name: listener}]}},
+                        {protocol: HTTPS, port: 2, tls: {certificateRefs: [{namespace: b, name: foreign}]}}],
+            tls: {backend: {clientCertificateRef: {name: client}}}}"),
+        (Kind::ListenerSet, "spec: {parentRef: {name: '5'}, listeners: [{protocol: HTTPS, port: 3, tls: {certificateRefs: [{name: set}]}}]}"),
+        (Kind::Gateway, "spec: {gatewayClassName: skiff, listeners: [{protocol: HTTPS, port: 1}, {protocol: HTTPS, port: 2}],
+            tls: {frontend: {default: {validation: {caCertificateRefs: [{name: ca}]}},
+                             perPort: [{port: 2, tls: {validation: {caCertificateRefs: [{kind: Secret, name: ca}]}}}]}}}"),
+        (Kind::BackendTlsPolicy, "spec: {validation: {caCertificateRefs: [{name: backend}]}}"),
+        (Kind::TrafficPolicy, "spec: {basicAuth: {secretRef: {name: basic}}}"),
+        (Kind::TrafficPolicy, "spec: {apiKey: {secretRef: {name: keys}}}"),
+        (Kind::TrafficPolicy, "spec: {jwt: {secretRef: {name: jwt}}}"),
+        (Kind::TrafficPolicy, "spec: {grpcTranscoding: {configMapRef: {name: protos}}}"),
+    ];
+    let mut cluster = Cluster::new();
+    for (index, (kind, yaml)) in objects.into_iter().enumerate() {
+        cluster.put(kind, &format!("a/{index}"), yaml);
+    }
+    let summaries = Vec::from_iter(SOURCES.iter().flat_map(|(_, plural, summarize)| {
+        let kind = Kind::ALL.iter().find(|kind| kind.names().contains(plural)).unwrap();
+        cluster.objects.list(*kind, "").map(|(_, object)| summarize(&object.value()))
+    }));
+    let read = BTreeSet::from_iter(cluster.model.missing.values().flatten().map(Key::object));
+    assert_eq!(named(&Vec::from_iter(&summaries)), read.iter().collect());
+    assert_eq!(read.len(), 13);
+
+    cluster.put(Kind::Secret, "a/tls", "{}");
+    assert!(!cluster.model.missing.contains_key(&key(Kind::Ingress, "a/0")));
 }
 
 #[test]

@@ -199,6 +199,15 @@ fn annotations_are_obeyed_or_reported(lab: &Lab) {
         answers(lab, &format!("{STATUS} {arguments} -H Host:case-{n}.test localhost"), status);
     }
     warns(lab, "server-snippet has no effect");
+    let events = kubectl(lab, "get events -o jsonpath={..message}");
+    assert!(!events.contains("default/users does not exist"), "{events}");
+
+    step("a new password");
+    kubectl(lab, r#"patch secret users -p {"stringData":{"auth":"ann:{PLAIN}new"}}"#);
+    answers(lab, &format!("{STATUS} -u ann:new -H Host:case-0.test localhost"), "200");
+    let account = "--as system:serviceaccount:kube-system:skiff-gateway";
+    let list = "get secrets -A --field-selector type!=helm.sh/release.v1 -o name";
+    assert_eq!(kubectl(lab, &format!("{list} {account}")), "secret/safe\nsecret/users");
 }
 
 fn a_gateway_has_its_own_address(lab: &Lab) -> String {

@@ -24,6 +24,7 @@ pub(crate) mod conditions;
 mod conversion;
 mod expressions;
 mod external_ips;
+mod gateway_restriction;
 mod limit_ranger;
 pub(crate) mod matching;
 mod namespace_lifecycle;
@@ -60,6 +61,7 @@ use crate::{
     user::UserInfo,
 };
 
+pub(crate) use node_restriction::check_target;
 pub use recorder::Recorder;
 use reinvocation::Rounds;
 
@@ -67,6 +69,7 @@ use reinvocation::Rounds;
 static PLUGINS: &[&dyn Plugin] = &[
     &namespace_lifecycle::NamespaceLifecycle,
     &node_restriction::NodeRestriction,
+    &gateway_restriction::GatewayRestriction,
     &service_account::ServiceAccount,
     &pod_security::PodSecurity,
     &priority::Priority,

@@ -2,18 +2,41 @@
 //!
 //! The Node authorizer decides by kind; this plug-in checks the contents.
 
-use serde_json::Value;
+use serde_json::{Value, json};
+use skiff_api::node::HOLLOW;
+use skiff_api::untyped::Place as _;
+use skiff_api::{gateway, meta};
 
 use super::{Attributes, Operation, Plugin, items};
 use crate::authz::node::{node_name, refers_to_objects};
 use crate::error::ApiError;
+use crate::request_info::RequestInfo;
+use crate::user::UserInfo;
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
+const HOSTNAME: &str = "kubernetes.io/hostname";
 const LEASES: &str = "kube-node-lease";
 
 pub(super) struct NodeRestriction;
 
 impl Plugin for NodeRestriction {
+    /// Gives a mirror pod its Node as the owner. A ReplicaSet would adopt one without an owner,
+    /// and the node could so displace real pods until one of them is scheduled to it.
+    fn mutate(&self, request: &Attributes<'_>, pod: &mut Value) -> Result<(), ApiError> {
+        if let Some(name) = node_name(request.user)
+            && request.creates("", "pods")
+            && items(&pod["metadata"]["ownerReferences"]).next().is_none()
+            && let Some(node) = request.objects.get("", "nodes", "", name)
+        {
+            let owners = json!([{
+                "apiVersion": "v1", "kind": "Node", "name": name, "uid": meta::uid(&node),
+                "controller": true,
+            }]);
+            pod.put(&["metadata", "ownerReferences"], owners);
+        }
+        Ok(())
+    }
+
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
         let Some(node) = node_name(request.user) else { return Ok(()) };
         let checked = match (request.info.api_group.as_str(), request.info.resource.as_str()) {
@@ -36,6 +59,26 @@ impl Plugin for NodeRestriction {
     }
 }
 
+/// Refuses a node's change of another node's pod before a patch is applied to it. The errors of
+/// a patch and of validation quote the stored object.
+pub(crate) fn check_target(
+    user: &UserInfo,
+    info: &RequestInfo,
+    stored: &Value,
+) -> Result<(), ApiError> {
+    let is_pod = info.api_group.is_empty() && info.resource == "pods";
+    let Some(node) = node_name(user).filter(|_| is_pod) else { return Ok(()) };
+    check_reporter(stored, node).map_err(|why| ApiError::forbidden("", "pods", &info.name, &why))
+}
+
+fn check_reporter(pod: &Value, node: &str) -> Result<(), String> {
+    ensure(pod["spec"]["nodeName"] == node, || {
+        format!(
+            "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
+        )
+    })
+}
+
 /// Fails with `why` unless `holds`.
 fn ensure(holds: bool, why: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why()) }
@@ -54,11 +97,7 @@ fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(),
         }
         (Operation::Update, "status") => {
             let old = request.old.unwrap_or(&Value::Null);
-            ensure(own_pod(old), || {
-                format!(
-                    "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
-                )
-            })?;
+            check_reporter(old, node)?;
             // A pod that stops being a mirror would count as the node's own.
             let mirror = |pod: &Value| pod["metadata"]["annotations"][MIRROR].clone();
             ensure(mirror(old) == mirror(object), || {
@@ -92,6 +131,10 @@ fn check_mirror_pod(pod: &Value, node: &str) -> Result<(), String> {
             || format!("node {node:?} can only create pods with an owner reference set to itself"),
         )?;
     }
+    // The gateway's pods send their admin token to each other.
+    let is_gateway = meta::namespace(pod) == gateway::NAMESPACE
+        && meta::label(pod, gateway::POD_LABEL) == Some(gateway::NAME);
+    ensure(!is_gateway, || format!("node {node:?} can not create pods with the gateway's label"))?;
     let projects = items(&pod["spec"]["volumes"]).any(|volume| volume["projected"].is_object());
     ensure(!projects && !refers_to_objects(pod), || {
         format!("node {node:?} can not create pods that reference API objects")
@@ -108,6 +151,10 @@ fn check_node(request: &Attributes<'_>, node: &str, object: &Value) -> Result<()
             ensure(taints(old) == taints(object), || {
                 format!("node {node:?} is not allowed to modify taints")
             })?;
+            let is_cordoned = |node: &Value| node["spec"]["unschedulable"] == true;
+            ensure(is_cordoned(object) || !is_cordoned(old), || {
+                format!("node {node:?} is not allowed to uncordon itself")
+            })?;
             ensure(
                 old["metadata"]["ownerReferences"] == object["metadata"]["ownerReferences"],
                 || format!("node {node:?} is not allowed to modify ownerReferences"),
@@ -115,11 +162,25 @@ fn check_node(request: &Attributes<'_>, node: &str, object: &Value) -> Result<()
         }
         operation => return Err(format!("unexpected operation {operation:?}")),
     }
-    let forbidden: Vec<String> =
-        changed_labels(old, object).into_iter().filter(|label| !may_label_itself(label)).collect();
+    let mut forbidden = changed_labels(old, object);
+    forbidden.retain(|label| {
+        !may_label_itself(label) || attracts_pods(request, label, meta::label(object, label))
+    });
     ensure(forbidden.is_empty(), || {
         format!("is not allowed to modify labels: {}", forbidden.join(", "))
     })
+}
+
+/// Whether a label's new value brings the node pods, and so Secrets, that were kept off it.
+fn attracts_pods(request: &Attributes<'_>, label: &str, value: Option<&str>) -> bool {
+    match label {
+        gateway::NODE_LABEL => request.old.is_some() && value != Some("false"),
+        HOLLOW => value.is_none(),
+        HOSTNAME => value.is_some_and(|name| {
+            name != request.info.name && request.objects.entry("", "nodes", "", name).is_some()
+        }),
+        _ => false,
+    }
 }
 
 fn taints(node: &Value) -> Vec<&Value> {
@@ -160,7 +221,7 @@ fn may_label_itself(label: &str) -> bool {
         || open
         || matches!(
             label,
-            "kubernetes.io/hostname"
+            HOSTNAME
                 | "kubernetes.io/arch"
                 | "kubernetes.io/os"
                 | "beta.kubernetes.io/arch"

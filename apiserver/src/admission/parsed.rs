@@ -1,5 +1,4 @@
-//! Parsed configuration: the objects of a cluster-scoped kind, parsed once for many
-//! requests.
+//! Parsed configuration: the objects of a kind, parsed once for many requests.
 //!
 //! Every read looks at the newest snapshot, so that a configuration applies to the
 //! first request after its creation. While no object exists, a read costs one
@@ -24,7 +23,7 @@ pub(crate) struct ParsedObjects<T> {
 struct Parsed<T>(Arc<Entry>, Option<Arc<T>>);
 
 impl<T> ParsedObjects<T> {
-    /// Parses the objects of a cluster-scoped kind with `parse`.
+    /// Parses the objects of a kind, in all namespaces, with `parse`.
     pub(crate) fn new(group: &str, plural: &str, parse: fn(&Value) -> T) -> Self {
         Self { range: object_keys::range(group, plural, ""), parse, cache: Mutex::default() }
     }

@@ -11,6 +11,7 @@
 pub mod aggregation;
 pub mod bootstrap;
 pub mod coverage;
+pub(crate) mod gateway;
 pub mod node;
 pub mod policy_cache;
 pub mod rbac;
@@ -116,12 +117,13 @@ pub enum Decision {
 #[derive(Clone)]
 pub struct Authorizer {
     policy_cache: Arc<PolicyCache>,
+    routes: Arc<gateway::Routes>,
 }
 
 impl Authorizer {
     /// Decides from `policy_cache`.
     pub fn new(policy_cache: Arc<PolicyCache>) -> Self {
-        Self { policy_cache }
+        Self { policy_cache, routes: Arc::new(gateway::Routes::new()) }
     }
 
     /// The policy on which decisions are based.

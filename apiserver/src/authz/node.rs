@@ -39,8 +39,16 @@ pub struct NodeGraph {
     counts: HashMap<(String, Object), usize>,
     /// The volume that a claim is bound to.
     volume_of_claim: HashMap<(String, String), String>,
-    /// The secrets of a volume's driver: namespace and name.
-    secrets_of_volume: HashMap<String, Vec<(String, String)>>,
+    /// The secrets of a volume's driver.
+    secrets_of_volume: HashMap<String, VolumeSecrets>,
+}
+
+/// The Secrets of a volume and its claim, each by namespace and name.
+#[derive(Debug)]
+struct VolumeSecrets {
+    /// From the volume's `claimRef`, because any user's claim can name any volume.
+    claim: (String, String),
+    secrets: Vec<(String, String)>,
 }
 
 impl NodeGraph {
@@ -108,9 +116,9 @@ impl NodeGraph {
 
     fn refers_to_secret(&self, node: &str, namespace: &str, name: &str) -> bool {
         self.refers(node, "secrets", namespace, name)
-            || self.secrets_of_volume.iter().any(|(volume, secrets)| {
+            || self.secrets_of_volume.values().any(|VolumeSecrets { claim, secrets }| {
                 secrets.iter().any(|secret| secret.0 == namespace && secret.1 == name)
-                    && self.refers_to_volume(node, volume)
+                    && self.refers(node, "persistentvolumeclaims", &claim.0, &claim.1)
             })
     }
 }
@@ -254,18 +262,14 @@ fn pod_refs(pod: &Value, namespace: &str) -> HashSet<Object> {
 }
 
 /// The Secrets that a volume's driver needs on the node.
-fn volume_secrets(volume: &Value) -> Vec<(String, String)> {
-    let csi = &volume["spec"]["csi"];
-    ["nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"]
-        .iter()
-        .filter_map(|key| {
-            let reference = &csi[*key];
-            Some((
-                reference["namespace"].as_str()?.to_owned(),
-                reference["name"].as_str()?.to_owned(),
-            ))
-        })
-        .collect()
+fn volume_secrets(volume: &Value) -> VolumeSecrets {
+    let target =
+        |to: &Value| Some((to["namespace"].as_str()?.to_owned(), to["name"].as_str()?.to_owned()));
+    let keys = ["nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"];
+    VolumeSecrets {
+        claim: target(&volume["spec"]["claimRef"]).unwrap_or_default(),
+        secrets: keys.iter().filter_map(|key| target(&volume["spec"]["csi"][key])).collect(),
+    }
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -300,7 +304,10 @@ mod tests {
         graph.apply("pods", "a", "p", Some(&pod("n1")));
         let claim = json!({ "spec": { "volumeName": "pv1" } });
         graph.apply("persistentvolumeclaims", "a", "data", Some(&claim));
-        let volume = json!({ "spec": { "csi": { "nodeStageSecretRef": { "namespace": "csi", "name": "stage" } } } });
+        let volume = json!({ "spec": {
+            "claimRef": { "namespace": "a", "name": "data" },
+            "csi": { "nodeStageSecretRef": { "namespace": "csi", "name": "stage" } },
+        } });
         graph.apply("persistentvolumes", "", "pv1", Some(&volume));
         graph
     }
@@ -403,6 +410,15 @@ mod tests {
         assert!(ask(&graph, "n2", "get", "", "secrets", ("a", "pull")));
         graph.apply("pods", "a", "q", None);
         assert!(graph.counts.is_empty() && graph.pods.is_empty(), "nothing is kept");
+    }
+
+    #[test]
+    fn a_claim_for_the_volume_of_another_grants_no_secret() {
+        let mut graph = graph();
+        graph.apply("pods", "b", "p", Some(&pod("n2")));
+        let claim = json!({ "spec": { "volumeName": "pv1" } });
+        graph.apply("persistentvolumeclaims", "b", "data", Some(&claim));
+        assert!(!ask(&graph, "n2", "get", "", "secrets", ("csi", "stage")));
     }
 
     #[test]

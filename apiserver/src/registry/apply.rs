@@ -14,7 +14,6 @@ use super::create::set_namespace;
 use super::managed::{self, FieldWriter};
 use super::update::part_of;
 use super::{Call, Registry, Reply, object};
-use crate::authz::Attributes;
 use crate::error::ApiError;
 
 /// Attempts to create or update an object that others delete and create meanwhile.
@@ -65,8 +64,7 @@ impl Registry {
     }
 
     async fn create_applied(&self, call: &Call, config: &Configuration) -> Result<Bytes, ApiError> {
-        let create = Attributes { verb: "create", ..Attributes::new(&call.user, &call.info) };
-        self.authorizer.require(&create).await?;
+        self.require_create(call).await?;
         // Either field means that the client expects an existing object.
         let has = |field| !object::meta(&config.stored, field).is_empty();
         if has("resourceVersion") || has("uid") {

@@ -13,8 +13,9 @@ use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 use super::create::set_namespace;
 use super::managed::{self, ManagedFields};
 use super::{Call, Registry, Reply, body, convert, object};
-use crate::admission::{Operation, policy, resource_quota};
+use crate::admission::{self, Operation, policy, resource_quota};
 use crate::allocate::{Allocator, carry_over};
+use crate::authz::Attributes;
 use crate::definitions;
 use crate::error::ApiError;
 
@@ -55,6 +56,7 @@ impl Registry {
             {
                 return Err(call.not_found(name));
             }
+            self.require_create(call).await?;
             let bytes = self.create_object(call, new, None).await?;
             return Ok(Reply { code: StatusCode::CREATED, bytes, warnings });
         }
@@ -63,6 +65,12 @@ impl Registry {
         }
         let bytes = self.replace(call, name, part, |_, _| Ok(new.clone())).await?;
         Ok(Reply { code: StatusCode::OK, bytes, warnings })
+    }
+
+    /// Authorizes the creation of the missing object of an update or apply.
+    pub(super) async fn require_create(&self, call: &Call) -> Result<(), ApiError> {
+        let create = Attributes { verb: "create", ..Attributes::new(&call.user, &call.info) };
+        self.authorizer.require(&create).await
     }
 
     /// Changes one object, and returns the stored bytes. `make` computes the new object
@@ -122,6 +130,7 @@ impl Registry {
         let kind = call.stored.behaviour.custom();
         let mut old = call.converter.value(object::decode_entry(&entry)?).await?;
         object::canonicalize(call.stored, &mut old);
+        admission::check_target(&call.user, &call.info, &old)?;
         // A binding would only copy the list.
         let kept = if part == BINDING { managed::take(&mut old) } else { None };
         let mut new = make(&old, &entry)?;

@@ -150,8 +150,17 @@ impl Server {
         self.watch_as(uri, "application/json").await
     }
 
+    pub async fn watch_by(&self, user: UserInfo, uri: &str) -> Events {
+        self.events(Request::get(uri).extension(user)).await
+    }
+
     pub async fn watch_as(&self, uri: &str, accept: &str) -> Events {
-        let request = Request::get(uri).header("accept", accept).body(Body::empty()).unwrap();
+        self.events(Request::get(uri).header("accept", accept)).await
+    }
+
+    async fn events(&self, request: http::request::Builder) -> Events {
+        let request = request.body(Body::empty()).unwrap();
+        let uri = request.uri().clone();
         let response = self.raw(request).await;
         assert_eq!(response.status(), 200, "{uri}");
         Events { body: response.into_body(), read: Vec::new() }

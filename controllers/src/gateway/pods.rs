@@ -6,7 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
-use skiff_api::gateway::{IMAGE, NAME, POD_LABEL};
+use skiff_api::gateway::{IMAGE, NAME, NODE_LABEL, POD_LABEL};
 
 /// Annotation of the pod template with the releases in the cluster. A pod runs the program
 /// of its node's agent, so the pods are replaced when the last node has been upgraded.
@@ -65,7 +65,7 @@ pub(super) fn daemon_set(versions: &str) -> Value {
     });
     let nodes = json!({"nodeSelectorTerms": [{"matchExpressions": [
         {"key": "skiff.dev/hollow", "operator": "DoesNotExist"},
-        {"key": "skiff.dev/gateway", "operator": "NotIn", "values": ["false"]},
+        {"key": NODE_LABEL, "operator": "NotIn", "values": ["false"]},
     ]}]});
     json!({
         "apiVersion": "apps/v1",

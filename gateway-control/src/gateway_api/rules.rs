@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use skiff_api::gateway::short_hash;
 use skiff_gateway::table::{
     Affinity, Condition, Match, PathMatch, Pattern, Retry, Route, StreamRoute, Timeouts, ValueMatch,
 };
@@ -12,7 +13,7 @@ use super::backends::Builder;
 use super::filters::parse;
 use super::gateway::Gateway;
 use super::route::Rules;
-use crate::json::{Json as _, short_hash};
+use crate::json::Json as _;
 use crate::kind::Kind;
 use crate::model::Scope;
 

@@ -9,20 +9,20 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use skiff_api::gateway::{NAME, NAMESPACE};
+use skiff_api::gateway::{
+    INGRESS_SERVICE, MANAGED_BY, NAME, NAMESPACE, SLICE_MANAGED_BY, service_name, short_hash,
+};
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_gateway::table::Port;
 
 use super::{Pod, View, Write};
-use crate::json::{Json as _, contains, short_hash};
+use crate::json::{Json as _, contains};
 use crate::kind::{Key, Kind};
 use crate::model::{Frontend, transport};
 use crate::objects::{Objects, SERVICE_LABEL};
 use crate::references::Problem;
 
-const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
-const SLICE_MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 /// Annotation with a hash of the applied object, which shows that a field has to go.
 const APPLIED: &str = "skiff.dev/applied";
 /// Prefix of a slice's annotations with the reason why a port of the node is not taken.
@@ -54,13 +54,11 @@ pub(crate) struct Reach {
 
 /// The Service of a frontend.
 pub(crate) fn service_key(frontend: &Key) -> Key {
-    let name = &frontend.name;
-    if frontend.kind != Kind::Gateway {
-        Key::new(Kind::Service, NAMESPACE, "skiff-ingress")
-    } else if name.len() <= 57 && !name.contains('.') && name.starts_with(char::is_alphabetic) {
-        Key::new(Kind::Service, &frontend.namespace, &format!("{name}-skiff"))
-    } else {
-        Key::new(Kind::Service, &frontend.namespace, &format!("gateway-{}", short_hash(name)))
+    match frontend.kind {
+        Kind::Gateway => {
+            Key::new(Kind::Service, &frontend.namespace, &service_name(&frontend.name))
+        }
+        _ => Key::new(Kind::Service, NAMESPACE, INGRESS_SERVICE),
     }
 }
 

@@ -12,12 +12,12 @@ mod route;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
-use skiff_api::gateway::{HOST_PORTS, NAME};
+use skiff_api::gateway::{HOST_PORTS, NAME, short_hash};
 use skiff_api::meta;
 
 use self::address::{Bound, Reach};
 use self::conditions::Conditions;
-use crate::json::{Json as _, short_hash};
+use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::model::{Frontend, HostPorts, Model};
 use crate::objects::Objects;

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 use skiff_client::Api;
 
-use super::policy;
 use super::spec::{AUTOUPDATE, BindingSpec, RoleSpec};
+use super::{gateway, policy};
 use crate::authz::coverage::uncovered;
 use crate::authz::rbac::{Rule, read_rules};
 
@@ -78,6 +78,12 @@ fn is_unmanaged(observed: &Value) -> bool {
 
 /// The observed role with its missing rules added; `None` if it is complete.
 fn plan_role(desired: &Value, observed: &Value) -> Option<Value> {
+    // Every node can act with this role, so it keeps no rule beyond the desired ones.
+    if desired["metadata"]["name"] == gateway::ROLE {
+        let mut repaired = observed.clone();
+        repaired.put(&["rules"], desired["rules"].clone());
+        return (read_rules(observed) != read_rules(desired)).then_some(repaired);
+    }
     if is_unmanaged(observed) {
         return None;
     }

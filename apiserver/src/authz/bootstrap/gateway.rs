@@ -1,17 +1,19 @@
-//! Role of the gateway's pods.
+//! Role of the gateway's pods. Every node can get their token, so `authz::gateway` narrows
+//! their reads and the plug-in GatewayRestriction their writes.
 
-use skiff_api::gateway::{GROUP, NAME};
+use skiff_api::gateway::{GROUP, NAME, POLICY_GROUP};
 
 use super::spec::{BindingSpec, RoleSpec, Subject, bind, events, role, rule};
 
-const ROLE: &str = "skiff:gateway";
+pub(super) const ROLE: &str = "skiff:gateway";
 
 pub(super) fn cluster_role() -> RoleSpec {
     let (read, write) = ("get list watch", "create delete get list patch watch");
-    let groups = format!("{GROUP} gateway.skiff.dev");
+    let groups = format!("{GROUP} {POLICY_GROUP}");
     let rules = vec![
         events(),
-        rule(read, "core", "configmaps namespaces pods secrets"),
+        rule(read, "core", "namespaces"),
+        rule("list watch", "core", "configmaps/gateway pods/gateway secrets/gateway"),
         rule(read, "networking.k8s.io", "ingressclasses ingresses"),
         rule("patch", "networking.k8s.io", "ingresses/status"),
         rule(read, &groups, "*"),

@@ -4,7 +4,7 @@
 //! manifests which refer to them work. [`ensure`] creates missing objects, and
 //! restores missing rules of roles and missing subjects of bindings; additions stay.
 //! Objects with `rbac.authorization.kubernetes.io/autoupdate: "false"` are not
-//! changed.
+//! changed. The gateway's role is the exception: it is always reset.
 
 mod controllers;
 mod ensure;

@@ -2,7 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "../common/mod.rs"]
 mod common;
+mod escalation;
+mod gateway;
 
 use std::time::Duration;
 
@@ -24,6 +27,21 @@ const HERE: &str = "/api/v1/namespaces/default";
 
 fn as_node(name: &str) -> UserInfo {
     UserInfo::new(&format!("system:node:{name}"), ["system:nodes", "system:authenticated"])
+}
+
+/// Sends a request whose body, for PATCH a merge patch, is given in YAML.
+async fn ask(
+    server: &common::Server,
+    user: &UserInfo,
+    method: &str,
+    uri: &str,
+    yaml: &str,
+) -> common::Answer {
+    let media = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
+    let body = serde_yaml::from_str::<serde_json::Value>(yaml).unwrap().to_string();
+    server
+        .send_as(user.clone(), method.parse().unwrap(), uri, &[("content-type", media)], body)
+        .await
 }
 
 /// A client over TLS with a bearer token, or none.

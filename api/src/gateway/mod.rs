@@ -1,9 +1,26 @@
-//! Names and rules that the gateway shares with its controller and the agent.
+//! Names and rules that the gateway shares with its controller, the agent and the API server.
+
+pub mod references;
+
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 
 /// Name of the gateway's DaemonSet and ServiceAccount.
 pub const NAME: &str = "skiff-gateway";
 /// Namespace of the gateway's pods.
 pub const NAMESPACE: &str = "kube-system";
+/// User name of the gateway's ServiceAccount.
+pub const USER: &str = "system:serviceaccount:kube-system:skiff-gateway";
+/// Label that keeps the gateway off a node with the value `false`.
+pub const NODE_LABEL: &str = "skiff.dev/gateway";
+/// Field selector of the gateway's watch of Secrets, by which the API server knows that watch.
+pub const SECRET_SELECTOR: &str = "type!=helm.sh/release.v1";
+/// Name of the Service of all Ingresses, in [`NAMESPACE`].
+pub const INGRESS_SERVICE: &str = "skiff-ingress";
+/// Label of the gateway's Services, with [`NAME`] as its value.
+pub const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+/// Label of the gateway's EndpointSlices, with [`NAME`] as its value.
+pub const SLICE_MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 /// Label of the gateway's pods, with [`NAME`] as its value.
 pub const POD_LABEL: &str = "app.kubernetes.io/name";
 /// Annotation of those pods with the host ports of other pods on the same node, such as
@@ -19,6 +36,8 @@ pub const CONTROLLER: &str = "skiff.dev/gateway";
 pub const CLASS: &str = "skiff";
 /// API group of the Gateway API.
 pub const GROUP: &str = "gateway.networking.k8s.io";
+/// API group of TrafficPolicies.
+pub const POLICY_GROUP: &str = "gateway.skiff.dev";
 /// Annotation with the class of an Ingress; older than `ingressClassName`, and preferred.
 pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// Annotation of the default IngressClass.
@@ -49,6 +68,25 @@ pub fn serves_ingress(class: Option<&str>, classes: &[IngressClass<'_>]) -> bool
             defaults.peek().is_none() || defaults.any(is_ours)
         }
     }
+}
+
+/// The name of a Gateway's Service.
+pub fn service_name(gateway: &str) -> String {
+    if gateway.len() <= 57 && !gateway.contains('.') && gateway.starts_with(char::is_alphabetic) {
+        format!("{gateway}-skiff")
+    } else {
+        format!("gateway-{}", short_hash(gateway))
+    }
+}
+
+/// The type of Service that a Gateway, or the IngressClass `skiff`, asks for.
+pub fn service_type(frontend: &Value) -> &str {
+    crate::meta::annotation(frontend, "skiff.dev/service-type").unwrap_or("NodePort")
+}
+
+/// Ten hex digits for the names of objects, the same in every release.
+pub fn short_hash(text: &str) -> String {
+    Sha256::digest(text)[..5].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

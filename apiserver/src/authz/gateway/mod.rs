@@ -1,0 +1,43 @@
+//! Narrows the gateway's reads of Secrets, ConfigMaps and pods.
+//!
+//! Every node can get the gateway's token, so its account may not list these kinds. Its
+//! three watches are authorized as the subresource `gateway`, which no path reaches. They
+//! show only the Secrets and ConfigMaps that routes name, and the gateway's own pods.
+//!
+//! The requests have the ordinary paths, so gateways and masters of different releases
+//! work together. The admission plug-in GatewayRestriction checks the account's writes.
+
+mod named;
+mod serve;
+
+use skiff_api::gateway::{NAME, NAMESPACE, POD_LABEL, SECRET_SELECTOR, USER};
+
+pub(crate) use self::named::Routes;
+pub(crate) use self::serve::answer;
+use crate::registry::Options;
+use crate::request_info::RequestInfo;
+use crate::user::UserInfo;
+
+const SUBRESOURCE: &str = "gateway";
+
+/// Turns one of the gateway's lists and watches into a request for the subresource.
+pub(crate) fn narrow(user: &UserInfo, info: &mut RequestInfo, query: &str) {
+    let is_collection = matches!(info.verb, "list" | "watch") && info.name.is_empty();
+    if user.name != USER || !is_collection || info.group_version() != "v1" {
+        return;
+    }
+    let Ok(Options { field_selector, label_selector, .. }) = Options::parse(query) else { return };
+    let is_own = match (&*info.resource, &*info.namespace, &*field_selector) {
+        ("secrets", "", SECRET_SELECTOR) | ("configmaps", "", "") => label_selector.is_empty(),
+        ("pods", NAMESPACE, "") => label_selector == format!("{POD_LABEL}={NAME}"),
+        _ => false,
+    };
+    if is_own {
+        SUBRESOURCE.clone_into(&mut info.subresource);
+    }
+}
+
+/// Whether [`narrow`] has changed the request. In a path a subresource follows a name.
+pub(crate) fn is_narrowed(info: &RequestInfo) -> bool {
+    info.subresource == SUBRESOURCE && info.name.is_empty()
+}

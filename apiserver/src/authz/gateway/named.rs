@@ -1,0 +1,47 @@
+//! Reads the Secrets and ConfigMaps that routes name from a snapshot.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skiff_api::gateway::references::{SOURCES, Summary, named};
+use skiff_store::{Entry, Event, Snapshot};
+
+use crate::admission::parsed::ParsedObjects;
+use crate::object_keys;
+use crate::objects::decode;
+
+/// Named objects by their keys; `None` for one that does not exist.
+pub(super) type Named = BTreeMap<String, Option<Arc<Entry>>>;
+
+/// The routes' references, parsed once for all gateways. Empty until the first one asks.
+pub(crate) struct Routes([ParsedObjects<Summary>; SOURCES.len()]);
+
+impl Routes {
+    pub(crate) fn new() -> Self {
+        Self(SOURCES.map(|(group, plural, summarize)| ParsedObjects::new(group, plural, summarize)))
+    }
+
+    /// The named objects of one kind.
+    pub(super) fn named(&self, snapshot: &Snapshot, kind: &str, plural: &str) -> Named {
+        let summaries = Vec::from_iter(self.0.iter().flat_map(|source| source.read(snapshot)));
+        let all = named(&Vec::from_iter(summaries.iter().map(Arc::as_ref)));
+        let entries = all.into_iter().filter(|object| object.kind == kind).map(|object| {
+            let key = object_keys::object("", plural, &object.namespace, &object.name);
+            let entry = snapshot.get(&key);
+            (key, entry)
+        });
+        entries.collect()
+    }
+}
+
+/// Whether an event changes a named object, or the references of a route.
+pub(super) fn affects(event: &Event, named: &Named) -> bool {
+    let Some(entry) = event.entry.as_ref().or(event.previous.as_ref()) else { return false };
+    let Some((group, plural, ..)) = object_keys::split(&entry.key) else { return false };
+    let Some((.., summarize)) = SOURCES.iter().find(|of| (of.0, of.1) == (group, plural)) else {
+        return named.contains_key(&*entry.key);
+    };
+    let [old, new] = [&event.previous, &event.entry]
+        .map(|entry| entry.as_deref().and_then(decode).as_ref().map(summarize).unwrap_or_default());
+    old != new
+}

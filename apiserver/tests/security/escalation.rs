@@ -1,0 +1,110 @@
+//! Writes that would give a user or a node more than it has.
+
+use serde_json::{Value, json};
+use skiff_apiserver::user::UserInfo;
+
+use crate::common::{self, Server};
+use crate::{HERE, as_node, ask};
+
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+
+/// Gives the user jane this verb on everything.
+async fn grant(server: &Server, verb: &str) -> UserInfo {
+    let rules = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": [verb]}]);
+    let role = json!({"metadata": {"name": verb}, "rules": rules});
+    server.post(&format!("{RBAC}/clusterroles"), role).await.expect(201);
+    server.post(&format!("{RBAC}/clusterrolebindings"), binding(verb, "jane")).await.expect(201);
+    UserInfo::new("jane", [])
+}
+
+fn binding(role: &str, user: &str) -> Value {
+    json!({
+        "metadata": {"name": role},
+        "roleRef": {"kind": "ClusterRole", "name": role},
+        "subjects": [{"kind": "User", "name": user}],
+    })
+}
+
+#[tokio::test]
+async fn a_namespace_has_no_namespaces() {
+    let server = common::start().await;
+    let bindings = format!("{RBAC}/namespaces/default/rolebindings");
+    server.post(&bindings, binding("cluster-admin", "jane")).await.expect(201);
+    for method in ["GET", "POST", "PATCH", "DELETE"] {
+        for path in ["", "/default", "/kube-node-lease", "/kube-node-lease/status"] {
+            let uri = format!("{HERE}/namespaces{path}");
+            ask(&server, &UserInfo::new("jane", []), method, &uri, "{}").await.expect(404);
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_owners_and_finalizers_change_without_the_granted_permissions() {
+    let server = common::start().await;
+    let jane = grant(&server, "patch").await;
+    let bindings = format!("{RBAC}/namespaces/default/rolebindings");
+    server.post(&bindings, binding("cluster-admin", "ann")).await.expect(201);
+    for kind in [bindings, format!("{RBAC}/clusterrolebindings"), format!("{RBAC}/clusterroles")] {
+        let uri = format!("{kind}/cluster-admin");
+        let label = "metadata: {labels: {rbac.authorization.k8s.io/aggregate-to-view: 'true'}}";
+        let refusal = ask(&server, &jane, "PATCH", &uri, label).await.expect(403).to_string();
+        assert!(refusal.contains("attempting to grant RBAC permissions"), "{refusal}");
+        let owner = "metadata: {ownerReferences: [{apiVersion: v1, kind: Node, name: a, uid: a}]}";
+        ask(&server, &jane, "PATCH", &uri, owner).await.expect(200);
+        server.delete(&uri, json!({"propagationPolicy": "Foreground"})).await;
+        ask(&server, &jane, "PATCH", &uri, "metadata: {finalizers: null}").await.expect(200);
+        server.get(&uri).await.expect(404);
+    }
+    let view = format!("{RBAC}/clusterroles/view");
+    ask(&server, &jane, "PATCH", &view, "{aggregationRule: null, rules: []}").await.expect(403);
+}
+
+#[tokio::test]
+async fn a_put_creates_only_with_the_permission_to_create() {
+    let server = common::start().await;
+    let lease = "/apis/coordination.k8s.io/v1/namespaces/default/leases/new";
+    for (verb, code) in [("update", 403), ("create", 201)] {
+        let jane = grant(&server, verb).await;
+        ask(&server, &jane, "PUT", lease, "metadata: {name: new}").await.expect(code);
+    }
+}
+
+#[tokio::test]
+async fn a_node_cannot_attract_pods_that_were_kept_off_it() {
+    let (server, n1) = (common::start().await, as_node("n1"));
+    for name in ["n1", "n2"] {
+        server.post("/api/v1/nodes", json!({"metadata": {"name": name}})).await.expect(201);
+    }
+    for (label, code) in [
+        ("skiff.dev/gateway: 'true'", 403),
+        ("skiff.dev/gateway: 'false'", 200),
+        ("skiff.dev/gateway: null", 403),
+        ("skiff.dev/hollow: 'true'", 200),
+        ("skiff.dev/hollow: null", 403),
+        ("kubernetes.io/hostname: n1", 200),
+        ("kubernetes.io/hostname: n2", 403),
+    ] {
+        for uri in ["/api/v1/nodes/n1", "/api/v1/nodes/n1/status"] {
+            let patch = format!("metadata: {{labels: {{{label}}}}}");
+            assert_eq!(ask(&server, &n1, "PATCH", uri, &patch).await.code, code, "{uri} {label}");
+        }
+    }
+    for (spec, code) in
+        [("unschedulable: true", 200), ("unschedulable: null", 403), ("taints: []", 403)]
+    {
+        let patch = format!("spec: {{{spec}}}");
+        ask(&server, &n1, "PATCH", "/api/v1/nodes/n1", &patch).await.expect(code);
+    }
+
+    let mirror = async |name: &str| {
+        let pod = format!(
+            "{{metadata: {{name: m, labels: {{app.kubernetes.io/name: {name}}},
+                          annotations: {{kubernetes.io/config.mirror: x}}}},
+              spec: {{nodeName: n1, containers: [{{name: c, image: i}}]}}}}"
+        );
+        ask(&server, &n1, "POST", "/api/v1/namespaces/kube-system/pods", &pod).await
+    };
+    mirror("skiff-gateway").await.expect(403);
+    let owner = &mirror("web").await.expect(201)["metadata"]["ownerReferences"][0];
+    assert!(owner["name"] == "n1" && owner["controller"] == true, "{owner}");
+}

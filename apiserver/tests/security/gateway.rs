@@ -1,0 +1,193 @@
+//! Reads and writes with the gateway's account, whose token every node can get.
+
+use serde_json::{Value, json};
+use skiff_api::gateway::{GROUP, POLICY_GROUP, USER};
+use skiff_api::meta;
+use skiff_apiserver::user::UserInfo;
+
+use crate::common::{self, Server};
+use crate::{HERE, ask};
+
+const SECRETS: &str = "/api/v1/secrets?fieldSelector=type!%3Dhelm.sh%2Frelease.v1";
+const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
+const GATEWAY_API: &str = "/apis/gateway.networking.k8s.io/v1";
+
+fn account() -> UserInfo {
+    UserInfo::new(USER, [])
+}
+
+/// A server with the gateway's kinds, the class `skiff`, and the Secrets `a` to `c`.
+async fn start() -> Server {
+    let server = common::start().await;
+    for (group, kind, plural, scope) in [
+        (GROUP, "GatewayClass", "gatewayclasses", "Cluster"),
+        (GROUP, "Gateway", "gateways", "Namespaced"),
+        (GROUP, "ReferenceGrant", "referencegrants", "Namespaced"),
+        (POLICY_GROUP, "TrafficPolicy", "trafficpolicies", "Namespaced"),
+    ] {
+        let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+        let definition = json!({
+            "metadata": {
+                "name": format!("{plural}.{group}"),
+                "annotations": {"api-approved.kubernetes.io": "unapproved"},
+            },
+            "spec": {
+                "group": group, "scope": scope, "names": {"kind": kind, "plural": plural},
+                "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}],
+            },
+        });
+        let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+        server.post(definitions, definition).await.expect(201);
+    }
+    let class = "spec: {controllerName: skiff.dev/gateway}";
+    create(&server, &format!("{GATEWAY_API}/gatewayclasses"), "skiff", class).await;
+    for name in ["a", "b", "c"] {
+        create(&server, &format!("{HERE}/secrets"), name, "data: {k: b2xk}").await;
+    }
+    server
+}
+
+async fn create(server: &Server, collection: &str, name: &str, yaml: &str) {
+    let mut object: Value = serde_yaml::from_str(yaml).unwrap();
+    object["metadata"]["name"] = json!(name);
+    server.post(collection, object).await.expect(201);
+}
+
+fn ingress(class: &str, secret: &str) -> String {
+    format!(
+        "spec: {{ingressClassName: {class}, rules: [{{host: a}}], tls: [{{secretName: {secret}}}]}}"
+    )
+}
+
+async fn names(server: &Server, uri: &str) -> String {
+    let list = ask(server, &account(), "GET", uri, "").await.expect(200);
+    Vec::from_iter(list["items"].as_array().unwrap().iter().map(meta::name)).join(" ")
+}
+
+#[tokio::test]
+async fn the_gateway_reads_only_what_its_routes_name() {
+    let server = start().await;
+    let token = "type: bootstrap.kubernetes.io/token";
+    create(&server, &format!("{HERE}/secrets"), "token", token).await;
+    for (class, secret) in [("skiff", "a"), ("traefik", "b"), ("skiff", "token")] {
+        create(&server, INGRESSES, secret, &ingress(class, secret)).await;
+    }
+    let foreign = "{metadata: {annotations: {nginx.ingress.kubernetes.io/auth-secret: default/b}},
+                    spec: {rules: [{host: a}]}}";
+    create(&server, &INGRESSES.replace("default", "kube-public"), "i", foreign).await;
+    let gateway = "spec: {gatewayClassName: skiff, listeners: [{tls: {certificateRefs: [
+        {namespace: default, name: b}, {namespace: default, name: c}, {namespace: '', name: default/b}]}}]}";
+    create(&server, &format!("{GATEWAY_API}/namespaces/kube-public/gateways"), "g", gateway).await;
+    let grant =
+        "spec: {from: [{group: gateway.networking.k8s.io, kind: Gateway, namespace: kube-public}],
+                        to: [{group: '', kind: Secret, name: c}]}";
+    for (namespace, expected) in [("kube-public", "a"), ("default", "a c")] {
+        let grants = format!("{GATEWAY_API}/namespaces/{namespace}/referencegrants");
+        create(&server, &grants, "g", grant).await;
+        assert_eq!(names(&server, SECRETS).await, expected, "with a grant in {namespace}");
+    }
+    server.delete(&format!("{GATEWAY_API}/gatewayclasses/skiff"), Value::Null).await.expect(200);
+    assert_eq!(names(&server, SECRETS).await, "a");
+
+    for name in ["a", "m"] {
+        create(&server, &format!("{HERE}/configmaps"), name, "{}").await;
+    }
+    let policies = format!("/apis/{POLICY_GROUP}/v1/namespaces/default/trafficpolicies");
+    create(&server, &policies, "p", "spec: {grpcTranscoding: {configMapRef: {name: m}}}").await;
+    assert_eq!(names(&server, "/api/v1/configmaps").await, "m");
+
+    let pods = "/api/v1/namespaces/kube-system/pods?";
+    let own = "labelSelector=app.kubernetes.io%2Fname%3Dskiff-gateway";
+    assert_eq!(names(&server, &format!("{pods}{own}")).await, "");
+    for uri in [pods, &format!("{pods}labelSelector=&{own}"), "/api/v1/secrets"] {
+        ask(&server, &account(), "GET", uri, "").await.expect(403);
+    }
+}
+
+#[tokio::test]
+async fn a_watch_follows_references_and_contents() {
+    let server = start().await;
+    let watch = async |revision: &str| {
+        server.watch_by(account(), &format!("{SECRETS}&watch=1&resourceVersion={revision}")).await
+    };
+    let change =
+        async |uri: String, patch| server.patch(&uri, "merge-patch", patch).await.expect(200);
+    let mut events = watch("0").await;
+    create(&server, INGRESSES, "i", &ingress("skiff", "a")).await;
+    let added = events.next().await.unwrap();
+    assert_eq!(added["object"]["data"]["k"], "b2xk");
+    for name in ["b", "a"] {
+        change(format!("{HERE}/secrets/{name}"), json!({"data": {"k": "bmV3"}})).await;
+    }
+    assert_eq!(events.brief().await, "MODIFIED a");
+    change(format!("{INGRESSES}/i"), json!({"spec": {"tls": [{"secretName": "b"}]}})).await;
+
+    let mut resumed = watch(meta::resource_version(&added["object"])).await;
+    for events in [&mut events, &mut resumed] {
+        assert_eq!(events.next().await.unwrap()["object"]["data"]["k"], "bmV3");
+        let gone = events.next().await.unwrap();
+        assert!(gone["type"] == "DELETED" && gone["object"]["data"].is_null(), "{gone}");
+    }
+    server.delete(&format!("{HERE}/secrets/b"), Value::Null).await.expect(200);
+    assert_eq!(events.brief().await, "DELETED b");
+    create(&server, &format!("{HERE}/secrets"), "b", "{}").await;
+    assert_eq!(events.brief().await, "ADDED b");
+    assert_eq!(watch("999999").await.next().await.unwrap()["object"]["code"], 410);
+}
+
+#[tokio::test]
+async fn the_gateway_writes_only_what_its_routes_ask_for() {
+    let server = start().await;
+    let services = format!("{HERE}/services");
+    let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
+    let deployments = "/apis/apps/v1/namespaces/default/deployments";
+    create(&server, INGRESSES, "i", &ingress("skiff", "a")).await;
+    let gateway = "spec: {gatewayClassName: skiff, addresses: [{value: 192.0.2.7}]}";
+    create(&server, &format!("{GATEWAY_API}/namespaces/default/gateways"), "g", gateway).await;
+    let policies = format!("/apis/{POLICY_GROUP}/v1/namespaces/default/trafficpolicies");
+    create(&server, &policies, "p", "spec: {scaleToZero: {deployment: sleepy}}").await;
+    for name in ["sleepy", "vault"] {
+        server.post(deployments, common::deployment(name)).await.expect(201);
+    }
+    let service = "{metadata: {name: g-skiff, labels: {app.kubernetes.io/managed-by: skiff-gateway},
+                               ownerReferences: [{apiVersion: a/v1, kind: Gateway, name: g, uid: u}]},
+                    spec: {type: NodePort, ports: [{port: 80}]}}";
+    let slice = "{addressType: IPv4, metadata: {name: g-skiff-x, labels: {
+        kubernetes.io/service-name: g-skiff, endpointslice.kubernetes.io/managed-by: skiff-gateway}}}";
+    #[rustfmt::skip]
+    let cases = [
+        ("PATCH", INGRESSES, "i/status", "status: {loadBalancer: {ingress: [{ip: 192.0.2.1}]}}", 200),
+        ("PATCH", INGRESSES, "i/status", "metadata: {annotations: {ingress.kubernetes.io/auth-secret: b}}", 403),
+        ("POST", &services, "", &service.replace("g-skiff", "webhook"), 403),
+        ("POST", &services, "", service, 201),
+        ("PATCH", &services, "g-skiff", "spec: {externalIPs: [192.0.2.7]}", 200),
+        ("PATCH", &services, "g-skiff", "spec: {externalIPs: [192.0.2.8]}", 403),
+        ("PATCH", &services, "g-skiff", "spec: {selector: {app: vault}}", 403),
+        ("PATCH", &services, "g-skiff", "spec: {type: LoadBalancer}", 403),
+        ("PATCH", &services, "kubernetes", "metadata: {labels: {app.kubernetes.io/managed-by: skiff-gateway}}", 403),
+        ("POST", slices, "", &slice.replace("g-skiff", "kubernetes"), 403),
+        ("POST", slices, "", slice, 201),
+        ("PATCH", slices, "g-skiff-x", "metadata: {labels: {kubernetes.io/service-name: kubernetes}}", 403),
+        ("DELETE", &services, "g-skiff", "{}", 200),
+        ("DELETE", slices, "g-skiff-x", "{}", 200),
+        ("PATCH", deployments, "sleepy/scale", "spec: {replicas: 0}", 200),
+        ("PATCH", deployments, "sleepy/scale", "spec: {replicas: 1}", 200),
+        ("PATCH", deployments, "sleepy/scale", "spec: {replicas: 9}", 403),
+        ("PATCH", deployments, "vault/scale", "spec: {replicas: 1}", 403),
+    ];
+    for (method, collection, name, body, code) in cases {
+        let answer = ask(&server, &account(), method, &format!("{collection}/{name}"), body).await;
+        assert_eq!(answer.code, code, "{method} {name} {body}: {}", answer.body);
+    }
+}
+
+#[tokio::test]
+async fn a_start_takes_wider_rules_from_the_gateway() {
+    let server = common::start().await;
+    let role = "/apis/rbac.authorization.k8s.io/v1/clusterroles/skiff:gateway";
+    let desired = server.get(role).await.expect(200);
+    let wide = json!({"rules": [{"apiGroups": [""], "resources": ["secrets"], "verbs": ["list"]}]});
+    server.patch(role, "merge-patch", wide).await.expect(200);
+    let next = common::join_on(server.store.clone(), |config| config).await;
+    assert_eq!(next.get(role).await.expect(200)["rules"], desired["rules"]);
+}
