@@ -12,6 +12,7 @@ mod common;
 mod empty_values;
 mod extremes;
 mod findings;
+mod isolation;
 mod lifecycle;
 mod old_manifests;
 mod samples;
