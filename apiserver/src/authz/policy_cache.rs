@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Attributes, Decision, MASTERS,
+    Attributes, Decision, MASTERS, gateway,
     node::{self, NodeGraph},
     rbac::{self, Policy},
 };
@@ -155,6 +155,9 @@ impl PolicyCache {
     pub fn decide(&self, asked: &Attributes<'_>) -> Decision {
         if asked.user.in_group(MASTERS) {
             return Decision::Allow(String::new());
+        }
+        if gateway::is_barred(asked) {
+            return Decision::Deny("the gateway gets only the Secrets that routes name".into());
         }
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let mut reason = String::new();

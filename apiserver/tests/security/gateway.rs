@@ -188,6 +188,7 @@ async fn a_start_takes_wider_rules_from_the_gateway() {
     let desired = server.get(role).await.expect(200);
     let wide = json!({"rules": [{"apiGroups": [""], "resources": ["secrets"], "verbs": ["list"]}]});
     server.patch(role, "merge-patch", wide).await.expect(200);
+    ask(&server, &account(), "GET", "/api/v1/secrets", "").await.expect(403);
     let next = common::join_on(server.store.clone(), |config| config).await;
     assert_eq!(next.get(role).await.expect(200)["rules"], desired["rules"]);
 }

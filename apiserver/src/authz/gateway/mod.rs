@@ -14,6 +14,7 @@ use skiff_api::gateway::{NAME, NAMESPACE, POD_LABEL, SECRET_SELECTOR, USER};
 
 pub(crate) use self::named::Routes;
 pub(crate) use self::serve::answer;
+use super::Attributes;
 use crate::registry::Options;
 use crate::request_info::RequestInfo;
 use crate::user::UserInfo;
@@ -35,6 +36,13 @@ pub(crate) fn narrow(user: &UserInfo, info: &mut RequestInfo, query: &str) {
     if is_own {
         SUBRESOURCE.clone_into(&mut info.subresource);
     }
+}
+
+/// Whether an access is refused whatever the roles say. A master serves for a moment before it
+/// has reset the gateway's role, and a master of an older release widens that role again.
+pub(super) fn is_barred(asked: &Attributes<'_>) -> bool {
+    asked.user.name == USER
+        && (asked.group, asked.resource, asked.subresource) == ("", "secrets", "")
 }
 
 /// Whether [`narrow`] has changed the request. In a path a subresource follows a name.
