@@ -1,4 +1,4 @@
-# Shared by the scripts: messages with times, and Docker. Sourced, not run.
+# Shared by the scripts: messages with times, Docker, and deletion. Sourced, not run.
 # shellcheck shell=bash
 
 # A script that another one runs goes on with its clock.
@@ -28,3 +28,29 @@ wait_for() {
         sleep 0.1
     done
 }
+
+# Whether the kernel has a mount whose resolved path, with a final slash, is $1 followed
+# by the pattern $2. Without the kernel's table the answer is yes.
+has_mounts() (
+    escaped=$(printf %s "$1" | sed -z 's/\\/\\134/g; s/ /\\040/g; s/\t/\\011/g; s/\n/\\012/g')
+    table=$(cat /proc/self/mountinfo) || return 0
+    while read -r _ _ _ _ point _; do
+        # shellcheck disable=SC2254
+        case $point/ in "$escaped"$2) return 0 ;; esac
+    done <<END
+$table
+END
+    return 1
+)
+
+# Deletes a file or tree without following a link. Refuses one with a mount in it.
+remove_tree() (
+    [ -e "$1" ] || [ -L "$1" ] || return 0
+    parent=$(realpath -e -- "$(dirname -- "$1")") || return
+    tree=${parent%/}/$(basename -- "$1")
+    if has_mounts "$tree" '/*'; then
+        echo "$tree stays, because something is mounted in it; unmount that" >&2
+        return 1
+    fi
+    rm -rf --one-file-system -- "$tree"
+)

@@ -5,14 +5,23 @@
 //! rename is durable only after its directory is synced, so [`rename`] does both.
 //!
 //! Permissions are set at creation, so that other users can never read a private file.
+//!
+//! [`remove_tree`] is the only way to delete a directory tree, and [`data_dir`] knows
+//! which files are Skiff's to delete.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
+
+pub mod data_dir;
+mod remove;
+pub mod tree;
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+
+pub use remove::remove_tree;
 
 /// Permissions of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +43,14 @@ pub fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
     written
 }
 
+/// Like [`replace`], but writes only other content, and so can be repeated on a full disk.
+pub fn ensure(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
+    if fs::read(path).is_ok_and(|known| known == content) {
+        return Ok(());
+    }
+    replace(path, content, access)
+}
+
 /// Replaces `to` by a synced file or directory, durably.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
@@ -42,8 +59,23 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Syncs the directory of `path`, after it was created, renamed or removed.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+    File::open(parent_of(path))?.sync_all()
+}
+
+/// Whether two paths lead to one file, or would if it existed, however they are spelt.
+pub fn is_same_place(one: &Path, other: &Path) -> bool {
+    let id = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    match (id(one), id(other)) {
+        (None, None) => {
+            one.file_name().is_some_and(|name| other.file_name() == Some(name))
+                && is_same_place(parent_of(one), parent_of(other))
+        }
+        (one, other) => one == other,
+    }
+}
+
+fn parent_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// A temporary name that no other process uses.

@@ -44,9 +44,13 @@ if [ -d /run/systemd/system ]; then
 fi
 
 %preun
-# Without a service there is nothing to do, and perhaps no /proc, as in a chroot.
+# The program runs only if it has work: a chroot may lack the /proc that it needs.
 if [ "$1" = 0 ] && ls /etc/skiff/*.env >/dev/null 2>&1; then
     /usr/bin/skiff uninstall --keep-data
+fi
+# A cluster that was started in a terminal has pods and mounts, too.
+if [ "$1" = 0 ] && [ -f /var/lib/skiff/skiff.lock ] && [ -d /proc/self ]; then
+    /usr/bin/skiff down --data-dir /var/lib/skiff || echo "skiff: pods of /var/lib/skiff may remain" >&2
 fi
 
 %postun

@@ -129,7 +129,7 @@ fn nothing_acknowledged_is_lost() {
         if round % 3 == 2 {
             // The tree is only a copy. (It may not exist, if the child found it
             // damaged and died before its first save.)
-            let _ = std::fs::remove_dir_all(dir.path().join("state"));
+            let _ = skiff_files::remove_tree(&dir.path().join("state"));
         }
     }
     assert!(total > ROUNDS);

@@ -209,7 +209,7 @@ async fn damage_inside_the_log_is_not_taken_for_a_torn_write() {
     fill(&store, 300).await;
     store.close().await.unwrap();
     std::fs::remove_file(dir.path().join("log").join("CLOSED")).unwrap();
-    std::fs::remove_dir_all(dir.path().join("state")).unwrap();
+    skiff_files::remove_tree(&dir.path().join("state")).unwrap();
     let log = newest(&dir.path().join("log"), ".raftlog");
     let len = std::fs::metadata(&log).unwrap().len() as usize;
     for n in 2..14 {
@@ -234,7 +234,7 @@ async fn a_torn_last_batch_is_cut_off() {
     store.close().await.unwrap();
     std::fs::remove_file(dir.path().join("log").join("CLOSED")).unwrap();
     // The tree must not hold the entry that the log loses.
-    std::fs::remove_dir_all(dir.path().join("state")).unwrap();
+    skiff_files::remove_tree(&dir.path().join("state")).unwrap();
     let log = newest(&dir.path().join("log"), ".raftlog");
     let len = std::fs::metadata(&log).unwrap().len();
     std::fs::OpenOptions::new().write(true).open(&log).unwrap().set_len(len - 30).unwrap();
@@ -255,7 +255,7 @@ async fn a_damaged_snapshot_is_refused_when_it_is_needed() {
     let store = Store::open(StoreConfig::new(dir.path(), [5; 32])).await.unwrap();
     assert_eq!(visible(&store), held);
     store.close().await.unwrap();
-    std::fs::remove_dir_all(dir.path().join("state")).unwrap();
+    skiff_files::remove_tree(&dir.path().join("state")).unwrap();
     let error = Store::open(config(dir.path())).await.unwrap_err();
     assert!(error.to_string().contains("snapshot is damaged"), "{error}");
 }

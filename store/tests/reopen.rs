@@ -106,7 +106,7 @@ async fn snapshots_and_truncation_lose_nothing() {
         assert_eq!(store.stats().loaded_index, applied, "from the tree");
         // Another start, without the tree.
         store.close().await.unwrap();
-        std::fs::remove_dir_all(dir.path().join("state")).unwrap();
+        skiff_files::remove_tree(&dir.path().join("state")).unwrap();
         let store = Store::open(config.clone()).await.unwrap();
         assert_eq!(visible(&store), was);
         let loaded = store.stats().loaded_index;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{spec, uid};
+use skiff_files::tree::{self, Entry};
 
 use super::rank::PodUse;
 use crate::config::Config;
@@ -16,7 +17,6 @@ use crate::node::Kind;
 use crate::pod::disk_limits::is_on_disk;
 use crate::runtime::{Result, Runtime, RuntimeError, labels};
 use crate::usage::Meter;
-use crate::volume::tree::{self, Entry};
 use crate::volume::{blocking, volume_path};
 
 /// Memory in bytes, or number of processes, of running containers by pod UID.

@@ -78,7 +78,7 @@ fn remove_others(dir: &Path, version: &str) -> io::Result<()> {
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if name.starts_with("..") && name != version && entry.file_type()?.is_dir() {
-            fs::remove_dir_all(entry.path())?;
+            skiff_files::remove_tree(&entry.path())?;
         }
     }
     Ok(())

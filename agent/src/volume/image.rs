@@ -17,10 +17,10 @@ use std::path::{Component, Path, PathBuf};
 use flate2::read::GzDecoder;
 use futures::TryStreamExt;
 use serde_json::Value;
+use skiff_files::remove_tree;
 use tokio::io::AsyncWriteExt;
 
 use super::mounts::ensure_dir;
-use super::tree;
 use super::{blocking, volume_path};
 use crate::runtime::Tar;
 
@@ -53,9 +53,7 @@ pub(super) async fn lay_out(mut tar: Tar, dir: &Path) -> io::Result<()> {
     drop(file);
     let dir = dir.to_owned();
     blocking(move || {
-        if half.exists() {
-            tree::remove(&half)?;
-        }
+        remove_tree(&half)?;
         ensure_dir(&half, 0o755)?;
         unpack(&saved, &half)?;
         fs::remove_file(&saved)?;
@@ -152,7 +150,7 @@ fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
             let lower = target.parent().unwrap_or(root);
             // Without that directory in a lower layer there is nothing to hide.
             for old in fs::read_dir(lower).into_iter().flatten() {
-                discard(&old?.path())?;
+                remove_tree(&old?.path())?;
             }
             continue;
         }
@@ -160,7 +158,7 @@ fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
             // The prefix is ASCII, so the rest is still a valid name.
             let gone = String::from_utf8_lossy(gone);
             if !matches!(&*gone, "" | "." | "..") {
-                discard(&target.with_file_name(&*gone))?;
+                remove_tree(&target.with_file_name(&*gone))?;
             }
             continue;
         }
@@ -171,7 +169,7 @@ fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
         // Only a directory over a directory keeps the content.
         let known = fs::symlink_metadata(&target).ok();
         if known.is_some_and(|known| !(known.is_dir() && kind.is_dir())) {
-            discard(&target)?;
+            remove_tree(&target)?;
         }
         // Images that were not built by Docker may lack an owner.
         let id = |id: io::Result<u64>| id.ok().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
@@ -196,19 +194,6 @@ fn beneath(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
         // Its parent directory is created with it.
         (Err(error), root) if error.kind() == io::ErrorKind::NotFound => Ok(Some(root.join(path))),
         (Err(error), _) => Err(error),
-    }
-}
-
-/// Removes the file, link or directory at this path.
-fn discard(path: &Path) -> io::Result<()> {
-    let removed = match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => tree::remove(path),
-        Ok(_) => fs::remove_file(path),
-        Err(error) => Err(error),
-    };
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
     }
 }
 

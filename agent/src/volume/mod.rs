@@ -25,7 +25,6 @@ mod ownership;
 pub mod payload;
 pub mod persistent;
 mod subpath;
-pub(crate) mod tree;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

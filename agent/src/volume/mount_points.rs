@@ -22,13 +22,17 @@ pub(super) fn is_mount_point(place: &Path) -> io::Result<bool> {
     let Some(look) = look(place)? else { return Ok(false) };
     match is_mounted(&look) {
         Some(mounted) => Ok(mounted),
-        None => Ok(table()?.iter().any(|(point, _)| point == place)),
+        None => {
+            let place = resolved(place)?;
+            Ok(table()?.iter().any(|(point, _)| *point == place))
+        }
     }
 }
 
 /// Mount points at and below `dir` that are not inside another one.
 pub(super) fn outermost(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    if let Some(found) = looked_through(dir, PLACES)? {
+    // The search also fails on paths that a container made too long.
+    if let Ok(Some(found)) = looked_through(dir, PLACES) {
         return Ok(found);
     }
     Ok(outermost_of(below(dir)?.into_iter().map(|(point, _)| point).collect()))
@@ -43,7 +47,19 @@ fn outermost_of(mut points: Vec<PathBuf>) -> Vec<PathBuf> {
 
 /// All mounts at and below `dir`, in the order of mounting.
 pub(super) fn below(dir: &Path) -> io::Result<Vec<Row>> {
-    Ok(table()?.into_iter().filter(|(point, _)| point.starts_with(dir)).collect())
+    let dir = match resolved(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        dir => dir?,
+    };
+    Ok(table()?.into_iter().filter(|(point, _)| point.starts_with(&dir)).collect())
+}
+
+/// A path as the mount table spells it. A link at its end is not followed.
+fn resolved(place: &Path) -> io::Result<PathBuf> {
+    match (place.parent(), place.file_name()) {
+        (Some(parent), Some(name)) => Ok(parent.canonicalize()?.join(name)),
+        _ => place.canonicalize(),
+    }
 }
 
 /// Checks the entries of `dir`. `None` if the kernel does not support this or there are

@@ -13,7 +13,6 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
 use super::mount_points::{below, is_mount_point, outermost};
-use super::tree;
 
 /// Maximum number of stacked mounts to remove from one path; usually one or two.
 const STACKED: usize = 16;
@@ -80,10 +79,7 @@ pub(super) fn ensure_mount(dir: &Path, kind: &str, options: &str) -> io::Result<
 pub(super) fn remove_tree(dir: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         unmount_below(dir)?;
-        match tree::remove(dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other,
-        }
+        skiff_files::remove_tree(dir)
     })
 }
 
@@ -94,18 +90,20 @@ fn unmount_below(dir: &Path) -> io::Result<()> {
         if points.is_empty() {
             return Ok(());
         }
-        for point in points {
-            // Made private first: unmounting a shared copy of a hostPath would also
-            // unmount the host's own mounts in it.
-            let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
-            mount(None::<&str>, &point, None::<&str>, private, None::<&str>)?;
-            // Lazy and with all submounts: a process with open files must not delay the
-            // removal.
-            umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
-        }
+        points.iter().try_for_each(|point| unmount(point))?;
     }
     let message = format!("something is mounted in {}", dir.display());
     Err(io::Error::new(io::ErrorKind::ResourceBusy, message))
+}
+
+/// Removes the topmost mount at `point`, with the mounts in it.
+pub(super) fn unmount(point: &Path) -> io::Result<()> {
+    // Made private first: unmounting a shared copy of a hostPath would also unmount the
+    // host's own mounts in it.
+    let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
+    mount(None::<&str>, point, None::<&str>, private, None::<&str>)?;
+    // Lazy: a process with open files must not delay the removal.
+    Ok(umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?)
 }
 
 /// Makes all mounts at and below `dir` read-only and private, so that later mounts do
@@ -200,5 +198,25 @@ mod tests {
         let flags = restrictions("rw,nosuid,nodev,relatime");
         assert_eq!(flags, MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_RELATIME);
         assert_eq!(restrictions("ro"), MsFlags::empty());
+    }
+
+    #[test]
+    fn mounts_are_found_behind_a_link_and_among_many_files() {
+        let temporary = tempfile::tempdir().unwrap();
+        let at = |name: &str| temporary.path().join(name);
+        std::os::unix::fs::symlink(".", at("link")).unwrap();
+        let place = at("link/pod/data");
+        fs::create_dir_all(&place).unwrap();
+        fs::create_dir(at("host")).unwrap();
+        fs::write(at("host/theirs"), "text").unwrap();
+        (0..600).for_each(|n| fs::write(at(&format!("pod/{n}")), "").unwrap());
+        let none = None::<&str>;
+        in_host_namespace(|| Ok(mount(Some(&at("host")), &place, none, MsFlags::MS_BIND, none)?))
+            .unwrap();
+        make_read_only(&place).unwrap();
+        let written = in_host_namespace(|| fs::write(place.join("new"), ""));
+        remove_tree(&at("link/pod")).unwrap();
+        assert_eq!(written.unwrap_err().kind(), io::ErrorKind::ReadOnlyFilesystem);
+        assert!(at("host/theirs").exists() && !at("pod").exists());
     }
 }

@@ -10,8 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, chownat, fstat, openat};
 use rustix::path::Arg;
 use skiff_api::pod::spec;
-
-use super::tree::{self, Entry};
+use skiff_files::tree::{self, Entry};
 
 /// When the group of a persistent volume is changed (`fsGroupChangePolicy`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,7 +81,6 @@ fn give(parent: BorrowedFd<'_>, name: impl Arg, group: u32, read_only: bool) -> 
 
 #[cfg(test)]
 mod tests {
-    use super::super::tree::tests::{nest, on_small_stack};
     use super::*;
 
     #[test]
@@ -96,14 +94,20 @@ mod tests {
             fs::set_permissions(file, Permissions::from_mode(0o600)).unwrap();
         }
         std::os::unix::fs::symlink(&outside, volume.join("a/link")).unwrap();
-        nest(&volume, 5_000);
+        let mut here = fs::File::open(&volume).unwrap().into();
+        for _ in 0..5_000 {
+            rustix::fs::mkdirat(&here, c"d", Mode::RWXU).unwrap();
+            here = openat(&here, c"d", OFlags::CLOEXEC, Mode::empty()).unwrap();
+        }
+        drop(here);
         let group = i64::from(nix::unistd::getegid().as_raw());
-        on_small_stack(|| give_to_group(&volume, group, false)).unwrap();
+        let (thread, root) = (std::thread::Builder::new().stack_size(256 << 10), volume.clone());
+        thread.spawn(move || give_to_group(&root, group, false)).unwrap().join().unwrap().unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o7777;
         assert_eq!(mode(&volume.join("a/file")), 0o660);
         assert_eq!(mode(&volume.join("d/d/d")) & 0o2770, 0o2770);
         assert_eq!(mode(&outside), 0o600);
-        tree::remove(&volume).unwrap();
+        skiff_files::remove_tree(&volume).unwrap();
     }
 
     #[test]

@@ -6,9 +6,8 @@
 //! the API server. Nothing outside `DATA/volumes` is created or removed for a volume
 //! object.
 
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -17,7 +16,7 @@ use skiff_api::volume::{LOCAL_PROVISIONER, PROVISIONED_BY};
 
 use super::mount_points;
 use super::mounts::{ensure_dir, in_host_namespace};
-use super::{blocking, host_path, tree};
+use super::{blocking, host_path};
 
 /// Location of a persistent volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,7 +75,7 @@ pub(super) fn source(volume: &PersistentVolume, volumes_dir: &Path) -> Result<So
         return Ok(Source::Local(PathBuf::from(&local.path)));
     }
     let own = volume_dir(volume.metadata.name.as_deref().unwrap_or_default(), volumes_dir)?;
-    if Path::new(&local.path) == own {
+    if skiff_files::is_same_place(Path::new(&local.path), &own) {
         Ok(Source::Ours(own))
     } else {
         Err(format!(
@@ -134,20 +133,15 @@ pub async fn remove(name: &str, volumes_dir: &Path) -> io::Result<()> {
             let message = format!("something is mounted in {}", path.display());
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, message));
         }
-        match fs::symlink_metadata(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            found => found?,
-        };
-        // A pod may have removed write permissions. As root, this matters only for the
-        // directory itself.
-        fs::set_permissions(&path, Permissions::from_mode(0o700))?;
-        tree::remove(&path)
+        skiff_files::remove_tree(&path)
     })
     .await
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use serde_json::{Value, json};
 
     use super::*;
@@ -172,6 +166,10 @@ mod tests {
             (
                 volume("v", None, json!({"hostPath": {"path": "/x", "type": "Directory"}})),
                 Some(Source::HostPath(at("/x"), Some("Directory".into()))),
+            ),
+            (
+                volume("v", ours, local("/etc/../data/volumes/v")),
+                Some(Source::Ours(at("/data/volumes/v"))),
             ),
             (volume("v", ours, local("/etc")), None),
             (volume("..", ours, local("/data/volumes/..")), None),

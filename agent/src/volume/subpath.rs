@@ -14,11 +14,11 @@ use std::path::{Component, Path};
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, mkdirat};
 
 use super::mount_points::is_mount_point;
-use super::mounts::{ensure_dir, in_host_namespace};
+use super::mounts::{ensure_dir, in_host_namespace, unmount};
 
 /// Binds `root`/`sub` to `target`. Creates a missing directory, unless the volume is
 /// read-only.
@@ -67,7 +67,7 @@ fn bind_opened(target: &Path, open: impl FnOnce() -> io::Result<OwnedFd> + Send)
             }
             // The path may refer to another file now, for example after an update of a
             // config map. A restarted container gets the new one.
-            umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
+            unmount(target)?;
         }
         make_place(target, found.is_dir())?;
         let flags = MsFlags::MS_BIND | MsFlags::MS_REC;

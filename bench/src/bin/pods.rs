@@ -175,7 +175,10 @@ impl Lab {
     fn up(binaries: &Path) -> anyhow::Result<Self> {
         let skiff =
             binaries.join("skiff").canonicalize().context("build the release binaries first")?;
-        let lab = Self { dir: tempfile::Builder::new().prefix("skiff-bench-").tempdir()?, skiff };
+        let lab = Self {
+            dir: tempfile::Builder::new().prefix("skiff-bench-").disable_cleanup(true).tempdir()?,
+            skiff,
+        };
         lab.skiff(&["up", "--nodes", "1"])?;
         Ok(lab)
     }
@@ -203,6 +206,9 @@ impl Drop for Lab {
     fn drop(&mut self) {
         if let Err(error) = self.skiff(&["down"]) {
             eprintln!("clean-up: {error:#}");
+        }
+        if let Err(error) = skiff_files::remove_tree(self.dir.path()) {
+            eprintln!("clean-up: {error}");
         }
     }
 }

@@ -118,7 +118,8 @@ struct Cluster {
 
 impl Cluster {
     fn start(skiff: &Path) -> anyhow::Result<Self> {
-        let dir = tempfile::Builder::new().prefix("skiff-bench-").tempdir()?;
+        let dir =
+            tempfile::Builder::new().prefix("skiff-bench-").disable_cleanup(true).tempdir()?;
         let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let (process, started_in) = launch(skiff, dir.path(), port)?;
         Ok(Self { dir, skiff: skiff.to_owned(), process, started_in, port })
@@ -173,5 +174,8 @@ impl Drop for Cluster {
         }
         // The process has ended already and is only reaped here.
         let _ = self.process.wait();
+        if let Err(error) = skiff_files::remove_tree(self.dir.path()) {
+            eprintln!("clean-up: {error}");
+        }
     }
 }

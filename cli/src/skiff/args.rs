@@ -359,7 +359,7 @@ pub struct DownArgs {
     /// Docker's socket
     #[arg(long, value_name = "PATH", env = "SKIFF_DOCKER_SOCKET", default_value = DOCKER_SOCKET)]
     pub docker_socket: PathBuf,
-    /// Remove the data directory too
+    /// Remove Skiff's files in the data directory too
     #[arg(long)]
     pub purge: bool,
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
 use skiff_agent::NetworkUser;
+use skiff_files::data_dir::{self, LOCK_FILE};
 
 use super::args::DownArgs;
 use super::preflight::{self, Holder};
@@ -70,18 +71,25 @@ async fn stop_running(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Deletes the data directory, but only if Skiff has used it: a typing error
-/// must not delete a home directory.
-fn purge(data_dir: &Path) -> anyhow::Result<()> {
-    if !data_dir.exists() {
-        return Ok(());
-    }
-    if !preflight::is_data_dir(data_dir) {
+/// Deletes Skiff's files, but only where Skiff has run: a typing error must not delete
+/// a saved copy of the keys.
+fn purge(dir: &Path) -> anyhow::Result<()> {
+    let cannot = || format!("cannot purge {}", dir.display());
+    if preflight::is_data_dir(dir) {
+        let _locked = preflight::DataDir::take(dir)?;
+        data_dir::purge(dir).with_context(cannot)?;
+    } else if !data_dir::entries(dir).with_context(cannot)?.is_empty() {
         bail!(
-            "{} does not look like a data directory of Skiff; it is left alone",
-            data_dir.display()
+            "{} does not look like a data directory of Skiff; it is left alone. If it is one, \
+             create the file {LOCK_FILE} in it",
+            dir.display()
         );
     }
-    std::fs::remove_dir_all(data_dir)
-        .with_context(|| format!("cannot delete {}", data_dir.display()))
+    let left = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let left: Vec<_> = left.map(|entry| entry.file_name().display().to_string()).collect();
+    if !left.is_empty() {
+        let (dir, left) = (dir.display(), left.join(", "));
+        eprintln!("skiff: {dir} keeps files, links or mounts that Skiff did not make: {left}");
+    }
+    Ok(())
 }

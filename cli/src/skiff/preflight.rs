@@ -14,6 +14,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::unistd::Pid;
 use skiff_agent::NamespaceLock;
+use skiff_files::data_dir::LOCK_FILE;
 
 use super::args::NodeArgs;
 
@@ -104,9 +105,6 @@ pub(super) struct DataDir {
     pub(super) path: PathBuf,
     _lock: File,
 }
-
-/// File with the lock.
-const LOCK_FILE: &str = "skiff.lock";
 
 /// Process that has locked a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -218,12 +218,7 @@ impl StateStore for TreeState {
     }
 
     fn wipe(&mut self) -> Result<(), StateError> {
-        match std::fs::remove_dir_all(&self.dir) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                return Err(failure("removed", &error));
-            }
-            _ => {}
-        }
+        skiff_files::remove_tree(&self.dir).map_err(|error| failure("removed", &error))?;
         remove(&self.sums())?;
         remove(&self.marker())
     }

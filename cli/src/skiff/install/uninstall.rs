@@ -62,6 +62,6 @@ async fn remove_service(service: Service, keep_data: bool) -> anyhow::Result<()>
         // Others may have files there.
         let _ = std::fs::remove_dir(dir);
     }
-    println!("skiff: removed {}; its data directory {data_dir} {what}", service.unit());
+    println!("skiff: removed {}; its data in {data_dir} {what}", service.unit());
     Ok(())
 }

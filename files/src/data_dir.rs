@@ -1,0 +1,159 @@
+//! Names of the files that Skiff makes in a data directory, and their removal.
+//!
+//! A data directory may be a disk with other files, even in a directory `volumes` or
+//! `pki`. So a purge removes by name, and keeps everything else.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+use crate::remove::{mount_id, remove_tree};
+
+/// File that a process locks while it uses the directory.
+pub const LOCK_FILE: &str = "skiff.lock";
+
+/// The directories that [`ENTRIES`] names.
+const DIRECTORIES: [&str; 6] = ["pods", "volumes", "network", "agent", "store", "pki"];
+
+/// Files and whole trees that Skiff makes; `?` is a hexadecimal digit. The Debian
+/// package's `postrm` runs without the program, and has a copy.
+const ENTRIES: &str = "
+pods/????????-????-????-????-???????????? pods/????????????????????????????????
+pods/.????????-????-????-????-???????????? pods/.????????????????????????????????
+volumes/pvc-????????-????-????-????-???????????? volumes/.pvc-????????-????-????-????-????????????
+network/agent-former-settings network/agent-former-settings-ipv6 network/proxy-former-settings
+agent/pki agent/serving agent/images.json agent/node-name agent/pod-cidr agent/instance.json
+store/log store/snapshot store/state store/state.sums store/state.busy store/state.tmp store/LOCK
+store/FORMAT store/MEMBER store/FORCED store/RESTORING store.restoring pki.restoring
+pki/ca.crt pki/ca.key pki/sa.key pki/sealing.key pki/admin.crt pki/admin.key pki/peer.crt pki/peer.key
+pki/apiserver.crt pki/apiserver.key pki/apiserver-agent.crt pki/apiserver-agent.key
+pki/front-proxy-client.crt pki/front-proxy-client.key
+admin.kubeconfig cluster.json master.json master.new primary-ipv6 store.json store.new store.known
+";
+
+/// Whether Skiff makes this path, relative to the data directory. Includes the
+/// temporary files `NAME.new`, `NAME.PID.new` and `NAME.tmp`.
+pub fn is_ours(path: &str) -> bool {
+    let is_number = |text: &str| text.parse::<u32>().is_ok();
+    ENTRIES.split_whitespace().any(|entry| {
+        let Some((name, suffix)) = path.split_at_checked(entry.len()) else { return false };
+        let fits = |(wanted, found): (u8, u8)| match wanted {
+            b'?' => matches!(found, b'0'..=b'9' | b'a'..=b'f'),
+            _ => wanted == found,
+        };
+        let pid = suffix.strip_prefix('.').and_then(|rest| rest.strip_suffix(".new"));
+        entry.bytes().zip(name.bytes()).all(fits)
+            && (matches!(suffix, "" | ".new" | ".tmp") || pid.is_some_and(is_number))
+    })
+}
+
+/// Skiff's files and trees in `data_dir`, without the lock. Looks into no link or mount
+/// below it.
+pub fn entries(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mount = |dir: &Path| mount_id(File::open(dir)?.as_fd());
+    let mut found = Vec::new();
+    for name in DIRECTORIES.into_iter().chain([""]) {
+        let dir = data_dir.join(name);
+        if !dir.is_dir() || dir.is_symlink() || mount(&dir)? != mount(data_dir)? {
+            continue;
+        }
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            if Path::new(name).join(entry.file_name()).to_str().is_some_and(is_ours) {
+                found.push(entry.path());
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Removes Skiff's files, and then `data_dir` if it is an empty plain directory. The
+/// lock goes last, so that an interrupted purge leaves a recognizable data directory.
+pub fn purge(data_dir: &Path) -> io::Result<()> {
+    entries(data_dir)?.iter().try_for_each(|entry| remove_tree(entry))?;
+    DIRECTORIES.iter().try_for_each(|name| remove_if_empty(&data_dir.join(name)))?;
+    remove_tree(&data_dir.join(LOCK_FILE))?;
+    remove_if_empty(data_dir)
+}
+
+/// Removes a directory, unless it has content or is a link or a mount point.
+pub fn remove_if_empty(dir: &Path) -> io::Result<()> {
+    use ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound, ResourceBusy};
+    let stays = [NotFound, DirectoryNotEmpty, NotADirectory, ResourceBusy];
+    match fs::remove_dir(dir) {
+        Err(error) if stays.contains(&error.kind()) => Ok(()),
+        removed => removed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+    use std::process::Command;
+
+    use super::*;
+    use crate::remove::tests::{bind, touch};
+
+    const POSTRM: &str = include_str!("../../packaging/deb/postrm");
+    const POD: &str = "pods/8b0ad6a4-6c3e-4d5c-9a43-3d0c4c6a6f3b/subpaths/a";
+
+    fn by_package(data_dir: &Path) {
+        let script = POSTRM.replace("/run/systemd/system", "/nonexistent");
+        let script = script.replace("/var/lib/skiff", data_dir.to_str().unwrap());
+        let ran = Command::new("sh").args(["-c", &script, "postrm", "purge"]).output().unwrap();
+        assert!(ran.status.success(), "{ran:?}");
+    }
+
+    const WAYS: [fn(&Path); 2] = [|dir| drop(purge(dir)), by_package];
+
+    #[test]
+    fn the_package_has_the_same_list() {
+        assert!(POSTRM.contains(&format!("'{ENTRIES}'")));
+        assert!(POSTRM.contains(&DIRECTORIES.join(" ")));
+    }
+
+    #[test]
+    fn only_skiffs_files_go() {
+        let ours = [LOCK_FILE, POD, "pki/ca.key", "pki/ca.key.17.new", "agent/pki/identity.json"];
+        let theirs =
+            ["photos/a", "pods/show/a", "volumes/a", "pki/ca.key.old", "seccomp/a", "store/log/a"];
+        for (way, purge) in WAYS.iter().enumerate() {
+            let dir = tempfile::tempdir().unwrap();
+            let [data, disk, other] = ["data", "disk", "other"].map(|name| dir.path().join(name));
+            for (target, link) in [(&disk, &data), (&other, &disk.join("store"))] {
+                fs::create_dir(target).unwrap();
+                symlink(target, link).unwrap();
+            }
+            ours.iter().chain(&theirs).for_each(|file| touch(&data.join(file)));
+            for _ in 0..2 {
+                purge(&data);
+                let left = ours.into_iter().chain(theirs).filter(|file| disk.join(file).exists());
+                assert_eq!(left.collect::<Vec<_>>(), theirs, "{way}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_purge_stops_at_a_mount_and_can_be_repeated() {
+        for (way, purge) in WAYS.iter().enumerate() {
+            let dir = tempfile::tempdir().unwrap();
+            let [data, host] = ["data", "host"].map(|name| dir.path().join(name));
+            let kept = [data.join(LOCK_FILE), data.join(POD).join("photo"), host.join("photo")];
+            kept.iter().for_each(|file| touch(file));
+            let bound = bind(&host, &data.join(POD));
+            purge(&data);
+            assert!(kept.iter().all(|file| file.exists()), "{way}");
+            drop(bound);
+
+            // The data directory itself may be a mount point.
+            let bound = bind(&data, &data);
+            purge(&data);
+            assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "{way}");
+            drop(bound);
+            touch(&kept[0]);
+            purge(&data);
+            assert!(!data.exists(), "{way}");
+        }
+    }
+}
