@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use skiff_files::{data_dir, remove_tree};
+
 use crate::plan::{Machine, Plan, PlanError, Role, Size};
 use crate::{netns, process, switch};
 
@@ -34,6 +36,15 @@ pub enum LabError {
         dir: PathBuf,
         /// Its size.
         size: Size,
+    },
+    /// The directory is a copy of a lab, or was moved. Its processes, namespaces and
+    /// volumes are those of the original.
+    #[error("the lab in {} was made in {made}, and works only there; move it back, or use --dir {made}", .dir.display(), made = .made_in.display())]
+    Elsewhere {
+        /// The given directory.
+        dir: PathBuf,
+        /// The lab's own directory.
+        made_in: PathBuf,
     },
     /// No machine has this name.
     #[error("the lab has no machine {name}, only {known}")]
@@ -132,7 +143,11 @@ impl Lab {
         match fs::read(dir.join("lab.json")) {
             Ok(text) => {
                 let plan = serde_json::from_slice(&text).map_err(io::Error::from);
-                Ok(Self { plan: doing("read lab.json", plan)?, program: program.to_owned() })
+                let plan: Plan = doing("read lab.json", plan)?;
+                if !skiff_files::is_same_place(dir, &plan.dir) {
+                    return Err(LabError::Elsewhere { dir: dir.to_owned(), made_in: plan.dir });
+                }
+                Ok(Self { plan, program: program.to_owned() })
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 Err(LabError::Missing(dir.to_owned()))
@@ -336,19 +351,19 @@ impl Lab {
     }
 
     fn remove_files(&self) -> Vec<String> {
-        let of_machines = self
-            .plan
-            .machines
-            .iter()
-            .flat_map(|machine| [self.plan.data_dir(machine), self.log(machine)]);
-        let of_lab =
-            ["admin.kubeconfig", "front.log", "lab.json"].map(|file| self.plan.dir.join(file));
-        let mut results: Vec<_> =
-            of_machines.chain(of_lab).map(|path| remove_path(&path)).collect();
-        match fs::remove_dir(&self.plan.dir) {
-            // The directory may have other files of its owner.
-            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
-            removed => results.push(doing("remove the lab's directory", removed)),
+        let dir = &self.plan.dir;
+        let mut results = Vec::new();
+        for machine in &self.plan.machines {
+            results.push(remove(&self.plan.data_dir(machine), data_dir::purge));
+            results.push(remove(&self.log(machine), remove_tree));
+        }
+        results.extend(
+            ["admin.kubeconfig", "front.log"].map(|file| remove(&dir.join(file), remove_tree)),
+        );
+        // Last, because this file tells that there is something to remove.
+        if results.iter().all(Result::is_ok) {
+            results.push(remove(&dir.join("lab.json"), remove_tree));
+            results.push(remove(dir, data_dir::remove_if_empty));
         }
         failures_of(results)
     }
@@ -396,14 +411,8 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-fn remove_path(path: &Path) -> Result<(), LabError> {
-    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    match removed {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(LabError::Io { what: format!("remove {}", path.display()), source: error })
-        }
-        _ => Ok(()),
-    }
+fn remove(path: &Path, by: fn(&Path) -> io::Result<()>) -> Result<(), LabError> {
+    doing(format!("remove {}", path.display()), by(path))
 }
 
 fn free_port() -> io::Result<u16> {
@@ -447,7 +456,7 @@ mod tests {
         ];
         for (name, change, founder, start) in steps {
             match change {
-                Some((machine, "")) => fs::remove_dir_all(data(machine)).unwrap(),
+                Some((machine, "")) => remove_tree(&data(machine)).unwrap(),
                 Some((machine, file)) => fs::create_dir_all(data(machine).join(file)).unwrap(),
                 None => {}
             }
@@ -463,6 +472,22 @@ mod tests {
             assert!(masters().all(|master| lab.may_start(master, true).is_ok()), "{name}: joining");
         }
         assert!(lab.may_start(lab.machine("node-1").unwrap(), false).is_ok());
-        fs::remove_dir_all(dir).unwrap();
+        remove_tree(&dir).unwrap();
+    }
+
+    #[test]
+    fn a_copy_is_refused_and_a_link_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let [own, copy, link] = ["own", "copy", "link"].map(|name| dir.path().join(name));
+        let (size, program) = (Size { masters: 1, nodes: 0, hollow: 0 }, Path::new("skiff"));
+        Lab::create(&own, size, None, program).unwrap();
+        fs::create_dir(&copy).unwrap();
+        fs::copy(own.join("lab.json"), copy.join("lab.json")).unwrap();
+        for refused in [Lab::open(&copy, program), Lab::create(&copy, size, None, program)] {
+            let said = refused.unwrap_err().to_string();
+            assert!(said.contains("/own") && said.contains("/copy"), "{said}");
+        }
+        std::os::unix::fs::symlink(&own, &link).unwrap();
+        Lab::open(&link, program).unwrap();
     }
 }
