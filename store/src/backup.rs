@@ -7,17 +7,17 @@
 //!
 //! [`Backup`] writes the file in pieces from an immutable snapshot, so a backup
 //! of any size blocks no writes and takes little memory. [`inspect`] verifies a
-//! file without the key; [`restore`] creates a new group of one from it.
+//! file without the key; [`restore_after`] creates a new group of one from it.
 //!
-//! A restored store continues [`REVISION_GAP`] revisions later. So revisions
-//! that the old group used after the backup are never reused, and clients that
-//! have seen them are told to list again instead of waiting for changes that
-//! they believe to have seen.
+//! A restored store continues at a later revision than any that the old group or an
+//! earlier restore has used; see [`first_revision`]. So clients that have seen those
+//! are told to list again instead of waiting for changes that they believe to have seen.
 
 use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use raft::eraftpb::HardState;
@@ -25,7 +25,7 @@ use ring::digest::{Context, SHA256};
 
 use crate::disk;
 use crate::encryption::{Cipher, EncryptionError};
-use crate::log::engine::EngineLog;
+use crate::log::engine::{EngineLog, write_durably};
 use crate::log::{LogStore, Position};
 use crate::members::Members;
 use crate::raft_node::FIRST;
@@ -48,8 +48,8 @@ const MAX_TITLE: usize = 64;
 /// Minimum size of a piece; the last entry may exceed it.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Distance between the revisions of a backup and those of the restored store:
-/// more than any group writes between a backup and its loss.
+/// Distance between the revisions of a backup and those of the restored store where the
+/// clock does not decide: more than any group writes between a backup and its loss.
 pub const REVISION_GAP: u64 = 1_000_000_000;
 
 /// Errors of a restore.
@@ -69,7 +69,7 @@ pub enum BackupError {
     /// The backup belongs to another encryption key.
     #[error("this backup was made under another sealing key")]
     Key,
-    /// The target directory is not empty.
+    /// The target directory has files of a store.
     #[error("{} holds a store already", .0.display())]
     Exists(PathBuf),
     /// The disk failed.
@@ -179,35 +179,67 @@ pub fn inspect(file: &Path) -> Result<Contents, BackupError> {
     Ok(head.contents)
 }
 
-/// Creates a store in `config.dir` from a backup: a new group of one whose
-/// revisions continue after those of the backup. The directory is created
-/// completely or not at all.
+/// Creates a store in `config.dir` from a backup: a new group of one whose revisions
+/// are new, however often the file is restored. `used` is the newest revision that the
+/// caller knows of; it matters if the clock is behind.
+///
+/// The directory may be a link or a mount point, and have other files. After an
+/// interruption the store does not open, and the restore can be repeated.
+pub fn restore_after(
+    config: &StoreConfig,
+    file: &Path,
+    used: Revision,
+) -> Result<Contents, BackupError> {
+    restore_at(config, file, |saved| first_revision(saved.max(used), SystemTime::now()))
+}
+
+/// Like [`restore_after`], but always continues [`REVISION_GAP`] after the backup. So it
+/// suits only clients that have seen no other restore.
 pub fn restore(config: &StoreConfig, file: &Path) -> Result<Contents, BackupError> {
+    restore_at(config, file, |saved| Revision(saved.0 + REVISION_GAP))
+}
+
+/// The first revision of a group that replaces a lost one: the microseconds since 1970.
+///
+/// Nobody knows how far the lost group got after `known`, but none writes a million
+/// times a second, so none overtakes the clock. The number stays below 2^53, and so is
+/// exact in JavaScript, until the year 2255.
+pub(crate) fn first_revision(known: Revision, now: SystemTime) -> Revision {
+    let micros = now.duration_since(UNIX_EPOCH).map_or(0, |time| time.as_micros() as u64);
+    Revision(if micros > known.0.max(REVISION_GAP) { micros } else { known.0 + REVISION_GAP })
+}
+
+fn restore_at(
+    config: &StoreConfig,
+    file: &Path,
+    revision: impl FnOnce(Revision) -> Revision,
+) -> Result<Contents, BackupError> {
     let dir = &config.dir;
-    match std::fs::read_dir(dir).map(|mut files| files.next().is_none()) {
-        Ok(true) => {}
-        Ok(false) => return Err(BackupError::Exists(dir.clone())),
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => return Err(failed(dir, &error)),
+    let broken = |error: std::io::Error| failed(dir, &error);
+    let unfinished = dir.join(disk::RESTORING);
+    let parts = ["FORMAT", "MEMBER", "log", "snapshot", "state"].map(|name| dir.join(name));
+    if !unfinished.exists() && parts.iter().any(|part| part.symlink_metadata().is_ok()) {
+        return Err(BackupError::Exists(dir.clone()));
     }
     let cipher = Cipher::new(&config.encryption_key).map_err(|_| BackupError::Key)?;
     let machine = load(file, &cipher)?;
-    let contents = Contents { revision: machine.revision(), keys: machine.entries().len() as u64 };
-    let aside = dir.with_extension("restoring");
-    match std::fs::remove_dir_all(&aside) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(&aside, &error)),
-        _ => {}
-    }
-    build(&aside, &machine, &cipher)?;
-    std::fs::rename(&aside, dir)
-        .and_then(|()| File::open(dir.parent().unwrap_or(Path::new(".")))?.sync_all())
-        .map_err(|error| failed(dir, &error))?;
-    Ok(contents)
+    std::fs::create_dir_all(dir).and_then(|()| skiff_files::sync_parent(dir)).map_err(broken)?;
+    write_durably(&unfinished, b"").map_err(broken)?;
+    parts.iter().try_for_each(|part| skiff_files::remove_tree(part)).map_err(broken)?;
+    build(dir, &machine, &cipher, revision(machine.revision()))?;
+    std::fs::remove_file(&unfinished).map_err(broken)?;
+    skiff_files::sync_parent(&unfinished).map_err(broken)?;
+    Ok(Contents { revision: machine.revision(), keys: machine.entries().len() as u64 })
 }
 
 /// Writes the files of a store that has applied one entry and dropped its log
 /// up to there. So the snapshot is required, and its loss is detected.
-fn build(dir: &Path, machine: &StateMachine, cipher: &Cipher) -> Result<(), BackupError> {
+fn build(
+    dir: &Path,
+    machine: &StateMachine,
+    cipher: &Cipher,
+    revision: Revision,
+) -> Result<(), BackupError> {
     let broken = |error: &dyn std::fmt::Display| failed(dir, error);
     let snapshots = dir.join("snapshot");
     std::fs::create_dir_all(&snapshots).map_err(|error| broken(&error))?;
@@ -222,7 +254,6 @@ fn build(dir: &Path, machine: &StateMachine, cipher: &Cipher) -> Result<(), Back
         .and_then(|()| log.reset(position, &hard_state))
         .and_then(|()| log.close())
         .map_err(|error| broken(&error))?;
-    let revision = Revision(machine.revision().0 + REVISION_GAP);
     let meta = Meta {
         applied: Applied { position, members: Arc::new(members) },
         revision,

@@ -53,7 +53,7 @@ mod sim;
 mod snapshot_file;
 mod state;
 
-pub use backup::{Backup, BackupError, Contents, REVISION_GAP, inspect, restore};
+pub use backup::{Backup, BackupError, Contents, REVISION_GAP, inspect, restore, restore_after};
 pub use etcd::{EtcdConfig, EtcdTls};
 pub use members::{Change, Contact};
 pub use peers::memory::MemoryNetwork;

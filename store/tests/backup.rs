@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skiff_store::{
     BackupError, Draft, Entry, Key, KeyRange, REVISION_GAP, Revision, Store, StoreConfig,
-    StoreError, Txn, Write, inspect, restore,
+    StoreError, Txn, Write, inspect, restore, restore_after,
 };
 
 const SECRET: &str = "TOP-SECRET";
@@ -154,7 +154,7 @@ async fn a_restored_store_whose_snapshot_is_lost_does_not_start_empty() {
     let (path, ..) = back_up(&store, dir.path()).await;
     store.close().await.unwrap();
     restore(&config(new.path()), &path).unwrap();
-    std::fs::remove_dir_all(new.path().join("store").join("snapshot")).unwrap();
+    skiff_files::remove_tree(&new.path().join("store").join("snapshot")).unwrap();
     let error = Store::open(config(new.path())).await.unwrap_err();
     assert!(
         matches!(&error, StoreError::Damaged(reason) if reason.contains("has no snapshot")),
@@ -174,4 +174,47 @@ async fn watches_get_an_error_after_a_compaction() {
     assert_eq!(watch.next().await.unwrap()[0].revision, Revision(13));
     assert!(matches!(store.compact(Revision(11)), Err(StoreError::Compacted { .. })));
     assert!(matches!(store.compact(Revision(21)), Err(StoreError::Future { .. })));
+}
+
+#[tokio::test]
+async fn no_restore_repeats_a_revision() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Store::open(config(dir.path())).await.unwrap();
+    let mut backup = PathBuf::new();
+    // Each backup twice, on another machine. At last the clock is behind what was used.
+    for (round, used) in [0, 0, 0, 0, 1 << 52].map(Revision).into_iter().enumerate() {
+        if round % 2 == 0 {
+            (backup, ..) = back_up(&store, dir.path()).await;
+        }
+        fill(&store, 0, 3).await;
+        let seen = store.revision().max(used);
+        store.close().await.unwrap();
+        let config = config(&dir.path().join(round.to_string()));
+        restore_after(&config, &backup, used).unwrap();
+        store = Store::open(config).await.unwrap();
+        let error = store.watch(KeyRange::all(), seen).unwrap_err();
+        assert!(matches!(error, StoreError::Compacted { .. }), "{round}: {error}");
+    }
+    store.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_restore_works_on_another_disk_and_after_an_interruption() {
+    let [old, new, disk] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let store = Store::open(config(old.path())).await.unwrap();
+    fill(&store, 0, 3).await;
+    let (backup, _, held) = back_up(&store, old.path()).await;
+    store.close().await.unwrap();
+    std::fs::create_dir(disk.path().join("lost+found")).unwrap();
+    std::os::unix::fs::symlink(disk.path(), new.path().join("store")).unwrap();
+    restore(&config(new.path()), &backup).unwrap();
+
+    std::fs::write(disk.path().join("RESTORING"), "").unwrap();
+    let error = Store::open(config(new.path())).await.unwrap_err();
+    assert!(error.to_string().contains("did not finish"), "{error}");
+    restore(&config(new.path()), &backup).unwrap();
+    let store = Store::open(config(new.path())).await.unwrap();
+    assert_eq!(entries(&store), held);
+    assert!(disk.path().join("lost+found").exists());
+    store.close().await.unwrap();
 }

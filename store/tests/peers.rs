@@ -261,6 +261,7 @@ async fn one_of_three_writes_only_after_forcing_a_new_group() {
         .await;
     assert_eq!(forced.store.members().len(), 1);
     assert_eq!(forced.get("k7").await.unwrap().len(), 300);
+    assert!(forced.store.stats().compacted.0 > skiff_store::REVISION_GAP, "others may be ahead");
     forced.put("a", "2").await;
     let group = forced.store.group();
     forced.stop().await;

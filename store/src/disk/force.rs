@@ -15,10 +15,12 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use raft::eraftpb::EntryType;
 
 use super::{adopt_received, disk, load_snapshot, load_tree, log_failure};
+use crate::backup::first_revision;
 use crate::core::apply_txn;
 use crate::encryption::Cipher;
 use crate::log::engine::{EngineLog, write_durably};
@@ -83,10 +85,12 @@ fn begin_group(
     let (mut machine, old) = (loaded.machine, loaded.applied);
     let applied = new_group(member, log, cipher, &mut machine, &old, rand::random())?;
     let index = applied.position.index;
+    // The lost members may have been ahead, and clients have seen their revisions.
+    let revision = first_revision(machine.revision(), SystemTime::now());
     let meta = Meta {
         applied,
-        revision: machine.revision(),
-        floor: machine.revision(),
+        revision,
+        floor: revision,
         count: machine.entries().len() as u64,
         digest: machine.digest(),
     };

@@ -4,6 +4,7 @@
 //! DIR/FORMAT     version of everything below, fingerprint of the encryption key
 //! DIR/MEMBER     id that the group assigned to this member; the first has none
 //! DIR/FORCED     exists after `force_new_group` took effect
+//! DIR/RESTORING  exists until a restore is complete
 //! DIR/LOCK       locked while a process uses the directory
 //! DIR/log/       Raft log: everything since the snapshot
 //! DIR/snapshot/  newest snapshot: everything before the log
@@ -42,6 +43,9 @@ use crate::view::Applied;
 /// Version that this program reads and writes.
 const FORMAT: u32 = 1;
 
+/// File that exists until a restore is complete.
+pub(crate) const RESTORING: &str = "RESTORING";
+
 /// Id of the only member of a new group.
 pub(crate) const FIRST_MEMBER: u64 = 1;
 
@@ -53,6 +57,10 @@ pub(crate) fn open(
     let dir = &config.dir;
     std::fs::create_dir_all(dir).map_err(|error| disk(dir, &error))?;
     let lock = lock(dir)?;
+    if dir.join(RESTORING).exists() {
+        let reason = format!("the restore into {} did not finish; run it again", dir.display());
+        return Err(StoreError::Invalid(reason));
+    }
     check_format(dir, &cipher)?;
     let snapshots = dir.join("snapshot");
     std::fs::create_dir_all(&snapshots).map_err(|error| disk(&snapshots, &error))?;

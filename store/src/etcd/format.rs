@@ -10,8 +10,12 @@ use crate::types::StoreError;
 /// Version of the data in etcd that this program reads and writes.
 const FORMAT: u32 = 1;
 
-/// Writes the format to an empty etcd, or checks the existing one.
-pub(super) async fn check_format(client: &Client, cipher: &Cipher) -> Result<(), StoreError> {
+/// Checks the format. With `reserve`, writes it to an empty etcd.
+pub(super) async fn check_format(
+    client: &Client,
+    cipher: &Cipher,
+    reserve: bool,
+) -> Result<(), StoreError> {
     let fingerprint = u64::from_be_bytes(cipher.fingerprint());
     let name = client.aside("format");
     let expected = format!("skiff-store {FORMAT} {fingerprint:016x}");
@@ -29,7 +33,7 @@ pub(super) async fn check_format(client: &Client, cipher: &Cipher) -> Result<(),
     let answer = client
         .txn(&TxnRequest {
             compare: vec![absent],
-            success: vec![Op::Put(put).into()],
+            success: Vec::from_iter(reserve.then(|| Op::Put(put).into())),
             failure: vec![Op::Range(RangeRequest { key: name, ..RangeRequest::default() }).into()],
         })
         .await?;

@@ -191,11 +191,15 @@ impl Mirror {
             return Ok(());
         };
         let newest = Revision(last.mod_revision as u64);
-        let leader_key = self.client.aside("leader");
+        let [leader_key, format_key] = ["leader", "format"].map(|name| self.client.aside(name));
         let mut changes = Vec::new();
         for event in events {
             let Some(kv) = event.kv else { continue };
             let deleted = event.kind == proto::DELETE;
+            if deleted && kv.key == format_key {
+                // If these deletions were published, nodes would remove their pods.
+                return Err(StoreError::Disk("etcd was emptied; restore its data".into()));
+            }
             if kv.key == leader_key {
                 self.leader = if deleted { None } else { Leader::of(&kv) };
             }

@@ -60,6 +60,7 @@ use writer::{Writer, late};
 /// close or all handles are dropped.
 pub(crate) async fn open(
     config: &EtcdConfig,
+    reserve: bool,
     cipher: Arc<Cipher>,
     requests: mpsc::Receiver<Request>,
 ) -> Result<Arc<Shared>, StoreError> {
@@ -72,7 +73,7 @@ pub(crate) async fn open(
         prefix: config.prefix.as_str().into(),
     };
     let opening = async {
-        check_format(&client, &cipher).await?;
+        check_format(&client, &cipher, reserve).await?;
         Mirror::load(client.clone(), cipher.clone(), config).await
     };
     let mirror = timeout(config.request_timeout, opening)

@@ -69,10 +69,20 @@ impl Store {
     /// Opens a store on an external etcd cluster. When this returns, everything
     /// in it is readable; a leader is elected soon after.
     pub async fn etcd(config: EtcdConfig) -> Result<Self, StoreError> {
+        Self::on_etcd(config, true).await
+    }
+
+    /// Like [`Store::etcd`], but does not reserve an empty etcd for this encryption key:
+    /// the caller expects data there, and will close an empty store.
+    pub async fn existing_etcd(config: EtcdConfig) -> Result<Self, StoreError> {
+        Self::on_etcd(config, false).await
+    }
+
+    async fn on_etcd(config: EtcdConfig, reserve: bool) -> Result<Self, StoreError> {
         let launch =
             Launch::new(&config.encryption_key, config.max_txn_bytes, config.request_timeout)?;
         let (requests_tx, requests_rx) = mpsc::channel(QUEUE);
-        let shared = etcd::open(&config, launch.cipher.clone(), requests_rx).await?;
+        let shared = etcd::open(&config, reserve, launch.cipher.clone(), requests_rx).await?;
         Ok(launch.store(shared, requests_tx, None))
     }
 
