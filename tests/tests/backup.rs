@@ -59,7 +59,7 @@ fn backup_and_restore() {
     lab.lab(&["stop", "master-1"]).ok();
     let refused = restore(&file, &data_dir).refused();
     assert!(refused.contains("holds a store already"), "{refused}");
-    std::fs::remove_dir_all(data_dir.join("store")).unwrap();
+    std::fs::rename(data_dir.join("store"), lab.path().join("store.1")).unwrap();
     let said = restore(&file, &data_dir).ok();
     assert!(said.starts_with("skiff: restored "), "{said}");
     lab.lab(&["start", "master-1"]).ok();
@@ -75,6 +75,15 @@ fn backup_and_restore() {
     step("the node reconnects");
     kubectl("create configmap again --from-literal=a=1").ok();
     kubectl("wait --for=condition=Ready node/node-1 --timeout=60s").ok();
+
+    step("a second restore of the file uses new revisions, too");
+    let newest = revision();
+    lab.lab(&["stop", "master-1"]).ok();
+    std::fs::rename(data_dir.join("store"), lab.path().join("store.2")).unwrap();
+    restore(&file, &data_dir).ok();
+    lab.lab(&["start", "master-1"]).ok();
+    lab.wait("the master serves", LIMIT, &["get", "--raw", "/readyz"], |_| true);
+    assert!(revision() > newest + 1000, "{} after {newest}", revision());
     drop(lab);
     Footprint::take().assert_unchanged_since(&before);
 }

@@ -114,3 +114,51 @@ fn etcd_as_the_store() {
         kubectl(&other, "get serviceaccount default -n again").result()
     });
 }
+
+#[test]
+fn a_data_directory_refuses_another_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    let [own, other] = [free_port(), free_port()];
+    let _etcds = [own, other].map(|port| {
+        let running = Running::start(etcd(&at(&port.to_string()), port));
+        eventually("etcd listens", LIMIT, || {
+            std::net::TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string())
+        });
+        running
+    });
+    let master = |name: &str, etcd: Option<u16>| {
+        let mut command = skiff(&["server", "--api-port", &free_port().to_string(), "--data-dir"]);
+        command.arg(at(name)).args(etcd.map(|port| format!("--store=etcd://127.0.0.1:{port}")));
+        command
+    };
+    let starts = |name, etcd| {
+        let mut running = Running::start(master(name, etcd));
+        serves(&at(name));
+        running.end(Signal::SIGTERM);
+    };
+    let refuses = |name, etcd, words| {
+        let said = run(master(name, etcd), None).refused();
+        assert!(said.contains(words) && said.contains("store.json"), "{words}: {said}");
+    };
+    starts("built-in", None);
+    refuses("built-in", Some(own), "leave --store out");
+    std::fs::write(at("built-in/store.json"), r#"{"member": 1, "group": "1"}"#).unwrap();
+    refuses("built-in", Some(own), "holds no cluster");
+
+    starts("a", Some(own));
+    for step_name in ["with a marker", "without one, as early versions left it"] {
+        step(step_name);
+        refuses("a", None, "has its state in etcd");
+        refuses("a", Some(other), "holds no cluster");
+        for file in ["a/store.json", "a/store.known"] {
+            std::fs::remove_file(at(file)).unwrap();
+        }
+    }
+    starts("a", Some(own));
+
+    step("a master gives its cluster up; then that is a foreign one");
+    std::fs::remove_file(at("a/store.json")).unwrap();
+    starts("a", Some(other));
+    refuses("a", Some(own), "holds another cluster");
+}

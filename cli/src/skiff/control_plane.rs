@@ -21,7 +21,7 @@ use super::cluster_info::{self, ClusterInfo};
 use super::etcd_url::open_store;
 use super::ranges::Ranges;
 use super::recovery_hint::RecoveryHint;
-use super::store_marker::{self, store_dir};
+use super::store_marker::{self, Backend, store_dir};
 use super::supervise::Supervisor;
 
 /// File in the data directory of a master whose cluster has IPv6 as its primary family.
@@ -46,6 +46,7 @@ pub(super) struct ControlPlane {
     /// Settings that it publishes to the nodes.
     pub(super) info: ClusterInfo,
     store: Store,
+    backend: Backend,
 }
 
 /// Identity of this master among the others.
@@ -87,10 +88,8 @@ impl ControlPlane {
         };
         config.validate()?;
         let hint = RecoveryHint { dir: store_dir(data_dir), joined_as: identity.joined_as };
-        let own_store = cluster.store.store.is_none();
-        if own_store {
-            store_marker::check(data_dir, &hint)?;
-        }
+        let backend = if cluster.store.store.is_some() { Backend::Etcd } else { Backend::BuiltIn };
+        let marker = store_marker::check(data_dir, backend, &hint)?;
         let encryption_key = skiff_apiserver::pki::encryption_key(data_dir)
             .context("cannot read the key that encrypts secrets")?;
         let mut pki = skiff_apiserver::open_pki(&config)?;
@@ -109,9 +108,16 @@ impl ControlPlane {
             force_new_group: identity.force_new_group,
             ..StoreConfig::new(store_dir(data_dir), encryption_key)
         };
-        let store = open_store(store, &cluster.store).await.map_err(|error| hint.add_to(error))?;
-        if own_store {
-            store_marker::write(data_dir, &store)?;
+        let opened = open_store(store, &cluster.store, marker.is_some()).await;
+        let store = opened.map_err(|error| hint.add_to(error))?;
+        if let Some(Err(error)) = marker.map(|own| own.check_cluster(data_dir, backend, &store)) {
+            // The refusal is the useful error.
+            let _ = store.close().await;
+            return Err(error);
+        }
+        // A member votes before it has a cluster; etcd is noted once it holds one.
+        if backend == Backend::BuiltIn {
+            store_marker::write(data_dir, backend, &store)?;
         }
         let (failing, cancel) = (store.clone(), supervisor.cancel.clone());
         supervisor.spawn("store", async move {
@@ -148,7 +154,7 @@ impl ControlPlane {
         };
         config.bundled = skiff_gateway_control::bundled;
         let api = skiff_apiserver::serve(config, pki, store.clone()).await?;
-        Ok(Self { api: Arc::new(api), info, store })
+        Ok(Self { api: Arc::new(api), info, store, backend })
     }
 
     /// Waits until the cluster's initial objects exist, which needs a quorum.
@@ -163,6 +169,7 @@ impl ControlPlane {
         if supervisor.wait_until(bootstrap).await?.is_none() {
             return Ok(None);
         }
+        store_marker::write(&common.data_dir, self.backend, &self.store)?;
         let leader = Leader {
             api: self.api.clone(),
             info: self.info.clone(),

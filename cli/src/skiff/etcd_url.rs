@@ -47,7 +47,11 @@ fn endpoint(text: &str) -> Option<String> {
 }
 
 /// Opens the store in the data directory, or the etcd cluster in `args`.
-pub(super) async fn open_store(config: StoreConfig, args: &StoreArgs) -> anyhow::Result<Store> {
+pub(super) async fn open_store(
+    config: StoreConfig,
+    args: &StoreArgs,
+    has_cluster: bool,
+) -> anyhow::Result<Store> {
     let Some(EtcdUrl(endpoints)) = &args.store else {
         return Ok(Store::open(config).await?);
     };
@@ -62,7 +66,9 @@ pub(super) async fn open_store(config: StoreConfig, args: &StoreArgs) -> anyhow:
         (Some(ca), ..) => Some(EtcdTls { ca: read(ca)?, identity: None }),
     };
     let config = EtcdConfig { tls, ..EtcdConfig::new(endpoints.clone(), config.encryption_key) };
-    Store::etcd(config).await.with_context(|| {
+    let opened =
+        if has_cluster { Store::existing_etcd(config).await } else { Store::etcd(config).await };
+    opened.with_context(|| {
         format!("cannot use etcd at {}; is it there, and does it want TLS?", endpoints.join(","))
     })
 }

@@ -57,7 +57,7 @@ impl Membership {
             }
         }
         let Some(url) = &args.join else { return Ok(None) };
-        if store_marker::has_store(data_dir) {
+        if store_marker::has_store(data_dir) || store_marker::uses_etcd(data_dir) {
             bail!(
                 "{} holds a cluster of its own; join with an empty --data-dir",
                 data_dir.display()

@@ -11,13 +11,14 @@ use skiff_store::{BackupError, StoreConfig};
 
 use super::args::RestoreArgs;
 use super::preflight::DataDir;
-use super::store_marker::{store_dir, sync_dir};
+use super::store_marker::{self, store_dir, sync_dir};
 
 /// Restores `args.file` into `args.data_dir`, which must not contain a store.
 pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let file = &args.file;
     skiff_store::inspect(file).with_context(|| format!("cannot restore {}", file.display()))?;
-    let data_dir = DataDir::take(&args.data_dir)?.path;
+    let locked = DataDir::take(&args.data_dir)?;
+    let data_dir = locked.path.clone();
     let own = pki::dir(&data_dir);
     let keys = match &args.pki {
         Some(_) if own.exists() => {
@@ -39,9 +40,10 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         copy_keys(keys, &own).with_context(|| format!("cannot copy {}", keys.display()))?;
     }
     let config = StoreConfig::new(store_dir(&data_dir), encryption_key);
-    let restored = skiff_store::restore(&config, file);
+    let restored =
+        skiff_store::restore_after(&config, file, store_marker::used_revision(&data_dir));
     if restored.is_err() && keys != &own {
-        std::fs::remove_dir_all(&own)
+        skiff_files::remove_tree(&own)
             .with_context(|| format!("cannot remove {}", own.display()))?;
     }
     let contents = restored.map_err(|error| match error {
@@ -56,6 +58,7 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         ),
         other => anyhow::Error::new(other).context(format!("cannot restore {}", file.display())),
     })?;
+    store_marker::write_restored(&data_dir)?;
     println!(
         "skiff: restored {} objects of revision {} into {}",
         contents.keys,
@@ -68,10 +71,7 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
 /// Copies a directory of keys durably, with the modes of its files.
 fn copy_keys(from: &Path, to: &Path) -> std::io::Result<()> {
     let aside = to.with_extension("restoring");
-    match std::fs::remove_dir_all(&aside) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    skiff_files::remove_tree(&aside)?;
     DirBuilder::new().mode(0o700).create(&aside)?;
     for file in std::fs::read_dir(from)? {
         let file = file?;

@@ -1,20 +1,27 @@
-//! `DATA/store.json`: marks a data directory whose master has a store.
+//! `DATA/store.json`: records the store that holds a master's cluster.
 //!
-//! The store may be on a separate disk that is not mounted, or deleted. A start
-//! that created a new store would begin an empty cluster with the old keys,
-//! which nodes trust, or vote twice under an id whose votes are lost. So a
-//! master with this marker and without its store does not start.
+//! A disk may not be mounted, `--store` forgotten, or etcd emptied. A start with a new
+//! store would begin an empty cluster with the old keys, which nodes trust, or vote
+//! twice under an id whose votes are lost. So a master starts only with its own store.
+//!
+//! A cluster is known by the UID of its namespace `kube-system`, which cannot be deleted
+//! and is part of every backup.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
-use skiff_store::Store;
+use skiff_apiserver::object_keys;
+use skiff_files::Access;
+use skiff_store::{Revision, Store};
 
 use super::recovery_hint::RecoveryHint;
 
 /// The file in the data directory.
 const FILE: &str = "store.json";
+
+/// File that tells a marker that was removed on purpose from one that never existed.
+const KNOWN: &str = "store.known";
 
 /// First file of a store.
 const FIRST_FILE: &str = "FORMAT";
@@ -30,41 +37,154 @@ pub(super) fn has_store(data_dir: &Path) -> bool {
     dir.join(FIRST_FILE).exists() || dir.join("log").exists()
 }
 
+/// Place of a cluster's state.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Backend {
+    BuiltIn,
+    Etcd,
+}
+
 /// Content of the marker.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct Marker {
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Marker {
     /// Id of the member.
     member: u64,
     /// The group's number, in hexadecimal digits.
     group: String,
+    /// Missing in markers of early versions, which could go on to use etcd.
+    backend: Option<Backend>,
+    /// UID of `kube-system`.
+    cluster: Option<String>,
+    /// Revision at the last start.
+    revision: u64,
 }
 
-/// Fails if the marker exists and the store does not.
-pub(super) fn check(data_dir: &Path, hint: &RecoveryHint) -> anyhow::Result<()> {
-    let file = data_dir.join(FILE);
-    if has_store(data_dir) || !file.exists() {
-        return Ok(());
+/// Refuses a start with another back end, or without the built-in store. Returns the
+/// marker of a master that has a cluster, for [`Marker::check_cluster`].
+pub(super) fn check(
+    data_dir: &Path,
+    given: Backend,
+    hint: &RecoveryHint,
+) -> anyhow::Result<Option<Marker>> {
+    if !data_dir.join(KNOWN).exists() {
+        // Early versions wrote no marker for etcd. Such a master has served without a store.
+        let has = |name| data_dir.join(name).symlink_metadata().is_ok();
+        if has("admin.kubeconfig") && !has("store") && !has(FILE) && hint.joined_as.is_none() {
+            Marker { backend: Some(Backend::Etcd), ..Marker::default() }.save(data_dir)?;
+        }
+        write_durably(&data_dir.join(KNOWN), b"")
+            .with_context(|| format!("cannot write in {}", data_dir.display()))?;
     }
-    bail!(
-        "{} is missing or empty, and this master had its state there. If it lies on a disk of its \
-         own, mount that. {}. To begin with an empty cluster: remove {}",
-        store_dir(data_dir).display(),
-        hint.after_loss(),
-        file.display()
-    )
+    let Some(marker) = read(data_dir) else { return Ok(None) };
+    let problem = match (marker.backend, given) {
+        (Some(Backend::Etcd), Backend::BuiltIn) => format!(
+            "the master of {} has its state in etcd; name that with --store",
+            data_dir.display()
+        ),
+        (Some(Backend::BuiltIn), Backend::Etcd) => format!(
+            "this master has its state in {}, not in etcd; leave --store out",
+            hint.dir.display()
+        ),
+        (_, Backend::BuiltIn) if !has_store(data_dir) => format!(
+            "{} is missing or empty, and this master had its state there. If it lies on a disk \
+             of its own, mount that. {}",
+            hint.dir.display(),
+            hint.after_loss()
+        ),
+        _ => return Ok(Some(marker)),
+    };
+    bail!("{problem}. {}", way_out(data_dir, given))
+}
+
+impl Marker {
+    /// Refuses an open store with another cluster, and an etcd with none. A member of a
+    /// group may still have to receive its cluster.
+    pub(super) fn check_cluster(
+        &self,
+        data_dir: &Path,
+        given: Backend,
+        store: &Store,
+    ) -> anyhow::Result<()> {
+        let holds = match (&self.cluster, cluster_in(store)) {
+            (_, None) if given == Backend::Etcd => "no cluster",
+            (Some(own), Some(found)) if *own != found => "another cluster",
+            _ => return Ok(()),
+        };
+        let (place, remedy) = match given {
+            Backend::BuiltIn => (store_dir(data_dir).display().to_string(), "put its store back"),
+            Backend::Etcd => ("etcd".to_owned(), "correct --store, or restore etcd's data"),
+        };
+        bail!(
+            "{place} holds {holds}, and this master has one already; {remedy}. {}",
+            way_out(data_dir, given)
+        )
+    }
+
+    fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
+        let file = data_dir.join(FILE);
+        skiff_files::ensure(&file, &serde_json::to_vec_pretty(self)?, Access::Public)
+            .with_context(|| format!("cannot write {}", file.display()))
+    }
 }
 
 /// Writes the marker for a store.
-pub(super) fn write(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
-    let file = data_dir.join(FILE);
-    let marker = Marker { member: store.stats().member, group: format!("{:016x}", store.group()) };
-    // An unreadable marker is rewritten.
-    let known = std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
-    if known.as_ref() == Some(&marker) {
-        return Ok(());
+pub(super) fn write(data_dir: &Path, backend: Backend, store: &Store) -> anyhow::Result<()> {
+    let known = read(data_dir).unwrap_or_default();
+    let marker = Marker {
+        member: store.stats().member,
+        group: format!("{:016x}", store.group()),
+        backend: Some(backend),
+        cluster: cluster_in(store).or(known.cluster),
+        revision: store.revision().0.max(known.revision),
+    };
+    match marker.save(data_dir) {
+        // The old marker still guards, and a master must start on a nearly full disk.
+        Err(error) if known.backend == Some(backend) => {
+            tracing::warn!(error = format!("{error:#}"), "the store's marker is outdated");
+            Ok(())
+        }
+        saved => saved,
     }
-    write_durably(&file, &serde_json::to_vec_pretty(&marker)?)
-        .with_context(|| format!("cannot write {}", file.display()))
+}
+
+/// Writes the marker for a restored store.
+pub(super) fn write_restored(data_dir: &Path) -> anyhow::Result<()> {
+    let revision = used_revision(data_dir).0;
+    Marker { backend: Some(Backend::BuiltIn), revision, ..Marker::default() }.save(data_dir)
+}
+
+/// A revision that this master has reached.
+pub(super) fn used_revision(data_dir: &Path) -> Revision {
+    Revision(read(data_dir).unwrap_or_default().revision)
+}
+
+/// Whether this master has its state in etcd.
+pub(super) fn uses_etcd(data_dir: &Path) -> bool {
+    read(data_dir).is_some_and(|marker| marker.backend == Some(Backend::Etcd))
+}
+
+/// The marker. An unreadable one, or a store without one, still tells of a cluster.
+fn read(data_dir: &Path) -> Option<Marker> {
+    let file = data_dir.join(FILE);
+    let marker = std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    (file.exists() || has_store(data_dir)).then(|| marker.unwrap_or_default())
+}
+
+fn cluster_in(store: &Store) -> Option<String> {
+    let entry = store.snapshot().get(&object_keys::object("", "namespaces", "", "kube-system"))?;
+    let namespace: serde_json::Value = serde_json::from_slice(&entry.value).ok()?;
+    namespace["metadata"]["uid"].as_str().map(str::to_owned)
+}
+
+fn way_out(data_dir: &Path, given: Backend) -> String {
+    let remove =
+        format!("To give this master's cluster up: remove {}", data_dir.join(FILE).display());
+    if given == Backend::Etcd && has_store(data_dir) {
+        return format!("{remove}, and move {} away", store_dir(data_dir).display());
+    }
+    remove
 }
 
 /// Removes the marker, for a master that joins others with a new store.
@@ -103,11 +223,11 @@ mod tests {
         let dir = store_dir(data.path());
         let check = || {
             let hint = RecoveryHint { dir: store_dir(data.path()), joined_as: None };
-            check(data.path(), &hint).map_err(|error| error.to_string())
+            check(data.path(), Backend::BuiltIn, &hint).map_err(|error| error.to_string())
         };
         check().expect("a new master");
         let store = Store::open(StoreConfig::new(&dir, [1; 32])).await.unwrap();
-        write(data.path(), &store).unwrap();
+        write(data.path(), Backend::BuiltIn, &store).unwrap();
         store.close().await.unwrap();
         check().expect("the store is there");
 
