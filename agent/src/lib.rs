@@ -32,6 +32,7 @@ pub mod events;
 pub mod eviction;
 pub mod hollow;
 pub mod images;
+pub mod instance;
 mod join;
 pub mod metrics;
 pub mod name;

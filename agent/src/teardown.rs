@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::cgroup::{HostCgroups, PodCgroups as _};
-use crate::config::{Config, instance_of};
+use crate::config::Config;
 use crate::namespace_lock::{NamespaceLock, NamespaceLockError};
 use crate::runtime::docker::Docker;
 use crate::runtime::{Container, Runtime, RuntimeError, labels, sandbox_image};
-use crate::{name, network, shutdown, volume};
+use crate::{instance, name, network, shutdown, volume};
 
 /// Number of objects that a teardown removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -41,7 +41,8 @@ pub async fn network_user(data_dir: &Path, docker_socket: &Path) -> Option<Netwo
     let sandboxes = BTreeMap::from([(labels::CONTAINER.to_owned(), labels::SANDBOX.to_owned())]);
     // No pod runs without Docker.
     let found = runtime.list(&sandboxes).await.unwrap_or_default();
-    for uid in foreign_pods(&found, &instance_of(data_dir)) {
+    let own = instance::all(data_dir, &runtime).await.unwrap_or_default();
+    for uid in foreign_pods(&found, &own) {
         // Pods of a lab are in other network namespaces.
         if network::is_plugged_in(uid).await.unwrap_or(false) {
             return Some(NetworkUser::Pods);
@@ -51,9 +52,10 @@ pub async fn network_user(data_dir: &Path, docker_socket: &Path) -> Option<Netwo
 }
 
 /// The UIDs of running pods that belong to other installations.
-fn foreign_pods<'a>(sandboxes: &'a [Container], instance: &str) -> Vec<&'a str> {
-    let foreign =
-        |sandbox: &&Container| sandbox.is_running() && sandbox.label(labels::INSTANCE) != instance;
+fn foreign_pods<'a>(sandboxes: &'a [Container], own: &[String]) -> Vec<&'a str> {
+    let foreign = |sandbox: &&Container| {
+        sandbox.is_running() && !own.iter().any(|id| id == sandbox.label(labels::INSTANCE))
+    };
     sandboxes.iter().filter(foreign).map(|sandbox| sandbox.label(labels::POD_UID)).collect()
 }
 
@@ -70,8 +72,17 @@ pub async fn teardown(
     let mut removed = Removed::default();
     let mut failures = Vec::new();
     let runtime = Arc::new(Docker::new(docker_socket));
-    let wanted = BTreeMap::from([(labels::INSTANCE.to_owned(), instance_of(data_dir))]);
-    match runtime.list(&wanted).await {
+    let config = Config::new("", data_dir);
+    let mut instances = vec![config.instance.clone()];
+    let containers = async {
+        instances = instance::all(data_dir, &runtime).await?;
+        let mut found = Vec::new();
+        for id in &instances {
+            found.extend(runtime.list(&[(labels::INSTANCE.to_owned(), id.clone())].into()).await?);
+        }
+        Ok(found)
+    };
+    match containers.await {
         Ok(found) => {
             let results = futures::future::join_all(
                 found.iter().map(|container| runtime.remove(&container.id)),
@@ -90,11 +101,17 @@ pub async fn teardown(
         }
         Err(error) => failures.push(format!("containers not removed: {error}")),
     }
-    let instance = instance_of(data_dir);
-    let cgroups = HostCgroups::new(runtime.clone(), docker_socket, &instance);
-    cgroups.find().await;
-    for uid in cgroups.pods() {
-        failures.extend(cgroups.remove(&uid).await.err());
+    // Containers that remain may still use their files.
+    let ended_pods = if failures.is_empty() { config.pods_with_files() } else { Vec::new() };
+    for instance in &instances {
+        let cgroups = HostCgroups::new(runtime.clone(), docker_socket, instance);
+        cgroups.find().await;
+        for uid in cgroups.pods() {
+            failures.extend(cgroups.remove(&uid).await.err());
+        }
+        if let Err(error) = shutdown::teardown(config.logind_conf_dir.clone(), instance).await {
+            failures.push(format!("a setting of logind not removed: {error}"));
+        }
     }
     if shared {
         match sandbox_image::remove_unused(runtime.as_ref()).await {
@@ -112,11 +129,7 @@ pub async fn teardown(
             failures.push(skiff_client::chain(&error));
         }
     }
-    let config = Config::new("", data_dir);
-    if let Err(error) = shutdown::teardown(config.logind_conf_dir.clone(), &config.instance).await {
-        failures.push(format!("a setting of logind not removed: {error}"));
-    }
-    for uid in pod_dirs(&config.data_dir.join("pods")) {
+    for uid in ended_pods {
         match volume::remove(&config.pod_dir(&uid)).await {
             Ok(()) => removed.pod_dirs += 1,
             Err(error) => failures.push(format!("files of pod {uid} not removed: {error}")),
@@ -128,12 +141,6 @@ pub async fn teardown(
         failures.push(format!("the node's name not forgotten: {error}"));
     }
     if failures.is_empty() { Ok(removed) } else { Err(failures) }
-}
-
-fn pod_dirs(dir: &Path) -> Vec<String> {
-    // Without the directory there are no pods.
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
 #[cfg(test)]
@@ -162,6 +169,6 @@ mod tests {
             }
         }
         let found = runtime.list(&BTreeMap::new()).await.unwrap();
-        assert_eq!(foreign_pods(&found, "ours"), ["c"]);
+        assert_eq!(foreign_pods(&found, &["ours".into()]), ["c"]);
     }
 }

@@ -5,13 +5,13 @@ pub mod thresholds;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use sha2::{Digest, Sha256};
 use skiff_api::quantity::Quantity;
 use skiff_ip::{Cidrs, Ips};
 
+pub use crate::instance::instance_of;
 use grace_periods::GracePeriods;
 use thresholds::Thresholds;
 
@@ -128,14 +128,14 @@ impl Config {
     pub fn pod_dir(&self, uid: &str) -> PathBuf {
         self.data_dir.join("pods").join(uid)
     }
-}
 
-/// The installation's id: the first 8 hex digits of the SHA-256 of the data directory's
-/// absolute path.
-pub fn instance_of(data_dir: &Path) -> String {
-    let path = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_path_buf());
-    let digest = Sha256::digest(path.as_os_str().as_encoded_bytes());
-    digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+    /// The UIDs of pods that have a directory. Other names there are not Skiff's.
+    pub(crate) fn pods_with_files(&self) -> Vec<String> {
+        // Without the directory there are no pods.
+        let entries = std::fs::read_dir(self.data_dir.join("pods")).into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        names.filter(|name| skiff_files::data_dir::is_ours(&format!("pods/{name}"))).collect()
+    }
 }
 
 /// The machine's maximum of processes and threads, limited by process ids and memory.
@@ -147,6 +147,8 @@ pub(crate) fn most_pids() -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     #[test]

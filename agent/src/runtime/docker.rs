@@ -63,6 +63,16 @@ pub struct Docker {
     negotiated: Arc<Mutex<Option<bollard::Docker>>>,
 }
 
+/// A container that mounts files from `DATA/pods/UID`.
+#[derive(Debug)]
+pub(crate) struct PodFiles {
+    pub(crate) instance: String,
+    pub(crate) uid: String,
+    /// `DATA`, as it was spelt when the container was created.
+    pub(crate) data_dir: PathBuf,
+    pub(crate) is_running: bool,
+}
+
 impl Docker {
     /// A client for the Docker at `socket`. Connects at the first call.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
@@ -83,6 +93,23 @@ impl Docker {
             .map_err(from_docker)?;
         *self.negotiated.lock().unwrap_or_else(PoisonError::into_inner) = Some(client.clone());
         Ok(client)
+    }
+
+    /// The containers of all installations that mount files of their pod, newest first.
+    pub(crate) async fn pod_files(&self) -> Result<Vec<PodFiles>> {
+        let all = query::ListContainersOptionsBuilder::new().all(true).build();
+        let found = self.client().await?.list_containers(Some(all)).await.map_err(from_docker)?;
+        let read = |summary: bollard::models::ContainerSummary| {
+            let mut labels = summary.labels?;
+            let instance = labels.remove(super::labels::INSTANCE)?;
+            let uid = labels.remove(super::labels::POD_UID)?;
+            let own = format!("/pods/{uid}/");
+            let mut sources = summary.mounts?.into_iter().filter_map(|mount| mount.source);
+            let data_dir = sources.find_map(|source| Some(source.split_once(&own)?.0.into()))?;
+            let is_running = summary.state.is_some_and(|state| state.as_ref() == "running");
+            Some(PodFiles { instance, uid, data_dir, is_running })
+        };
+        Ok(found.into_iter().filter_map(read).collect())
     }
 }
 

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// The installation on this machine: the first 8 hex digits of the SHA-256 of the data
-/// directory's path.
+/// The installation on this machine; see [`crate::instance`].
 pub const INSTANCE: &str = "skiff.instance";
 /// The node's name.
 pub const NODE: &str = "skiff.node";

@@ -29,6 +29,7 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     };
     let name = node_name::choose(&args.node, &args.common.data_dir).await?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
+    skiff_agent::instance::keep(&data_dir.path, &args.node.docker_socket).await?;
     let mut supervisor = Supervisor::new();
     let balancer = LoadBalancer::new(servers.clone());
     balancer.follow(&cluster_info::remembered_masters(&data_dir.path));

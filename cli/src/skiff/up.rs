@@ -24,6 +24,7 @@ pub(super) async fn run(args: UpArgs) -> anyhow::Result<Next> {
     let address = known.primary();
     let name = node_name::choose(&args.node, &args.common.data_dir).await?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
+    skiff_agent::instance::keep(&data_dir.path, &args.node.docker_socket).await?;
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
 
     let mut supervisor = Supervisor::new();

@@ -1,0 +1,166 @@
+//! Instance id: tells one data directory's containers from others on a shared Docker.
+//!
+//! `DATA/agent/instance.json` holds the id and the directory's path. A directory keeps
+//! the id under every spelling of that path, and when it is moved. A copy does not: the
+//! original is still at the recorded path.
+//!
+//! A directory without a record, or one that is gone, is recognized by the pod files
+//! that containers mount. Without such containers the id is a hash of the path.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use skiff_files::{Access, is_same_place};
+
+use crate::runtime::docker::{Docker, PodFiles};
+use crate::runtime::{Runtime as _, RuntimeError};
+
+const FILE: &str = "agent/instance.json";
+
+/// The installation's id: the recorded one, or the first 8 hex digits of the SHA-256 of
+/// the data directory's absolute path.
+pub fn instance_of(data_dir: &Path) -> String {
+    recorded(data_dir).unwrap_or_else(|| hash_of(data_dir))
+}
+
+/// Finds the id and records it, before an agent starts.
+pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
+    let id = match recorded(data_dir) {
+        Some(id) => id,
+        None => adopt(data_dir, &Docker::new(docker_socket)).await?,
+    };
+    record(data_dir, &id).with_context(|| format!("cannot write {}", data_dir.join(FILE).display()))
+}
+
+/// All ids that containers of this data directory have.
+pub(crate) async fn all(data_dir: &Path, docker: &Docker) -> Result<Vec<String>, RuntimeError> {
+    match recorded(data_dir) {
+        Some(id) => Ok(vec![id]),
+        None => Ok(ids_among(data_dir, &docker.pod_files().await?)),
+    }
+}
+
+/// Chooses the id of a directory without a record, so that no pod runs twice.
+async fn adopt(data_dir: &Path, docker: &Docker) -> anyhow::Result<String> {
+    let found = docker.pod_files().await.context("cannot look for this node's containers")?;
+    // Only UIDs of the API, which have dashes, differ between unrelated nodes.
+    let mut running = found.iter().filter(|pod| pod.is_running && pod.uid.contains('-'));
+    if let Some(pod) = running.find(|pod| has_pod(data_dir, pod) && is_elsewhere(data_dir, pod)) {
+        bail!(
+            "{} is a copy of {original}, whose pods still run; end them with `skiff down \
+             --data-dir {original}`",
+            data_dir.display(),
+            original = pod.data_dir.display()
+        );
+    }
+    let mut ids = ids_among(data_dir, &found).into_iter();
+    let own = ids.next().context("no instance id is free")?;
+    for older in ids {
+        let wanted = [(crate::runtime::labels::INSTANCE.to_owned(), older)].into();
+        for container in docker.ids(&wanted).await? {
+            tracing::warn!(container, "removing a container of another spelling of --data-dir");
+            docker.remove(&container).await?;
+        }
+    }
+    Ok(own)
+}
+
+/// The ids of a directory without a record: those of its containers in the order of
+/// `found`, and last the one for a new directory.
+fn ids_among(data_dir: &Path, found: &[PodFiles]) -> Vec<String> {
+    let is_free =
+        |id: &String| !found.iter().any(|pod| pod.instance == *id && is_elsewhere(data_dir, pod));
+    let is_ours =
+        |pod: &&PodFiles| is_same_place(&pod.data_dir, data_dir) || has_pod(data_dir, pod);
+    let used = found.iter().filter(is_ours).map(|pod| pod.instance.clone()).filter(is_free);
+    // A directory that was moved away from here has taken the first hash along.
+    let hashes = |id: &String| Some(hash_of(&data_dir.join(id)));
+    let new = std::iter::successors(Some(hash_of(data_dir)), hashes).find(is_free);
+    let mut seen = std::collections::BTreeSet::new();
+    used.chain(new).filter(|id| seen.insert(id.clone())).collect()
+}
+
+fn has_pod(data_dir: &Path, pod: &PodFiles) -> bool {
+    data_dir.join("pods").join(&pod.uid).exists()
+}
+
+/// Whether the container's files are in another directory.
+fn is_elsewhere(data_dir: &Path, pod: &PodFiles) -> bool {
+    has_pod(&pod.data_dir, pod) && !is_same_place(&pod.data_dir, data_dir)
+}
+
+/// The recorded id, unless the record is damaged or a copy.
+fn recorded(data_dir: &Path) -> Option<String> {
+    let record: Value = serde_json::from_slice(&std::fs::read(data_dir.join(FILE)).ok()?).ok()?;
+    let (id, home) = (record["id"].as_str()?, PathBuf::from(record["path"].as_str()?));
+    let is_copy = home.join(FILE).exists() && !is_same_place(&home, data_dir);
+    (!is_copy && !id.is_empty()).then(|| id.to_owned())
+}
+
+fn record(data_dir: &Path, id: &str) -> std::io::Result<()> {
+    std::fs::create_dir_all(data_dir.join("agent"))?;
+    let text = json!({"id": id, "path": data_dir.canonicalize()?.to_string_lossy()}).to_string();
+    skiff_files::ensure(&data_dir.join(FILE), text.as_bytes(), Access::Public)
+}
+
+fn hash_of(data_dir: &Path) -> String {
+    let path = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_path_buf());
+    let digest = Sha256::digest(path.as_os_str().as_encoded_bytes());
+    digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn the_id_follows_the_directory_but_not_a_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name| dir.path().join(name);
+        record(&at("data"), "own").unwrap();
+        std::os::unix::fs::symlink("data", at("link")).unwrap();
+        for spelling in ["data", "data/", "data/../data", "link"] {
+            assert_eq!(instance_of(&at(spelling)), "own", "{spelling}");
+        }
+        fs::create_dir_all(at("copy/agent")).unwrap();
+        fs::copy(at("data").join(FILE), at("copy").join(FILE)).unwrap();
+        assert_eq!(instance_of(&at("copy")), hash_of(&at("copy")));
+        fs::rename(at("data"), at("moved")).unwrap();
+        assert_eq!(instance_of(&at("moved")), "own");
+    }
+
+    #[test]
+    fn a_directory_without_a_record_is_known_by_its_containers() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        for pod in ["data/pods/a", "copy/pods/a", "moved/pods/b", "other/pods/d"] {
+            fs::create_dir_all(at(pod)).unwrap();
+        }
+        let pod = |instance: &str, uid: &str, home| PodFiles {
+            instance: instance.into(),
+            uid: uid.into(),
+            data_dir: at(home),
+            is_running: true,
+        };
+        let taken = hash_of(&at("new"));
+        let found = [
+            pod("2", "a", "copy/../data"),
+            pod("1", "a", "data"),
+            pod("3", "b", "before"),
+            pod("4", "c", "gone"),
+            pod(&taken, "d", "other"),
+        ];
+        let cases =
+            [("data/", &["2", "1"][..]), ("copy", &[]), ("moved", &["3"]), ("gone/", &["4"])];
+        for (name, expected) in cases {
+            let mut ids = ids_among(&at(name), &found);
+            assert_eq!(ids.pop(), Some(hash_of(&at(name))), "{name}");
+            assert_eq!(ids, expected, "{name}");
+        }
+        assert!(!ids_among(&at("new"), &found).contains(&taken));
+    }
+}
