@@ -64,6 +64,13 @@ impl FakeApi {
         self.record(&mut inner, if known { "MODIFIED" } else { "ADDED" }, path, object);
     }
 
+    /// Puts an earlier state of an object back, with its revision.
+    pub(crate) fn restore(&self, path: &str, object: Value) {
+        let mut inner = self.lock();
+        inner.revision += 1;
+        self.record(&mut inner, "MODIFIED", path, object);
+    }
+
     pub(crate) fn get(&self, path: &str) -> Option<Value> {
         self.lock().objects.get(path).cloned()
     }

@@ -222,12 +222,12 @@ impl Manager {
                 self.newcomers.clear();
                 self.statics.values_mut().for_each(|mirror| *mirror = None);
             }
-            watcher::Event::InitApply(pod) if mirrored_uid(&pod).is_some() => self.take_mirror(pod),
-            watcher::Event::Apply(pod) if mirrored_uid(&pod).is_some() => {
+            watcher::Event::InitApply(pod) if self.is_mirror(&pod) => self.take_mirror(pod),
+            watcher::Event::Apply(pod) if self.is_mirror(&pod) => {
                 self.take_mirror(pod);
                 self.update_mirrors();
             }
-            watcher::Event::Delete(pod) if mirrored_uid(&pod).is_some() => {
+            watcher::Event::Delete(pod) if self.is_mirror(&pod) => {
                 let mirror = mirrored_uid(&pod).and_then(|uid| self.statics.get_mut(uid));
                 if let Some(mirror) = mirror
                     && mirror.as_deref().is_some_and(|known| uid(known) == uid(&pod))
@@ -324,18 +324,26 @@ impl Manager {
         if let Some(own) = self.workers.get(uid(pod)) {
             return own.is_gone();
         }
-        let name = |pod: &Pod| (pod.metadata.namespace.clone(), pod.metadata.name.clone());
-        let has_name = |other: Arc<Pod>| name(&other) == name(pod);
+        let has_name = |other: Arc<Pod>| has_same_name(&other, pod);
         is_static(pod)
             && self.workers.inboxes().values().any(|other| other.latest().is_some_and(has_name))
     }
 
-    /// Assigns a mirror to its static pod. Deletes a mirror without a static pod, or
-    /// one that is being deleted.
+    /// Whether a pod of the API is only a mirror. One that runs here does not become one
+    /// by an annotation: its containers would outlive its object.
+    fn is_mirror(&self, pod: &Pod) -> bool {
+        mirrored_uid(pod).is_some() && self.workers.get(uid(pod)).is_none()
+    }
+
+    /// Assigns a mirror to its static pod. Deletes a mirror without a static pod of its
+    /// namespace and name, or one that is being deleted.
     fn take_mirror(&mut self, pod: Pod) {
-        let known = mirrored_uid(&pod).and_then(|uid| self.statics.get_mut(uid));
-        match known {
-            Some(mirror) if pod.metadata.deletion_timestamp.is_none() => {
+        let mirrored = mirrored_uid(&pod).unwrap_or_default();
+        let running = self.workers.get(mirrored).and_then(|inbox| inbox.latest());
+        let original = self.held.get(mirrored).or(running.as_deref());
+        let is_genuine = original.is_some_and(|original| has_same_name(original, &pod));
+        match self.statics.get_mut(mirrored) {
+            Some(mirror) if is_genuine && pod.metadata.deletion_timestamp.is_none() => {
                 *mirror = Some(Arc::new(pod));
             }
             _ => {
@@ -455,12 +463,9 @@ impl Manager {
     async fn sweep(&mut self) {
         let mut left: BTreeSet<String> = self.containers.keys().cloned().collect();
         left.extend(self.ctx.cgroups.pods());
-        let pods_dir = self.ctx.config.data_dir.join("pods");
-        if let Ok(mut entries) = tokio::fs::read_dir(&pods_dir).await {
-            while let Ok(Some(entry)) = entries.next_entry().await {
-                left.insert(entry.file_name().to_string_lossy().into_owned());
-            }
-        }
+        let ctx = self.ctx.clone();
+        let with_files = tokio::task::spawn_blocking(move || ctx.config.pods_with_files());
+        left.extend(with_files.await.unwrap_or_default());
         left.retain(|uid| !uid.is_empty() && self.workers.get(uid).is_none());
         left.into_iter().for_each(|uid| self.remove_left(uid));
     }
@@ -477,4 +482,8 @@ impl Manager {
         pod.metadata.name = Some(name);
         self.spawn(Arc::new(pod), true, None);
     }
+}
+
+fn has_same_name(one: &Pod, other: &Pod) -> bool {
+    one.metadata.namespace == other.metadata.namespace && one.metadata.name == other.metadata.name
 }

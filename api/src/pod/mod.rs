@@ -23,6 +23,9 @@ pub const SYSTEM_CRITICAL: i32 = 2_000_000_000;
 pub const CONFIG_SOURCE: &str = "kubernetes.io/config.source";
 /// Annotation of a mirror pod: the UID of its static pod.
 pub const CONFIG_MIRROR: &str = "kubernetes.io/config.mirror";
+/// Annotation of a new Node with the CIDRs that its pods already use. It gets them if
+/// they are free.
+pub const PREFERRED_POD_CIDRS: &str = "skiff.dev/preferred-pod-cidrs";
 
 static NO_SPEC: LazyLock<PodSpec> = LazyLock::new(PodSpec::default);
 
@@ -121,10 +124,12 @@ pub fn ephemeral_as_container(ephemeral: &EphemeralContainer) -> Container {
     }
 }
 
-/// Whether the pod comes from a manifest on its node. Its mirror in the API does not
-/// count.
+/// Whether the pod comes from a manifest on its node. No pod of the API does, whatever
+/// its annotations say: the server chooses its UID, and only such UIDs have dashes.
 pub fn is_static(pod: &Pod) -> bool {
-    annotation(pod, CONFIG_SOURCE) == Some("file") && mirrored_uid(pod).is_none()
+    !uid(pod).contains('-')
+        && annotation(pod, CONFIG_SOURCE) == Some("file")
+        && mirrored_uid(pod).is_none()
 }
 
 /// The UID of the static pod that `pod` mirrors.

@@ -140,3 +140,27 @@ async fn admission_uses_current_node_labels() {
     );
     node.stop().await;
 }
+
+#[tokio::test]
+async fn an_annotation_makes_no_pod_critical() {
+    let mut node = full_node().await;
+    let mut pod = json!({"kind": "Pod", "apiVersion": "v1", "spec": asks("b", "2"),
+        "metadata": {"name": "other", "namespace": "ns", "uid": "uid-other",
+                     "annotations": {"kubernetes.io/config.source": "file"}}});
+    pod["spec"]["nodeName"] = json!("n1");
+    node.api.put(OTHER, pod);
+    assert_eq!(node.until_at(OTHER, "refused", failed).await["status"]["reason"], "OutOfcpu");
+    assert!(node.app("a").await.is_running());
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_running_pod_that_calls_itself_a_mirror_ends_with_its_object() {
+    let mut node = full_node().await;
+    let mut pod = node.api.get(POD).unwrap();
+    pod["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
+    node.api.put(POD, pod);
+    node.api.remove(POD);
+    node.until_count(0).await;
+    node.stop().await;
+}

@@ -266,3 +266,15 @@ async fn a_renamed_node_stops_old_pods_before_removing_their_files() {
     }
     panic!("{} is still there", dir.display());
 }
+
+#[tokio::test]
+async fn a_restored_pod_gets_its_status_again() {
+    let mut node = hollow().await;
+    node.apply("p", json!({"containers": [{"name": "a", "image": "img:1"}]}));
+    let mut saved = node.until("Ready", ready).await;
+    saved["metadata"]["resourceVersion"] = json!("0");
+    saved["status"] = json!({"phase": "Pending"});
+    node.api.restore(POD, saved);
+    node.until("Ready again", ready).await;
+    node.stop().await;
+}

@@ -129,3 +129,15 @@ async fn a_changed_static_pod_waits_for_the_old_one() {
     until_replaced(&node, &second.id).await;
     node.stop().await;
 }
+
+#[tokio::test]
+async fn a_pod_of_another_name_does_not_replace_a_mirror() {
+    let mut node = slowly_ending().await;
+    let (mut forged, path) = (node.api.get(MIRROR).unwrap(), "/api/v1/namespaces/ns/pods/forged");
+    forged["metadata"]["name"] = "forged".into();
+    forged["metadata"]["uid"] = "uid-forged".into();
+    node.api.put(path, forged);
+    node.until_at(path, "no second mirror", Value::is_null).await;
+    assert!(ready(&node.api.get(MIRROR).unwrap()));
+    node.stop().await;
+}

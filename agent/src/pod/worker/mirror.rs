@@ -9,6 +9,7 @@ use skiff_api::pod::is_static;
 use super::super::api;
 use super::super::static_pods::mirror_of;
 use super::{JobResult, Worker};
+use crate::revision::revision_of;
 
 /// State of the pod's object in the API.
 #[derive(Debug)]
@@ -47,9 +48,12 @@ impl Worker {
             self.mirror = Mirror::Missing;
             return;
         };
-        let known = self.shown().and_then(|shown| shown.metadata.uid.clone());
-        if known != mirror.metadata.uid {
-            // A new object has no status from the agent yet.
+        let continues = |known: Arc<Pod>| {
+            known.metadata.uid == mirror.metadata.uid
+                && revision_of(&known.metadata) <= revision_of(&mirror.metadata)
+        };
+        if !self.shown().is_some_and(continues) {
+            // A new or restored object lacks the status that was reported.
             self.reported = None;
         }
         let mut shown = (*self.pod).clone();

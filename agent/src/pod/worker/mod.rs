@@ -33,6 +33,7 @@ use super::resize::{self, Pending};
 use super::status::{disruption_of, user_in};
 use crate::events::Severity;
 use crate::probe::Health;
+use crate::revision::revision_of;
 use crate::runtime::{Container, RuntimeError, State, labels};
 use crate::volume::Volumes;
 
@@ -348,6 +349,10 @@ impl Worker {
             }
             if pod.metadata.generation != self.pod.metadata.generation {
                 self.observed.resize_failures.clear();
+            }
+            if revision_of(&pod.metadata) < revision_of(&self.pod.metadata) {
+                // A restore has taken back the status that was reported.
+                self.reported = None;
             }
             self.pod = pod;
         }
