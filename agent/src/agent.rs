@@ -33,7 +33,7 @@ use crate::pod::static_pods::ManifestDir;
 use crate::pod::workers::PodWorkers;
 use crate::probe::Probes;
 use crate::runtime::docker::Docker;
-use crate::runtime::{Runtime, daemon, sandbox_image};
+use crate::runtime::{Runtime, daemon, labels, sandbox_image};
 use crate::server;
 use crate::shutdown::Shutdown;
 use skiff_client::chain;
@@ -44,6 +44,12 @@ const STARTS_PER_CPU: usize = 4;
 const SHUTDOWN: Duration = Duration::from_secs(5);
 /// Wait between retries of calls that need a running container runtime.
 const RETRY: Duration = Duration::from_millis(500);
+
+/// Error of [`run`] that asks for a new start: pools, routes and rules depend on the
+/// podCIDR.
+#[derive(Debug, thiserror::Error)]
+#[error("the node has another podCIDR, and starts again with it")]
+pub struct PodCidrChanged;
 
 /// Runs the node agent until cancelled or until one of its parts fails. The pods keep
 /// running; the next agent with the same data directory and node name adopts them. The
@@ -140,6 +146,9 @@ async fn run_on(
         return shut_down(tasks, &cancel).await;
     };
     let network = open_network(&config, pod_cidr).await?;
+    end_stray_sandboxes(&config, runtime.as_ref(), &network)
+        .await
+        .context("cannot move the pods to the node's new podCIDR")?;
     let devices = detect_devices(&config, runtime.as_ref()).await;
     node.set_devices(devices.clone());
     let allocatable = node.allocatable();
@@ -191,8 +200,33 @@ async fn run_on(
         .with_static_pods(manifests);
     tasks.spawn(named("pods", manager.run()));
 
-    until_one_ends(&mut tasks, &cancel).await;
-    shut_down(tasks, &cancel).await
+    tokio::select! {
+        () = until_one_ends(&mut tasks, &cancel) => shut_down(tasks, &cancel).await,
+        () = node.pod_cidr_changed() => {
+            cancel.cancel();
+            shut_down(tasks, &cancel).await.and(Err(PodCidrChanged.into()))
+        }
+    }
+}
+
+/// Ends the sandboxes whose addresses are of an earlier podCIDR. Their pods keep their
+/// volumes and restart with new addresses.
+async fn end_stray_sandboxes(
+    config: &Config,
+    runtime: &dyn Runtime,
+    network: &PodNetwork,
+) -> anyhow::Result<()> {
+    for uid in config.pods_with_files().into_iter().filter(|uid| network.is_stray(uid)) {
+        warn!(uid, "the pod's address is outside the node's podCIDR, ending its sandbox");
+        let mut wanted = labels::of_node(&config.instance, &config.node_name);
+        wanted.insert(labels::POD_UID.into(), uid.clone());
+        wanted.insert(labels::CONTAINER.into(), labels::SANDBOX.into());
+        for sandbox in runtime.list(&wanted).await?.iter().filter(|one| one.is_running()) {
+            runtime.stop(&sandbox.id, Duration::ZERO).await?;
+        }
+        network.detach(&uid).await?;
+    }
+    Ok(())
 }
 
 /// The directory of static pods, if one is configured.

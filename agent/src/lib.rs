@@ -51,7 +51,7 @@ mod tls;
 pub mod usage;
 pub mod volume;
 
-pub use agent::run;
+pub use agent::{PodCidrChanged, run};
 pub use config::{Config, instance_of};
 pub use join::{
     JoinError, JoinToken, Joined, Renewal, RequestError, TokenError, join, token_client,

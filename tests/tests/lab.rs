@@ -289,3 +289,38 @@ fn an_exported_lab_applies_to_another_cluster() {
     let sets = "get statefulsets -o jsonpath={.items[0].spec}";
     assert_eq!(other.kubectl(sets).ok(), kubectl(sets));
 }
+
+#[test]
+fn a_deleted_node_keeps_its_pod_range_unless_another_has_it() {
+    LAB.remove();
+    let lab = Lab::up(1);
+    let kubectl = |words: &str| lab.kubectl(&words.split(' ').collect::<Vec<_>>());
+    let create = |name: &str, range: &str| {
+        let node = serde_json::json!({"apiVersion": "v1", "kind": "Node",
+            "metadata": {"name": name}, "spec": {"podCIDR": range}});
+        lab.kubectl_with(&["create", "-f", "-"], &node.to_string())
+    };
+    let wait = |object, field: &str, start: &str| {
+        let query = ["get", object, "-o", &format!("jsonpath={{{field}}}")];
+        lab.wait(field, LIMIT, &query, |found| found.starts_with(start))
+    };
+    let pod = r#"run p --image=skiff-example/busybox:latest --image-pull-policy=Never --overrides={"spec":{"terminationGracePeriodSeconds":1}} -- sleep 999"#;
+    eventually("a pod", LIMIT, || kubectl(pod).result());
+    wait("pod/p", ".status.phase", "Running");
+    for taken in ["10.244.0.0/24", "10.244.0.128/25", "10.244.0.0/16"] {
+        assert!(create("other", taken).refused().contains("node-1"), "{taken}");
+    }
+
+    lab.lab(&["partition", "node-1"]).ok();
+    kubectl("delete node node-1").ok();
+    create("other", "10.244.0.0/24").ok();
+    lab.lab(&["heal"]).ok();
+    let address = wait("pod/p", ".status.podIP", "10.244.1.");
+    kubectl("wait --for=condition=Ready pod/p --timeout=60s").ok();
+
+    // The lowest free range is not its own.
+    kubectl("delete node other").ok();
+    kubectl("delete node node-1 --wait=false").ok();
+    wait("node/node-1", ".spec.podCIDR", "10.244.1.0/24");
+    wait("pod/p", ".status.podIP", &address);
+}

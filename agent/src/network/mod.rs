@@ -224,6 +224,14 @@ impl PodNetwork {
         Ok(())
     }
 
+    /// Whether the pod has an address outside the node's podCIDR.
+    pub(crate) fn is_stray(&self, pod_uid: &str) -> bool {
+        let key = VethPair::of(pod_uid).key;
+        let is_outside =
+            |stack: &Stack| stack.pool().held(&key).is_some_and(|ip| !stack.pod_cidr.contains(&ip));
+        self.stacks.iter().any(is_outside)
+    }
+
     /// The addresses of the pod with this key.
     fn held(&self, key: &str) -> Option<Ips> {
         Ips::first_of(self.stacks.iter().filter_map(|stack| stack.pool().held(key)))

@@ -100,6 +100,13 @@ pub(super) async fn ensure_host_address(
     pod_cidr: IpNet,
     local: &[InterfaceAddress],
 ) -> Result<(), NetworkError> {
+    // It may have the address of an earlier podCIDR.
+    if let Some(link) = link_named(handle, HOST_INTERFACE).await?
+        && link.up
+        && !local.contains(&InterfaceAddress { link: link.index, net: pod_cidr.network().into() })
+    {
+        delete_link(handle, &link).await?;
+    }
     let bridge = LinkBridge::new(HOST_INTERFACE).build();
     ensure_interface(handle, HOST_INTERFACE, bridge, pod_cidr.into(), local).await.map(drop)
 }

@@ -40,8 +40,22 @@ fn seconds(duration: Duration) -> i32 {
 }
 
 impl NodeAgent {
+    /// Renews the lease. Registers again if the Node `is_missing` or turns out to be, as
+    /// after a deletion or a restore, and then returns it.
+    pub(super) async fn heartbeat(&self, is_missing: bool) -> kube::Result<Option<Node>> {
+        if !is_missing {
+            match self.renew_lease().await {
+                Err(kube::Error::Api(status)) if status.code == 404 => {}
+                renewed => return renewed.map(|()| None),
+            }
+        }
+        let node = self.try_register().await?;
+        self.renew_lease().await?;
+        Ok(Some(node))
+    }
+
     /// Renews or creates the lease.
-    pub(super) async fn renew_lease(&self) -> kube::Result<()> {
+    async fn renew_lease(&self) -> kube::Result<()> {
         let leases: Api<Lease> = Api::namespaced(self.client.clone(), "kube-node-lease");
         let name = &self.config.node_name;
         let seconds = seconds(self.config.lease_duration);

@@ -100,6 +100,7 @@ pub struct NodeAgent {
     devices: OnceLock<Arc<Devices>>,
     /// The node's podCIDR.
     pod_cidr: OnceLock<skiff_ip::Cidrs>,
+    pod_cidr_changed: Notify,
     /// The node's addresses, the preferred one first.
     pub ips: Vec<IpAddr>,
 }
@@ -128,6 +129,7 @@ impl NodeAgent {
             facts_tx: watch::Sender::default(),
             devices: OnceLock::new(),
             pod_cidr: OnceLock::new(),
+            pod_cidr_changed: Notify::new(),
             ips,
         })
     }
@@ -211,8 +213,13 @@ impl NodeAgent {
         loop {
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = tokio::time::sleep_until(beat_at) => match in_time(self.renew_lease()).await {
-                    Ok(()) => {
+                () = tokio::time::sleep_until(beat_at) => match in_time(self.heartbeat(seen.is_missing)).await {
+                    Ok(registered) => {
+                        if let Some(node) = registered {
+                            seen.revision = None;
+                            seen.take(node);
+                            written = None;
+                        }
                         let wait = self.config.lease_duration / RENEWALS_PER_LEASE;
                         beat_at = after(Instant::now(), wait);
                         if std::mem::take(&mut is_silent) {
@@ -247,14 +254,17 @@ impl NodeAgent {
                             written = None;
                         }
                     }
-                    Some(Ok(watcher::Event::Delete(_))) => {
-                        // Deleted by a user while the node is running: register again.
-                        let Ok(Some(node)) = self.register(&cancel).await else { continue };
-                        self.report_lost_addresses(&node);
-                        seen.take(node);
-                        written = None;
+                    Some(Ok(watcher::Event::Init)) => {
+                        // After a restore the list has an older Node, or none.
+                        seen.revision = None;
+                        continue;
                     }
-                    Some(Ok(watcher::Event::Init | watcher::Event::InitDone)) => continue,
+                    Some(Ok(watcher::Event::InitDone)) if seen.revision.is_some() => continue,
+                    Some(Ok(watcher::Event::InitDone | watcher::Event::Delete(_))) => {
+                        seen.is_missing = true;
+                        beat_at = Instant::now();
+                        continue;
+                    }
                     Some(Err(error)) => {
                         debug!(%error, "watch on our node broke, will resume");
                         continue;
@@ -266,7 +276,11 @@ impl NodeAgent {
                 () = changed(&mut health.network_rx) => {}
                 () = changed(&mut health.shutdown_rx) => {}
             }
-            let problems = health.problems(facts.silence.as_deref());
+            self.check_pod_cidr(seen.pod_cidr);
+            let mut problems = health.problems(facts.silence.as_deref());
+            if seen.lost_pod_cidr.is_some_and(|since| since.elapsed() > WARM_UP) {
+                problems.push("pod network is not ready: the node has no podCIDR".to_owned());
+            }
             if !problems.is_empty()
                 && !health.is_shutting_down()
                 && begun.elapsed() < WARM_UP
@@ -442,6 +456,11 @@ impl Health {
 #[derive(Default)]
 struct Seen {
     revision: Option<Revision>,
+    /// Whether the API has reported since then that there is no such Node.
+    is_missing: bool,
+    pod_cidr: Option<skiff_ip::Cidrs>,
+    /// Time since which a Node that was created again waits for a podCIDR.
+    lost_pod_cidr: Option<Instant>,
     conditions: Vec<NodeCondition>,
     capacity: BTreeMap<String, Quantity>,
     allocatable: BTreeMap<String, Quantity>,
@@ -461,6 +480,13 @@ impl Seen {
             return false;
         }
         self.revision = revision;
+        self.is_missing = false;
+        let before = std::mem::replace(&mut self.pod_cidr, crate::network::pod_cidrs(&node));
+        match (before, self.pod_cidr) {
+            (_, Some(_)) => self.lost_pod_cidr = None,
+            (Some(_), None) => self.lost_pod_cidr = Some(Instant::now()),
+            (None, None) => {}
+        }
         let spec = node.spec.as_ref();
         self.cordoned = Some(spec.and_then(|spec| spec.unschedulable).unwrap_or_default());
         let facts = NodeFacts::from(&node);

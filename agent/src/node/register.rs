@@ -10,10 +10,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::runtime::WatchStreamExt;
 use serde_json::{Value, json};
+use skiff_api::pod::PREFERRED_POD_CIDRS;
 use skiff_api::volume::LOCAL_VOLUMES_DIR;
-use skiff_ip::Cidrs;
+use skiff_files::Access;
+use skiff_ip::{Cidrs, Family};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::{NodeAgent, features};
 use crate::events::Severity;
@@ -27,6 +29,9 @@ type Labels = BTreeMap<String, String>;
 
 /// Annotation that lists the labels read from the hardware.
 const HARDWARE_LABELS: &str = "skiff.dev/hardware-labels";
+
+/// File in the data directory with the podCIDR that the pods use.
+const POD_CIDR_FILE: &str = "agent/pod-cidr";
 
 /// Shortest and longest delay between attempts to register.
 const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -66,12 +71,12 @@ impl NodeAgent {
         }
     }
 
-    async fn try_register(&self) -> kube::Result<Node> {
+    pub(super) async fn try_register(&self) -> kube::Result<Node> {
         let nodes: Api<Node> = Api::all(self.client.clone());
         let name = &self.config.node_name;
         let hardware = features::labels(&self.config.hardware_root);
         let mut labels = json!(self.labels(&hardware));
-        let annotations = self.annotations(&hardware);
+        let mut annotations = self.annotations(&hardware);
         if let Some(known) = nodes.get_opt(name).await? {
             for gone in outdated(&known, &hardware) {
                 // Labels from the configuration take precedence.
@@ -80,6 +85,9 @@ impl NodeAgent {
             let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
             return nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await;
         }
+        // Only the controller assigns a podCIDR: another node may have ours by now.
+        let used = std::fs::read_to_string(self.config.data_dir.join(POD_CIDR_FILE)).ok();
+        annotations.extend(used.map(|used| (PREFERRED_POD_CIDRS.to_owned(), used)));
         let node = Node {
             metadata: ObjectMeta {
                 name: Some(name.clone()),
@@ -87,7 +95,7 @@ impl NodeAgent {
                 annotations: Some(annotations),
                 ..ObjectMeta::default()
             },
-            spec: Some(self.spec()),
+            spec: Some(NodeSpec { taints: self.taints(), ..NodeSpec::default() }),
             status: None,
         };
         let created = nodes.create(&PostParams::default(), &node).await?;
@@ -95,32 +103,29 @@ impl NodeAgent {
         Ok(created)
     }
 
-    /// The spec of a new object. If the Node was deleted while the node runs, it asks
-    /// for the same podCIDR: with another one, routes to its pods would be wrong, and
-    /// its addresses could be assigned to another node.
-    fn spec(&self) -> NodeSpec {
-        let pod_cidr = self.pod_cidr.get();
-        NodeSpec {
-            taints: self.taints(),
-            pod_cidrs: pod_cidr.map(|all| all.iter().map(|cidr| cidr.to_string()).collect()),
-            pod_cidr: pod_cidr.map(|all| all.primary().to_string()),
-            ..NodeSpec::default()
+    /// Waits until the Node has another podCIDR than the one that the agent uses.
+    pub(crate) async fn pod_cidr_changed(&self) {
+        self.pod_cidr_changed.notified().await;
+    }
+
+    /// Compares the podCIDR in the API with the one in use. An added family is no change.
+    pub(super) fn check_pod_cidr(&self, given: Option<Cidrs>) {
+        let (Some(own), Some(given)) = (self.pod_cidr.get(), given) else { return };
+        if own.iter().any(|own| given.get(Family::of(own)).is_some_and(|given| given != own)) {
+            self.pod_cidr_changed.notify_one();
         }
     }
 
-    /// Logs if the new Node has another podCIDR nevertheless.
-    pub(super) fn report_lost_addresses(&self, node: &Node) {
-        let given = pod_cidrs(node);
-        let Some(own) = self.pod_cidr.get().filter(|own| given.is_some_and(|given| given != **own))
-        else {
-            return;
-        };
-        let message = format!(
-            "the node has another podCIDR than its pods, whose addresses are of {own}; \
-             restart the agent and then the pods"
-        );
-        tracing::error!(message);
-        self.recorder.node(node, Severity::Warning, "PodCIDRChanged", message);
+    /// Notes the podCIDR, to prefer it if the Node has to be created again.
+    fn keep_pod_cidr(&self, cidr: Cidrs) {
+        // The agent keeps the first one.
+        let text = self.pod_cidr.get_or_init(|| cidr).to_string();
+        let file = self.config.data_dir.join(POD_CIDR_FILE);
+        let written = std::fs::create_dir_all(self.config.data_dir.join("agent"))
+            .and_then(|()| skiff_files::ensure(&file, text.as_bytes(), Access::Public));
+        if let Err(error) = written {
+            warn!(%error, file = %file.display(), "podCIDR not noted");
+        }
     }
 
     fn labels(&self, hardware: &Labels) -> Labels {
@@ -173,8 +178,7 @@ impl NodeAgent {
                     let all: Option<Vec<_>> =
                         families.map(|family| pod_cidrs(&node)?.get(family)).collect();
                     if let Some(cidr) = all.and_then(Cidrs::first_of) {
-                        // The agent keeps the first one.
-                        let _ = self.pod_cidr.set(cidr);
+                        self.keep_pod_cidr(cidr);
                         return Some(cidr);
                     }
                 }
@@ -211,6 +215,8 @@ pub(crate) fn parse_taint(text: &str) -> Option<Taint> {
 mod tests {
     use std::sync::Arc;
 
+    use futures::FutureExt;
+
     use super::*;
     use crate::config::Config;
     use crate::events::Recorder;
@@ -234,7 +240,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_deleted_node_registers_with_the_same_pod_cidr() {
+    async fn a_deleted_node_prefers_its_pod_cidr_and_notices_another() {
         let api = FakeApi::new();
         let dir = tempfile::tempdir().unwrap();
         let config = Config::new("n1", dir.path());
@@ -250,9 +256,19 @@ mod tests {
         assert_eq!(node.pod_cidr(&cancel).await.unwrap().to_string(), "10.244.7.0/24");
         api.remove(path);
         node.register(&cancel).await.unwrap();
-        let spec = &api.get(path).unwrap()["spec"];
-        assert_eq!(spec["podCIDR"], "10.244.7.0/24");
-        assert_eq!(spec["podCIDRs"], json!(["10.244.7.0/24"]));
+        let again = api.get(path).unwrap();
+        assert_eq!(again["spec"]["podCIDR"], Value::Null);
+        assert_eq!(again["metadata"]["annotations"][PREFERRED_POD_CIDRS], "10.244.7.0/24");
+        for (given, changed) in
+            [("", false), ("10.244.7.0/24,fd00::/64", false), ("10.244.8.0/24", true)]
+        {
+            node.check_pod_cidr(given.parse().ok());
+            assert_eq!(node.pod_cidr_changed().now_or_never().is_some(), changed, "{given}");
+        }
+
+        api.remove(path);
+        assert!(node.heartbeat(false).await.unwrap().is_some(), "no event is needed");
+        assert!(api.get(path).is_some());
     }
 
     #[tokio::test]

@@ -135,12 +135,15 @@ fn follow(next: Next) -> anyhow::Result<()> {
 }
 
 /// Runs a daemon with the log that its flags ask for.
-fn daemon<T>(
+fn daemon(
     common: &args::CommonArgs,
-    command: impl Future<Output = anyhow::Result<T>>,
-) -> anyhow::Result<T> {
+    command: impl Future<Output = anyhow::Result<Next>>,
+) -> anyhow::Result<Next> {
     log_to_stderr(&common.log, common.log_format == "json")?;
-    block_on(command)
+    match block_on(command) {
+        Err(error) if error.is::<skiff_agent::PodCidrChanged>() => Ok(Next::StartAgain),
+        ended => ended,
+    }
 }
 
 /// Runs a short command with a log for people.

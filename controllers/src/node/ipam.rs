@@ -7,6 +7,9 @@
 //! assignment is remembered until the cache shows it. A write with an unknown result
 //! is repeated with the same CIDR: with another one, the node could keep the first,
 //! which a second node would then get as well.
+//!
+//! A node that registers again names the CIDR of its running pods in an annotation, and
+//! gets it if it is still free.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,6 +19,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use skiff_api::node::is_hollow;
+use skiff_api::pod::PREFERRED_POD_CIDRS;
 use skiff_client::Api;
 use skiff_ip::{Cidrs, Family};
 use tracing::info;
@@ -111,6 +115,10 @@ impl NodeAddresses {
         });
         let api: Api<Node> = Api::all(self.context.client.clone());
         let patched = api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;
+        if matches!(&patched, Err(kube::Error::Api(status)) if status.code == 422) {
+            // Another writer was faster, so this CIDR would be refused for ever.
+            self.given().remove(uid);
+        }
         ignore_not_found(patched).doing(|| format!("give {block} to node {name}"))?;
         self.given().insert(uid.to_owned(), Given { block, written: true });
         info!(node = name, %block, "pod addresses given");
@@ -144,6 +152,15 @@ fn free_parts(cluster: IpNet, ipv4_prefix: u8, used: &[Cidrs]) -> impl Iterator<
     parts.filter(move |part| !used().any(|used| used.contains(part) || part.contains(&used)))
 }
 
+/// The CIDRs that the node prefers, as far as they are free, the primary family first.
+fn free_preference(node: &Node, cluster: Cidrs, prefix: u8, used: &[Cidrs]) -> Option<Cidrs> {
+    let preferred: Cidrs = meta::annotation(&node.metadata, PREFERRED_POD_CIDRS)?.parse().ok()?;
+    Cidrs::first_of(cluster.iter().map_while(|net| {
+        let wanted = preferred.get(Family::of(net))?;
+        free_parts(net, prefix, used).find(|part| *part == wanted)
+    }))
+}
+
 /// A CIDR from `cluster` for each node without one, the lowest free first; `None`
 /// when none is left. Older nodes come first, and a node whose assignment was not
 /// confirmed gets the same again.
@@ -162,6 +179,14 @@ fn plan_blocks(
         .filter(|node| known(node).is_none_or(|given| !given.written))
         .collect();
     wanting.sort_by_key(|node| node.metadata.creation_timestamp.clone());
+    // Preferences come first, so that no new node takes the addresses of running pods.
+    let mut preferred = BTreeMap::new();
+    for node in wanting.iter().filter(|node| known(node).is_none() && block_of(node).is_none()) {
+        if let Some(block) = free_preference(node, cluster, prefix, &used) {
+            used.push(block);
+            preferred.insert(meta::uid(&node.metadata).to_owned(), block);
+        }
+    }
     let mut free: Vec<_> =
         cluster.iter().map(|net| (Family::of(net), free_parts(net, prefix, &used))).collect();
     // A node keeps the CIDR that it has, and gains the missing family.
@@ -175,7 +200,8 @@ fn plan_blocks(
         Cidrs::first_of(all)
     };
     let mut block = |node: &Arc<Node>| {
-        known(node).map(|given| given.block).or_else(|| complete(block_of(node)))
+        let has = block_of(node).or_else(|| preferred.get(meta::uid(&node.metadata)).copied());
+        known(node).map(|given| given.block).or_else(|| complete(has))
     };
     wanting.into_iter().map(|node| (Arc::clone(node), block(node))).collect()
 }
@@ -301,5 +327,44 @@ mod tests {
         assert_eq!(blocks[0], blocks[1]);
         controller.pass(&()).await.unwrap();
         assert_eq!(asked.lock().unwrap().len(), 2, "it is not written a third time");
+    }
+
+    #[test]
+    fn a_preferred_block_is_given_only_if_it_is_free() {
+        let cases = [
+            ("10.244.1.0/24", [2, 1, 3]),
+            ("10.244.9.0/24", [1, 9, 2]),
+            ("10.244.0.0/24", [1, 2, 3]),
+            ("10.244.128.0/17", [1, 2, 3]),
+            ("10.0.0.0/24", [1, 2, 3]),
+            ("", [1, 2, 3]),
+        ];
+        for (preferred, expected) in cases {
+            let mut nodes = [
+                node("a", Some("10.244.0.0/24")),
+                node("new", None),
+                node("b", None),
+                node("c", None),
+            ];
+            for node in &mut nodes[2..] {
+                let annotation = (PREFERRED_POD_CIDRS.to_owned(), preferred.to_owned());
+                Arc::make_mut(node).metadata.annotations = Some([annotation].into());
+            }
+            let plan = plan_blocks("10.244.0.0/16".parse().unwrap(), 24, &nodes, &BTreeMap::new());
+            let blocks: Vec<_> = plan.iter().map(|(_, block)| block.unwrap().to_string()).collect();
+            assert_eq!(blocks, expected.map(|n| format!("10.244.{n}.0/24")), "{preferred}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_refused_block_is_not_tried_again() {
+        let (client, asked) = testing::server([422, 200]);
+        let context = testing::context(client);
+        let (controller, _queue) = NodeAddresses::new(&context);
+        context.caches.nodes.apply(Arc::unwrap_or_clone(node("a", None)));
+        assert!(controller.pass(&()).await.is_err());
+        context.caches.nodes.apply(Arc::unwrap_or_clone(node("b", Some("10.244.0.0/24"))));
+        controller.pass(&()).await.unwrap();
+        assert_eq!(asked.lock().unwrap()[1].1["spec"]["podCIDR"], "10.244.1.0/24");
     }
 }

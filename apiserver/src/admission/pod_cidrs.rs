@@ -1,0 +1,59 @@
+//! UniquePodCidrs: refuses a pod CIDR that overlaps that of another Node.
+//!
+//! Both nodes would hand out the same addresses, and the field cannot be changed. Only
+//! new CIDRs are checked, so that a Node with an overlap can still be updated.
+//!
+//! Left out: two writes at the same moment do not see each other. Within Skiff only the
+//! node IPAM controller assigns parts of the cluster CIDR, one at a time.
+
+use std::sync::LazyLock;
+
+use ipnet::IpNet;
+use serde_json::Value;
+use skiff_api::catalogue::{FieldError, FieldReason};
+
+use super::parsed::ParsedObjects;
+use super::{Attributes, Plugin, items};
+use crate::error::ApiError;
+
+/// Names and CIDRs of the stored Nodes; thousands are not parsed for each new one.
+static NODES: LazyLock<ParsedObjects<(String, Vec<IpNet>)>> = LazyLock::new(|| {
+    ParsedObjects::new("", "nodes", |node| {
+        (node["metadata"]["name"].as_str().unwrap_or_default().to_owned(), cidrs(node))
+    })
+});
+
+pub(super) struct UniquePodCidrs;
+
+impl Plugin for UniquePodCidrs {
+    fn validate(&self, request: &Attributes<'_>, node: &Value) -> Result<(), ApiError> {
+        if !request.is_write() || !request.is("", "nodes") {
+            return Ok(());
+        }
+        let (name, before) = (&request.info.name, request.old.map(cidrs).unwrap_or_default());
+        for new in cidrs(node).into_iter().filter(|cidr| !before.contains(cidr)) {
+            let overlaps = |taken: &IpNet| taken.contains(&new) || new.contains(taken);
+            let nodes = NODES.read(&request.objects.store().snapshot());
+            let mut others = nodes.iter().map(AsRef::as_ref).filter(|(other, _)| other != name);
+            if let Some((owner, _)) = others.find(|(_, taken)| taken.iter().any(overlaps)) {
+                let error = FieldError {
+                    field: "spec.podCIDRs".to_owned(),
+                    reason: FieldReason::Invalid,
+                    value: new.to_string().into(),
+                    detail: format!(
+                        "overlaps that of node {owner}; leave it out to get a free one"
+                    ),
+                };
+                return Err(ApiError::invalid("", "Node", name, vec![error]));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn cidrs(node: &Value) -> Vec<IpNet> {
+    let all = [&node["spec"]["podCIDR"]].into_iter().chain(items(&node["spec"]["podCIDRs"]));
+    let mut all: Vec<_> = all.filter_map(|cidr| cidr.as_str()?.parse().ok()).collect();
+    all.dedup();
+    all
+}
