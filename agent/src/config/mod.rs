@@ -129,12 +129,17 @@ impl Config {
         self.data_dir.join("pods").join(uid)
     }
 
-    /// The UIDs of pods that have a directory. Other names there are not Skiff's.
+    /// The UIDs of pods that have a directory. It is named like a UID or has a pod's hosts
+    /// file; others are not Skiff's.
     pub(crate) fn pods_with_files(&self) -> Vec<String> {
         // Without the directory there are no pods.
         let entries = std::fs::read_dir(self.data_dir.join("pods")).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        names.filter(|name| skiff_files::data_dir::is_ours(&format!("pods/{name}"))).collect()
+        let is_pod = |name: &String| {
+            skiff_files::data_dir::is_ours(&format!("pods/{name}"))
+                || self.pod_dir(name).join("etc-hosts").exists()
+        };
+        names.filter(is_pod).collect()
     }
 }
 
