@@ -106,7 +106,7 @@ mod tests {
             ..StoreArgs::default()
         };
         let config = StoreConfig::new(dir.path(), [0; 32]);
-        let error = format!("{:#}", open_store(config, &args).await.unwrap_err());
+        let error = format!("{:#}", open_store(config, &args, false).await.unwrap_err());
         assert!(error.contains("cannot use etcd at 127.0.0.1:1"), "{error}");
         assert!(!error.contains('\n'), "{error}");
     }
