@@ -8,6 +8,7 @@ use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
+use kube::core::Status;
 use kube::runtime::WatchStreamExt;
 use serde_json::{Value, json};
 use skiff_api::pod::PREFERRED_POD_CIDRS;
@@ -53,13 +54,14 @@ impl NodeAgent {
                     );
                     return Ok(Some(node));
                 }
-                // The API rejected the request, so a retry would fail as well.
-                Err(kube::Error::Api(status))
-                    if (400..500).contains(&status.code) && !retryable(status.code) =>
-                {
+                Err(kube::Error::Api(status)) if is_invalid(&status) => {
                     return Err(anyhow::anyhow!(status.message.clone())).with_context(|| {
                         format!("the API refuses to register node {}", self.config.node_name)
                     });
+                }
+                // This process may also be the master through which a policy can be removed.
+                Err(kube::Error::Api(status)) if is_refused(&status) && wait == RETRY_MAX => {
+                    warn!(error = status.message, "node not registered, will try again");
                 }
                 Err(error) => debug!(error = chain(&error), "node not registered yet"),
             }
@@ -83,7 +85,14 @@ impl NodeAgent {
                 labels.as_object_mut().map(|labels| labels.entry(gone).or_insert(Value::Null));
             }
             let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
-            return nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await;
+            return match nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
+                // The pod of a webhook that is down may be waiting for this agent.
+                Err(kube::Error::Api(status)) if is_refused(&status) => {
+                    warn!(error = status.message, "the node keeps its labels until the next start");
+                    Ok(known)
+                }
+                patched => patched,
+            };
         }
         // Only the controller assigns a podCIDR: another node may have ours by now.
         let used = std::fs::read_to_string(self.config.data_dir.join(POD_CIDR_FILE)).ok();
@@ -197,8 +206,16 @@ fn outdated(known: &Node, hardware: &Labels) -> Vec<String> {
     labels.filter(|name| !hardware.contains_key(*name)).map(str::to_owned).collect()
 }
 
-fn retryable(code: u16) -> bool {
-    matches!(code, 401 | 403 | 404 | 409 | 429)
+/// Whether the configuration makes an invalid Node, so that no attempt can succeed. Only
+/// validation names fields.
+fn is_invalid(status: &Status) -> bool {
+    let mut causes = status.details.iter().flat_map(|details| &details.causes);
+    status.code == 422 && causes.any(|cause| !cause.field.is_empty())
+}
+
+/// Whether admission stopped a valid Node: a policy, or a webhook that denies or fails.
+fn is_refused(status: &Status) -> bool {
+    matches!(status.code, 400 | 403 | 422 | 500) && !is_invalid(status)
 }
 
 /// Parses `key=value:Effect` or `key:Effect`.
@@ -222,6 +239,17 @@ mod tests {
     use crate::events::Recorder;
     use crate::pod::fake_api::FakeApi;
     use crate::runtime::fake::FakeRuntime;
+
+    #[test]
+    fn only_a_failed_validation_ends_the_agent() {
+        let cases =
+            [(422, "metadata.labels", true), (422, "", false), (400, "", false), (500, "", false)];
+        for (code, field, ends) in cases {
+            let status = json!({"code": code, "details": {"causes": [{"field": field}]}});
+            let status = serde_json::from_value(status).unwrap();
+            assert_eq!((is_invalid(&status), is_refused(&status)), (ends, !ends), "{code} {field}");
+        }
+    }
 
     #[test]
     fn taints_are_parsed() {

@@ -249,7 +249,7 @@ impl Leader {
         let client = |name| api.client(system(name).in_term(term));
         let (controllers, scheduler) =
             (client("kube-controller-manager"), client("kube-scheduler"));
-        let publisher = api.client(UserInfo::loopback().in_term(term));
+        let publisher = api.unreviewed_client(UserInfo::loopback().in_term(term));
         let (explainer, questions) = skiff_scheduler::Explainer::new();
         api.set_scheduler(Some(Arc::new(move |pod| {
             let explainer = explainer.clone();
