@@ -30,6 +30,7 @@ pub(crate) mod matching;
 mod namespace_lifecycle;
 mod node_restriction;
 pub(crate) mod parsed;
+mod pod_cidrs;
 mod pod_defaults;
 mod pod_security;
 pub(crate) mod policy;
@@ -70,6 +71,7 @@ static PLUGINS: &[&dyn Plugin] = &[
     &namespace_lifecycle::NamespaceLifecycle,
     &node_restriction::NodeRestriction,
     &gateway_restriction::GatewayRestriction,
+    &pod_cidrs::UniquePodCidrs,
     &service_account::ServiceAccount,
     &pod_security::PodSecurity,
     &priority::Priority,

@@ -156,7 +156,8 @@ fn check_path(
         return Err(ApiError::no_such_resource());
     }
     // `namespaces/x` is the one cluster-scoped path that names a namespace.
-    let names_namespace = !info.namespace.is_empty() && info.resource != "namespaces";
+    let is_itself = update::is_namespace(resource) && info.name == info.namespace;
+    let names_namespace = !info.namespace.is_empty() && !is_itself;
     if names_namespace && !resource.namespaced {
         return Err(ApiError::no_such_resource());
     }

@@ -163,13 +163,14 @@ fn validate_update(new: &Pod, old: &Pod, part: Part) -> Vec<FieldError> {
         let none = PodSpec::default();
         let new_spec = new.spec.as_ref().unwrap_or(&none);
         let old_spec = old.spec.as_ref().unwrap_or(&none);
+        update::mirror_annotation_kept(errors, new, old);
         match part {
             Part::Status => update::status(errors, new, old, old_spec),
             Part::Other("ephemeralcontainers") => update::ephemeral(errors, new_spec, old_spec),
             Part::Other("resize") => update::resize(errors, new_spec, old_spec),
             // A binding sets the node name, which the main resource must not.
             Part::Other(_) => {}
-            Part::Main => update::main(errors, new, old, new_spec, old_spec),
+            Part::Main => update::main(errors, new_spec, old_spec),
         }
     })
 }

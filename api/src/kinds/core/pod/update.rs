@@ -15,14 +15,7 @@ const UPDATABLE: &str = "pod updates may not change fields other than \
     `spec.tolerations` (only additions to existing tolerations),\
     `spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-pub(super) fn main(
-    errors: &mut Errors,
-    new: &Pod,
-    old: &Pod,
-    new_spec: &PodSpec,
-    old_spec: &PodSpec,
-) {
-    mirror_annotation_kept(errors, new, old);
+pub(super) fn main(errors: &mut Errors, new_spec: &PodSpec, old_spec: &PodSpec) {
     let path = Path::root("spec");
     let before = errors.len();
     images(errors, &new_spec.containers, &old_spec.containers, &path.child("containers"));
@@ -64,7 +57,8 @@ pub(super) fn main(
     }
 }
 
-fn mirror_annotation_kept(errors: &mut Errors, new: &Pod, old: &Pod) {
+/// No part of a pod can make it a mirror pod, which `drain` would skip.
+pub(super) fn mirror_annotation_kept(errors: &mut Errors, new: &Pod, old: &Pod) {
     let value = |pod: &Pod| pod.metadata.annotations.as_ref()?.get(MIRROR_ANNOTATION).cloned();
     let detail = match (value(new), value(old)) {
         (new, old) if new == old => return,
