@@ -47,7 +47,8 @@ test: test-deps images ## Everything CI checks
 lint: ## Formatting, headers, dependencies, and clippy with warnings denied
 	$(CARGO) fmt --all --check
 	@scripts/check-headers
-	shellcheck --external-sources scripts/run-tests
+	@scripts/check-removals
+	shellcheck --external-sources scripts/run-tests scripts/check-removals
 	$(CARGO) deny check bans licenses sources
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skiff_tests::{Output, eventually, kubectl_in, run, skiff, step};
+use skiff_tests::{Output, eventually, kubectl_in, read_back, run, skiff, step};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -113,6 +113,7 @@ fn etcd_as_the_store() {
     eventually("the second one leads", LIMIT, || {
         kubectl(&other, "get serviceaccount default -n again").result()
     });
+    read_back(&other.join("admin.kubeconfig"), None).unwrap();
 }
 
 #[test]
@@ -135,6 +136,7 @@ fn a_data_directory_refuses_another_store() {
     let starts = |name, etcd| {
         let mut running = Running::start(master(name, etcd));
         serves(&at(name));
+        read_back(&at(name).join("admin.kubeconfig"), None).unwrap();
         running.end(Signal::SIGTERM);
     };
     let refuses = |name, etcd, words| {

@@ -145,6 +145,7 @@ fn a_removed_master_can_join_again() {
     assert!(last.contains("`skiff member add`") && last.contains("--join URL"), "{said}");
 
     step("without them it joins under a new id");
+    #[allow(clippy::disallowed_methods, reason = "nothing is mounted in a store")]
     std::fs::remove_dir_all(dir.join("store")).unwrap();
     std::fs::remove_file(dir.join("master.json")).unwrap();
     lab.begin(3, 0);
