@@ -148,7 +148,7 @@ struct Candidate {
 }
 
 /// Nodes to ask: those of the same architecture that are ready or list the image. The
-/// latter come first.
+/// latter come first. Quarantined nodes are left out.
 fn candidates(nodes: &[Node], me: &str, image: &str, arch: &str) -> Vec<Candidate> {
     let mut found: Vec<Candidate> = nodes
         .iter()
@@ -158,7 +158,7 @@ fn candidates(nodes: &[Node], me: &str, image: &str, arch: &str) -> Vec<Candidat
             let kind = labels.and_then(|labels| labels.get("kubernetes.io/arch"));
             let status = node.status.as_ref()?;
             let ready = skiff_api::node::is_ready(node);
-            if kind.is_some_and(|kind| kind != arch) {
+            if kind.is_some_and(|kind| kind != arch) || is_quarantined(node) {
                 return None;
             }
             let images = status.images.iter().flatten();
@@ -171,6 +171,15 @@ fn candidates(nodes: &[Node], me: &str, image: &str, arch: &str) -> Vec<Candidat
     found.sort_by(|a, b| (!a.has, !a.ready, &a.node).cmp(&(!b.has, !b.ready, &b.node)));
     found.truncate(ASKED);
     found
+}
+
+/// Whether a node is cordoned and has a `NoExecute` taint, as after a theft. It can undo
+/// neither.
+fn is_quarantined(node: &Node) -> bool {
+    node.spec.as_ref().is_some_and(|spec| {
+        spec.unschedulable == Some(true)
+            && spec.taints.iter().flatten().any(|taint| taint.effect == "NoExecute")
+    })
 }
 
 fn address(node: &Node) -> Option<SocketAddr> {
@@ -263,6 +272,23 @@ mod tests {
             },
         });
         serde_json::from_value(node).unwrap()
+    }
+
+    #[test]
+    fn quarantined_nodes_are_not_asked() {
+        for (cordoned, effect, asked) in
+            [(true, "NoExecute", 0), (true, "NoSchedule", 1), (false, "NoExecute", 1)]
+        {
+            let mut node = node("a", "True", "amd64", json!(["web:1"]));
+            let spec =
+                json!({"unschedulable": cordoned, "taints": [{"key": "k", "effect": effect}]});
+            node.spec = serde_json::from_value(spec).unwrap();
+            assert_eq!(
+                candidates(&[node], "me", "web:1", "amd64").len(),
+                asked,
+                "{cordoned} {effect}"
+            );
+        }
     }
 
     #[test]

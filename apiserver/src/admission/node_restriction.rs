@@ -10,7 +10,6 @@ use skiff_api::{gateway, meta};
 use super::{Attributes, Operation, Plugin, items};
 use crate::authz::node::{node_name, refers_to_objects};
 use crate::error::ApiError;
-use crate::request_info::RequestInfo;
 use crate::user::UserInfo;
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -61,14 +60,9 @@ impl Plugin for NodeRestriction {
 
 /// Refuses a node's change of another node's pod before a patch is applied to it. The errors of
 /// a patch and of validation quote the stored object.
-pub(crate) fn check_target(
-    user: &UserInfo,
-    info: &RequestInfo,
-    stored: &Value,
-) -> Result<(), ApiError> {
-    let is_pod = info.api_group.is_empty() && info.resource == "pods";
-    let Some(node) = node_name(user).filter(|_| is_pod) else { return Ok(()) };
-    check_reporter(stored, node).map_err(|why| ApiError::forbidden("", "pods", &info.name, &why))
+pub(crate) fn check_target(user: &UserInfo, name: &str, pod: &Value) -> Result<(), ApiError> {
+    let Some(node) = node_name(user) else { return Ok(()) };
+    check_reporter(pod, node).map_err(|why| ApiError::forbidden("", "pods", name, &why))
 }
 
 fn check_reporter(pod: &Value, node: &str) -> Result<(), String> {
@@ -138,6 +132,9 @@ fn check_mirror_pod(pod: &Value, node: &str) -> Result<(), String> {
     let projects = items(&pod["spec"]["volumes"]).any(|volume| volume["projected"].is_object());
     ensure(!projects && !refers_to_objects(pod), || {
         format!("node {node:?} can not create pods that reference API objects")
+    })?;
+    ensure(items(&pod["metadata"]["ownerReferences"]).next().is_some(), || {
+        format!("node {node:?} must register before it creates mirror pods, which its Node owns")
     })
 }
 

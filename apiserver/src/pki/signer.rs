@@ -182,7 +182,7 @@ impl<M: Fn() -> Vec<IpAddr>> Signer<M> {
         let name = request.metadata.name.clone().unwrap_or_default();
         let mut updated = request.clone();
         let status = updated.status.get_or_insert_default();
-        let reserved = reserved(&self.pki, (self.masters)());
+        let reserved = reserved(&self.pki, (self.masters)(), is_from_this_machine(request));
         let joining = joining_node(request, &requested);
         let mut step = plan_request(request, requested, &own, &reserved);
         if let (Some(node), Step::Approve(_)) = (joining, &step)
@@ -294,6 +294,7 @@ fn plan_request(
 /// Annotation of a request for a node's client certificate: the id of the boot of the
 /// machine that asks.
 pub const BOOT_ID: &str = "skiff.dev/boot-id";
+const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Name of the node that a machine with a join token wants to become.
 fn joining_node(
@@ -442,11 +443,19 @@ fn reported(node: &Node) -> impl Iterator<Item = IpAddr> {
         .map(|address: IpAddr| address.to_canonical())
 }
 
-/// The names of the API server on all `masters`, without the machine's own name: on a
-/// machine that is master and node it is the node's name too.
-fn reserved(pki: &Pki, masters: Vec<IpAddr>) -> NodeNames {
+/// Whether a request has this machine's boot id. It is random, and the API shows it only if
+/// the machine is a node.
+fn is_from_this_machine(request: &CertificateSigningRequest) -> bool {
+    let asking = request.metadata.annotations.as_ref().and_then(|all| all.get(BOOT_ID));
+    let own = std::fs::read_to_string(BOOT_ID_FILE);
+    own.is_ok_and(|own| asking.map(String::as_str) == Some(own.trim()))
+}
+
+/// The names of the API server, and the addresses of all `masters`. A node that `is_local` to
+/// this master shares the host name with it.
+fn reserved(pki: &Pki, masters: Vec<IpAddr>, is_local: bool) -> NodeNames {
     let leaf = super::serving_leaf(&pki.config);
-    let host = super::host_name();
+    let host = super::host_name().filter(|_| is_local);
     NodeNames {
         dns_names: leaf.dns_names.into_iter().filter(|name| Some(name) != host.as_ref()).collect(),
         addresses: leaf.addresses.into_iter().chain(masters).collect(),

@@ -164,12 +164,25 @@ fn pki_in(dir: &tempfile::TempDir) -> Arc<Pki> {
 fn the_addresses_of_every_master_are_reserved() {
     let dir = tempfile::tempdir().unwrap();
     let other = "192.0.2.11".parse().unwrap();
-    let reserved = reserved(&pki_in(&dir), vec![other]);
+    let reserved = reserved(&pki_in(&dir), vec![other], false);
     let own = NodeNames { addresses: [other].into(), ..NodeNames::default() };
     let requested = names("system:node:n1", NODES, &[], &["192.0.2.11"]);
     let request = request(NODE_SERVING, "system:node:n1", NODES, "server auth", &[]);
     let step = plan_request(&request, Ok(requested), &own, &reserved);
     assert_eq!(step, Step::Fail("192.0.2.11 is an address of the API server".to_owned()));
+}
+
+#[test]
+fn the_host_name_is_only_for_a_node_on_the_master() {
+    let dir = tempfile::tempdir().unwrap();
+    let (pki, host) = (pki_in(&dir), crate::pki::host_name().unwrap());
+    let own = std::fs::read_to_string(BOOT_ID_FILE).unwrap();
+    for (boot, refused) in [(None, true), (Some("other"), true), (Some(own.trim()), false)] {
+        let mut request = CertificateSigningRequest::default();
+        request.metadata.annotations = boot.map(|boot| [(BOOT_ID.into(), boot.into())].into());
+        let reserved = reserved(&pki, Vec::new(), is_from_this_machine(&request));
+        assert_eq!(reserved.dns_names.contains(&host), refused, "{boot:?}");
+    }
 }
 
 #[test]

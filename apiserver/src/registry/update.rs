@@ -130,7 +130,10 @@ impl Registry {
         let kind = call.stored.behaviour.custom();
         let mut old = call.converter.value(object::decode_entry(&entry)?).await?;
         object::canonicalize(call.stored, &mut old);
-        admission::check_target(&call.user, &call.info, &old)?;
+        // Not the kind of the request: the eviction of a pod updates its budget.
+        if call.stored.group.is_empty() && call.stored.plural == "pods" {
+            admission::check_target(&call.user, name, &old)?;
+        }
         // A binding would only copy the list.
         let kept = if part == BINDING { managed::take(&mut old) } else { None };
         let mut new = make(&old, &entry)?;

@@ -247,6 +247,9 @@ async fn nodes_act_only_for_their_own_pods() {
     let mut curious = mirror.clone();
     let from = json!({"secretKeyRef": {"name": "s", "key": "k"}});
     curious["spec"]["containers"][0]["env"] = json!([{"name": "E", "valueFrom": from}]);
+    let unowned = post("n1", "/pods", mirror.clone()).await.expect(403).to_string();
+    assert!(unowned.contains("must register"), "{unowned}");
+    server.post("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await.expect(201);
     post("n1", "/pods", curious).await.expect(403);
     post("n2", "/pods", mirror.clone()).await.expect(403);
     post("n1", "/pods", mirror).await.expect(201);
@@ -257,9 +260,23 @@ async fn nodes_act_only_for_their_own_pods() {
         server.send_as(as_node("n1"), http::Method::PATCH, &uri, &kind, plain.to_string()).await;
     answer.expect(403);
 
+    // The eviction of a ready pod writes to its budget.
+    let ready = "status: {phase: Running, conditions: [{type: Ready, status: 'True'}]}";
+    ask(&server, &as_node("n1"), "PATCH", &format!("{HERE}/pods/p/status"), ready)
+        .await
+        .expect(200);
+    let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
+    let budget = json!({"metadata": {"name": "b"}, "spec": {"minAvailable": 0, "selector": {}}});
+    server.post(budgets, budget).await.expect(201);
+    let admin = UserInfo::new("admin", ["system:masters"]);
+    let allows = "status: {observedGeneration: 1, disruptionsAllowed: 1, currentHealthy: 1, \
+                  desiredHealthy: 0, expectedPods: 1}";
+    ask(&server, &admin, "PATCH", &format!("{budgets}/b/status"), allows).await.expect(200);
     let eviction = || json!({"metadata": {"name": "p"}});
     post("n2", "/pods/p/eviction", eviction()).await.expect(403);
     post("n1", "/pods/p/eviction", eviction()).await.expect(201);
+    let budget = server.get(&format!("{budgets}/b")).await.expect(200);
+    assert!(budget["status"]["disruptedPods"]["p"].is_string(), "{budget}");
 }
 
 #[tokio::test]
