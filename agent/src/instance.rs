@@ -1,8 +1,8 @@
 //! Instance id: tells one data directory's containers from others on a shared Docker.
 //!
-//! `DATA/agent/instance.json` holds the id and the directory's path. A directory keeps
-//! the id under every spelling of that path, and when it is moved. A copy does not: the
-//! original is still at the recorded path.
+//! `DATA/agent/instance.json` holds the id, the directory's path and Docker's socket. A
+//! directory keeps the id under every spelling of that path, and when it is moved. A copy
+//! does not: the original is still at the recorded path, or containers use its files.
 //!
 //! A directory without a record, or one that is gone, is recognized by the pod files
 //! that containers mount. Without such containers the id is a hash of the path.
@@ -27,16 +27,45 @@ pub fn instance_of(data_dir: &Path) -> String {
 
 /// Finds the id and records it, before an agent starts.
 pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
-    let id = match recorded(data_dir) {
+    let docker = Docker::new(docker_socket);
+    let known = confirmed(data_dir, &docker).await;
+    let id = match known.context("cannot look for this node's containers")? {
         Some(id) => id,
-        None => adopt(data_dir, &Docker::new(docker_socket)).await?,
+        None => adopt(data_dir, &docker).await?,
     };
-    record(data_dir, &id).with_context(|| format!("cannot write {}", data_dir.join(FILE).display()))
+    match record(data_dir, &id, docker_socket) {
+        // A node must start on a full disk.
+        Err(error) if instance_of(data_dir) == id => {
+            tracing::warn!(%error, "the record of the instance is outdated");
+            Ok(())
+        }
+        saved => saved.with_context(|| format!("cannot write {}", data_dir.join(FILE).display())),
+    }
+}
+
+/// The socket that the node last ran with, if that still exists, or else `given`.
+pub(crate) fn docker_socket(data_dir: &Path, given: &Path) -> PathBuf {
+    let used = field(data_dir, "docker_socket").map(PathBuf::from);
+    used.filter(|socket| socket.exists()).unwrap_or_else(|| given.to_owned())
+}
+
+/// The recorded id, unless this directory was moved and another one uses the id.
+async fn confirmed(data_dir: &Path, docker: &Docker) -> Result<Option<String>, RuntimeError> {
+    let Some(id) = recorded(data_dir) else { return Ok(None) };
+    let at_home =
+        field(data_dir, "path").is_some_and(|home| is_same_place(Path::new(&home), data_dir));
+    let is_own = at_home || !is_taken(data_dir, &id, &docker.pod_files().await?);
+    Ok(is_own.then_some(id))
+}
+
+/// Whether containers of another directory have this id.
+fn is_taken(data_dir: &Path, id: &str, found: &[PodFiles]) -> bool {
+    found.iter().any(|pod| pod.instance == id && is_elsewhere(data_dir, pod))
 }
 
 /// All ids that containers of this data directory have.
 pub(crate) async fn all(data_dir: &Path, docker: &Docker) -> Result<Vec<String>, RuntimeError> {
-    match recorded(data_dir) {
+    match confirmed(data_dir, docker).await? {
         Some(id) => Ok(vec![id]),
         None => Ok(ids_among(data_dir, &docker.pod_files().await?)),
     }
@@ -70,8 +99,7 @@ async fn adopt(data_dir: &Path, docker: &Docker) -> anyhow::Result<String> {
 /// The ids of a directory without a record: those of its containers in the order of
 /// `found`, and last the one for a new directory.
 fn ids_among(data_dir: &Path, found: &[PodFiles]) -> Vec<String> {
-    let is_free =
-        |id: &String| !found.iter().any(|pod| pod.instance == *id && is_elsewhere(data_dir, pod));
+    let is_free = |id: &String| !is_taken(data_dir, id, found);
     let is_ours =
         |pod: &&PodFiles| is_same_place(&pod.data_dir, data_dir) || has_pod(data_dir, pod);
     let used = found.iter().filter(is_ours).map(|pod| pod.instance.clone()).filter(is_free);
@@ -91,17 +119,26 @@ fn is_elsewhere(data_dir: &Path, pod: &PodFiles) -> bool {
     has_pod(&pod.data_dir, pod) && !is_same_place(&pod.data_dir, data_dir)
 }
 
-/// The recorded id, unless the record is damaged or a copy.
-fn recorded(data_dir: &Path) -> Option<String> {
+fn field(data_dir: &Path, name: &str) -> Option<String> {
     let record: Value = serde_json::from_slice(&std::fs::read(data_dir.join(FILE)).ok()?).ok()?;
-    let (id, home) = (record["id"].as_str()?, PathBuf::from(record["path"].as_str()?));
-    let is_copy = home.join(FILE).exists() && !is_same_place(&home, data_dir);
-    (!is_copy && !id.is_empty()).then(|| id.to_owned())
+    record[name].as_str().map(str::to_owned)
 }
 
-fn record(data_dir: &Path, id: &str) -> std::io::Result<()> {
+/// The recorded id, unless the record is damaged or a copy.
+fn recorded(data_dir: &Path) -> Option<String> {
+    let (id, home) = (field(data_dir, "id")?, PathBuf::from(field(data_dir, "path")?));
+    let is_copy = home.join(FILE).exists() && !is_same_place(&home, data_dir);
+    (!is_copy && !id.is_empty()).then_some(id)
+}
+
+fn record(data_dir: &Path, id: &str, docker_socket: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(data_dir.join("agent"))?;
-    let text = json!({"id": id, "path": data_dir.canonicalize()?.to_string_lossy()}).to_string();
+    let text = json!({
+        "id": id,
+        "path": data_dir.canonicalize()?.to_string_lossy(),
+        "docker_socket": std::path::absolute(docker_socket)?.to_string_lossy(),
+    })
+    .to_string();
     skiff_files::ensure(&data_dir.join(FILE), text.as_bytes(), Access::Public)
 }
 
@@ -121,7 +158,7 @@ mod tests {
     fn the_id_follows_the_directory_but_not_a_copy() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name| dir.path().join(name);
-        record(&at("data"), "own").unwrap();
+        record(&at("data"), "own", &at("socket")).unwrap();
         std::os::unix::fs::symlink("data", at("link")).unwrap();
         for spelling in ["data", "data/", "data/../data", "link"] {
             assert_eq!(instance_of(&at(spelling)), "own", "{spelling}");
@@ -162,5 +199,16 @@ mod tests {
             assert_eq!(ids, expected, "{name}");
         }
         assert!(!ids_among(&at("new"), &found).contains(&taken));
+        assert!(is_taken(&at("copy"), "1", &found) && !is_taken(&at("moved"), "3", &found));
+    }
+
+    #[test]
+    fn the_recorded_socket_counts_while_it_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        let [data, used, given] = ["data", "used", "given"].map(|name| dir.path().join(name));
+        record(&data, "own", &used).unwrap();
+        assert_eq!(docker_socket(&data, &given), given);
+        fs::write(&used, "").unwrap();
+        assert_eq!(docker_socket(&data, &given), used);
     }
 }

@@ -37,7 +37,8 @@ pub async fn network_user(data_dir: &Path, docker_socket: &Path) -> Option<Netwo
     if let Err(NamespaceLockError::Held) = NamespaceLock::take() {
         return Some(NetworkUser::Node);
     }
-    let runtime = Docker::new(docker_socket);
+    let socket = instance::docker_socket(data_dir, docker_socket);
+    let runtime = Docker::new(socket.as_path());
     let sandboxes = BTreeMap::from([(labels::CONTAINER.to_owned(), labels::SANDBOX.to_owned())]);
     // No pod runs without Docker.
     let found = runtime.list(&sandboxes).await.unwrap_or_default();
@@ -63,12 +64,15 @@ fn foreign_pods<'a>(sandboxes: &'a [Container], own: &[String]) -> Vec<&'a str> 
 /// and mounts, and the kept node name. With `shared`, also removes the pod network of
 /// this network namespace and the sandbox image, which no other installation may use
 /// then. Persistent volumes stay: they are data. Safe to repeat. Carries on past
-/// failures and returns them all.
+/// failures and returns them all. The socket that the node ran with goes before
+/// `docker_socket`.
 pub async fn teardown(
     data_dir: &Path,
     docker_socket: &Path,
     shared: bool,
 ) -> Result<Removed, Vec<String>> {
+    let socket = instance::docker_socket(data_dir, docker_socket);
+    let docker_socket = socket.as_path();
     let mut removed = Removed::default();
     let mut failures = Vec::new();
     let runtime = Arc::new(Docker::new(docker_socket));
@@ -95,8 +99,16 @@ pub async fn teardown(
                 }
             }
         }
-        // No container runs without Docker.
         Err(RuntimeError::Unavailable(reason)) if !docker_socket.exists() => {
+            for uid in config.pods_with_files() {
+                if network::is_plugged_in(&uid).await.unwrap_or(false) {
+                    return Err(vec![format!(
+                        "pod {uid} still runs, and {} does not exist; start Docker, or name its \
+                         socket with --docker-socket",
+                        docker_socket.display()
+                    )]);
+                }
+            }
             tracing::info!(reason, "no Docker here")
         }
         Err(error) => failures.push(format!("containers not removed: {error}")),

@@ -32,6 +32,10 @@ pki/front-proxy-client.crt pki/front-proxy-client.key
 admin.kubeconfig cluster.json master.json master.new primary-ipv6 store.json store.new store.known
 ";
 
+/// The entries that a master needs to start with its store.
+const WITH_STORE: [&str; 6] =
+    ["pki", "store.json", "store.known", "cluster.json", "master.json", "primary-ipv6"];
+
 /// Whether Skiff makes this path, relative to the data directory. Includes the
 /// temporary files `NAME.new`, `NAME.PID.new` and `NAME.tmp`.
 pub fn is_ours(path: &str) -> bool {
@@ -70,11 +74,24 @@ pub fn entries(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Removes Skiff's files, and then `data_dir` if it is an empty plain directory. The
 /// lock goes last, so that an interrupted purge leaves a recognizable data directory.
+/// A store behind a link or a mount stays, and with it its keys, records and the lock.
 pub fn purge(data_dir: &Path) -> io::Result<()> {
-    entries(data_dir)?.iter().try_for_each(|entry| remove_tree(entry))?;
+    let (with_store, others): (Vec<_>, Vec<_>) = entries(data_dir)?
+        .into_iter()
+        .partition(|entry| WITH_STORE.iter().any(|name| entry.starts_with(data_dir.join(name))));
+    others.iter().try_for_each(|entry| remove_tree(entry))?;
+    if holds_store(data_dir) {
+        return Ok(());
+    }
+    with_store.iter().try_for_each(|entry| remove_tree(entry))?;
     DIRECTORIES.iter().try_for_each(|name| remove_if_empty(&data_dir.join(name)))?;
     remove_tree(&data_dir.join(LOCK_FILE))?;
     remove_if_empty(data_dir)
+}
+
+/// Whether `data_dir` has a store, also behind a link or a mount.
+pub fn holds_store(data_dir: &Path) -> bool {
+    data_dir.join("store/FORMAT").exists()
 }
 
 /// Removes a directory, unless it has content or is a link or a mount point.
@@ -154,6 +171,23 @@ mod tests {
             touch(&kept[0]);
             purge(&data);
             assert!(!data.exists(), "{way}");
+        }
+    }
+
+    #[test]
+    fn a_store_that_stays_keeps_its_keys() {
+        for (way, purge) in WAYS.iter().enumerate() {
+            let dir = tempfile::tempdir().unwrap();
+            let [data, disk] = ["data", "disk"].map(|name| dir.path().join(name));
+            let kept = [LOCK_FILE, "pki/sealing.key", "store.json"].map(|name| data.join(name));
+            kept.iter().for_each(|file| touch(file));
+            touch(&disk.join("FORMAT"));
+            symlink(&disk, data.join("store")).unwrap();
+            purge(&data);
+            assert!(kept.iter().all(|file| file.exists()), "{way}");
+            fs::remove_file(disk.join("FORMAT")).unwrap();
+            purge(&data);
+            assert!(!kept.iter().any(|file| file.exists()), "{way}");
         }
     }
 }

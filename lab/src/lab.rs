@@ -370,10 +370,13 @@ impl Lab {
 
     /// Removes a machine's containers and mounts with its own `skiff down`.
     fn clean(&self, machine: &Machine) -> Result<(), LabError> {
-        if machine.role != Role::Node || !netns::path(&machine.namespace).exists() {
+        let traces = [netns::path(&machine.namespace), self.plan.data_dir(machine)];
+        if machine.role != Role::Node || !traces.iter().any(|path| path.exists()) {
             return Ok(());
         }
         let what = format!("clean up after {}", machine.name);
+        // A reboot or a failed removal takes the namespace, but leaves containers.
+        doing(&what, netns::ensure(&machine.namespace))?;
         let mut command = doing(&what, process::command(&machine.namespace, &self.program))?;
         let output = doing(
             &what,

@@ -78,6 +78,15 @@ fn purge(dir: &Path) -> anyhow::Result<()> {
     if preflight::is_data_dir(dir) {
         let _locked = preflight::DataDir::take(dir)?;
         data_dir::purge(dir).with_context(cannot)?;
+        if data_dir::holds_store(dir) {
+            eprintln!(
+                "skiff: {dir}/store is a link or a mount, so the store and its keys stay; to give \
+                 the cluster up, delete the store's content and run `skiff down --purge \
+                 --data-dir {dir}`",
+                dir = dir.display()
+            );
+            return Ok(());
+        }
     } else if !data_dir::entries(dir).with_context(cannot)?.is_empty() {
         bail!(
             "{} does not look like a data directory of Skiff; it is left alone. If it is one, \

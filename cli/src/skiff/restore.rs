@@ -21,6 +21,8 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let data_dir = locked.path.clone();
     let own = pki::dir(&data_dir);
     let keys = match &args.pki {
+        // An interrupted restore has copied them.
+        Some(given) if same_keys(given, &own) => &own,
         Some(_) if own.exists() => {
             bail!("{} exists already; restore without --pki, or remove it", own.display())
         }
@@ -34,8 +36,12 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
             keys.display()
         );
     };
-    // Keys first: a start with a store but without its keys would create new
-    // ones.
+    // Marker, keys, store: a start with only the keys would serve an empty cluster that
+    // nodes trust, and one with only the store would create new keys.
+    let is_new = !store_marker::has_cluster(&data_dir);
+    if is_new {
+        store_marker::write_restored(&data_dir)?;
+    }
     if keys != &own {
         copy_keys(keys, &own).with_context(|| format!("cannot copy {}", keys.display()))?;
     }
@@ -46,9 +52,13 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         skiff_files::remove_tree(&own)
             .with_context(|| format!("cannot remove {}", own.display()))?;
     }
+    if restored.is_err() && is_new {
+        store_marker::remove(&data_dir).context("cannot remove store.json")?;
+    }
     let contents = restored.map_err(|error| match error {
         BackupError::Exists(dir) => anyhow::anyhow!(
-            "{} holds a store already; move it away, or choose another directory with --data-dir",
+            "{} holds a store already; move its content away, or choose another directory with \
+             --data-dir",
             dir.display()
         ),
         BackupError::Key => anyhow::anyhow!(
@@ -66,6 +76,13 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         data_dir.display()
     );
     Ok(())
+}
+
+/// Whether two directories hold the keys of one cluster.
+fn same_keys(one: &Path, other: &Path) -> bool {
+    let read =
+        |dir: &Path| ["sealing.key", "ca.key"].map(|name| std::fs::read(dir.join(name)).ok());
+    other.exists() && read(one) == read(other)
 }
 
 /// Copies a directory of keys durably, with the modes of its files.
@@ -140,7 +157,11 @@ mod tests {
         refused(args(&backup, &target, Some(&foreign)), "another sealing key");
         refused(args(&backup, old.path(), None), "holds a store already");
         refused(args(&backup, old.path(), Some(&foreign)), "exists already");
+        assert!(!store_marker::has_cluster(&target));
 
+        run(&args(&backup, &target, Some(&old.path().join("pki")))).unwrap();
+        // As after an interruption: the keys are there, and the store is not.
+        skiff_files::remove_tree(&target.join("store")).unwrap();
         run(&args(&backup, &target, Some(&old.path().join("pki")))).unwrap();
         let mode = std::fs::metadata(target.join("pki/sealing.key")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);

@@ -68,16 +68,19 @@ pub(super) fn check(
     given: Backend,
     hint: &RecoveryHint,
 ) -> anyhow::Result<Option<Marker>> {
+    let mut early = None;
     if !data_dir.join(KNOWN).exists() {
         // Early versions wrote no marker for etcd. Such a master has served without a store.
         let has = |name| data_dir.join(name).symlink_metadata().is_ok();
         if has("admin.kubeconfig") && !has("store") && !has(FILE) && hint.joined_as.is_none() {
-            Marker { backend: Some(Backend::Etcd), ..Marker::default() }.save(data_dir)?;
+            early = Some(Marker { backend: Some(Backend::Etcd), ..Marker::default() });
         }
-        write_durably(&data_dir.join(KNOWN), b"")
-            .with_context(|| format!("cannot write in {}", data_dir.display()))?;
+        // A master must start on a full disk. The next start tries again.
+        if let Err(error) = upgrade(data_dir, early.as_ref()) {
+            tracing::warn!(error = format!("{error:#}"), "the store's marker is outdated");
+        }
     }
-    let Some(marker) = read(data_dir) else { return Ok(None) };
+    let Some(marker) = read(data_dir).or(early) else { return Ok(None) };
     let problem = match (marker.backend, given) {
         (Some(Backend::Etcd), Backend::BuiltIn) => format!(
             "the master of {} has its state in etcd; name that with --store",
@@ -96,6 +99,15 @@ pub(super) fn check(
         _ => return Ok(Some(marker)),
     };
     bail!("{problem}. {}", way_out(data_dir, given))
+}
+
+/// Saves the marker that an early version left out, and then [`KNOWN`].
+fn upgrade(data_dir: &Path, early: Option<&Marker>) -> anyhow::Result<()> {
+    if let Some(marker) = early {
+        marker.save(data_dir)?;
+    }
+    write_durably(&data_dir.join(KNOWN), b"")
+        .with_context(|| format!("cannot write in {}", data_dir.display()))
 }
 
 impl Marker {
@@ -139,9 +151,13 @@ pub(super) fn write(data_dir: &Path, backend: Backend, store: &Store) -> anyhow:
         cluster: cluster_in(store).or(known.cluster),
         revision: store.revision().0.max(known.revision),
     };
+    let is_guarded = match known.backend {
+        Some(recorded) => recorded == backend,
+        None => has_cluster(data_dir) || !data_dir.join(KNOWN).exists(),
+    };
     match marker.save(data_dir) {
         // The old marker still guards, and a master must start on a nearly full disk.
-        Err(error) if known.backend == Some(backend) => {
+        Err(error) if is_guarded => {
             tracing::warn!(error = format!("{error:#}"), "the store's marker is outdated");
             Ok(())
         }
@@ -153,6 +169,11 @@ pub(super) fn write(data_dir: &Path, backend: Backend, store: &Store) -> anyhow:
 pub(super) fn write_restored(data_dir: &Path) -> anyhow::Result<()> {
     let revision = used_revision(data_dir).0;
     Marker { backend: Some(Backend::BuiltIn), revision, ..Marker::default() }.save(data_dir)
+}
+
+/// Whether a marker or a store tells of a cluster.
+pub(super) fn has_cluster(data_dir: &Path) -> bool {
+    read(data_dir).is_some()
 }
 
 /// A revision that this master has reached.
@@ -243,5 +264,16 @@ mod tests {
         remove(data.path()).unwrap();
         remove(data.path()).unwrap();
         check().expect("an empty cluster is wanted");
+    }
+
+    #[test]
+    fn a_failed_upgrade_does_not_end_the_start() {
+        let data = tempfile::tempdir().unwrap();
+        std::fs::write(data.path().join(FILE), "{}").unwrap();
+        // Blocks the temporary file.
+        std::fs::create_dir(data.path().join("store.new")).unwrap();
+        let hint = RecoveryHint { dir: store_dir(data.path()), joined_as: None };
+        assert!(check(data.path(), Backend::Etcd, &hint).unwrap().is_some());
+        assert!(!data.path().join(KNOWN).exists());
     }
 }

@@ -119,8 +119,8 @@ impl Mirror {
                     tracing::warn!(
                         "etcd has compacted revisions that were not received yet, loading everything again"
                     );
-                    match load(&self.client, &self.cipher).await {
-                        Ok((machine, leader)) => self.replace(machine, leader),
+                    match self.reload().await {
+                        Ok(()) => {}
                         Err(error @ StoreError::Disk(_)) => return self.fail(error),
                         Err(error) => {
                             tracing::warn!(%error, "cannot load from etcd, will try again");
@@ -131,6 +131,24 @@ impl Mirror {
                 Stop::Fatal(error) => return self.fail(error),
             }
         }
+    }
+
+    /// Loads everything again, unless etcd was emptied in the missed revisions.
+    async fn reload(&mut self) -> Result<(), StoreError> {
+        let (machine, leader) = load(&self.client, &self.cipher).await?;
+        let request = RangeRequest { key: self.client.aside("format"), ..RangeRequest::default() };
+        let format = self.client.range(&request).await?;
+        // A master that starts on an emptied etcd writes the key again.
+        let known = self.machine.revision().0 as i64;
+        if format
+            .kvs
+            .first()
+            .is_none_or(|kv| kv.mod_revision > known && machine.entries().is_empty())
+        {
+            return Err(emptied());
+        }
+        self.replace(machine, leader);
+        Ok(())
     }
 
     fn fail(&self, error: StoreError) {
@@ -198,7 +216,7 @@ impl Mirror {
             let deleted = event.kind == proto::DELETE;
             if deleted && kv.key == format_key {
                 // If these deletions were published, nodes would remove their pods.
-                return Err(StoreError::Disk("etcd was emptied; restore its data".into()));
+                return Err(emptied());
             }
             if kv.key == leader_key {
                 self.leader = if deleted { None } else { Leader::of(&kv) };
@@ -264,6 +282,10 @@ impl Mirror {
         }
         Ok(())
     }
+}
+
+fn emptied() -> StoreError {
+    StoreError::Disk("etcd was emptied; restore its data".into())
 }
 
 /// Loads all entries and the leader, at one revision.
