@@ -101,6 +101,9 @@ pub(super) struct FileArgs {
     /// Directory with a kustomization.yaml
     #[arg(short = 'k', long, value_name = "DIR", conflicts_with = "filename")]
     pub(super) kustomize: Option<PathBuf>,
+    /// Whether `-R` fails at a link to a directory instead of skipping it.
+    #[arg(skip)]
+    pub(super) refuse_links: bool,
 }
 
 impl FileArgs {

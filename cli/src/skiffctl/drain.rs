@@ -16,7 +16,7 @@ use super::args::DryRun;
 use super::connect::{Session, warn};
 use super::cordon;
 use super::discover::encode;
-use super::errors::{Failures, is_not_found, status};
+use super::errors::{Failures, is_conflict, is_not_found, status};
 use super::select::Selector;
 use super::write::suffix;
 use super::{duration, target, wait};
@@ -215,6 +215,14 @@ async fn evict(session: &Session, args: &DrainArgs, pod: &Value) -> anyhow::Resu
         match sent {
             Ok(_) => break,
             Err(error) if is_not_found(&error) => break,
+            // The deletion of the namespace removes the pod.
+            Err(error) if status(&error).is_some_and(is_namespace_terminating) => break,
+            // Another pod may have taken the name.
+            Err(error) if is_conflict(&error) => match session.get(&path).await {
+                Ok(live) if live["metadata"]["uid"] != pod["metadata"]["uid"] => break,
+                Err(missing) if is_not_found(&missing) => break,
+                _ => return Err(error),
+            },
             // A disruption budget does not allow it yet.
             Err(error) if status(&error).is_some_and(|status| status.code == 429) => {
                 eprintln!(
@@ -243,6 +251,11 @@ async fn evict(session: &Session, args: &DrainArgs, pod: &Value) -> anyhow::Resu
     Ok(())
 }
 
+fn is_namespace_terminating(refusal: &kube::core::Status) -> bool {
+    let mut causes = refusal.details.iter().flat_map(|details| &details.causes);
+    refusal.code == 403 && causes.any(|cause| cause.reason == "NamespaceTerminating")
+}
+
 /// Time until `--skip-wait-for-delete-timeout` gives up on a pod; `None` for never.
 fn patience(args: &DrainArgs, pod: &Value, now: Timestamp) -> Option<Duration> {
     let limit = Some(args.skip_wait_for_delete_timeout).filter(|seconds| *seconds > 0)?;
@@ -265,6 +278,16 @@ mod tests {
             panic!("not drain")
         };
         plan(pods, &args).map(|plan| plan.evicted.len()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_terminating_namespace_differs_from_other_refusals() {
+        for (reason, expected) in [("NamespaceTerminating", true), ("Other", false)] {
+            let refusal = json!({"status": "Failure", "message": "no", "reason": "Forbidden",
+                "code": 403, "details": {"causes": [{"reason": reason}]}});
+            let refusal: kube::core::Status = serde_json::from_value(refusal).unwrap();
+            assert_eq!(is_namespace_terminating(&refusal), expected);
+        }
     }
 
     #[test]

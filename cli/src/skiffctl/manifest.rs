@@ -8,7 +8,7 @@ use anyhow::{Context, bail};
 use serde_json::Value;
 
 use super::args::FileArgs;
-use super::connect::download;
+use super::connect::{download, warn};
 use super::{kustomize, yaml};
 use crate::text;
 
@@ -46,7 +46,7 @@ pub(super) async fn load(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
             add(&mut manifests, name, &text)?;
             continue;
         }
-        for file in files_of(Path::new(name), files.recursive)? {
+        for file in files_of(Path::new(name), files)? {
             let shown = if file == Path::new("-") {
                 "standard input".into()
             } else {
@@ -80,14 +80,14 @@ pub(super) fn read(path: &Path) -> anyhow::Result<String> {
     text::decode(bytes)
 }
 
-fn files_of(path: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>> {
+fn files_of(path: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>> {
     if path == Path::new("-") || !path.is_dir() {
         if path != Path::new("-") && !path.exists() {
             bail!("the path {:?} does not exist", path.display().to_string());
         }
         return Ok(vec![path.to_owned()]);
     }
-    let files = files_below(path, recursive)?;
+    let files = files_below(path, args)?;
     if files.is_empty() {
         bail!(
             "no files of objects in {}; expected one of .yaml, .yml, .json, or -R for subdirectories",
@@ -97,9 +97,9 @@ fn files_of(path: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Lists the manifests of a directory, in order. A subdirectory that is unreadable or a
-/// link is an error: if it were left out, `--prune` would delete its objects.
-fn files_below(directory: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>> {
+/// Lists the manifests of a directory, in order. `--prune` would delete the objects of a
+/// subdirectory that is left out, so an unreadable one is an error, and a link can be.
+fn files_below(directory: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory).and_then(Iterator::collect);
     let mut entries: Vec<fs::DirEntry> =
         entries.with_context(|| format!("cannot read {}", directory.display()))?;
@@ -108,11 +108,18 @@ fn files_below(directory: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>
     for entry in entries {
         let path = entry.path();
         if entry.file_type()?.is_dir() {
-            if recursive {
-                files.extend(files_below(&path, true)?);
+            if args.recursive {
+                files.extend(files_below(&path, args)?);
             }
-        } else if recursive && path.is_dir() {
-            bail!("-R does not follow the link {}; name the directories with -f", path.display());
+        } else if args.recursive && path.is_dir() {
+            let text = format!(
+                "-R does not follow the link {}; name the directories with -f",
+                path.display()
+            );
+            if args.refuse_links {
+                bail!("{text}");
+            }
+            warn(&text);
         } else if path.extension().is_some_and(|end| ENDINGS.iter().any(|known| end == *known)) {
             files.push(path);
         }

@@ -8,9 +8,10 @@ use serde_json::Value;
 use super::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use super::connect::Session;
 use super::errors::{During, Failures, is_not_found};
+use super::manifest;
+use super::recreate::{self, Replacement};
 use super::target::{self, Found};
 use super::write::{Report, query};
-use super::{manifest, recreate};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,6 +55,8 @@ pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
     }
     let report = Report::new(&args.write)?;
     let mut failures = Failures::default();
+    let query = query(&args.write, "replace") + "&fieldValidation=" + args.validate.level();
+    let mut forced = Vec::new();
     for manifest in manifest::load(&args.files).await? {
         let mut object = manifest.object;
         let kind = session.kind_of(&object, false).await?;
@@ -69,12 +72,18 @@ pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
             super::apply::annotate(&mut object)?;
         }
         let new = Found { kind: kind.clone(), namespace, object };
-        let replaced = replace(session, &args, &report, new).await;
-        let during = || During(format!("error when replacing {:?}", manifest.source));
-        match replaced.with_context(during) {
+        let during = During(format!("error when replacing {:?}", manifest.source));
+        if args.force {
+            forced.push((new, during));
+            continue;
+        }
+        match replace(session, &args, &query, new).await.context(during) {
             Ok(object) => report.show(&kind, object, "replaced")?,
             Err(error) => failures.add(error),
         }
+    }
+    if args.force {
+        return replace_by_force(session, &args, &query, &report, forced).await;
     }
     failures.result()
 }
@@ -82,30 +91,49 @@ pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
 async fn replace(
     session: &Session,
     args: &ReplaceArgs,
-    report: &Report,
+    query: &str,
     new: Found,
 ) -> anyhow::Result<Value> {
     if args.write.dry_run == DryRun::Client {
         return Ok(new.object);
     }
-    let query = query(&args.write, "replace") + "&fieldValidation=" + args.validate.level();
-    if !args.force {
-        let path = new.path_of(args.subresource.as_deref()) + &query;
-        return session.call(Method::PUT, &path, Some(&new.object)).await;
+    let path = new.path_of(args.subresource.as_deref()) + query;
+    session.call(Method::PUT, &path, Some(&new.object)).await
+}
+
+/// Deletes nothing unless every object passes its check.
+async fn replace_by_force(
+    session: &Session,
+    args: &ReplaceArgs,
+    query: &str,
+    report: &Report,
+    objects: Vec<(Found, During)>,
+) -> anyhow::Result<()> {
+    let mut checked: Vec<Replacement> = Vec::new();
+    let mut contexts = Vec::new();
+    for (new, during) in objects {
+        let old = match session.get(&new.path()).await {
+            Ok(object) => Some(Found { object, ..new.clone() }),
+            Err(error) if is_not_found(&error) => None,
+            Err(error) => return Err(error.context(during)),
+        };
+        let replacement = Replacement { old, new };
+        recreate::check(session, &replacement, &checked, query).await.context(during.clone())?;
+        checked.push(replacement);
+        contexts.push(during);
     }
-    let old = match session.get(&new.path()).await {
-        Ok(object) => Found { object, ..new.clone() },
-        Err(error) if is_not_found(&error) => {
-            let path = new.kind.path(Some(&new.namespace)) + &query;
-            return recreate::create(session, &path, &new.object).await;
-        }
-        Err(error) => return Err(error),
-    };
     // With 0 the new pod could start while the old one still runs.
     let grace = args.grace_period.filter(|seconds| *seconds >= 0).map(|seconds| seconds.max(1));
-    let created = recreate::run(session, &old, &new.object, &query, grace).await?;
-    if !report.prints_objects() {
-        println!("{} {:?} deleted", old.kind.full_singular(), old.name());
+    let results = recreate::all(session, &checked, query, grace).await;
+    let mut failures = Failures::default();
+    for ((Replacement { old, new }, result), during) in checked.iter().zip(results).zip(contexts) {
+        if old.is_some() && result.is_ok() && !report.prints_objects() {
+            println!("{} {:?} deleted", new.kind.full_singular(), new.name());
+        }
+        match result {
+            Ok(object) => report.show(&new.kind, object, "replaced")?,
+            Err(error) => failures.add(error.context(during)),
+        }
     }
-    Ok(created)
+    failures.result()
 }

@@ -3,6 +3,8 @@
 //! They are private to this file. A verb gets its targets from
 //! [`SelectArgs::targets`], which applies each flag or refuses the combination.
 
+use std::str::FromStr;
+
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::Value;
@@ -15,15 +17,20 @@ use super::manifest;
 use super::request::check_name;
 use super::target::{self, Target};
 
-/// A label or field selector. One without terms counts as not given: it would match
+/// A label or field selector. A blank one counts as not given: it would match
 /// everything, and is most often an unset variable.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Selector(Option<String>);
 
-impl From<&str> for Selector {
-    fn from(text: &str) -> Self {
+impl FromStr for Selector {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let has_terms = text.contains(|c: char| c != ',' && !c.is_whitespace());
-        Self(has_terms.then(|| text.to_owned()))
+        if !has_terms && text.contains(',') {
+            return Err("the selector has only commas; give terms such as KEY=VALUE");
+        }
+        Ok(Self(has_terms.then(|| text.to_owned())))
     }
 }
 

@@ -112,7 +112,8 @@ impl ApplyArgs {
 pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()> {
     args.check()?;
     let report = Report::new(&args.write)?;
-    let manifests = manifest::load(&args.files).await.map_err(|error| {
+    let files = FileArgs { refuse_links: args.prune, ..args.files.clone() };
+    let manifests = manifest::load(&files).await.map_err(|error| {
         if error.to_string().ends_with("holds no objects") {
             error.context("no objects passed to apply")
         } else {
@@ -233,7 +234,7 @@ pub(super) async fn apply(
                     && super::errors::status(&error).is_some_and(|status| status.code == 422) =>
             {
                 let old = Found { kind: kind.clone(), namespace: namespace.into(), object: live };
-                let created = recreate::run(session, &old, &wanted, &query, None).await?;
+                let created = recreate::one(session, old, wanted.clone(), &query).await?;
                 return Ok(("configured", created));
             }
             Err(error) => return Err(error),

@@ -15,12 +15,11 @@ use super::super::write::{self, Report};
 use super::{ApplyArgs, LAST_APPLIED};
 
 /// Types that are pruned without `--prune-allowlist`, the same as `kubectl`'s.
+/// Cluster-wide ones come last, after the objects that depend on them.
 const KINDS: [&str; 16] = [
     "/v1/ConfigMap",
     "/v1/Endpoints",
-    "/v1/Namespace",
     "/v1/PersistentVolumeClaim",
-    "/v1/PersistentVolume",
     "/v1/Pod",
     "/v1/ReplicationController",
     "/v1/Secret",
@@ -32,6 +31,8 @@ const KINDS: [&str; 16] = [
     "apps/v1/Deployment",
     "apps/v1/ReplicaSet",
     "apps/v1/StatefulSet",
+    "/v1/Namespace",
+    "/v1/PersistentVolume",
 ];
 
 /// Finds the types to prune.
