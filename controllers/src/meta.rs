@@ -128,6 +128,12 @@ pub(crate) fn controller_reference<K: Resource<DynamicType = ()>>(owner: &K) -> 
     }
 }
 
+/// Whether a name that a user wrote is one segment of a URL. The client does not escape it,
+/// so another one would be any request with the controllers' rights.
+pub(crate) fn is_path_segment(name: &str) -> bool {
+    !matches!(name, "." | "..") && !name.contains(['/', '%', '?', '#'])
+}
+
 /// Preconditions of a deletion, so that it never hits another object that has
 /// taken the name meanwhile.
 pub(crate) fn identity(meta: &ObjectMeta) -> Preconditions {

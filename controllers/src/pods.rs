@@ -14,9 +14,14 @@ pub(crate) use skiff_api::pod::{condition, is_ready, is_sidecar, is_terminal, no
 use crate::cache::Cache;
 use crate::meta;
 
-/// Index term of the pods that `uid` controls.
-pub(crate) fn by_controller(uid: &str) -> String {
-    format!("controller/{uid}")
+/// Index term of the objects that `owner` controls.
+pub(crate) fn controlled_by(owner: &ObjectMeta) -> String {
+    by_controller(meta::namespace(owner), meta::uid(owner))
+}
+
+/// Anybody can write any uid into a reference, so it counts only in its own namespace.
+fn by_controller(namespace: &str, uid: &str) -> String {
+    format!("controller/{namespace}/{uid}")
 }
 
 /// Index term of a namespace's pods without a controller.
@@ -32,7 +37,7 @@ pub(crate) fn on_node(node: &str) -> String {
 /// Index term of an object by its controller, or by its namespace when it has none.
 pub(crate) fn owner_term(meta: &ObjectMeta) -> String {
     match meta::controller_of(meta) {
-        Some(owner) => by_controller(&owner.uid),
+        Some(owner) => by_controller(meta::namespace(meta), &owner.uid),
         None => orphans_in(meta::namespace(meta)),
     }
 }
@@ -92,7 +97,7 @@ pub(crate) fn host_ports(pod: &Pod) -> impl Iterator<Item = (i32, &str)> {
 
 /// The live pods that count for or might be adopted by the controller `uid`.
 pub(crate) fn candidates(pods: &Cache<Pod>, namespace: &str, uid: &str) -> Vec<Arc<Pod>> {
-    let mut found = pods.indexed(&by_controller(uid));
+    let mut found = pods.indexed(&by_controller(namespace, uid));
     found.extend(pods.indexed(&orphans_in(namespace)));
     found
 }
@@ -197,6 +202,18 @@ mod tests {
         ];
         for (name, pod, min_ready, expected) in cases {
             assert_eq!(availability(&pod, min_ready * second, now), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_pod_of_another_namespace_is_no_candidate() {
+        for (namespace, expected) in [("default", 1), ("other", 0)] {
+            let pods = crate::context::Caches::new().pods;
+            let mut pod = testing::pod("a");
+            pod.metadata.namespace = Some(namespace.into());
+            pod.metadata.owner_references = Some(testing::controlled_by("ReplicaSet", "uid-web"));
+            pods.apply(pod);
+            assert_eq!(candidates(&pods, "default", "uid-web").len(), expected, "{namespace}");
         }
     }
 }

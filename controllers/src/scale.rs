@@ -13,6 +13,7 @@ use serde_json::json;
 use skiff_api::meta::split_api_version;
 
 use crate::error::chain;
+use crate::meta;
 
 /// Reads and writes the subresource `scale` of any kind that has one.
 pub(crate) struct Targets {
@@ -56,6 +57,9 @@ impl Targets {
         namespace: &str,
         target: &CrossVersionObjectReference,
     ) -> Result<Api<DynamicObject>, String> {
+        if !meta::is_path_segment(&target.name) {
+            return Err(format!("invalid resource name {:?}", target.name));
+        }
         let api_version = target.api_version.as_deref().unwrap_or_default();
         let resource = self.resource(api_version, &target.kind).await?;
         Ok(Api::namespaced_with(self.client.clone(), namespace, &resource))

@@ -189,7 +189,7 @@ impl Controller for CronJobs {
             self.jobs.forget(key);
             return Ok(Next::OnChange);
         };
-        let mut jobs = caches.jobs.indexed(&pods::by_controller(meta::uid(&cron.metadata)));
+        let mut jobs = caches.jobs.indexed(&pods::controlled_by(&cron.metadata));
         let is_staying = |uid: &str| {
             jobs.iter()
                 .any(|job| meta::uid(&job.metadata) == uid && !meta::is_deleting(&job.metadata))

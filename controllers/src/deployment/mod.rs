@@ -85,10 +85,8 @@ impl Deployments {
     /// Whether a pod of an old set has not ended yet.
     fn old_pods_running(&self, sets: &Sets) -> bool {
         let pods = &self.context.caches.pods;
-        let mut running = sets
-            .old
-            .iter()
-            .flat_map(|set| pods.indexed(&pods::by_controller(meta::uid(&set.metadata))));
+        let mut running =
+            sets.old.iter().flat_map(|set| pods.indexed(&pods::controlled_by(&set.metadata)));
         running.any(|pod| !pods::is_terminal(&pod))
     }
 

@@ -77,10 +77,10 @@ impl Object {
     }
 
     /// Whether it blocks the deletion of the owner of this uid.
-    fn blocks(&self, owner: &str) -> bool {
-        self.owners
-            .iter()
-            .any(|known| &*known.uid == owner && known.block_owner_deletion == Some(true))
+    fn blocks(&self, uid: &str, owner: &Self) -> bool {
+        let mut references = self.owners.iter().filter(|known| known.uid == uid);
+        references
+            .any(|known| known.block_owner_deletion == Some(true) && owner.can_own(self, known))
     }
 }
 
@@ -217,7 +217,7 @@ impl Graph {
                 );
             }
             if object.foreground {
-                return self.plan_foreground(uid);
+                return self.plan_foreground(uid, object);
             }
             return Action::Nothing;
         }
@@ -248,10 +248,10 @@ impl Graph {
         Action::Delete { policy, unblock: false }
     }
 
-    fn plan_foreground(&self, uid: &str) -> Action {
+    fn plan_foreground(&self, uid: &str, owner: &Object) -> Action {
         let blocking: Vec<Uid> = self
             .dependents(uid)
-            .filter(|(_, dependent)| dependent.blocks(uid))
+            .filter(|(_, dependent)| dependent.blocks(uid, owner))
             .map(|(uid, _)| Arc::clone(uid))
             .collect();
         let all: Vec<Uid> = self.dependents(uid).map(|(uid, _)| Arc::clone(uid)).collect();

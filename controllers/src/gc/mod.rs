@@ -110,7 +110,8 @@ impl Collector {
             Err(_) if was_deleted => return Ok(Verdict::Gone),
             served => served?,
         };
-        if served.namespaced && object.namespace.is_empty() {
+        if (served.namespaced && object.namespace.is_empty()) || !meta::is_path_segment(&owner.name)
+        {
             // Such a reference cannot be resolved, so it is no reason to delete the
             // object.
             self.report_invalid_owner(object, owner);

@@ -78,9 +78,8 @@ impl Jobs {
         queue.watches(&caches.jobs, move |old, new| {
             let job = new.or(old).map(|job| Task::Job(Key::of(&job.metadata)));
             let deleted = old.filter(|_| new.is_none());
-            let pods = deleted.map_or_else(Vec::new, |job| {
-                pods.indexed(&pods::by_controller(meta::uid(&job.metadata)))
-            });
+            let pods = deleted
+                .map_or_else(Vec::new, |job| pods.indexed(&pods::controlled_by(&job.metadata)));
             let pods = pods.into_iter().map(|pod| Task::Pod(Key::of(&pod.metadata)));
             job.into_iter().chain(pods).collect::<Vec<_>>()
         });

@@ -84,7 +84,7 @@ impl<O: Replicated> ReplicaSets<O> {
             siblings.iter().filter(|sibling| meta::is_controlled_by(sibling.meta(), &parent.uid));
         siblings
             .flat_map(|sibling| {
-                self.context.caches.pods.indexed(&pods::by_controller(meta::uid(sibling.meta())))
+                self.context.caches.pods.indexed(&pods::controlled_by(sibling.meta()))
             })
             .collect()
     }

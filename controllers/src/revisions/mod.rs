@@ -92,7 +92,7 @@ impl<O: Versioned> Revisions<O> {
         selector: &Selector,
     ) -> Result<Vec<Arc<ControllerRevision>>, Error> {
         let (cache, uid) = (&self.context.caches.controller_revisions, meta::uid(owner.meta()));
-        let mut candidates = cache.indexed(&pods::by_controller(uid));
+        let mut candidates = cache.indexed(&pods::controlled_by(owner.meta()));
         candidates.extend(cache.indexed(&pods::orphans_in(&key.namespace)));
         let claim = plan_claim(uid, meta::is_deleting(owner.meta()), selector, candidates);
         let adopted = !claim.adopt.is_empty();

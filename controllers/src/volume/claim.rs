@@ -8,7 +8,7 @@ use skiff_api::volume::{
     is_bound_to, mismatch,
 };
 
-use super::{claim_uid, volume_name};
+use super::{claim_key, volume_name};
 use crate::events::Severity;
 use crate::meta;
 
@@ -77,13 +77,14 @@ fn plan_bound(
             "ClaimLost",
             "Bound claim has lost its PersistentVolume. Data on the volume is lost!",
         ),
-        Some((name, Some(volume))) => match claim_uid(volume) {
-            Some(uid) if uid != meta::uid(&claim.metadata) => lost(
+        // Anybody can annotate a claim as bound, so a reservation for another one holds.
+        Some((_, Some(volume))) if claim_key(volume).is_some() && !is_bound_to(volume, claim) => {
+            lost(
                 "ClaimMisbound",
                 "Two claims are bound to the same volume, this one is bound incorrectly",
-            ),
-            _ => Plan::Bind(name.to_owned()),
-        },
+            )
+        }
+        Some((name, Some(_))) => Plan::Bind(name.to_owned()),
     }
 }
 
@@ -245,6 +246,13 @@ mod tests {
                 "Wait VolumeMismatch",
             ),
             ("bound", bound("v"), with(&mine), now(), "Bind v"),
+            (
+                "calls itself bound to a reserved volume",
+                bound("v"),
+                with(&json!({"name": "data", "namespace": "b"})),
+                now(),
+                "Lost ClaimMisbound",
+            ),
             ("bound, volume is gone", bound("v"), vec![], now(), "Lost ClaimLost"),
             ("bound, name is gone", bound(""), vec![], now(), "Lost ClaimLost"),
             (

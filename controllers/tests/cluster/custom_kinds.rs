@@ -216,3 +216,15 @@ async fn a_budget_expects_the_scale_of_a_custom_owner_or_closes() {
     assert_eq!(closed["disruptionsAllowed"], 0);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_name_of_an_owner_is_no_path() {
+    let cluster = Cluster::with_shop().await;
+    // The collector would read this Service, find another uid, and delete the dependent.
+    let metadata = json!({"name": "default/services/kubernetes", "uid": "u"});
+    let owner = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
+    cluster.add_map("a", owned_by(&owner)).await;
+    cluster.collects().await;
+    assert!(cluster.get(&map("a")).await.is_some());
+    cluster.stop().await;
+}
