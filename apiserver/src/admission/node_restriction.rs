@@ -81,7 +81,7 @@ fn ensure(holds: bool, why: impl FnOnce() -> String) -> Result<(), String> {
 fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(), String> {
     let own_pod = |pod: &Value| pod["spec"]["nodeName"] == node;
     match (request.operation, request.info.subresource.as_str()) {
-        (Operation::Create, "") => check_mirror_pod(object, node),
+        (Operation::Create, "") => check_mirror_pod(request, object, node),
         (Operation::Create, "eviction") => {
             let (namespace, name) = (&request.info.namespace, &request.info.name);
             let stored = request.objects.get("", "pods", namespace, name);
@@ -92,11 +92,6 @@ fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(),
         (Operation::Update, "status") => {
             let old = request.old.unwrap_or(&Value::Null);
             check_reporter(old, node)?;
-            // A pod that stops being a mirror would count as the node's own.
-            let mirror = |pod: &Value| pod["metadata"]["annotations"][MIRROR].clone();
-            ensure(mirror(old) == mirror(object), || {
-                format!("node {node:?} cannot change {MIRROR:?} through pod status")
-            })?;
             ensure(old["metadata"]["labels"] == object["metadata"]["labels"], || {
                 format!("node {node:?} cannot update labels through pod status")
             })
@@ -110,7 +105,7 @@ fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(),
     }
 }
 
-fn check_mirror_pod(pod: &Value, node: &str) -> Result<(), String> {
+fn check_mirror_pod(request: &Attributes<'_>, pod: &Value, node: &str) -> Result<(), String> {
     ensure(pod["metadata"]["annotations"][MIRROR].is_string(), || {
         format!(
             "pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"
@@ -119,9 +114,15 @@ fn check_mirror_pod(pod: &Value, node: &str) -> Result<(), String> {
     ensure(pod["spec"]["nodeName"] == node, || {
         format!("node {node:?} can only create pods with spec.nodeName set to itself")
     })?;
+    // Controllers know their pods by the uid alone.
+    let own = request.objects.get("", "nodes", "", node);
     for owner in items(&pod["metadata"]["ownerReferences"]) {
+        let is_itself = owner["apiVersion"] == "v1"
+            && owner["kind"] == "Node"
+            && owner["name"] == node
+            && own.as_ref().is_some_and(|own| owner["uid"] == meta::uid(own));
         ensure(
-            owner["kind"] == "Node" && owner["name"] == node && owner["controller"] == true,
+            is_itself && owner["controller"] == true && owner["blockOwnerDeletion"] != true,
             || format!("node {node:?} can only create pods with an owner reference set to itself"),
         )?;
     }

@@ -107,4 +107,13 @@ async fn a_node_cannot_attract_pods_that_were_kept_off_it() {
     mirror("skiff-gateway").await.expect(403);
     let owner = &mirror("web").await.expect(201)["metadata"]["ownerReferences"][0];
     assert!(owner["name"] == "n1" && owner["controller"] == true, "{owner}");
+    for (uid, code) in [(json!("of-a-replica-set"), 403), (owner["uid"].clone(), 201)] {
+        let mut pod = common::pod("owned");
+        pod["spec"]["nodeName"] = json!("n1");
+        pod["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
+        pod["metadata"]["ownerReferences"] = json!([owner]);
+        pod["metadata"]["ownerReferences"][0]["uid"] = uid;
+        let pods = "/api/v1/namespaces/kube-system/pods";
+        ask(&server, &n1, "POST", pods, &pod.to_string()).await.expect(code);
+    }
 }

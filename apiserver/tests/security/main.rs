@@ -258,7 +258,7 @@ async fn nodes_act_only_for_their_own_pods() {
     let uri = format!("{HERE}/pods/m/status");
     let answer =
         server.send_as(as_node("n1"), http::Method::PATCH, &uri, &kind, plain.to_string()).await;
-    answer.expect(403);
+    answer.expect(422);
 
     // The eviction of a ready pod writes to its budget.
     let ready = "status: {phase: Running, conditions: [{type: Ready, status: 'True'}]}";
