@@ -3,15 +3,21 @@
 //! A deletion takes dependents and data with it. So the server checks all new objects
 //! first, and if a creation still fails, the old object is created again.
 
+use std::time::Duration;
+
 use anyhow::bail;
 use http::Method;
 use serde_json::{Value, json};
 use skiff_api::quantity::Quantity;
+use tokio::time::{Instant, timeout_at};
 
 use super::connect::{Session, warn};
 use super::errors::{explain, is_not_found, status};
 use super::target::Found;
 use super::{wait, write};
+
+/// Time for the old objects to go, as in kubectl.
+const PATIENCE: Duration = Duration::from_secs(300);
 
 /// An object to create, and the one that has its name now.
 pub(super) struct Replacement {
@@ -43,10 +49,16 @@ pub(super) async fn check(
     let is_excused = |refusal: &kube::core::Status| {
         let lacks =
             |other: &Replacement| other.old.is_none() && misses(&refusal.message, other.new.name());
+        let defines = |other: &Replacement| {
+            refusal.code == 404
+                && other.new.kind.kind == "CustomResourceDefinition"
+                && other.new.name() == new.kind.full_plural()
+        };
         let outgrown = old
             .as_ref()
             .is_some_and(|old| outgrows_quota(&refusal.message, &old.object, &new.object));
-        (may_be_caused_by_old(refusal) && !outgrown) || earlier.iter().any(lacks)
+        (may_be_caused_by_old(refusal) && !outgrown)
+            || earlier.iter().any(|other| lacks(other) || defines(other))
     };
     if let Err(error) = create(session, new, &format!("{query}&dryRun=All")).await
         && !status(&error).is_some_and(is_excused)
@@ -77,12 +89,15 @@ pub(super) async fn all(
             None => Ok(()),
         });
     }
+    let deadline = skiff_clock::after(Instant::now(), PATIENCE);
     for (replacement, deletion) in replacements.iter().zip(&deletions) {
         if let (Some(old), Ok(())) = (&replacement.old, deletion) {
             let uid = old.object["metadata"]["uid"].as_str();
             let gone = wait::until_gone(session, &old.kind, &old.namespace, old.name(), uid);
             // The creation shows whether the name is free.
-            if let Err(error) = gone.await {
+            if let Err(error) =
+                timeout_at(deadline, gone).await.unwrap_or_else(|late| Err(late.into()))
+            {
                 warn(&format!("cannot wait until {} is gone: {}", old.shown(), explain(&error)));
             }
         }

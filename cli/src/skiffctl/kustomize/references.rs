@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 
 use super::super::discover::Kind;
+use super::fields::WAY_OUT;
 use super::{HASHED, append_hash, text};
 
 /// Mark with the name from the file; removed from the output.
@@ -86,25 +87,41 @@ pub(super) fn finish_names(objects: &mut [Value]) -> anyhow::Result<()> {
             object[ORIGINAL] = original;
         }
     }
-    let renamed: Vec<(String, String, String)> = objects
-        .iter()
-        .filter(|object| object[ORIGINAL].is_string())
-        .map(|object| {
-            (text(&object["kind"]), text(&object[ORIGINAL]), text(&object["metadata"]["name"]))
-        })
-        .collect();
+    let all = objects.to_vec();
+    let mut unclear = None;
     for object in objects.iter_mut() {
         if let Some(fields) = object.as_object_mut() {
             fields.remove(ORIGINAL);
         }
-        for_each_reference(object, &mut |kind, name| {
-            let new = renamed.iter().find(|(known, old, _)| known == kind && name == old.as_str());
-            if let Some((_, _, new)) = new {
-                *name = new.clone().into();
-            }
-        });
+        let namespace = namespaces(object)[0].to_owned();
+        for_each_reference(
+            object,
+            &mut |kind, name| match final_names(&all, kind, &namespace, name)[..] {
+                [] => {}
+                [new] => *name = new.clone(),
+                _ => unclear = Some(format!("{kind} {name}")),
+            },
+        );
+    }
+    // A guess could give the pod of one overlay the claim of another.
+    if let Some(reference) = unclear {
+        anyhow::bail!("a reference to {reference} fits several objects; {WAY_OUT}");
     }
     Ok(())
+}
+
+/// The names of the objects that a reference from `namespace` can mean.
+fn final_names<'a>(all: &'a [Value], kind: &str, namespace: &str, name: &Value) -> Vec<&'a Value> {
+    let is_meant = |one: &&Value| {
+        let original = one.get(ORIGINAL).filter(|original| original.is_string());
+        one["kind"] == kind && original.unwrap_or(&one["metadata"]["name"]) == name
+    };
+    let (near, far): (Vec<_>, Vec<_>) =
+        all.iter().filter(is_meant).partition(|one| namespaces(one)[0] == namespace);
+    let found = if near.is_empty() { far } else { near };
+    let mut names: Vec<_> = found.into_iter().map(|one| &one["metadata"]["name"]).collect();
+    names.dedup();
+    names
 }
 
 /// Moves objects to a namespace. Subjects of bindings follow if their account moves, or
@@ -224,5 +241,31 @@ fn for_each_reference(object: &mut Value, edit: &mut dyn FnMut(&str, &mut Value)
         let kind =
             object.pointer(path).map(|reference| text(&reference["kind"])).unwrap_or_default();
         at(object, &format!("{path}/name"), &kind);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_never_gets_the_claim_of_another_overlay() {
+        let claim = |name: &str, namespace: &str| {
+            let metadata =
+                json!({"name": name, "namespace": namespace, "annotations": {ORIGINAL: "data"}});
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata})
+        };
+        let pod = json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db", "namespace": "test"},
+            "spec": {"volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]},
+        });
+        let mut apart = [pod.clone(), claim("prod-data", "prod"), claim("test-data", "test")];
+        finish_names(&mut apart).unwrap();
+        assert_eq!(
+            apart[0]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"],
+            "test-data"
+        );
+        let mut together = [pod, claim("prod-data", "test"), claim("test-data", "test")];
+        assert!(finish_names(&mut together).unwrap_err().to_string().contains("several"));
     }
 }
