@@ -193,8 +193,11 @@ async fn upload(session: &Session, args: &CpArgs, from: &Path, to: &Remote) -> a
         finish(process).await.is_ok()
     };
     if is_directory {
-        let name = from.canonicalize()?;
-        let name = name.file_name().context("the source has no name")?.to_string_lossy();
+        // The name as it is spelt: `site/.` is the content, and a link keeps its own.
+        let from = if from.ends_with("..") { from.canonicalize()? } else { from.to_owned() };
+        let from = from.to_string_lossy();
+        let name =
+            from.split('/').rfind(|part| !part.is_empty()).context("the source has no name")?;
         path = format!("{path}/{name}");
     }
     let (directory, name) = match path.rsplit_once('/') {

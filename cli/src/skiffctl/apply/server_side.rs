@@ -30,13 +30,20 @@ pub(super) async fn apply(
     wanted: &Value,
 ) -> anyhow::Result<Value> {
     let manager = args.write.field_manager.as_deref().unwrap_or(MANAGER);
-    if args.write.dry_run != DryRun::Server {
-        transfer_fields(session, path, manager).await?;
-    }
     let force = if args.force_conflicts { "&force=true" } else { "" };
-    let path = format!("{path}{}{force}", options(args, manager));
-    let applied = session.patch(&path, "application/apply-patch+yaml", wanted).await;
-    applied.map_err(|error| match error.downcast_ref::<kube::Error>() {
+    let target = format!("{path}{}{force}", options(args, manager));
+    let media = "application/apply-patch+yaml";
+    let applied = async {
+        if args.write.dry_run != DryRun::Server {
+            // Only the default manager may take these fields without a conflict.
+            if manager != MANAGER {
+                session.patch(&format!("{target}&dryRun=All"), media, wanted).await?;
+            }
+            transfer_fields(session, path, manager).await?;
+        }
+        session.patch(&target, media, wanted).await
+    };
+    applied.await.map_err(|error| match error.downcast_ref::<kube::Error>() {
         Some(kube::Error::Api(status)) if is_apply_conflict(status) => anyhow::anyhow!(
             "{}/{}: {}; leave these fields out, or take them over with --force-conflicts",
             kind.full_singular(),

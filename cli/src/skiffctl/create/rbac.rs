@@ -120,10 +120,10 @@ impl Generator for ClusterRole {
 #[derive(Debug, Args)]
 struct Subjects {
     /// Users; --user is the same
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long)]
     subject_user: Vec<String>,
     /// Groups
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long)]
     group: Vec<String>,
     /// ServiceAccounts, as NAMESPACE:NAME
     #[arg(long = "serviceaccount", value_delimiter = ',')]
@@ -136,9 +136,15 @@ pub(in super::super) fn subjects(
     groups: &[String],
     accounts: &[String],
 ) -> anyhow::Result<Vec<Value>> {
-    let of = |kind: &'static str| move |name: &String| json!({"kind": kind, "name": name, "apiGroup": GROUP});
-    let mut subjects: Vec<Value> =
-        users.iter().map(of("User")).chain(groups.iter().map(of("Group"))).collect();
+    let mut subjects = Vec::new();
+    for (kind, values) in [("User", users), ("Group", groups)] {
+        for value in values {
+            // The commas of a distinguished name, such as `cn=ops,ou=staff`, are part of it.
+            let names = value.split(|one: char| one == ',' && !value.contains('='));
+            subjects
+                .extend(names.map(|name| json!({"kind": kind, "name": name, "apiGroup": GROUP})));
+        }
+    }
     for account in accounts {
         let (namespace, name) = account
             .split_once(':')

@@ -116,8 +116,10 @@ fn final_names<'a>(all: &'a [Value], kind: &str, namespace: &str, name: &Value) 
         let original = one.get(ORIGINAL).filter(|original| original.is_string());
         one["kind"] == kind && original.unwrap_or(&one["metadata"]["name"]) == name
     };
-    let (near, far): (Vec<_>, Vec<_>) =
+    let (near, mut far): (Vec<_>, Vec<_>) =
         all.iter().filter(is_meant).partition(|one| namespaces(one)[0] == namespace);
+    // Only subjects of bindings are in other namespaces.
+    far.retain(|one| kind == "ServiceAccount" || !is_namespaced(one));
     let found = if near.is_empty() { far } else { near };
     let mut names: Vec<_> = found.into_iter().map(|one| &one["metadata"]["name"]).collect();
     names.dedup();

@@ -68,10 +68,10 @@ pub(super) struct SubjectArgs {
     #[command(flatten)]
     common: Common,
     /// Users to add; --user is the same
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long)]
     subject_user: Vec<String>,
     /// Groups to add
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long)]
     group: Vec<String>,
     /// ServiceAccounts to add, as NAMESPACE:NAME
     #[arg(long = "serviceaccount", value_delimiter = ',')]
