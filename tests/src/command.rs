@@ -116,7 +116,9 @@ pub fn kubectl_in(kubeconfig: &Path, arguments: &[&str]) -> Command {
 /// A `kubectl` with arguments. Each cluster has its own discovery cache, since later
 /// clusters reuse the port.
 fn kubectl_at(program: &Path, kubeconfig: &Path, arguments: &[&str]) -> Command {
-    let cache = kubeconfig.with_extension("cache");
+    // A purge keeps a data directory that has foreign files, so the cache is beside it.
+    let data_dir = kubeconfig.parent().filter(|_| kubeconfig.ends_with("admin.kubeconfig"));
+    let cache = data_dir.unwrap_or(kubeconfig).with_extension("cache");
     let mut command = Command::new(program);
     command.env("KUBECONFIG", kubeconfig).arg("--cache-dir").arg(cache).args(arguments);
     command
