@@ -45,7 +45,9 @@ pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), Strin
             match runtime.block_on(wrong_objects(kubeconfig)) {
                 Ok(wrong) if wrong.is_empty() => return Ok(()),
                 Ok(wrong) => return Err(wrong.join("; ")),
-                Err(error) if begun.elapsed() > LIMIT => return Err(error.to_string()),
+                Err(error) if begun.elapsed() > LIMIT => {
+                    return Err(format!("a test must end with masters that answer: {error}"));
+                }
                 Err(_) => std::thread::sleep(Duration::from_millis(200)),
             }
         }

@@ -85,6 +85,7 @@ fn addresses_come_from_nodes_and_from_the_pool() {
         assert_ne!(holder(&lab, ip), lost);
         lab.lab(&["heal"]).ok();
     }
+    lab.lab(&words("start master-1")).ok();
 }
 
 #[track_caller]
