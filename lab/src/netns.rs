@@ -19,6 +19,7 @@ pub fn path(name: &str) -> PathBuf {
 /// Creates a namespace, with its loopback interface down. An existing one is
 /// kept.
 pub fn ensure(name: &str) -> io::Result<()> {
+    let _locked = lock()?;
     let path = path(name);
     if is_namespace(&path) {
         return Ok(());
@@ -46,6 +47,7 @@ pub fn ensure(name: &str) -> io::Result<()> {
 
 /// Deletes a namespace and all interfaces in it, if it exists.
 pub fn remove(name: &str) -> io::Result<()> {
+    let _locked = lock()?;
     let path = path(name);
     if !path.exists() {
         return Ok(());
@@ -83,6 +85,14 @@ where
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(work())
     })
+}
+
+/// Keeps one lab from unmounting the directory while another adds a namespace to it. Locks
+/// its parent, which is never removed.
+fn lock() -> io::Result<File> {
+    let parent = File::open("/run")?;
+    parent.lock()?;
+    Ok(parent)
 }
 
 fn on_thread<T: Send + 'static>(
