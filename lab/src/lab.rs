@@ -37,15 +37,6 @@ pub enum LabError {
         /// Its size.
         size: Size,
     },
-    /// The directory is a copy of a lab, or was moved. Its processes, namespaces and
-    /// volumes are those of the original.
-    #[error("the lab in {} was made in {made}, and works only there; move it back, or use --dir {made}", .dir.display(), made = .made_in.display())]
-    Elsewhere {
-        /// The given directory.
-        dir: PathBuf,
-        /// The lab's own directory.
-        made_in: PathBuf,
-    },
     /// No machine has this name.
     #[error("the lab has no machine {name}, only {known}")]
     NoMachine {
@@ -144,8 +135,16 @@ impl Lab {
             Ok(text) => {
                 let plan = serde_json::from_slice(&text).map_err(io::Error::from);
                 let plan: Plan = doing("read lab.json", plan)?;
+                // A copy would act on the original's processes, namespaces and volumes.
                 if !skiff_files::is_same_place(dir, &plan.dir) {
-                    return Err(LabError::Elsewhere { dir: dir.to_owned(), made_in: plan.dir });
+                    let made = plan.dir.display();
+                    let why = format!(
+                        "it was made in {made}, and works only there; move it back, or use --dir {made}"
+                    );
+                    return doing(
+                        format!("use the lab in {}", dir.display()),
+                        Err(io::Error::other(why)),
+                    );
                 }
                 Ok(Self { plan, program: program.to_owned() })
             }
@@ -487,7 +486,7 @@ mod tests {
         fs::create_dir(&copy).unwrap();
         fs::copy(own.join("lab.json"), copy.join("lab.json")).unwrap();
         for refused in [Lab::open(&copy, program), Lab::create(&copy, size, None, program)] {
-            let said = refused.unwrap_err().to_string();
+            let said = chain(&refused.unwrap_err());
             assert!(said.contains("/own") && said.contains("/copy"), "{said}");
         }
         std::os::unix::fs::symlink(&own, &link).unwrap();
