@@ -63,6 +63,7 @@ fn is_namespaced(object: &Value) -> bool {
 
 /// Appends hashes, corrects references, and removes marks.
 pub(super) fn finish_names(objects: &mut [Value]) -> anyhow::Result<()> {
+    follow_moved_accounts(objects)?;
     for object in objects.iter_mut() {
         let hashes = object["metadata"]["annotations"][HASHED].is_string();
         if hashes {
@@ -94,14 +95,17 @@ pub(super) fn finish_names(objects: &mut [Value]) -> anyhow::Result<()> {
             fields.remove(ORIGINAL);
         }
         let namespace = namespaces(object)[0].to_owned();
-        for_each_reference(
-            object,
-            &mut |kind, name| match final_names(&all, kind, &namespace, name)[..] {
-                [] => {}
-                [new] => *name = new.clone(),
-                _ => unclear = Some(format!("{kind} {name}")),
-            },
-        );
+        for_each_reference(object, &mut |kind, named, name| match final_names(
+            &all,
+            kind,
+            named.unwrap_or(&namespace),
+            name,
+        )[..]
+        {
+            [] => {}
+            [new] => *name = new.clone(),
+            _ => unclear = Some(format!("{kind} {name}")),
+        });
     }
     // A guess could give the pod of one overlay the claim of another.
     if let Some(reference) = unclear {
@@ -110,18 +114,42 @@ pub(super) fn finish_names(objects: &mut [Value]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The names of the objects that a reference from `namespace` can mean.
+/// Points subjects at the namespace to which a base has moved their account.
+fn follow_moved_accounts(objects: &mut [Value]) -> anyhow::Result<()> {
+    let accounts = accounts_among(objects);
+    let subjects = objects.iter_mut().flat_map(|object| items(object, "/subjects"));
+    for subject in subjects.filter(|one| one["kind"] == "ServiceAccount") {
+        let name = text(&subject["name"]);
+        let mut homes: Vec<&str> = (accounts.iter())
+            .filter(|one| original_name(one) == name && subject["namespace"] == namespaces(one)[1])
+            .map(|one| namespaces(one)[0])
+            .collect();
+        homes.dedup();
+        match homes[..] {
+            [] => {}
+            [home] => subject["namespace"] = home.into(),
+            _ if homes.iter().any(|home| subject["namespace"] == *home) => {}
+            _ => anyhow::bail!("the subject {name} fits several ServiceAccounts; {WAY_OUT}"),
+        }
+    }
+    Ok(())
+}
+
+fn accounts_among(objects: &[Value]) -> Vec<Value> {
+    objects.iter().filter(|object| object["kind"] == "ServiceAccount").cloned().collect()
+}
+
+/// The names of the objects that a reference into `namespace` can mean.
 fn final_names<'a>(all: &'a [Value], kind: &str, namespace: &str, name: &Value) -> Vec<&'a Value> {
     let is_meant = |one: &&Value| {
         let original = one.get(ORIGINAL).filter(|original| original.is_string());
         one["kind"] == kind && original.unwrap_or(&one["metadata"]["name"]) == name
     };
-    let (near, mut far): (Vec<_>, Vec<_>) =
-        all.iter().filter(is_meant).partition(|one| namespaces(one)[0] == namespace);
-    // Only subjects of bindings are in other namespaces.
-    far.retain(|one| kind == "ServiceAccount" || !is_namespaced(one));
-    let found = if near.is_empty() { far } else { near };
-    let mut names: Vec<_> = found.into_iter().map(|one| &one["metadata"]["name"]).collect();
+    // Cluster-wide objects are in reach of all namespaces, and reach into all.
+    let in_reach =
+        |one: &&Value| namespace.is_empty() || ["", namespace].contains(&namespaces(one)[0]);
+    let found = all.iter().filter(is_meant).filter(in_reach);
+    let mut names: Vec<_> = found.map(|one| &one["metadata"]["name"]).collect();
     names.dedup();
     names
 }
@@ -129,8 +157,7 @@ fn final_names<'a>(all: &'a [Value], kind: &str, namespace: &str, name: &Value) 
 /// Moves objects to a namespace. Subjects of bindings follow if their account moves, or
 /// is the default one.
 pub(super) fn set_namespace(objects: &mut [Value], namespace: &str) {
-    let accounts: Vec<Value> =
-        objects.iter().filter(|object| object["kind"] == "ServiceAccount").cloned().collect();
+    let accounts = accounts_among(objects);
     for object in objects {
         if object["kind"] == "Namespace" {
             object["metadata"]["name"] = namespace.into();
@@ -190,11 +217,13 @@ fn for_each_pod_spec(object: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
     for_each_template(object, &mut |template| edit(&mut template["spec"]));
 }
 
-/// Calls `edit` with the kind and the name of each reference.
-fn for_each_reference(object: &mut Value, edit: &mut dyn FnMut(&str, &mut Value)) {
+/// Calls `edit` with the kind, the namespace if it has one, and the name of each reference.
+fn for_each_reference(object: &mut Value, edit: &mut impl FnMut(&str, Option<&str>, &mut Value)) {
     let mut at = |object: &mut Value, path: &str, kind: &str| {
+        // Only subjects of bindings have this field.
+        let namespace = object["namespace"].as_str().map(str::to_owned);
         if let Some(name) = object.pointer_mut(path).filter(|name| name.is_string()) {
-            edit(kind, name);
+            edit(kind, namespace.as_deref(), name);
         }
     };
     for_each_pod_spec(object, &mut |spec| {
@@ -269,5 +298,31 @@ mod tests {
         );
         let mut together = [pod, claim("prod-data", "test"), claim("test-data", "test")];
         assert!(finish_names(&mut together).unwrap_err().to_string().contains("several"));
+    }
+
+    #[test]
+    fn an_account_is_renamed_only_in_references_to_its_namespace() {
+        let subject =
+            |namespace| json!({"kind": "ServiceAccount", "name": "app", "namespace": namespace});
+        let mut objects = [
+            json!({
+                "apiVersion": "v1", "kind": "ServiceAccount",
+                "metadata": {"name": "a-app", "namespace": "a",
+                    "annotations": {ORIGINAL: "app", ORIGINAL_NAMESPACE: "base"}},
+            }),
+            json!({
+                "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "b"},
+                "spec": {"serviceAccountName": "app"},
+            }),
+            json!({
+                "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding",
+                "metadata": {"name": "r", "namespace": "b"},
+                "subjects": [subject("a"), subject("b"), subject("base")],
+            }),
+        ];
+        finish_names(&mut objects).unwrap();
+        assert_eq!(objects[1]["spec"]["serviceAccountName"], "app");
+        assert_eq!([0, 1].map(|at| &objects[2]["subjects"][at]["name"]), ["a-app", "app"]);
+        assert_eq!(objects[2]["subjects"][2], objects[2]["subjects"][0], "the account has moved");
     }
 }
