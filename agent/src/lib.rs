@@ -54,7 +54,7 @@ pub mod volume;
 pub use agent::{PodCidrChanged, run};
 pub use config::{Config, instance_of};
 pub use join::{
-    JoinError, JoinToken, Joined, Renewal, RequestError, TokenError, join, token_client,
+    JoinError, JoinToken, Joined, Renewal, RequestError, TokenError, has_joined, join, token_client,
 };
 pub use namespace_lock::{NamespaceLock, NamespaceLockError};
 pub use teardown::{NetworkUser, Removed, network_user, teardown};

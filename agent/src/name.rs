@@ -16,10 +16,9 @@ use crate::runtime::{Runtime, RuntimeError, labels};
 
 /// The kept name for this data directory, or `None` for a new node.
 pub async fn kept(data_dir: &Path, docker_socket: &Path) -> io::Result<Option<String>> {
-    match std::fs::read_to_string(file(data_dir)) {
-        Ok(name) => return Ok(Some(name.trim().to_owned()).filter(|name| !name.is_empty())),
+    match read(data_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
+        name => return name,
     }
     // Early versions kept no name; the labels of their containers have it.
     if !data_dir.join("pods").exists() {
@@ -38,6 +37,12 @@ pub fn keep(data_dir: &Path, name: &str) -> io::Result<()> {
         std::fs::create_dir_all(dir)?;
     }
     skiff_files::replace(&file, format!("{name}\n").as_bytes(), Access::Public)
+}
+
+/// The name in the file, unless that is empty.
+pub(crate) fn read(data_dir: &Path) -> io::Result<Option<String>> {
+    let name = std::fs::read_to_string(file(data_dir))?;
+    Ok(Some(name.trim().to_owned()).filter(|name| !name.is_empty()))
 }
 
 /// Removes the kept name, once the old node's pods are gone.

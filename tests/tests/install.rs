@@ -10,11 +10,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use skiff_tests::{Output, eventually, need_root, repository, run, skiff, step};
+use skiff_tests::{
+    Output, Sandbox, eventually, need_root, read_back, repository, run, skiff, step,
+};
 use tempfile::TempDir;
 
-/// Runs one service at a time, without a notification socket: it is ready when it
-/// says so.
+/// Runs services without a notification socket: they are ready when they say so. The log
+/// is that of the last start.
 const SYSTEMCTL: &str = r#"#!/bin/bash
 state=$(dirname "$0")/state
 verb=$1; shift
@@ -26,6 +28,7 @@ lives() { [ -n "$(pid)" ] && kill -0 "$(pid)" 2>/dev/null; }
 stop() { ! lives || { kill "$(pid)"; while lives; do sleep 0.05; done; }; rm -f "$state/$unit.pid"; }
 start() {
     set -a; . "$(sed -n 's/^EnvironmentFile=-//p' "$file")"; set +a
+    rm -f "$state/log"; touch "$state/log"
     setsid $(sed -n 's/^ExecStart=//p' "$file") >"$state/log" 2>&1 </dev/null &
     echo $! >"$state/$unit.pid"
     until grep -q '^skiff: ' "$state/log"; do sleep 0.05; done
@@ -130,6 +133,12 @@ impl Machine {
         self.dir.path().join("data")
     }
 
+    fn read_back(&self) {
+        let network = Sandbox::at(format!("/proc/{}/ns/net", self.holder.id()), Vec::new());
+        let kubeconfig = self.data_dir().join("admin.kubeconfig");
+        network.unwrap().run(|| read_back(&kubeconfig, None)).unwrap();
+    }
+
     fn footprint(&self) -> String {
         self.run(FOOTPRINT).stdout
     }
@@ -171,6 +180,25 @@ fn a_second_installation_changes_nothing() {
     assert_eq!(labels, "ssd");
     let refused = machine.built("install agent --server https://192.0.2.1").refused();
     assert!(refused.contains("skiff.service is installed"), "{refused}");
+    machine.read_back();
+}
+
+#[test]
+fn a_node_keeps_no_join_token() {
+    let machine = Machine::new();
+    let dir = machine.data_dir().display().to_string();
+    machine.built(&format!("install server --data-dir {dir}")).ok();
+    let token = machine.built(&format!("token create --data-dir {dir}")).ok();
+    let install = format!(
+        "install agent --server https://172.30.11.1 --token {token} --node-name n --data-dir {dir}-n"
+    );
+    let said = machine.built(&install).ok();
+    assert!(said.contains("restarted skiff-agent.service: node n joined"), "{said}");
+    assert_eq!(machine.built(&install).ok(), "skiff: nothing to change");
+    let pid = "$(cat $(dirname $(which systemctl))/state/skiff-agent.service.pid)";
+    let kept = machine.run(&format!("cat /etc/skiff/agent.env /proc/{pid}/environ")).ok();
+    assert!(kept.contains("SKIFF_SERVER") && !kept.contains(&token));
+    machine.read_back();
 }
 
 #[test]
@@ -189,6 +217,7 @@ fn an_installation_that_was_killed_leaves_no_trace() {
         if pods.contains("Running") { Ok(()) } else { Err(pods) }
     });
     assert_ne!(machine.footprint(), before);
+    machine.read_back();
     machine.run("kill -9 $(cat $(dirname $(which systemctl))/state/skiff.service.pid)").ok();
 
     step("uninstall, twice");

@@ -33,6 +33,9 @@ pub use token::{JoinToken, TokenError};
 /// Wait between attempts to renew a certificate.
 const RENEWAL_RETRY: Duration = Duration::from_secs(600);
 
+/// Directory of the identity, in the data directory.
+const PKI_DIR: &str = "agent/pki";
+
 /// A machine that has joined the cluster.
 pub struct Joined {
     /// Client that authenticates as the node.
@@ -98,13 +101,8 @@ pub async fn join(
         return Err(JoinError::Address(server_url.to_owned()));
     }
     let token = token.map(str::parse::<JoinToken>).transpose()?;
-    let dir = data_dir.join("agent").join("pki");
-    let kept = Identity::load(&dir, node_name)
-        .map_err(|why| JoinError::Identity { path: dir.clone(), why })?
-        .filter(|identity| identity.is_valid(Timestamp::now()))
-        // A token for another cluster replaces the stored identity.
-        .filter(|identity| token.as_ref().is_none_or(|token| token.is_for(&identity.ca_pem)));
-    let identity = match (kept, token) {
+    let dir = data_dir.join(PKI_DIR);
+    let identity = match (kept_identity(&dir, node_name, token.as_ref())?, token) {
         (Some(identity), _) => identity,
         (None, None) => return Err(JoinError::NoToken(dir)),
         (None, Some(token)) => {
@@ -125,6 +123,26 @@ pub async fn join(
     let client = skiff_client::on_lost_quorum(client, lost_quorum);
     let renewal = Renewal { client: client.clone(), current, dir, node_name: node_name.to_owned() };
     Ok(Joined { client, server_ca_pem: ca_pem, renewal })
+}
+
+/// Whether the node of `data_dir` is in the cluster of `token`, and so starts without it.
+pub fn has_joined(data_dir: &Path, token: &str) -> bool {
+    let (Ok(Some(name)), Ok(token)) = (crate::name::read(data_dir), token.parse()) else {
+        return false;
+    };
+    matches!(kept_identity(&data_dir.join(PKI_DIR), &name, Some(&token)), Ok(Some(_)))
+}
+
+/// The stored identity, unless it has expired or `token` is for another cluster.
+fn kept_identity(
+    dir: &Path,
+    node_name: &str,
+    token: Option<&JoinToken>,
+) -> Result<Option<Identity>, JoinError> {
+    Ok(Identity::load(dir, node_name)
+        .map_err(|why| JoinError::Identity { path: dir.to_owned(), why })?
+        .filter(|identity| identity.is_valid(Timestamp::now()))
+        .filter(|identity| token.is_none_or(|token| token.is_for(&identity.ca_pem))))
 }
 
 /// Renews a node's client certificate.
@@ -193,4 +211,39 @@ fn remote(server: http::Uri, ca_pem: &str, credentials: Credentials) -> Result<C
     // Managed fields record this name as the writer; tools expect the kubelet.
     skiff_client::connect(server, ca.into(), credentials, "kubelet")
         .map_err(|error| JoinError::Client(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, DnType, KeyPair};
+    use sha2::{Digest as _, Sha256};
+
+    use super::*;
+
+    #[test]
+    fn a_token_is_needed_until_the_node_is_in_its_cluster() {
+        let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+        params.distinguished_name.push(DnType::CommonName, "system:node:n1");
+        let certificate = params.self_signed(&key).unwrap();
+        let token_for = |ca: &[u8]| {
+            let pin: String = Sha256::digest(ca).iter().map(|byte| format!("{byte:02x}")).collect();
+            format!("skiff1.{pin}.abcdef.0123456789abcdef")
+        };
+        let (token, dir) = (token_for(certificate.der()), tempfile::tempdir().unwrap());
+        let dir = dir.path();
+        crate::name::keep(dir, "n1").unwrap();
+        assert!(!has_joined(dir, &token), "no identity");
+
+        let identity = Identity {
+            ca_pem: certificate.pem(),
+            certificate_pem: certificate.pem(),
+            key_pem: key.serialize_pem(),
+        };
+        identity.save(&dir.join(PKI_DIR)).unwrap();
+        assert!(has_joined(dir, &token));
+        assert!(!has_joined(dir, &token_for(b"another cluster")));
+        assert!(!has_joined(dir, ""));
+        crate::name::forget(dir).unwrap();
+        assert!(!has_joined(dir, &token), "the next name may be another");
+    }
 }

@@ -20,7 +20,7 @@ use anyhow::{Context, bail};
 use clap::CommandFactory;
 use skiff_files::Access;
 
-use super::args::{Cli, InstallArgs, NodeArgs, ServiceCommand};
+use super::args::{Cli, DATA_DIR, InstallArgs, NodeArgs, ServiceCommand};
 use super::preflight;
 use service::Service;
 pub(super) use uninstall::run as uninstall;
@@ -29,6 +29,8 @@ pub(super) use uninstall::run as uninstall;
 const PACKAGED: &str = "/usr";
 /// Prefix of other programs.
 const LOCAL: &str = "/usr/local";
+/// Variable of the join token.
+const TOKEN: &str = "SKIFF_TOKEN";
 
 /// Installs the program, and starts a service if one is given.
 pub(super) async fn install(args: InstallArgs) -> anyhow::Result<()> {
@@ -62,6 +64,10 @@ pub(super) async fn install(args: InstallArgs) -> anyhow::Result<()> {
         true => ensure_services(wanted, !changed.is_empty(), new_flags).await?,
         false => false,
     };
+    // The join makes the token needless. The restart takes it out of the environment.
+    if started && wanted == Some(Service::Agent) && ensure_settings(Service::Agent)? {
+        ensure_services(wanted, false, true).await?;
+    }
     if changed.is_empty() && !new_flags && !started {
         println!("skiff: nothing to change");
     }
@@ -119,7 +125,10 @@ fn ensure_settings(service: Service) -> anyhow::Result<bool> {
 
     let path = service.settings();
     let present = std::fs::read_to_string(&path).ok();
-    let text = settings::merge(present.as_deref(), &given);
+    let mut text = settings::merge(present.as_deref(), &given);
+    if service == Service::Agent && has_spent_token(&text) {
+        text = settings::without(&text, TOKEN);
+    }
     if present.as_ref() == Some(&text) {
         return Ok(false);
     }
@@ -131,6 +140,15 @@ fn ensure_settings(service: Service) -> anyhow::Result<bool> {
     write().with_context(|| format!("cannot write {}", path.display()))?;
     println!("skiff: wrote {}", path.display());
     Ok(true)
+}
+
+/// Whether a node's settings have a join token that it no longer needs. A thief could join
+/// with it as any other node, and read that node's Secrets.
+fn has_spent_token(text: &str) -> bool {
+    match (settings::value_in(text, TOKEN), settings::data_dir(text, DATA_DIR)) {
+        (Some(token), Ok(data_dir)) => skiff_agent::has_joined(Path::new(&data_dir), &token),
+        _ => false,
+    }
 }
 
 /// Starts the wanted service, and restarts those that run with an old program or

@@ -74,6 +74,12 @@ pub(super) fn merge(present: Option<&str>, given: &[Variable]) -> String {
     lines.iter().map(|line| format!("{line}\n")).collect()
 }
 
+/// The file without a variable.
+pub(super) fn without(text: &str, name: &str) -> String {
+    let others = text.lines().filter(|line| variable(line).is_none_or(|(found, _)| found != name));
+    others.map(|line| format!("{line}\n")).collect()
+}
+
 /// Value of a variable in a file.
 pub(super) fn value_in(text: &str, name: &str) -> Option<String> {
     // The last assignment counts, as for systemd.
@@ -157,6 +163,7 @@ mod tests {
         assert_eq!(merge(Some(edited), &given[1..]), edited);
         let changed = [("B".to_owned(), "4".to_owned())];
         assert_eq!(merge(Some(edited), &changed), "# mine\nB=\"4\"\nC='3'\n");
+        assert_eq!(without(edited, "B"), "# mine\nC='3'\n");
         assert_eq!(value_in(edited, "C").as_deref(), Some("3"));
         assert_eq!(value_in("#A=1\n", "A"), None);
     }
