@@ -43,10 +43,14 @@ pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// The socket that the node last ran with, if that still exists, or else `given`.
+/// The recorded socket, or else `given`.
 pub(crate) fn docker_socket(data_dir: &Path, given: &Path) -> PathBuf {
-    let used = field(data_dir, "docker_socket").map(PathBuf::from);
-    used.filter(|socket| socket.exists()).unwrap_or_else(|| given.to_owned())
+    recorded_socket(data_dir).unwrap_or_else(|| given.to_owned())
+}
+
+/// The socket that the node last ran with, if that still exists.
+pub(crate) fn recorded_socket(data_dir: &Path) -> Option<PathBuf> {
+    field(data_dir, "docker_socket").map(PathBuf::from).filter(|socket| socket.exists())
 }
 
 /// The recorded id, unless this directory was moved and another one uses the id.

@@ -71,6 +71,7 @@ pub async fn teardown(
     docker_socket: &Path,
     shared: bool,
 ) -> Result<Removed, Vec<String>> {
+    need_own_docker(data_dir, docker_socket).await.map_err(|error| vec![error.to_string()])?;
     let socket = instance::docker_socket(data_dir, docker_socket);
     let docker_socket = socket.as_path();
     let mut removed = Removed::default();
@@ -100,15 +101,6 @@ pub async fn teardown(
             }
         }
         Err(RuntimeError::Unavailable(reason)) if !docker_socket.exists() => {
-            for uid in config.pods_with_files() {
-                if network::is_plugged_in(&uid).await.unwrap_or(false) {
-                    return Err(vec![format!(
-                        "pod {uid} still runs, and {} does not exist; start Docker, or name its \
-                         socket with --docker-socket",
-                        docker_socket.display()
-                    )]);
-                }
-            }
             tracing::info!(reason, "no Docker here")
         }
         Err(error) => failures.push(format!("containers not removed: {error}")),
@@ -153,6 +145,28 @@ pub async fn teardown(
         failures.push(format!("the node's name not forgotten: {error}"));
     }
     if failures.is_empty() { Ok(removed) } else { Err(failures) }
+}
+
+/// Refuses a Docker that the node is not known to use, if it lacks a pod that is still attached
+/// to the network. A teardown would remove the files of that pod while it runs.
+pub async fn need_own_docker(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
+    if instance::recorded_socket(data_dir).is_some() {
+        return Ok(());
+    }
+    let runtime = Docker::new(docker_socket);
+    for uid in Config::new("", data_dir).pods_with_files() {
+        let found = runtime.list(&[(labels::POD_UID.to_owned(), uid.clone())].into()).await;
+        if found.unwrap_or_default().is_empty()
+            && network::is_plugged_in(&uid).await.unwrap_or(false)
+        {
+            anyhow::bail!(
+                "pod {uid} still runs, and no Docker at {} has it; start Docker, or name its \
+                 socket with --docker-socket",
+                docker_socket.display()
+            );
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
-use skiff_tests::{Dockerd, Dockers, Shared, eventually, run, skiffctl, step};
+use skiff_tests::{Dockerd, Dockers, Shared, eventually, run, skiff, skiffctl, step};
 
 const BUSYBOX: &str = "skiff-example/busybox:latest";
 const MIB: u64 = 1 << 20;
@@ -411,4 +411,22 @@ fn killed_agent_starts_each_pod_once() {
     }
     let made = lab.docker(2).containers("{{.Names}}");
     assert_eq!(made.iter().filter(|name| name.contains("_ten-")).count(), 20, "{made:?}");
+}
+
+#[test]
+fn skiff_down_with_another_docker_keeps_running_pods() {
+    let mut lab = LAB.get();
+    start_webs(&lab);
+    let kept = all_of(lab.docker(1));
+    let data_dir = lab.path().join("node-1");
+    lab.lab(&["stop", "node-1"]).ok();
+    std::fs::remove_file(data_dir.join("agent/instance.json")).unwrap();
+    let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
+    let down = [&program, "down", "--data-dir", data_dir.to_str().unwrap()];
+    let refused = lab.exec("node-1", &down).refused();
+    assert!(refused.contains("--docker-socket"), "{refused}");
+    assert!(lab.exec("node-1", &["nft", "list", "tables"]).ok().contains("skiff-proxy"));
+    lab.lab(&["start", "node-1"]).ok();
+    wait_until_reached(&lab, "node-1");
+    assert_eq!(all_of(lab.docker(1)), kept);
 }

@@ -20,6 +20,7 @@ const STOP_PATIENCE: Duration = Duration::from_secs(30);
 pub(super) async fn run(args: DownArgs) -> anyhow::Result<()> {
     preflight::need_root("skiff down")?;
     let data_dir = std::path::absolute(&args.data_dir)?;
+    skiff_agent::need_own_docker(&data_dir, &args.docker_socket).await?;
     stop_running(&data_dir).await?;
     let other = skiff_agent::network_user(&data_dir, &args.docker_socket).await;
     let mut failed = Vec::new();
@@ -78,13 +79,7 @@ fn purge(dir: &Path) -> anyhow::Result<()> {
     if preflight::is_data_dir(dir) {
         let _locked = preflight::DataDir::take(dir)?;
         data_dir::purge(dir).with_context(cannot)?;
-        if data_dir::holds_store(dir) {
-            eprintln!(
-                "skiff: {dir}/store is a link or a mount, so the store and its keys stay; to give \
-                 the cluster up, delete the store's content and run `skiff down --purge \
-                 --data-dir {dir}`",
-                dir = dir.display()
-            );
+        if tell_kept_store(dir) {
             return Ok(());
         }
     } else if !data_dir::entries(dir).with_context(cannot)?.is_empty() {
@@ -101,4 +96,17 @@ fn purge(dir: &Path) -> anyhow::Result<()> {
         eprintln!("skiff: {dir} keeps files, links or mounts that Skiff did not make: {left}");
     }
     Ok(())
+}
+
+/// Tells the user if a purge has kept the store of `dir`, and returns whether it has.
+pub(super) fn tell_kept_store(dir: &Path) -> bool {
+    let is_kept = data_dir::holds_store(dir);
+    if is_kept {
+        eprintln!(
+            "skiff: {dir}/store is a link or a mount, so the store and its keys stay; to give the \
+             cluster up, delete the store's content and run `skiff down --purge --data-dir {dir}`",
+            dir = dir.display()
+        );
+    }
+    is_kept
 }

@@ -77,7 +77,12 @@ pub(super) fn run(args: LabArgs) -> anyhow::Result<ExitCode> {
         LabCommand::Export { folder, .. } => {
             super::wait_for("warn", lab_export::export(&lab, &folder))?
         }
-        LabCommand::Down => lab.remove()?,
+        LabCommand::Down => {
+            lab.remove()?;
+            for master in lab.plan.masters() {
+                super::down::tell_kept_store(&lab.plan.data_dir(master));
+            }
+        }
         LabCommand::Front => {
             let kubeconfig = lab.plan.dir.join("admin.kubeconfig");
             lab.serve_front(|port, masters| front(kubeconfig, port, masters))?

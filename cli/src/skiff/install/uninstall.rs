@@ -49,7 +49,6 @@ async fn remove_service(service: Service, keep_data: bool) -> anyhow::Result<()>
     if systemd::is_running() {
         systemd::stop(service).await?;
     }
-    let what = if keep_data { "is kept" } else { "is removed" };
     let down = DownArgs {
         data_dir: data_dir.clone().into(),
         docker_socket: socket.unwrap_or_else(|| DOCKER_SOCKET.to_owned()).into(),
@@ -62,6 +61,8 @@ async fn remove_service(service: Service, keep_data: bool) -> anyhow::Result<()>
         // Others may have files there.
         let _ = std::fs::remove_dir(dir);
     }
+    let is_kept = keep_data || skiff_files::data_dir::holds_store(Path::new(&data_dir));
+    let what = if is_kept { "is kept" } else { "is removed" };
     println!("skiff: removed {}; its data in {data_dir} {what}", service.unit());
     Ok(())
 }
