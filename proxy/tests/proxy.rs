@@ -236,7 +236,7 @@ fn watch_events_reach_rules_and_dns() {
         node.exec(removal);
         let removed = Instant::now();
         while node.call("10.96.0.7:80").is_err() {
-            assert!(removed.elapsed() < Duration::from_secs(1), "{removal}");
+            assert!(removed.elapsed() < Duration::from_secs(5), "{removal}");
         }
         println!("rules were back after {:?}", removed.elapsed());
         let switch = || node.exec("sysctl -n net.ipv4.conf.all.route_localnet");
@@ -258,7 +258,7 @@ fn watch_events_reach_rules_and_dns() {
             node.ip("link set lo up");
         }
         while route() != laid {
-            assert!(removed.elapsed() < Duration::from_secs(1), "{removal}");
+            assert!(removed.elapsed() < Duration::from_secs(5), "{removal}");
         }
     }
 

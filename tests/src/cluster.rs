@@ -59,13 +59,22 @@ impl Cluster {
 
     /// Starts the process, also after a stop, and waits until it is ready.
     pub fn start(&mut self) {
+        self.start_at(self.data_dir());
+    }
+
+    /// [`Self::start`] with another spelling of the data directory.
+    pub fn start_at(&mut self, data_dir: PathBuf) {
         let log = std::fs::File::options()
             .create(true)
             .append(true)
             .open(self.dir.path().join("skiff.log"))
             .expect("the log");
-        let mut process =
-            self.command().stdout(Stdio::piped()).stderr(log).spawn().expect("skiff starts");
+        let mut process = self
+            .command_at(data_dir)
+            .stdout(Stdio::piped())
+            .stderr(log)
+            .spawn()
+            .expect("skiff starts");
         let stdout = BufReader::new(process.stdout.take().expect("it is piped"));
         self.process = Some(process);
         let (line_tx, line_rx) = std::sync::mpsc::channel();
@@ -83,6 +92,10 @@ impl Cluster {
 
     /// The command line of this cluster's `skiff up`.
     pub fn command(&self) -> Command {
+        self.command_at(self.data_dir())
+    }
+
+    fn command_at(&self, data_dir: PathBuf) -> Command {
         let mut command = skiff(&[
             "up",
             "--node-name",
@@ -91,7 +104,7 @@ impl Cluster {
             &self.port.to_string(),
             "--data-dir",
         ]);
-        command.arg(self.data_dir());
+        command.arg(data_dir);
         self.within(command)
     }
 

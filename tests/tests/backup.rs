@@ -87,3 +87,26 @@ fn backup_and_restore() {
     drop(lab);
     Footprint::take().assert_unchanged_since(&before);
 }
+
+#[test]
+fn a_node_that_the_backup_lacks_registers_again() {
+    let lab = Lab::up(1);
+    let (data_dir, file) = (lab.path().join("master-1"), lab.path().join("state.backup"));
+    let is_registered = |what| {
+        lab.wait(what, LIMIT, &["get", "nodes", "-o", "name"], |said| said == "node/node-1");
+        lab.kubectl(&["wait", "--for=condition=Ready", "node/node-1", "--timeout=60s"]).ok();
+    };
+    lab.lab(&["stop", "node-1"]).ok();
+    lab.kubectl(&["delete", "node", "node-1"]).ok();
+    let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
+    let (path, dir) = (file.to_str().unwrap(), data_dir.to_str().unwrap());
+    lab.exec("master-1", &[&program, "backup", path, "--data-dir", dir]).ok();
+    lab.lab(&["start", "node-1"]).ok();
+    is_registered("the node joins after the backup");
+
+    lab.lab(&["stop", "master-1"]).ok();
+    std::fs::rename(data_dir.join("store"), lab.path().join("store.1")).unwrap();
+    restore(&file, &data_dir).ok();
+    lab.lab(&["start", "master-1"]).ok();
+    is_registered("the node is back without a restart");
+}

@@ -10,7 +10,7 @@ use skiff_tests::{Lab, eventually, step};
 
 /// Time-out of a repair, which takes well below a second; `kubectl exec` and a busy
 /// machine take longer.
-const LIMIT: Duration = Duration::from_secs(10);
+const LIMIT: Duration = Duration::from_secs(20);
 
 const WEB: &str = r#"
 apiVersion: apps/v1

@@ -291,6 +291,7 @@ fn pods_that_exceed_their_limits_do_not_affect_others() {
     step("a fork bomb stays within its limits");
     let most: u64 =
         std::fs::read_to_string("/proc/sys/kernel/pid_max").unwrap().trim().parse().unwrap();
+    until("it has started", || !kubectl("logs bomb").stdout.is_empty());
     let first = kubectl("logs bomb").ok().lines().next().unwrap_or_default().to_owned();
     assert_eq!(first, (most / 4).to_string(), "the kernel's limit");
     // The deletion ends when no process is left, however many resist.

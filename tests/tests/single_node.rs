@@ -203,6 +203,22 @@ fn pods_run_on_while_skiff_restarts() {
 }
 
 #[test]
+fn pods_without_a_recorded_id_are_adopted_under_another_spelling() {
+    let mut cluster = CLUSTER.get();
+    guestbook(&cluster);
+    let data_dir = cluster.data_dir();
+    let running = containers_of(&data_dir, true);
+    let record = data_dir.join("agent/instance.json");
+    let recorded = std::fs::read_to_string(&record).unwrap();
+    cluster.end(Signal::SIGTERM);
+    std::fs::remove_file(&record).unwrap();
+    cluster.start_at(data_dir.join("../data/"));
+    wait_for_pods(&cluster, 4);
+    assert_eq!(std::fs::read_to_string(&record).unwrap(), recorded);
+    assert_eq!(containers_of(&data_dir, true), running);
+}
+
+#[test]
 fn a_killed_skiff_loses_nothing() {
     let mut cluster = CLUSTER.get();
     guestbook(&cluster);
