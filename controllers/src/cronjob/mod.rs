@@ -4,8 +4,8 @@
 //!
 //! One timer per CronJob waits for its next run. No run is started twice, even if
 //! this process dies between any two writes: the Job's name contains the minute of
-//! its run, and a finished Job is deleted only after `status.lastScheduleTime` has
-//! recorded the run.
+//! its run, and a Job is deleted only after `status.lastScheduleTime` has recorded
+//! the run.
 //!
 //! As upstream, of several missed runs only the latest is made up for.
 

@@ -178,6 +178,9 @@ impl Plan {
                                    concurrency policy is Forbid";
                     return Err(Notice::new(Normal, "JobAlreadyActive", message.into()));
                 }
+                // A job is the only trace of a run that the stored status lacks. This
+                // pass writes the status, which queues the pass that replaces the job.
+                Some("Replace") if time_of(&self.status) > last_run(cron) => return Ok(()),
                 Some("Replace") => {
                     let active = self.status.active.take().unwrap_or_default();
                     let is_active = |job: &&Arc<Job>| {

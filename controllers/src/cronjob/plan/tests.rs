@@ -160,6 +160,21 @@ fn concurrency_policies() {
 }
 
 #[test]
+fn a_job_is_replaced_only_after_its_run_is_recorded() {
+    let mut world = World::new(json!({ "schedule": "* * * * *", "concurrencyPolicy": "Replace" }));
+    // Two passes die after their first write, and then the clock is set back.
+    for _ in 0..2 {
+        world.now += 60;
+        world.pass(1);
+    }
+    assert_eq!((world.running(), last_run(&world.cron)), (1, Some(at(START + 60))));
+    world.advance(-60);
+    assert_eq!(world.started.len(), 1);
+    world.advance(60);
+    assert_eq!((world.running(), world.started.len()), (1, 2));
+}
+
+#[test]
 fn missed_runs() {
     let every_minute = |more: Value| {
         let mut spec = json!({ "schedule": "* * * * *" });
