@@ -9,12 +9,14 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::iter::once;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::{Stream, StreamExt, stream};
 use kube::api::DynamicObject;
 use kube::core::PartialObjectMeta;
-use kube::runtime::watcher::Config;
+use kube::runtime::watcher::{self, Config, Event};
 use kube::{Api, Client, Resource};
 use skiff_client::watch_untyped;
 use tokio::sync::{Notify, watch};
@@ -216,9 +218,15 @@ impl Kinds {
         Some(self.feed(cache, served))
     }
 
-    fn feed(&self, cache: Cache<Metadata>, Served { resource, .. }: &Served) -> Watch {
-        let api = Api::all_with(self.client.clone(), resource);
-        let events = watch_untyped(api, Config::default(), Box::<Reconnect>::default());
+    /// Watches the best version, and after each failed list the next one: the stored version
+    /// needs no conversion webhook.
+    fn feed(&self, cache: Cache<Metadata>, served: &Served) -> Watch {
+        let (client, resource) = (self.client.clone(), &served.resource);
+        let versions = Vec::from_iter(once(resource).chain(&served.other_versions).cloned());
+        let events = stream::iter(versions)
+            .cycle()
+            .flat_map(move |version| until_list_fails(Api::all_with(client.clone(), &version)));
+        let events = events.boxed();
         let (fed, name) = (cache.clone(), format!("{}/{}", resource.api_version, resource.plural));
         let feed = async move { fed.feed(&name, events, CancellationToken::new()).await };
         let awaited_until = skiff_clock::after(Instant::now(), PATIENCE);
@@ -262,6 +270,17 @@ impl Kinds {
             look
         });
     }
+}
+
+/// A watch that ends with the error of its first failed list.
+fn until_list_fails(api: Api<Metadata>) -> impl Stream<Item = watcher::Result<Event<Metadata>>> {
+    let events = watch_untyped(api, Config::default(), Box::<Reconnect>::default());
+    stream::unfold(Some(events), |events| async {
+        let mut events = events?;
+        let event = events.next().await?;
+        let has_failed = matches!(event, Err(watcher::Error::InitialListFailed(_)));
+        Some((event, (!has_failed).then_some(events)))
+    })
 }
 
 /// Drops the metadata that `Object::of` does not read.

@@ -56,6 +56,12 @@ pub(crate) struct Collector {
     slow_lookups: Semaphore,
 }
 
+/// An object as the server has it, and the version in which it could be read.
+struct Live {
+    meta: ObjectMeta,
+    api: Api<Metadata>,
+}
+
 impl Collector {
     /// The collector, subscribed to the caches of other controllers. As it sees every
     /// kind, it also calls `deleted` for each deleted object.
@@ -82,17 +88,33 @@ impl Collector {
         self.graph.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn api(&self, object: &Object) -> Result<Api<Metadata>, Error> {
-        Ok(self.api_in(&self.kinds.served(&object.kind)?, &object.namespace))
-    }
-
-    fn api_in(&self, served: &Served, namespace: &str) -> Api<Metadata> {
-        let client = self.context.client.clone();
-        if served.namespaced {
-            Api::namespaced_with(client, namespace, &served.resource)
-        } else {
-            Api::all_with(client, &served.resource)
+    /// Reads an object in the best version that works; `None` if the server says that it
+    /// does not exist. The stored version needs no conversion webhook, which may be gone.
+    async fn read(
+        &self,
+        served: &Served,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Live>, kube::Error> {
+        let read_in = async |resource| {
+            let client = self.context.client.clone();
+            let api: Api<Metadata> = if served.namespaced {
+                Api::namespaced_with(client, namespace, resource)
+            } else {
+                Api::all_with(client, resource)
+            };
+            let found = unless_absent(name, api.get(name).await)?;
+            Ok(found.map(|found| Live { meta: found.metadata, api }))
+        };
+        let best = read_in(&served.resource).await;
+        if best.as_ref().is_err_and(|err| !is_not_found(err)) {
+            for other in &served.other_versions {
+                if let Ok(live) = read_in(other).await {
+                    return Ok(live);
+                }
+            }
         }
+        best
     }
 
     /// The state of an owner that the graph lacks, according to the server.
@@ -120,16 +142,14 @@ impl Collector {
         let doing = || format!("get owner {} {}", owner.kind, owner.name);
         let permit = (!self.kinds.is_listed(&kind)).then(|| self.slow_lookups.try_acquire());
         let _permit = permit.transpose().map_err(|_| Error::Unfinished(doing()))?;
-        let live = self.api_in(&served, &object.namespace).get(&owner.name).await;
-        let live = unless_absent(&owner.name, live);
+        let live = self.read(&served, &object.namespace, &owner.name).await;
         if live.as_ref().is_err_and(is_not_found) {
             self.kinds.discover_again();
         }
         let live = live.doing(doing)?;
         Ok(match live {
-            Some(live) if live.metadata.uid.as_deref() == Some(owner.uid.as_str()) => {
-                let waits = meta::is_deleting(&live.metadata)
-                    && meta::has_finalizer(&live.metadata, FOREGROUND);
+            Some(Live { meta: live, .. }) if meta::uid(&live) == owner.uid => {
+                let waits = meta::is_deleting(&live) && meta::has_finalizer(&live, FOREGROUND);
                 // No event tells of its deletion unless it reaches the graph.
                 self.queue.add_after(Arc::clone(uid), RECHECK);
                 if waits { Verdict::Awaiting } else { Verdict::Solid }
@@ -166,10 +186,11 @@ impl Collector {
     }
 
     /// The object as the server has it now, `None` when it is gone or another.
-    async fn live(&self, uid: &str, object: &Object) -> Result<Option<ObjectMeta>, Error> {
-        let live = unless_absent(&object.name, self.api(object)?.get(&object.name).await);
+    async fn live(&self, uid: &str, object: &Object) -> Result<Option<Live>, Error> {
+        let served = self.kinds.served(&object.kind)?;
+        let live = self.read(&served, &object.namespace, &object.name).await;
         let live = live.doing(|| format!("get {} {}", object.kind.kind, object.name))?;
-        Ok(live.map(|live| live.metadata).filter(|meta| meta::uid(meta) == uid))
+        Ok(live.filter(|live| meta::uid(&live.meta) == uid))
     }
 
     async fn remove_finalizer(
@@ -179,7 +200,7 @@ impl Collector {
         finalizer: &str,
     ) -> Result<(), Error> {
         let Some(mut live) = self.live(uid, object).await? else { return Ok(()) };
-        let mut finalizers = live.finalizers.take().unwrap_or_default();
+        let mut finalizers = live.meta.finalizers.take().unwrap_or_default();
         finalizers.retain(|known| known != finalizer);
         self.patch(object, &live, json!({ "finalizers": finalizers })).await
     }
@@ -192,7 +213,7 @@ impl Collector {
         edit: impl FnOnce(&mut Vec<OwnerReference>),
     ) -> Result<(), Error> {
         let Some(mut live) = self.live(uid, object).await? else { return Ok(()) };
-        let mut owners = live.owner_references.take().unwrap_or_default();
+        let mut owners = live.meta.owner_references.take().unwrap_or_default();
         let before = owners.clone();
         edit(&mut owners);
         if owners == before {
@@ -205,16 +226,14 @@ impl Collector {
     async fn patch(
         &self,
         object: &Object,
-        live: &ObjectMeta,
+        live: &Live,
         mut change: serde_json::Value,
     ) -> Result<(), Error> {
-        change.put(&["uid"], json!(live.uid));
-        change.put(&["resourceVersion"], json!(live.resource_version));
+        change.put(&["uid"], json!(live.meta.uid));
+        change.put(&["resourceVersion"], json!(live.meta.resource_version));
         let patch = json!({ "metadata": change });
-        let patched = self
-            .api(object)?
-            .patch(&object.name, &PatchParams::default(), &Patch::Merge(&patch))
-            .await;
+        let patched =
+            live.api.patch(&object.name, &PatchParams::default(), &Patch::Merge(&patch)).await;
         unless_absent(&object.name, patched)
             .map(drop)
             .doing(|| format!("patch {} {}", object.kind.kind, object.name))
@@ -223,7 +242,7 @@ impl Collector {
     async fn delete(&self, uid: &str, object: &Object, policy: Policy) -> Result<(), Error> {
         let Some(live) = self.live(uid, object).await? else { return Ok(()) };
         // Another client may just have changed its owners, or deleted it with another policy.
-        if Object::of(&object.kind, &live) != *object {
+        if Object::of(&object.kind, &live.meta) != *object {
             return Err(Error::Unfinished(format!("{} has changed", object.name)));
         }
         let params = match policy {
@@ -231,8 +250,8 @@ impl Collector {
             Policy::Foreground => DeleteParams::foreground(),
             Policy::Background => DeleteParams::background(),
         };
-        let params = params.preconditions(meta::unchanged(&live));
-        let deleted = self.api(object)?.delete(&object.name, &params).await;
+        let params = params.preconditions(meta::unchanged(&live.meta));
+        let deleted = live.api.delete(&object.name, &params).await;
         unless_absent(&object.name, deleted)
             .doing(|| format!("delete {} {}", object.kind.kind, object.name))?;
         debug!(kind = object.kind.kind, name = object.name, ?policy, "collected");

@@ -10,9 +10,9 @@
 //! the existing objects. If finalizers hold some, the next pass follows with
 //! back-off; the end of the last pod queues one at once.
 //!
-//! A namespace stays as long as the cluster's own store has objects in it. For an
-//! aggregated API server that does not answer it waits only for a while; upstream waits
-//! until someone deletes the APIService.
+//! A namespace stays as long as the cluster's own store has objects of a served kind in
+//! it. For an aggregated API server that does not answer it waits only for a while;
+//! upstream waits until someone deletes the APIService.
 
 mod defaults;
 

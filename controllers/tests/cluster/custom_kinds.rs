@@ -157,12 +157,42 @@ async fn a_dead_conversion_webhook_holds_up_neither_garbage_nor_a_namespace() {
     let mut cluster = Cluster::with_shop().await;
     cluster.define("Database", &[("v1beta1", true), ("v1", true)], Some(dead_webhook())).await;
     cluster.add_owner("v1beta1", "a").await;
+    // With objects in both versions, no list works.
+    cluster.define("Database", &[("v1", true), ("v1beta1", true)], Some(dead_webhook())).await;
+    cluster.add_owner("v1", "b").await;
     cluster.change_leader().await;
     cluster.collects().await;
     assert!(cluster.get(&map("a")).await.is_some(), "its owner lives");
+    cluster.delete(&database("v1", "b")).await;
+    cluster.gone(&map("b")).await;
     cluster.delete(NAMESPACE).await;
     cluster.gone(NAMESPACE).await;
     assert_eq!(cluster.get(&database("v1beta1", "a")).await, None);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletions_end_when_a_conversion_webhook_dies_after_the_first_list() {
+    let cluster = Cluster::with_shop().await;
+    let versions = [("v1beta1", true), ("v1", true)];
+    cluster.define("Database", &versions, None).await;
+    let policies = [("orphan", "Orphan"), ("foreground", "Foreground")];
+    for (name, _) in policies {
+        let mut metadata = owned_by(&cluster.add_map(name, json!({})).await);
+        metadata["ownerReferences"][0]["blockOwnerDeletion"] = json!(true);
+        let dependent =
+            json!({"apiVersion": "example.com/v1beta1", "kind": "Database", "metadata": metadata});
+        cluster.apply(&database("v1beta1", name), dependent).await;
+    }
+    cluster.collects().await;
+    cluster.define("Database", &versions, Some(dead_webhook())).await;
+    for (name, policy) in policies {
+        cluster.delete(&format!("{}?propagationPolicy={policy}", map(name))).await;
+        cluster.gone(&map(name)).await;
+    }
+    assert_eq!(cluster.get(&database("v1beta1", "foreground")).await, None);
+    let orphan = cluster.get(&database("v1beta1", "orphan")).await.unwrap();
+    assert!(orphan["metadata"]["ownerReferences"][0].is_null(), "{orphan}");
     cluster.stop().await;
 }
 
