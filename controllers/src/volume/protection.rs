@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
 use kube::api::ListParams;
 use serde::de::DeserializeOwned;
@@ -49,15 +50,21 @@ fn plan(deleting: bool, protected: bool, used: bool) -> Plan {
 }
 
 /// The claims that a pod uses, none before it has a node: the agent does not start a
-/// pod whose claim is being deleted. A pod that is shut down has released its ephemeral
-/// claims; in a foreground deletion it waits for them.
+/// pod whose claim is being deleted.
 fn claims_used(pod: &Pod) -> impl Iterator<Item = Key> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let (namespace, name) = (meta::namespace(&pod.metadata), meta::name(&pod.metadata));
     volumes
         .filter(|_| !pods::node_name(pod).is_empty())
-        .filter(|volume| volume.ephemeral.is_none() || !is_shut_down(pod))
         .filter_map(move |volume| Some(Key::new(namespace, &claim_name(name, volume)?)))
+}
+
+/// Whether a pod keeps a claim. A pod that is shut down releases the claims that it owns,
+/// ephemeral ones and those of a surplus ordinal: in a foreground deletion it waits for them.
+fn holds(pod: &Pod, claim: &ObjectMeta) -> bool {
+    let mut owners = claim.owner_references.iter().flatten();
+    let is_owner = owners.any(|owner| owner.uid == meta::uid(&pod.metadata));
+    !(is_owner && is_shut_down(pod)) && claims_used(pod).any(|used| used == Key::of(claim))
 }
 
 /// Whether only finalizers hold the pod. Its agent sets this when all containers have ended.
@@ -86,14 +93,14 @@ impl ClaimProtection {
 
     /// Whether a pod uses the claim, according to the cache and then to the server,
     /// since a pod may be new.
-    async fn is_used(&self, claim: &Key) -> Result<bool, Error> {
-        let uses = |pod: &Pod| claims_used(pod).any(|used| used == *claim);
-        if self.context.caches.pods.in_namespace(&claim.namespace).iter().any(|pod| uses(pod)) {
+    async fn is_used(&self, claim: &ObjectMeta) -> Result<bool, Error> {
+        let (uses, namespace) = (|pod: &Pod| holds(pod, claim), meta::namespace(claim));
+        if self.context.caches.pods.in_namespace(namespace).iter().any(|pod| uses(pod)) {
             return Ok(true);
         }
-        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &claim.namespace);
+        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), namespace);
         let live = api.list(&ListParams::default()).await;
-        let live = live.doing(|| format!("list pods of namespace {}", claim.namespace))?;
+        let live = live.doing(|| format!("list pods of namespace {namespace}"))?;
         Ok(live.iter().any(uses))
     }
 }
@@ -105,7 +112,7 @@ impl Controller for ClaimProtection {
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let Some(claim) = self.context.caches.claims.get(key) else { return Ok(Next::OnChange) };
         let claim: &PersistentVolumeClaim = &claim;
-        let used = meta::is_deleting(&claim.metadata) && self.is_used(key).await?;
+        let used = meta::is_deleting(&claim.metadata) && self.is_used(&claim.metadata).await?;
         apply(&self.context, claim, CLAIM_PROTECTION, used).await
     }
 }
@@ -185,9 +192,12 @@ mod tests {
         assert_eq!(names, ["data", "web-b"]);
 
         pod.metadata.deletion_timestamp = Some(meta::time(meta::now()));
-        for (grace, used) in [(30, &["data", "web-b"][..]), (0, &["data"])] {
+        let other = ObjectMeta { name: Some("data".into()), ..pod.metadata.clone() };
+        let owners = vec![meta::controller_reference(&pod)];
+        let own = ObjectMeta { owner_references: Some(owners), ..other.clone() };
+        for (grace, claim, held) in [(30, &own, true), (0, &other, true), (0, &own, false)] {
             pod.metadata.deletion_grace_period_seconds = Some(grace);
-            assert_eq!(Vec::from_iter(claims_used(&pod).map(|key| key.name)), used);
+            assert_eq!(holds(&pod, claim), held, "{grace} {:?}", claim.owner_references);
         }
     }
 }
