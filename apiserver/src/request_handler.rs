@@ -303,7 +303,7 @@ impl State {
             // For pods the request's own selector is enough.
             if info.resource != "pods" {
                 let options = Options::parse(parts.uri.query().unwrap_or_default())?;
-                return gateway::answer(&self.registry, &info, &options).await;
+                return gateway::answer(&self.registry, &user, &info, &options).await;
             }
         }
         let identities = pod_identity::redirect(&mut info);

@@ -12,6 +12,7 @@ pub mod aggregation;
 pub mod bootstrap;
 pub mod coverage;
 pub(crate) mod gateway;
+pub(crate) mod grant;
 pub mod node;
 pub mod policy_cache;
 pub mod rbac;

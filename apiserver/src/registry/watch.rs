@@ -25,6 +25,7 @@ use super::filter::Filter;
 use super::options::{VersionMatch, list_options_invalid};
 use super::view::{View, json_response};
 use super::{Call, Registry, key, object};
+use crate::authz::grant::Grant;
 use crate::definitions::{self, Served};
 use crate::error::ApiError;
 use crate::negotiate::Form;
@@ -66,6 +67,7 @@ impl Registry {
             bookmark: Box::pin(tokio::time::sleep(BOOKMARK_PERIOD)),
             closing: self.closing.clone(),
             definition: Definition::of(call.stored, self.kinds.changes()),
+            grant: Grant::of(call, &self.authorizer),
             ended: false,
             failed: None,
         };
@@ -161,6 +163,7 @@ struct Stream {
     closing: CancellationToken,
     /// The definition of a custom kind.
     definition: Option<Definition>,
+    grant: Option<Box<Grant>>,
     ended: bool,
     failed: Option<ApiError>,
 }
@@ -261,9 +264,15 @@ impl Stream {
                         Err(error) => return Some(self.fail(error)),
                     };
                     let chunk = self.encode(&events);
-                    if !chunk.is_empty() {
-                        return Some(chunk);
+                    if chunk.is_empty() {
+                        continue;
                     }
+                    if let Some(grant) = &self.grant
+                        && let Err(error) = grant.check().await
+                    {
+                        return Some(self.fail(error));
+                    }
+                    return Some(chunk);
                 }
             }
         }

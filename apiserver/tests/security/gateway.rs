@@ -136,6 +136,24 @@ async fn a_watch_follows_references_and_contents() {
 }
 
 #[tokio::test]
+async fn a_watch_sends_nothing_after_the_end_of_its_pod() {
+    let server = start().await;
+    let pods = "/api/v1/namespaces/kube-system/pods";
+    let pod = server.post(pods, common::pod("g")).await.expect(201);
+    let mut user = account();
+    for (key, value) in [("name", "g"), ("uid", meta::uid(&pod))] {
+        user.extra.insert(format!("authentication.kubernetes.io/pod-{key}"), vec![value.into()]);
+    }
+    let mut events = server.watch_by(user, &format!("{SECRETS}&watch=1")).await;
+    create(&server, INGRESSES, "i", &ingress("skiff", "a")).await;
+    assert_eq!(events.brief().await, "ADDED a");
+    server.delete(&format!("{pods}/g"), Value::Null).await.expect(200);
+    let replaced = json!({"data": {"k": "bmV3"}});
+    server.patch(&format!("{HERE}/secrets/a"), "merge-patch", replaced).await.expect(200);
+    assert_eq!(events.next().await, None);
+}
+
+#[tokio::test]
 async fn the_gateway_writes_only_what_its_routes_ask_for() {
     let server = start().await;
     let services = format!("{HERE}/services");

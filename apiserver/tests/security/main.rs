@@ -214,6 +214,17 @@ async fn nodes_read_only_secrets_of_their_pods() {
     let stranger = as_node("n2");
     let answer = server.send_as(stranger, http::Method::GET, &uri, &[], Body::empty()).await;
     answer.expect(403);
+
+    // An open watch ends with the right.
+    let watch = format!("{HERE}/secrets?watch=1&fieldSelector=metadata.name%3Dmine");
+    let mut events = server.watch_by(as_node("n1"), &watch).await;
+    assert_eq!(events.brief().await, "ADDED mine");
+    server.patch(&uri, "merge-patch", json!({"stringData": {"k": "second"}})).await.expect(200);
+    assert_eq!(events.brief().await, "MODIFIED mine");
+    server.delete(&format!("{HERE}/pods/p"), json!({"gracePeriodSeconds": 0})).await.expect(200);
+    server.patch(&uri, "merge-patch", json!({"stringData": {"k": "third"}})).await.expect(200);
+    assert_eq!(events.next().await.unwrap()["object"]["code"], 403);
+    assert_eq!(events.next().await, None);
 }
 
 #[tokio::test]

@@ -12,6 +12,8 @@ use axum::body::Body;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
+use skiff_api::gateway::NAMESPACE;
+use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_store::{Entry, KeyRange, Revision, Snapshot, StoreError, Watch};
 use tokio::time::{Instant, sleep_until};
@@ -22,6 +24,7 @@ use crate::object_keys;
 use crate::objects::decode;
 use crate::registry::{Options, Registry, json_response};
 use crate::request_info::RequestInfo;
+use crate::user::UserInfo;
 
 /// Time after which a watch ends, so that its token is checked again.
 const LIFETIME: Duration = Duration::from_secs(300);
@@ -33,6 +36,7 @@ const WITHHELD: [&str; 3] =
 /// Answers an authorized list or watch.
 pub(crate) async fn answer(
     registry: &Arc<Registry>,
+    user: &UserInfo,
     info: &RequestInfo,
     options: &Options,
 ) -> Result<Response<Body>, ApiError> {
@@ -41,7 +45,7 @@ pub(crate) async fn answer(
     if info.verb == "list" {
         return Ok(json_response(StatusCode::OK, view.list(&newest).to_string().into()));
     }
-    let body = match Stream::open(view, &newest, options) {
+    let body = match Stream::open(view, user, &newest, options) {
         Ok(stream) => Body::from_stream(futures::stream::unfold(stream, |mut stream| async {
             Some((Ok::<_, Infallible>(stream.next().await?), stream))
         })),
@@ -95,6 +99,7 @@ impl View {
 /// One gateway's watch.
 struct Stream {
     view: View,
+    user: UserInfo,
     /// The client's objects, and the revision at which they were the named ones.
     known: Named,
     revision: Revision,
@@ -107,7 +112,12 @@ struct Stream {
 }
 
 impl Stream {
-    fn open(view: View, newest: &Snapshot, options: &Options) -> Result<Self, StoreError> {
+    fn open(
+        view: View,
+        user: &UserInfo,
+        newest: &Snapshot,
+        options: &Options,
+    ) -> Result<Self, StoreError> {
         let store = &view.registry.store;
         let revision = Revision(options.resource_version.unwrap_or(0));
         let known = match revision {
@@ -122,6 +132,7 @@ impl Stream {
             changes: store.watch(KeyRange::all(), newest.revision())?,
             deadline: Some(skiff_clock::after(Instant::now(), timeout.min(LIFETIME))),
             bookmarks: options.bookmarks,
+            user: user.clone(),
             view,
         };
         stream.advance(newest);
@@ -144,7 +155,11 @@ impl Stream {
                 events = self.changes.next() => events.ok()?,
             };
             if events.iter().any(|it| it.revision > self.revision && affects(it, &self.known)) {
-                self.advance(&self.view.registry.store.snapshot());
+                let snapshot = self.view.registry.store.snapshot();
+                if has_lost_pod(&self.user, &snapshot) {
+                    return None;
+                }
+                self.advance(&snapshot);
             }
         }
         Some(std::mem::take(&mut self.unsent))
@@ -175,6 +190,15 @@ impl Stream {
         }
         (self.known, self.revision) = (named, snapshot.revision());
     }
+}
+
+/// Whether the pod that the user's token is bound to is gone.
+fn has_lost_pod(user: &UserInfo, snapshot: &Snapshot) -> bool {
+    let bound = |key| user.extra.get(&format!("authentication.kubernetes.io/pod-{key}"))?.first();
+    let Some(name) = bound("name") else { return false };
+    let pod = snapshot.get(&object_keys::object("", "pods", NAMESPACE, name));
+    let pod = pod.and_then(|entry| decode(&entry));
+    pod.as_ref().map(meta::uid) != bound("uid").map(String::as_str)
 }
 
 fn line(kind: &str, object: &Value) -> String {

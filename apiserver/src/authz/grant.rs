@@ -1,0 +1,37 @@
+//! Authorizes a node's watch of a Secret or ConfigMap again before each change is sent.
+//!
+//! Other watches are authorized once, as in Kubernetes. A node's right ends with its pod,
+//! and the Secret that replaces a stolen one must not reach the thief.
+
+use std::sync::Arc;
+
+use super::{Attributes, Authorizer, CATCH_UP, node};
+use crate::error::ApiError;
+use crate::registry::Call;
+use crate::request_info::RequestInfo;
+use crate::user::UserInfo;
+
+/// An access that was allowed when its watch began.
+pub(crate) struct Grant {
+    authorizer: Arc<Authorizer>,
+    user: UserInfo,
+    info: RequestInfo,
+}
+
+impl Grant {
+    /// The access of a call, if it has to be checked again.
+    pub(crate) fn of(call: &Call, authorizer: &Arc<Authorizer>) -> Option<Box<Self>> {
+        let Call { user, info, .. } = call;
+        let is_guarded = matches!(&*info.resource, "secrets" | "configmaps");
+        (is_guarded && node::node_name(user).is_some()).then(|| {
+            let authorizer = Arc::clone(authorizer);
+            Box::new(Self { authorizer, user: user.clone(), info: info.clone() })
+        })
+    }
+
+    /// Fails with a 403 unless the newest state still allows the access.
+    pub(crate) async fn check(&self) -> Result<(), ApiError> {
+        self.authorizer.policy_cache().catch_up(CATCH_UP).await;
+        self.authorizer.require(&Attributes::new(&self.user, &self.info)).await
+    }
+}
