@@ -4,9 +4,13 @@
 //! directory keeps the id under every spelling of that path, and when it is moved. A copy
 //! does not: the original is still at the recorded path, or containers use its files.
 //!
+//! The record also has the directory's inode. Running containers hold the files that they
+//! were started with, so no copy may start beside them, not even in the original's place.
+//!
 //! A directory without a record, or one that is gone, is recognized by the pod files
 //! that containers mount. Without such containers the id is a hash of the path.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -28,6 +32,10 @@ pub fn instance_of(data_dir: &Path) -> String {
 /// Finds the id and records it, before an agent starts.
 pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
     let docker = Docker::new(docker_socket);
+    if field(data_dir, "inode").is_some_and(|recorded| Some(recorded) != inode_of(data_dir)) {
+        let found = docker.pod_files().await.context("cannot look for this node's containers")?;
+        refuse_copy(data_dir, &found)?;
+    }
     let known = confirmed(data_dir, &docker).await;
     let id = match known.context("cannot look for this node's containers")? {
         Some(id) => id,
@@ -41,6 +49,30 @@ pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
         }
         saved => saved.with_context(|| format!("cannot write {}", data_dir.join(FILE).display())),
     }
+}
+
+/// Fails if pods of the directory that this one was copied from still run.
+fn refuse_copy(data_dir: &Path, found: &[PodFiles]) -> anyhow::Result<()> {
+    let id = field(data_dir, "id");
+    match found.iter().find(|pod| pod.is_running && Some(&pod.instance) == id.as_ref()) {
+        Some(pod) if is_elsewhere(data_dir, pod) => Err(original_runs(data_dir, pod)),
+        Some(_) => bail!(
+            "{dir} was copied or moved to another disk while its pods ran, and they still use \
+             the old files; end them with `skiff down --data-dir {dir}`, and copy again what \
+             they have written since",
+            dir = data_dir.display()
+        ),
+        None => Ok(()),
+    }
+}
+
+fn original_runs(data_dir: &Path, pod: &PodFiles) -> anyhow::Error {
+    anyhow::anyhow!(
+        "{} is a copy of {original}, whose pods still run; end them with `skiff down \
+         --data-dir {original}`",
+        data_dir.display(),
+        original = pod.data_dir.display()
+    )
 }
 
 /// The recorded socket, or else `given`.
@@ -81,12 +113,7 @@ async fn adopt(data_dir: &Path, docker: &Docker) -> anyhow::Result<String> {
     // Only UIDs of the API, which have dashes, differ between unrelated nodes.
     let mut running = found.iter().filter(|pod| pod.is_running && pod.uid.contains('-'));
     if let Some(pod) = running.find(|pod| has_pod(data_dir, pod) && is_elsewhere(data_dir, pod)) {
-        bail!(
-            "{} is a copy of {original}, whose pods still run; end them with `skiff down \
-             --data-dir {original}`",
-            data_dir.display(),
-            original = pod.data_dir.display()
-        );
+        return Err(original_runs(data_dir, pod));
     }
     let mut ids = ids_among(data_dir, &found).into_iter();
     let own = ids.next().context("no instance id is free")?;
@@ -140,10 +167,15 @@ fn record(data_dir: &Path, id: &str, docker_socket: &Path) -> std::io::Result<()
     let text = json!({
         "id": id,
         "path": data_dir.canonicalize()?.to_string_lossy(),
+        "inode": inode_of(data_dir),
         "docker_socket": std::path::absolute(docker_socket)?.to_string_lossy(),
     })
     .to_string();
     skiff_files::ensure(&data_dir.join(FILE), text.as_bytes(), Access::Public)
+}
+
+fn inode_of(dir: &Path) -> Option<String> {
+    dir.metadata().ok().map(|found| format!("{}:{}", found.dev(), found.ino()))
 }
 
 fn hash_of(data_dir: &Path) -> String {
@@ -204,6 +236,25 @@ mod tests {
         }
         assert!(!ids_among(&at("new"), &found).contains(&taken));
         assert!(is_taken(&at("copy"), "1", &found) && !is_taken(&at("moved"), "3", &found));
+    }
+
+    #[test]
+    fn a_copy_does_not_start_beside_running_pods() {
+        let dir = tempfile::tempdir().unwrap();
+        let [data, copy] = ["data", "copy"].map(|name| dir.path().join(name));
+        for (place, pod) in [(&data, "pods/a"), (&copy, "pods/older")] {
+            record(place, "own", Path::new("socket")).unwrap();
+            fs::create_dir_all(place.join(pod)).unwrap();
+        }
+        let refusal = |at: &Path, instance: &str, is_running| {
+            let (instance, uid) = (instance.into(), "a".into());
+            let pod = PodFiles { instance, uid, data_dir: data.clone(), is_running };
+            refuse_copy(at, &[pod]).err().map(|error| error.to_string())
+        };
+        assert!(refusal(&copy, "own", true).unwrap().contains("is a copy of"));
+        assert!(refusal(&data, "own", true).unwrap().contains("still use the old files"));
+        assert_eq!(refusal(&copy, "own", false), None);
+        assert_eq!(refusal(&copy, "other", true), None);
     }
 
     #[test]

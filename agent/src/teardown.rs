@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use skiff_files::is_same_place;
+
 use crate::cgroup::{HostCgroups, PodCgroups as _};
 use crate::config::Config;
 use crate::namespace_lock::{NamespaceLock, NamespaceLockError};
@@ -105,8 +107,14 @@ pub async fn teardown(
         }
         Err(error) => failures.push(format!("containers not removed: {error}")),
     }
-    // Containers that remain may still use their files.
-    let ended_pods = if failures.is_empty() { config.pods_with_files() } else { Vec::new() };
+    // Containers that remain may still use their files. So may those of the original, if
+    // this directory is a copy and `pods` a link.
+    let mut ended_pods = if failures.is_empty() { config.pods_with_files() } else { Vec::new() };
+    for pod in runtime.pod_files().await.unwrap_or_default() {
+        if is_same_place(&pod.data_dir.join("pods"), &data_dir.join("pods")) {
+            ended_pods.retain(|uid| *uid != pod.uid);
+        }
+    }
     for instance in &instances {
         let cgroups = HostCgroups::new(runtime.clone(), docker_socket, instance);
         cgroups.find().await;
