@@ -1,7 +1,7 @@
 //! Control plane of a master: store, API server, and the leader's tasks.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,6 +47,7 @@ pub(super) struct ControlPlane {
     pub(super) info: ClusterInfo,
     store: Store,
     backend: Backend,
+    data_dir: PathBuf,
 }
 
 /// Identity of this master among the others.
@@ -154,7 +155,7 @@ impl ControlPlane {
         };
         config.bundled = skiff_gateway_control::bundled;
         let api = skiff_apiserver::serve(config, pki, store.clone()).await?;
-        Ok(Self { api: Arc::new(api), info, store, backend })
+        Ok(Self { api: Arc::new(api), info, store, backend, data_dir: data_dir.to_owned() })
     }
 
     /// Waits until the cluster's initial objects exist, which needs a quorum.
@@ -194,6 +195,10 @@ impl ControlPlane {
         match Arc::try_unwrap(self.api) {
             Ok(api) => api.shutdown().await,
             Err(_) => warn!("a task still holds the API server"),
+        }
+        if self.backend == Backend::BuiltIn {
+            // The marker of the start guards, too, if this fails.
+            let _ = store_marker::write(&self.data_dir, self.backend, &self.store);
         }
         self.store.close().await.context("the store did not close cleanly")
     }

@@ -57,7 +57,7 @@ pub(super) struct Marker {
     backend: Option<Backend>,
     /// UID of `kube-system`.
     cluster: Option<String>,
-    /// Revision at the last start.
+    /// Revision at the last start or clean stop.
     revision: u64,
 }
 
@@ -111,8 +111,8 @@ fn upgrade(data_dir: &Path, early: Option<&Marker>) -> anyhow::Result<()> {
 }
 
 impl Marker {
-    /// Refuses an open store with another cluster, and an etcd with none. A member of a
-    /// group may still have to receive its cluster.
+    /// Refuses an open store with another cluster or an earlier state, and an etcd with no
+    /// cluster. A member of a larger group may still have to receive its cluster.
     pub(super) fn check_cluster(
         &self,
         data_dir: &Path,
@@ -122,6 +122,7 @@ impl Marker {
         let holds = match (&self.cluster, cluster_in(store)) {
             (_, None) if given == Backend::Etcd => "no cluster",
             (Some(own), Some(found)) if *own != found => "another cluster",
+            _ if given == Backend::BuiltIn => return self.check_revision(data_dir, store),
             _ => return Ok(()),
         };
         let (place, remedy) = match given {
@@ -132,6 +133,24 @@ impl Marker {
             "{place} holds {holds}, and this master has one already; {remedy}. {}",
             way_out(data_dir, given)
         )
+    }
+
+    /// Refuses an old copy of the store, such as one below a disk that is not mounted.
+    fn check_revision(&self, data_dir: &Path, store: &Store) -> anyhow::Result<()> {
+        let mut voters = store.members().into_iter().filter(|member| member.voter);
+        let is_alone = voters.next().is_some_and(|one| one.id == store.stats().member)
+            && voters.next().is_none();
+        if is_alone && store.revision().0 < self.revision {
+            bail!(
+                "{} is at revision {}, and this master had reached {}; mount the store's disk, \
+                 or put the latest store back. To go on with this one, start once with \
+                 --force-new-group",
+                store_dir(data_dir).display(),
+                store.revision(),
+                self.revision
+            );
+        }
+        Ok(())
     }
 
     fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
@@ -264,6 +283,25 @@ mod tests {
         remove(data.path()).unwrap();
         remove(data.path()).unwrap();
         check().expect("an empty cluster is wanted");
+    }
+
+    #[tokio::test]
+    async fn an_earlier_state_of_the_store_is_refused_unless_it_is_forced() {
+        let data = tempfile::tempdir().unwrap();
+        let config = StoreConfig::new(store_dir(data.path()), [1; 32]);
+        let start = async |force_new_group| {
+            let store =
+                Store::open(StoreConfig { force_new_group, ..config.clone() }).await.unwrap();
+            let marker = read(data.path()).unwrap();
+            let checked = marker.check_cluster(data.path(), Backend::BuiltIn, &store);
+            store.close().await.unwrap();
+            checked.map_err(|error| error.to_string())
+        };
+        start(false).await.expect("a new master");
+        Marker { revision: 500, ..Marker::default() }.save(data.path()).unwrap();
+        assert!(start(false).await.unwrap_err().contains("had reached 500"));
+        start(true).await.expect("revisions jump ahead");
+        start(false).await.expect("and stay there");
     }
 
     #[test]
