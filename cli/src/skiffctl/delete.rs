@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::args::DryRun;
 use super::connect::{Session, warn};
 use super::discover::Kind;
-use super::errors::{Failures, is_not_found};
+use super::errors::{Failures, is_not_found, is_refused};
 use super::select::SelectArgs;
 use super::write::suffix;
 use super::{duration, target, wait};
@@ -134,6 +134,8 @@ pub(super) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
             let Victim { kind, namespace, name } = object;
             let gone = wait::until_gone(session, kind, namespace, name, uid);
             match tokio::time::timeout_at(deadline, gone).await {
+                // The right to delete is enough.
+                Ok(Err(error)) if is_refused(&error) => {}
                 Ok(gone) => gone?,
                 Err(_) => bail!("timed out waiting for the condition on {}/{name}", kind.plural),
             }

@@ -85,6 +85,11 @@ pub(super) fn is_not_found(error: &anyhow::Error) -> bool {
     status(error).is_some_and(|status| status.code == 404)
 }
 
+/// Whether the user may not make the request, or the resource lacks its verb.
+pub(super) fn is_refused(error: &anyhow::Error) -> bool {
+    status(error).is_some_and(|status| matches!(status.code, 403 | 405))
+}
+
 /// Whether somebody else wrote first, or the object exists.
 pub(super) fn is_conflict(error: &anyhow::Error) -> bool {
     status(error).is_some_and(|status| status.code == 409)

@@ -50,7 +50,8 @@ pub(super) async fn check(
         let lacks =
             |other: &Replacement| other.old.is_none() && misses(&refusal.message, other.new.name());
         let defines = |other: &Replacement| {
-            refusal.code == 404
+            // The stored schema says nothing about an object of the new one.
+            matches!(refusal.code, 400 | 404 | 422)
                 && other.new.kind.kind == "CustomResourceDefinition"
                 && other.new.name() == new.kind.full_plural()
         };

@@ -80,7 +80,7 @@ fn parse(words: &[String]) -> anyhow::Result<Changes> {
             bail!("invalid taint effect: {effect}; use {}", EFFECTS.join(", "));
         }
         let (key, value) = taint.split_once('=').unwrap_or((taint, ""));
-        if key.is_empty() {
+        if key.is_empty() || (effect.is_none() && taint.contains('=')) {
             bail!(wrong());
         }
         if word.ends_with('-') {

@@ -1,4 +1,4 @@
-//! `wait`: waits until objects fulfil a condition. Watches tell, nothing polls.
+//! `wait`: waits until objects fulfil a condition. It polls only without the right to watch.
 
 use std::time::Duration;
 
@@ -10,12 +10,15 @@ use skiff_api::jsonpath::Template;
 
 use super::connect::Session;
 use super::discover::{Kind, encode};
-use super::errors::{Failures, is_not_found};
+use super::errors::{Failures, is_not_found, is_refused};
 use super::select::SelectArgs;
 use super::{duration, target};
 
 /// Time for the answer when `--timeout=0` looks only once.
 const LOOK: Duration = Duration::from_secs(10);
+
+/// Time between two reads of an object that cannot be watched.
+const POLL: Duration = Duration::from_millis(500);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -240,7 +243,17 @@ pub(super) async fn until_gone(
         (Some(found), Some(uid)) => (found["metadata"]["uid"] != uid).then_some(()),
         _ => None,
     };
-    watch(session, kind, namespace, name, false, gone).await.map(drop)
+    match watch(session, kind, namespace, name, false, gone).await {
+        Err(error) if is_refused(&error) => {}
+        watched => return watched.map(drop),
+    }
+    loop {
+        match session.get(&kind.object_path(namespace, name)).await {
+            Ok(found) if gone(Some(&found)).is_none() => tokio::time::sleep(POLL).await,
+            Err(error) if !is_not_found(&error) => return Err(error),
+            _ => return Ok(()),
+        }
+    }
 }
 
 fn fulfils(object: &Value, goal: &Goal) -> bool {

@@ -6,6 +6,7 @@
 //! first.
 
 use serde_json::{Value, json};
+use skiff_api::managed::LAST_APPLIED;
 use skiff_api::patch::apply_merge;
 
 use super::super::args::DryRun;
@@ -17,6 +18,9 @@ use super::{ATTEMPTS, ApplyArgs, CLIENT_SIDE, options};
 /// Default field manager, the same as `kubectl`'s, so that both programs can be
 /// mixed.
 const MANAGER: &str = "kubectl";
+
+/// Manager of the annotation of the last client-side apply, as in `kubectl`.
+const ANNOTATION_MANAGER: &str = "kubectl-last-applied";
 
 /// Managers whose fields are transferred.
 const CLIENT_SIDE_MANAGERS: [&str; 2] = [CLIENT_SIDE, "kubectl-client-side-apply"];
@@ -99,6 +103,16 @@ fn plan_transfer(live: &Value, manager: &str) -> Option<Value> {
     for other in &ours {
         // Sets of fields are nested objects, so merging them gives their union.
         apply_merge(&mut entry["fieldsV1"], &other["fieldsV1"]);
+    }
+    // With an owner of its own the annotation outlives the apply. `--prune` needs it, and
+    // the server keeps it current for the default manager.
+    if manager == MANAGER && live["metadata"]["annotations"][LAST_APPLIED].is_string() {
+        let mut keeper = entry.clone();
+        keeper["manager"] = json!(ANNOTATION_MANAGER);
+        keeper["fieldsV1"] =
+            json!({"f:metadata": {"f:annotations": {format!("f:{LAST_APPLIED}"): {}}}});
+        kept.retain(|known| known["manager"] != ANNOTATION_MANAGER);
+        kept.push(keeper);
     }
     kept.push(entry);
     Some(json!([

@@ -8,6 +8,7 @@
 
 mod fields;
 mod patches;
+mod places;
 mod references;
 
 use std::path::{Path, PathBuf};
@@ -198,7 +199,7 @@ fn apply_fields(
     }
     patches::run(directory, &kustomization["patchesJson6902"], objects)?;
     for object in objects.iter_mut() {
-        references::for_each_container(object, &mut |container| {
+        places::for_each_container(object, &mut |container| {
             set_image(container, list(&kustomization["images"]));
         });
     }
@@ -206,7 +207,7 @@ fn apply_fields(
         let mut found = false;
         for object in objects
             .iter_mut()
-            .filter(|object| references::original_name(object) == text(&wanted["name"]))
+            .filter(|object| references::all_names(object).contains(&text(&wanted["name"])))
         {
             if ["Deployment", "StatefulSet", "ReplicaSet", "ReplicationController"]
                 .contains(&text(&object["kind"]).as_str())
@@ -339,19 +340,24 @@ fn label(object: &mut Value, kustomization: &Value) -> anyhow::Result<()> {
             continue;
         }
         set(&mut object["metadata"]["labels"], &pairs);
-        references::for_each_template(object, &mut |template| {
+        places::for_each_template(object, &mut |template| {
             if templates {
                 set(&mut template["metadata"]["labels"], &pairs);
             }
         });
         if selects {
-            references::for_each_selector(object, &mut |selector| set(selector, &pairs));
+            places::for_each_selector(object, &mut |selector| set(selector, &pairs));
+            if object["kind"] == "StatefulSet" {
+                places::visit(object, "spec/volumeClaimTemplates", &mut |template| {
+                    set(&mut template["metadata"]["labels"], &pairs);
+                });
+            }
         }
     }
     let annotations = &kustomization["commonAnnotations"];
     if annotations.is_object() {
         set(&mut object["metadata"]["annotations"], annotations);
-        references::for_each_template(object, &mut |template| {
+        places::for_each_template(object, &mut |template| {
             set(&mut template["metadata"]["annotations"], annotations);
         });
     }

@@ -1,13 +1,16 @@
-//! Places in objects that refer to others, or repeat labels. They follow when an
-//! object gets another name.
+//! Names and namespaces of objects. References follow when an object gets another one.
+
+use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
 use super::super::discover::Kind;
 use super::fields::WAY_OUT;
+use super::places::for_each_reference;
 use super::{HASHED, append_hash, text};
 
-/// Mark with the name from the file; removed from the output.
+/// Mark with all earlier names, first that from the file, separated by slashes; removed
+/// from the output.
 const ORIGINAL: &str = "skiffctl-original-name";
 /// Mark with the namespace from the file; removed from the output.
 const ORIGINAL_NAMESPACE: &str = "skiffctl-original-namespace";
@@ -17,22 +20,21 @@ fn items<'a>(value: &'a mut Value, path: &str) -> impl Iterator<Item = &'a mut V
     value.pointer_mut(path).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
-/// Keeps the name from the file.
+/// Keeps the present name, before it changes.
 pub(super) fn remember_name(object: &mut Value) {
-    if object["metadata"]["annotations"][ORIGINAL].is_null() {
-        object["metadata"]["annotations"][ORIGINAL] = object["metadata"]["name"].clone();
-    }
+    object["metadata"]["annotations"][ORIGINAL] = all_names(object).join("/").into();
 }
 
-/// The name from the file.
-pub(super) fn original_name(object: &Value) -> String {
-    let marked = object["metadata"]["annotations"][ORIGINAL].as_str();
-    marked.map_or_else(|| text(&object["metadata"]["name"]), str::to_owned)
+/// The name from the file, those that bases gave, and the present one.
+pub(super) fn all_names(object: &Value) -> Vec<String> {
+    let earlier = object["metadata"]["annotations"][ORIGINAL].as_str();
+    let earlier = earlier.into_iter().flat_map(|names| names.split('/')).map(str::to_owned);
+    earlier.chain([text(&object["metadata"]["name"])]).collect()
 }
 
 /// The present name, and that from the file.
 pub(super) fn names(object: &Value) -> [String; 2] {
-    [text(&object["metadata"]["name"]), original_name(object)]
+    [text(&object["metadata"]["name"]), all_names(object).remove(0)]
 }
 
 /// The present namespace, and that from the file; empty for cluster-wide objects.
@@ -51,7 +53,7 @@ pub(super) fn find(objects: &[Value], wanted: &Value) -> Option<usize> {
     objects.iter().position(|object| {
         object["kind"] == wanted["kind"]
             && object["apiVersion"] == wanted["apiVersion"]
-            && names(object).contains(&text(&wanted["metadata"]["name"]))
+            && all_names(object).contains(&text(&wanted["metadata"]["name"]))
             && namespaces(object).contains(&namespaces(wanted)[0])
     })
 }
@@ -64,46 +66,37 @@ fn is_namespaced(object: &Value) -> bool {
 /// Appends hashes, corrects references, and removes marks.
 pub(super) fn finish_names(objects: &mut [Value]) -> anyhow::Result<()> {
     follow_moved_accounts(objects)?;
+    let mut all = Vec::new();
     for object in objects.iter_mut() {
+        let mut names = all_names(object);
         let hashes = object["metadata"]["annotations"][HASHED].is_string();
-        if hashes {
-            remember_name(object);
+        // A reference to the final name needs no change.
+        if names.len() > 1 && !hashes {
+            names.pop();
         }
-        let original = object["metadata"]["annotations"][ORIGINAL].clone();
-        if let Some(metadata) = object["metadata"].as_object_mut()
-            && let Some(annotations) =
-                metadata.get_mut("annotations").and_then(Value::as_object_mut)
-        {
-            annotations.remove(HASHED);
-            annotations.remove(ORIGINAL);
-            annotations.remove(ORIGINAL_NAMESPACE);
-            if annotations.is_empty() {
-                metadata.remove("annotations");
-            }
-        }
+        remove_marks(object);
         if hashes {
             append_hash(object, false)?;
         }
-        if original.is_string() {
-            object[ORIGINAL] = original;
-        }
+        all.push(Named { identity: Identity::of(object), names });
     }
-    let all = objects.to_vec();
+    let mut seen = BTreeSet::new();
+    if let Some(twice) = all.iter().find(|one| !seen.insert(&one.identity)) {
+        let Identity { kind, namespace, name, .. } = &twice.identity;
+        anyhow::bail!("two objects are the {kind} {name} of namespace {namespace:?}; rename one");
+    }
     let mut unclear = None;
     for object in objects.iter_mut() {
-        if let Some(fields) = object.as_object_mut() {
-            fields.remove(ORIGINAL);
-        }
-        let namespace = namespaces(object)[0].to_owned();
-        for_each_reference(object, &mut |kind, named, name| match final_names(
+        let own = namespaces(object)[0].to_owned();
+        for_each_reference(object, &mut |kind, namespace, name| match final_names(
             &all,
             kind,
-            named.unwrap_or(&namespace),
-            name,
+            namespace.unwrap_or(&own),
+            &text(name),
         )[..]
         {
             [] => {}
-            [new] => *name = new.clone(),
+            [new] => *name = new.into(),
             _ => unclear = Some(format!("{kind} {name}")),
         });
     }
@@ -114,6 +107,42 @@ pub(super) fn finish_names(objects: &mut [Value]) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn remove_marks(object: &mut Value) {
+    if let Some(metadata) = object["metadata"].as_object_mut()
+        && let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut)
+    {
+        annotations.retain(|key, _| ![HASHED, ORIGINAL, ORIGINAL_NAMESPACE].contains(&&**key));
+        if annotations.is_empty() {
+            metadata.remove("annotations");
+        }
+    }
+}
+
+/// A finished object, and the names by which references know it.
+struct Named {
+    identity: Identity,
+    names: Vec<String>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Identity {
+    api_version: String,
+    kind: String,
+    namespace: String,
+    name: String,
+}
+
+impl Identity {
+    fn of(object: &Value) -> Self {
+        Self {
+            api_version: text(&object["apiVersion"]),
+            kind: text(&object["kind"]),
+            namespace: namespaces(object)[0].to_owned(),
+            name: text(&object["metadata"]["name"]),
+        }
+    }
+}
+
 /// Points subjects at the namespace to which a base has moved their account.
 fn follow_moved_accounts(objects: &mut [Value]) -> anyhow::Result<()> {
     let accounts = accounts_among(objects);
@@ -121,7 +150,8 @@ fn follow_moved_accounts(objects: &mut [Value]) -> anyhow::Result<()> {
     for subject in subjects.filter(|one| one["kind"] == "ServiceAccount") {
         let name = text(&subject["name"]);
         let mut homes: Vec<&str> = (accounts.iter())
-            .filter(|one| original_name(one) == name && subject["namespace"] == namespaces(one)[1])
+            .filter(|one| all_names(one).contains(&name))
+            .filter(|one| subject["namespace"] == namespaces(one)[1])
             .map(|one| namespaces(one)[0])
             .collect();
         homes.dedup();
@@ -140,16 +170,13 @@ fn accounts_among(objects: &[Value]) -> Vec<Value> {
 }
 
 /// The names of the objects that a reference into `namespace` can mean.
-fn final_names<'a>(all: &'a [Value], kind: &str, namespace: &str, name: &Value) -> Vec<&'a Value> {
-    let is_meant = |one: &&Value| {
-        let original = one.get(ORIGINAL).filter(|original| original.is_string());
-        one["kind"] == kind && original.unwrap_or(&one["metadata"]["name"]) == name
-    };
+fn final_names<'a>(all: &'a [Named], kind: &str, namespace: &str, name: &str) -> Vec<&'a str> {
+    let meant = all.iter().filter(|one| one.names.iter().any(|known| known == name));
     // Cluster-wide objects are in reach of all namespaces, and reach into all.
     let in_reach =
-        |one: &&Value| namespace.is_empty() || ["", namespace].contains(&namespaces(one)[0]);
-    let found = all.iter().filter(is_meant).filter(in_reach);
-    let mut names: Vec<_> = found.map(|one| &one["metadata"]["name"]).collect();
+        |one: &Identity| namespace.is_empty() || ["", namespace].contains(&&*one.namespace);
+    let found = meant.map(|one| &one.identity).filter(|one| one.kind == kind && in_reach(one));
+    let mut names: Vec<_> = found.map(|one| one.name.as_str()).collect();
     names.dedup();
     names
 }
@@ -172,106 +199,6 @@ pub(super) fn set_namespace(objects: &mut [Value], namespace: &str) {
                 subject["namespace"] = namespace.into();
             }
         }
-    }
-}
-
-/// Calls `edit` with each pod template, also those of CronJobs.
-pub(super) fn for_each_template(object: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
-    for path in ["/spec/template", "/spec/jobTemplate/spec/template"] {
-        if let Some(template) =
-            object.pointer_mut(path).filter(|template| template["spec"].is_object())
-        {
-            edit(template);
-        }
-    }
-}
-
-/// Calls `edit` with the labels of each selector of pods.
-pub(super) fn for_each_selector(object: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
-    let path = match text(&object["kind"]).as_str() {
-        "Service" | "ReplicationController" => "/spec/selector",
-        "Deployment" | "ReplicaSet" | "StatefulSet" | "DaemonSet" | "PodDisruptionBudget" => {
-            "/spec/selector/matchLabels"
-        }
-        "NetworkPolicy" => "/spec/podSelector/matchLabels",
-        _ => return,
-    };
-    if let Some(selector) = object.pointer_mut(path) {
-        edit(selector);
-    }
-}
-
-/// Calls `edit` with each container.
-pub(super) fn for_each_container(object: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
-    for_each_pod_spec(object, &mut |spec| {
-        for field in ["/initContainers", "/containers"] {
-            items(spec, field).for_each(&mut *edit);
-        }
-    });
-}
-
-fn for_each_pod_spec(object: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
-    if object["kind"] == "Pod" {
-        edit(&mut object["spec"]);
-    }
-    for_each_template(object, &mut |template| edit(&mut template["spec"]));
-}
-
-/// Calls `edit` with the kind, the namespace if it has one, and the name of each reference.
-fn for_each_reference(object: &mut Value, edit: &mut impl FnMut(&str, Option<&str>, &mut Value)) {
-    let mut at = |object: &mut Value, path: &str, kind: &str| {
-        // Only subjects of bindings have this field.
-        let namespace = object["namespace"].as_str().map(str::to_owned);
-        if let Some(name) = object.pointer_mut(path).filter(|name| name.is_string()) {
-            edit(kind, namespace.as_deref(), name);
-        }
-    };
-    for_each_pod_spec(object, &mut |spec| {
-        at(spec, "/serviceAccountName", "ServiceAccount");
-        for secret in items(spec, "/imagePullSecrets") {
-            at(secret, "/name", "Secret");
-        }
-        for volume in items(spec, "/volumes") {
-            at(volume, "/configMap/name", "ConfigMap");
-            at(volume, "/secret/secretName", "Secret");
-            at(volume, "/persistentVolumeClaim/claimName", "PersistentVolumeClaim");
-            for source in items(volume, "/projected/sources") {
-                at(source, "/configMap/name", "ConfigMap");
-                at(source, "/secret/name", "Secret");
-            }
-        }
-        for field in ["/initContainers", "/containers"] {
-            for container in items(spec, field) {
-                for source in items(container, "/envFrom") {
-                    at(source, "/configMapRef/name", "ConfigMap");
-                    at(source, "/secretRef/name", "Secret");
-                }
-                for variable in items(container, "/env") {
-                    at(variable, "/valueFrom/configMapKeyRef/name", "ConfigMap");
-                    at(variable, "/valueFrom/secretKeyRef/name", "Secret");
-                }
-            }
-        }
-    });
-    at(object, "/spec/serviceName", "Service");
-    at(object, "/spec/defaultBackend/service/name", "Service");
-    for rule in items(object, "/spec/rules") {
-        for path in items(rule, "/http/paths") {
-            at(path, "/backend/service/name", "Service");
-        }
-    }
-    for entry in items(object, "/spec/tls") {
-        at(entry, "/secretName", "Secret");
-    }
-    for subject in items(object, "/subjects") {
-        if subject["kind"] == "ServiceAccount" {
-            at(subject, "/name", "ServiceAccount");
-        }
-    }
-    for path in ["/roleRef", "/spec/scaleTargetRef"] {
-        let kind =
-            object.pointer(path).map(|reference| text(&reference["kind"])).unwrap_or_default();
-        at(object, &format!("{path}/name"), &kind);
     }
 }
 

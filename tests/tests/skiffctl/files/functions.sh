@@ -19,10 +19,24 @@ world() { awk -v RS='---\n' "/metadata: .name: $1,/ { printf \"---\\n%s\", \$0 }
 # A namespace with its ConfigMap.
 shop() { world shop; map cart web 'a: new' shop; }
 
+# allow VERBS: gives the user tester these rights on ConfigMaps, until `end CODE`.
+allow() {
+    k create role tester --verb="$1" --resource=configmaps &&
+        k create rolebinding tester --role=tester --user=tester
+}
+end() { k delete role,rolebinding tester && exit "$1"; }
+
 # kustomization LINE…: writes one to $T, for the objects of base.yaml.
 kustomization() {
     cp base.yaml "$T"
     printf '%s\n' 'resources: [base.yaml]' "$@" >"$T/kustomization.yaml"
+}
+
+# overlay MANIFEST LINE: makes the kustomization in $T the base of another one.
+overlay() {
+    mkdir "$T/base" && mv "$T"/*.yaml "$T/base"
+    echo "$1" >"$T/own.yaml"
+    printf '%s\n' 'resources: [base, own.yaml]' "$2" >"$T/kustomization.yaml"
 }
 
 # patching TARGET: writes a kustomization that marks the target's objects.
