@@ -139,6 +139,7 @@ async fn a_watch_follows_references_and_contents() {
 async fn a_watch_sends_nothing_after_the_end_of_its_pod() {
     let server = start().await;
     let pods = "/api/v1/namespaces/kube-system/pods";
+    create(&server, "/api/v1/namespaces/kube-system/serviceaccounts", "default", "{}").await;
     let pod = server.post(pods, common::pod("g")).await.expect(201);
     let mut user = account();
     for (key, value) in [("name", "g"), ("uid", meta::uid(&pod))] {
