@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use skiff_files::{Access, is_same_place};
 
+use crate::node::boot_id;
 use crate::runtime::docker::{Docker, PodFiles};
 use crate::runtime::{Runtime as _, RuntimeError};
 
@@ -32,7 +33,7 @@ pub fn instance_of(data_dir: &Path) -> String {
 /// Finds the id and records it, before an agent starts.
 pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
     let docker = Docker::new(docker_socket);
-    if field(data_dir, "inode").is_some_and(|recorded| Some(recorded) != inode_of(data_dir)) {
+    if has_other_inode(data_dir) {
         let found = docker.pod_files().await.context("cannot look for this node's containers")?;
         refuse_copy(data_dir, &found)?;
     }
@@ -49,6 +50,11 @@ pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
         }
         saved => saved.with_context(|| format!("cannot write {}", data_dir.join(FILE).display())),
     }
+}
+
+/// Whether another directory wrote the record. Device numbers hold only until a reboot.
+fn has_other_inode(data_dir: &Path) -> bool {
+    field(data_dir, "boot_id") == Some(boot_id()) && field(data_dir, "inode") != inode_of(data_dir)
 }
 
 /// Fails if pods of the directory that this one was copied from still run.
@@ -168,6 +174,7 @@ fn record(data_dir: &Path, id: &str, docker_socket: &Path) -> std::io::Result<()
         "id": id,
         "path": data_dir.canonicalize()?.to_string_lossy(),
         "inode": inode_of(data_dir),
+        "boot_id": boot_id(),
         "docker_socket": std::path::absolute(docker_socket)?.to_string_lossy(),
     })
     .to_string();
@@ -255,6 +262,13 @@ mod tests {
         assert!(refusal(&data, "own", true).unwrap().contains("still use the old files"));
         assert_eq!(refusal(&copy, "own", false), None);
         assert_eq!(refusal(&copy, "other", true), None);
+
+        let written = fs::read_to_string(data.join(FILE)).unwrap();
+        for (record, differs) in [(written.replace(&boot_id(), "earlier"), false), (written, true)]
+        {
+            fs::write(copy.join(FILE), record).unwrap();
+            assert_eq!((has_other_inode(&data), has_other_inode(&copy)), (false, differs));
+        }
     }
 
     #[test]

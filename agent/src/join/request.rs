@@ -136,8 +136,7 @@ fn request(
     params.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
     let pem = params.serialize_request(key)?.pem()?;
     // Tells the server whether a node of this name is this machine.
-    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    let annotations = [(BOOT_ID.to_owned(), boot_id.trim().to_owned())];
+    let annotations = [(BOOT_ID.to_owned(), crate::node::boot_id())];
     Ok(CertificateSigningRequest {
         metadata: ObjectMeta {
             generate_name: Some("node-csr-".to_owned()),
