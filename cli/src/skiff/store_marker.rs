@@ -143,11 +143,12 @@ impl Marker {
         if is_alone && store.revision().0 < self.revision {
             bail!(
                 "{} is at revision {}, and this master had reached {}; mount the store's disk, \
-                 or put the latest store back. To go on with this one, start once with \
-                 --force-new-group",
+                 or put the latest store back. To go on with this one, run `skiff server \
+                 --data-dir {} --force-new-group` once",
                 store_dir(data_dir).display(),
                 store.revision(),
-                self.revision
+                self.revision,
+                data_dir.display()
             );
         }
         Ok(())
