@@ -3,6 +3,7 @@
 //! A path is a JSON pointer without indexes: it goes through every item of a list.
 
 use serde_json::Value;
+use skiff_api::untyped::Place as _;
 
 use super::text;
 
@@ -28,7 +29,7 @@ const IN_CONTAINERS: [(&str, &str); 4] = [
 
 /// Other references: the kinds that have them, the kind that is meant, and the path.
 #[rustfmt::skip]
-const IN_OBJECTS: [(&str, &str, &str); 18] = [
+const IN_OBJECTS: [(&str, &str, &str); 17] = [
     ("StatefulSet", "Service", "spec/serviceName"),
     ("StatefulSet", "StorageClass", "spec/volumeClaimTemplates/spec/storageClassName"),
     ("PersistentVolume PersistentVolumeClaim", "StorageClass", "spec/storageClassName"),
@@ -37,7 +38,6 @@ const IN_OBJECTS: [(&str, &str, &str); 18] = [
     ("Role ClusterRole", "ConfigMap", "rules/resourceNames"),
     ("Role ClusterRole", "Secret", "rules/resourceNames"),
     ("ClusterRole", "PersistentVolume", "rules/resourceNames"),
-    ("Ingress", "IngressClass", "spec/ingressClassName"),
     ("Ingress", "Service", "spec/defaultBackend/service/name"),
     ("Ingress", "Service", "spec/rules/http/paths/backend/service/name"),
     ("Ingress", "Service", "spec/backend/serviceName"),
@@ -49,11 +49,10 @@ const IN_OBJECTS: [(&str, &str, &str); 18] = [
     ("ValidatingAdmissionPolicyBinding", "ValidatingAdmissionPolicy", "spec/policyName"),
 ];
 
-/// Labels that select pods: the kinds that have them, and the path.
+/// Labels that select pods, if they are there: the kinds that have them, and the path.
 #[rustfmt::skip]
-const SELECTORS: [(&str, &str); 11] = [
-    ("Service ReplicationController", "spec/selector"),
-    ("Deployment ReplicaSet StatefulSet DaemonSet Job PodDisruptionBudget", "spec/selector/matchLabels"),
+const SELECTORS: [(&str, &str); 10] = [
+    ("Job PodDisruptionBudget", "spec/selector/matchLabels"),
     ("CronJob", "spec/jobTemplate/spec/selector/matchLabels"),
     ("NetworkPolicy", "spec/podSelector/matchLabels"),
     ("NetworkPolicy", "spec/ingress/from/podSelector/matchLabels"),
@@ -91,8 +90,13 @@ pub(super) fn for_each_template(object: &mut Value, edit: &mut dyn FnMut(&mut Va
     }
 }
 
-/// Calls `edit` with the labels of each selector of pods.
+/// Calls `edit` with the labels of each selector of pods. A missing main selector is added.
 pub(super) fn for_each_selector(object: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
+    if object["apiVersion"] == "v1" && is_one_of(object, "Service ReplicationController") {
+        edit(object.place(&["spec", "selector"]));
+    } else if is_one_of(object, "Deployment ReplicaSet StatefulSet DaemonSet") {
+        edit(object.place(&["spec", "selector", "matchLabels"]));
+    }
     for (kinds, path) in SELECTORS {
         if is_one_of(object, kinds) {
             visit(object, path, edit);

@@ -38,6 +38,16 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution: [{labelSelector: {matchLabels: {app: db}}}]
   volumeClaimTemplates: [{metadata: {name: d}, spec: {storageClassName: fast}}]
 ---
+apiVersion: v1
+kind: Service
+metadata: {name: db}
+spec: {ports: [{port: 80}]}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec: {selector: {matchLabels: null}, template: {spec: {containers: [{name: c}]}}}
+---
 apiVersion: batch/v1
 kind: CronJob
 metadata: {name: report}
