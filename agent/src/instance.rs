@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use skiff_files::{Access, is_same_place};
 
-use crate::node::boot_id;
+use crate::boot::boot_id;
 use crate::runtime::docker::{Docker, PodFiles};
 use crate::runtime::{Runtime as _, RuntimeError};
 

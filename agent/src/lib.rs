@@ -23,6 +23,7 @@
 
 pub mod address;
 mod agent;
+mod boot;
 pub mod cgroup;
 pub mod config;
 mod dbus;

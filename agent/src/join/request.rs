@@ -136,7 +136,7 @@ fn request(
     params.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
     let pem = params.serialize_request(key)?.pem()?;
     // Tells the server whether a node of this name is this machine.
-    let annotations = [(BOOT_ID.to_owned(), crate::node::boot_id())];
+    let annotations = [(BOOT_ID.to_owned(), crate::boot::boot_id())];
     Ok(CertificateSigningRequest {
         metadata: ObjectMeta {
             generate_name: Some("node-csr-".to_owned()),

@@ -43,7 +43,7 @@ impl Machine {
                 .map(|disk| disk.blocks() * disk.fragment_size())
                 .unwrap_or_default(),
             huge_pages: huge_pages(),
-            boot_id: boot_id(),
+            boot_id: crate::boot::boot_id(),
             // Often unreadable in virtual machines.
             system_uuid: line("/sys/class/dmi/id/product_uuid")
                 .unwrap_or_else(|_| machine_id.clone()),
@@ -73,12 +73,6 @@ impl Machine {
             .extend(extended.iter().map(|(name, amount)| (name.clone(), Quantity(amount.clone()))));
         resources
     }
-}
-
-/// The id that the kernel chose at its start; empty if it is unknown.
-pub(crate) fn boot_id() -> String {
-    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    id.unwrap_or_default().trim().to_owned()
 }
 
 /// Allocatable resources: `capacity` without reserved resources, hard eviction

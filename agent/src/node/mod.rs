@@ -41,7 +41,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-pub(crate) use self::machine::boot_id;
 use crate::config::Config;
 use crate::devices::{self, Devices};
 use crate::events::{Recorder, Severity};
