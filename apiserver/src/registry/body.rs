@@ -165,10 +165,8 @@ pub(crate) fn parse_json(bytes: &[u8]) -> Result<Value, ApiError> {
 
 /// Parses YAML of limited size and depth; see [`yaml`].
 pub(crate) fn parse_yaml(bytes: &[u8]) -> Result<Document, ApiError> {
-    yaml::parse(bytes).map_err(|why| {
-        let line = yaml::line_of(&why).map(|line| format!("line {line}: ")).unwrap_or_default();
-        ApiError::bad_request(format!("error converting YAML to JSON: yaml: {line}{why}"))
-    })
+    yaml::parse(bytes)
+        .map_err(|why| ApiError::bad_request(format!("error converting YAML to JSON: yaml: {why}")))
 }
 
 #[cfg(test)]

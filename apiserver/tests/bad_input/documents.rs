@@ -33,6 +33,7 @@ async fn expanding_and_deeply_nested_documents() {
         ("deep inside", "POST", MAPS, JSON, &inside),
         ("deep YAML lists", "POST", MAPS, YAML, &lists),
         ("deep YAML maps", "PUT", &one, YAML, &maps),
+        ("deep YAML maps that look closed", "PUT", &one, YAML, &"{'}': ".repeat(1 << 18)),
         ("a million open lists", "POST", MAPS, YAML, &"[".repeat(1 << 20)),
         ("very many dashes", "POST", MAPS, YAML, &"- ".repeat(1 << 18)),
         ("very many questions", "POST", MAPS, YAML, &"? ".repeat(1 << 18)),

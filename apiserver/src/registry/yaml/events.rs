@@ -1,0 +1,125 @@
+//! Reads YAML one event at a time.
+//!
+//! The parser is libyaml, from which that of Kubernetes descends. Parsers of strict YAML 1.2
+//! refuse texts that Kubernetes reads, such as `args: [-f, -]`. `serde_yaml` has the same
+//! parser, but runs it over the whole text before its caller can apply a limit.
+
+use std::ffi::CStr;
+use std::mem::MaybeUninit;
+use std::ptr::null_mut;
+
+use unsafe_libyaml as sys;
+
+use super::Refusal;
+
+/// A step through a text.
+pub(super) struct Event {
+    pub(super) kind: Kind,
+    /// The name that the node gets for aliases.
+    pub(super) anchor: Option<String>,
+    pub(super) tag: Option<String>,
+    pub(super) line: usize,
+}
+
+pub(super) enum Kind {
+    /// A document begins.
+    Document,
+    /// A list begins.
+    List,
+    /// An object begins; its keys and values follow in turn.
+    Object,
+    /// The innermost list or object ends.
+    End,
+    /// `plain`: it has no quotes and is no block.
+    Scalar {
+        text: String,
+        plain: bool,
+    },
+    Alias(String),
+}
+
+/// Gives each event to `take`, until the text ends, is invalid, or `take` refuses.
+pub(super) fn read(
+    text: &str,
+    mut take: impl FnMut(Event) -> Result<(), Refusal>,
+) -> Result<(), Refusal> {
+    let mut parser = MaybeUninit::<sys::yaml_parser_t>::uninit();
+    let mut event = MaybeUninit::<sys::yaml_event_t>::uninit();
+    let (parser, event) = (parser.as_mut_ptr(), event.as_mut_ptr());
+    // SAFETY: The parser is initialized first and deleted last. It points to itself and to
+    // `text`, which both stay in place until then. An event is read only after a successful
+    // call has filled it, and is deleted once.
+    unsafe {
+        if sys::yaml_parser_initialize(parser).fail {
+            return Err(Refusal::new(1, "the parser cannot start"));
+        }
+        sys::yaml_parser_set_input_string(parser, text.as_ptr(), text.len() as u64);
+        let mut result = Ok(());
+        while result.is_ok() {
+            if sys::yaml_parser_parse(parser, event).fail {
+                result = Err(problem(&*parser, text));
+            } else if (*event).type_ == sys::YAML_STREAM_END_EVENT {
+                break;
+            } else {
+                result = copy(&*event).map_or(Ok(()), &mut take);
+                sys::yaml_event_delete(event);
+            }
+        }
+        sys::yaml_parser_delete(parser);
+        result
+    }
+}
+
+/// # Safety
+///
+/// The event must be as the parser filled it.
+unsafe fn copy(event: &sys::yaml_event_t) -> Option<Event> {
+    let data = &event.data;
+    // SAFETY: The type says which field of the union is set. Names are C strings or null,
+    // and a scalar's value has its stated length.
+    unsafe {
+        let (kind, anchor, tag) = match event.type_ {
+            sys::YAML_DOCUMENT_START_EVENT => (Kind::Document, null_mut(), null_mut()),
+            sys::YAML_SEQUENCE_START_EVENT => {
+                (Kind::List, data.sequence_start.anchor, data.sequence_start.tag)
+            }
+            sys::YAML_MAPPING_START_EVENT => {
+                (Kind::Object, data.mapping_start.anchor, data.mapping_start.tag)
+            }
+            sys::YAML_SEQUENCE_END_EVENT | sys::YAML_MAPPING_END_EVENT => {
+                (Kind::End, null_mut(), null_mut())
+            }
+            sys::YAML_ALIAS_EVENT => {
+                (Kind::Alias(c_string(data.alias.anchor)?), null_mut(), null_mut())
+            }
+            sys::YAML_SCALAR_EVENT => {
+                let scalar = data.scalar;
+                let bytes = std::slice::from_raw_parts(scalar.value, scalar.length as usize);
+                let text = String::from_utf8_lossy(bytes).into_owned();
+                let plain = scalar.style == sys::YAML_PLAIN_SCALAR_STYLE;
+                (Kind::Scalar { text, plain }, scalar.anchor, scalar.tag)
+            }
+            _ => return None,
+        };
+        let line = event.start_mark.line as usize + 1;
+        Some(Event { kind, anchor: c_string(anchor), tag: c_string(tag), line })
+    }
+}
+
+/// Why the parser has failed on `text`.
+fn problem(parser: &sys::yaml_parser_t, text: &str) -> Refusal {
+    // SAFETY: The parser sets the problem to a static C string.
+    let why = unsafe { c_string(parser.problem.cast()) }.unwrap_or_default();
+    if parser.error == sys::YAML_READER_ERROR {
+        return Refusal::at_byte(text.as_bytes(), parser.problem_offset as usize, why);
+    }
+    Refusal::new(parser.problem_mark.line as usize + 1, why)
+}
+
+/// # Safety
+///
+/// `start` must be null, or point to a C string.
+unsafe fn c_string(start: *const u8) -> Option<String> {
+    // SAFETY: By the caller's promise.
+    (!start.is_null()).then(|| unsafe { CStr::from_ptr(start.cast()) }.to_string_lossy().into())
+}
