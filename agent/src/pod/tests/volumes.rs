@@ -129,6 +129,8 @@ async fn pods_restart_while_the_api_is_unavailable() {
         let now = node.app("a").await;
         if now.is_running() && now.id != app.id {
             node.stop().await;
+            // The token's volume is a mount.
+            crate::volume::remove(&node.config().pod_dir("uid-p")).await.unwrap();
             return;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
