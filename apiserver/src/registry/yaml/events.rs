@@ -8,6 +8,7 @@ use std::ffi::CStr;
 use std::mem::MaybeUninit;
 use std::ptr::null_mut;
 
+#[expect(clippy::unsafe_removed_from_name, reason = "its calls stay in unsafe blocks")]
 use unsafe_libyaml as sys;
 
 use super::Refusal;
