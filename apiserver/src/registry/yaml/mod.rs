@@ -25,9 +25,13 @@ const NODES: usize = 200_000;
 /// Greatest number of bytes in scalars and tags, with aliases expanded. The same as for a body.
 const TEXT: usize = super::body::LIMIT;
 
-/// Greatest number of `%TAG` directives. The parser compares each with all before it,
-/// without an event in between.
-const DIRECTIVES: usize = 100;
+/// Greatest number of bytes in all `%TAG` lines. The parser reads them again for each
+/// directive and each tag.
+const DIRECTIVES: usize = 1024;
+
+/// Greatest number of bytes of white space in a row. Within a scalar, the parser clears a
+/// buffer of that size after each word.
+const BLANKS: usize = 10_000;
 
 /// Greatest number of reported duplicate keys.
 const MAX_DUPLICATES: usize = 100;
@@ -72,14 +76,31 @@ impl Refusal {
 pub(crate) fn parse(bytes: &[u8]) -> Result<Document, Refusal> {
     let text = str::from_utf8(bytes)
         .map_err(|error| Refusal::at_byte(bytes, error.valid_up_to(), "invalid UTF-8"))?;
-    if let Some((at, _)) = text.match_indices("%TAG").nth(DIRECTIVES) {
-        return Err(Refusal::at_byte(bytes, at, format!("more than {DIRECTIVES} %TAG directives")));
-    }
+    check_text(text)?;
     let mut written = Written::default();
     events::read(text, |event| written.push(event))?;
     let mut builder = Builder { written: &written, size: Size::default(), duplicates: Vec::new() };
     let value = if written.events.is_empty() { Value::Null } else { builder.node(&mut 0, 0)? };
     Ok(Document { value, duplicates: builder.duplicates })
+}
+
+/// Refuses what would keep the parser busy between two events.
+fn check_text(text: &str) -> Result<(), Refusal> {
+    let lines = text.trim_start_matches('\u{feff}');
+    let lines = lines.split(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);
+    if lines.filter(|line| line.starts_with("%TAG")).map(str::len).sum::<usize>() > DIRECTIVES {
+        return Err(Refusal::new(1, format!("more than {DIRECTIVES} bytes of %TAG directives")));
+    }
+    let mut blank_since = 0;
+    for (at, letter) in text.char_indices() {
+        if !letter.is_whitespace() {
+            blank_since = at + letter.len_utf8();
+        } else if at - blank_since >= BLANKS {
+            let why = format!("more than {BLANKS} bytes of white space in a row");
+            return Err(Refusal::at_byte(text.as_bytes(), blank_since, why));
+        }
+    }
+    Ok(())
 }
 
 /// The nodes and bytes of text so far.
@@ -127,7 +148,8 @@ impl Written {
             Kind::List | Kind::Object => self.depth += 1,
             Kind::End => self.depth -= 1,
             Kind::Alias(name) => {
-                let unknown = || Refusal::new(line, format!("unknown anchor '{name}' referenced"));
+                let unknown =
+                    || Refusal::new(line, format!("unknown anchor '{name:.100}' referenced"));
                 self.aliases.insert(at, *self.anchors.get(name).ok_or_else(unknown)?);
             }
             Kind::Scalar { .. } => {}
@@ -181,10 +203,12 @@ impl Builder<'_> {
             let line = self.written.events[*at].line;
             let key = match self.node(at, depth)? {
                 Value::String(key) => key,
-                // The key `1.0` is "1", as upstream.
-                key @ (Value::Bool(_) | Value::Number(_)) => {
-                    key.to_string().trim_end_matches(".0").to_owned()
-                }
+                Value::Bool(key) => key.to_string(),
+                Value::Number(key) => match key.as_f64() {
+                    // The key `1.0` is "1", as upstream.
+                    Some(float) if key.is_f64() => float.to_string(),
+                    _ => key.to_string(),
+                },
                 _ => return Err(Refusal::new(line, "a key must be a text")),
             };
             if object.contains_key(&key) && self.duplicates.len() < MAX_DUPLICATES {
@@ -241,6 +265,7 @@ mod tests {
             ("nan", json!("nan")),
             ("'1'", json!("1")),
             ("!!str 1", json!("1")),
+            ("!<tag:example.com,2000:x> 1", json!("1")),
             ("!!int '1'", json!(1)),
             ("{1.0: ~}", json!({"1": null})),
             // Strict YAML 1.2 refuses these, or reads them differently.
@@ -268,7 +293,7 @@ mod tests {
             (b"a: 1\n---\nb: 2\n", "line 2: a request takes only one document"),
             (b"? [a, b]\n: c\n", "line 1: a key must be a text"),
             (b"a: .nan", "line 1: .nan is not a JSON number"),
-            (b"a: !!int 1.5", "line 1: the value is no !!int"),
+            (b"a: !!int 1.5", "line 1: the value does not fit tag:yaml.org,2002:int"),
             (b"a: *missing", "line 1: unknown anchor 'missing' referenced"),
         ];
         for (text, why) in cases {
@@ -298,8 +323,15 @@ mod tests {
             ("a long text", format!("a: &a {}", "x".repeat(MEGA)) + &many("*a,"), large),
             ("a long number", format!("a: &a 0.{}", "1".repeat(MEGA)) + &many("*a,"), large),
             ("a long tag", format!("a: &a !{} b", "x".repeat(MEGA)) + &many("*a,"), large),
-            ("a long prefix", format!("%TAG ! {}\n---", "x".repeat(MEGA)) + &many("!a [],"), large),
-            ("prefixes", (0..100_000).map(|n| format!("%TAG !a{n}! b\n")).collect(), "100 %TAG"),
+            ("a long prefix", format!("%TAG ! {}\n---", "x".repeat(1000)) + &many("!a [],"), large),
+            ("prefixes", (0..100_000).map(|n| format!("%TAG !a{n}! b\n")).collect(), "%TAG"),
+            (
+                "a long handle",
+                format!("%TAG !{}! b\n---", "x".repeat(MEGA)) + &many("!a ,"),
+                "%TAG",
+            ),
+            ("blanks", format!("a: b{}{}", " ".repeat(MEGA), "c ".repeat(MEGA)), "white space"),
+            ("breaks", format!("|\n b{}{}", "\n".repeat(MEGA), " c\n".repeat(1000)), "white space"),
             ("itself", "a: &a [*a]\n".to_owned(), deep),
             ("deep lists", "[".repeat(129) + &"]".repeat(129), deep),
             ("deeper lists", "[".repeat(3 * MEGA), deep),
@@ -318,11 +350,12 @@ mod tests {
         }
         assert!(parse(("[".repeat(128) + &"]".repeat(128)).as_bytes()).is_ok());
         assert!(parse(format!("a: '{}'", "{".repeat(20_000)).as_bytes()).is_ok());
+        assert!(parse(format!("a: |\n{}", " %TAG%\n".repeat(1000)).as_bytes()).is_ok());
         let cases = [
             ("anchors", (0..MEGA / 16).map(|n| format!("a{n}: &a{n} b\n")).collect::<String>()),
             ("colons", "a: ".to_owned() + &"b:".repeat(MEGA)),
             ("quotes", "a: '".to_owned() + &"''".repeat(MEGA) + "'"),
-            ("spaces", "a: ".to_owned() + &" ".repeat(3 * MEGA)),
+            ("spaces", format!("a: b{}{}", " ".repeat(BLANKS), "c ".repeat(MEGA / 4))),
             ("comments", "#\n".repeat(MEGA)),
             ("opened and closed", "a: [".to_owned() + &"[],".repeat(MEGA / 8) + "]"),
             ("words", "a: [".to_owned() + &"x,".repeat(MEGA) + "]"),

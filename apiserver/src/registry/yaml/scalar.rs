@@ -2,19 +2,19 @@
 
 use serde_json::{Number, Value};
 
-/// The value of a scalar. Tags that YAML does not define are ignored.
+/// The value of a scalar. Local tags are ignored; unknown global ones make a text.
 pub(super) fn value(text: &str, plain: bool, tag: Option<&str>) -> Result<Value, String> {
-    let Some(tag) = tag.and_then(|tag| tag.strip_prefix("tag:yaml.org,2002:")) else {
+    let Some(tag) = tag.filter(|tag| !tag.starts_with('!')) else {
         return if plain { infer(text) } else { Ok(text.into()) };
     };
-    let fits: fn(&Value) -> bool = match tag {
-        "null" => Value::is_null,
-        "bool" => Value::is_boolean,
-        "int" => |value| value.is_i64() || value.is_u64(),
-        "float" => Value::is_number,
+    let fits: fn(&Value) -> bool = match tag.strip_prefix("tag:yaml.org,2002:") {
+        Some("null") => Value::is_null,
+        Some("bool") => Value::is_boolean,
+        Some("int") => |value| value.is_i64() || value.is_u64(),
+        Some("float") => Value::is_number,
         _ => return Ok(text.into()),
     };
-    Some(infer(text)?).filter(fits).ok_or_else(|| format!("the value is no !!{tag}"))
+    Some(infer(text)?).filter(fits).ok_or_else(|| format!("the value does not fit {tag}"))
 }
 
 fn infer(text: &str) -> Result<Value, String> {
