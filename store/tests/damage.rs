@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod snapshots;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -9,6 +11,8 @@ use bytes::Bytes;
 use skiff_store::{
     Draft, Entry, Key, KeyRange, Revision, Store, StoreConfig, StoreError, Txn, Write,
 };
+
+use snapshots::until_covered;
 
 const CHILD_DIR: &str = "SKIFF_STORE_DAMAGE_DIR";
 
@@ -278,12 +282,12 @@ async fn the_store_continues_without_space_for_a_snapshot() {
     assert!(store.stats().log_bytes > 0);
     let left = std::fs::read_dir(&snapshots).unwrap().count();
     assert!(left < 900, "what a failed attempt wrote is removed");
-    // Space is available again.
+    // Space is available again. An attempt that is still running removes its own file.
     std::fs::read_dir(&snapshots)
         .unwrap()
-        .for_each(|file| std::fs::remove_file(file.unwrap().path()).unwrap());
+        .for_each(|file| skiff_files::remove_tree(&file.unwrap().path()).unwrap());
     fill(&store, 800).await;
-    assert!(store.stats().snapshot_index > 800, "{:?}", store.stats());
+    until_covered(&store, 801).await;
     let held = visible(&store);
     store.close().await.unwrap();
     let store = Store::open(config(dir.path())).await.unwrap();
@@ -300,12 +304,14 @@ async fn secrets_never_touch_the_disk_in_clear() {
         store.commit(put(&format!("secrets/{}", n % 40), &secret, true)).await.unwrap();
         store.commit(put(&format!("plain/{}", n % 40), "in the clear", false)).await.unwrap();
     }
-    assert!(store.stats().snapshot_index > 0);
+    until_covered(&store, 1).await;
     let check = || {
+        // The next snapshot may replace a file meanwhile.
         let contains = |text: &[u8]| {
             files(dir.path())
                 .iter()
-                .filter(|file| memchr::memmem::find(&std::fs::read(file).unwrap(), text).is_some())
+                .filter_map(|file| std::fs::read(file).ok())
+                .filter(|content| memchr::memmem::find(content, text).is_some())
                 .count()
         };
         assert_eq!(contains(b"TOP-SECRET"), 0);

@@ -2,10 +2,12 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::time::{Duration, Instant};
+mod snapshots;
 
 use bytes::Bytes;
 use skiff_store::{Draft, Key, KeyRange, Revision, Store, StoreConfig, Txn, Write};
+
+use snapshots::until_covered;
 
 fn put(name: &str, text: &str, encrypted: bool) -> Txn {
     let draft =
@@ -97,7 +99,7 @@ async fn snapshots_and_truncation_lose_nothing() {
     for _ in 0..3 {
         let store = Store::open(config.clone()).await.unwrap();
         fill(&store, 300).await;
-        assert!(store.stats().snapshot_index > 0, "{:?}", store.stats());
+        until_covered(&store, 1).await;
         let was = visible(&store);
         let (snapshot, applied) = (store.stats().snapshot_index, store.stats().applied_index);
         store.close().await.unwrap();
@@ -122,11 +124,7 @@ async fn a_checkpoint_completes_without_further_writes() {
         StoreConfig { snapshot_log_bytes: 100_000, ..StoreConfig::new(dir.path(), [1; 32]) };
     let store = Store::open(config).await.unwrap();
     store.commit(put("large", &"x".repeat(200_000), false)).await.unwrap();
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while store.stats().snapshot_index < store.stats().applied_index {
-        assert!(Instant::now() < deadline, "{:?}", store.stats());
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until_covered(&store, store.stats().applied_index).await;
     store.close().await.unwrap();
 }
 
