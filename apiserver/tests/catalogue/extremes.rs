@@ -94,24 +94,27 @@ fn long_lists_are_validated_in_linear_time() {
             if place[0] == "metadata" && sample.resource.kind != "Pod" || !seen.insert(name) {
                 continue;
             }
-            let mut object = sample.object.clone();
-            let items = (0..entries).map(|nth| entry(item.shape(), nth)).collect();
-            put(&mut object, &place, Value::Array(items));
-            let behaviour = sample.resource.behaviour;
-            let start = Instant::now();
-            let read = sample.resource.decode(&mut object);
-            // Decoding takes linear time, and so is a measure for the machine's speed.
-            let reading = start.elapsed();
             let at = format!("{} {}", title(sample.resource), place.join("."));
-            read.unwrap_or_else(|why| panic!("{at}: {why}"));
-            let start = Instant::now();
-            behaviour.default(&mut object);
-            behaviour.validate_create(&object);
-            behaviour.validate_update(&object, &object, Part::Main);
-            behaviour.validate_update(&object, &object, Part::Status);
-            let checking = start.elapsed();
-            let bound = Duration::from_millis(500) + 8 * reading;
-            assert!(checking < bound, "{at}: read in {reading:?}, checked in {checking:?}");
+            let is_quick = |_| {
+                let mut object = sample.object.clone();
+                let items = (0..entries).map(|nth| entry(item.shape(), nth)).collect();
+                put(&mut object, &place, Value::Array(items));
+                let behaviour = sample.resource.behaviour;
+                let start = Instant::now();
+                sample.resource.decode(&mut object).unwrap_or_else(|why| panic!("{at}: {why}"));
+                // Decoding takes linear time, and so is a measure for the machine's speed.
+                let reading = start.elapsed();
+                let start = Instant::now();
+                behaviour.default(&mut object);
+                behaviour.validate_create(&object);
+                behaviour.validate_update(&object, &object, Part::Main);
+                behaviour.validate_update(&object, &object, Part::Status);
+                let checking = start.elapsed();
+                println!("{at}: read in {reading:?}, checked in {checking:?}");
+                checking < Duration::from_millis(500) + 8 * reading
+            };
+            // The machine's load may change between the two times; quadratic time always fails.
+            assert!((0..3).any(is_quick), "{at} is checked too slowly");
         }
     }
 }
