@@ -4,8 +4,10 @@
 
 mod common;
 
+use common::etcd::{EtcdServer, etcd_is_there};
 use common::{configmap, join_on, start_on};
 use serde_json::{Value, json};
+use skiff_apiserver::authz::policy_cache::PolicyCache;
 use skiff_store::{MemoryNetwork, Store};
 
 /// Writes through one master while another is disconnected, and then reconnects it.
@@ -64,4 +66,28 @@ async fn a_lagging_master_catches_up_before_refusing() {
         .await
         .expect(200);
     late.post(services, service("new")).await.expect(201);
+}
+
+/// Otherwise every refusal waits for the cache, until the next write.
+#[tokio::test]
+async fn authorization_passes_revisions_without_events() {
+    if !etcd_is_there() {
+        return;
+    }
+    let etcd = EtcdServer::start();
+    let leader = etcd.store().await;
+    let store = Store::etcd(etcd.config()).await.unwrap();
+    let (cache, before) = (PolicyCache::new(store.clone()), store.revision());
+    let check = async {
+        // The election takes revisions.
+        leader.close().await.unwrap();
+        store.leadership().wait_for(|now| now.is_leader).await.unwrap();
+        assert!(store.revision() > before);
+        cache.catch_up(common::DEADLINE).await;
+        assert!(cache.is_current());
+    };
+    tokio::select! {
+        () = cache.follow(Default::default()) => panic!("the cache has stopped"),
+        () = check => {}
+    }
 }

@@ -51,11 +51,23 @@ impl Watch {
     /// where the last finished one ended.
     pub async fn next(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
         loop {
+            let events = self.advance().await?;
+            if !events.is_empty() {
+                return Ok(events);
+            }
+        }
+    }
+
+    /// Waits until [`Watch::revision`] moves on, and returns the events passed. There may be
+    /// none, even for the whole store: on etcd, other keys take revisions too. Cancel-safe.
+    pub async fn advance(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
+        let from = self.seen;
+        loop {
             // Marked as seen before the read, so that `changed` below reports
             // any change after it.
             self.newest_rx.borrow_and_update();
             let events = self.try_next()?;
-            if !events.is_empty() {
+            if self.seen > from {
                 return Ok(events);
             }
             tokio::select! {

@@ -114,7 +114,7 @@ impl PolicyCache {
             Err(error) => return error,
         };
         loop {
-            let batch = match watch.next().await {
+            let batch = match watch.advance().await {
                 Ok(batch) => batch,
                 Err(error) => return error,
             };
@@ -128,11 +128,9 @@ impl PolicyCache {
                     }
                 }
             }
-            if let Some(last) = batch.last() {
-                self.seen.send_replace(last.revision);
-                if roles_changed {
-                    self.roles_changed.send_replace(last.revision);
-                }
+            self.seen.send_replace(watch.revision());
+            if roles_changed {
+                self.roles_changed.send_replace(watch.revision());
             }
         }
     }

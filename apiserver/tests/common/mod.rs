@@ -15,7 +15,7 @@ use skiff_apiserver::{ApiServer, Config};
 use skiff_store::Store;
 
 #[path = "../../../store/tests/common/mod.rs"]
-mod etcd;
+pub mod etcd;
 
 use etcd::EtcdServer;
 use tower::ServiceExt as _;
