@@ -191,15 +191,16 @@ impl Builder<'_> {
 
     fn list(&mut self, at: &mut usize, depth: usize) -> Result<Value, Refusal> {
         let mut list = Vec::new();
-        while !self.passes_end(at) {
+        while !self.is_end(*at) {
             list.push(self.node(at, depth)?);
         }
+        *at += 1;
         Ok(Value::Array(list))
     }
 
     fn object(&mut self, at: &mut usize, depth: usize) -> Result<Value, Refusal> {
         let mut object = Map::new();
-        while !self.passes_end(at) {
+        while !self.is_end(*at) {
             let line = self.written.events[*at].line;
             let key = match self.node(at, depth)? {
                 Value::String(key) => key,
@@ -216,14 +217,12 @@ impl Builder<'_> {
             }
             object.insert(key, self.node(at, depth)?);
         }
+        *at += 1;
         Ok(Value::Object(object))
     }
 
-    /// Whether a collection ends at `at`, which then moves on.
-    fn passes_end(&self, at: &mut usize) -> bool {
-        let ends = matches!(self.written.events[*at].kind, Kind::End);
-        *at += usize::from(ends);
-        ends
+    fn is_end(&self, at: usize) -> bool {
+        matches!(self.written.events[at].kind, Kind::End)
     }
 }
 
