@@ -107,7 +107,7 @@ unsafe fn copy(event: &sys::yaml_event_t) -> Option<Event> {
     }
 }
 
-/// Why the parser has failed on `text`.
+/// Converts the error of a failed parser, with its line in `text`.
 fn problem(parser: &sys::yaml_parser_t, text: &str) -> Refusal {
     // SAFETY: The parser sets the problem to a static C string.
     let why = unsafe { c_string(parser.problem.cast()) }.unwrap_or_default();

@@ -46,7 +46,7 @@ pub(crate) struct Document {
     pub(crate) duplicates: Vec<String>,
 }
 
-/// Why a text is refused, and where.
+/// An error in a YAML text, with its line.
 #[derive(Debug, thiserror::Error)]
 #[error("line {line}: {why}")]
 pub(crate) struct Refusal {
