@@ -310,7 +310,10 @@ async fn secrets_never_touch_the_disk_in_clear() {
         let contains = |text: &[u8]| {
             files(dir.path())
                 .iter()
-                .filter_map(|file| std::fs::read(file).ok())
+                .filter_map(|file| match std::fs::read(file) {
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+                    read => Some(read.unwrap()),
+                })
                 .filter(|content| memchr::memmem::find(content, text).is_some())
                 .count()
         };
