@@ -1,8 +1,6 @@
 //! Tests the transfer of images between nodes: over TLS, only to nodes and the API
 //! server, and together with the image's access. Each node has its own fake runtime.
 
-#![allow(clippy::unwrap_used)]
-
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;

@@ -1,8 +1,6 @@
 //! Tests a node that joins a real API server over TLS and serves logs and exec, and
 //! invalid attempts to join.
 
-#![allow(clippy::unwrap_used)]
-
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;

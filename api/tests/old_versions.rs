@@ -1,7 +1,5 @@
 //! Round trips of random objects through every removed API version.
 
-#![allow(clippy::unwrap_used)]
-
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 use skiff_api::catalogue::{self, Resource};

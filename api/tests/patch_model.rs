@@ -5,8 +5,6 @@
 //! strategies of their types. The model has neither, so both agree on random
 //! objects only if nesting and lists are handled correctly.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;

@@ -1,11 +1,7 @@
 //! Admission from a client's view: quotas, Pod Security levels, runtime classes and limit
 //! ranges.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
-use common::{Server, pod, start};
+use crate::common::{Server, pod, start};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -132,15 +128,15 @@ async fn quotas_with_scopes_and_object_counts() {
     server.post(PODS, pod("p")).await.expect(403);
     server.post(PODS, asking("p", "1m")).await.expect(201);
     let deployments = "/apis/apps/v1/namespaces/default/deployments";
-    server.post(deployments, common::deployment("a")).await.expect(201);
-    let refused = server.post(deployments, common::deployment("b")).await.expect(403);
+    server.post(deployments, crate::common::deployment("a")).await.expect(201);
+    let refused = server.post(deployments, crate::common::deployment("b")).await.expect(403);
     assert_eq!(
         refused["message"],
         "deployments.apps \"b\" is forbidden: exceeded quota: counts, requested: count/deployments.apps=1, used: count/deployments.apps=1, limited: count/deployments.apps=1"
     );
     let maps = "/api/v1/namespaces/default/configmaps";
-    server.post(maps, common::configmap("a")).await.expect(201);
-    server.post(maps, common::configmap("b")).await.expect(403);
+    server.post(maps, crate::common::configmap("a")).await.expect(201);
+    server.post(maps, crate::common::configmap("b")).await.expect(403);
 }
 
 #[tokio::test]
@@ -160,7 +156,7 @@ async fn pod_security_refuses_and_warns_with_reasons() {
     );
     answer.expect(201);
     let deployments = "/apis/apps/v1/namespaces/default/deployments";
-    let answer = server.post(deployments, common::deployment("d")).await;
+    let answer = server.post(deployments, crate::common::deployment("d")).await;
     assert!(answer.warnings()[0].contains("would violate PodSecurity"));
     answer.expect(201);
 
@@ -180,7 +176,7 @@ async fn pod_security_refuses_and_warns_with_reasons() {
         body["message"],
         "pods \"bad\" is forbidden: violates PodSecurity \"baseline:v1.30\": host namespaces (hostNetwork=true)"
     );
-    let mut workload = common::deployment("e");
+    let mut workload = crate::common::deployment("e");
     workload["spec"]["template"]["spec"]["hostNetwork"] = json!(true);
     server.post(deployments, workload).await.expect(201);
 

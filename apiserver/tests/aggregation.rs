@@ -1,17 +1,11 @@
 //! Aggregated APIs: an API server behind a service, with real TLS.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-#[path = "common/https.rs"]
-mod https;
-
 use std::time::Duration;
 
+use crate::common::https::{Https, json_answer};
+use crate::common::{DEADLINE, Server, start};
 use axum::body::Body;
-use common::{DEADLINE, Server, start};
 use http::{Method, Response, StatusCode, header};
-use https::{Https, json_answer};
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
 
@@ -23,7 +17,7 @@ const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroup
 /// An API server with the kind Flunder, which accepts only the front proxy.
 async fn wardle(server: &Server) -> Https {
     let ca = server.server.pki().front_proxy_ca_pem().to_owned();
-    https::serve_to(Some(&ca), |parts, _| {
+    crate::common::https::serve_to(Some(&ca), |parts, _| {
         let response = match parts.uri.path() {
             "/apis/wardle.example.com/v1alpha1" => json_answer(&json!({
                 "kind": "APIResourceList", "apiVersion": "v1",
@@ -101,7 +95,7 @@ async fn another_server_answers_for_its_group_version() {
     let missing = await_reason(&server, "ServiceNotFound").await;
     assert_eq!(missing["message"], "service/hook in \"default\" is not present");
     server.get(FLUNDERS).await.expect(503);
-    let _agent = https::service(&server, behind.port).await;
+    let _agent = crate::common::https::service(&server, behind.port).await;
     let passed = await_reason(&server, "Passed").await;
     assert_eq!(passed["status"], "True");
 

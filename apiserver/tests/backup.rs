@@ -1,11 +1,7 @@
 //! `GET /skiff/v1/backup`: permissions and contents.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
+use crate::common::configmap;
 use axum::body::Body;
-use common::configmap;
 use http::{Method, Request};
 use http_body_util::BodyExt as _;
 use serde_json::json;
@@ -14,7 +10,7 @@ use skiff_apiserver::user::UserInfo;
 
 #[tokio::test]
 async fn only_administrators_get_a_complete_backup() {
-    let server = common::start().await;
+    let server = crate::common::start().await;
     for n in 0..200 {
         let uri = "/api/v1/namespaces/default/configmaps";
         server.post(uri, configmap(&format!("map-{n}"))).await.expect(201);

@@ -1,12 +1,8 @@
 //! Tests with `kube` clients, in process and over TLS.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::time::Duration;
 
-use common::{DEADLINE, configmap, start};
+use crate::common::{DEADLINE, configmap, start};
 use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Namespace, Service};
 use kube::api::{
@@ -18,12 +14,12 @@ use serde_json::json;
 use skiff_apiserver::user::UserInfo;
 use tokio::net::{TcpListener, TcpStream};
 
-async fn tls_config(server: &common::Server) -> kube::Config {
+async fn tls_config(server: &crate::common::Server) -> kube::Config {
     let kubeconfig = Kubeconfig::read_from(server.server.kubeconfig()).unwrap();
     kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.unwrap()
 }
 
-async fn over_tls(server: &common::Server) -> Client {
+async fn over_tls(server: &crate::common::Server) -> Client {
     Client::try_from(tls_config(server).await).unwrap()
 }
 
@@ -105,7 +101,7 @@ async fn shutdown_ends_watches() {
     let client = over_tls(&server).await;
     let maps: Api<ConfigMap> = Api::default_namespaced(client);
     let mut events = maps.watch(&WatchParams::default(), "0").await.unwrap().boxed();
-    let common::Server { server, .. } = server;
+    let crate::common::Server { server, .. } = server;
     let begun = tokio::time::Instant::now();
     tokio::time::timeout(DEADLINE, server.shutdown()).await.expect("a stop in time");
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
@@ -140,7 +136,7 @@ async fn a_second_start_writes_nothing() {
     let config = skiff_apiserver::Config::new(
         dir.path(),
         ([127, 0, 0, 1], 0).into(),
-        common::ADVERTISED.into(),
+        crate::common::ADVERTISED.into(),
     );
     let first = skiff_apiserver::start(config.clone(), store.clone()).await.unwrap();
     let address = first.local_addr();

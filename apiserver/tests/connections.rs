@@ -1,13 +1,9 @@
 //! Time-outs of connections with stalled clients.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::sync::Arc;
 use std::time::Duration;
 
-use common::{DEADLINE, Server, start_with};
+use crate::common::{DEADLINE, Server, start_with};
 use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -1,18 +1,12 @@
 //! Tests custom resources: definitions, their objects, and everything that learns of a new
 //! kind.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-#[path = "common/https.rs"]
-mod https;
-
 use std::time::{Duration, Instant};
 
+use crate::common::https::{reviewed, serve};
+use crate::common::{DEADLINE, Server, drain, join_on, start};
 use axum::body::Body;
-use common::{DEADLINE, Server, drain, join_on, start};
 use http::Method;
-use https::{reviewed, serve};
 use serde_json::{Value, json};
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -336,7 +330,7 @@ async fn a_webhook_converts_between_versions() {
 }
 
 /// A kind that is stored in `v2`, which `hook` converts to `v1`.
-fn converted_by(hook: &https::Https) -> Value {
+fn converted_by(hook: &crate::common::https::Https) -> Value {
     let spec = json!({"size": {"type": "integer"}, "color": {"type": "string"}});
     let versions = json!([version("v1", false, spec.clone()), version("v2", true, spec)]);
     let mut kind = definition("widgets", "Widget", versions);

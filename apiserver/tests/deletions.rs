@@ -1,10 +1,6 @@
 //! Deletions of collections, of damaged objects, and of the Service `kubernetes`.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
-use common::{DEADLINE, configmap, pod, start};
+use crate::common::{DEADLINE, configmap, pod, start};
 use serde_json::{Value, json};
 use skiff_api::catalogue;
 use skiff_store::{Draft, Txn, Write};

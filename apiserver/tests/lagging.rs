@@ -1,11 +1,7 @@
 //! A lagging master catches up before it refuses a request.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
-use common::etcd::{EtcdServer, etcd_is_there};
-use common::{configmap, join_on, start_on};
+use crate::common::etcd::{EtcdServer, etcd_is_there};
+use crate::common::{configmap, join_on, start_on};
 use serde_json::{Value, json};
 use skiff_apiserver::authz::policy_cache::PolicyCache;
 use skiff_store::{MemoryNetwork, Store};
@@ -83,7 +79,7 @@ async fn authorization_passes_revisions_without_events() {
         leader.close().await.unwrap();
         store.leadership().wait_for(|now| now.is_leader).await.unwrap();
         assert!(store.revision() > before);
-        cache.catch_up(common::DEADLINE).await;
+        cache.catch_up(crate::common::DEADLINE).await;
         assert!(cache.is_current());
     };
     tokio::select! {

@@ -1,10 +1,6 @@
 //! Admission policies: CEL rules that refuse or change requests.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
-use common::{Answer, Server, configmap, deployment, pod, start};
+use crate::common::{Answer, Server, configmap, deployment, pod, start};
 use http::Method;
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;

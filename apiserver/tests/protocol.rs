@@ -1,13 +1,9 @@
 //! Behaviour that upstream's conformance tests of sig-api-machinery, sig-auth and
 //! sig-instrumentation check, as far as the tests of the catalogue do not cover it.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
+use crate::common::{configmap, pod, start};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use common::{configmap, pod, start};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 

@@ -1,10 +1,6 @@
 //! Lists, watches, content negotiation and non-resource pages.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
-use common::{configmap, deployment, drain, pod, start, start_on, start_with};
+use crate::common::{configmap, deployment, drain, pod, start, start_on, start_with};
 use http::Method;
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
@@ -316,7 +312,7 @@ async fn non_resource_pages_are_served() {
 }
 
 /// Creates a user with all permissions, to whom the in-flight limits apply.
-async fn worker(server: &common::Server, name: &str) -> UserInfo {
+async fn worker(server: &crate::common::Server, name: &str) -> UserInfo {
     let binding = json!({
         "metadata": {"name": format!("test-{name}")},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
@@ -339,7 +335,7 @@ async fn requests_without_a_complete_body_are_not_in_flight() {
         })
         .collect();
     assert!(futures::poll!(futures::StreamExt::next(&mut held)).is_pending());
-    let body = common::configmap("others").to_string();
+    let body = crate::common::configmap("others").to_string();
     server.send_as(worker, Method::POST, MAPS, &[], body).await.expect(201);
 }
 
@@ -360,7 +356,7 @@ async fn excess_requests_get_429_except_from_administrators() {
             let read =
                 server.send_as(one.clone(), Method::GET, MAPS, &[], axum::body::Body::empty());
             read.await.expect(200);
-            server.post(MAPS, common::configmap("by-admin")).await.expect(201);
+            server.post(MAPS, crate::common::configmap("by-admin")).await.expect(201);
             return answer;
         }
         tokio::task::yield_now().await;
@@ -368,7 +364,7 @@ async fn excess_requests_get_429_except_from_administrators() {
     // A pod in a new namespace waits a second for its ServiceAccount, which no controller
     // creates here.
     let slow = || {
-        let body = common::pod("slow").to_string();
+        let body = crate::common::pod("slow").to_string();
         server.send_as(one.clone(), Method::POST, "/api/v1/namespaces/new/pods", &[], body)
     };
     let answer = async {
@@ -380,7 +376,7 @@ async fn excess_requests_get_429_except_from_administrators() {
             let _ = server.delete(&format!("{MAPS}/by-admin"), Value::Null).await;
         }
     };
-    let answer = tokio::time::timeout(common::DEADLINE, answer).await.unwrap();
+    let answer = tokio::time::timeout(crate::common::DEADLINE, answer).await.unwrap();
     assert_eq!(answer.headers["retry-after"], "1");
     assert_eq!(answer.body["reason"], "TooManyRequests");
     assert_eq!(answer.body["details"]["retryAfterSeconds"], 1);
@@ -389,10 +385,10 @@ async fn excess_requests_get_429_except_from_administrators() {
 #[tokio::test]
 async fn limited_lists_at_a_revision_are_exact() {
     let server = start().await;
-    server.post(MAPS, common::configmap("a")).await.expect(201);
+    server.post(MAPS, crate::common::configmap("a")).await.expect(201);
     let list = server.get(MAPS).await.expect(200);
     let version = list["metadata"]["resourceVersion"].as_str().unwrap();
-    server.post(MAPS, common::configmap("b")).await.expect(201);
+    server.post(MAPS, crate::common::configmap("b")).await.expect(201);
     for (query, count) in [("limit=5", 1), ("", 2)] {
         let list =
             server.get(&format!("{MAPS}?resourceVersion={version}&{query}")).await.expect(200);

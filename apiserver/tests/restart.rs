@@ -1,10 +1,6 @@
 //! The start of a master on a store that users and earlier versions have written.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
-use common::{DEADLINE, Server, join_on, start};
+use crate::common::{DEADLINE, Server, join_on, start};
 use serde_json::{Value, json};
 use skiff_apiserver::Config;
 use skiff_store::{Draft, Txn, Write};

@@ -1,7 +1,5 @@
 //! Checks of the source code that no lint has.
 
-#![allow(clippy::unwrap_used)]
-
 use std::path::{Path, PathBuf};
 
 /// Files that only write by index into JSON that they have created themselves.

@@ -1,20 +1,14 @@
 //! Admission webhooks on real HTTPS servers.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-#[path = "common/https.rs"]
-mod https;
-
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use crate::common::https::{Https, reviewed, serve};
+use crate::common::{Server, configmap, deployment, pod, start};
 use axum::body::Body;
 use base64::Engine as _;
-use common::{Server, configmap, deployment, pod, start};
 use http::{Method, Response, StatusCode, header};
-use https::{Https, reviewed, serve};
 use serde_json::{Value, json};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -221,7 +215,7 @@ async fn failures_end_as_the_failure_policy_says() {
 async fn services_are_called_through_the_agent_of_an_endpoint() {
     let server = start().await;
     let hook = always(json!({ "allowed": true })).await;
-    let agent = https::service(&server, hook.port).await;
+    let agent = crate::common::https::service(&server, hook.port).await;
     let change = json!({ "clientConfig": hook.by_service("/check"), "timeoutSeconds": 2 });
     register(&server, "validating", "check", json!(["configmaps"]), change).await;
     for number in 0..5 {

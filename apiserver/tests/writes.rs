@@ -1,10 +1,6 @@
 //! Create, update, patch and delete from a client's view.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
-use common::{configmap, deployment, pod, start};
+use crate::common::{configmap, deployment, pod, start};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -160,7 +156,7 @@ async fn bodies_have_a_size_limit_and_a_known_type() {
     let post = async |media: &str, body: axum::body::Body| {
         server.send(Method::POST, MAPS, &[("content-type", media)], body).await
     };
-    assert_eq!(post("application/json", common::endless()).await.code, 413);
+    assert_eq!(post("application/json", crate::common::endless()).await.code, 413);
     assert_eq!(post("text/plain", "x".into()).await.expect(415)["reason"], "UnsupportedMediaType");
     assert_eq!(post("application/json", "{".into()).await.code, 400);
     let deep = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));

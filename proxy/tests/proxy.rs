@@ -1,10 +1,6 @@
 //! Tests the whole proxy with a fake API server, from watch events to packets and DNS.
 //! Needs root, `ip` and `nft`; otherwise prints a message and passes.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod support;
-
 use std::convert::Infallible;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
@@ -13,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::support::{Namespace, is_root};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::channel::mpsc;
@@ -23,7 +20,6 @@ use http_body_util::StreamBody;
 use kube::client::Body;
 use serde_json::{Value, json};
 use skiff_proxy::Config;
-use support::{Namespace, is_root};
 use tokio_util::sync::CancellationToken;
 
 type Frames = mpsc::UnboundedSender<Result<http_body::Frame<Bytes>, Infallible>>;

@@ -2,17 +2,13 @@
 //! endpoints in one service. Ignored by default; run with `cargo test -p skiff-proxy
 //! --release --test scale -- --ignored --nocapture`.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod support;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::RwLock;
 use std::time::{Duration, Instant};
 
+use crate::support::{Namespace, base, context, is_root};
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
-use support::{Namespace, base, context, is_root};
 
 const SERVICES: u32 = 10_000;
 const CHANGES: u32 = 200;

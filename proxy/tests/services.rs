@@ -1,10 +1,6 @@
 //! Tests Services with real packets: a node, its pods and a neighbour are network
 //! namespaces. Needs root, `ip` and `nft`; otherwise prints a message and passes.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod support;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -12,10 +8,10 @@ use std::path::Path;
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
+use crate::support::{Namespace, ask, base, context, echo, is_root};
 use skiff_proxy::host;
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
-use support::{Namespace, ask, base, context, echo, is_root};
 use tokio::sync::Mutex;
 
 const VIP: &str = "10.96.0.7:80";

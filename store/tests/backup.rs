@@ -1,7 +1,5 @@
 //! Backups of a running store, and their restoration.
 
-#![allow(clippy::unwrap_used)]
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

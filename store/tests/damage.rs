@@ -1,9 +1,5 @@
 //! Damaged, foreign, locked and full data directories.
 
-#![allow(clippy::unwrap_used)]
-
-mod snapshots;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,7 +8,7 @@ use skiff_store::{
     Draft, Entry, Key, KeyRange, Revision, Store, StoreConfig, StoreError, Txn, Write,
 };
 
-use snapshots::until_covered;
+use crate::snapshots::until_covered;
 
 const CHILD_DIR: &str = "SKIFF_STORE_DAMAGE_DIR";
 
@@ -144,7 +140,7 @@ async fn a_damaged_state_tree_is_rebuilt_where_a_panic_ends_the_process() {
             std::fs::write(&file, &std::fs::read(&file).unwrap()[..len * n / 8]).unwrap();
         }
         let output = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["open_without_unwinding", "--exact", "--ignored", "--nocapture"])
+            .args(["damage::open_without_unwinding", "--exact", "--ignored", "--nocapture"])
             .env(CHILD_DIR, copy.path())
             .output()
             .unwrap();

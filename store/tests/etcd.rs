@@ -1,14 +1,10 @@
 //! The store on etcd: loss of etcd, of connections and of other masters.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::common::EtcdServer;
 use bytes::Bytes;
-use common::EtcdServer;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
 };
@@ -83,7 +79,7 @@ impl Cable {
 
 #[tokio::test]
 async fn watches_have_no_gap_after_a_restart_of_etcd() {
-    if !common::etcd_is_there() {
+    if !crate::common::etcd_is_there() {
         return;
     }
     let mut etcd = EtcdServer::start();
@@ -116,7 +112,7 @@ async fn watches_have_no_gap_after_a_restart_of_etcd() {
 
 #[tokio::test]
 async fn one_of_two_masters_leads_and_both_see_all_writes() {
-    if !common::etcd_is_there() {
+    if !crate::common::etcd_is_there() {
         return;
     }
     let etcd = EtcdServer::start();
@@ -144,7 +140,7 @@ async fn one_of_two_masters_leads_and_both_see_all_writes() {
 
 #[tokio::test]
 async fn a_mirror_behind_a_compaction_reloads_and_tells_its_watches() {
-    if !common::etcd_is_there() {
+    if !crate::common::etcd_is_there() {
         return;
     }
     let etcd = EtcdServer::start();
@@ -186,7 +182,7 @@ async fn a_mirror_behind_a_compaction_reloads_and_tells_its_watches() {
 
 #[tokio::test]
 async fn secrets_are_encrypted_and_another_key_is_refused() {
-    if !common::etcd_is_there() {
+    if !crate::common::etcd_is_there() {
         return;
     }
     let etcd = EtcdServer::start();
@@ -217,7 +213,7 @@ async fn secrets_are_encrypted_and_another_key_is_refused() {
 
 #[tokio::test]
 async fn refusals_of_etcd_are_reported() {
-    if !common::etcd_is_there() {
+    if !crate::common::etcd_is_there() {
         return;
     }
     let etcd = EtcdServer::start();
@@ -244,7 +240,7 @@ async fn refusals_of_etcd_are_reported() {
 
 #[tokio::test]
 async fn a_member_without_quorum_is_noticed() {
-    if !common::etcd_is_there() {
+    if !crate::common::etcd_is_there() {
         return;
     }
     let [one, mut two] = EtcdServer::start_pair();
@@ -284,7 +280,7 @@ impl Authority {
 
 #[tokio::test]
 async fn tls_checks_both_sides() {
-    if !common::etcd_is_there() {
+    if !crate::common::etcd_is_there() {
         return;
     }
     let (ours, foreign) = (Authority::new(), Authority::new());

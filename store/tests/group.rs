@@ -1,8 +1,6 @@
 //! A group of three stores through their public API, over a network in memory:
 //! all of them take writes, reads and watches, and one may fail.
 
-#![allow(clippy::unwrap_used)]
-
 use std::time::Duration;
 
 use bytes::Bytes;

@@ -1,8 +1,6 @@
 //! Members on disk, connected over TLS on loopback: joining, failures, new
 //! addresses and forced new groups.
 
-#![allow(clippy::unwrap_used)]
-
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;

@@ -1,13 +1,9 @@
 //! Reopening a store: state, history and files of earlier versions.
 
-#![allow(clippy::unwrap_used)]
-
-mod snapshots;
-
 use bytes::Bytes;
 use skiff_store::{Draft, Key, KeyRange, Revision, Store, StoreConfig, Txn, Write};
 
-use snapshots::until_covered;
+use crate::snapshots::until_covered;
 
 fn put(name: &str, text: &str, encrypted: bool) -> Txn {
     let draft =

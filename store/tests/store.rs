@@ -1,14 +1,10 @@
 //! The store through its public API: commits, conflicts, lists, watches.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::common::EtcdServer;
 use bytes::Bytes;
-use common::EtcdServer;
 use skiff_store::{
     Compare, Draft, Key, KeyRange, Revision, Store, StoreConfig, StoreError, Txn, Write,
 };
@@ -45,7 +41,7 @@ async fn stores() -> Vec<(&'static str, Store, Ground)> {
         ("memory", Store::memory().await.unwrap(), Ground::Memory),
         ("disk", disk, Ground::Disk(dir)),
     ];
-    if common::etcd_is_there() {
+    if crate::common::etcd_is_there() {
         let etcd = EtcdServer::start();
         stores.push(("etcd", etcd.store().await, Ground::Etcd(Box::new(etcd))));
     }

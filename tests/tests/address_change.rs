@@ -1,8 +1,6 @@
 //! Address change of a machine with a running cluster, as when a laptop changes
 //! networks.
 
-#![allow(clippy::unwrap_used)]
-
 use std::process::Command;
 use std::time::Duration;
 

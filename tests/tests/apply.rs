@@ -1,8 +1,6 @@
 //! Server-side apply with `kubectl` and `skiffctl`: conflicts, diffs, and changes
 //! between client-side and server-side apply.
 
-#![allow(clippy::unwrap_used)]
-
 use serde_json::Value;
 use skiff_tests::{Lab, Master, Output, run, skiffctl, step};
 

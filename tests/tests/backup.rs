@@ -1,7 +1,5 @@
 //! `skiff backup` of a running cluster, and `skiff restore`.
 
-#![allow(clippy::unwrap_used)]
-
 use std::path::Path;
 use std::time::Duration;
 

@@ -1,8 +1,6 @@
 //! Nodes with Docker daemons of their own: image transfer between nodes, and restarts
 //! of daemons and agents while pods run.
 
-#![allow(clippy::unwrap_used)]
-
 use std::path::Path;
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,5 @@
 //! `skiff server --store etcd://…`: the same API server on Debian's etcd.
 
-#![allow(clippy::unwrap_used)]
-
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

@@ -1,8 +1,6 @@
 //! Every directory of `examples/` on a lab of two nodes: each test applies one with
 //! `kubectl` and waits for the results that its comments promise.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -1,8 +1,6 @@
 //! Failover between three masters: a killed leader, a removed member, and a master
 //! without quorum.
 
-#![allow(clippy::unwrap_used)]
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

@@ -1,7 +1,5 @@
 //! Images: a private registry, and garbage collection on a full disk.
 
-#![allow(clippy::unwrap_used)]
-
 use std::io::Write as _;
 use std::time::Duration;
 

@@ -2,8 +2,6 @@
 //! mount namespace, in which `systemctl` is a script that starts the unit's program.
 //! `packaging/test` does the same with systemd itself.
 
-#![allow(clippy::unwrap_used)]
-
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,6 @@
 //! Verbs of `kubectl`, unmodified and without flags, on a lab of one node, and its
 //! answers to bad input. `skiffctl` answers in the same words.
 
-#![allow(clippy::unwrap_used)]
-
 use std::os::fd::AsFd as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;

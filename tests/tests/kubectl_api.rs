@@ -2,8 +2,6 @@
 //! and with the oldest supported one. `kubectl_kinds.rs` tests every kind, `kubectl.rs`
 //! and `kubectl_streams.rs` test commands that need nodes.
 
-#![allow(clippy::unwrap_used)]
-
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};

@@ -5,8 +5,6 @@
 //! prints one line for each. The objects are the samples of the API server's own
 //! tests.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -2,8 +2,6 @@
 //! `top`, with the machine's client and with the oldest supported one, which uses only
 //! SPDY.
 
-#![allow(clippy::unwrap_used)]
-
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::net::TcpStream;

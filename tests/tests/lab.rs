@@ -4,8 +4,6 @@
 //! The guestbook runs in `default` and serves all tests, since its node port can be
 //! taken only once.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 

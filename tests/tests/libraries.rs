@@ -1,7 +1,5 @@
 //! Third-party client libraries: `kube`'s runtime and the official Python client.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::pin;

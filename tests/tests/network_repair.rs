@@ -2,8 +2,6 @@
 //! link and address changes, and firewalls. Pods of different nodes keep reaching each
 //! other and services by name.
 
-#![allow(clippy::unwrap_used)]
-
 use std::time::{Duration, Instant};
 
 use skiff_tests::{Lab, eventually, step};

@@ -1,7 +1,5 @@
 //! Node-pressure eviction on a full disk, with and without an API server.
 
-#![allow(clippy::unwrap_used)]
-
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;

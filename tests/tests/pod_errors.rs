@@ -2,8 +2,6 @@
 //! in Kubernetes' words, and a pod beside them is not affected. The same holds for pods
 //! that bypass the scheduler and do not fit their node.
 
-#![allow(clippy::unwrap_used)]
-
 use std::time::Duration;
 
 use serde_json::{Value, json};

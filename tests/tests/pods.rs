@@ -1,8 +1,6 @@
 //! Pod features that need a real Docker and a real kernel: host ports, ephemeral
 //! containers, in-place resize, and limits of containers and pods.
 
-#![allow(clippy::unwrap_used)]
-
 use std::time::Duration;
 
 use skiff_tests::{Lab, Output, Shared, eventually, run, step};

@@ -3,8 +3,6 @@
 //! The guestbook runs in `default` and serves all tests, since its node port can be
 //! taken only once.
 
-#![allow(clippy::unwrap_used)]
-
 use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;

@@ -1,8 +1,6 @@
 //! StatefulSets on a lab of two nodes: the example with its claims, and updates with
 //! `kubectl rollout`.
 
-#![allow(clippy::unwrap_used)]
-
 use std::time::Duration;
 
 use skiff_tests::{Lab, Shared, eventually, repository};

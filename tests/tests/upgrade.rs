@@ -4,8 +4,6 @@
 //! `TEST_OLD_PROGRAM` names the `skiff` of an earlier version. Without it both versions
 //! are the same program, and the test shows that the restarts fail no request.
 
-#![allow(clippy::unwrap_used)]
-
 use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::process::Command;

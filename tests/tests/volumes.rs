@@ -1,7 +1,5 @@
 //! Volumes, images on the nodes, and metrics, on a lab of two nodes.
 
-#![allow(clippy::unwrap_used)]
-
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
 
+use super::{JSON, MAPS, PODS, get, send};
 use crate::common::{configmap, pod, start_with};
-use crate::{JSON, MAPS, PODS, get, send};
 
 #[tokio::test]
 async fn events_follow_the_audit_policy() {

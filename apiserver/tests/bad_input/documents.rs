@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
+use super::{JSON, MAPS, PODS, YAML, exchange, get, parse, refused, send, serves};
 use crate::common::{configmap, pod, start};
-use crate::{JSON, MAPS, PODS, YAML, exchange, get, parse, refused, send, serves};
 
 #[tokio::test]
 async fn expanding_and_deeply_nested_documents() {

@@ -4,8 +4,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
+use super::{JSON, MAPS, PODS, exchange, get, parse, refused, send, serves};
 use crate::common::{configmap, deployment, pod, start};
-use crate::{JSON, MAPS, PODS, exchange, get, parse, refused, send, serves};
 
 #[tokio::test]
 async fn expensive_selectors() {

@@ -6,8 +6,8 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
+use super::{JSON, MAPS, connect, parse, refused, serves};
 use crate::common::{DEADLINE, configmap, start_with};
-use crate::{JSON, MAPS, connect, parse, refused, serves};
 
 #[tokio::test]
 async fn bodies_sent_byte_by_byte() {

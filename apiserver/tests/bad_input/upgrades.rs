@@ -12,8 +12,8 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
+use super::{PODS, exchange, parse, refused, serves};
 use crate::common::{Server, pod, start};
-use crate::{PODS, exchange, parse, refused, serves};
 
 /// A fake agent of the node `n1`, which has a pod. It gives every connection the same response
 /// and records what it receives.

@@ -4,9 +4,9 @@
 use serde_json::{Value, json};
 use skiff_api::catalogue;
 
+use super::findings::Findings;
+use super::samples::{Sample, all, title};
 use crate::common::start;
-use crate::findings::Findings;
-use crate::samples::{Sample, all, title};
 
 #[tokio::test]
 async fn objects_are_converted_between_api_versions() {

@@ -3,8 +3,8 @@
 use axum::body::Body;
 use http::Method;
 
+use super::samples::{Sample, all, title};
 use crate::common::start;
-use crate::samples::{Sample, all, title};
 
 const BODIES: [&str; 9] = [
     "[]",

@@ -10,9 +10,9 @@ use skiff_api::shape::{Shape, Struct};
 use skiff_apiserver::object_keys;
 use skiff_store::{Draft, Txn, Write};
 
+use super::findings::Findings;
+use super::samples::{Sample, all, title};
 use crate::common::{Server, deployment, start};
-use crate::findings::Findings;
-use crate::samples::{Sample, all, title};
 
 const APPLY: &str = "application/apply-patch+yaml";
 

@@ -10,7 +10,7 @@ use skiff_api::catalogue::{Part, Resource};
 use skiff_api::managed;
 use skiff_api::shape::{Shape, Struct};
 
-use crate::samples::{all, title};
+use super::samples::{all, title};
 
 /// Path of a field in an object, with `0` for the items of a list.
 type Place = Vec<&'static str>;

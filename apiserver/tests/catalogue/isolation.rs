@@ -17,8 +17,8 @@ use skiff_apiserver::user::UserInfo;
 use skiff_apiserver::{backup, members, object_keys};
 use skiff_store::KeyRange;
 
+use super::samples::{self, Sample};
 use crate::common::{Server, start};
-use crate::samples::{self, Sample};
 
 /// Start of an annotation of the others' objects; their plural follows.
 const MARK: &str = "private to ";

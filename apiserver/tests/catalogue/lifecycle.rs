@@ -3,9 +3,9 @@
 
 use serde_json::{Value, json};
 
+use super::findings::Findings;
+use super::samples::{Sample, all, title};
 use crate::common::{Events, Server, start};
-use crate::findings::Findings;
-use crate::samples::{Sample, all, title};
 
 #[tokio::test]
 async fn every_kind_supports_every_verb() {
@@ -50,7 +50,7 @@ async fn life_cycle(server: &Server, sample: &Sample, findings: &mut Findings) {
         }
     }
     if let Some(status) = &sample.status
-        && crate::findings::contains(&made["status"], status)
+        && super::findings::contains(&made["status"], status)
     {
         findings.note("create: the client's status was kept");
     }

@@ -5,9 +5,9 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 use skiff_api::catalogue;
 
+use super::findings::Findings;
+use super::samples::{Sample, all, title};
 use crate::common::start;
-use crate::findings::Findings;
-use crate::samples::{Sample, all, title};
 
 fn manifests() -> Vec<Value> {
     // The certificate request is long, and comes from the samples.

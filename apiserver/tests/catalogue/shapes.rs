@@ -5,9 +5,9 @@ use http::Method;
 use serde_json::{Value, json};
 use skiff_api::catalogue;
 
+use super::findings::Findings;
+use super::samples::{Sample, all, title};
 use crate::common::{Server, start};
-use crate::findings::Findings;
-use crate::samples::{Sample, all, title};
 
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 const PARTIAL: &str = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io";

@@ -16,6 +16,7 @@ use skiff_store::Store;
 
 #[path = "../../../store/tests/common/mod.rs"]
 pub mod etcd;
+pub mod https;
 
 use etcd::EtcdServer;
 use tower::ServiceExt as _;

@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
 
+use super::{HERE, as_node, ask};
 use crate::common::{self, Server};
-use crate::{HERE, as_node, ask};
 
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 

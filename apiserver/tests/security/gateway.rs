@@ -5,8 +5,8 @@ use skiff_api::gateway::{GROUP, POLICY_GROUP, USER};
 use skiff_api::meta;
 use skiff_apiserver::user::UserInfo;
 
+use super::{HERE, ask};
 use crate::common::{self, Server};
-use crate::{HERE, ask};
 
 const SECRETS: &str = "/api/v1/secrets?fieldSelector=type!%3Dhelm.sh%2Frelease.v1";
 const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";

@@ -2,8 +2,6 @@
 //!
 //! Names begin with `skifft-`; a namespace is removed on drop.
 
-#![allow(dead_code, reason = "each test binary uses its part")]
-
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};

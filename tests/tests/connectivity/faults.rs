@@ -5,9 +5,9 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 use skiff_tests::eventually;
 
-use crate::matrix::{self, LIMIT};
-use crate::probe;
-use crate::world::{OUTSIDE, World, open};
+use super::matrix::{self, LIMIT};
+use super::probe;
+use super::world::{OUTSIDE, World, open};
 
 /// Routes between the lab's network and that of a moved node. They stand for a router:
 /// the agent sees a peer outside its own networks.

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use hickory_proto::rr::RecordType;
 use skiff_tests::{Sandbox, eventually};
 
-use crate::probe::{self, PATIENCE, PORT};
-use crate::world::{GATEWAY_PORT, OUTSIDE, World, cluster_ips};
+use super::probe::{self, PATIENCE, PORT};
+use super::world::{GATEWAY_PORT, OUTSIDE, World, cluster_ips};
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(90);
 

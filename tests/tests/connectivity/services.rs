@@ -9,10 +9,10 @@ use serde_json::json;
 use skiff_tests::{Sandbox, eventually, step};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::faults::restart_node;
-use crate::matrix::{LIMIT, holds};
-use crate::probe::{self, PATIENCE, PORT};
-use crate::world::{OUTSIDE, World, cluster_ips, outer_ips};
+use super::faults::restart_node;
+use super::matrix::{LIMIT, holds};
+use super::probe::{self, PATIENCE, PORT};
+use super::world::{OUTSIDE, World, cluster_ips, outer_ips};
 
 pub(crate) fn check(world: &World) {
     let pods = world.pod_networks().unwrap();

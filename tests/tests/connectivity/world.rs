@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use skiff_lab::{Machine, Plan, netns};
 use skiff_tests::{Cluster, Dockers, Output, Sandbox};
 
-use crate::probe::PORT;
+use super::probe::PORT;
 
 const IMAGE: &str = "skiff-example/busybox:latest";
 

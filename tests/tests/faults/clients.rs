@@ -30,7 +30,7 @@ use skiff_tests::client_of;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::record::{Answer, Range, Recorder, Summary};
+use super::record::{Answer, Range, Recorder, Summary};
 
 /// Namespace of the ConfigMaps.
 pub(crate) const NAMESPACE: &str = "faults";

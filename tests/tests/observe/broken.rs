@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use serde_json::{Value, json};
 use skiff_tests::{Browser, Namespace, dashboard, eventually};
 
-use crate::{LAB, LIMIT, WEB, fake_server};
+use super::{LAB, LIMIT, WEB, fake_server};
 
 #[test]
 fn each_shows_its_step_and_advice() {

@@ -7,7 +7,7 @@ use nix::sched::{CloneFlags, setns};
 use serde_json::Value;
 use skiff_tests::{Namespace, client_of, eventually};
 
-use crate::{COLLECTOR, LAB, LIMIT, PASSWORD, WEB, fake_server};
+use super::{COLLECTOR, LAB, LIMIT, PASSWORD, WEB, fake_server};
 
 #[test]
 fn steps_reach_a_collector_as_one_trace() {

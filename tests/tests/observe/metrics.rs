@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_tests::{repository, run};
 
-use crate::{LAB, LIMIT};
+use super::{LAB, LIMIT};
 
 /// Each has a result.
 const QUERIES: [&str; 10] = [

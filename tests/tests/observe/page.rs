@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 use skiff_tests::{Browser, Lab, Namespace, dashboard, run, step};
 
-use crate::{LAB, WEB};
+use super::{LAB, WEB};
 
 #[test]
 fn a_deployment_is_applied_scaled_and_entered() {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use skiff_tests::{Background, Namespace, skiffctl};
 
-use crate::{LAB, PASSWORD, WEB};
+use super::{LAB, PASSWORD, WEB};
 
 #[test]
 fn a_watch_follows_a_request_to_packets() {

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use skiff_tests::{Kubectl, Master, Output, kubectl_in, repository, run, skiffctl};
 
-use crate::world::{Changes, World, essence};
+use super::world::{Changes, World, essence};
 
 /// The oldest `kubectl` whose behaviour `skiffctl` follows.
 const REFERENCE: u32 = 32;

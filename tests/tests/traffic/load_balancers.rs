@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use skiff_tests::{Lab, Sandbox, fetch, step};
 
-use crate::{LIMIT, SERVE, apply, balancer, dual_stack_lab, pod, skiffctl, until, words};
+use super::{LIMIT, SERVE, apply, balancer, dual_stack_lab, pod, skiffctl, until, words};
 
 const POOL: [&str; 2] = ["172.29.200.1", "fd00:172:29::200:1"];
 

@@ -7,8 +7,8 @@ use serde_json::json;
 use skiff_lab::netns;
 use skiff_tests::{Cluster, run, step};
 
-use crate::load_balancers::{answer, inside};
-use crate::{SERVE, balancer, list, pod, policy, until, words};
+use super::load_balancers::{answer, inside};
+use super::{SERVE, balancer, list, pod, policy, until, words};
 
 const ADDRESS: &str = "192.0.2.10";
 

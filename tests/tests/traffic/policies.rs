@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use skiff_tests::{Lab, Sandbox, step};
 
-use crate::{LIMIT, SERVE, apply, dual_stack_lab, pod, policy, skiffctl, until, words};
+use super::{LIMIT, SERVE, apply, dual_stack_lab, pod, policy, skiffctl, until, words};
 
 #[test]
 fn policies_hold_through_changes_and_faults() {

@@ -1,9 +1,5 @@
 //! Authentication and authorization over TLS, for anonymous clients, users, pods and nodes.
 
-#![allow(clippy::unwrap_used)]
-
-#[path = "../common/mod.rs"]
-mod common;
 mod escalation;
 mod gateway;
 
@@ -31,12 +27,12 @@ fn as_node(name: &str) -> UserInfo {
 
 /// Sends a request whose body, for PATCH a merge patch, is given in YAML.
 async fn ask(
-    server: &common::Server,
+    server: &crate::common::Server,
     user: &UserInfo,
     method: &str,
     uri: &str,
     yaml: &str,
-) -> common::Answer {
+) -> crate::common::Answer {
     let media = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
     let body = serde_yaml::from_str::<serde_json::Value>(yaml).unwrap().to_string();
     server
@@ -45,7 +41,7 @@ async fn ask(
 }
 
 /// A client over TLS with a bearer token, or none.
-fn over_tls(server: &common::Server, token: Option<&str>) -> Client {
+fn over_tls(server: &crate::common::Server, token: Option<&str>) -> Client {
     let url = format!("https://127.0.0.1:{}", server.server.local_addr().port());
     let mut config = Config::new(url.parse().unwrap());
     let ca = CertificateDer::from_pem_slice(server.server.pki().ca_pem().as_bytes()).unwrap();
@@ -67,7 +63,7 @@ async fn text(client: &Client, path: &str) -> Result<String, kube::Error> {
 
 #[tokio::test]
 async fn the_admin_kubeconfig_has_all_permissions() {
-    let server = common::start().await;
+    let server = crate::common::start().await;
     let file = Kubeconfig::read_from(server.server.kubeconfig()).unwrap();
     let config = Config::from_custom_kubeconfig(file, &Default::default()).await.unwrap();
     let client = Client::try_from(config).unwrap();
@@ -76,7 +72,7 @@ async fn the_admin_kubeconfig_has_all_permissions() {
 
 #[tokio::test]
 async fn anonymous_clients_read_only_health_and_version() {
-    let server = common::start().await;
+    let server = crate::common::start().await;
     let anonymous = over_tls(&server, None);
     for path in ["/healthz", "/livez", "/readyz", "/version"] {
         text(&anonymous, path).await.unwrap();
@@ -90,7 +86,7 @@ async fn anonymous_clients_read_only_health_and_version() {
 
 #[tokio::test]
 async fn a_foreign_certificate_is_401() {
-    let server = common::start().await;
+    let server = crate::common::start().await;
     let now = jiff::Timestamp::now();
     let made = pki::CertificateAuthority::generate(now).unwrap();
     let foreign =
@@ -110,7 +106,7 @@ async fn a_foreign_certificate_is_401() {
 
 #[tokio::test]
 async fn bootstrap_tokens_only_allow_certificate_requests() {
-    let server = common::start().await;
+    let server = crate::common::start().await;
     let admin = server.admin();
     let ca = CertificateDer::from_pem_slice(server.server.pki().ca_pem().as_bytes()).unwrap();
     let token = join::create_token(&admin, &pki::pin(&ca), Duration::from_secs(600)).await.unwrap();
@@ -129,7 +125,7 @@ async fn bootstrap_tokens_only_allow_certificate_requests() {
 
 #[tokio::test]
 async fn nodes_cannot_change_other_nodes() {
-    let server = common::start().await;
+    let server = crate::common::start().await;
     let client = |name: &str| {
         server.server.client(UserInfo::new(
             &format!("system:node:{name}"),
@@ -155,12 +151,12 @@ async fn nodes_cannot_change_other_nodes() {
 
 #[tokio::test]
 async fn nodes_read_only_secrets_of_their_pods() {
-    let server = common::start().await;
+    let server = crate::common::start().await;
     for name in ["mine", "other"] {
         let secret = json!({"metadata": {"name": name}, "stringData": {"k": "v"}});
         server.post(&format!("{HERE}/secrets"), secret).await.expect(201);
     }
-    let mut pod = common::pod("p");
+    let mut pod = crate::common::pod("p");
     pod["spec"]["volumes"] = json!([{"name": "v", "secret": {"secretName": "mine"}}]);
     server.post(&format!("{HERE}/pods"), pod).await.expect(201);
     let binding = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}});
@@ -229,8 +225,8 @@ async fn nodes_read_only_secrets_of_their_pods() {
 
 #[tokio::test]
 async fn nodes_act_only_for_their_own_pods() {
-    let server = common::start().await;
-    server.post(&format!("{HERE}/pods"), common::pod("p")).await.expect(201);
+    let server = crate::common::start().await;
+    server.post(&format!("{HERE}/pods"), crate::common::pod("p")).await.expect(201);
     let binding = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}});
     server.post(&format!("{HERE}/pods/p/binding"), binding).await.expect(201);
     let pod = server.get(&format!("{HERE}/pods/p")).await.expect(200);
@@ -252,7 +248,7 @@ async fn nodes_act_only_for_their_own_pods() {
     post("n1", account, token(uid)).await.expect(201);
 
     // A mirror pod gives a node no permissions.
-    let mut mirror = common::pod("m");
+    let mut mirror = crate::common::pod("m");
     mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
     mirror["spec"]["nodeName"] = json!("n1");
     let mut curious = mirror.clone();
@@ -292,8 +288,8 @@ async fn nodes_act_only_for_their_own_pods() {
 
 #[tokio::test]
 async fn read_permissions_do_not_allow_exec() {
-    let server = common::start().await;
-    server.post(&format!("{HERE}/pods"), common::pod("p")).await.expect(201);
+    let server = crate::common::start().await;
+    server.post(&format!("{HERE}/pods"), crate::common::pod("p")).await.expect(201);
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
     let rules = json!([{"apiGroups": [""], "resources": ["pods", "pods/exec"], "verbs": ["get"]}]);
     let role = json!({"metadata": {"name": "reader"}, "rules": rules});
@@ -315,7 +311,7 @@ async fn read_permissions_do_not_allow_exec() {
 
 #[tokio::test]
 async fn impersonation_needs_a_permission() {
-    let server = common::start().await;
+    let server = crate::common::start().await;
     let jane = UserInfo::new("jane", ["system:authenticated"]);
     let masters = ("impersonate-group", "system:masters");
     let cases = [

@@ -8,8 +8,6 @@
 //! `SKIFF_FAULT_SECONDS` and `SKIFF_KILL_ROUNDS` set the length, `SKIFF_FAULT_SEED`
 //! repeats the faults of another run, but not the exact moments at which they hit.
 
-#![allow(clippy::unwrap_used)]
-
 mod clients;
 mod fault;
 mod record;

@@ -1,8 +1,6 @@
 //! Compares `skiffctl` with `kubectl`, command by command, on an API server without
 //! nodes.
 
-#![allow(clippy::unwrap_used)]
-
 mod lines;
 mod world;
 

@@ -3,8 +3,6 @@
 //! After each step the two pods of a StatefulSet add its name to a journal in their
 //! volumes. Custom objects own the claims, as with a database operator.
 
-#![allow(clippy::unwrap_used)]
-
 use std::time::{Duration, Instant};
 
 use serde_json::json;

@@ -4,8 +4,6 @@
 //! Every node has its own Docker, with Docker's firewall rules. Clients and servers are
 //! sockets that the test opens in the network namespaces, so a connection costs no process.
 
-#![allow(clippy::unwrap_used)]
-
 mod faults;
 mod matrix;
 mod probe;

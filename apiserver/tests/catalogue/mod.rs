@@ -3,12 +3,8 @@
 //! `samples.yaml` has one sample per kind, and the checks are the same for all. A failed
 //! check is recorded and the test continues, so that one run reports all failures.
 
-#![allow(clippy::unwrap_used)]
-
 mod api_versions;
 mod bodies;
-#[path = "../common/mod.rs"]
-mod common;
 mod empty_values;
 mod extremes;
 mod findings;

@@ -1,11 +1,7 @@
 //! Malformed and oversized input from authenticated clients over TLS. Every request gets a
 //! `Status` within a time limit, and the server stays available.
 
-#![allow(clippy::unwrap_used)]
-
 mod audit;
-#[path = "../common/mod.rs"]
-mod common;
 mod documents;
 mod queries;
 mod slow_peers;
@@ -14,7 +10,7 @@ mod upgrades;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use common::{DEADLINE, Server};
+use crate::common::{DEADLINE, Server};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _};
 use serde_json::Value;
 use skiff_apiserver::pki::Leaf;

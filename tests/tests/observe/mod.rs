@@ -1,7 +1,5 @@
 //! Traces, the dashboard, metrics and logs on a lab of two nodes.
 
-#![allow(clippy::unwrap_used)]
-
 mod broken;
 mod export;
 mod metrics;

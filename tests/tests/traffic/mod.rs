@@ -1,7 +1,5 @@
 //! NetworkPolicies and load balancers, on dual-stack labs and on one machine.
 
-#![allow(clippy::unwrap_used)]
-
 mod load_balancers;
 mod one_machine;
 mod policies;

@@ -1,0 +1,6 @@
+//! Tests of the public functions, against models and samples.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod old_versions;
+mod patch_model;

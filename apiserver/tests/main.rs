@@ -1,0 +1,24 @@
+//! The API server as its clients see it, on a store in memory or on etcd.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod admission;
+mod aggregation;
+mod apply;
+mod backup;
+mod bad_input;
+mod catalogue;
+mod clients;
+mod common;
+mod connections;
+mod custom;
+mod deletions;
+mod lagging;
+mod policies;
+mod protocol;
+mod reads;
+mod restart;
+mod security;
+mod sources;
+mod webhooks;
+mod writes;

@@ -1,0 +1,8 @@
+//! Service rules and cluster DNS in network namespaces.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod proxy;
+mod scale;
+mod services;
+mod support;

@@ -1,0 +1,14 @@
+//! The store through its public functions, with real files and processes.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod backup;
+mod common;
+mod crash;
+mod damage;
+mod etcd;
+mod group;
+mod peers;
+mod reopen;
+mod snapshots;
+mod store;

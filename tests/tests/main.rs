@@ -1,0 +1,38 @@
+//! End-to-end tests: the optimized programs, `kubectl` and Docker.
+//!
+//! `scripts/run-tests e2e` runs each module in a process of its own, several at once.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod address_change;
+mod apply;
+mod backup;
+mod connectivity;
+mod docker;
+mod etcd;
+mod examples;
+mod extensions;
+mod failover;
+mod faults;
+mod gateway;
+mod images;
+mod install;
+mod kubectl;
+mod kubectl_api;
+mod kubectl_kinds;
+mod kubectl_streams;
+mod lab;
+mod libraries;
+mod network_repair;
+mod node_pressure;
+mod observe;
+mod pod_errors;
+mod pods;
+mod single_node;
+mod skiffctl;
+mod statefulsets;
+mod strategies;
+mod traffic;
+mod upgrade;
+mod volumes;
+mod week;
