@@ -1,22 +1,16 @@
-//! Memory allocation: glibc's arena limit, a cache during a burst of work, trimming
-//! after it, and a cache for a gateway's worker thread.
+//! Returns freed memory to the system: glibc's arena limit, and trimming after a burst.
 //!
 //! By itself glibc returns only memory that is free at the end of an arena. A
 //! burst leaves free blocks between live ones, so [`record_work`] counts bytes
 //! and calls [`trim`] once the burst is over. With another C library there is
 //! no limit and no trimming.
-//!
-//! Left out: mimalloc. It also speeds up a burst, but holds more memory than [`Allocator`].
 
-mod cache;
-mod lists;
-mod local;
+mod compat;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-pub use cache::Allocator;
-pub use local::with_thread_cache;
+pub use compat::{Allocator, with_thread_cache};
 
 /// Bytes of work that begin a burst, and those of all bursts between two trims.
 const BURST: u64 = 1 << 20;
@@ -71,8 +65,8 @@ pub fn trim() {
     glibc::trim();
 }
 
-/// Counts bytes that a request or response allocates for a short time. During a burst
-/// of them [`Allocator`] caches blocks; some quiet seconds later memory is trimmed.
+/// Counts bytes that a request or response allocates for a short time. Some quiet
+/// seconds after a burst of them, memory is trimmed.
 /// Costs one addition; a thread exists only during a burst.
 pub fn record_work(bytes: usize) {
     static USED: AtomicU64 = AtomicU64::new(0);
@@ -83,7 +77,6 @@ pub fn record_work(bytes: usize) {
         return;
     }
     let wait = || {
-        cache::enable();
         loop {
             let before = USED.load(Ordering::Relaxed);
             std::thread::sleep(QUIET);
@@ -91,7 +84,6 @@ pub fn record_work(bytes: usize) {
                 break;
             }
         }
-        cache::disable();
         let used = USED.swap(0, Ordering::Relaxed);
         let is_large = UNTRIMMED.fetch_add(used, Ordering::Relaxed) + used >= TRIM_AFTER;
         WAITING.store(false, Ordering::Relaxed);

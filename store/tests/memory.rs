@@ -8,9 +8,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use skiff_store::{Draft, Key, KeyRange, Store, StoreConfig, Txn, Write};
 
-#[global_allocator]
-static ALLOCATOR: skiff_malloc::Allocator = skiff_malloc::Allocator;
-
 const OBJECTS: usize = 20_000;
 const VALUE: usize = 4 << 10;
 

@@ -25,7 +25,7 @@ pub(super) fn start(options: &Options, stop: CancellationToken) -> io::Result<Ha
             tracing::debug!(error = %err, "the worker keeps the default time slice");
         }
         upstream::resolve::ALLOW_LOOPBACK.set(allow_loopback);
-        skiff_malloc::with_thread_cache(|| runtime.block_on(stop.cancelled()));
+        runtime.block_on(stop.cancelled());
     })?;
     Ok(handle)
 }
