@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use skiff_ip::Cidrs;
+use skiff_pod_network::{self as network, PodNetwork};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
@@ -22,7 +23,6 @@ use crate::images::peers::ClusterPeers;
 use crate::images::pull_records::PullRecords;
 use crate::metrics::Metrics;
 use crate::namespace_lock::NamespaceLock;
-use crate::network::{self, PodNetwork};
 use crate::node::{Health, NodeAgent};
 use crate::pod::context::Context;
 use crate::pod::image_users::ImageUsersCache;

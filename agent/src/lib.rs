@@ -7,7 +7,7 @@
 //! The modules in reading order: [`runtime`] is Docker behind a trait, with an
 //! in-memory fake; [`pod`] decides (`plan`, `status`) and acts (`apply`); [`images`]
 //! pulls images from a registry or another node; [`volume`] prepares volumes and
-//! [`env`](mod@env) environment variables; [`probe`] runs probes; [`network`] gives
+//! [`env`](mod@env) environment variables; [`probe`] runs probes; [`skiff_pod_network`] gives
 //! each pod an address; [`cgroup`] limits a pod as a whole; [`devices`] assigns GPUs; [`node`]
 //! reports the machine; [`eviction`] ends pods when resources run short, [`shutdown`]
 //! before the machine turns off; [`server`] serves logs and exec to the API server;
@@ -25,6 +25,7 @@ pub mod address;
 mod agent;
 mod boot;
 pub mod cgroup;
+mod compat;
 pub mod config;
 mod dbus;
 pub mod devices;
@@ -38,7 +39,6 @@ mod join;
 pub mod metrics;
 pub mod name;
 mod namespace_lock;
-pub mod network;
 pub mod node;
 pub mod pod;
 pub mod probe;
@@ -53,6 +53,7 @@ pub mod usage;
 pub mod volume;
 
 pub use agent::{PodCidrChanged, run};
+pub use compat::network;
 pub use config::{Config, instance_of};
 pub use join::{
     JoinError, JoinToken, Joined, Renewal, RequestError, TokenError, has_joined, join, token_client,

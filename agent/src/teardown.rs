@@ -5,13 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use skiff_files::is_same_place;
+use skiff_pod_network as network;
 
 use crate::cgroup::{HostCgroups, PodCgroups as _};
 use crate::config::Config;
 use crate::namespace_lock::{NamespaceLock, NamespaceLockError};
 use crate::runtime::docker::Docker;
 use crate::runtime::{Container, Runtime, RuntimeError, labels, sandbox_image};
-use crate::{instance, name, network, shutdown, volume};
+use crate::{instance, name, shutdown, volume};
 
 /// Number of objects that a teardown removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

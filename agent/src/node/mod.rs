@@ -481,7 +481,7 @@ impl Seen {
         }
         self.revision = revision;
         self.is_missing = false;
-        let before = std::mem::replace(&mut self.pod_cidr, crate::network::pod_cidrs(&node));
+        let before = std::mem::replace(&mut self.pod_cidr, skiff_pod_network::pod_cidrs(&node));
         match (before, self.pod_cidr) {
             (_, Some(_)) => self.lost_pod_cidr = None,
             (Some(_), None) => self.lost_pod_cidr = Some(Instant::now()),

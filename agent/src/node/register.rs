@@ -15,12 +15,12 @@ use skiff_api::pod::PREFERRED_POD_CIDRS;
 use skiff_api::volume::LOCAL_VOLUMES_DIR;
 use skiff_files::Access;
 use skiff_ip::{Cidrs, Family};
+use skiff_pod_network::pod_cidrs;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::{NodeAgent, features};
 use crate::events::Severity;
-use crate::network::pod_cidrs;
 use crate::runtime::sandbox_image;
 use crate::volume::persistent::volumes_dir;
 use skiff_client::{Api, chain};

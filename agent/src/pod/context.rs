@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_ip::Ips;
+use skiff_pod_network::{HostPort, PodNetwork};
 use tokio::sync::{Semaphore, watch};
 use tracing::debug;
 
@@ -27,7 +28,6 @@ use crate::devices::Devices;
 use crate::events::Recorder;
 use crate::images::Images;
 use crate::metrics::Metrics;
-use crate::network::{HostPort, PodNetwork};
 use crate::node::NodeFacts;
 use crate::node::Pressures;
 use crate::probe::Probes;

@@ -9,7 +9,7 @@ use serde_json::json;
 use skiff_bench::report::{head, row, spread};
 use skiff_cel::{ANY, Budget, Env, OBJECT_LIMIT, Type, Value};
 
-const EXPRESSIONS: &str = include_str!("../../../cel/src/tests/hostile.cel");
+const EXPRESSIONS: &str = include_str!("../../../api/cel/src/tests/hostile.cel");
 
 static USED: AtomicUsize = AtomicUsize::new(0);
 static PEAK: AtomicUsize = AtomicUsize::new(0);

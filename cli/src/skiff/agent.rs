@@ -6,9 +6,9 @@ use anyhow::{Context, bail};
 use skiff_agent::address;
 use tokio_util::sync::CancellationToken;
 
+use super::api_failover::LoadBalancer;
 use super::args::AgentArgs;
 use super::cluster_info::ClusterInfo;
-use super::loadbalancer::LoadBalancer;
 use super::supervise::{Next, Supervisor};
 use super::{cluster_info, node, node_name, preflight, reach, ready};
 

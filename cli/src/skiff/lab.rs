@@ -21,8 +21,8 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::api_failover::LoadBalancer;
 use super::args::{LabArgs, LabCommand, Machines, RangeArgs};
-use super::loadbalancer::LoadBalancer;
 use super::ranges::Ranges;
 use super::{hollow, lab_export, member, preflight, ready, token};
 

@@ -17,11 +17,11 @@ mod up;
 mod agent;
 mod server;
 
+mod api_failover;
 mod cluster_info;
 mod control_plane;
 pub mod etcd_url;
 mod join;
-mod loadbalancer;
 mod node;
 mod node_name;
 mod ranges;

@@ -320,7 +320,7 @@ mod tests {
         for verb in root.get_subcommands() {
             missing.extend(own_flags(verb).into_iter().map(|arg| identity(verb, arg)));
         }
-        let table = include_str!("../../../tests/tests/skiffctl/lines.txt");
+        let table = include_str!("../../../tests/e2e/skiffctl/lines.txt");
         let table = table.replace("--user=", "--subject-user=");
         for call in table.lines().flat_map(|row| row.split(" k ").skip(1)) {
             let mut words = call.split([' ', ';', '=']).take_while(|word| *word != "|");
@@ -335,7 +335,7 @@ mod tests {
         }
         assert!(
             missing.is_empty(),
-            "show their effect in tests/tests/skiffctl/lines.txt: {missing:#?}"
+            "show their effect in tests/e2e/skiffctl/lines.txt: {missing:#?}"
         );
     }
 

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use skiff_api::pod::{spec, uid};
 use skiff_client::{Api, chain};
+use skiff_pod_network::HostPort;
 
 use super::super::api::{ApiLookup, Tokens};
 use super::super::container;
@@ -14,7 +15,6 @@ use super::super::files;
 use super::super::model::Attempt;
 use super::{Failed, Ready, Shared, cgroup, create};
 use crate::env::Sources;
-use crate::network::HostPort;
 use crate::runtime::{Container, ContainerSpec, RuntimeError, State, labels, sandbox_image};
 use crate::volume::{self, Volumes};
 

@@ -17,8 +17,8 @@ use kube::runtime::watcher::Event;
 use nix::sched::{CloneFlags, setns};
 use tokio_util::sync::CancellationToken;
 
-use crate::network::nodes::NodeView;
-use crate::network::*;
+use crate::nodes::NodeView;
+use crate::*;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
@@ -185,7 +185,7 @@ pub(super) fn config(node_ip: [u8; 4], pod_cidr: &str) -> Config {
 /// A unique data directory.
 pub(super) fn data_dir() -> PathBuf {
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tmp/network");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tmp/network");
     dir.join(format!("{}-{number}", std::process::id()))
 }
 

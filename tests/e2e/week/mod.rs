@@ -141,7 +141,7 @@ fn back_up_and_restore(lab: &Lab, round: usize) {
 /// Installs or upgrades the chart, which serves these versions of its definition.
 fn release(lab: &Lab, oldest: usize, newest: usize) {
     let values = format!("--set oldest={oldest},newest={newest}");
-    helm(lab, "default", &format!("upgrade --install shop tests/tests/week/chart {values}")).ok();
+    helm(lab, "default", &format!("upgrade --install shop tests/e2e/week/chart {values}")).ok();
 }
 
 /// Makes a new custom object of this version the only owner of a claim.

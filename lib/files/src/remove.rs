@@ -113,7 +113,7 @@ pub(crate) mod tests {
 
     fn by_script(path: &Path) -> bool {
         let script = Command::new("bash")
-            .args(["-c", r#". ../scripts/lib.sh; remove_tree "$0""#])
+            .args(["-c", r#". ../../scripts/lib.sh; remove_tree "$0""#])
             .arg(path)
             .output();
         script.unwrap().status.success()

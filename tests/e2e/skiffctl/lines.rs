@@ -86,7 +86,7 @@ fn play<'a>(
     let outcome = |row: &Row| {
         let scratch = tempfile::tempdir().unwrap();
         let mut shell = Command::new("sh");
-        shell.current_dir(repository().join("tests/tests/skiffctl/files"));
+        shell.current_dir(repository().join("tests/e2e/skiffctl/files"));
         shell.env("KUBECONFIG", master.kubeconfig()).env("CLIENT", words.join(" "));
         shell.env("T", scratch.path()).env("HOME", master.directory());
         shell.args(["-c", &format!(". ./functions.sh; {}", row.line)]);

@@ -18,6 +18,9 @@
 //!
 //! Left out: network policies, and the service range, which the proxy owns.
 
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+#![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
+
 mod address;
 mod delete_batch;
 mod firewall;
@@ -225,7 +228,7 @@ impl PodNetwork {
     }
 
     /// Whether the pod has an address outside the node's podCIDR.
-    pub(crate) fn is_stray(&self, pod_uid: &str) -> bool {
+    pub fn is_stray(&self, pod_uid: &str) -> bool {
         let key = VethPair::of(pod_uid).key;
         let is_outside =
             |stack: &Stack| stack.pool().held(&key).is_some_and(|ip| !stack.pod_cidr.contains(&ip));

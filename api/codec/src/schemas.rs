@@ -40,7 +40,7 @@ pub fn definitions<'a>(names: impl IntoIterator<Item = &'a str>) -> Map<String, 
 }
 
 fn text(name: &str) -> &'static str {
-    TEXTS.get(name).unwrap_or_else(|| panic!("{name} is missing in codec/src/types.rs"))
+    TEXTS.get(name).unwrap_or_else(|| panic!("{name} is missing in api/codec/src/types.rs"))
 }
 
 fn parse(name: &str) -> Value {

@@ -1,4 +1,4 @@
-//! NetworkPolicies on real nodes. `policy/tests/` covers the meaning of each field.
+//! NetworkPolicies on real nodes. `network/policy/tests/` covers the meaning of each field.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
     use crate::remove::tests::{bind, touch};
 
-    const POSTRM: &str = include_str!("../../packaging/deb/postrm");
+    const POSTRM: &str = include_str!("../../../packaging/deb/postrm");
     const POD: &str = "pods/8b0ad6a4-6c3e-4d5c-9a43-3d0c4c6a6f3b/subpaths/a";
 
     fn by_package(data_dir: &Path) {

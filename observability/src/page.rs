@@ -6,7 +6,7 @@ pub const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 macro_rules! files {
-    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../page/", $name)))),*] };
+    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../dashboard/", $name)))),*] };
 }
 
 /// Name and content of each file.
@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn the_page_is_small_and_complete() {
         assert!(FILES.iter().map(|(_, text)| text.len()).sum::<usize>() <= 150_000);
-        let on_disk = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/page")).unwrap();
+        let on_disk = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard")).unwrap();
         assert_eq!(on_disk.count(), FILES.len());
         assert_eq!(find("/ui/").unwrap().name, "index.html");
         assert!(find("/ui/../Cargo.toml").is_none());

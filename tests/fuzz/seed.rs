@@ -6,22 +6,22 @@ use libfuzzer_sys as _;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-const SAMPLES: &str = include_str!("../apiserver/tests/catalogue/samples.yaml");
-const EXPRESSIONS: &str = include_str!("../cel/src/tests/results.rs");
-const INGRESS_MANUAL: &str = include_str!("../docs/ingress.md");
+const SAMPLES: &str = include_str!("../../apiserver/tests/catalogue/samples.yaml");
+const EXPRESSIONS: &str = include_str!("../../api/cel/src/tests/results.rs");
+const INGRESS_MANUAL: &str = include_str!("../../docs/ingress.md");
 const ROUTES: [(&str, [&str; 2]); 2] = [
     (
         "http://shop.test/next/a",
         [
-            include_str!("../examples/ingress/ingress.yaml"),
-            include_str!("../examples/ingress/shop.yaml"),
+            include_str!("../../examples/ingress/ingress.yaml"),
+            include_str!("../../examples/ingress/shop.yaml"),
         ],
     ),
     (
         "http://blog.test/",
         [
-            include_str!("../examples/gateway-api/gateway.yaml"),
-            include_str!("../examples/gateway-api/blog.yaml"),
+            include_str!("../../examples/gateway-api/gateway.yaml"),
+            include_str!("../../examples/gateway-api/blog.yaml"),
         ],
     ),
 ];
