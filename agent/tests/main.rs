@@ -4,4 +4,3 @@
 
 mod images;
 mod joining;
-mod layers;

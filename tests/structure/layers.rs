@@ -1,0 +1,152 @@
+//! In every crate, the top-level modules import each other in one direction only.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+/// Imports of each top-level module, without those of its tests.
+type Graph = BTreeMap<String, BTreeSet<String>>;
+
+/// Modules that still import each other in a circle, by crate. This list only shrinks.
+const TOLERATED: &[(&str, &str)] = &[];
+
+#[test]
+fn top_level_modules_have_no_circular_imports() {
+    let roots = crate::files_named("lib.rs");
+    assert!(roots.len() > 20, "crates are found: {roots:?}");
+    let mut complaints = Vec::new();
+    for root in roots {
+        let (dir, graph) = (root.parent().unwrap(), graph(&root));
+        if dir.ends_with("agent/src") {
+            assert!(graph["agent"].contains("pod"), "imports are found: {graph:?}");
+        }
+        let found = modules_in_circles(&graph);
+        let tolerated = TOLERATED.iter().find(|(known, _)| dir.ends_with(known));
+        let tolerated = tolerated.map_or("", |(_, modules)| modules);
+        if found.join(" ") != tolerated {
+            complaints.push(format!("{}: {:?}, not {tolerated:?}", dir.display(), found.join(" ")));
+            for module in &found {
+                let back: Vec<_> =
+                    graph[*module].iter().filter(|to| found.contains(&to.as_str())).collect();
+                complaints.push(format!("    {module} imports {back:?}"));
+            }
+        }
+    }
+    assert!(complaints.is_empty(), "modules in circles of imports:\n{}", complaints.join("\n"));
+}
+
+#[test]
+fn a_circle_is_found_and_named() {
+    let graph = |edges: &[(&str, &str)]| {
+        let mut graph = Graph::new();
+        for (from, to) in edges {
+            graph.entry((*from).into()).or_default().insert((*to).into());
+        }
+        graph
+    };
+    assert!(modules_in_circles(&graph(&[("a", "b"), ("a", "c"), ("b", "c")])).is_empty());
+    assert_eq!(modules_in_circles(&graph(&[("a", "b"), ("b", "c"), ("c", "b")])), ["b", "c"]);
+}
+
+#[test]
+fn each_path_of_a_nested_list_is_found() {
+    assert_eq!(first_names("a::b;"), ["a"]);
+    assert_eq!(first_names("{a::{b, c}, D,\n e}; f"), ["a", "D", "e"]);
+}
+
+/// The graph of the crate whose root file is `root`.
+fn graph(root: &Path) -> Graph {
+    let code = code(root);
+    let modules = modules(&code);
+    // A name that the root exports again stands for the module that it comes from.
+    let mut homes: BTreeMap<&str, &str> = BTreeMap::new();
+    for item in code.split("use ").skip(1).filter_map(|rest| rest.split(';').next()) {
+        let mut names =
+            item.split(is_separator).filter(|name| !["", "self", "crate"].contains(name));
+        if let Some(home) = names.next().filter(|home| modules.iter().any(|known| known == home)) {
+            homes.extend(names.map(|name| (name, home)));
+        }
+    }
+    homes.extend(modules.iter().map(|module| (module.as_str(), module.as_str())));
+    let imports = |module: &String| {
+        let mut names = BTreeSet::new();
+        collect_imports(root.parent().unwrap(), module, 1, &mut names);
+        let imported = names.iter().filter_map(|name| homes.get(name.as_str()));
+        imported.filter(|home| *home != module).map(|home| (*home).to_owned()).collect()
+    };
+    modules.iter().map(|module| (module.clone(), imports(module))).collect()
+}
+
+/// Adds the names that `module` in `dir` and its submodules take from the crate's root,
+/// which is `depth` levels above it.
+fn collect_imports(dir: &Path, module: &str, depth: usize, imports: &mut BTreeSet<String>) {
+    let inner = dir.join(module);
+    let file = dir.join(format!("{module}.rs"));
+    let code = code(&if file.exists() { file } else { inner.join("mod.rs") });
+    for root in ["crate::".to_owned(), "super::".repeat(depth)] {
+        imports.extend(code.split(&root).skip(1).flat_map(first_names).map(str::to_owned));
+    }
+    for submodule in modules(&code) {
+        collect_imports(&inner, &submodule, depth + 1, imports);
+    }
+}
+
+/// The first name of the path that `text` begins with, or of each path in its braces.
+fn first_names(text: &str) -> Vec<&str> {
+    let mut starts = vec![0];
+    let mut depth = 0;
+    for (at, c) in text.char_indices() {
+        depth += i32::from(c == '{') - i32::from(c == '}');
+        match (c, depth) {
+            (_, 0) => break,
+            ('{' | ',', 1) => starts.push(at + 1),
+            _ => {}
+        }
+    }
+    let names = starts.iter().filter_map(|&at| text[at..].trim_start().split(is_separator).next());
+    names.filter(|name| !name.is_empty()).collect()
+}
+
+fn is_separator(c: char) -> bool {
+    !c.is_ascii_alphanumeric() && c != '_'
+}
+
+/// Modules that are declared in files of their own.
+fn modules(code: &str) -> Vec<String> {
+    let declared = code.lines().filter_map(|line| line.strip_suffix(';')?.split_once("mod "));
+    let declared = declared.filter(|(before, _)| before.is_empty() || before.starts_with("pub"));
+    declared.map(|(_, name)| name.to_owned()).collect()
+}
+
+/// The file without comments and items for tests.
+fn code(file: &Path) -> String {
+    let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{file:?}: {error}"));
+    let mut lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let mut code = String::new();
+    while let Some(line) = lines.next() {
+        if line.trim_start() != "#[cfg(test)]" {
+            code.push_str(line);
+            code.push('\n');
+            continue;
+        }
+        let indent = &line[..line.len() - line.trim_start().len()];
+        let item = lines.find(|line| !line.trim_start().starts_with("#["));
+        if item.is_some_and(|item| !item.ends_with([';', ',', '}'])) {
+            lines.find(|line| line.strip_prefix(indent) == Some("}"));
+        }
+    }
+    code
+}
+
+/// The modules whose imports lead back to themselves.
+fn modules_in_circles(graph: &Graph) -> Vec<&str> {
+    let returns = |start: &&String| {
+        let mut reached = BTreeSet::new();
+        let mut open = vec![*start];
+        while let Some(module) = open.pop() {
+            open.extend(graph.get(module).into_iter().flatten().filter(|to| reached.insert(*to)));
+        }
+        reached.contains(start)
+    };
+    graph.keys().filter(returns).map(String::as_str).collect()
+}
