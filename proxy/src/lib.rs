@@ -35,7 +35,6 @@ use std::sync::{Arc, RwLock};
 
 use anyhow::Context as _;
 use kube::Client;
-use serde_json::json;
 use skiff_hostnet::nft;
 use skiff_ip::{Cidrs, Family, Ips};
 use tokio_util::sync::CancellationToken;
@@ -172,8 +171,7 @@ async fn remove_rules(data_dir: &Path) -> anyhow::Result<()> {
     host::restore_settings(data_dir).await?;
     for family in Family::ALL.map(Family::nft) {
         if nft::observe(&["list", "chain", family, TABLE, "saved"]).await?.is_some() {
-            nft::apply(vec![json!({"delete": {"table": {"family": family, "name": TABLE}}})])
-                .await?;
+            nft::apply(vec![nft::Table { family, name: TABLE }.itself("delete")]).await?;
         }
     }
     Ok(())

@@ -1,6 +1,6 @@
-//! Host networking functions for the agent and the proxy.
+//! Host networking functions for the pod network, the proxy and NetworkPolicies.
 //!
-//! - [`nft`] runs nftables transactions and reads tables.
+//! - [`nft`] builds nftables rules, runs transactions and reads tables.
 //! - [`notices`] reports other programs' changes to tables, routes and links.
 //! - [`pace`] delays repairs that another program keeps undoing.
 //! - [`flows`] deletes conntrack entries of UDP flows to removed endpoints.

@@ -17,11 +17,13 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value as Json, json};
+use skiff_ip::Family;
 use tokio::sync::{Mutex, Notify};
 
-use crate::nft::{self, NftError};
+use crate::nft::expr::{ct, ct_ip, has_ports, matches, meta, translated};
+use crate::nft::{self, Hook, NftError, Rule, Table};
 
-const TABLE: &str = "skiff-trace";
+const TABLE: Table<'_> = Table { family: "inet", name: "skiff-trace" };
 /// Time for which counting goes on after the last read.
 const LINGER: Duration = Duration::from_secs(60);
 /// Time for which readers share one listing.
@@ -43,7 +45,7 @@ pub async fn read() -> Result<Vec<Json>, NftError> {
     if let Some((_, flows)) = last.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
         return Ok(flows.clone());
     }
-    let flows = match nft::observe(&["list", "table", "inet", TABLE]).await? {
+    let flows = match nft::observe(&["list", "table", TABLE.family, TABLE.name]).await? {
         Some(listing) => flows(&listing),
         None => nft::apply(plan_table()).await.map(|()| Vec::new())?,
     };
@@ -66,49 +68,40 @@ pub async fn expire() {
 pub async fn remove() -> Result<(), NftError> {
     let mut last = LAST.lock().await;
     *last = None;
-    if nft::observe(&["-t", "list", "table", "inet", TABLE]).await?.is_none() {
+    if nft::observe(&["-t", "list", "table", TABLE.family, TABLE.name]).await?.is_none() {
         return Ok(());
     }
-    nft::apply(vec![json!({"delete": {"table": {"family": "inet", "name": TABLE}}})]).await
+    nft::apply(vec![TABLE.itself("delete")]).await
 }
 
 fn plan_table() -> Vec<Json> {
-    let add = |kind: &str, mut object: Json| {
-        object["family"] = "inet".into();
-        object["table"] = TABLE.into();
-        json!({"add": {kind: object}})
-    };
-    let meta = |key: &str, op: &str, right: Json| json!({"match": {"op": op, "left": {"meta": {"key": key}}, "right": right}});
-    let ct = |dir: &str, key: &str| json!({"ct": {"key": key, "dir": dir}});
     let hooks = ["postrouting", "input"];
     // With `create`, two racing transactions cannot add the rules twice.
-    let mut commands = vec![json!({"create": {"table": {"family": "inet", "name": TABLE}}})];
-    commands.extend(hooks.map(|hook| {
-        add("chain", json!({"name": hook, "type": "filter", "hook": hook, "prio": 200}))
-    }));
-    for (ip, family) in [("ip", "ipv4"), ("ip6", "ipv6")] {
-        let (set, address) = (format!("flows-{ip}"), format!("{family}_addr"));
-        commands.push(add(
-            "set",
-            json!({
-                "name": set, "type": [address, "inet_service", address],
-                "flags": ["timeout"], "timeout": FLOW_SECONDS, "size": MAX_FLOWS,
-            }),
-        ));
+    let mut commands = vec![TABLE.itself("create")];
+    commands.extend(
+        hooks.map(|hook| TABLE.add_chain(hook, Some(Hook { kind: "filter", hook, priority: 200 }))),
+    );
+    for family in Family::ALL {
+        let (set, address) = (format!("flows-{}", family.nft()), family.nft_address());
+        let fields = json!({
+            "name": set, "type": [address, "inet_service", address],
+            "flags": ["timeout"], "timeout": FLOW_SECONDS, "size": MAX_FLOWS,
+        });
+        commands.push(TABLE.command("add", "set", fields));
         let key = [
-            ct("original", &format!("{ip} daddr")),
+            ct_ip("original", family, "daddr"),
             ct("original", "proto-dst"),
-            ct("reply", &format!("{ip} saddr")),
+            ct_ip("reply", family, "saddr"),
         ];
-        let rule = json!([
-            meta("nfproto", "==", family.into()),
+        let rule = Rule::from(vec![
+            matches(meta("nfproto"), "==", family.pick("ipv4", "ipv6")),
             // Packets on the loopback pass both hooks.
-            meta("oifname", "!=", "lo".into()),
-            {"match": {"op": "in", "left": {"ct": {"key": "status"}}, "right": "dnat"}},
-            meta("l4proto", "==", json!({"set": ["tcp", "udp", "sctp"]})),
-            {"set": {"op": "update", "set": format!("@{set}"), "elem": {"concat": key}, "stmt": [{"counter": null}]}},
+            matches(meta("oifname"), "!=", "lo"),
+            translated(),
+            has_ports(),
+            json!({"set": {"op": "update", "set": format!("@{set}"), "elem": {"concat": key}, "stmt": [{"counter": null}]}}),
         ]);
-        commands.extend(hooks.map(|hook| add("rule", json!({"chain": hook, "expr": rule}))));
+        commands.extend(hooks.map(|hook| TABLE.rule("add", hook, &rule)));
     }
     commands
 }

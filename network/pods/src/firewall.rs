@@ -39,12 +39,12 @@ use std::io;
 
 use serde_json::{Value, json};
 use skiff_hostnet::local;
-use skiff_hostnet::nft::{self, objects};
+use skiff_hostnet::nft::expr::{ip, matches, meta, prefix, verdict};
+use skiff_hostnet::nft::{self, Rule, Table, objects};
 use skiff_ip::{Cidrs, Family};
 use tracing::warn;
 
 use super::NetworkError;
-use super::rules::{ip, matches, meta, prefix};
 
 /// Comment that marks Skiff's rules in foreign tables.
 const COMMENT: &str = "skiff";
@@ -130,14 +130,11 @@ fn plan_accepts(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
         return Vec::new();
     }
     let mut commands = plan_cleanup(table);
-    let (family, name) = identity(table);
     for (chain, rules) in desired(transit) {
-        for mut expr in rules {
-            expr.push(json!({"accept": null}));
-            // insert rule ip filter DOCKER-USER iifname "skiff*" accept comment "skiff"
-            commands.push(json!({"insert": {"rule": {
-                "family": family, "table": name, "chain": chain, "comment": COMMENT, "expr": expr,
-            }}}));
+        for mut statements in rules {
+            statements.push(verdict("accept"));
+            let rule = Rule { statements, comment: Some(COMMENT.into()) };
+            commands.push(identity(table).rule("insert", chain, &rule));
         }
     }
     commands
@@ -150,8 +147,8 @@ fn desired_accepts(
     transit: bool,
 ) -> BTreeMap<&str, Vec<Vec<Value>>> {
     let chains = || objects(table).filter_map(|object| object.get("chain"));
-    let pods = |side: &str| matches(meta(side), "==", json!("skiff*"));
-    let table_family = identity(table).0.as_str().unwrap_or_default();
+    let pods = |side: &str| matches(meta(side), "==", "skiff*");
+    let table_family = identity(table).family;
     let networks = || cluster.iter().filter(|net| sees(table_family, Family::of(*net)));
     let within = |side, net| matches(ip(Family::of(net), side), "==", prefix(net));
     let forward = || {
@@ -202,11 +199,8 @@ fn drops_the_rest(rule: &Value) -> bool {
 }
 
 fn plan_cleanup(table: &Value) -> Vec<Value> {
-    let (family, name) = identity(table);
     let delete = |(handle, rule): (u64, &Value)| {
-        json!({"delete": {"rule": {
-            "family": family, "table": name, "chain": rule["chain"], "handle": handle,
-        }}})
+        identity(table).command("delete", "rule", json!({"chain": rule["chain"], "handle": handle}))
     };
     our_rules(table).map(delete).collect()
 }
@@ -218,9 +212,10 @@ fn our_rules(table: &Value) -> impl Iterator<Item = (u64, &Value)> {
     ours.filter_map(|rule| Some((rule["handle"].as_u64()?, rule)))
 }
 
-fn identity(listing: &Value) -> (&Value, &Value) {
+fn identity(listing: &Value) -> Table<'_> {
     let table = objects(listing).find_map(|object| object.get("table")).unwrap_or(&Value::Null);
-    (&table["family"], &table["name"])
+    let [family, name] = ["family", "name"].map(|key| table[key].as_str().unwrap_or_default());
+    Table { family, name }
 }
 
 fn is_owned(listing: &Value) -> bool {

@@ -33,12 +33,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use k8s_openapi::api::core::v1::{ContainerPort, PodSpec};
-use serde_json::{Value, json};
+use serde_json::Value;
 use skiff_hostnet::flows::Judged;
-use skiff_hostnet::nft::objects;
+use skiff_hostnet::nft::expr::{dnat, fib, header, ip, jump, matches};
+use skiff_hostnet::nft::{Hook, Rule, Table, objects};
 use skiff_ip::Family;
 
-use super::rules::{TABLE, ip, matches};
+use super::TABLE;
 
 /// The chain with the translations.
 const CHAIN: &str = "host-ports";
@@ -162,23 +163,14 @@ pub(super) fn judge_flows<'a>(
 
 /// Commands that add these chains to a table without them.
 pub(super) fn plan_chains(family: Family, forwards: &Forwards) -> Vec<Value> {
-    let chain = |name: &str| json!({"family": family.nft(), "table": TABLE, "name": name});
-    let mut commands = vec![json!({"add": {"chain": chain(CHAIN)}})];
+    let table = Table::of(family, TABLE);
+    let mut commands = vec![table.add_chain(CHAIN, None)];
     for hook in ["prerouting", "output"] {
-        let mut base = chain(hook);
-        for (key, value) in [("type", "nat"), ("hook", hook), ("policy", "accept")] {
-            base[key] = json!(value);
-        }
-        base["prio"] = json!(-100);
-        commands.push(json!({"add": {"chain": base}}));
-        // fib daddr type local jump host-ports
-        let local = json!({"fib": {"flags": ["daddr"], "result": "type"}});
-        let mut expr = vec![matches(local, "==", json!("local"))];
-        expr.extend(family.pick(None, Some(matches(ip(family, "daddr"), "!=", json!("::1")))));
-        expr.push(json!({"jump": {"target": CHAIN}}));
-        commands.push(json!({"add": {"rule": {
-            "family": family.nft(), "table": TABLE, "chain": hook, "expr": expr,
-        }}}));
+        commands.push(table.add_chain(hook, Some(Hook { kind: "nat", hook, priority: -100 })));
+        let mut to_node = vec![matches(fib(&["daddr"], "type"), "==", "local")];
+        to_node.extend(family.pick(None, Some(matches(ip(family, "daddr"), "!=", "::1"))));
+        to_node.push(jump(CHAIN));
+        commands.push(table.rule("add", hook, &to_node.into()));
     }
     commands.extend(plan_rules(forwards));
     commands
@@ -186,8 +178,7 @@ pub(super) fn plan_chains(family: Family, forwards: &Forwards) -> Vec<Value> {
 
 /// Commands that replace the content of the chain by `forwards`.
 pub(super) fn plan_forwards(family: Family, forwards: &Forwards) -> Vec<Value> {
-    let chain = json!({"family": family.nft(), "table": TABLE, "name": CHAIN});
-    let mut commands = vec![json!({"flush": {"chain": chain}})];
+    let mut commands = vec![Table::of(family, TABLE).named("flush", "chain", CHAIN)];
     commands.extend(plan_rules(forwards));
     commands
 }
@@ -202,20 +193,18 @@ fn plan_rules(forwards: &Forwards) -> impl Iterator<Item = Value> {
 fn rule(forward: &Forward) -> Value {
     let family = Family::of(forward.pod);
     let HostPort { address, port, protocol, pod_port } = &forward.port;
-    let dport = json!({"payload": {"protocol": protocol, "field": "dport"}});
-    let of_address =
-        address.map(|address| matches(ip(family, "daddr"), "==", json!(address.to_string())));
-    let mut expr: Vec<Value> = of_address.into_iter().collect();
-    expr.push(matches(dport, "==", json!(port)));
-    expr.push(json!({"dnat": {"addr": forward.pod.to_string(), "port": pod_port}}));
-    json!({"add": {"rule": {
-        "family": family.nft(), "table": TABLE, "chain": CHAIN, "expr": expr,
-        "comment": forward.to_string(),
-    }}})
+    let of_address = address.map(|address| matches(ip(family, "daddr"), "==", address.to_string()));
+    let mut statements = Vec::from_iter(of_address);
+    statements.push(matches(header(protocol, "dport"), "==", *port));
+    statements.push(dnat(SocketAddr::new(forward.pod, *pod_port)));
+    let rule = Rule { statements, comment: Some(forward.to_string()) };
+    Table::of(family, TABLE).rule("add", CHAIN, &rule)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn forward(address: Option<[u8; 4]>, port: u16) -> Forward {

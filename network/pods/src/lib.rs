@@ -61,6 +61,9 @@ use veth::{PodNamespace, VethPair, ensure_veth_pair};
 pub use host_ports::HostPort;
 pub use routes::pod_cidrs;
 
+/// The name of our nftables tables.
+const TABLE: &str = "skiff-network";
+
 /// Configuration of one node's pod network.
 #[derive(Debug, Clone)]
 pub struct Config {

@@ -29,13 +29,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use super::TABLE;
 use super::firewall::ensure_accepts;
 use super::netlink::{
     InterfaceAddress, Link, ROUTE_PROTOCOL_NUMBER, addresses, is_unreachable, links, our_routes,
 };
 use super::nodes::NodeView;
 use super::routes::{NextHop, apply_step, ensure_catch_all, plan_next_hops, plan_routes};
-use super::rules::{TABLE, plan_nodes, plan_table};
+use super::rules::{plan_nodes, plan_table};
 use super::stack::Stack;
 use super::tunnel::{ensure_host_address, ensure_tunnel};
 use super::veth::{VethPair, ensure_veth_pair, repair_veth_pair};

@@ -28,14 +28,13 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
-use skiff_hostnet::nft::objects;
+use skiff_hostnet::nft::expr::{comes_from, ip, masquerade, matches, meta, prefix};
+use skiff_hostnet::nft::{Hook, Rule, Table, objects};
 use skiff_hostnet::setting::Setting;
 use skiff_ip::Family;
 
+use super::TABLE;
 use super::host_ports::{self, Forwards};
-
-/// The name of our tables.
-pub(super) const TABLE: &str = "skiff-network";
 
 /// Parameters of the table's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,79 +50,48 @@ pub(super) struct Desired {
 /// no packet meets a partial table.
 pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
     let family = Family::of(desired.pod_cidr);
-    let table = json!({"family": family.nft(), "name": TABLE});
-    let chain = |name: &str| json!({"family": family.nft(), "table": TABLE, "name": name});
-    let rule = |chain: &str, expr: Value, comment: Option<&str>| {
-        let mut rule =
-            json!({"family": family.nft(), "table": TABLE, "chain": chain, "expr": expr});
-        if let Some(comment) = comment {
-            rule["comment"] = json!(comment);
-        }
-        json!({"add": {"rule": rule}})
-    };
-    let mut postrouting = chain("postrouting");
-    postrouting["type"] = json!("nat");
-    postrouting["hook"] = json!("postrouting");
-    postrouting["prio"] = json!(100);
-    postrouting["policy"] = json!("accept");
-
-    let masquerade = json!({"masquerade": {"flags": "fully-random"}});
-    let mut commands = vec![
-        // The first `add` allows the `delete` where there is no table.
-        json!({"add": {"table": table}}),
-        json!({"delete": {"table": table}}),
-        json!({"add": {"table": table}}),
-        json!({"add": {"set": {
-            "family": family.nft(), "table": TABLE, "name": "nodes", "type": family.nft_address(),
-        }}}),
-        json!({"add": {"chain": postrouting}}),
-        // ip saddr POD_CIDR ip daddr != CLUSTER_CIDR ip daddr != @nodes oifname != "skiff*" masquerade
-        rule(
-            "postrouting",
-            json!([
-                matches(ip(family, "saddr"), "==", prefix(desired.pod_cidr)),
-                matches(ip(family, "daddr"), "!=", prefix(desired.cluster_cidr)),
-                matches(ip(family, "daddr"), "!=", json!("@nodes")),
-                matches(meta("oifname"), "!=", json!("skiff*")),
-                masquerade,
-            ]),
-            None,
-        ),
-        // oifname "skiffvx0" ip saddr != CLUSTER_CIDR masquerade
-        rule(
-            "postrouting",
-            json!([
-                matches(meta("oifname"), "==", json!(super::tunnel::TUNNEL)),
-                matches(ip(family, "saddr"), "!=", prefix(desired.cluster_cidr)),
-                masquerade,
-            ]),
-            None,
-        ),
-        json!({"add": {"chain": chain("saved")}}),
+    let table = Table::of(family, TABLE);
+    let to_outside = vec![
+        comes_from(desired.pod_cidr),
+        matches(ip(family, "daddr"), "!=", prefix(desired.cluster_cidr)),
+        matches(ip(family, "daddr"), "!=", "@nodes"),
+        matches(meta("oifname"), "!=", "skiff*"),
+        masquerade(),
     ];
-    for setting in &desired.saved {
-        commands.push(rule("saved", json!([{"return": null}]), Some(&setting.to_string())));
-    }
-    commands.extend(plan_node_elements(family, &desired.nodes));
+    let into_tunnel = vec![
+        matches(meta("oifname"), "==", super::tunnel::TUNNEL),
+        matches(ip(family, "saddr"), "!=", prefix(desired.cluster_cidr)),
+        masquerade(),
+    ];
+    let mut commands = table.renew();
+    commands.extend([
+        table.command("add", "set", json!({"name": "nodes", "type": family.nft_address()})),
+        table.add_chain(
+            "postrouting",
+            Some(Hook { kind: "nat", hook: "postrouting", priority: 100 }),
+        ),
+        table.rule("add", "postrouting", &to_outside.into()),
+        table.rule("add", "postrouting", &into_tunnel.into()),
+        table.add_chain("saved", None),
+    ]);
+    let notes = desired.saved.iter().map(|setting| Rule::note(setting.to_string()));
+    commands.extend(notes.map(|note| table.rule("add", "saved", &note)));
+    commands.extend(plan_node_elements(table, &desired.nodes));
     commands.extend(host_ports::plan_chains(family, &desired.forwards));
     commands
 }
 
 /// Commands that replace the elements of the set `nodes`.
 pub(super) fn plan_nodes(family: Family, nodes: &BTreeSet<IpAddr>) -> Vec<Value> {
-    let set = json!({"family": family.nft(), "table": TABLE, "name": "nodes"});
-    let mut commands = vec![json!({"flush": {"set": set}})];
-    commands.extend(plan_node_elements(family, nodes));
+    let table = Table::of(family, TABLE);
+    let mut commands = vec![table.named("flush", "set", "nodes")];
+    commands.extend(plan_node_elements(table, nodes));
     commands
 }
 
-fn plan_node_elements(family: Family, nodes: &BTreeSet<IpAddr>) -> Option<Value> {
-    let elements: Vec<_> = nodes.iter().map(IpAddr::to_string).collect();
-    (!elements.is_empty()).then(|| {
-        json!({"add": {"element": {
-            "family": family.nft(), "table": TABLE, "name": "nodes", "elem": elements,
-        }}})
-    })
+fn plan_node_elements(table: Table<'_>, nodes: &BTreeSet<IpAddr>) -> Option<Value> {
+    let elements: Vec<_> = nodes.iter().map(|node| node.to_string().into()).collect();
+    (!elements.is_empty()).then(|| table.elements("add", "nodes", elements))
 }
 
 /// The settings stored in the chain `saved` of our table's listing.
@@ -133,22 +101,6 @@ pub(super) fn saved_settings(table: &Value) -> Vec<Setting> {
         .filter(|rule| rule["chain"] == "saved")
         .filter_map(|rule| Setting::parse(rule["comment"].as_str()?))
         .collect()
-}
-
-pub(super) fn matches(left: Value, op: &str, right: Value) -> Value {
-    json!({"match": {"left": left, "op": op, "right": right}})
-}
-
-pub(super) fn ip(family: Family, field: &str) -> Value {
-    json!({"payload": {"protocol": family.nft(), "field": field}})
-}
-
-pub(super) fn meta(key: &str) -> Value {
-    json!({"meta": {"key": key}})
-}
-
-pub(super) fn prefix(net: IpNet) -> Value {
-    json!({"prefix": {"addr": net.network().to_string(), "len": net.prefix_len()}})
 }
 
 #[cfg(test)]

@@ -16,10 +16,11 @@ use skiff_hostnet::{flows, nft};
 use skiff_ip::Family;
 use tracing::{info, warn};
 
+use super::TABLE;
 use super::address::AddressPool;
 use super::host_ports::{Forward, Forwards, judge_flows, observed_forwards, plan_forwards};
 use super::netlink::{links, our_routes, output_interface};
-use super::rules::{Desired, TABLE, plan_table, saved_settings};
+use super::rules::{Desired, plan_table, saved_settings};
 use super::veth::{VethPair, addresses_in_alias};
 use super::{Config, HostPort, NetworkError, sysctl};
 
@@ -138,8 +139,7 @@ pub(super) async fn remove_rules(family: Family, data_dir: &Path) -> Result<(), 
     let saved = table.as_ref().map(saved_settings).or_else(|| noted_former(&former));
     sysctl::restore(&saved.unwrap_or_default())?;
     if table.is_some() {
-        let table = serde_json::json!({"family": family.nft(), "name": TABLE});
-        nft::apply(vec![serde_json::json!({"delete": {"table": table}})]).await?;
+        nft::apply(vec![nft::Table::of(family, TABLE).itself("delete")]).await?;
     }
     match std::fs::remove_file(&former) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {

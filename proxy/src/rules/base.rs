@@ -68,12 +68,13 @@ use ipnet::IpNet;
 use nix::libc::{IPPROTO_ICMP, IPPROTO_ICMPV6};
 use serde_json::json;
 use skiff_hostnet::local;
+use skiff_hostnet::nft::expr::{
+    ct_ip, dnat, fib, goto, has_ports, ip, jump, masquerade, matches, meta, prefix, translated,
+    verdict,
+};
 use skiff_ip::Family;
 
-use super::expr::{
-    dnat, fib, frontend, goto, has_ports, ip, jump, mark, marked, masquerade, matches, meta,
-    original_daddr, prefix, translated, vmap,
-};
+use super::expr::{frontend, mark, marked, vmap};
 use super::shared::Target;
 use super::{Chain, Element, Fragment, Hook, Key, MapName, Rule, Scope, SetType, Value};
 use crate::view::Protocol;
@@ -143,7 +144,7 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
             .into(),
             vec![
                 translated(),
-                matches(original_daddr(family), "==", service_cidr()),
+                matches(ct_ip("original", family, "daddr"), "==", service_cidr()),
                 matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr)),
                 matches(fib(&["saddr"], "type"), "!=", "local"),
                 masquerade(),
@@ -154,8 +155,8 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
     add("forward", hook("filter", "forward", 0), vec![vec![jump("refuse")].into()]);
     let dns_error = vec![
         matches(meta("l4proto"), "==", family.pick(IPPROTO_ICMP, IPPROTO_ICMPV6)),
-        matches(original_daddr(family), "==", config.cluster_dns.to_string()),
-        json!({"drop": null}),
+        matches(ct_ip("original", family, "daddr"), "==", config.cluster_dns.to_string()),
+        verdict("drop"),
     ];
     let output = has_dns.then_some(dns_error).into_iter().chain([vec![jump("refuse")]]);
     add("output-filter", hook("filter", "output", 0), output.map(Rule::from).collect());
@@ -176,16 +177,12 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
             vec![
                 matches(meta("iifname"), "!=", "lo"),
                 matches(ip(family, "daddr"), "==", loopback),
-                json!({"drop": null}),
+                verdict("drop"),
             ]
             .into(),
         ],
     );
-    let note = |setting: &String| Rule {
-        statements: vec![json!({"return": null})],
-        comment: Some(setting.clone()),
-    };
-    add("saved", None, config.saved.iter().map(note).collect());
+    add("saved", None, config.saved.iter().cloned().map(Rule::note).collect());
 
     for scope in [Scope::Address, Scope::NodePort] {
         let name = MapName::Frontends(scope).to_string();

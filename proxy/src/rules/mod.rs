@@ -48,9 +48,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value as Json, json};
+use skiff_hostnet::nft::{self, Table};
 use skiff_ip::Family;
 
 use crate::view::Protocol;
+pub use skiff_hostnet::nft::{Hook, Rule};
 
 /// Maximum number of clients that session affinity tracks per endpoint. Further ones
 /// are served without affinity. Needs 8 MiB of kernel memory.
@@ -174,53 +176,26 @@ pub enum SetType {
 }
 
 impl SetType {
-    fn to_json(self, family: Family, name: &str) -> Json {
+    fn plan_add(self, family: Family, name: &str) -> Json {
+        let add = |kind, fields| Table::of(family, TABLE).command("add", kind, fields);
         let key = |scope| match scope {
             Scope::Address => json!([family.nft_address(), "inet_proto", "inet_service"]),
             Scope::NodePort => json!(["inet_proto", "inet_service"]),
         };
-        let map = |scope, data| {
-            let key = key(scope);
-            json!({"map": {"family": family.nft(), "table": TABLE, "name": name, "type": key, "map": data}})
-        };
+        let map = |scope, data| add("map", json!({"name": name, "type": key(scope), "map": data}));
         match self {
             Self::Verdicts(scope) => map(scope, "verdict"),
             Self::Addresses(scope) => map(scope, family.nft_address()),
             Self::Ports(scope) => map(scope, "inet_service"),
-            Self::Frontends => json!({"set": {
-                "family": family.nft(), "table": TABLE, "name": name, "type": key(Scope::Address),
-            }}),
-            Self::Clients(seconds) => json!({"set": {
-                "family": family.nft(), "table": TABLE, "name": name, "type": family.nft_address(),
-                "flags": ["timeout"], "timeout": seconds, "size": REMEMBERED_CLIENTS,
-            }}),
+            Self::Frontends => add("set", json!({"name": name, "type": key(Scope::Address)})),
+            Self::Clients(seconds) => add(
+                "set",
+                json!({
+                    "name": name, "type": family.nft_address(),
+                    "flags": ["timeout"], "timeout": seconds, "size": REMEMBERED_CLIENTS,
+                }),
+            ),
         }
-    }
-}
-
-/// Hook of a base chain.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Hook {
-    /// `filter` or `nat`.
-    pub kind: &'static str,
-    /// `prerouting`, `output`, …
-    pub hook: &'static str,
-    /// Its priority at the hook.
-    pub priority: i32,
-}
-
-/// A rule: statements in nft's JSON, and a comment.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rule {
-    /// The statements.
-    pub statements: Vec<Json>,
-    /// Shown by `nft list`.
-    pub comment: Option<String>,
-}
-
-impl From<Vec<Json>> for Rule {
-    fn from(statements: Vec<Json>) -> Self {
-        Self { statements, comment: None }
     }
 }
 
@@ -274,13 +249,7 @@ impl Fragment {
 
 /// Commands that replace our table.
 pub fn plan_replacement(family: Family, desired: &Fragment) -> Vec<Json> {
-    let table = json!({"table": {"family": family.nft(), "name": TABLE}});
-    let mut commands = vec![
-        // The first `add` allows the `delete` where there is no table.
-        json!({"add": table}),
-        json!({"delete": table}),
-        json!({"add": table}),
-    ];
+    let mut commands = Table::of(family, TABLE).renew();
     commands.extend(plan_changes(family, &Fragment::default(), desired));
     commands
 }
@@ -288,22 +257,21 @@ pub fn plan_replacement(family: Family, desired: &Fragment) -> Vec<Json> {
 /// Commands that replace our table but keep the clients of session affinity. `listing`
 /// is the current table in nft's JSON.
 pub fn plan_reload(family: Family, desired: &Fragment, listing: &Json) -> Vec<Json> {
-    let objects = || listing["nftables"].as_array().into_iter().flatten();
     let names = |kind: &'static str| {
-        objects().filter_map(move |object| object[kind]["name"].as_str()).map(str::to_owned)
+        nft::objects(listing)
+            .filter_map(move |object| object[kind]["name"].as_str())
+            .map(str::to_owned)
     };
     let is_kept = |name: &String| matches!(desired.sets.get(name), Some(SetType::Clients(_)));
     let (kept, sets): (Vec<_>, Vec<_>) = names("set").partition(is_kept);
     let chains: Vec<_> = names("chain").collect();
-    let command = |verb: &str, kind: &str, name: &String| {
-        let object = json!({"family": family.nft(), "table": TABLE, "name": name});
-        json!({verb: {kind: object}})
-    };
+    let table = Table::of(family, TABLE);
     // Rules refer to sets, and elements of maps to chains.
-    let mut commands: Vec<_> = chains.iter().map(|name| command("flush", "chain", name)).collect();
-    commands.extend(sets.iter().map(|name| command("delete", "set", name)));
-    commands.extend(names("map").map(|name| command("delete", "map", &name)));
-    commands.extend(chains.iter().map(|name| command("delete", "chain", name)));
+    let mut commands: Vec<_> =
+        chains.iter().map(|name| table.named("flush", "chain", name)).collect();
+    commands.extend(sets.iter().map(|name| table.named("delete", "set", name)));
+    commands.extend(names("map").map(|name| table.named("delete", "map", &name)));
+    commands.extend(chains.iter().map(|name| table.named("delete", "chain", name)));
     let kept = kept.into_iter().filter_map(|name| Some((name.clone(), *desired.sets.get(&name)?)));
     let observed = Fragment { sets: kept.collect(), ..Fragment::default() };
     commands.extend(plan_changes(family, &observed, desired));
@@ -314,50 +282,50 @@ pub fn plan_reload(family: Family, desired: &Fragment, listing: &Json) -> Vec<Js
 /// valid. Equal parts need no command.
 pub fn plan_changes(family: Family, observed: &Fragment, desired: &Fragment) -> Vec<Json> {
     let mut commands = Vec::new();
-    let table = |name: &str| json!({"family": family.nft(), "table": TABLE, "name": name});
+    let table = Table::of(family, TABLE);
 
     for (name, set) in &desired.sets {
         if !observed.sets.contains_key(name) {
-            commands.push(json!({"add": set.to_json(family, name)}));
+            commands.push(set.plan_add(family, name));
         }
     }
     for (name, chain) in &desired.chains {
         if !observed.chains.contains_key(name) {
-            commands.push(json!({"add": {"chain": chain_json(family, name, chain)}}));
+            commands.push(table.add_chain(name, chain.hook));
         }
     }
     let changed = |name: &String, chain: &Chain| observed.chains.get(name) != Some(chain);
     for (name, chain) in desired.chains.iter().filter(|(name, chain)| changed(name, chain)) {
         if observed.chains.contains_key(name) {
-            commands.push(json!({"flush": {"chain": table(name)}}));
+            commands.push(table.named("flush", "chain", name));
         }
-        commands.extend(chain.rules.iter().map(|rule| rule_json(family, name, rule)));
+        commands.extend(chain.rules.iter().map(|rule| table.rule("add", name, rule)));
     }
 
     let gone = observed.elements.iter().filter(|(at, element)| {
         desired.elements.get(at).is_none_or(|desired| desired.value != element.value)
     });
-    commands.extend(element_commands(family, "delete", gone, |(_, key), _| key.to_json()));
+    commands.extend(element_commands(table, "delete", gone, |(_, key), _| key.to_json()));
     let new = desired.elements.iter().filter(|(at, element)| {
         observed.elements.get(at).is_none_or(|observed| observed.value != element.value)
     });
-    commands.extend(element_commands(family, "add", new, |(_, key), element| {
+    commands.extend(element_commands(table, "add", new, |(_, key), element| {
         element_json(key, element)
     }));
 
     // Flushed first, since they may refer to each other.
     let unused: Vec<_> =
         observed.chains.keys().filter(|name| !desired.chains.contains_key(*name)).collect();
-    commands.extend(unused.iter().map(|name| json!({"flush": {"chain": table(name)}})));
-    commands.extend(unused.iter().map(|name| json!({"delete": {"chain": table(name)}})));
+    commands.extend(unused.iter().map(|name| table.named("flush", "chain", name)));
+    commands.extend(unused.iter().map(|name| table.named("delete", "chain", name)));
     let unused = observed.sets.keys().filter(|name| !desired.sets.contains_key(*name));
-    commands.extend(unused.map(|name| json!({"delete": {"set": table(name)}})));
+    commands.extend(unused.map(|name| table.named("delete", "set", name)));
     commands
 }
 
 /// One command per map, with all its elements.
 fn element_commands<'a>(
-    family: Family,
+    table: Table<'_>,
     verb: &'static str,
     elements: impl Iterator<Item = (&'a (MapName, Key), &'a Element)>,
     to_json: impl Fn(&(MapName, Key), &Element) -> Json,
@@ -366,12 +334,7 @@ fn element_commands<'a>(
     for (at, element) in elements {
         by_map.entry(at.0).or_default().push(to_json(at, element));
     }
-    let command = |(map, elements): (MapName, Vec<Json>)| {
-        json!({verb: {"element": {
-            "family": family.nft(), "table": TABLE, "name": map.to_string(), "elem": elements,
-        }}})
-    };
-    by_map.into_iter().map(command).collect()
+    by_map.into_iter().map(|(map, all)| table.elements(verb, &map.to_string(), all)).collect()
 }
 
 fn element_json(key: &Key, element: &Element) -> Json {
@@ -380,31 +343,11 @@ fn element_json(key: &Key, element: &Element) -> Json {
         None => key.to_json(),
     };
     match &element.value {
-        Value::Verdict(target) => json!([key, {"goto": {"target": target.to_string()}}]),
+        Value::Verdict(target) => json!([key, nft::expr::goto(&target.to_string())]),
         Value::Address(ip) => json!([key, ip.to_string()]),
         Value::Port(port) => json!([key, port]),
         Value::Member => key,
     }
-}
-
-fn chain_json(family: Family, name: &str, chain: &Chain) -> Json {
-    let mut object = json!({"family": family.nft(), "table": TABLE, "name": name});
-    if let Some(Hook { kind, hook, priority }) = chain.hook {
-        object["type"] = json!(kind);
-        object["hook"] = json!(hook);
-        object["prio"] = json!(priority);
-        object["policy"] = json!("accept");
-    }
-    object
-}
-
-fn rule_json(family: Family, chain: &str, rule: &Rule) -> Json {
-    let mut object =
-        json!({"family": family.nft(), "table": TABLE, "chain": chain, "expr": rule.statements});
-    if let Some(comment) = &rule.comment {
-        object["comment"] = json!(comment);
-    }
-    json!({"add": {"rule": object}})
 }
 
 #[cfg(test)]

@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use serde_json::json;
+use skiff_hostnet::nft::expr::{comes_from, fib, goto, has_ports, matches, random, verdict};
 use skiff_ip::Family;
 
-use super::expr::{comes_from, dnat_to_maps, fib, goto, has_ports, mark, matches, random};
+use super::expr::{dnat_to_maps, mark};
 use super::{Chain, Fragment, MapName, Rule, Scope, SetType};
 
 /// A range in a frontend's list of endpoints.
@@ -196,7 +196,7 @@ impl SharedChains {
 fn local_rules(scope: Scope, local: Span, all: Span, cluster_cidr: IpNet) -> Vec<Rule> {
     let pick_all = goto(&Target::Pick(scope, all).to_string());
     let outside = match local.count {
-        0 => json!({"drop": null}),
+        0 => verdict("drop"),
         _ => goto(&Target::Pick(scope, local).to_string()),
     };
     vec![

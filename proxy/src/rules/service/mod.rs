@@ -36,9 +36,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use serde_json::json;
+use skiff_hostnet::nft::expr::{
+    comes_from, dnat, fib, goto, has_ports, ip, matches, random, verdict,
+};
 use skiff_ip::Family;
 
-use super::expr::{comes_from, dnat, fib, goto, has_ports, ip, mark, matches, random};
+use super::expr::mark;
 use super::shared::Target;
 use super::{Chain, Element, Fragment, Key, MapName, Rule, SetType, Value, reserved};
 use crate::view::{Entry, ObjectName, Protocol, Service, ServicePort};
@@ -154,8 +157,8 @@ fn check_sources(fragment: &mut Fragment, name: &ObjectName, service: &Service, 
     let chain = format!("sources/{name}");
     fragment.chains.entry(chain.clone()).or_insert_with(|| {
         let ranges = ranges.iter().filter(|range| Family::of(**range) == Family::of(ip));
-        let admit = ranges.map(|range| vec![comes_from(*range), json!({"return": null})]);
-        Chain::regular(admit.chain([vec![json!({"drop": null})]]).map(Rule::from).collect())
+        let admit = ranges.map(|range| vec![comes_from(*range), verdict("return")]);
+        Chain::regular(admit.chain([vec![verdict("drop")]]).map(Rule::from).collect())
     });
     let element = Element { value: Value::Verdict(Target::Own(chain)), comment: None };
     fragment.elements.insert((MapName::SourceRanges, key), element);
@@ -304,7 +307,7 @@ impl Sticky {
         let mut rules: Vec<Rule> = endpoints.iter().map(known).collect();
         let chains: Vec<_> = endpoints.iter().map(|e| self.endpoint_chain(e)).collect();
         rules.push(match chains.is_empty() {
-            true => vec![json!({"drop": null})].into(),
+            true => vec![verdict("drop")].into(),
             false => vec![random(&chains)].into(),
         });
         rules

@@ -1,4 +1,5 @@
-//! Runs `nft` as one process per transaction.
+//! nftables: [`Table`] and [`expr`] plan commands, and `nft` runs them as one process per
+//! transaction.
 //!
 //! A change is effective about 3 ms after it was planned. `nft` itself takes up to 20
 //! ms to exit after a transaction with deletions, because closing its socket waits
@@ -7,6 +8,9 @@
 //! The kernel reports every change of a table with the netlink port of its author,
 //! which for `nft` is the process id. The ids of our runs are recorded, so that
 //! [`crate::notices`] can ignore our own changes.
+
+pub mod expr;
+mod table;
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,6 +21,8 @@ use std::time::{Duration, Instant};
 use serde_json::{Value as Json, json};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
+
+pub use table::{Hook, Rule, Table};
 
 /// Time for which notifications may arrive after a run has ended. Not longer, because
 /// process ids are reused.
@@ -67,6 +73,9 @@ pub async fn apply(commands: Vec<Json>) -> Result<(), NftError> {
 
 /// Like [`apply`], for commands in `nft`'s own syntax. They must contain no unchecked
 /// text from users.
+///
+/// Only NetworkPolicies need this: their cache counts packets per element, which the JSON
+/// of nft 1.0.2 (Ubuntu 22.04) cannot express, and a transaction has one syntax.
 pub async fn apply_script(script: &str) -> Result<(), NftError> {
     if script.is_empty() {
         return Ok(());
