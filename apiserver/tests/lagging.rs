@@ -1,10 +1,11 @@
 //! A lagging master catches up before it refuses a request.
 
-use crate::common::etcd::{EtcdServer, etcd_is_there};
+use crate::common::etcd::EtcdServer;
 use crate::common::{configmap, join_on, start_on};
 use serde_json::{Value, json};
 use skiff_apiserver::authz::policy_cache::PolicyCache;
 use skiff_store::{MemoryNetwork, Store};
+use skiff_test_needs::{ETCD, skipped};
 
 /// Writes through one master while another is disconnected, and then reconnects it.
 async fn behind<T>(network: &MemoryNetwork, id: u64, write: impl Future<Output = T>) -> T {
@@ -67,7 +68,7 @@ async fn a_lagging_master_catches_up_before_refusing() {
 /// Otherwise every refusal waits for the cache, until the next write.
 #[tokio::test]
 async fn authorization_passes_revisions_without_events() {
-    if !etcd_is_there() {
+    if skipped(ETCD) {
         return;
     }
     let etcd = EtcdServer::start();

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::{Namespace, is_root};
+use crate::support::Namespace;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::channel::mpsc;
@@ -20,6 +20,7 @@ use http_body_util::StreamBody;
 use kube::client::Body;
 use serde_json::{Value, json};
 use skiff_proxy::Config;
+use skiff_test_needs::{ROOT, skipped};
 use tokio_util::sync::CancellationToken;
 
 type Frames = mpsc::UnboundedSender<Result<http_body::Frame<Bytes>, Infallible>>;
@@ -172,7 +173,7 @@ fn resolve(namespace: &Namespace, name: &str) -> (ResponseCode, Vec<String>) {
 
 #[test]
 fn watch_events_reach_rules_and_dns() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (node, outside) = (Namespace::new(), Namespace::new());
@@ -268,7 +269,7 @@ fn watch_events_reach_rules_and_dns() {
 
 #[test]
 fn names_are_not_denied_before_the_services_are_listed() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (node, outside) = (Namespace::new(), Namespace::new());

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::RwLock;
 use std::time::{Duration, Instant};
 
-use crate::support::{Namespace, base, context, is_root};
+use crate::support::{Namespace, base, context};
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
+use skiff_test_needs::{ROOT, skipped};
 
 const SERVICES: u32 = 10_000;
 const CHANGES: u32 = 200;
@@ -46,7 +47,7 @@ fn put(view: &mut View, number: u32, endpoints: u32) -> ObjectName {
 #[test]
 #[ignore = "a measurement, not a test"]
 fn one_change_among_ten_thousand_services() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let node = Namespace::new();
@@ -77,7 +78,7 @@ fn one_change_among_ten_thousand_services() {
 #[test]
 #[ignore = "a measurement, not a test"]
 fn one_service_with_a_thousand_endpoints() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let node = Namespace::new();

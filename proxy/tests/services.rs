@@ -8,10 +8,11 @@ use std::path::Path;
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
-use crate::support::{Namespace, ask, base, context, echo, is_root};
+use crate::support::{Namespace, ask, base, context, echo};
 use skiff_proxy::host;
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
+use skiff_test_needs::{ROOT, skipped};
 use tokio::sync::Mutex;
 
 const VIP: &str = "10.96.0.7:80";
@@ -122,7 +123,7 @@ fn names(list: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn every_frontend_reaches_every_endpoint() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let scene = Scene::new();
@@ -148,7 +149,7 @@ fn every_frontend_reaches_every_endpoint() {
 
 #[test]
 fn services_without_endpoints_reject_connections() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let scene = Scene::new();
@@ -168,7 +169,7 @@ fn services_without_endpoints_reject_connections() {
 
 #[test]
 fn dns_queries_during_a_restart_are_dropped_not_refused() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let scene = Scene::new();
@@ -195,7 +196,7 @@ fn dns_queries_during_a_restart_are_dropped_not_refused() {
 
 #[test]
 fn removing_an_endpoint_breaks_no_connection() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let scene = Scene::new();
@@ -221,7 +222,7 @@ fn removing_an_endpoint_breaks_no_connection() {
 
 #[test]
 fn udp_clients_reach_new_endpoints_after_a_restart() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let scene = Scene::new();
@@ -246,7 +247,7 @@ fn udp_clients_reach_new_endpoints_after_a_restart() {
 
 #[test]
 fn affinity_survives_a_restart() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let scene = Scene::new();
@@ -268,7 +269,7 @@ fn affinity_survives_a_restart() {
 
 #[test]
 fn affinity_keeps_a_client_with_its_endpoint() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let scene = Scene::new();
@@ -290,7 +291,7 @@ fn affinity_keeps_a_client_with_its_endpoint() {
 
 #[test]
 fn local_policies_stay_on_the_node() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let scene = Scene::new();
@@ -310,7 +311,7 @@ fn local_policies_stay_on_the_node() {
 
 #[test]
 fn loopback_services_of_the_host_are_not_exposed() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let scene = Scene::new();
@@ -326,7 +327,7 @@ fn loopback_services_of_the_host_are_not_exposed() {
 
 #[test]
 fn teardown_restores_the_host() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let scene = Scene::new();
@@ -353,7 +354,7 @@ fn teardown_restores_the_host() {
 
 #[test]
 fn reloading_all_rules_interrupts_no_connection() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let scene = Scene::new();

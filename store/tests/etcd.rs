@@ -12,6 +12,7 @@ use skiff_store::{
     Compare, Draft, Entry, EtcdConfig, EtcdTls, Key, KeyRange, Revision, Store, StoreError, Txn,
     Write,
 };
+use skiff_test_needs::{ETCD, skipped};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
@@ -79,7 +80,7 @@ impl Cable {
 
 #[tokio::test]
 async fn watches_have_no_gap_after_a_restart_of_etcd() {
-    if !crate::common::etcd_is_there() {
+    if skipped(ETCD) {
         return;
     }
     let mut etcd = EtcdServer::start();
@@ -112,7 +113,7 @@ async fn watches_have_no_gap_after_a_restart_of_etcd() {
 
 #[tokio::test]
 async fn one_of_two_masters_leads_and_both_see_all_writes() {
-    if !crate::common::etcd_is_there() {
+    if skipped(ETCD) {
         return;
     }
     let etcd = EtcdServer::start();
@@ -140,7 +141,7 @@ async fn one_of_two_masters_leads_and_both_see_all_writes() {
 
 #[tokio::test]
 async fn a_mirror_behind_a_compaction_reloads_and_tells_its_watches() {
-    if !crate::common::etcd_is_there() {
+    if skipped(ETCD) {
         return;
     }
     let etcd = EtcdServer::start();
@@ -182,7 +183,7 @@ async fn a_mirror_behind_a_compaction_reloads_and_tells_its_watches() {
 
 #[tokio::test]
 async fn secrets_are_encrypted_and_another_key_is_refused() {
-    if !crate::common::etcd_is_there() {
+    if skipped(ETCD) {
         return;
     }
     let etcd = EtcdServer::start();
@@ -213,7 +214,7 @@ async fn secrets_are_encrypted_and_another_key_is_refused() {
 
 #[tokio::test]
 async fn refusals_of_etcd_are_reported() {
-    if !crate::common::etcd_is_there() {
+    if skipped(ETCD) {
         return;
     }
     let etcd = EtcdServer::start();
@@ -240,7 +241,7 @@ async fn refusals_of_etcd_are_reported() {
 
 #[tokio::test]
 async fn a_member_without_quorum_is_noticed() {
-    if !crate::common::etcd_is_there() {
+    if skipped(ETCD) {
         return;
     }
     let [one, mut two] = EtcdServer::start_pair();
@@ -280,7 +281,7 @@ impl Authority {
 
 #[tokio::test]
 async fn tls_checks_both_sides() {
-    if !crate::common::etcd_is_there() {
+    if skipped(ETCD) {
         return;
     }
     let (ours, foreign) = (Authority::new(), Authority::new());

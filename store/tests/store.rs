@@ -8,6 +8,7 @@ use bytes::Bytes;
 use skiff_store::{
     Compare, Draft, Key, KeyRange, Revision, Store, StoreConfig, StoreError, Txn, Write,
 };
+use skiff_test_needs::{ETCD, skipped};
 
 fn key(name: &str) -> Key {
     Key::from(name)
@@ -41,7 +42,7 @@ async fn stores() -> Vec<(&'static str, Store, Ground)> {
         ("memory", Store::memory().await.unwrap(), Ground::Memory),
         ("disk", disk, Ground::Disk(dir)),
     ];
-    if crate::common::etcd_is_there() {
+    if !skipped(ETCD) {
         let etcd = EtcdServer::start();
         stores.push(("etcd", etcd.store().await, Ground::Etcd(Box::new(etcd))));
     }

@@ -16,14 +16,12 @@ use kube::runtime::finalizer::{Event as Finalizer, finalizer};
 use kube::runtime::{WatchStreamExt as _, reflector, watcher};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
+use skiff_test_needs::{PYTHON_CLIENT, skipped};
 use skiff_tests::{Lab, Master, repository, run, step};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 const LIMIT: Duration = Duration::from_secs(30);
-
-/// The version that the script is written for.
-const PYTHON_CLIENT: &str = "kubernetes==37.0.2";
 
 async fn client(kubeconfig: &Path) -> Client {
     let file = Kubeconfig::read_from(kubeconfig).unwrap();
@@ -165,34 +163,9 @@ async fn kube_server_side_apply() {
     assert_eq!(managers, ["theirs"], "a forced apply takes the field over");
 }
 
-/// A Python interpreter with the client, cached in `target/`; `None` if the client
-/// cannot be downloaded.
+/// A Python interpreter with the client; `None` if the user skips its tests.
 fn python() -> Option<PathBuf> {
-    let venv = repository().join("target/python-client");
-    let interpreter = venv.join("bin/python");
-    let has = |interpreter: &Path| {
-        let mut command = Command::new(interpreter);
-        command.args(["-c", "import kubernetes"]);
-        interpreter.exists() && run(command, None).code == 0
-    };
-    if has(&interpreter) {
-        return Some(interpreter);
-    }
-    step("installing the Python client");
-    let mut make = Command::new("python3");
-    make.args(["-m", "venv"]).arg(&venv);
-    run(make, None).ok();
-    let mut pip = Command::new(&interpreter);
-    pip.args(["-m", "pip", "install", "--quiet", "--retries", "1", PYTHON_CLIENT]);
-    let said = run(pip, None);
-    if said.code == 0 {
-        return Some(interpreter);
-    }
-    // Without a network there is nothing to test; any other error is a failure.
-    let offline = ["Failed to establish a new connection", "Temporary failure in name resolution"];
-    assert!(offline.iter().any(|why| said.stderr.contains(why)), "{}", said.stderr);
-    println!("skipped: the Python client cannot be fetched here");
-    None
+    (!skipped(PYTHON_CLIENT)).then(|| repository().join("target/python-client/bin/python"))
 }
 
 fn run_python(interpreter: &Path, kubeconfig: &Path, words: &[&str]) {

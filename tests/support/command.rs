@@ -4,6 +4,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use skiff_test_needs::{OLD_KUBECTL, skipped};
+
 use crate::repository;
 
 /// Output and exit code of a program.
@@ -137,12 +139,10 @@ impl Kubectl {
         Self::at("kubectl".into())
     }
 
-    /// The machine's own, and the oldest supported one if it can be downloaded.
+    /// The machine's own, and the oldest supported one.
     pub fn all() -> Vec<Self> {
-        let fetch = Command::new(repository().join("scripts/fetch-kubectl-1.20"));
-        print!("{}", run(fetch, None).ok());
         let oldest = repository().join("target/kubectl-1.20/kubectl");
-        let oldest = oldest.exists().then(|| Self::at(oldest));
+        let oldest = (!skipped(OLD_KUBECTL)).then(|| Self::at(oldest));
         [Self::machines()].into_iter().chain(oldest).collect()
     }
 

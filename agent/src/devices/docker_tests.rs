@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use skiff_test_needs::{DOCKER, FAKE_GPUS, ROOT, skipped};
+
 use super::facts::Facts;
 use super::facts::tests::nvidia_machine;
 use super::offer::{self, Offers};
@@ -25,13 +27,11 @@ struct Engine {
 }
 
 impl Engine {
-    /// Starts an engine, with or without the hook in its `PATH`. `None` where Docker is
-    /// not installed.
+    /// Starts an engine, with or without the hook in its `PATH`. `None` if the user
+    /// skips these tests.
     async fn start(hook: bool) -> Option<Self> {
         let path = std::env::var("PATH").unwrap_or_default();
-        let has = |program| std::env::split_paths(&path).any(|dir| dir.join(program).exists());
-        if has(HOOK) || !has("dockerd") {
-            // The real GPUs of a machine would disturb the test.
+        if skipped(ROOT) || skipped(DOCKER) || skipped(FAKE_GPUS) {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use skiff_test_needs::{DOCKER, skipped};
 
 use super::docker::Docker;
 use super::fake::FakeRuntime;
@@ -28,14 +29,10 @@ impl Fixture {
     }
 
     async fn docker() -> Option<Self> {
-        let docker = Docker::new("/var/run/docker.sock");
-        match docker.version().await {
-            Ok(_) => Some(Self::new(Box::new(docker)).await),
-            Err(error) => {
-                eprintln!("skipped: no Docker answers at /var/run/docker.sock: {error}");
-                None
-            }
+        if skipped(DOCKER) {
+            return None;
         }
+        Some(Self::new(Box::new(Docker::new("/var/run/docker.sock"))).await)
     }
 
     async fn new(runtime: Box<dyn Runtime>) -> Self {

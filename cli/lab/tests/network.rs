@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use skiff_lab::{Plan, Size, netns, switch};
+use skiff_test_needs::{ROOT, skipped};
 
 /// Removes the namespaces of a plan, even after a failed assertion.
 struct Wired(Plan);
@@ -37,8 +38,7 @@ fn pings(plan: &Plan, from: &str, to: &str) -> bool {
 
 #[test]
 fn the_network_is_created_partitioned_healed_and_removed() {
-    if !nix::unistd::Uid::effective().is_root() {
-        println!("skipped: network namespaces need root");
+    if skipped(ROOT) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

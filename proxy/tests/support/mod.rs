@@ -43,15 +43,6 @@ pub(crate) fn context() -> NodeContext {
     }
 }
 
-/// Whether the process is root; prints a message if not.
-pub(crate) fn is_root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("skipped: network namespaces need root");
-    }
-    root
-}
-
 /// A network namespace.
 pub(crate) struct Namespace {
     name: String,
@@ -229,9 +220,4 @@ fn run(program: &str, args: &[&str]) -> String {
     let output = Command::new(program).args(args).output().unwrap();
     assert!(output.status.success(), "{program} {args:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
-}
-
-/// An address with the port of a service.
-pub(crate) fn at(ip: IpAddr, port: u16) -> String {
-    SocketAddr::new(ip, port).to_string()
 }

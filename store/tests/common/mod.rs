@@ -18,19 +18,6 @@ pub struct EtcdServer {
     dir: tempfile::TempDir,
 }
 
-/// Whether `etcd` is installed. Panics if it is missing where it is required,
-/// as in CI.
-pub fn etcd_is_there() -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let there = std::env::split_paths(&path).any(|dir| dir.join("etcd").is_file());
-    let needed = std::env::var_os("SKIFF_NEED_ETCD").is_some();
-    assert!(there || !needed, "etcd is missing: apt-get install etcd-server");
-    if !there {
-        eprintln!("etcd is missing (Debian package etcd-server): not tested on it");
-    }
-    there
-}
-
 fn free_address() -> String {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }

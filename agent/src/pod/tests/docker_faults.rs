@@ -1,6 +1,7 @@
 //! Tests with a Docker that hangs or fails, simulated by a proxy in front of its
 //! socket.
 
+use skiff_test_needs::{self as needs, skipped};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
@@ -78,8 +79,7 @@ fn switched(socket: &std::path::Path) -> (JoinSet<()>, watch::Sender<ProxyMode>)
 async fn node_on(
     dir: &tempfile::TempDir,
 ) -> Option<(TestNode<Docker>, JoinSet<()>, watch::Sender<ProxyMode>)> {
-    if let Err(error) = Docker::new(DOCKER).version().await {
-        eprintln!("skipped: no Docker answers at {DOCKER}: {error}");
+    if skipped(needs::DOCKER) {
         return None;
     }
     let socket = dir.path().join("docker.sock");

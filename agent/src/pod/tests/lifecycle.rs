@@ -1,6 +1,8 @@
 //! Tests of a pod's life cycle: start, crashes, probes, restarts of the agent and the
 //! sandbox, and deletion.
 
+use skiff_test_needs::{DOCKER, skipped};
+
 use super::*;
 use crate::runtime::docker::Docker;
 
@@ -241,11 +243,10 @@ async fn readiness_follows_the_probe() {
 #[tokio::test]
 async fn pods_run_on_docker_and_restart_after_a_kill() {
     const PODS: usize = 10;
-    let docker = Arc::new(Docker::new("/var/run/docker.sock"));
-    if let Err(error) = docker.version().await {
-        eprintln!("skipped: no Docker answers at /var/run/docker.sock: {error}");
+    if skipped(DOCKER) {
         return;
     }
+    let docker = Arc::new(Docker::new("/var/run/docker.sock"));
     let mut node = TestNode::new(docker).await;
     // The sandbox's program is the application: it waits for SIGTERM.
     let image = sandbox_image::name();

@@ -165,14 +165,6 @@ pub(super) fn run(program: &str, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-pub(super) fn is_root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("skipped: network namespaces need root");
-    }
-    root
-}
-
 pub(super) fn config(node_ip: [u8; 4], pod_cidr: &str) -> Config {
     Config {
         node_ips: IpAddr::from(node_ip).into(),

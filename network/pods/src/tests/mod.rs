@@ -12,11 +12,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use self::harness::*;
+use skiff_test_needs::{ROOT, skipped};
+
 use super::*;
 
 #[test]
 fn pods_of_one_node_connect_and_teardown_restores_the_host() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (node, outside) = (Namespace::new(), Namespace::new());
@@ -90,7 +92,7 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
 
 #[test]
 fn veth_pairs_are_deleted_in_batches() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (node, outside) = (Namespace::new(), Namespace::new());
@@ -125,7 +127,7 @@ fn veth_pairs_are_deleted_in_batches() {
 
 #[test]
 fn host_ports_lead_to_their_pods() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (node, outside) = (Namespace::new(), Namespace::new());
@@ -174,7 +176,7 @@ fn host_ports_lead_to_their_pods() {
 
 #[test]
 fn nodes_on_one_switch_route_directly() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (one, two) = (Namespace::new(), Namespace::new());
@@ -194,7 +196,7 @@ fn nodes_on_one_switch_route_directly() {
 
 #[test]
 fn nodes_behind_a_router_use_the_tunnel() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (one, router, two) = (Namespace::new(), Namespace::new(), Namespace::new());
@@ -223,7 +225,7 @@ fn nodes_behind_a_router_use_the_tunnel() {
 
 #[test]
 fn attaching_an_ended_sandbox_is_an_error() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let node = Namespace::new();
@@ -236,7 +238,7 @@ fn attaching_an_ended_sandbox_is_an_error() {
 
 #[test]
 fn removed_routes_and_rules_are_restored() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (one, two, outside) =
@@ -296,7 +298,7 @@ fn removed_routes_and_rules_are_restored() {
 
 #[test]
 fn a_changed_tunnel_is_repaired() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (one, router, two) =
@@ -329,7 +331,7 @@ fn a_changed_tunnel_is_repaired() {
 
 #[test]
 fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (node, outside) = (Arc::new(Namespace::new()), Namespace::new());
@@ -379,7 +381,7 @@ fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
 
 #[test]
 fn udp_clients_of_a_host_port_reach_the_next_pod() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (node, outside) = (Namespace::new(), Namespace::new());
@@ -420,7 +422,7 @@ fn udp_clients_of_a_host_port_reach_the_next_pod() {
 
 #[test]
 fn accept_rules_are_restored_in_a_rebuilt_firewall() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let node = Arc::new(Namespace::new());

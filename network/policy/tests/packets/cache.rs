@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use skiff_policy::{Direction, Kind, Name, Table, View, counters, rule_counter};
+use skiff_test_needs::{ROOT, skipped};
 
 use crate::generate::NODES;
-use crate::network::{Namespace, addresses, is_root, node};
+use crate::network::{Namespace, addresses, node};
 
 const PORT: u16 = 7;
 const SERVER: usize = 0;
@@ -16,7 +17,7 @@ const FORGER: usize = 2;
 
 #[tokio::test]
 async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     for (name, family) in NODES.into_iter().flat_map(|name| [(name, 0), (name, 1)]) {

@@ -10,9 +10,10 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::client::Body;
 use serde_json::{Value, json};
 use skiff_policy::Gate;
+use skiff_test_needs::{ROOT, skipped};
 use tokio_util::sync::CancellationToken;
 
-use crate::network::{Namespace, addresses, is_root, node};
+use crate::network::{Namespace, addresses, node};
 
 const WATCH_LAG: Duration = Duration::from_millis(100);
 const ALLOWED: u16 = 7;
@@ -20,7 +21,7 @@ const FORBIDDEN: u16 = 9;
 
 #[tokio::test]
 async fn no_first_packet_of_a_thousand_pods_slips_out() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (router, outside) = (Namespace::router(), Namespace::new());
@@ -63,7 +64,7 @@ async fn no_first_packet_of_a_thousand_pods_slips_out() {
 
 #[tokio::test]
 async fn pods_start_beside_an_older_master() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let _node = Namespace::new();

@@ -13,15 +13,6 @@ use crate::generate::NODES;
 /// The address of every interface, so that no test waits for neighbour discovery.
 const MAC: &str = "02:00:00:00:00:01";
 
-/// Whether the process is root; prints a message if not.
-pub(crate) fn is_root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("skipped: network namespaces need root");
-    }
-    root
-}
-
 /// The IPv4 and IPv6 address of the host with this number.
 pub(crate) fn addresses(host: usize) -> [IpAddr; 2] {
     let host = u16::try_from(host + 1).unwrap();

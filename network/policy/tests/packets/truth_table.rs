@@ -11,17 +11,18 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use skiff_policy::{Connection, Direction, Kind, Name, Pod, Protocol, Table, Verdict, View};
+use skiff_test_needs::{ROOT, skipped};
 use socket2::{Domain, Socket, Type};
 
 use crate::generate::{Generator, NAMESPACES, NODES, PODS, PORTS, PROTOCOLS};
 use crate::model::{Cluster, Probe};
-use crate::network::{Namespace, addresses, is_root, node};
+use crate::network::{Namespace, addresses, node};
 
 const SETS: usize = 200;
 
 #[tokio::test]
 async fn packets_follow_the_specification() {
-    if !is_root() {
+    if skipped(ROOT) {
         return;
     }
     let (routers, hosts) = build_network();
