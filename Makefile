@@ -5,16 +5,22 @@ export CARGO ?= cargo
 PREFIX ?= /usr/local
 export CARGO_TERM_COLOR ?= auto
 
-BUILD = $(CARGO) build --release -p skiff-cli
+# Without a network rustup cannot fetch the pinned compiler, though `stable` may be that version.
+PINNED := $(shell sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
+ifneq ($(filter $(PINNED),$(shell RUSTUP_AUTO_INSTALL=0 rustc +stable --version 2>/dev/null)),)
+export RUSTUP_TOOLCHAIN ?= stable
+endif
+
+RELEASED ?= 6608394
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway dashboard
 
-.PHONY: help build install packages box demo down test lint unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance
+.PHONY: help build install packages box demo down test lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance upgrade
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
 
 build: ## Build target/release/skiff and target/release/skiffctl
-	$(BUILD)
+	$(CARGO) build --release -p skiff-cli
 
 install: build ## Install programs, units, man pages and completions below PREFIX [/usr/local]
 	target/release/skiff install --prefix $(PREFIX) $(if $(DESTDIR),--root $(DESTDIR))
@@ -36,23 +42,24 @@ demo: deps ## Build everything and walk through the guestbook on a new cluster
 down: ## Remove the demo's cluster and prove that nothing is left
 	@scripts/down
 
-# The release build takes the CPU time that the other steps leave; `e2e` waits for it.
-test: test-deps images ## Everything CI checks
-	@nice -n 19 $(BUILD) --quiet & trap 'kill $$(jobs -p) 2>/dev/null' EXIT; \
-	for target in lint doc unit etcd build e2e; do \
-		begun=$$SECONDS; $(MAKE) --no-print-directory $$target || exit; \
-		echo "make $$target took $$((SECONDS - begun)) s"; \
-	done
+test: ## Everything CI checks
+	@scripts/test-all
 
-lint: ## Formatting, headers, dependencies, and clippy with warnings denied
+lint: lint-files lint-rust ## The linters and type checkers of all languages
+
+lint-files:
 	$(CARGO) fmt --all --check
 	@scripts/check-headers
 	@scripts/check-removals
-	shellcheck --external-sources scripts/run-tests scripts/check-removals
-	$(CARGO) deny check bans licenses sources
-	$(CARGO) clippy --workspace --all-targets -- -D warnings
+	@scripts/check-languages
 
-unit: ## Unit and integration tests of every crate but the end-to-end ones
+# Clippy with warnings denied; it builds the test programs in the same pass.
+lint-rust:
+	$(CARGO) deny check bans licenses sources
+	@scripts/build-tests all --deny-warnings
+
+unit: ## Unit and integration tests of all crates, or TESTS="store apiserver/lib ..."
+	@scripts/build-tests all
 	@scripts/run-tests unit $(TESTS)
 
 sim: ## Simulate groups of masters and their faults: make sim SEEDS=N [FROM=SEED]
@@ -60,20 +67,25 @@ sim: ## Simulate groups of masters and their faults: make sim SEEDS=N [FROM=SEED
 
 faults: build ## Real masters killed, paused, cut off and out of disk: make faults [SECONDS=600] [ROUNDS=200] [SEED=N]
 	SKIFF_FAULT_SECONDS=$(or $(SECONDS),600) SKIFF_KILL_ROUNDS=$(or $(ROUNDS),200) $(if $(SEED),SKIFF_FAULT_SEED=$(SEED)) \
-		$(CARGO) test -p skiff-tests --test faults -- --test-threads=1 --nocapture
+		$(CARGO) test -p skiff-tests --test e2e faults:: -- --test-threads=1 --nocapture
 
 gateway-conformance: build ## Upstream's Gateway API conformance suite in a lab; needs Go
 	@scripts/gateway-conformance
 
 etcd: ## The API server's tests on Debian's etcd-server
-	@scripts/run-tests etcd $(TESTS)
+	@scripts/build-tests all
+	@scripts/run-tests etcd
 
 e2e: build ## End-to-end tests: real binaries, kubectl and Docker; all or TESTS="NAME ..."
+	@scripts/build-tests e2e
 	@scripts/run-tests e2e $(TESTS)
 
-# With --examples, dependencies have the same features as for clippy, which has checked them.
-doc: ## API documentation with warnings denied
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --lib --bins --examples
+upgrade: ## Upgrade a lab under load from the released commit, and go back: make upgrade [RELEASED=COMMIT]
+	@old=$$(scripts/build-release $(RELEASED)) && TEST_OLD_PROGRAM=$$old $(MAKE) --no-print-directory e2e TESTS=upgrade
+
+doc: ## API documentation with warnings denied, and its examples
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --lib
+	RUSTC_WORKSPACE_WRAPPER=clippy-driver $(CARGO) test --workspace --doc --quiet
 
 bench: test-deps images ## Measure, all or BENCHES="NAME ..."; bench/README.md has the method and the figures
 	@scripts/install-deps --bench

@@ -1,8 +1,8 @@
 //! Upgrades three masters and three nodes one by one, and goes back, under load on a
 //! Service, on an Ingress by its Service and by a node's port, on cluster DNS and on the API.
 //!
-//! `TEST_OLD_PROGRAM` names the `skiff` of an earlier version. Without it both versions
-//! are the same program, and the test shows that the restarts fail no request.
+//! `make upgrade` sets `TEST_OLD_PROGRAM` to the `skiff` of the released commit. Without it
+//! both versions are the same program, and the test shows that the restarts fail no request.
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
