@@ -30,6 +30,7 @@ mod servers;
 mod store_marker;
 
 mod json_log;
+mod log_filter;
 mod preflight;
 mod reach;
 mod ready;
@@ -55,7 +56,6 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{CommandFactory, Parser};
-use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -166,7 +166,7 @@ fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Resu
 
 /// Writes the log to stderr; stdout is for results.
 fn log_to_stderr(filter: &str, json: bool) -> anyhow::Result<()> {
-    let targets: Targets = filter.parse().map_err(|error| {
+    let targets = log_filter::parse(filter).map_err(|error| {
         anyhow::anyhow!("--log {filter}: {error}; try `info` or `info,skiff_agent=debug`")
     })?;
     let colours = std::io::IsTerminal::is_terminal(&std::io::stderr());

@@ -1,0 +1,61 @@
+//! The filter of `--log`. Its targets are paths of modules, so a filter that was written
+//! for a released version also selects the code that has moved since.
+
+use tracing::Level;
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::filter::{ParseError, Targets};
+
+/// Modules that log: their path in a released version, and their present one.
+const MOVED: &[(&str, &str)] = &[("skiff_agent::network", "skiff_pod_network")];
+
+/// Reads a filter such as `info,skiff_proxy=debug`.
+pub(super) fn parse(filter: &str) -> Result<Targets, ParseError> {
+    let given: Targets = filter.parse()?;
+    let mut all = given.clone();
+    for (old, new) in MOVED {
+        if given.iter().any(|(target, _)| target == *new) {
+            continue;
+        }
+        // The module keeps the level that it has under its old name, and so do its parts.
+        if given.iter().any(|(target, _)| old.starts_with(target) && !new.starts_with(target)) {
+            all = all.with_target(*new, level_of(&given, old));
+        }
+        for (target, level) in &given {
+            if let Some(part) = target.strip_prefix(old) {
+                all = all.with_target(format!("{new}{part}"), level);
+            }
+        }
+    }
+    Ok(all)
+}
+
+fn level_of(filter: &Targets, target: &str) -> LevelFilter {
+    let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
+    levels.into_iter().find(|level| filter.would_enable(target, level)).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn moved_modules_follow_their_old_and_their_new_names() {
+        let cases = [
+            ("info", LevelFilter::INFO),
+            ("info,skiff_agent=debug", LevelFilter::DEBUG),
+            ("info,skiff_agent=off", LevelFilter::OFF),
+            ("info,skiff_agent=debug,skiff_agent::network=warn", LevelFilter::WARN),
+            ("info,skiff_agent::network::veth=debug", LevelFilter::DEBUG),
+            ("info,skiff_agent::network::routes=debug", LevelFilter::INFO),
+            ("info,skiff_agent::pod=debug", LevelFilter::INFO),
+            ("info,skiff_agent=debug,skiff_pod_network=error", LevelFilter::ERROR),
+        ];
+        for (filter, expected) in cases {
+            assert_eq!(
+                level_of(&parse(filter).unwrap(), "skiff_pod_network::veth"),
+                expected,
+                "{filter}"
+            );
+        }
+    }
+}
