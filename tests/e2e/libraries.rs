@@ -17,7 +17,7 @@ use kube::runtime::{WatchStreamExt as _, reflector, watcher};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use skiff_test_needs::{PYTHON_CLIENT, skipped};
-use skiff_tests::{Lab, Master, repository, run, step};
+use skiff_tests::{Lab, Master, repository, run};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
