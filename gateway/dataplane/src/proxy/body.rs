@@ -1,8 +1,8 @@
 //! Message bodies: streaming with limits, copying, and bounded buffering.
 
 use std::pin::Pin;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep};
 
 /// The limit for a body that is held in memory.
@@ -48,7 +49,8 @@ pub(crate) struct Limits {
 /// The state of an upload, which distinguishes a client's fault from a backend's.
 #[derive(Default)]
 pub(crate) struct Progress {
-    pub(crate) bytes: AtomicU64,
+    /// The last time that the backend took data.
+    pub(crate) last_data: Mutex<Option<Instant>>,
     pub(crate) error: OnceLock<BodyError>,
 }
 
@@ -170,9 +172,12 @@ impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for Limited<B> {
     type Error = BodyError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        let bytes_before = self.bytes;
         let frame = ready!(self.poll_within_limits(cx));
         if let Some(progress) = &self.limits.progress {
-            progress.bytes.store(self.bytes, Relaxed);
+            if self.bytes > bytes_before {
+                *progress.last_data.lock() = Some(Instant::now());
+            }
             if let Some(Err(err)) = frame {
                 let _ = progress.error.set(err);
             }

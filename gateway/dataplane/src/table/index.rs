@@ -26,8 +26,6 @@ pub struct Routes {
     starts: Vec<u32>,
     /// The host pattern and the path of all entries, end to end.
     text: String,
-    /// For each kind, a bit for each length of a path, modulo 64. Saves most failing probes.
-    lengths: [u64; 4],
     /// Bounds the work for a long path.
     longest_prefix: usize,
     hasher: foldhash::fast::RandomState,
@@ -99,7 +97,6 @@ impl Routes {
         if kind == Kind::Prefix {
             self.longest_prefix = self.longest_prefix.max(path.len());
         }
-        self.lengths[kind as usize] |= length_bit(path);
         self.entries.push(Entry {
             hash: self.hasher.hash_one((host, key)),
             route: route.clone(),
@@ -145,22 +142,16 @@ impl Routes {
 
     fn candidates(&self, host: &str, key: Key<'_>) -> impl Iterator<Item = &Entry> {
         let (kind, path) = key;
-        let (hash, rest) = if self.lengths[kind as usize] & length_bit(path) == 0 {
-            (0, &[][..])
-        } else {
-            let hash = self.hasher.hash_one((host, key));
-            let start = self.starts.get(self.range_of(hash));
-            (hash, start.map_or(&[][..], |&start| &self.entries[start as usize..]))
-        };
+        let hash = self.hasher.hash_one((host, key));
+        let start = self.starts.get(self.range_of(hash));
+        let rest = start.map_or(&[][..], |&start| &self.entries[start as usize..]);
         rest.iter()
             .skip_while(move |entry| entry.hash < hash)
             .take_while(move |entry| entry.hash == hash)
             .filter(move |entry| {
                 let (own_host, rest) =
                     self.text[entry.start as usize..].split_at(entry.host_bytes.into());
-                entry.kind == kind
-                    && is_same(own_host, host)
-                    && is_same(&rest[..entry.path_bytes as usize], path)
+                entry.kind == kind && own_host == host && &rest[..entry.path_bytes as usize] == path
             })
     }
 
@@ -215,16 +206,6 @@ fn key_of(matched: &Match) -> Key<'_> {
         PathMatch::Regex(_) => (Kind::Regex, ""),
         PathMatch::Any => (Kind::Any, ""),
     }
-}
-
-/// Compares strings that are often empty. An empty string points to no memory, and the
-/// AVX-512 `memcmp` stalls on such a pointer.
-fn is_same(one: &str, other: &str) -> bool {
-    one.len() == other.len() && (one.is_empty() || one == other)
-}
-
-fn length_bit(path: &str) -> u64 {
-    1 << (path.len() % 64)
 }
 
 /// Gateway API's order: path length, method, number of headers, number of query parameters.

@@ -5,21 +5,21 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{Either, select};
 use http::HeaderValue;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use tokio::time::{sleep, timeout};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Role;
 use super::admission::Ticket;
-use super::executor::Executor;
 use super::linger::Lingering;
 use crate::proxy::socket::Io;
 use crate::proxy::{MAX_HEAD_BYTES, Shared, exchange};
@@ -44,7 +44,8 @@ pub(crate) struct Connection {
     ticket: Ticket,
     requests: AtomicU32,
     busy: AtomicU32,
-    progress: AtomicU64,
+    /// The last time that a request began or its response advanced.
+    last_progress: Mutex<Option<Instant>>,
 }
 
 pub(crate) struct Handshake {
@@ -86,7 +87,7 @@ impl Connection {
             uploading: true.into(),
             requests: 0.into(),
             busy: 0.into(),
-            progress: 0.into(),
+            last_progress: None.into(),
         }
     }
 
@@ -114,8 +115,7 @@ impl Connection {
 
     pub(super) async fn serve_http(self, io: Box<dyn Io>) {
         let this = Arc::new(self);
-        let executor = Executor::for_this_task().await;
-        let mut builder = auto::Builder::new(executor.clone());
+        let mut builder = auto::Builder::new(TokioExecutor::new());
         builder
             .http1()
             .max_buf_size(MAX_HEAD_BYTES)
@@ -130,13 +130,12 @@ impl Connection {
             exchange::serve(Busy::new(this.clone()), request).map(Ok::<_, Infallible>).boxed()
         });
         let io = Lingering::new(io, this.clone());
-        let serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(io), service));
-        let mut serving = executor.drive(serving);
+        let mut serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(io), service));
         // A task of its own, so that its timers are not polled with every request.
         let watchdog = AbortOnDropHandle::new(tokio::spawn(this.clone().watch()));
         let Either::Right((stalled, _)) = select(&mut serving, watchdog).await else { return };
         let stalled = stalled.unwrap_or(false);
-        serving.connection().graceful_shutdown();
+        serving.as_mut().graceful_shutdown();
         // A request that arrived at the last moment still finishes.
         if stalled
             && (timeout(CLOSE_DELAY, &mut serving).await.is_ok() || this.busy.load(Relaxed) == 0)
@@ -163,17 +162,17 @@ impl Connection {
     }
 
     /// Returns when the client has completed no request head and read nothing for too long.
-    /// Sampling two counters is cheaper than a timer for each request.
     async fn stalled(&self) {
-        const SAMPLES: u32 = 3;
         sleep(self.shared.options.first_request_timeout).await;
-        let (mut seen, mut quiet) = (self.progress.load(Relaxed), 0);
-        while seen > 0 && quiet < SAMPLES {
-            sleep(self.shared.options.client_timeout / SAMPLES).await;
-            let progress = self.progress.load(Relaxed);
-            quiet = if progress == seen && self.busy.load(Relaxed) == 0 { quiet + 1 } else { 0 };
-            seen = progress;
+        while let Some(left) = self.time_left() {
+            sleep(left).await;
         }
+    }
+
+    /// Returns the rest of the client's time-out, which pauses while a request waits for a backend.
+    fn time_left(&self) -> Option<Duration> {
+        let (since, limit) = ((*self.last_progress.lock())?, self.shared.options.client_timeout);
+        if self.busy.load(Relaxed) > 0 { Some(limit) } else { limit.checked_sub(since.elapsed()) }
     }
 }
 
@@ -200,7 +199,7 @@ impl Busy {
 
     /// Records progress, and whether the request now waits for a backend.
     pub(crate) fn set(&mut self, active: bool) {
-        self.connection.progress.fetch_add(1, Relaxed);
+        *self.connection.last_progress.lock() = Some(Instant::now());
         match (std::mem::replace(&mut self.active, active), active) {
             (false, true) => _ = self.connection.busy.fetch_add(1, Relaxed),
             (true, false) => _ = self.connection.busy.fetch_sub(1, Relaxed),

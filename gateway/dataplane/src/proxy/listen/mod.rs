@@ -2,7 +2,6 @@
 
 mod admission;
 mod connection;
-mod executor;
 mod handover;
 mod linger;
 mod stream;

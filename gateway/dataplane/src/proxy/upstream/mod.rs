@@ -12,7 +12,6 @@ pub(crate) mod pool;
 pub(super) mod resolve;
 
 use std::pin::pin;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -187,30 +186,13 @@ impl Call<'_> {
                 }
             }
         };
-        let mut response = {
-            let limits = Limits { idle, deadline, ..Limits::default() };
-            let mut sending = pin!(match connection {
-                Connection::Http1(own) => Either::Left(own.send(self.head, body, limits)),
-                Connection::Http2(shared) => {
-                    Either::Right(Box::pin(shared.send(self.head, body, limits)))
-                }
-            });
-            let uploaded = || self.upload.map(|upload| upload.bytes.load(Relaxed));
-            // Sampled in quarters: a backend is not idle while it takes the request's body.
-            let (samples, mut quiet) = (if self.upload.is_some() { 4 } else { 1 }, 0);
-            loop {
-                let before = uploaded();
-                if let Some(outcome) =
-                    until(earliest(deadline, idle.map(|idle| idle / samples)), &mut sending).await
-                {
-                    break outcome?;
-                }
-                quiet = if uploaded() == before { quiet + 1 } else { 0 };
-                if quiet == samples || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                    return Err(Failure::TimedOut);
-                }
-            }
-        };
+        let limits = Limits { idle, deadline, ..Limits::default() };
+        let sending = pin!(match connection {
+            Connection::Http1(own) => Either::Left(own.send(self.head, body, limits)),
+            Connection::Http2(shared) =>
+                Either::Right(Box::pin(shared.send(self.head, body, limits))),
+        });
+        let mut response = self.in_time(deadline, sending).await.ok_or(Failure::TimedOut)??;
         let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         if upgraded && !self.head.headers.contains_key(UPGRADE) {
             return Err(Failure::malformed("it switches protocols unasked"));
@@ -219,6 +201,26 @@ impl Call<'_> {
             headers::remove_hop_by_hop(response.headers_mut()).map_err(Failure::malformed)?;
         }
         Ok(response)
+    }
+
+    /// Waits for a response until the deadline, or until the backend has been idle for too long.
+    /// It is not idle while it takes the request's body.
+    async fn in_time<T>(
+        &self,
+        deadline: Option<Instant>,
+        mut response: impl Future<Output = T> + Unpin,
+    ) -> Option<T> {
+        let mut idle_left = self.timeouts.idle;
+        loop {
+            if let Some(outcome) = until(earliest(deadline, idle_left), &mut response).await {
+                return Some(outcome);
+            }
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return None;
+            }
+            let last_data = (*self.upload?.last_data.lock())?;
+            idle_left = Some(self.timeouts.idle?.checked_sub(last_data.elapsed())?);
+        }
     }
 }
 

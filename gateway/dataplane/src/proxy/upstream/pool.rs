@@ -4,10 +4,11 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
-use std::task::{Poll, Waker};
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use tokio::task::coop::has_budget_remaining;
+use tokio::sync::Notify;
 
 use super::{connect, http1, http2};
 use crate::table::{Address, ClientTls};
@@ -36,8 +37,8 @@ pub(super) enum Connection {
 struct Pool {
     connections: HashMap<Key, Vec<Pooled>, foldhash::fast::RandomState>,
     down_since: HashMap<Address, Instant>,
-    /// Wakes the sweeper, which runs only while the pool holds something.
-    sweeper: Option<Waker>,
+    /// Wakes the sweeper.
+    added: Rc<Notify>,
 }
 
 struct Pooled {
@@ -58,20 +59,19 @@ pub(crate) fn is_down(address: &Address) -> bool {
 pub(crate) fn mark_down(address: &Address) {
     POOL.with_borrow_mut(|pool| {
         pool.down_since.insert(address.clone(), Instant::now());
-        pool.ensure_sweeper();
+        pool.added.notify_one();
     });
 }
 
 /// Takes the HTTP/1 connection that was used last, or shares an HTTP/2 connection.
 pub(super) fn take(key: &Key) -> Option<Connection> {
     POOL.with_borrow_mut(|pool| {
-        let (list, sweeper) = (pool.connections.get_mut(key)?, pool.sweeper.as_ref()?);
+        let (list, cx) = (pool.connections.get_mut(key)?, &mut Context::from_waker(Waker::noop()));
         if !key.http2 {
-            // Once the task has used up its cooperative budget, every socket looks quiet.
-            return std::iter::from_fn(|| list.pop_if(|_| has_budget_remaining()))
-                .find_map(|mut last| last.connection.is_open(sweeper).then_some(last.connection));
+            return std::iter::from_fn(|| list.pop())
+                .find_map(|mut last| last.connection.is_open(cx).then_some(last.connection));
         }
-        list.retain_mut(|pooled| pooled.connection.is_open(sweeper));
+        list.retain_mut(|pooled| pooled.connection.is_open(cx));
         list.iter_mut().find_map(|pooled| match &pooled.connection {
             Connection::Http2(shared) if shared.has_room() => {
                 pooled.used = true;
@@ -103,39 +103,58 @@ pub(super) async fn open(
     Ok(Connection::Http2(shared))
 }
 
+/// Sweeps this thread's pool while it holds something.
+pub(crate) async fn run_sweeper() {
+    let added = POOL.with_borrow(|pool| pool.added.clone());
+    loop {
+        added.notified().await;
+        let mut is_in_use = true;
+        while is_in_use {
+            let _ = tokio::time::timeout(SWEEP_PERIOD, watch_idle(&added)).await;
+            is_in_use = POOL.with_borrow_mut(Pool::sweep);
+        }
+        skiff_malloc::trim();
+    }
+}
+
+/// Drops idle connections that their backends close.
+async fn watch_idle(added: &Notify) {
+    loop {
+        tokio::select! {
+            biased;
+            () = poll_fn(|cx| POOL.with_borrow_mut(|pool| pool.poll_closed(cx))) => {}
+            () = added.notified() => {}
+        }
+        tokio::time::sleep(SCAN_PAUSE).await;
+    }
+}
+
 impl Connection {
-    /// The end of an idle HTTP/1 connection wakes `sweeper`. HTTP/2 has a task for that.
-    fn is_open(&mut self, sweeper: &Waker) -> bool {
+    /// The end of an idle HTTP/1 connection wakes the task of `cx`. HTTP/2 has a task for that.
+    fn is_open(&mut self, cx: &mut Context<'_>) -> bool {
         match self {
-            Self::Http1(connection) => connection.is_quiet(sweeper),
+            Self::Http1(connection) => connection.is_quiet(cx),
             Self::Http2(connection) => connection.is_open(),
         }
     }
 }
 
 impl Pool {
-    fn add(&mut self, key: Key, mut connection: Connection) {
-        if connection.is_open(self.ensure_sweeper()) {
-            let list = self.connections.entry(key).or_default();
-            if list.len() < MAX_IDLE_PER_ENDPOINT {
-                list.push(Pooled { connection, used: true });
-            }
+    fn add(&mut self, key: Key, connection: Connection) {
+        let list = self.connections.entry(key).or_default();
+        if list.len() < MAX_IDLE_PER_ENDPOINT {
+            list.push(Pooled { connection, used: true });
+            self.added.notify_one();
         }
     }
 
-    /// The sweeper sets the real waker when it starts, and then tests all connections.
-    fn ensure_sweeper(&mut self) -> &Waker {
-        self.sweeper.get_or_insert_with(|| {
-            tokio::spawn(run_sweeper());
-            Waker::noop().clone()
-        })
-    }
-
-    fn drop_closed(&mut self, sweeper: Waker) {
-        let sweeper = self.sweeper.insert(sweeper);
+    /// Drops the closed connections. Is pending while there are none.
+    fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut closed = 0;
         for list in self.connections.values_mut() {
-            list.retain_mut(|pooled| pooled.connection.is_open(sweeper));
+            closed += list.extract_if(.., |pooled| !pooled.connection.is_open(cx)).count();
         }
+        if closed > 0 { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Drops unused connections and old failures. Returns whether anything is left.
@@ -149,27 +168,6 @@ impl Pool {
             !list.is_empty()
         });
         self.down_since.retain(|_, since| since.elapsed() < DOWN_PERIOD);
-        self.sweeper.take_if(|_| self.connections.is_empty() && self.down_since.is_empty());
-        self.sweeper.is_some()
-    }
-}
-
-async fn run_sweeper() {
-    loop {
-        let _ = tokio::time::timeout(SWEEP_PERIOD, watch_idle()).await;
-        if !POOL.with_borrow_mut(Pool::sweep) {
-            return skiff_malloc::trim();
-        }
-    }
-}
-
-/// Drops idle connections that their backends have closed.
-async fn watch_idle() {
-    loop {
-        let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        POOL.with_borrow_mut(|pool| pool.drop_closed(waker));
-        // Resumes when a socket wakes this task.
-        futures::pending!();
-        tokio::time::sleep(SCAN_PAUSE).await;
+        !self.connections.is_empty() || !self.down_since.is_empty()
     }
 }

@@ -31,7 +31,7 @@ use http::{Method, Response, StatusCode};
 use http_body::SizeHint;
 use parking_lot::Mutex;
 use request::Upload;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Failure;
 use super::pool::{self, Key};
@@ -90,10 +90,10 @@ impl Connection {
     }
 
     /// Tests that the backend has neither closed an idle connection nor sent on it.
-    /// Either of these wakes `waker` later. Makes no system call.
-    pub(super) fn is_quiet(&mut self, waker: &Waker) -> bool {
-        let mut cx = Context::from_waker(waker);
-        Pin::new(&mut self.io).poll_read(&mut cx, &mut ReadBuf::new(&mut [0])).is_pending()
+    /// Either of these wakes the task of `cx` later.
+    pub(super) fn is_quiet(&mut self, cx: &mut Context<'_>) -> bool {
+        // Every socket looks quiet to a task that has used up its cooperative budget.
+        pin!(tokio::task::unconstrained(self.io.read_u8())).poll(cx).is_pending()
     }
 
     /// Sends TLS's `close_notify`, if that needs no waiting.
