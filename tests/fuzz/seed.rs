@@ -76,6 +76,9 @@ fn main() {
         objects.push(json!({"kind": "GatewayClass", "metadata": {"name": "skiff"}, "spec": class}));
         seed("routes", &[url.as_bytes(), b"\n", json!(objects).to_string().as_bytes()]);
     }
+    for response in skiff_gateway::fuzzing::SAMPLES {
+        seed("response", &[&[0, 1, 2, 7, 30], response.as_bytes()]);
+    }
     // Every annotation that the manual names, with a value to change.
     for name in INGRESS_MANUAL.split('`').skip(1).step_by(2).filter(|name| !name.contains(' ')) {
         let annotations = json!({format!("nginx.ingress.kubernetes.io/{name}"): "10"});

@@ -11,6 +11,7 @@ mod policy;
 mod route;
 mod template;
 mod tls;
+pub mod traffic;
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;

@@ -1,10 +1,12 @@
 //! Policies: access control and limits, from annotations or a TrafficPolicy.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
 
 use super::Template;
+use super::traffic::Traffic;
 
 /// The policies of one object.
 #[derive(Clone, Default)]
@@ -30,7 +32,7 @@ pub struct Policy {
     /// HTTP basic authentication.
     pub basic_auth: Option<BasicAuth>,
     /// The settings that only a TrafficPolicy has.
-    pub traffic: Option<std::sync::Arc<crate::policy::Traffic>>,
+    pub traffic: Option<Arc<Traffic>>,
 }
 
 /// A limit of requests for each value of a key.

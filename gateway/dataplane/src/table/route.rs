@@ -8,7 +8,7 @@ use http::{HeaderName, Method};
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::{Backend, Filter, Policy};
-use crate::proxy::Counters;
+use crate::stats::Counters;
 
 /// The object that defines a route. Metrics are kept for each source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]

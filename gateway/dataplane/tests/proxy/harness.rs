@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 pub(crate) use serde_json::{Value, json};
-pub(crate) use skiff_gateway::proxy::{Options, Proxy};
+pub(crate) use skiff_gateway::server::{Options, Proxy};
 pub(crate) use skiff_gateway::table::*;
 use tokio::io::{AsyncRead, AsyncWrite};
 pub(crate) use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -113,12 +113,8 @@ pub(crate) fn with_policy(route: Route, spec: &str, data: &[(&str, &[u8])]) -> R
         (name == "data")
             .then(|| data.iter().map(|&(key, value)| (key.into(), value.into())).collect())
     };
-    let policy = skiff_gateway::policy::translate(
-        "default",
-        "policy",
-        &serde_yaml::from_str(spec).unwrap(),
-        &read,
-    );
+    let policy =
+        traffic::translate("default", "policy", &serde_yaml::from_str(spec).unwrap(), &read);
     Route { policies: vec![Arc::new(policy)], ..route }
 }
 

@@ -1,0 +1,124 @@
+//! HTTP basic authentication against htpasswd hashes.
+//!
+//! Hashes are slow by design. They are computed off the workers, two at a time,
+//! and correct passwords are remembered: guessing cannot stall other requests.
+
+use std::collections::HashSet;
+
+use base64::prelude::*;
+use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::digest;
+use crate::message::{self, Refusal};
+use crate::table::BasicAuth;
+
+const MAX_REMEMBERED: usize = 10_000;
+const MAX_CREDENTIAL_BYTES: usize = 1024;
+
+/// Digests of hashes together with their correct passwords.
+#[derive(Default)]
+pub(super) struct Verified(Mutex<HashSet<u128>>);
+
+impl Verified {
+    pub(super) async fn authenticate(
+        &self,
+        auth: &BasicAuth,
+        headers: &HeaderMap,
+    ) -> Result<String, Refusal> {
+        self.user(auth, headers).await.ok_or_else(|| {
+            let challenge = format!("Basic realm={:?}", auth.realm);
+            Refusal::new(StatusCode::UNAUTHORIZED, "missing or wrong password")
+                .with(http::header::WWW_AUTHENTICATE, challenge)
+        })
+    }
+
+    async fn user(&self, auth: &BasicAuth, headers: &HeaderMap) -> Option<String> {
+        static HASHING: Semaphore = Semaphore::const_new(2);
+        let encoded = message::credentials(headers, "Basic")
+            .filter(|text| text.len() <= MAX_CREDENTIAL_BYTES)?;
+        let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;
+        let (user, password) = decoded.split_once(':')?;
+        // An unknown user takes as long as a wrong password.
+        let (name, hash) =
+            auth.users.iter().find(|(name, _)| name == user).or(auth.users.first())?;
+        let key = digest(format!("{hash}:{decoded}").as_bytes());
+        if !self.0.lock().contains(&key) {
+            let (turn, password, hash) =
+                (HASHING.acquire().await, password.to_owned(), hash.clone());
+            let (correct, _turn) =
+                tokio::task::spawn_blocking(move || (verify(&password, &hash), turn)).await.ok()?;
+            if !correct || name != user {
+                return None;
+            }
+            let mut verified = self.0.lock();
+            if verified.len() >= MAX_REMEMBERED {
+                verified.clear();
+            }
+            verified.insert(key);
+        }
+        (name == user).then(|| name.clone())
+    }
+}
+
+fn verify(password: &str, hash: &str) -> bool {
+    let computed = match hash.split('$').collect::<Vec<_>>()[..] {
+        ["", scheme @ ("apr1" | "1"), salt, _] => {
+            md5_crypt(password.as_bytes(), &format!("${scheme}$"), salt)
+        }
+        ["", ..] => return bcrypt::verify(password, hash).unwrap_or(false),
+        _ if hash.starts_with("{SHA}") => {
+            let sum =
+                ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, password.as_bytes());
+            format!("{{SHA}}{}", BASE64_STANDARD.encode(sum))
+        }
+        _ => format!("{{PLAIN}}{password}"),
+    };
+    digest(computed.as_bytes()) == digest(hash.as_bytes())
+}
+
+/// MD5-crypt, the default of `htpasswd`.
+fn md5_crypt(password: &[u8], prefix: &str, salt: &str) -> String {
+    const ALPHABET: &[u8] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    const BYTE_ORDER: [usize; 16] = [11, 4, 10, 5, 3, 9, 15, 2, 8, 14, 1, 7, 13, 0, 6, 12];
+    let salt = &salt[..salt.floor_char_boundary(8)];
+    let mut input = [password, prefix.as_bytes(), salt.as_bytes()].concat();
+    input.extend(
+        md5::compute([password, salt.as_bytes(), password].concat())
+            .iter()
+            .cycle()
+            .take(password.len()),
+    );
+    let bits = 0..usize::BITS - password.len().leading_zeros();
+    input.extend(bits.map(|bit| if password.len() >> bit & 1 == 1 { 0 } else { password[0] }));
+    let sum = (0..1000).fold(md5::compute(input), |sum, round| {
+        let (first, last) =
+            if round % 2 == 1 { (password, &sum[..]) } else { (&sum[..], password) };
+        let salt = if round % 3 == 0 { &[] } else { salt.as_bytes() };
+        md5::compute([first, salt, if round % 7 == 0 { &[] } else { password }, last].concat())
+    });
+    let number = u128::from_be_bytes(BYTE_ORDER.map(|index| sum[index]));
+    let digits: String =
+        (0..22).map(|place| char::from(ALPHABET[(number >> (6 * place)) as usize & 63])).collect();
+    format!("{prefix}{salt}${digits}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hashes_of_other_tools_verify() {
+        for hash in [
+            "$apr1$aG89kgHg$ijl9Fgx0D1kICF8Y3/Mpf0",
+            "$1$PPz5qFKQ$M/rBpvBavjKc8FSurPus30",
+            "$2y$04$abcdefghijklmnopqrstuuM1Z/5URVJ9Seo8HuT67iNcFSrTRnXZG",
+            "{SHA}WQQHjYmY5R2rBSW8usNN+ohT70g=",
+            "{PLAIN}open sesame, at length",
+        ] {
+            assert!(verify("open sesame, at length", hash), "{hash}");
+            assert!(!verify("", hash) && !verify(hash, hash), "{hash}");
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Circuit breakers. An open circuit lets one trial request through in each period.
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use crate::table::traffic::CircuitBreaker;
+
+/// Holds only the circuits whose last request failed.
+#[derive(Default)]
+pub(crate) struct Circuits(Mutex<HashMap<String, Circuit>>);
+
+struct Circuit {
+    failures: u32,
+    next_trial: Instant,
+}
+
+impl Circuits {
+    pub(super) fn admits(&self, name: &str, settings: &CircuitBreaker, now: Instant) -> bool {
+        let mut circuits = self.0.lock();
+        let Some(open) =
+            circuits.get_mut(name).filter(|c| c.failures >= settings.consecutive_failures)
+        else {
+            return true;
+        };
+        let due = now >= open.next_trial;
+        if due {
+            open.next_trial = skiff_clock::after(now, settings.open_for);
+        }
+        due
+    }
+
+    pub(crate) fn record(
+        &self,
+        name: String,
+        settings: &CircuitBreaker,
+        failed: bool,
+        now: Instant,
+    ) {
+        let mut circuits = self.0.lock();
+        let failures =
+            circuits.remove(&name).map_or(1, |circuit| circuit.failures.saturating_add(1));
+        if failed {
+            if failures == 1 {
+                // Forgets the circuits of deleted routes.
+                circuits
+                    .retain(|_, circuit| now.duration_since(circuit.next_trial).as_secs() < 3600);
+            }
+            circuits.insert(
+                name,
+                Circuit { failures, next_trial: skiff_clock::after(now, settings.open_for) },
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn one_trial_closes_an_open_circuit() {
+        let settings = CircuitBreaker {
+            consecutive_failures: 2,
+            open_for: Duration::from_secs(5),
+            max_concurrent: None,
+        };
+        let (circuits, now) = (Circuits::default(), Instant::now());
+        let later = skiff_clock::after(now, settings.open_for);
+        for failed in [true, false, true, true] {
+            assert!(circuits.admits("a", &settings, now));
+            circuits.record("a".into(), &settings, failed, now);
+        }
+        assert_eq!(
+            [now, later, later].map(|time| circuits.admits("a", &settings, time)),
+            [false, true, false]
+        );
+        circuits.record("a".into(), &settings, false, later);
+        assert!(circuits.admits("a", &settings, later));
+    }
+}

@@ -1,0 +1,117 @@
+//! The filters that need no I/O: headers, rewrites and redirects.
+
+use http::header::{CONTENT_LENGTH, HOST};
+use http::{HeaderMap, StatusCode};
+
+use super::cors;
+use crate::message::{Refusal, headers};
+use crate::request::Request;
+use crate::table::{Filter, HeaderEdits, Match, PathMatch, PathRewrite, Redirect};
+
+/// Answers the requests that must not be asked for credentials.
+pub(crate) fn before_policies(filters: &[Filter], request: &Request) -> Result<(), Refusal> {
+    for filter in filters {
+        match filter {
+            // ACME validates over HTTP, before the certificate exists.
+            Filter::RequireHttps
+                if !request.tls
+                    && !request.target.path().starts_with("/.well-known/acme-challenge/") =>
+            {
+                let location = format!("https://{}{}", request.host, request.target);
+                return Err(Refusal::redirect(StatusCode::PERMANENT_REDIRECT, location));
+            }
+            Filter::Cors(_) if cors::is_preflight(&request.head) => {
+                return Err(Refusal::new(StatusCode::NO_CONTENT, "CORS preflight"));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn request(
+    filter: &Filter,
+    matched: &Match,
+    request: &mut Request,
+) -> Result<(), Refusal> {
+    match filter {
+        Filter::RequestHeaders(edits) => edit_headers(edits, &mut request.head.headers),
+        Filter::RewriteHost(host) => _ = request.head.headers.insert(HOST, host.clone()),
+        Filter::RewritePath(rewrite) => request.set_path(new_path(rewrite, matched, request))?,
+        Filter::Redirect(redirect) => {
+            return Err(Refusal::redirect(redirect.status, location(redirect, matched, request)));
+        }
+        Filter::RedirectTo(status, url) => {
+            return Err(Refusal::redirect(*status, request.render_url(url)));
+        }
+        Filter::Refuse(status, reason) => return Err(Refusal::new(*status, reason)),
+        Filter::ResponseHeaders(_)
+        | Filter::RequireHttps
+        | Filter::Cors(_)
+        | Filter::Mirror(..)
+        | Filter::ExternalAuth(_) => {}
+    }
+    Ok(())
+}
+
+pub(crate) fn response(filters: &[Filter], request: &Request, headers: &mut HeaderMap) {
+    for filter in filters {
+        match filter {
+            Filter::ResponseHeaders(edits) => edit_headers(edits, headers),
+            Filter::Cors(cors) => cors::add_headers(cors, &request.head, headers),
+            _ => {}
+        }
+    }
+}
+
+fn edit_headers(edits: &HeaderEdits, headers: &mut HeaderMap) {
+    // Routes share connections, so none may change the framing.
+    let editable = |(name, _): &&(http::HeaderName, _)| {
+        name != CONTENT_LENGTH && !headers::is_hop_by_hop(name.as_str())
+    };
+    for (name, value) in edits.set.iter().filter(editable) {
+        let _ = headers.try_insert(name, value.clone());
+    }
+    for (name, value) in edits.add.iter().filter(editable) {
+        let _ = headers.try_append(name, value.clone());
+    }
+    for name in &edits.remove {
+        headers.remove(name);
+    }
+}
+
+fn new_path(rewrite: &PathRewrite, matched: &Match, request: &Request) -> String {
+    let path = match rewrite {
+        PathRewrite::Full(path) => path.clone(),
+        PathRewrite::Template(template) => request.render_url(template),
+        PathRewrite::Prefix(replacement) => {
+            let prefix = match &matched.path {
+                PathMatch::Prefix(prefix) | PathMatch::Exact(prefix) => {
+                    prefix.trim_end_matches('/')
+                }
+                PathMatch::Any | PathMatch::Regex(_) => "",
+            };
+            [
+                replacement.trim_end_matches('/'),
+                request.target.path().strip_prefix(prefix).unwrap_or_default(),
+            ]
+            .concat()
+        }
+    };
+    if path.starts_with('/') { path } else { format!("/{path}") }
+}
+
+fn location(redirect: &Redirect, matched: &Match, request: &Request) -> String {
+    let scheme = redirect.scheme.as_deref().unwrap_or(request.scheme());
+    let host = redirect.hostname.as_ref().unwrap_or(&request.host);
+    let port = match (scheme, redirect.port.or(redirect.scheme.is_none().then_some(request.port))) {
+        (_, None) | ("http", Some(80)) | ("https", Some(443)) => String::new(),
+        (_, Some(port)) => format!(":{port}"),
+    };
+    let path = redirect
+        .path
+        .as_ref()
+        .map_or_else(|| request.target.path().into(), |path| new_path(path, matched, request));
+    let query = request.target.query().map(|query| format!("?{query}")).unwrap_or_default();
+    format!("{scheme}://{host}{port}{path}{query}")
+}

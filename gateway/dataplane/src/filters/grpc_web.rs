@@ -1,0 +1,85 @@
+//! gRPC-Web: gRPC for browsers, with the trailers at the end of the body.
+
+use base64::prelude::*;
+use bytes::Bytes;
+use http::Response;
+use http::header::*;
+use http::request::Parts;
+use http_body::Frame;
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+
+use crate::message::body::Body;
+use crate::message::{self, Refusal};
+
+const TRAILERS_FLAG: u8 = 0x80;
+
+pub(crate) struct Call {
+    /// Both bodies are in base64.
+    text: bool,
+    /// For example `+proto`.
+    format: String,
+}
+
+impl Call {
+    pub(crate) fn of(head: &Parts) -> Option<Self> {
+        let suffix =
+            message::text(&head.headers, CONTENT_TYPE)?.strip_prefix("application/grpc-web")?;
+        Some(Self {
+            text: suffix.starts_with("-text"),
+            format: suffix.trim_start_matches("-text").to_owned(),
+        })
+    }
+
+    pub(crate) async fn request(&self, head: &mut Parts, body: Body) -> Result<Body, Refusal> {
+        declare_grpc(&mut head.headers, &self.format);
+        if !self.text {
+            return Ok(body);
+        }
+        // Padding may follow each message, so every group of four is decoded alone.
+        let mut decoded = Vec::new();
+        for group in body.read().await?.0.chunks(4) {
+            BASE64_STANDARD.decode_vec(group, &mut decoded).map_err(Refusal::bad_request)?;
+        }
+        Ok(Body::Full(decoded.into()))
+    }
+
+    pub(crate) fn response(self, mut response: Response<Body>) -> Response<Body> {
+        let (Self { text, format }, headers) = (self, response.headers_mut());
+        if !message::is_grpc(headers) {
+            return response;
+        }
+        headers.remove(CONTENT_LENGTH);
+        headers.remove(TRAILER);
+        headers.insert(
+            CONTENT_TYPE,
+            message::value(format!(
+                "application/grpc-web{}{format}",
+                if text { "-text" } else { "" }
+            )),
+        );
+        let convert = move |frame: Frame<Bytes>| {
+            let data = frame.into_data().unwrap_or_else(|frame| {
+                let trailers = frame.trailers_ref().into_iter().flatten();
+                let lines: Vec<&[u8]> = trailers
+                    .flat_map(|(name, value)| [name.as_ref(), &b":"[..], value.as_bytes(), b"\r\n"])
+                    .collect();
+                framed(TRAILERS_FLAG, &lines.concat())
+            });
+            Frame::data(if text { BASE64_STANDARD.encode(data).into() } else { data })
+        };
+        // The detour through a stream forgets the original length.
+        response.map(|body| {
+            Body::Stream(Box::pin(StreamBody::new(BodyStream::new(body)).map_frame(convert)))
+        })
+    }
+}
+
+pub(super) fn declare_grpc(headers: &mut HeaderMap, format: &str) {
+    headers.insert(CONTENT_TYPE, message::value(format!("application/grpc{format}")));
+    headers.insert(TE, HeaderValue::from_static("trailers"));
+}
+
+/// Adds gRPC's prefix of flags and length.
+pub(super) fn framed(flags: u8, payload: &[u8]) -> Bytes {
+    [&[flags][..], &(payload.len() as u32).to_be_bytes(), payload].concat().into()
+}

@@ -1,0 +1,168 @@
+//! JSON Web Tokens: authentication by signature, authorization by claims.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use http::StatusCode;
+use http::header::WWW_AUTHENTICATE;
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use crate::message::{self, Refusal};
+use crate::request::Request;
+use crate::table::Upstream;
+use crate::table::traffic::jwt_keys::{self, Key};
+use crate::table::traffic::{Jwt, Keys, Requirement};
+use crate::upstream;
+
+const CLOCK_SKEW_SECONDS: f64 = 5.0;
+const REFRESH_PERIOD: Duration = Duration::from_secs(300);
+/// Tokens with unknown keys cause at most one download in this time.
+const MIN_REFRESH_PERIOD: Duration = Duration::from_secs(5);
+
+/// Downloaded keys by URL.
+#[derive(Default)]
+pub(super) struct KeySets(Mutex<HashMap<String, Arc<KeySet>>>);
+
+#[derive(Default)]
+struct KeySet {
+    /// The last good download, or the cause of the failure if there was none.
+    keys: Mutex<Option<Result<Arc<[Key]>, String>>>,
+    /// The time of the last attempt; locked during a download.
+    attempted: Arc<tokio::sync::Mutex<Option<Instant>>>,
+}
+
+impl Jwt {
+    pub(super) async fn authenticate(
+        &self,
+        key_sets: &KeySets,
+        request: &mut Request,
+    ) -> Result<(), Refusal> {
+        let refuse = |reason| {
+            Refusal::new(StatusCode::UNAUTHORIZED, reason).with(WWW_AUTHENTICATE, "Bearer".into())
+        };
+        let headers = &request.head.headers;
+        let token = message::credentials(headers, "Bearer")
+            .or_else(|| message::cookie(headers, self.cookie.as_ref()?));
+        let token = token.ok_or_else(|| refuse("no bearer token"))?;
+        let claims = match &self.keys {
+            Keys::Fixed(keys) => jwt_keys::verify(keys, token),
+            Keys::Url(url) => key_sets.verify(url, token).await?,
+        };
+        let claims = claims.ok_or_else(|| refuse("no key verifies the token"))?;
+        self.validate(&claims, jiff::Timestamp::now().as_second() as f64).map_err(refuse)?;
+        if let Some(unmet) = self
+            .required
+            .iter()
+            .find(|required| !required.holds(&claims, request.head.method.as_str()))
+        {
+            return Err(Refusal::new(
+                StatusCode::FORBIDDEN,
+                format!("the claim {} lacks a required value", unmet.claim),
+            ));
+        }
+        (request.user, request.claims) = (Some(message::json_text(&claims["sub"])), claims);
+        Ok(())
+    }
+
+    fn validate(&self, claims: &Value, now: f64) -> Result<(), &'static str> {
+        if claims
+            .get("exp")
+            .is_some_and(|time| time.as_f64().is_none_or(|time| time + CLOCK_SKEW_SECONDS <= now))
+        {
+            Err("the token has expired")
+        } else if claims
+            .get("nbf")
+            .is_some_and(|time| time.as_f64().is_none_or(|time| time - CLOCK_SKEW_SECONDS > now))
+        {
+            Err("the token is not valid yet")
+        } else if self.issuer.as_ref().is_some_and(|issuer| claims["iss"] != *issuer) {
+            Err("the token has another issuer")
+        } else if !self.audiences.is_empty() && !has_any(&claims["aud"], &self.audiences) {
+            Err("the token has another audience")
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl Requirement {
+    fn holds(&self, claims: &Value, method: &str) -> bool {
+        // Backends answer HEAD with their GET handler, and some ignore the method's case.
+        let covers = |listed: &String| {
+            listed.eq_ignore_ascii_case(method)
+                || listed == "GET" && method.eq_ignore_ascii_case("HEAD")
+        };
+        if !self.methods.is_empty() && !self.methods.iter().any(covers) {
+            return true;
+        }
+        match (self.claim.as_str(), message::json_field(claims, &self.claim)) {
+            ("scope" | "scp", Value::String(scopes)) => {
+                has_any(&scopes.split(' ').collect(), &self.values)
+            }
+            (_, claim) => has_any(claim, &self.values),
+        }
+    }
+}
+
+fn has_any(claim: &Value, wanted: &[String]) -> bool {
+    let values = claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice);
+    values.iter().any(|value| !value.is_null() && wanted.contains(&message::json_text(value)))
+}
+
+impl KeySets {
+    async fn verify(&self, url: &str, token: &str) -> Result<Option<Value>, Refusal> {
+        let set = self.0.lock().entry(url.to_owned()).or_default().clone();
+        let known = set.current().ok();
+        let claims = known.as_ref().and_then(|keys| jwt_keys::verify(keys, token));
+        set.refresh(url, if claims.is_some() { REFRESH_PERIOD } else { MIN_REFRESH_PERIOD });
+        if claims.is_some() {
+            return Ok(claims);
+        }
+        // The issuer may have a new key. Wait for the download, if one is running.
+        drop(set.attempted.lock().await);
+        let keys = set.current().map_err(|cause| {
+            Refusal::unavailable(format!("cannot get keys from {url}: {cause}"))
+        })?;
+        Ok(if known.is_some_and(|known| Arc::ptr_eq(&known, &keys)) {
+            None
+        } else {
+            jwt_keys::verify(&keys, token)
+        })
+    }
+}
+
+impl KeySet {
+    fn current(&self) -> Result<Arc<[Key]>, String> {
+        self.keys.lock().clone().unwrap_or_else(|| Err("not downloaded yet".into()))
+    }
+
+    /// Downloads in a task of its own, which a departing client cannot cancel.
+    fn refresh(self: &Arc<Self>, url: &str, period: Duration) {
+        let Ok(mut attempted) = self.attempted.clone().try_lock_owned() else { return };
+        if attempted.is_none_or(|time| time.elapsed() >= period) {
+            let (set, url) = (self.clone(), url.to_owned());
+            tokio::spawn(async move {
+                let keys = download(&url)
+                    .await
+                    .inspect_err(|error| tracing::warn!(url, error, "cannot get JWT keys"));
+                let keys = keys.or_else(|cause| set.current().map_err(|_| cause));
+                *set.keys.lock() = Some(keys);
+                *attempted = Some(Instant::now());
+            });
+        }
+    }
+}
+
+async fn download(url: &str) -> Result<Arc<[Key]>, String> {
+    let (upstream, target) = Upstream::from_url(url)?;
+    let head = upstream::get(&upstream, &target).map_err(|err| err.reason)?;
+    let response = upstream::fetch(&upstream, &head, Default::default(), Duration::from_secs(5))
+        .await
+        .map_err(|err| err.reason)?;
+    if !response.status().is_success() {
+        return Err(format!("the server answered {}", response.status()));
+    }
+    Ok(Key::from_jwks(response.body())?.into())
+}

@@ -1,0 +1,237 @@
+//! The steps between a request's route and its backend: policies and the route's filters.
+//!
+//! Settings live in the route table. Counters, cached responses and keys live in
+//! one state for the process, by name, so that a new table resets none of them.
+
+mod basic_auth;
+mod breaker;
+pub(crate) mod cache;
+mod cors;
+pub(crate) mod edit;
+pub(crate) mod external_auth;
+pub(crate) mod grpc_web;
+mod jwt;
+mod rate_limit;
+mod scale;
+mod slots;
+mod transcode;
+mod transform;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use http::{HeaderMap, HeaderValue, StatusCode};
+pub use scale::Scale;
+use tokio::sync::mpsc;
+
+use crate::message::{self, Refusal, digest};
+use crate::peers::Peers;
+use crate::request::Request;
+use crate::table::traffic::{ApiKeys, CircuitBreaker, Traffic};
+use crate::table::{Policy, RateLimit, Variable};
+
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) peers: Peers,
+    scale_tx: Option<mpsc::Sender<Scale>>,
+    pub(crate) counters: rate_limit::Counters,
+    pub(crate) cache: cache::Cache,
+    pub(crate) circuits: breaker::Circuits,
+    pub(crate) sleepers: scale::Sleepers,
+    slots: slots::Slots,
+    passwords: basic_auth::Verified,
+    key_sets: jwt::KeySets,
+}
+
+/// The policies of one request.
+#[derive(Clone, Copy)]
+pub(crate) struct Policies<'a> {
+    pub(crate) gateway: &'a [Arc<Policy>],
+    pub(crate) route: &'a [Arc<Policy>],
+}
+
+/// The resources that a request holds until its response ends, and headers for that response.
+#[derive(Default)]
+pub(crate) struct Grant {
+    slots: Vec<slots::Slot>,
+    awake: Option<scale::Awake>,
+    /// The rate limit with the fewest requests left.
+    quota: Option<rate_limit::Verdict>,
+    cookies: Vec<HeaderValue>,
+}
+
+/// Applies a policy's limits and authentication.
+pub(crate) async fn admit(
+    state: &State,
+    policy: &Policy,
+    request: &mut Request,
+    grant: &mut Grant,
+) -> Result<(), Refusal> {
+    let limited = !policy.unlimited.iter().any(|range| range.contains(&request.client));
+    if let Some(limit) = policy.max_concurrent_per_client.filter(|_| limited) {
+        let slot = state.slots.take(format!("{} {}", policy.name, request.client), limit);
+        grant.slots.push(slot.ok_or_else(|| policy.over_limit("concurrency"))?);
+    }
+    // Limits that need no identity go first, so that they also slow down password guessing.
+    let needs_identity = |limit: &RateLimit| {
+        limit.key.variables().any(|v| matches!(v, Variable::User | Variable::Claim(_)))
+    };
+    rate_limit::enforce(state, policy, &|limit| limited && !needs_identity(limit), request, grant)
+        .await?;
+    if let Some(auth) = &policy.basic_auth {
+        request.user = Some(state.passwords.authenticate(auth, &request.head.headers).await?);
+    }
+    if let Some(traffic) = &policy.traffic {
+        if let Some(keys) = &traffic.api_keys {
+            keys.authenticate(request)?;
+        }
+        if let Some(jwt) = &traffic.jwt {
+            jwt.authenticate(&state.key_sets, request).await?;
+        }
+        if let Some(auth) = &traffic.external_auth {
+            Box::pin(external_auth::check(auth, request, grant)).await?;
+        }
+    }
+    rate_limit::enforce(state, policy, &|limit| limited && needs_identity(limit), request, grant)
+        .await
+}
+
+impl Policy {
+    pub(crate) fn check_valid(&self) -> Result<(), Refusal> {
+        self.invalid
+            .as_ref()
+            .map_or(Ok(()), |cause| Err(Refusal::internal(format!("{}: {cause}", self.name))))
+    }
+
+    pub(crate) fn check_client(&self, client: IpAddr) -> Result<(), Refusal> {
+        self.check_valid()?;
+        let listed = |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client));
+        if listed(&self.deny) || !(self.allow.is_empty() || listed(&self.allow)) {
+            return Err(Refusal::new(
+                StatusCode::FORBIDDEN,
+                format!("{} excludes the client's address", self.name),
+            ));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn counts_or_authenticates(&self) -> bool {
+        !self.rate_limits.is_empty()
+            || self.max_concurrent_per_client.is_some()
+            || self.basic_auth.is_some()
+            || self.traffic.is_some()
+    }
+
+    /// Lists the settings in use, for explanations.
+    pub(crate) fn describe(&self) -> String {
+        let has = |setting: fn(&Traffic) -> bool| self.traffic.as_deref().is_some_and(setting);
+        let settings = [
+            (self.invalid.is_some(), "invalid"),
+            (!self.allow.is_empty() || !self.deny.is_empty(), "client addresses"),
+            (self.max_concurrent_per_client.is_some(), "concurrency limit"),
+            (!self.rate_limits.is_empty(), "rate limit"),
+            (self.basic_auth.is_some(), "basic authentication"),
+            (has(|traffic| traffic.api_keys.is_some()), "API key"),
+            (has(|traffic| traffic.jwt.is_some()), "JWT"),
+            (has(|traffic| traffic.external_auth.is_some()), "external authentication"),
+            (self.max_body_bytes.is_some(), "body limit"),
+            (
+                has(|traffic| !traffic.request.is_empty() || !traffic.response.is_empty()),
+                "templates",
+            ),
+            (has(|traffic| traffic.cache.is_some()), "cache"),
+            (has(|traffic| traffic.grpc_web), "gRPC-Web"),
+            (has(|traffic| traffic.transcoder.is_some()), "REST to gRPC"),
+            (has(|traffic| traffic.scale_to_zero.is_some()), "scale to zero"),
+            (has(|traffic| traffic.circuit_breaker.is_some()), "circuit breaker"),
+            (has(|traffic| traffic.retry.is_some()), "retries"),
+            (has(|traffic| traffic.wait_for_backend.is_some()), "wait for a backend"),
+        ];
+        settings
+            .into_iter()
+            .filter_map(|(used, name)| used.then_some(name))
+            .collect::<Vec<_>>()
+            .join(", ")
+    }
+
+    fn over_limit(&self, kind: &str) -> Refusal {
+        Refusal::new(
+            self.limit_status.unwrap_or(StatusCode::TOO_MANY_REQUESTS),
+            format!("{kind} limit of {}", self.name),
+        )
+    }
+}
+
+impl<'a> Policies<'a> {
+    pub(crate) fn iter(self) -> impl DoubleEndedIterator<Item = &'a Arc<Policy>> {
+        self.gateway.iter().chain(self.route)
+    }
+
+    pub(crate) fn traffic(self) -> impl DoubleEndedIterator<Item = &'a Traffic> {
+        self.iter().filter_map(|policy| policy.traffic.as_deref())
+    }
+
+    /// Finds a setting that can apply only once. The route's goes before the Gateway's.
+    pub(crate) fn closest<T>(
+        self,
+        setting: fn(&Traffic) -> Option<&T>,
+    ) -> Option<(&'a Policy, &'a T)> {
+        self.route
+            .iter()
+            .chain(self.gateway)
+            .find_map(|policy| Some((&**policy, setting(policy.traffic.as_ref()?)?)))
+    }
+}
+
+impl State {
+    pub(crate) fn new(scale_tx: Option<mpsc::Sender<Scale>>) -> Arc<Self> {
+        Arc::new(Self { scale_tx, ..Self::default() })
+    }
+
+    pub(crate) fn enter_circuit(
+        &self,
+        circuit: &str,
+        settings: &CircuitBreaker,
+        grant: &mut Grant,
+    ) -> Result<(), Refusal> {
+        if let Some(limit) = settings.max_concurrent {
+            let slot = self.slots.take(circuit.to_owned(), limit);
+            grant.slots.push(
+                slot.ok_or_else(|| Refusal::unavailable(format!("circuit {circuit} is full")))?,
+            );
+        }
+        let admitted = self.circuits.admits(circuit, settings, Instant::now());
+        admitted
+            .then_some(())
+            .ok_or_else(|| Refusal::unavailable(format!("circuit {circuit} is open")))
+    }
+}
+
+impl Grant {
+    pub(crate) fn add_headers(&mut self, headers: &mut HeaderMap) {
+        if let Some(quota) = &self.quota {
+            quota.add_headers(headers);
+        }
+        for cookie in self.cookies.drain(..) {
+            headers.append(http::header::SET_COOKIE, cookie);
+        }
+    }
+}
+
+impl ApiKeys {
+    fn authenticate(&self, request: &mut Request) -> Result<(), Refusal> {
+        let in_header = message::text(&request.head.headers, &self.header)
+            .map(|key| key.trim_start_matches("Bearer ").into());
+        let key = in_header
+            .or_else(|| message::query_parameter(&request.target, self.parameter.as_ref()?));
+        let name = key.and_then(|key| self.names_by_digest.get(&digest(key.as_bytes())));
+        request.user = Some(
+            name.ok_or_else(|| {
+                Refusal::new(StatusCode::UNAUTHORIZED, "missing or unknown API key")
+            })?
+            .clone(),
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,92 @@
+//! Responses of the gateway's own: errors and redirects.
+
+use std::fmt::Display;
+
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, LOCATION};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
+
+use crate::message;
+use crate::message::body::{Body, BodyError};
+
+/// Ends a request without a backend's response.
+#[derive(Debug)]
+pub(crate) struct Refusal {
+    pub(crate) status: StatusCode,
+    /// Goes to the access log. Clients never see it, since it names objects and addresses.
+    pub(crate) reason: String,
+    pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
+    pub(crate) body: Option<Bytes>,
+}
+
+impl Refusal {
+    pub(crate) fn new(status: StatusCode, reason: impl Display) -> Self {
+        Self { status, reason: reason.to_string(), headers: Vec::new(), body: None }
+    }
+
+    pub(crate) fn bad_request(reason: impl Display) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, reason)
+    }
+
+    pub(crate) fn internal(reason: impl Display) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, reason)
+    }
+
+    pub(crate) fn bad_gateway(reason: impl Display) -> Self {
+        Self::new(StatusCode::BAD_GATEWAY, reason)
+    }
+
+    pub(crate) fn unavailable(reason: impl Display) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, reason)
+    }
+
+    pub(crate) fn redirect(status: StatusCode, location: String) -> Self {
+        Self::new(status, "redirect").with(LOCATION, location)
+    }
+
+    pub(crate) fn with(mut self, name: HeaderName, value: String) -> Self {
+        self.headers.push((name, message::value(value)));
+        self
+    }
+
+    pub(crate) fn response(&self) -> Response<Body> {
+        let mut response = Response::new(Body::Full(self.body.clone().unwrap_or_default()));
+        *response.status_mut() = self.status;
+        response.headers_mut().extend(self.headers.iter().cloned());
+        if self.body.is_none() && !self.status.is_success() {
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+            *response.body_mut() = Body::Full(format!("{}\n", self.status).into());
+        }
+        response
+    }
+
+    /// gRPC reports errors in headers, with status 200.
+    pub(crate) fn grpc_response(&self) -> Response<Body> {
+        let code: u16 = match self.status.as_u16() {
+            400 => 13,      // INTERNAL
+            401 => 16,      // UNAUTHENTICATED
+            403 => 7,       // PERMISSION_DENIED
+            404 => 12,      // UNIMPLEMENTED
+            408 | 504 => 4, // DEADLINE_EXCEEDED
+            413 | 429 => 8, // RESOURCE_EXHAUSTED
+            _ => 14,        // UNAVAILABLE
+        };
+        let mut response = Response::new(Body::empty());
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        response.headers_mut().insert("grpc-status", code.into());
+        response.headers_mut().insert("grpc-message", message::value(self.status.to_string()));
+        response
+    }
+}
+
+/// For errors in the body of a request.
+impl From<BodyError> for Refusal {
+    fn from(err: BodyError) -> Self {
+        let status = match err {
+            BodyError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            BodyError::TimedOut => StatusCode::REQUEST_TIMEOUT,
+            BodyError::Broken => StatusCode::BAD_REQUEST,
+        };
+        Self::new(status, err)
+    }
+}

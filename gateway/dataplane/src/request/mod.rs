@@ -1,0 +1,239 @@
+//! A request's validated head, its route, and its template variables.
+
+mod path;
+
+use std::net::IpAddr;
+
+use http::header::HOST;
+use http::request::Parts;
+use http::{HeaderValue, Method, StatusCode, Uri, Version};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use crate::message::{self, Refusal, headers};
+use crate::table::{Filter, Found, Listener, Route, Serves, Template, Variable};
+
+const MAX_TARGET_BYTES: usize = 16 << 10;
+
+pub(crate) struct Request {
+    /// The head for the backend. Filters edit it.
+    pub(crate) head: Parts,
+    /// Normalized path and query, before any rewrite.
+    pub(crate) target: Uri,
+    /// The host as the client sent it.
+    pub(crate) authority: HeaderValue,
+    /// The host in lower case, without port and final dot.
+    pub(crate) host: String,
+    pub(crate) client: IpAddr,
+    pub(crate) tls: bool,
+    pub(crate) port: u16,
+    pub(crate) id: HeaderValue,
+    /// Set by authentication, and empty if that yields no name.
+    pub(crate) user: Option<String>,
+    pub(crate) claims: Value,
+    captures: Vec<String>,
+}
+
+impl Request {
+    pub(crate) fn new(head: Parts, client: IpAddr, tls: bool, port: u16) -> Self {
+        let (target, id, authority) =
+            (head.uri.clone(), headers::request_id(&head.headers), HeaderValue::from_static(""));
+        Self {
+            head,
+            target,
+            authority,
+            host: String::new(),
+            client,
+            tls,
+            port,
+            id,
+            user: None,
+            claims: Value::Null,
+            captures: Vec::new(),
+        }
+    }
+
+    /// Gives the request one host, one path and one framing, or refuses it.
+    pub(crate) fn normalize(&mut self) -> Result<(), Refusal> {
+        if self.head.method == Method::CONNECT {
+            return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not supported"));
+        }
+        if message::target(&self.target).len() > MAX_TARGET_BYTES {
+            return Err(Refusal::new(StatusCode::URI_TOO_LONG, "the URL is longer than 16 KiB"));
+        }
+        self.normalize_host().map_err(Refusal::bad_request)?;
+        headers::sanitize(&mut self.head.headers).map_err(Refusal::bad_request)?;
+        let path = path::normalize(self.target.path()).map_err(Refusal::bad_request)?;
+        match self.target.path_and_query() {
+            Some(target) if path == target.path() && target.as_str().starts_with('/') => {
+                if self.target.authority().is_none() {
+                    return Ok(());
+                }
+                self.head.uri = target.clone().into()
+            }
+            _ => self.set_path(path.into_owned())?,
+        }
+        self.target = self.head.uri.clone();
+        Ok(())
+    }
+
+    fn normalize_host(&mut self) -> Result<(), &'static str> {
+        let mut given = self.head.headers.get_all(HOST).iter();
+        self.authority = match (self.head.uri.authority(), given.next(), given.next()) {
+            (_, _, Some(_)) => return Err("several Host headers"),
+            (Some(authority), ..) => {
+                let authority =
+                    HeaderValue::from_str(authority.as_str()).map_err(|_| "invalid host")?;
+                self.head.headers.insert(HOST, authority.clone());
+                authority
+            }
+            (None, Some(host), _) => host.clone(),
+            (None, None, _) if self.head.version == Version::HTTP_10 => {
+                self.head.headers.insert(HOST, HeaderValue::from_static("_"));
+                HeaderValue::from_static("_")
+            }
+            (None, None, _) => return Err("no Host header"),
+        };
+        self.host = self
+            .authority
+            .to_str()
+            .ok()
+            .and_then(host_of)
+            .ok_or("invalid host")?
+            .to_ascii_lowercase();
+        Ok(())
+    }
+
+    pub(crate) fn route<'a>(&mut self, listener: &'a Listener) -> Result<Found<'a>, Refusal> {
+        let unrouted = || Refusal::new(StatusCode::NOT_FOUND, "no route matches");
+        let Serves::Http(routes) = &listener.serves else { return Err(unrouted()) };
+        let path = self.target.path();
+        let found = routes.find(&self.host, path, &self.head).ok_or_else(unrouted)?;
+        // `/admin%2Fusers` must not reach a backend by way of `/` if `/admin` is protected.
+        if let Some(lenient) = path::lenient(path) {
+            let other = routes.find(&self.host, &lenient, &self.head);
+            let bypassed = other.is_some_and(|other| is_stricter(other.route, found.route));
+            if bypassed || path::climbs(path) {
+                return Err(Refusal::bad_request("the path is ambiguous"));
+            }
+        }
+        if let Some(pattern) = found.pattern
+            && pattern.regex.captures_len() > 1
+        {
+            self.captures = pattern.groups(path);
+        }
+        Ok(found)
+    }
+
+    /// Replaces the path for the backend and keeps the query. `path` may bring parameters of its own.
+    pub(crate) fn set_path(&mut self, mut path: String) -> Result<(), Refusal> {
+        if !path.starts_with('/') {
+            path.insert(0, '/');
+        }
+        if path.ends_with('?') {
+            // As in nginx, a final question mark drops the query.
+            path.pop();
+        } else if let Some(query) = self.head.uri.query() {
+            path.extend([if path.contains('?') { "&" } else { "?" }, query]);
+        }
+        let uri = Uri::try_from(path).ok().filter(|uri| !path::climbs(uri.path()));
+        self.head.uri = uri.ok_or_else(|| Refusal::bad_request("the resulting path is invalid"))?;
+        Ok(())
+    }
+
+    pub(crate) fn scheme(&self) -> &'static str {
+        if self.tls { "https" } else { "http" }
+    }
+
+    /// Returns the URL that the client asked for.
+    pub(crate) fn url(&self) -> String {
+        format!(
+            "{}://{}{}",
+            self.scheme(),
+            self.authority.to_str().unwrap_or_default(),
+            self.target
+        )
+    }
+
+    pub(crate) fn render(&self, template: &Template) -> String {
+        template.render(&|variable| self.variable(variable))
+    }
+
+    /// Renders a URL. Free text is percent-encoded, so that it cannot add segments or parameters.
+    pub(crate) fn render_url(&self, template: &Template) -> String {
+        template.render(&|variable| match variable {
+            Variable::Header(name) if name == HOST => self.variable(variable),
+            Variable::Header(_)
+            | Variable::Parameter(_)
+            | Variable::Cookie(_)
+            | Variable::Claim(_)
+            | Variable::User
+            | Variable::RequestId => escape(&self.variable(variable)),
+            _ => self.variable(variable),
+        })
+    }
+
+    pub(crate) fn variable(&self, variable: &Variable) -> String {
+        match variable {
+            Variable::Capture(group) => self.captures.get(*group).cloned().unwrap_or_default(),
+            Variable::Scheme => self.scheme().into(),
+            Variable::Host => self.host.clone(),
+            Variable::Method => self.head.method.to_string(),
+            Variable::Path => self.target.path().into(),
+            Variable::Query => self.target.query().unwrap_or_default().into(),
+            Variable::QueryMark => self.target.query().map_or("", |_| "?").into(),
+            Variable::Target => self.target.to_string(),
+            Variable::EscapedTarget => escape(message::target(&self.target)),
+            Variable::ClientAddress => self.client.to_string(),
+            Variable::User => self.user.clone().unwrap_or_default(),
+            Variable::RequestId => self.id.to_str().unwrap_or_default().into(),
+            Variable::Header(name) if name == HOST => {
+                self.authority.to_str().unwrap_or_default().into()
+            }
+            Variable::Header(name) => {
+                message::text(&self.head.headers, name).unwrap_or_default().into()
+            }
+            Variable::Parameter(name) => {
+                message::query_parameter(&self.target, name).unwrap_or_default().into()
+            }
+            Variable::Cookie(name) => {
+                message::cookie(&self.head.headers, name).unwrap_or_default().into()
+            }
+            Variable::Claim(path) => message::json_text(message::json_field(&self.claims, path)),
+            Variable::Body(_) => String::new(),
+        }
+    }
+}
+
+/// Percent-encodes all but unreserved characters.
+pub(crate) fn escape(text: &str) -> String {
+    const RESERVED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, RESERVED).to_string()
+}
+
+/// Tests whether `route` may refuse a request that `other` lets pass.
+fn is_stricter(route: &Route, other: &Route) -> bool {
+    let guards = |filter: &Filter| matches!(filter, Filter::ExternalAuth(_) | Filter::Refuse(..));
+    let shared = |name: &str| other.policies.iter().any(|policy| policy.name == name);
+    !std::ptr::eq(route, other)
+        && (route.backends.iter().all(|backend| backend.upstream.is_err())
+            || route.filters.iter().any(guards)
+            || route.policies.iter().any(|policy| !shared(&policy.name)))
+}
+
+fn host_of(authority: &str) -> Option<&str> {
+    let with_port = authority
+        .rsplit_once(':')
+        .filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
+    let host = with_port.map_or(authority, |(host, _)| host);
+    if let Some(address) = host.strip_prefix('[') {
+        return address.strip_suffix(']')?.parse::<std::net::Ipv6Addr>().ok().map(|_| host);
+    }
+    let host = host.strip_suffix('.').unwrap_or(host);
+    let is_label = |label: &[u8]| {
+        !label.is_empty()
+            && label.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
+    };
+    (host.len() <= 253 && host.as_bytes().split(|&byte| byte == b'.').all(is_label)).then_some(host)
+}

@@ -1,0 +1,108 @@
+//! The admin port: metrics, explanations, and calls between gateways.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderValue, Response, StatusCode};
+use hyper::body::Incoming;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::Shared;
+use super::listen::Busy;
+use crate::message::Refusal;
+use crate::message::body::{Body, Limits};
+use crate::peers::TOKEN_HEADER;
+use crate::telemetry::explain;
+use crate::telemetry::metrics::{self, ProcessStats};
+
+pub(super) async fn serve(busy: &Busy, head: Parts, body: Incoming) -> Response<Body> {
+    answer(busy, head, body).await.unwrap_or_else(|mut refusal| {
+        refusal.body = Some(refusal.reason.clone().into());
+        refusal.response()
+    })
+}
+
+async fn answer(busy: &Busy, head: Parts, body: Incoming) -> Result<Response<Body>, Refusal> {
+    busy.check_admitted()?;
+    let shared = &busy.connection.shared;
+    match head.uri.path() {
+        "/healthz" => Ok(response("text/plain", "ok".into())),
+        "/metrics" => {
+            Ok(response("text/plain; version=0.0.4", report(shared, render_metrics).await?))
+        }
+        "/routes" => {
+            let text = report(shared, |shared| {
+                serde_json::to_string(&shared.metrics.snapshot(&shared.table)).ok()
+            })
+            .await?;
+            Ok(response("application/json", text))
+        }
+        _ if !shared.filters.peers.accepts(head.headers.get(TOKEN_HEADER)) => {
+            Err(Refusal::new(StatusCode::FORBIDDEN, "the gateway's token is missing or wrong"))
+        }
+        path => {
+            let limits =
+                Limits { idle: Some(shared.options.first_request_timeout), ..Limits::default() };
+            let (body, _) = Body::limited(body, limits).read().await?;
+            match path {
+                "/explain" => json(
+                    explain(&shared.table.lock(), &parse(&body)?).map_err(Refusal::bad_request)?,
+                ),
+                "/peer/take" => json(shared.filters.counters.take(&parse(&body)?, Instant::now())),
+                "/peer/idle" => json(shared.filters.sleepers.idle_for(&parse(&body)?)),
+                _ => Err(Refusal::new(StatusCode::NOT_FOUND, "unknown path")),
+            }
+        }
+    }
+}
+
+fn render_metrics(shared: &Shared) -> Option<String> {
+    let (open_connections, refused_connections) = shared.admission.open_and_refused();
+    let dropped_log_lines = shared.access_log.as_ref().map_or(0, |log| log.dropped());
+    let process = ProcessStats { open_connections, refused_connections, dropped_log_lines };
+    metrics::render(shared.metrics.snapshot(&shared.table), process).ok()
+}
+
+/// Renders off the worker. Thousands of routes take megabytes, so few reports exist at a time.
+async fn report(
+    shared: &Arc<Shared>,
+    render: fn(&Shared) -> Option<String>,
+) -> Result<Bytes, Refusal> {
+    static REPORTS: Semaphore = Semaphore::const_new(4);
+    let (permit, shared) = (REPORTS.acquire().await.map_err(Refusal::internal)?, shared.clone());
+    let render =
+        move || Some(Bytes::from_owner(Report { text: render(&shared)?, _permit: permit }));
+    let report = tokio::task::spawn_blocking(render).await;
+    report.ok().flatten().ok_or_else(|| Refusal::internal("cannot render the report"))
+}
+
+struct Report {
+    text: String,
+    _permit: SemaphorePermit<'static>,
+}
+
+impl AsRef<[u8]> for Report {
+    fn as_ref(&self) -> &[u8] {
+        self.text.as_bytes()
+    }
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
+    serde_json::from_slice(body).map_err(Refusal::bad_request)
+}
+
+fn json(value: impl Serialize) -> Result<Response<Body>, Refusal> {
+    Ok(response("application/json", serde_json::to_vec(&value).map_err(Refusal::internal)?.into()))
+}
+
+fn response(content_type: &'static str, text: Bytes) -> Response<Body> {
+    let mut response = Response::new(Body::Full(text));
+    response
+        .headers_mut()
+        .insert(http::header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}

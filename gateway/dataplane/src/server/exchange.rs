@@ -1,0 +1,232 @@
+//! One HTTP exchange, from the request's head to the last byte of the response.
+//!
+//! This file validates and routes; `forward` has the steps from route to backend.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use http::header::{CONNECTION, UPGRADE};
+use http::{HeaderValue, Response, StatusCode, Version};
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt;
+
+use super::listen::{Busy, Connection};
+use super::{admin, forward, forwarding};
+use crate::filters::{Grant, edit};
+use crate::message::body::{Body, BodyError, Polled};
+use crate::message::{self, Refusal, headers};
+use crate::request::Request;
+use crate::socket::Io;
+use crate::table::{Listener, Port, Protocol, Route, Source};
+use crate::telemetry::access_log::Entry;
+use crate::upstream::balance::Chosen;
+use crate::upstream::http1::Upgraded;
+
+/// The record of a request. Dropping it updates the metrics and writes the access log.
+pub(super) struct Exchange {
+    pub(super) request: Request,
+    /// The client's method, which transcoding replaces in the request.
+    method: http::Method,
+    route: Option<Arc<Route>>,
+    pub(super) endpoint: Option<Chosen>,
+    status: StatusCode,
+    reason: Option<String>,
+    sent_bytes: u64,
+    started: Instant,
+    pub(super) grant: Grant,
+    busy: Busy,
+}
+
+/// The body of a response to a client, which keeps its exchange open.
+pub(super) struct Reply {
+    body: Body,
+    exchange: Option<Box<Exchange>>,
+}
+
+/// nginx's status for a client that left before the response.
+const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
+    Ok(status) => status,
+    Err(_) => unreachable!(),
+};
+
+pub(super) async fn serve(busy: Busy, request: http::Request<Incoming>) -> Response<Reply> {
+    let connection = busy.connection.clone();
+    let (head, body) = request.into_parts();
+    connection.uploading.store(!http_body::Body::is_end_stream(&body), Relaxed);
+    let Some(port) = connection.port() else {
+        return Box::pin(admin::serve(&busy, head, body))
+            .await
+            .map(|body| Reply { body, exchange: None });
+    };
+    let (grpc, version) = (message::is_grpc(&head.headers), head.version);
+    let mut exchange = Box::new(Exchange {
+        method: head.method.clone(),
+        request: Request::new(head, connection.client(), connection.tls.is_some(), port.number),
+        route: None,
+        endpoint: None,
+        status: CLIENT_CLOSED,
+        reason: None,
+        sent_bytes: 0,
+        started: Instant::now(),
+        grant: Grant::default(),
+        busy,
+    });
+    let outcome = match exchange.find_route(&connection, port) {
+        Ok(routed) => forward::forward(&connection.shared, &mut exchange, &routed, body).await,
+        Err(refusal) => Err(refusal),
+    };
+    let mut response = exchange.respond(outcome, grpc);
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        connection.uploading.store(false, Relaxed);
+        connection.shared.tasks.spawn(tunnel(exchange, response.extensions_mut().remove()));
+        return response.map(|body| Reply { body, exchange: None });
+    }
+    let malformed = exchange.status == StatusCode::BAD_REQUEST && exchange.reason.is_some();
+    if version < Version::HTTP_2 && (malformed || connection.is_closing()) {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    exchange.busy.set(false);
+    response.map(|body| Reply { body, exchange: Some(exchange) })
+}
+
+impl Exchange {
+    /// Consumes the port, so that a slow request does not keep an old table in memory.
+    fn find_route(
+        &mut self,
+        connection: &Connection,
+        port: Arc<Port>,
+    ) -> Result<forward::Routed, Refusal> {
+        self.busy.check_admitted()?;
+        self.request.normalize()?;
+        let listener = listener(connection, &port, &self.request.host)?;
+        let found = self.request.route(listener)?;
+        self.route = Some(found.route.clone());
+        forwarding::add_headers(&mut self.request, connection);
+        Ok(forward::Routed {
+            route: found.route.clone(),
+            position: found.position,
+            gateway_policies: listener.policies.clone(),
+        })
+    }
+
+    fn respond(&mut self, outcome: Result<Response<Body>, Refusal>, grpc: bool) -> Response<Body> {
+        self.status = outcome.as_ref().map_or_else(|refusal| refusal.status, Response::status);
+        let mut response = outcome.unwrap_or_else(|refusal| {
+            let response = if grpc { refusal.grpc_response() } else { refusal.response() };
+            self.reason = Some(refusal.reason);
+            response
+        });
+        // The response may come from an HTTP/2 backend.
+        *response.version_mut() = Version::HTTP_11;
+        if self.method == http::Method::HEAD {
+            *response.body_mut() = Body::empty();
+        }
+        response.headers_mut().insert(headers::REQUEST_ID, self.request.id.clone());
+        self.grant.add_headers(response.headers_mut());
+        if let Some(route) = &self.route {
+            edit::response(&route.filters, &self.request, response.headers_mut());
+        }
+        response
+    }
+}
+
+/// Finds the host's listener, and checks that the connection was made for it.
+fn listener<'a>(
+    connection: &Connection,
+    port: &'a Port,
+    host: &str,
+) -> Result<&'a Listener, Refusal> {
+    let misdirected = |reason| Err(Refusal::new(StatusCode::MISDIRECTED_REQUEST, reason));
+    let listener = port
+        .listener(host)
+        .ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "no listener serves the host"))?;
+    let current = match &connection.tls {
+        None => matches!(port.protocol, Protocol::Http(_)),
+        Some(handshake) => {
+            if !port
+                .listener(&handshake.server_name)
+                .is_some_and(|named| std::ptr::eq(named, listener))
+            {
+                return misdirected("SNI and host select different listeners");
+            }
+            listener.tls.as_ref().is_some_and(|tls| tls.validation == handshake.validation)
+        }
+    };
+    if !current {
+        connection.close();
+        return misdirected("the listener's TLS settings changed");
+    }
+    Ok(listener)
+}
+
+async fn tunnel(mut exchange: Box<Exchange>, backend: Option<Upgraded>) -> Option<()> {
+    let head = &mut exchange.request.head;
+    let client =
+        head.extensions.remove::<OnUpgrade>().filter(|_| head.headers.contains_key(UPGRADE))?;
+    let mut client: Box<dyn Io> = Box::new(TokioIo::new(client.await.ok()?));
+    let (mut backend, early) = backend?.take()?;
+    client.write_all(&early).await.ok()?;
+    client.flush().await.ok()?;
+    exchange.sent_bytes = early.len() as u64;
+    drop(early);
+    exchange.sent_bytes += tokio::io::copy_bidirectional(&mut client, &mut backend).await.ok()?.1;
+    Some(())
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        let (shared, elapsed) = (&self.busy.connection.shared, self.started.elapsed());
+        match &self.route {
+            Some(route) => shared.metrics.record_route(route, self.status, elapsed),
+            None => shared.metrics.record(&Source::default(), self.status, elapsed),
+        }
+        if let Some(log) = &shared.access_log {
+            log.record(&Entry {
+                request: &self.request,
+                method: &self.method,
+                source: self.route.as_ref().map(|route| &route.source),
+                endpoint: self.endpoint.as_deref(),
+                status: self.status,
+                reason: self.reason.as_deref(),
+                sent_bytes: self.sent_bytes,
+                elapsed,
+            });
+        }
+    }
+}
+
+impl http_body::Body for Reply {
+    type Data = bytes::Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        if let Some(exchange) = &mut self.exchange {
+            exchange.busy.set(polled.is_pending());
+            match &polled {
+                Poll::Ready(Some(Ok(frame))) => {
+                    exchange.sent_bytes += frame.data_ref().map_or(0, |data| data.len() as u64)
+                }
+                Poll::Ready(Some(Err(err))) => {
+                    (exchange.status, exchange.reason) =
+                        (StatusCode::BAD_GATEWAY, Some(format!("response aborted: {err}")));
+                }
+                _ => {}
+            }
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> http_body::SizeHint {
+        self.body.size_hint()
+    }
+}

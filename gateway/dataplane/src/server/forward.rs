@@ -1,0 +1,243 @@
+//! The steps from a route to a backend's response, in their order.
+//!
+//! Rare steps are boxed, so that they do not enlarge the future of every request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Response;
+use http_body::Body as _;
+use hyper::body::Incoming;
+use tokio::sync::Semaphore;
+
+use super::Shared;
+use super::exchange::Exchange;
+use crate::filters::{self, Policies, cache, edit, external_auth, grpc_web};
+use crate::message::body::{Body, BodyError, Limits, Progress};
+use crate::message::{self, Refusal};
+use crate::request::Request;
+use crate::table::{Filter, Policy, Route, Upstream};
+use crate::upstream::{self, Call, balance};
+
+/// The part of the table that a request needs.
+pub(super) struct Routed {
+    pub(super) route: Arc<Route>,
+    /// The position of the match that the request satisfies.
+    pub(super) position: usize,
+    pub(super) gateway_policies: Vec<Arc<Policy>>,
+}
+
+/// The stretch of a request after its backend is chosen.
+struct Leg<'a> {
+    shared: &'a Shared,
+    route: &'a Route,
+    policies: Policies<'a>,
+    upstream: &'a Upstream,
+    upload: Option<Arc<Progress>>,
+}
+
+pub(super) async fn forward(
+    shared: &Shared,
+    exchange: &mut Exchange,
+    routed: &Routed,
+    body: Incoming,
+) -> Result<Response<Body>, Refusal> {
+    let (route, request) = (&*routed.route, &mut exchange.request);
+    let policies = Policies { gateway: &routed.gateway_policies, route: &route.policies };
+    let backend = balance::backend(route, &request.head);
+    let backend_filters = backend.map_or(&[][..], |backend| &backend.filters);
+    edit::before_policies(&route.filters, request)?;
+    for policy in policies.iter() {
+        policy.check_client(request.client)?;
+        if policy.counts_or_authenticates() {
+            Box::pin(filters::admit(&shared.filters, policy, request, &mut exchange.grant)).await?;
+        }
+    }
+    let (mut body, upload) = limit(shared, policies, request, body)?;
+    for filter in route.filters.iter().chain(backend_filters) {
+        match filter {
+            Filter::ExternalAuth(auth) => {
+                Box::pin(external_auth::check(auth, request, &mut exchange.grant)).await?
+            }
+            _ => edit::request(filter, &route.matches[routed.position], request)?,
+        }
+    }
+    // Mirrors get the request as the backend does, and none that was refused.
+    for filter in route.filters.iter().chain(backend_filters) {
+        if let Filter::Mirror(upstream, fraction) = filter
+            && rand::random::<f64>() < *fraction
+        {
+            body = mirror(upstream.clone(), request, body);
+        }
+    }
+    let backend = backend.ok_or_else(|| Refusal::internal("the route has no backend"))?;
+    let leg = Leg {
+        shared,
+        route,
+        policies,
+        upstream: backend.upstream.as_ref().map_err(Refusal::internal)?,
+        upload,
+    };
+    let mut response = if policies.iter().any(|policy| policy.traffic.is_some()) {
+        Box::pin(leg.transformed(exchange, body)).await?
+    } else {
+        leg.call(&exchange.request).send(body, &mut exchange.endpoint).await?
+    };
+    if let (Some(affinity), Some(endpoint)) = (&route.affinity, &exchange.endpoint)
+        && balance::session(route, &exchange.request.head.headers) != Some(balance::token(endpoint))
+    {
+        balance::start_session(affinity, endpoint, exchange.request.tls, response.headers_mut());
+    }
+    edit::response(backend_filters, &exchange.request, response.headers_mut());
+    Ok(response)
+}
+
+impl Leg<'_> {
+    /// Applies templates around everything else, so that the cache holds nothing of one user.
+    async fn transformed(
+        &self,
+        exchange: &mut Exchange,
+        mut body: Body,
+    ) -> Result<Response<Body>, Refusal> {
+        for traffic in self.policies.traffic() {
+            traffic.response.prepare(&mut exchange.request);
+            body = traffic.request.edit_request(&mut exchange.request, body).await?;
+        }
+        let mut response = self.cached(exchange, body).await?;
+        for traffic in self.policies.traffic().rev() {
+            response = traffic.response.edit_response(&exchange.request, response).await?;
+        }
+        Ok(response)
+    }
+
+    async fn cached(&self, exchange: &mut Exchange, body: Body) -> Result<Response<Body>, Refusal> {
+        let Some((_, settings)) = self.policies.closest(|traffic| traffic.cache.as_ref()) else {
+            return self.converted(exchange, body).await;
+        };
+        let scope = format!("{} {} {}", self.route.source, self.route.rule, self.upstream.name);
+        let miss = match self.shared.filters.cache.look_up(
+            settings,
+            scope,
+            &mut exchange.request,
+            &body,
+        ) {
+            cache::Lookup::Hit(response) => return Ok(response),
+            cache::Lookup::Miss(miss) => miss,
+        };
+        Ok(miss.complete(self.converted(exchange, body).await?))
+    }
+
+    async fn converted(
+        &self,
+        exchange: &mut Exchange,
+        body: Body,
+    ) -> Result<Response<Body>, Refusal> {
+        let head = &mut exchange.request.head;
+        if let Some(web) = grpc_web::Call::of(head)
+            .filter(|_| self.policies.traffic().any(|traffic| traffic.grpc_web))
+        {
+            let body = web.request(head, body).await?;
+            return Ok(web.response(self.guarded(exchange, body).await?));
+        }
+        match self.policies.closest(|traffic| traffic.transcoder.as_ref()) {
+            Some((_, transcoder)) if !message::is_grpc(&head.headers) => {
+                let (binding, body) = transcoder.request(head, body).await?;
+                binding.response(self.guarded(exchange, body).await?).await
+            }
+            _ => self.guarded(exchange, body).await,
+        }
+    }
+
+    async fn guarded(
+        &self,
+        exchange: &mut Exchange,
+        body: Body,
+    ) -> Result<Response<Body>, Refusal> {
+        let state = &self.shared.filters;
+        if let Some((_, settings)) = self.policies.closest(|traffic| traffic.scale_to_zero.as_ref())
+        {
+            state.sleepers.wake(state, settings, self.upstream, &mut exchange.grant).await?;
+        }
+        let breaker = self.policies.closest(|traffic| traffic.circuit_breaker.as_ref());
+        let breaker = breaker.map(|(policy, settings)| {
+            (format!("{} of {}", self.upstream.name, policy.name), settings)
+        });
+        if let Some((circuit, settings)) = &breaker {
+            state.enter_circuit(circuit, settings, &mut exchange.grant)?;
+        }
+        let outcome = self.call(&exchange.request).send(body, &mut exchange.endpoint).await;
+        if let Some((circuit, settings)) = breaker {
+            let status = outcome.as_ref().map_or_else(|refusal| refusal.status, Response::status);
+            state.circuits.record(
+                circuit,
+                settings,
+                status.is_server_error(),
+                std::time::Instant::now(),
+            );
+        }
+        outcome
+    }
+
+    fn call<'a>(&'a self, request: &'a Request) -> Call<'a> {
+        Call {
+            upstream: self.upstream,
+            head: &request.head,
+            timeouts: &self.route.timeouts,
+            retry: self
+                .route
+                .retry
+                .as_ref()
+                .or_else(|| Some(self.policies.closest(|traffic| traffic.retry.as_ref())?.1)),
+            session: balance::session(self.route, &request.head.headers),
+            upload: self.upload.as_deref(),
+            wait: self
+                .policies
+                .closest(|traffic| traffic.wait_for_backend.as_ref())
+                .map(|(_, wait)| *wait),
+        }
+    }
+}
+
+fn limit(
+    shared: &Shared,
+    policies: Policies<'_>,
+    request: &Request,
+    body: Incoming,
+) -> Result<(Body, Option<Arc<Progress>>), Refusal> {
+    if body.is_end_stream() {
+        return Ok((Body::empty(), None));
+    }
+    let max_bytes = policies.iter().filter_map(|policy| policy.max_body_bytes).min();
+    if max_bytes.is_some_and(|max| body.size_hint().lower() > max) {
+        return Err(BodyError::TooLarge.into());
+    }
+    // A gRPC stream may be silent for as long as it likes.
+    let streams =
+        request.head.version == http::Version::HTTP_2 && message::is_grpc(&request.head.headers);
+    let (idle, progress) =
+        ((!streams).then_some(shared.options.client_timeout), Some(Arc::default()));
+    Ok((
+        Body::limited(
+            body,
+            Limits { max_bytes, idle, progress: progress.clone(), ..Limits::default() },
+        ),
+        progress,
+    ))
+}
+
+/// Sends a copy once the body has passed. A slow mirror loses requests and delays none.
+fn mirror(upstream: Upstream, request: &Request, body: Body) -> Body {
+    const UNIT_BYTES: usize = 64 << 10;
+    static IN_FLIGHT: Semaphore = Semaphore::const_new(1024);
+    let mut head = request.head.clone();
+    head.extensions.clear();
+    body.tee(Box::new(move |body| {
+        let Ok(permit) = IN_FLIGHT.try_acquire_many(1 + (body.len() / UNIT_BYTES) as u32) else {
+            return;
+        };
+        tokio::spawn(async move {
+            let _ = upstream::fetch(&upstream, &head, body, Duration::from_secs(10)).await;
+            drop(permit);
+        });
+    }))
+}

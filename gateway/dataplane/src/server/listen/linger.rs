@@ -1,0 +1,88 @@
+//! Lingering close, for a response that precedes the end of an upload.
+//!
+//! Closing a socket with unread data sends a reset, and the client would see
+//! that instead of its 401 or 413.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Sleep;
+
+use super::Connection;
+use crate::socket::Io;
+
+const LIMIT: Duration = Duration::from_secs(5);
+
+/// A stream whose shutdown discards input until the client closes.
+pub(super) struct Lingering {
+    io: Pin<Box<dyn Io>>,
+    connection: Arc<Connection>,
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+impl Lingering {
+    pub(super) fn new(io: Box<dyn Io>, connection: Arc<Connection>) -> Self {
+        Self { io: Box::into_pin(io), connection, deadline: None }
+    }
+}
+
+impl AsyncWrite for Lingering {
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Self { io, connection, deadline } = self.get_mut();
+        if deadline.is_none() {
+            ready!(io.as_mut().poll_shutdown(cx))?;
+        }
+        if connection.uploading.load(Relaxed) {
+            let deadline = deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(LIMIT)));
+            let mut buffer = [0; 16 << 10];
+            while deadline.as_mut().poll(cx).is_pending() {
+                let mut buffer = ReadBuf::new(&mut buffer);
+                if ready!(io.as_mut().poll_read(cx, &mut buffer)).is_err()
+                    || buffer.filled().is_empty()
+                {
+                    break;
+                }
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.io.as_mut().poll_write(cx, data)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        data: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.io.as_mut().poll_write_vectored(cx, data)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.io.as_mut().poll_flush(cx)
+    }
+}
+
+impl AsyncRead for Lingering {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.io.as_mut().poll_read(cx, buffer)
+    }
+}

@@ -1,0 +1,106 @@
+//! UDP routes. Each client address is a flow with its own socket to one endpoint.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::server::Shared;
+use crate::table::{Address, Port, Protocol, StreamRoute};
+use crate::upstream::{balance, resolve};
+
+const FLOW_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_DATAGRAM: usize = 65_535;
+/// Source addresses can be forged, so flows must leave room for connections.
+const MAX_FLOWS: usize = 4096;
+
+pub(super) async fn serve(
+    shared: Arc<Shared>,
+    socket: UdpSocket,
+    port_rx: watch::Receiver<Arc<Port>>,
+    stop: CancellationToken,
+) {
+    let socket = Arc::new(socket);
+    let mut flows: HashMap<SocketAddr, (Address, mpsc::Sender<Vec<u8>>)> = HashMap::new();
+    let mut tasks = JoinSet::new();
+    let mut buffer = vec![0; MAX_DATAGRAM];
+    loop {
+        let received = tokio::select! {
+            () = stop.cancelled() => return tasks.shutdown().await,
+            Some(Ok(client)) = tasks.join_next() => {
+                if flows.get(&client).is_some_and(|(_, datagram_tx)| datagram_tx.is_closed()) {
+                    flows.remove(&client);
+                }
+                continue;
+            }
+            received = socket.recv_from(&mut buffer) => received,
+        };
+        let port = port_rx.borrow().clone();
+        let (Ok((length, client)), Protocol::Udp(route)) = (received, &port.protocol) else {
+            continue;
+        };
+        if flows
+            .get(&client)
+            .is_none_or(|(address, datagram_tx)| datagram_tx.is_closed() || !names(route, address))
+        {
+            flows.remove(&client);
+            let Some(address) = choose(route).filter(|_| flows.len() < MAX_FLOWS) else { continue };
+            let Some(ticket) = shared.admission.admit(client.ip()) else { continue };
+            shared.metrics.record(&route.source, http::StatusCode::OK, Duration::ZERO);
+            // Holds what this task reads in one turn. A full queue drops datagrams.
+            let (datagram_tx, datagram_rx) = mpsc::channel(128);
+            flows.insert(client, (address.clone(), datagram_tx));
+            let socket = socket.clone();
+            tasks.spawn(async move {
+                let _ = relay(&socket, client, address, datagram_rx).await;
+                drop(ticket);
+                client
+            });
+        }
+        let _ = flows[&client].1.try_send(buffer[..length].to_vec());
+    }
+}
+
+fn choose(route: &StreamRoute) -> Option<Address> {
+    let upstream = balance::by_weight(&route.backends)?.upstream.as_ref().ok()?;
+    Some(balance::endpoint(&upstream.endpoints, None, None)?.address.clone())
+}
+
+fn names(route: &StreamRoute, address: &Address) -> bool {
+    let mut upstreams = route.backends.iter().flat_map(|backend| &backend.upstream);
+    upstreams.any(|upstream| {
+        upstream.endpoints.get().iter().any(|endpoint| endpoint.address == *address)
+    })
+}
+
+async fn relay(
+    front: &UdpSocket,
+    client: SocketAddr,
+    address: Address,
+    mut datagram_rx: mpsc::Receiver<Vec<u8>>,
+) -> io::Result<()> {
+    let address = resolve::resolve(&address).await?[0];
+    let any: IpAddr =
+        if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let back = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+    back.connect(address).await?;
+    // Allocates for each reply, so that an idle flow holds no buffer.
+    let receive = || {
+        let mut reply = Vec::with_capacity(MAX_DATAGRAM);
+        back.try_recv_buf(&mut reply).map(|_| reply)
+    };
+    loop {
+        tokio::select! {
+            datagram = datagram_rx.recv() => back.send(&datagram.ok_or(io::ErrorKind::BrokenPipe)?).await?,
+            reply = back.async_io(Interest::READABLE, receive) => front.send_to(&reply?, client).await?,
+            () = tokio::time::sleep(FLOW_TIMEOUT) => return Ok(()),
+        };
+    }
+}

@@ -1,0 +1,159 @@
+//! HTTP rules: the mapping of path, query and body to the fields of a gRPC request.
+
+use http::Uri;
+use http::request::Parts;
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions,
+};
+use serde_json::{Value, json};
+
+use crate::table::Pattern;
+
+/// Bounds the recursion for a parameter such as `next.next.next`.
+const MAX_FIELD_DEPTH: usize = 16;
+
+/// The bindings of a descriptor set.
+pub(crate) struct Transcoder(pub(crate) Vec<Binding>);
+
+impl Transcoder {
+    /// Binds the methods of the named services, or of all.
+    pub(super) fn new(descriptors: &[u8], services: &[String]) -> Result<Self, String> {
+        let pool = DescriptorPool::decode(descriptors).map_err(|err| {
+            format!("{err}; create the file with protoc --include_imports --descriptor_set_out")
+        })?;
+        if let Some(missing) = services.iter().find(|name| pool.get_service_by_name(name).is_none())
+        {
+            return Err(format!("the descriptor set has no service {missing}"));
+        }
+        let (option, mut bindings) = (pool.get_extension_by_name("google.api.http"), Vec::new());
+        for service in pool
+            .services()
+            .filter(|s| services.is_empty() || services.iter().any(|name| name == s.full_name()))
+        {
+            for method in service.methods().filter(|method| !method.is_client_streaming()) {
+                let options = method.options();
+                let rule =
+                    options.extensions().find(|(extension, _)| Some(extension) == option.as_ref());
+                let rule =
+                    rule.and_then(|(_, rule)| to_json(rule.as_message()?).ok()).unwrap_or_default();
+                let implicit = json!({"post": grpc_path(&method), "body": "*"});
+                for rule in [&rule, &implicit]
+                    .into_iter()
+                    .chain(rule["additionalBindings"].as_array().into_iter().flatten())
+                {
+                    bindings.extend(Binding::new(&method, rule)?);
+                }
+            }
+        }
+        Ok(Self(bindings))
+    }
+}
+
+pub(crate) struct Binding {
+    pub(crate) method: MethodDescriptor,
+    /// The JSON name of the field that is the whole response.
+    pub(crate) response_field: Option<String>,
+    /// Among matching bindings, the one with the most literal text wins.
+    pub(crate) literal_bytes: usize,
+    verb: String,
+    path: Pattern,
+    /// The field for each group of `path`.
+    path_fields: Vec<String>,
+    /// A field, `*` for the whole message, or empty for no body.
+    body_field: String,
+}
+
+pub(crate) fn grpc_path(method: &MethodDescriptor) -> String {
+    format!("/{}/{}", method.parent_service().full_name(), method.name())
+}
+
+impl Binding {
+    /// Compiles a `google.api.HttpRule`, if it has a path.
+    fn new(method: &MethodDescriptor, rule: &Value) -> Result<Option<Self>, String> {
+        let standard = ["get", "put", "post", "delete", "patch"]
+            .into_iter()
+            .find_map(|verb| Some((verb, rule[verb].as_str()?)));
+        let Some((verb, template)) =
+            standard.or(rule["custom"]["kind"].as_str().zip(rule["custom"]["path"].as_str()))
+        else {
+            return Ok(None);
+        };
+        let (mut expression, mut path_fields, mut literal_bytes) = (String::new(), Vec::new(), 0);
+        let mut glob = |text: &str| {
+            literal_bytes += text.bytes().filter(|&byte| byte != b'*').count();
+            regex::escape(text).replace(r"\*\*", ".*").replace(r"\*", "[^/]+")
+        };
+        for (position, piece) in template.split(['{', '}']).enumerate() {
+            if position % 2 == 0 {
+                expression += &glob(piece);
+            } else {
+                let (field, segments) = piece.split_once('=').unwrap_or((piece, "*"));
+                expression += &format!("({})", glob(segments));
+                path_fields.push(field.to_owned());
+            }
+        }
+        let response_field =
+            rule["responseBody"].as_str().and_then(|name| method.output().get_field_by_name(name));
+        Ok(Some(Self {
+            method: method.clone(),
+            response_field: response_field.map(|field| field.json_name().to_owned()),
+            literal_bytes,
+            verb: verb.to_ascii_uppercase(),
+            path: Pattern::whole(&expression)?,
+            path_fields,
+            body_field: rule["body"].as_str().unwrap_or_default().to_owned(),
+        }))
+    }
+
+    pub(crate) fn matches(&self, head: &Parts) -> bool {
+        head.method == *self.verb && self.path.is_match(head.uri.path())
+    }
+
+    /// Builds the request message as JSON. The path has the last word, since routes check it.
+    pub(crate) fn input(&self, uri: &Uri, body: &[u8]) -> Result<Value, String> {
+        let (descriptor, mut input) = (self.method.input(), json!({}));
+        if !self.body_field.is_empty() && !body.is_empty() {
+            let body = serde_json::from_slice(body)
+                .map_err(|err| format!("the body is not JSON: {err}"))?;
+            input = if self.body_field == "*" { body } else { json!({&self.body_field: body}) };
+        }
+        for (name, text) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
+            // Unknown parameters, such as an API key, are not for the backend.
+            let _ = set(&mut input, &descriptor, &name, &text);
+        }
+        let groups = self.path.groups(uri.path());
+        for (field, group) in self.path_fields.iter().zip(groups.iter().skip(1)) {
+            let text = percent_encoding::percent_decode_str(group).decode_utf8_lossy();
+            set(&mut input, &descriptor, field, &text)
+                .ok_or_else(|| format!("cannot set the field {field}"))?;
+        }
+        Ok(input)
+    }
+}
+
+pub(crate) fn to_json(message: &DynamicMessage) -> Result<Value, serde_json::Error> {
+    message.serialize_with_options(serde_json::value::Serializer, &SerializeOptions::new())
+}
+
+fn set(message: &mut Value, descriptor: &MessageDescriptor, path: &str, text: &str) -> Option<()> {
+    let fields = message.as_object_mut().filter(|_| path.split('.').count() <= MAX_FIELD_DEPTH)?;
+    let (name, rest) = path.split_once('.').unwrap_or((path, ""));
+    let field =
+        descriptor.get_field_by_name(name).or_else(|| descriptor.get_field_by_json_name(name))?;
+    // A field has two spellings, and only one may remain.
+    let other = fields.remove(field.name());
+    let slot = fields.entry(field.json_name()).or_insert(other.unwrap_or_default());
+    if slot.is_null() {
+        *slot = if field.is_list() { json!([]) } else { json!({}) };
+    }
+    let value = match field.kind() {
+        kind if !rest.is_empty() => return set(slot, kind.as_message()?, rest, text),
+        Kind::Bool | Kind::Enum(_) => serde_json::from_str(text).unwrap_or_else(|_| text.into()),
+        _ => Value::from(text),
+    };
+    match slot {
+        Value::Array(items) if field.is_list() => items.push(value),
+        _ => *slot = value,
+    }
+    Some(())
+}

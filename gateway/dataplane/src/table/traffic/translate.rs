@@ -1,0 +1,259 @@
+//! Translates a TrafficPolicy into a policy of the route table.
+//!
+//! The API server has checked types and ranges against the definition in `gateway/control/`.
+//! Any other mistake makes the policy invalid, which closes its routes.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::HeaderName;
+use ipnet::IpNet;
+use serde_json::Value;
+
+use super::grpc_binding::Transcoder;
+use super::jwt_keys::Key;
+use super::{
+    ApiKeys, Caching, CircuitBreaker, Jwt, Keys, Node, Requirement, ScaleToZero, Traffic, Transform,
+};
+use crate::message::digest;
+use crate::message::headers::is_hop_by_hop;
+use crate::table::{
+    AuthTarget, BasicAuth, ExternalAuth, Policy, RateLimit, Retry, Template, Upstream,
+};
+
+/// Returns the decoded data of a `Secret` or `ConfigMap` in the policy's namespace, by kind and name.
+pub type Read<'a> = &'a dyn Fn(&str, &str) -> Option<BTreeMap<String, Vec<u8>>>;
+
+/// Translates a spec. The field `invalid` of the result names the first mistake.
+pub fn translate(namespace: &str, name: &str, spec: &Value, read: Read<'_>) -> Policy {
+    let policy = policy(namespace, spec, read)
+        .unwrap_or_else(|cause| Policy { invalid: Some(cause), ..Policy::default() });
+    Policy { name: format!("TrafficPolicy {namespace}/{name}"), ..policy }
+}
+
+fn policy(namespace: &str, spec: &Value, read: Read<'_>) -> Result<Policy, String> {
+    let wait = field(spec, "waitForBackend", duration)?;
+    let wake_timeout = wait.unwrap_or(Duration::from_secs(60));
+    let traffic = Traffic {
+        api_keys: field(spec, "apiKey", |spec| api_keys(spec, read))?,
+        jwt: field(spec, "jwt", |spec| jwt(spec, read))?,
+        external_auth: field(spec, "externalAuth", external_auth)?,
+        request: field(spec, "request", transform)?.unwrap_or_default(),
+        response: field(spec, "response", transform)?.unwrap_or_default(),
+        cache: field(spec, "cache", |spec| {
+            Ok(Caching { default_ttl: field(spec, "defaultTTL", duration)? })
+        })?,
+        grpc_web: spec["grpcWeb"] == true,
+        transcoder: field(spec, "grpcTranscoding", |spec| transcoder(spec, read))?,
+        scale_to_zero: field(spec, "scaleToZero", |spec| {
+            scale_to_zero(namespace, spec, wake_timeout)
+        })?,
+        wait_for_backend: wait.or(spec.get("scaleToZero").map(|_| wake_timeout)),
+        circuit_breaker: field(spec, "circuitBreaker", circuit_breaker)?,
+        retry: field(spec, "retry", retry)?,
+    };
+    Ok(Policy {
+        allow: field(spec, "allow", ranges)?.unwrap_or_default(),
+        deny: field(spec, "deny", ranges)?.unwrap_or_default(),
+        max_body_bytes: spec["maxBodyBytes"].as_u64(),
+        max_concurrent_per_client: number(&spec["maxConcurrentPerClient"]),
+        rate_limits: field(spec, "rateLimits", |list| items(list).map(rate_limit).collect())?
+            .unwrap_or_default(),
+        basic_auth: field(spec, "basicAuth", |spec| basic_auth(spec, read))?,
+        traffic: Some(Arc::new(traffic)),
+        ..Policy::default()
+    })
+}
+
+fn rate_limit(spec: &Value) -> Result<RateLimit, String> {
+    Ok(RateLimit {
+        requests: number(&spec["requests"]).ok_or("requests is required")?,
+        per: duration(&spec["per"])?,
+        burst: number(&spec["burst"]),
+        key: Template::parse(text(&spec["key"]))?,
+    })
+}
+
+fn basic_auth(spec: &Value, read: Read<'_>) -> Result<BasicAuth, String> {
+    let file = data(read, "Secret", &spec["secretRef"])?
+        .remove("auth")
+        .ok_or("the Secret has no key auth")?;
+    BasicAuth::from_htpasswd(
+        spec["realm"].as_str().unwrap_or("Restricted"),
+        &String::from_utf8_lossy(&file),
+    )
+}
+
+fn api_keys(spec: &Value, read: Read<'_>) -> Result<ApiKeys, String> {
+    let keys = data(read, "Secret", &spec["secretRef"])?
+        .into_iter()
+        .filter(|(_, key)| !key.trim_ascii().is_empty());
+    Ok(ApiKeys {
+        header: header(spec["header"].as_str().unwrap_or("x-api-key"))?,
+        parameter: spec["queryParameter"].as_str().map(str::to_owned),
+        names_by_digest: keys.map(|(name, key)| (digest(key.trim_ascii()), name)).collect(),
+    })
+}
+
+fn jwt(spec: &Value, read: Read<'_>) -> Result<Jwt, String> {
+    let keys = match (spec["jwksURL"].as_str(), spec.get("secretRef")) {
+        (Some(url), None) => Upstream::from_url(url).map(|_| Keys::Url(url.to_owned()))?,
+        (None, Some(reference)) => Keys::Fixed(jwt_keys(data(read, "Secret", reference)?)?),
+        _ => return Err("set either jwksURL or secretRef".into()),
+    };
+    let requirement = |spec: &Value| Requirement {
+        claim: text(&spec["claim"]).to_owned(),
+        values: texts(&spec["values"]),
+        methods: texts(&spec["methods"]),
+    };
+    Ok(Jwt {
+        keys,
+        issuer: spec["issuer"].as_str().map(str::to_owned),
+        audiences: texts(&spec["audiences"]),
+        cookie: spec["cookie"].as_str().map(str::to_owned),
+        required: items(&spec["require"]).map(requirement).collect(),
+    })
+}
+
+/// The name decides the type, so that a malformed public key never becomes an HMAC secret.
+fn jwt_keys(secret: BTreeMap<String, Vec<u8>>) -> Result<Vec<Key>, String> {
+    let mut keys = Vec::new();
+    for (name, content) in secret {
+        match name.rsplit('.').next() {
+            Some("jwks" | "json") => keys.extend(Key::from_jwks(&content)?),
+            Some("pem") => keys.push(
+                Key::from_pem(&content).ok_or_else(|| format!("{name} is not a PEM PUBLIC KEY"))?,
+            ),
+            Some("hmac") if content.len() < 32 => {
+                return Err(format!("{name} is shorter than 32 bytes"));
+            }
+            Some("hmac") => keys.push(Key::from_secret(content)),
+            _ => {}
+        }
+    }
+    if keys.is_empty() {
+        Err("the Secret has no usable key in jwks.json, *.pem or hmac".into())
+    } else {
+        Ok(keys)
+    }
+}
+
+fn external_auth(spec: &Value) -> Result<ExternalAuth, String> {
+    let (upstream, target) = Upstream::from_url(text(&spec["url"]))?;
+    let names = |list: &Value| items(list).map(|name| header(text(name))).collect();
+    Ok(ExternalAuth {
+        upstream,
+        target: AuthTarget::Fixed(Template::parse(&target)?),
+        request_headers: field(spec, "requestHeaders", names)?,
+        response_headers: field(spec, "responseHeaders", names)?.unwrap_or_default(),
+        signin: spec["signinURL"].as_str().map(Template::parse).transpose()?,
+    })
+}
+
+fn transform(spec: &Value) -> Result<Transform, String> {
+    let headers = spec["headers"].as_object().into_iter().flatten();
+    let headers = headers.map(|(name, value)| Ok((header(name)?, Template::parse(text(value))?)));
+    Ok(Transform {
+        headers: headers.collect::<Result<_, String>>()?,
+        body: field(spec, "body", Node::parse)?,
+    })
+}
+
+fn transcoder(spec: &Value, read: Read<'_>) -> Result<Transcoder, String> {
+    let (reference, services) = (&spec["configMapRef"], texts(&spec["services"]));
+    let descriptors = data(read, "ConfigMap", reference)?.remove(text(&reference["key"]));
+    Transcoder::new(
+        &descriptors.ok_or_else(|| format!("the ConfigMap has no key {}", reference["key"]))?,
+        &services,
+    )
+}
+
+fn scale_to_zero(namespace: &str, spec: &Value, wait: Duration) -> Result<ScaleToZero, String> {
+    Ok(ScaleToZero {
+        deployment: (namespace.to_owned(), text(&spec["deployment"]).to_owned()),
+        idle: field(spec, "idleAfter", duration)?
+            .unwrap_or(Duration::from_secs(300))
+            .max(Duration::from_secs(1)),
+        wait,
+    })
+}
+
+fn circuit_breaker(spec: &Value) -> Result<CircuitBreaker, String> {
+    Ok(CircuitBreaker {
+        consecutive_failures: number(&spec["consecutiveFailures"]).unwrap_or(5),
+        open_for: field(spec, "openFor", duration)?.unwrap_or(Duration::from_secs(10)),
+        max_concurrent: number(&spec["maxConcurrent"]),
+    })
+}
+
+fn retry(spec: &Value) -> Result<Retry, String> {
+    Ok(Retry {
+        attempts: number(&spec["attempts"]).unwrap_or(2),
+        codes: items(&spec["codes"]).filter_map(|code| code.as_u64()?.try_into().ok()).collect(),
+        backoff: field(spec, "backoff", duration)?.unwrap_or(Duration::from_millis(25)),
+    })
+}
+
+/// Parses an optional field, and names it in the error.
+fn field<T>(
+    spec: &Value,
+    name: &str,
+    parse: impl FnOnce(&Value) -> Result<T, String>,
+) -> Result<Option<T>, String> {
+    spec.get(name).map(parse).transpose().map_err(|cause| format!("{name}: {cause}"))
+}
+
+fn data(
+    read: Read<'_>,
+    kind: &str,
+    reference: &Value,
+) -> Result<BTreeMap<String, Vec<u8>>, String> {
+    let name = text(&reference["name"]);
+    read(kind, name)
+        .ok_or_else(|| format!("{kind} {name:?} does not exist in the policy's namespace"))
+}
+
+fn ranges(list: &Value) -> Result<Vec<IpNet>, String> {
+    let parse = |text: &str| text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    items(list)
+        .map(|item| {
+            parse(text(item)).map_err(|_| format!("{item} is not an address or CIDR range"))
+        })
+        .collect()
+}
+
+fn duration(value: &Value) -> Result<Duration, String> {
+    let parsed = text(value)
+        .parse::<jiff::SignedDuration>()
+        .ok()
+        .filter(|d| d.is_positive() && d.as_hours() <= 8784);
+    parsed
+        .map(|d| d.unsigned_abs())
+        .ok_or_else(|| format!("{value} is not a duration between 1ms and a year, such as 30s"))
+}
+
+fn header(name: &str) -> Result<HeaderName, String> {
+    let parsed = name
+        .parse()
+        .ok()
+        .filter(|name: &HeaderName| name != "content-length" && !is_hop_by_hop(name.as_str()));
+    parsed.ok_or_else(|| format!("{name:?} is not a header that a policy may use"))
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn texts(list: &Value) -> Vec<String> {
+    items(list).map(|item| text(item).to_owned()).collect()
+}
+
+fn number(value: &Value) -> Option<u32> {
+    value.as_u64().map(|number| number.try_into().unwrap_or(u32::MAX))
+}

@@ -1,0 +1,264 @@
+//! The access log: one JSON line for each request, on standard output.
+//!
+//! A request only appends a record. A thread formats and writes the records in batches,
+//! where that costs less, and where a slow reader delays no request. Queries are left
+//! out, because they often hold credentials.
+
+use std::io::{self, Write};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, SystemTime};
+
+use http::StatusCode;
+use http::header::USER_AGENT;
+use parking_lot::Mutex;
+
+use crate::message;
+use crate::request::Request;
+use crate::table::{Address, Endpoint, Source};
+
+const BATCH_PERIOD: Duration = Duration::from_millis(100);
+/// Further records are dropped and counted.
+const MAX_PENDING_BYTES: usize = 8 << 20;
+/// Each buffer keeps this much for the next batch, so that it need not grow during a request.
+const KEPT_BYTES: usize = 64 << 10;
+/// Longer values are cut.
+const MAX_VALUE_BYTES: usize = 1024;
+
+pub(crate) struct AccessLog {
+    pending: Arc<Mutex<Batch>>,
+    wake_tx: mpsc::SyncSender<()>,
+    dropped: AtomicU64,
+}
+
+/// A finished request.
+pub(crate) struct Entry<'a> {
+    pub(crate) request: &'a Request,
+    pub(crate) method: &'a http::Method,
+    pub(crate) source: Option<&'a Source>,
+    pub(crate) endpoint: Option<&'a Endpoint>,
+    pub(crate) status: StatusCode,
+    pub(crate) reason: Option<&'a str>,
+    pub(crate) sent_bytes: u64,
+    pub(crate) elapsed: Duration,
+}
+
+#[derive(Default)]
+struct Batch {
+    records: Vec<Record>,
+    /// The values of all records in a row. They are copies, since the originals would
+    /// keep read buffers and old tables alive.
+    values: String,
+}
+
+struct Record {
+    time: SystemTime,
+    client: IpAddr,
+    status: StatusCode,
+    sent_bytes: u64,
+    elapsed: Duration,
+    route_kind: Option<&'static str>,
+    /// Only of an endpoint that is no pod.
+    address: Option<Address>,
+    /// In the order of `AccessLog::record`.
+    lengths: [u16; 10],
+}
+
+impl AccessLog {
+    pub(crate) fn start() -> io::Result<Self> {
+        let (wake_tx, wake_rx) = mpsc::sync_channel(1);
+        let log = Self { pending: Arc::default(), wake_tx, dropped: 0.into() };
+        let pending = log.pending.clone();
+        std::thread::Builder::new().name("access-log".into()).spawn(move || {
+            let mut spare = Batch::default();
+            for () in wake_rx {
+                std::thread::sleep(BATCH_PERIOD);
+                flush(&pending, &mut spare);
+            }
+        })?;
+        Ok(log)
+    }
+
+    pub(crate) fn record(&self, entry: &Entry<'_>) {
+        let Entry { request, source, endpoint, .. } = *entry;
+        let values = [
+            request.id.to_str().unwrap_or_default(),
+            entry.method.as_str(),
+            &request.host,
+            request.target.path(),
+            source.map_or("", |source| &source.namespace),
+            source.map_or("", |source| &source.name),
+            endpoint.map_or("", |endpoint| &endpoint.pod),
+            request.user.as_deref().unwrap_or_default(),
+            message::text(&request.head.headers, USER_AGENT).unwrap_or_default(),
+            entry.reason.unwrap_or_default(),
+        ];
+        let mut batch = self.pending.lock();
+        if batch.values.len() + size_of_val(&*batch.records) > MAX_PENDING_BYTES {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+            return;
+        }
+        if batch.records.is_empty() {
+            let _ = self.wake_tx.try_send(());
+        }
+        let record = Record {
+            time: SystemTime::now(),
+            client: request.client,
+            status: entry.status,
+            sent_bytes: entry.sent_bytes,
+            elapsed: entry.elapsed,
+            route_kind: source.map(|source| source.kind),
+            address: endpoint.filter(|to| to.pod.is_empty()).map(|to| to.address.clone()),
+            lengths: values.map(|value| batch.add_value(value)),
+        };
+        batch.records.push(record);
+    }
+
+    pub(crate) fn dropped(&self) -> u64 {
+        self.dropped.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn flush(&self) {
+        flush(&self.pending, &mut Batch::default());
+    }
+}
+
+fn flush(pending: &Mutex<Batch>, spare: &mut Batch) {
+    let mut stdout = io::stdout().lock();
+    std::mem::swap(&mut *pending.lock(), spare);
+    spare.drain_to(&mut stdout);
+}
+
+impl Batch {
+    /// Returns the length that was added.
+    fn add_value(&mut self, value: &str) -> u16 {
+        let value = &value[..value.floor_char_boundary(MAX_VALUE_BYTES)];
+        self.values.push_str(value);
+        value.len() as u16
+    }
+
+    /// Writes only whole lines, and loses those that `output` refuses.
+    fn drain_to(&mut self, output: &mut impl Write) {
+        let (mut lines, mut values) = (Vec::new(), &self.values[..]);
+        for record in self.records.drain(..) {
+            record.write_line(&mut lines, &mut values);
+            if lines.len() >= KEPT_BYTES {
+                let _ = output.write_all(&lines);
+                lines.clear();
+            }
+        }
+        let _ = output.write_all(&lines);
+        self.values.clear();
+        self.values.shrink_to(KEPT_BYTES);
+        self.records.shrink_to(KEPT_BYTES / size_of::<Record>());
+    }
+}
+
+impl Record {
+    /// Takes this record's values from the start of `values`.
+    fn write_line(&self, line: &mut Vec<u8>, values: &mut &str) {
+        let [id, method, host, path, namespace, name, pod, user, agent, reason] =
+            self.lengths.map(|length| {
+                let value;
+                (value, *values) = values.split_at(length.into());
+                value
+            });
+        let time = jiff::Timestamp::try_from(self.time).unwrap_or_default();
+        let _ = write!(line, "{{\"time\":\"{time:.3}\"");
+        text(line, "id", id);
+        text(line, "client", &self.client.to_string());
+        text(line, "method", method);
+        text(line, "host", host);
+        text(line, "path", path);
+        let numbers = [
+            ("status", self.status.as_u16().into()),
+            ("bytes", self.sent_bytes),
+            ("micros", self.elapsed.as_micros() as u64),
+        ];
+        for (name, number) in numbers {
+            key(line, name);
+            line.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+        }
+        if let Some(kind) = self.route_kind {
+            text(line, "route", &[kind, " ", namespace, "/", name].concat());
+        }
+        if let Some(address) = &self.address {
+            text(line, "endpoint", &address.to_string());
+        }
+        text(line, "pod", pod);
+        text(line, "user", user);
+        text(line, "agent", agent);
+        text(line, "reason", reason);
+        line.extend_from_slice(b"}\n");
+    }
+}
+
+fn key(line: &mut Vec<u8>, name: &str) {
+    for piece in [",\"", name, "\":"] {
+        line.extend_from_slice(piece.as_bytes());
+    }
+}
+
+fn text(line: &mut Vec<u8>, name: &str, value: &str) {
+    if !value.is_empty() {
+        key(line, name);
+        let _ = serde_json::to_writer(line, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn add(batch: &mut Batch, path: &str, agent: &str) {
+        let values =
+            ["7", "GET", "shop.test", path, "default", "shop", "shop-0", "", agent, "late"];
+        let record = Record {
+            time: SystemTime::UNIX_EPOCH + Duration::from_millis(1500),
+            client: [10, 0, 0, 1].into(),
+            status: StatusCode::GATEWAY_TIMEOUT,
+            sent_bytes: 9,
+            elapsed: Duration::from_micros(80),
+            route_kind: Some("Ingress"),
+            address: None,
+            lengths: values.map(|value| batch.add_value(value)),
+        };
+        batch.records.push(record);
+    }
+
+    fn drained(batch: &mut Batch) -> String {
+        let mut output = Vec::new();
+        batch.drain_to(&mut output);
+        String::from_utf8(output).unwrap()
+    }
+
+    #[test]
+    fn a_clients_text_stays_within_its_field() {
+        let mut batch = Batch::default();
+        add(&mut batch, "/a", "\"}\n");
+        let expected = concat!(
+            r#"{"time":"1970-01-01T00:00:01.500Z","id":"7","client":"10.0.0.1","method":"GET","#,
+            r#""host":"shop.test","path":"/a","status":504,"bytes":9,"micros":80,"#,
+            r#""route":"Ingress default/shop","pod":"shop-0","agent":"\"}\n","reason":"late"}"#,
+            "\n",
+        );
+        assert_eq!(drained(&mut batch), expected);
+        assert_eq!(drained(&mut batch), "");
+    }
+
+    #[test]
+    fn each_line_of_a_large_batch_has_its_own_values() {
+        let mut batch = Batch::default();
+        let paths = Vec::from_iter((1..1000).map(|length| "€".repeat(length)));
+        paths.iter().for_each(|path| add(&mut batch, path, "curl"));
+        let output = drained(&mut batch);
+        assert_eq!(output.lines().count(), paths.len());
+        for (line, path) in output.lines().zip(&paths) {
+            let line: serde_json::Value = serde_json::from_str(line).unwrap();
+            assert_eq!(line["path"], path[..path.len().min(MAX_VALUE_BYTES / 3 * 3)]);
+            assert_eq!(line["agent"], "curl");
+        }
+        assert!(batch.values.capacity() <= KEPT_BYTES);
+    }
+}

@@ -1,0 +1,218 @@
+//! Explains the routing of a request without sending it.
+//!
+//! Uses the same table and functions as real requests. Policies are listed but
+//! not run, so an explanation uses up no rate limit and tests no password.
+
+use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::filters::edit;
+use crate::message::{self, Refusal};
+use crate::request::Request;
+use crate::table::*;
+use crate::upstream::balance;
+
+/// A request to explain.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Question {
+    /// The method.
+    pub method: String,
+    /// An `http` or `https` URL.
+    pub url: String,
+    /// Names and values of headers.
+    pub headers: Vec<(String, String)>,
+}
+
+/// The way of a request through one listener.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Explanation {
+    /// Stages, such as `Route` and `Endpoint`, each with its description.
+    pub steps: Vec<(String, String)>,
+    /// The result.
+    pub outcome: String,
+}
+
+/// Explains the request for each Gateway that has a route for it, or else for each that listens.
+pub fn explain(table: &Table, question: &Question) -> http::Result<Vec<Explanation>> {
+    let builder = http::Request::builder().method(question.method.as_str()).uri(&question.url);
+    let builder = question
+        .headers
+        .iter()
+        .take(100)
+        .fold(builder, |builder, (name, value)| builder.header(name, value));
+    let (mut head, ()) = builder.body(())?.into_parts();
+    let tls = head.uri.scheme_str() == Some("https");
+    let number = head.uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
+    if head.headers.contains_key(http::header::HOST) {
+        head.uri = message::target(&head.uri).parse()?;
+    }
+    let mut all = Vec::new();
+    for port in table
+        .ports()
+        .filter(|port| port.number == number && matches!(port.protocol, Protocol::Tls(_)) == tls)
+    {
+        let mut explanation = Explanation::default();
+        let mut request = Request::new(head.clone(), Ipv4Addr::UNSPECIFIED.into(), tls, number);
+        explanation.outcome = explanation.follow(port, &mut request).unwrap_or_else(|refusal| {
+            let location =
+                refusal.headers.iter().filter_map(|(_, value)| value.to_str().ok()).next();
+            format!("{}: {}", refusal.status, location.unwrap_or(&refusal.reason))
+        });
+        all.push(explanation);
+    }
+    // The first two steps are the listener and the route.
+    let furthest = all.iter().map(|explanation| explanation.steps.len().min(2)).max();
+    all.retain(|explanation| Some(explanation.steps.len()) >= furthest);
+    if all.is_empty() {
+        let protocol = if tls { "HTTPS" } else { "HTTP" };
+        all.push(Explanation {
+            steps: Vec::new(),
+            outcome: format!("no listener serves {protocol} on port {number}"),
+        });
+    }
+    Ok(all)
+}
+
+impl Explanation {
+    fn follow(&mut self, port: &Port, request: &mut Request) -> Result<String, Refusal> {
+        request.normalize()?;
+        let Some(listener) = port.listener(&request.host) else {
+            return Ok(format!("no listener on port {} serves {}", port.number, request.host));
+        };
+        self.step("Listener", format!("{}, port {}", listener.name, port.number));
+        if let Serves::Streams(routes) = &listener.serves {
+            let Some((_, route)) = most_specific(routes, &request.host, |(host, _)| host) else {
+                return Ok("no route matches; the connection is closed".into());
+            };
+            self.step("Route", route.source.to_string());
+            self.backends(&route.backends, None, None, |_| None)?;
+            return Ok("the connection is forwarded".into());
+        }
+        let Found { route, matched, .. } = request.route(listener)?;
+        self.step("Route", format!("{}, rule {}", route.source, route.rule));
+        self.step("Match", describe_match(matched));
+        edit::before_policies(&route.filters, request)?;
+        for policy in listener.policies.iter().chain(&route.policies) {
+            self.step("Policy", format!("{}: {}", policy.name, policy.describe()));
+            policy.check_valid()?;
+        }
+        let pinned = balance::pinned(route, &request.head);
+        for filter in &route.filters {
+            self.step("Filter", describe_filter(filter));
+            edit::request(filter, matched, request)?;
+        }
+        let session = balance::session(route, &request.head.headers);
+        let ready =
+            self.backends(&route.backends, pinned, session, |one| balance::fallback(route, one));
+        let mut traffic =
+            listener.policies.iter().chain(&route.policies).flat_map(|policy| &policy.traffic);
+        if ready.is_err() && traffic.any(|traffic| traffic.scale_to_zero.is_some()) {
+            return Ok("the request waits while the Deployment scales up from zero".into());
+        }
+        let host = message::text(&request.head.headers, http::header::HOST).unwrap_or_default();
+        ready.map(|()| {
+            format!("forwarded as {} {} with host {host}", request.head.method, request.head.uri)
+        })
+    }
+
+    /// Lists the possible backends and endpoints, and fails if none can answer.
+    fn backends<'a>(
+        &mut self,
+        backends: &'a [Backend],
+        pinned: Option<&Backend>,
+        session: Option<u64>,
+        fallback: impl Fn(&Backend) -> Option<&'a Backend>,
+    ) -> Result<(), Refusal> {
+        let total: f64 = backends.iter().map(|backend| f64::from(backend.weight)).sum();
+        let mut outcome = Err(Refusal::internal("the route has no valid backend"));
+        for backend in backends
+            .iter()
+            .filter(|b| pinned.map_or(b.weight > 0, |pinned| std::ptr::eq(*b, pinned)))
+        {
+            let share = match pinned {
+                Some(_) => "selected by header or cookie".to_owned(),
+                None => format!(
+                    "{}% of requests",
+                    (f64::from(backend.weight) * 1000.0 / total).round() / 10.0
+                ),
+            };
+            let (backend, share) = match fallback(backend) {
+                Some(main) => {
+                    let canary = describe_backend(backend);
+                    (main, format!("{share}, in place of {canary}, which has no ready endpoint"))
+                }
+                None => (backend, share),
+            };
+            let name = describe_backend(backend);
+            self.step("Backend", format!("{name}, {share}"));
+            backend.filters.iter().for_each(|filter| self.step("Filter", describe_filter(filter)));
+            let Ok(upstream) = &backend.upstream else { continue };
+            outcome =
+                outcome.map_err(|_| Refusal::unavailable(format!("{name} has no ready endpoint")));
+            let endpoints = upstream.endpoints.get();
+            let sticky =
+                endpoints.iter().find(|endpoint| Some(balance::token(endpoint)) == session);
+            for Endpoint { address, pod } in sticky.map_or(&*endpoints, std::slice::from_ref) {
+                self.step(
+                    "Endpoint",
+                    if pod.is_empty() {
+                        address.to_string()
+                    } else {
+                        format!("{address}, pod {pod}")
+                    },
+                );
+                outcome = Ok(());
+            }
+        }
+        outcome
+    }
+
+    fn step(&mut self, stage: &str, description: String) {
+        self.steps.push((stage.to_owned(), description));
+    }
+}
+
+fn describe_backend(backend: &Backend) -> String {
+    backend
+        .upstream
+        .as_ref()
+        .map_or_else(|cause| format!("invalid ({cause})"), |to| to.name.clone())
+}
+
+fn describe_match(matched: &Match) -> String {
+    let mut parts = vec![match &matched.path {
+        PathMatch::Any => "any path".to_owned(),
+        PathMatch::Exact(path) => format!("path {path}"),
+        PathMatch::Prefix(prefix) => format!("path prefix {prefix}"),
+        PathMatch::Regex(pattern) => format!("path expression {}", pattern.regex),
+    }];
+    parts.extend(matched.method.iter().map(|method| format!("method {method}")));
+    parts.extend(matched.conditions.iter().map(|condition| match condition {
+        Condition::Header(name, _) => format!("header {name}"),
+        Condition::Query(name, _) => format!("query parameter {name}"),
+        Condition::Cookie(name, _) => format!("cookie {name}"),
+    }));
+    parts.join(", ")
+}
+
+fn describe_filter(filter: &Filter) -> String {
+    let names = |edits: &HeaderEdits| {
+        let names = edits.set.iter().chain(&edits.add).map(|(name, _)| name).chain(&edits.remove);
+        names.map(http::HeaderName::as_str).collect::<Vec<_>>().join(", ")
+    };
+    match filter {
+        Filter::RequestHeaders(edits) => format!("edit request headers {}", names(edits)),
+        Filter::ResponseHeaders(edits) => format!("edit response headers {}", names(edits)),
+        Filter::Redirect(_) | Filter::RedirectTo(..) => "redirect".into(),
+        Filter::RequireHttps => "require HTTPS".into(),
+        Filter::RewriteHost(_) => "rewrite the host".into(),
+        Filter::RewritePath(_) => "rewrite the path".into(),
+        Filter::Mirror(upstream, fraction) => {
+            format!("mirror {:.0}% to {}", fraction * 100.0, upstream.name)
+        }
+        Filter::Cors(cors) => format!("CORS for {}", cors.origins.join(", ")),
+        Filter::ExternalAuth(auth) => format!("external authentication by {}", auth.upstream.name),
+        Filter::Refuse(..) => "refuse".into(),
+    }
+}

@@ -1,0 +1,10 @@
+//! Telemetry: metrics, the access log, and explanations of routing.
+
+pub(crate) mod access_log;
+mod explain;
+pub(crate) mod metrics;
+
+pub use explain::{Explanation, Question, explain};
+pub use metrics::RouteStats;
+
+pub use crate::stats::Stats;

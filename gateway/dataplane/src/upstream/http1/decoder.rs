@@ -1,0 +1,168 @@
+//! Response bodies: turns received bytes into data and trailers.
+
+use bytes::{Buf, Bytes, BytesMut};
+use http_body::Frame;
+use httparse::Status;
+
+use super::response::{MAX_FIELDS, MAX_HEAD_BYTES, header_map};
+use crate::message::body::BodyError;
+
+/// Limits the line with a chunk's size and extensions.
+const MAX_LINE_BYTES: usize = 16 << 10;
+
+/// The position in a body. Numbers count the remaining bytes.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Decoder {
+    Length(u64),
+    UntilClose,
+    ChunkSize,
+    ChunkData(u64),
+    Trailers,
+}
+
+impl Decoder {
+    const DONE: Self = Self::Length(0);
+
+    pub(super) fn is_done(self) -> bool {
+        self == Self::DONE
+    }
+
+    /// Takes the next frame from `input`. `None` means the end, or a need for more input.
+    pub(super) fn decode(
+        &mut self,
+        input: &mut BytesMut,
+    ) -> Result<Option<Frame<Bytes>>, BodyError> {
+        while !input.is_empty() && !self.is_done() {
+            match self {
+                Self::ChunkData(0) => match input.first_chunk() {
+                    None => break,
+                    Some(b"\r\n") => {
+                        input.advance(2);
+                        *self = Self::ChunkSize;
+                    }
+                    Some(_) => return Err(BodyError::Broken),
+                },
+                Self::Length(left) | Self::ChunkData(left) => {
+                    let length = (*left).min(input.len() as u64);
+                    *left = left.saturating_sub(length);
+                    return Ok(Some(Frame::data(input.split_to(length as usize).freeze())));
+                }
+                Self::UntilClose => return Ok(Some(Frame::data(input.split().freeze()))),
+                Self::ChunkSize => match chunk_size(input)? {
+                    None => break,
+                    Some(0) => *self = Self::Trailers,
+                    Some(size) => *self = Self::ChunkData(size),
+                },
+                Self::Trailers => {
+                    let Some(trailers) = trailers(input)? else { break };
+                    *self = Self::DONE;
+                    return Ok((!trailers.is_empty()).then(|| Frame::trailers(trailers)));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Handles the end of the connection.
+    pub(super) fn close(&mut self) -> Result<(), BodyError> {
+        if *self != Self::UntilClose {
+            return Err(BodyError::Broken);
+        }
+        *self = Self::DONE;
+        Ok(())
+    }
+}
+
+fn chunk_size(input: &mut BytesMut) -> Result<Option<u64>, BodyError> {
+    let line = input.iter().take(MAX_LINE_BYTES).position(|&byte| byte == b'\n');
+    let Some(line) = line.map(|end| &input[..=end]) else {
+        return if input.len() < MAX_LINE_BYTES { Ok(None) } else { Err(BodyError::Broken) };
+    };
+    match httparse::parse_chunk_size(line) {
+        // httparse reads a line without digits as the last chunk.
+        Ok(Status::Complete((length, size))) if line[0].is_ascii_hexdigit() => {
+            input.advance(length);
+            Ok(Some(size))
+        }
+        _ => Err(BodyError::Broken),
+    }
+}
+
+fn trailers(input: &mut BytesMut) -> Result<Option<http::HeaderMap>, BodyError> {
+    let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
+    let allowed = &input[..input.len().min(MAX_HEAD_BYTES)];
+    match httparse::parse_headers(allowed, &mut fields) {
+        Ok(Status::Complete((length, fields))) if !has_bare_line_feed(&allowed[..length]) => {
+            let trailers = header_map(fields).ok_or(BodyError::Broken)?;
+            input.advance(length);
+            Ok(Some(trailers))
+        }
+        Ok(Status::Partial) if allowed.len() < MAX_HEAD_BYTES => Ok(None),
+        _ => Err(BodyError::Broken),
+    }
+}
+
+/// httparse takes a line feed alone for the end of a line, which would end the body early.
+fn has_bare_line_feed(text: &[u8]) -> bool {
+    text.split_inclusive(|&byte| byte == b'\n').any(|line| !line.ends_with(b"\r\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Decodes input that arrives in pieces and then ends. Returns `body|trailers|rest`.
+    fn decode(mut decoder: Decoder, text: &str, piece_bytes: usize) -> Option<String> {
+        let (mut pieces, mut input) = (text.as_bytes().chunks(piece_bytes), BytesMut::new());
+        let (mut body, mut trailers) = (Vec::new(), String::new());
+        while !decoder.is_done() {
+            match decoder.decode(&mut input).ok()?.map(Frame::into_data) {
+                Some(Ok(data)) => body.extend(data),
+                Some(Err(frame)) => trailers = format!("{:?}", frame.trailers_ref()?),
+                None if decoder.is_done() => {}
+                None => match pieces.next() {
+                    Some(piece) => input.extend(piece),
+                    None => decoder.close().ok()?,
+                },
+            }
+        }
+        input.extend(pieces.flatten());
+        Some(format!("{}|{trailers}|{}", body.escape_ascii(), input.escape_ascii()))
+    }
+
+    #[test]
+    fn the_result_is_the_same_however_the_input_is_split() {
+        use Decoder::*;
+        for (decoder, text, expected) in [
+            (Length(3), "abcd", Some("abc||d")),
+            (Length(3), "ab", None),
+            (UntilClose, "abc", Some("abc||")),
+            (ChunkSize, "1\r\na\r\n0A;x=y\r\n0123456789\r\n0\r\n\r\nz", Some("a0123456789||z")),
+            (ChunkSize, "1 \r\na\r\n000\r\nSum: 1\r\n\r\n", Some(r#"a|{"sum": "1"}|"#)),
+            (ChunkSize, "1\r\na\r\n", None),
+            (ChunkSize, "1\r\na\r\n0\r\n", None),
+            (ChunkSize, "1\r\nabc0\r\n\r\n", None),
+            (ChunkSize, "1\na\r\n0\r\n\r\n", None),
+            (ChunkSize, "1;x\ny\r\na\r\n0\r\n\r\n", None),
+            (ChunkSize, "\r\n\r\n", None),
+            (ChunkSize, ";x\r\n\r\n", None),
+            (ChunkSize, "-1\r\na\r\n0\r\n\r\n", None),
+            (ChunkSize, "10000000000000000\r\n\r\n", None),
+            (ChunkSize, "0\r\n\nA: b\r\n\r\n", None),
+            (ChunkSize, "0\r\nno colon\r\n\r\n", None),
+        ] {
+            for piece_bytes in 1..=text.len() {
+                let decoded = decode(decoder, text, piece_bytes);
+                assert_eq!(decoded.as_deref(), expected, "{text:?} in pieces of {piece_bytes}");
+            }
+        }
+    }
+
+    #[test]
+    fn endless_lines_are_refused() {
+        for start in ["1;", "0\r\nA: "] {
+            let mut input = BytesMut::from(&*format!("{start}{}", "b".repeat(MAX_HEAD_BYTES)));
+            assert!(Decoder::ChunkSize.decode(&mut input).is_err(), "{start:?}");
+        }
+    }
+}

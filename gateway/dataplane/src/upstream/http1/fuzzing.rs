@@ -1,0 +1,132 @@
+//! Compares this client with itself and with hyper's, on arbitrary responses.
+
+use http::{HeaderMap, Request};
+use hyper_util::rt::TokioIo;
+use tokio_util::io::StreamReader;
+
+use super::*;
+use crate::message::headers::remove_hop_by_hop;
+use crate::table::Address;
+
+/// Well-formed responses, as a start for damaged ones.
+pub const SAMPLES: [&str; 4] = [
+    "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nConnection: keep-alive\r\n\r\nhello",
+    "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\nhe\r\n3\r\nllo\r\n0\r\nA: b\r\n\r\n",
+    "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 404 No\r\nContent-Length: 1, 1\r\n\r\nab",
+    "HTTP/1.0 200 OK\r\nA: b\r\n\r\nuntil the end",
+];
+
+/// A response as the gateway would forward it.
+#[derive(Debug, PartialEq)]
+struct Received {
+    status: StatusCode,
+    headers: HeaderMap,
+    body: Bytes,
+    trailers: HeaderMap,
+}
+
+/// Reads a backend's response, and returns whether it is accepted. Before the response, `data`
+/// has a byte that selects GET or HEAD, and four sizes for the pieces in which it arrives.
+///
+/// Panics if the result depends on the pieces, or if hyper reads another status or body.
+pub fn response(data: &[u8]) -> bool {
+    let Some(([method, sizes @ ..], reply)) = data.split_first_chunk::<5>() else { return false };
+    let method = if method % 2 == 0 { Method::GET } else { Method::HEAD };
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    runtime.block_on(async {
+        let whole = with_own(&method, reply, &[usize::MAX]).await;
+        let sizes = sizes.map(|size| usize::from(size).max(1));
+        assert_eq!(whole, with_own(&method, reply, &sizes).await, "in pieces of {sizes:?}");
+        if let (Some(own), Some(other)) = (&whole, &with_hyper(&method, reply).await) {
+            assert_eq!((own.status, &own.body), (other.status, &other.body));
+        }
+        whole.is_some()
+    })
+}
+
+/// Each read gets one piece of `reply`. Their sizes repeat.
+async fn with_own(method: &Method, reply: &[u8], sizes: &[usize]) -> Option<Received> {
+    let mut rest = Bytes::copy_from_slice(reply);
+    let pieces = sizes.iter().cycle().map(|&size| rest.split_to(size.min(rest.len())));
+    let pieces = Vec::from_iter(pieces.take_while(|piece| !piece.is_empty()).map(io::Result::Ok));
+    let io = tokio::io::join(StreamReader::new(futures::stream::iter(pieces)), tokio::io::sink());
+    let key = Key { address: Address::Name("a".into(), 80), tls_fingerprint: None, http2: false };
+    let (head, body) = request(method).into_parts();
+    read(Connection::new(key, Box::new(io)).send(&head, body, Limits::default()).await.ok()?).await
+}
+
+async fn with_hyper(method: &Method, reply: &[u8]) -> Option<Received> {
+    let ((ours, mut theirs), reply) = (tokio::io::duplex(1000), reply.to_vec());
+    // hyper refuses a response that precedes its request.
+    tokio::spawn(async move {
+        let mut request = Vec::new();
+        while !request.ends_with(b"\r\n\r\n") {
+            request.push(theirs.read_u8().await?);
+        }
+        theirs.write_all(&reply).await
+    });
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(ours)).await.ok()?;
+    tokio::spawn(connection);
+    let response = sender.send_request(request(method)).await.ok()?;
+    read(response.map(|body| Body::limited(body, Limits::default()))).await
+}
+
+fn request(method: &Method) -> Request<Body> {
+    Request::builder().method(method).body(Body::empty()).expect("a valid request")
+}
+
+async fn read(response: Response<Body>) -> Option<Received> {
+    let (mut head, body) = response.into_parts();
+    remove_hop_by_hop(&mut head.headers).ok()?;
+    let (body, trailers) = body.read().await.ok()?;
+    Some(Received { status: head.status, headers: head.headers, body, trailers })
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::prelude::*;
+
+    use super::*;
+
+    fn damaged(case: usize, random: &mut StdRng) -> Vec<u8> {
+        let mut reply = SAMPLES[case % SAMPLES.len()].as_bytes().to_vec();
+        for _ in 0..random.random_range(0..3) {
+            let start = random.random_range(0..reply.len());
+            let end = (start + random.random_range(0..3)).min(reply.len());
+            let new = b"\r\n \t:;,+-019aF\0\xff".choose(random).filter(|_| random.random());
+            reply.splice(start..end, new.copied());
+        }
+        reply
+    }
+
+    #[tokio::test]
+    async fn damaged_responses_are_read_as_hyper_reads_them() {
+        let (mut random, mut accepted) = (StdRng::seed_from_u64(1), 0);
+        let content = |received: Received| (received.status, received.body);
+        for case in 0..20_000 {
+            let reply = damaged(case, &mut random);
+            let own =
+                with_own(&Method::GET, &reply, &[random.random_range(1..100)]).await.map(content);
+            // hyper skips a line feed at the start of the trailers.
+            if own.is_none() && reply.windows(5).any(|part| part == b"\n0\r\n\n") {
+                continue;
+            }
+            let other = with_hyper(&Method::GET, &reply).await.map(content);
+            assert_eq!(own, other, "{}", reply.escape_ascii());
+            accepted += own.iter().count();
+        }
+        assert!((5_000..15_000).contains(&accepted), "{accepted}");
+    }
+
+    #[test]
+    fn the_fuzz_target_accepts_some_responses_and_refuses_others() {
+        let mut random = StdRng::seed_from_u64(2);
+        let accepts = |&case: &usize| {
+            let choices: [u8; 5] = std::array::from_fn(|_| random.random_range(0..20));
+            response(&[&choices[..], &damaged(case, &mut random)].concat())
+        };
+        let accepted = (0..2000).filter(accepts).count();
+        assert!((500..1900).contains(&accepted), "{accepted}");
+    }
+}

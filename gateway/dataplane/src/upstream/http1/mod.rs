@@ -1,0 +1,245 @@
+//! HTTP/1.1 client for backends.
+//!
+//! A connection runs in the task of the request that uses it: waiting for the response
+//! also sends the request's body. hyper's client has a task for each connection, and its
+//! channels would add about a tenth to the gateway's CPU time. The parser is hyper's, httparse.
+//!
+//! A connection is reused only if both messages ended exactly where their framing said,
+//! and the request ended before the response began.
+//!
+//! Left out: pipelining, `Expect: 100-continue`, and forwarding of 1xx responses.
+
+mod request;
+mod response;
+
+mod decoder;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzzing;
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, Waker, ready};
+
+use bytes::{Bytes, BytesMut};
+use decoder::Decoder;
+use http::request::Parts;
+use http::{Method, Response, StatusCode};
+use http_body::SizeHint;
+use parking_lot::Mutex;
+use request::Upload;
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use super::Failure;
+use super::pool::{self, Key};
+use crate::message::body::{Body, BodyError, Limits, Polled};
+use crate::socket::Io;
+
+/// The size of a read doubles between these limits while the backend fills it.
+const MIN_READ_BYTES: usize = 8 << 10;
+const MAX_READ_BYTES: usize = 128 << 10;
+
+pub(super) struct Connection {
+    pub(super) key: Key,
+    io: Box<dyn Io>,
+    upload: Upload,
+    /// Received bytes that are not parsed yet.
+    input: BytesMut,
+    read_bytes: usize,
+    /// The backend will accept another request.
+    keeps_alive: bool,
+}
+
+/// The backend's side of a tunnel, in the extensions of a 101 response.
+#[derive(Clone)]
+pub(crate) struct Upgraded(Arc<Mutex<Option<Box<Connection>>>>);
+
+/// A response's body that is still arriving.
+struct Download {
+    /// `None` after the end.
+    connection: Option<Box<Connection>>,
+    decoder: Decoder,
+    /// Present if the response began before the request ended.
+    upload_failed: Option<Arc<AtomicBool>>,
+}
+
+impl Connection {
+    pub(super) fn new(key: Key, io: Box<dyn Io>) -> Box<Self> {
+        let (upload, input) = Default::default();
+        Box::new(Self { key, io, upload, input, read_bytes: MIN_READ_BYTES, keeps_alive: true })
+    }
+
+    /// Sends a request. The end of the response's body returns the connection to the pool.
+    pub(super) fn send<'a>(
+        mut self: Box<Self>,
+        head: &'a Parts,
+        body: Body,
+        limits: Limits,
+    ) -> impl Future<Output = Result<Response<Body>, Failure>> + 'a {
+        self.upload.start(head, body);
+        let mut waiting = Some((self, limits));
+        poll_fn(move |cx| {
+            let (this, _) = waiting.as_mut().expect("polled after the response");
+            let response = ready!(this.poll_head(cx, &head.method))?;
+            let (this, limits) = waiting.take().expect("present above");
+            Poll::Ready(this.with_body(response, limits))
+        })
+    }
+
+    /// Tests that the backend has neither closed an idle connection nor sent on it.
+    /// Either of these wakes the task of `cx` later.
+    pub(super) fn is_quiet(&mut self, cx: &mut Context<'_>) -> bool {
+        // Every socket looks quiet to a task that has used up its cooperative budget.
+        pin!(tokio::task::unconstrained(self.io.read_u8())).poll(cx).is_pending()
+    }
+
+    /// Sends TLS's `close_notify`, if that needs no waiting.
+    pub(super) fn close(&mut self) {
+        let _ = Pin::new(&mut self.io).poll_shutdown(&mut Context::from_waker(Waker::noop()));
+    }
+
+    fn poll_head(
+        &mut self,
+        cx: &mut Context<'_>,
+        method: &Method,
+    ) -> Poll<Result<Response<Decoder>, Failure>> {
+        if let Poll::Ready(Err(err)) = self.upload.poll(cx, &mut *self.io) {
+            return Poll::Ready(Err(Failure::Broken(err.to_string())));
+        }
+        loop {
+            let parsed = response::parse(&mut self.input, method);
+            if let Some(head) = parsed.map_err(|cause| Failure::malformed(&cause))? {
+                self.keeps_alive = head.keeps_alive;
+                return Poll::Ready(Ok(head.response));
+            }
+            let cause = match ready!(self.poll_input(cx)) {
+                Ok(0) => "the backend closed the connection without a response".to_owned(),
+                Ok(_) => continue,
+                Err(err) => format!("cannot read the backend's response: {err}"),
+            };
+            return Poll::Ready(Err(Failure::Broken(cause)));
+        }
+    }
+
+    fn with_body(
+        mut self: Box<Self>,
+        response: Response<Decoder>,
+        limits: Limits,
+    ) -> Result<Response<Body>, Failure> {
+        let (mut head, decoder) = response.into_parts();
+        let is_uploaded = self.upload.is_complete();
+        let body = match decoder {
+            _ if head.status == StatusCode::SWITCHING_PROTOCOLS => {
+                if !is_uploaded {
+                    return Err(Failure::malformed("it switches protocols within the request"));
+                }
+                head.extensions.insert(Upgraded(Arc::new(Mutex::new(Some(self)))));
+                Body::empty()
+            }
+            Decoder::Length(length) if length <= self.input.len() as u64 => {
+                let body = self.input.split_to(length as usize).freeze();
+                if is_uploaded {
+                    self.release();
+                } else if self.keeps_alive {
+                    self.detach_upload();
+                }
+                Body::Full(body)
+            }
+            decoder => {
+                let upload_failed = (!is_uploaded).then(|| self.detach_upload());
+                Body::limited(Download { connection: Some(self), decoder, upload_failed }, limits)
+            }
+        };
+        Ok(Response::from_parts(head, body))
+    }
+
+    /// Moves the rest of the request to a task, because the client may not read the
+    /// response before it has sent everything. Returns a flag for the upload's failure.
+    fn detach_upload(&mut self) -> Arc<AtomicBool> {
+        let io = std::mem::replace(&mut self.io, Box::new(tokio::io::empty()));
+        let (reader, mut writer) = tokio::io::split(io);
+        (self.io, self.keeps_alive) = (Box::new(tokio::io::join(reader, tokio::io::sink())), false);
+        let mut upload = std::mem::take(&mut self.upload);
+        let failed = Arc::new(AtomicBool::new(upload.is_abandoned()));
+        let flag = failed.clone();
+        tokio::spawn(async move {
+            let outcome = poll_fn(|cx| upload.poll(cx, &mut writer)).await;
+            flag.store(upload.is_abandoned(), Relaxed);
+            if outcome.is_err() {
+                let _ = writer.shutdown().await;
+            }
+        });
+        failed
+    }
+
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        self.input.reserve(self.read_bytes);
+        let length = ready!(pin!(self.io.read_buf(&mut self.input)).poll(cx))?;
+        if length >= self.read_bytes {
+            self.read_bytes = self.read_bytes.saturating_mul(2).min(MAX_READ_BYTES);
+        }
+        Poll::Ready(Ok(length))
+    }
+
+    /// Returns the connection to the pool after a complete response.
+    fn release(mut self: Box<Self>) {
+        if !self.keeps_alive || !self.input.is_empty() {
+            return;
+        }
+        if self.read_bytes > MIN_READ_BYTES {
+            (self.input, self.read_bytes) = (BytesMut::new(), MIN_READ_BYTES);
+        }
+        pool::put(self);
+    }
+}
+
+impl Upgraded {
+    /// Returns the stream, and the bytes that arrived with the response.
+    pub(crate) fn take(self) -> Option<(Box<dyn Io>, Bytes)> {
+        let connection = self.0.lock().take()?;
+        Some((connection.io, connection.input.freeze()))
+    }
+}
+
+impl http_body::Body for Download {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        let this = self.get_mut();
+        let Some(connection) = &mut this.connection else { return Poll::Ready(None) };
+        loop {
+            let frame = this.decoder.decode(&mut connection.input)?;
+            if this.decoder.is_done() {
+                if let Some(connection) = this.connection.take() {
+                    connection.release();
+                }
+                return Poll::Ready(frame.map(Ok));
+            }
+            if let Some(frame) = frame {
+                return Poll::Ready(Some(Ok(frame)));
+            }
+            if ready!(connection.poll_input(cx)).map_err(|_| BodyError::Broken)? == 0 {
+                // A failed write may have taken the error of a reset.
+                if this.upload_failed.as_ref().is_some_and(|failed| failed.load(Relaxed)) {
+                    return Poll::Ready(Some(Err(BodyError::Broken)));
+                }
+                this.decoder.close()?;
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.decoder.is_done()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self.decoder {
+            Decoder::Length(length) => SizeHint::with_exact(length),
+            _ => SizeHint::default(),
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Request encoding. The framing follows the body itself, whatever a header declares.
+
+use std::io::Write;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http::header::*;
+use http::request::Parts;
+use http_body::{Body as _, Frame};
+use tokio::io::AsyncWrite;
+
+use crate::message;
+use crate::message::body::{Body, BodyError};
+
+/// A body's frames join the head in one write up to this size. An idle connection keeps
+/// no larger buffer.
+const BATCH_BYTES: usize = 8 << 10;
+
+type Writer = dyn AsyncWrite + Unpin;
+
+/// The part of a request that is not sent yet.
+#[derive(Default)]
+pub(super) struct Upload {
+    output: Vec<u8>,
+    sent_bytes: usize,
+    body: Option<(Body, Framing)>,
+    state: State,
+}
+
+#[derive(Default, PartialEq)]
+enum State {
+    #[default]
+    Complete,
+    Sending,
+    Abandoned,
+}
+
+enum Framing {
+    /// With the number of remaining bytes.
+    Length(u64),
+    /// With the names of the trailers that may follow.
+    Chunked(Vec<HeaderName>),
+}
+
+impl Upload {
+    pub(super) fn start(&mut self, head: &Parts, body: Body) {
+        let length = body.size_hint().exact();
+        write_head(&mut self.output, head, length);
+        self.state = State::Sending;
+        self.body = match length {
+            Some(0) => None,
+            Some(length) => Some((body, Framing::Length(length))),
+            None => Some((body, Framing::Chunked(declared_trailers(&head.headers)))),
+        };
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.state == State::Complete
+    }
+
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.state == State::Abandoned
+    }
+
+    /// Sends the request. A failed write is no error: the backend may have answered
+    /// before it closed the connection.
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        io: &mut Writer,
+    ) -> Poll<Result<(), BodyError>> {
+        while self.state == State::Sending {
+            let filled = self.fill(cx).inspect_err(|_| self.abandon())?;
+            if ready!(self.poll_drain(cx, io)).is_err() {
+                self.abandon();
+            } else if self.body.is_none() {
+                self.output.shrink_to(BATCH_BYTES);
+                self.state = State::Complete;
+            } else {
+                ready!(filled);
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Encodes frames until the batch is full or the body ends.
+    fn fill(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, BodyError> {
+        while let Some((body, framing)) = &mut self.body
+            && self.output.len() < BATCH_BYTES
+        {
+            let Poll::Ready(frame) = Pin::new(body).poll_frame(cx) else {
+                return Ok(Poll::Pending);
+            };
+            if framing.write(&mut self.output, frame.transpose()?)? {
+                self.body = None;
+            }
+        }
+        Ok(Poll::Ready(()))
+    }
+
+    fn poll_drain(&mut self, cx: &mut Context<'_>, io: &mut Writer) -> Poll<std::io::Result<()>> {
+        let mut io = Pin::new(io);
+        while self.sent_bytes < self.output.len() {
+            match ready!(io.as_mut().poll_write(cx, &self.output[self.sent_bytes..]))? {
+                0 => return Poll::Ready(Err(std::io::ErrorKind::WriteZero.into())),
+                length => self.sent_bytes = self.sent_bytes.saturating_add(length),
+            }
+        }
+        self.output.clear();
+        self.sent_bytes = 0;
+        io.poll_flush(cx)
+    }
+
+    fn abandon(&mut self) {
+        *self = Self { state: State::Abandoned, ..Self::default() };
+    }
+}
+
+impl Framing {
+    /// Encodes a frame, or the body's end for `None`. Returns whether the message is complete.
+    fn write(
+        &mut self,
+        output: &mut Vec<u8>,
+        frame: Option<Frame<Bytes>>,
+    ) -> Result<bool, BodyError> {
+        match (self, frame.as_ref().and_then(Frame::data_ref)) {
+            (Self::Length(left), Some(data)) => {
+                *left = left.checked_sub(data.len() as u64).ok_or(BodyError::Broken)?;
+                output.extend_from_slice(data);
+                Ok(*left == 0)
+            }
+            (Self::Length(_), None) => Err(BodyError::Broken),
+            // An empty chunk would end the body.
+            (Self::Chunked(_), Some(data)) if data.is_empty() => Ok(false),
+            (Self::Chunked(_), Some(data)) => {
+                let _ = write!(output, "{:X}\r\n", data.len());
+                output.extend_from_slice(data);
+                output.extend_from_slice(b"\r\n");
+                Ok(false)
+            }
+            (Self::Chunked(declared), None) => {
+                output.extend_from_slice(b"0\r\n");
+                let trailers = frame.as_ref().and_then(Frame::trailers_ref).into_iter().flatten();
+                for (name, value) in trailers.filter(|(name, _)| declared.contains(name)) {
+                    write_field(output, name, value.as_bytes());
+                }
+                output.extend_from_slice(b"\r\n");
+                Ok(true)
+            }
+        }
+    }
+}
+
+/// The types of `http` admit no line break in any part, and no space in the first line.
+fn write_head(output: &mut Vec<u8>, head: &Parts, length: Option<u64>) {
+    for part in [head.method.as_str(), " ", message::target(&head.uri), " HTTP/1.1\r\n"] {
+        output.extend_from_slice(part.as_bytes());
+    }
+    for (name, value) in &head.headers {
+        match *name {
+            CONTENT_LENGTH | TRANSFER_ENCODING => continue,
+            TE => write_field(output, &CONNECTION, b"te"),
+            _ => {}
+        }
+        write_field(output, name, value.as_bytes());
+    }
+    match length {
+        Some(0) if head.method.is_safe() => {}
+        Some(length) => {
+            write_field(output, &CONTENT_LENGTH, itoa::Buffer::new().format(length).as_bytes())
+        }
+        None => write_field(output, &TRANSFER_ENCODING, b"chunked"),
+    }
+    output.extend_from_slice(b"\r\n");
+}
+
+/// Writes the name in title case, which some old servers require.
+fn write_field(output: &mut Vec<u8>, name: &HeaderName, value: &[u8]) {
+    let mut previous = b'-';
+    output.extend(name.as_str().bytes().map(|byte| {
+        let starts_word = std::mem::replace(&mut previous, byte) == b'-';
+        if starts_word { byte.to_ascii_uppercase() } else { byte }
+    }));
+    output.extend_from_slice(b": ");
+    output.extend_from_slice(value);
+    output.extend_from_slice(b"\r\n");
+}
+
+/// Lists the names in `Trailer`, except those that RFC 9110 allows only in a head.
+fn declared_trailers(headers: &HeaderMap) -> Vec<HeaderName> {
+    const HEAD_ONLY: [HeaderName; 12] = [
+        AUTHORIZATION,
+        CACHE_CONTROL,
+        CONTENT_ENCODING,
+        CONTENT_LENGTH,
+        CONTENT_RANGE,
+        CONTENT_TYPE,
+        HOST,
+        MAX_FORWARDS,
+        SET_COOKIE,
+        TE,
+        TRAILER,
+        TRANSFER_ENCODING,
+    ];
+    let names = message::items(headers, TRAILER).filter_map(|name| name.parse().ok());
+    names.filter(|name| !HEAD_ONLY.contains(name)).take(super::response::MAX_FIELDS).collect()
+}
