@@ -2,7 +2,7 @@
 
 use kube::runtime::watcher::Event;
 use serde_json::Value;
-use skiff_gateway::proxy::{Question, explain};
+use skiff_gateway::telemetry::{Question, explain};
 
 use crate::kind::Kind;
 use crate::model::Model;

@@ -101,7 +101,7 @@ fn plan_traffic(reader: &Reader<'_>, key: &Key, object: &Value) -> Traffic {
         reader.data(&Key::new(kind, &key.namespace, name)).ok()
     };
     let policy =
-        skiff_gateway::policy::translate(&key.namespace, &key.name, &object["spec"], &read);
+        skiff_gateway::table::traffic::translate(&key.namespace, &key.name, &object["spec"], &read);
     // The kind alone decides: a wrong group must not leave a route unprotected.
     let targets = object["spec"]["targetRefs"].list().iter().filter_map(|target| {
         let kind = Kind::ALL.iter().find(|kind| target["kind"] == kind.name())?;

@@ -11,7 +11,7 @@ use kube::Client;
 use kube::runtime::utils::Backoff;
 use skiff_api::gateway::ADMIN_PORT;
 use skiff_client::{chain, watch_optional};
-use skiff_gateway::proxy::{Options, Proxy};
+use skiff_gateway::server::{Options, Proxy};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};

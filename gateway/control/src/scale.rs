@@ -6,7 +6,7 @@ use kube::Client;
 use kube::api::{Patch, PatchParams};
 use kube::core::Request;
 use serde_json::{Value, json};
-use skiff_gateway::proxy::Scale;
+use skiff_gateway::server::Scale;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
