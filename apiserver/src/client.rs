@@ -1,26 +1,27 @@
 //! The in-process client: a `kube::Client` that calls the service directly,
 //! without a connection.
 
-use axum::body::Body;
-use http::{HeaderValue, Request, header};
-use tower::{Service as _, ServiceExt as _, service_fn};
+use std::convert::Infallible;
 
-use crate::registry::Reviewed;
-use crate::request_handler::ApiService;
+use axum::body::Body;
+use http::{HeaderValue, Method, Request, Response, header};
+use kube::Client;
+use serde_json::Value;
+use tower::{Service, ServiceExt as _, service_fn};
+
 use crate::user::UserInfo;
 
-/// A client that acts as `user`.
-pub(crate) fn client(service: ApiService, user: UserInfo) -> kube::Client {
-    build(service, user, None)
-}
+/// Extension of a request about which webhooks and admission policies are not asked. It is
+/// for the objects that the cluster itself needs: a webhook's pod may not start without them.
+#[derive(Clone, Copy)]
+pub(crate) struct Reviewed;
 
-/// A client for the objects that the cluster itself needs. Webhooks and admission policies
-/// are not asked about its requests: a webhook's pod may not start without these objects.
-pub(crate) fn unreviewed(service: ApiService, user: UserInfo) -> kube::Client {
-    build(service, user, Some(Reviewed))
-}
-
-fn build(service: ApiService, user: UserInfo, reviewed: Option<Reviewed>) -> kube::Client {
+/// A client of `service` that acts as `user`.
+pub(crate) fn new<S>(service: S, user: UserInfo, reviewed: Option<Reviewed>) -> Client
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>,
+    S: Clone + Send + 'static,
+{
     let program = program_of(&user);
     let service = service_fn(move |request: Request<kube::client::Body>| {
         let mut service = service.clone();
@@ -32,7 +33,25 @@ fn build(service: ApiService, user: UserInfo, reviewed: Option<Reviewed>) -> kub
         request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| program.clone());
         async move { service.ready().await?.call(request).await }
     });
-    kube::Client::new(service, "default")
+    Client::new(service, "default")
+}
+
+/// Sends a request with an object, and returns the answer.
+pub(crate) async fn send(
+    client: &Client,
+    method: Method,
+    path: &str,
+    body: Option<&Value>,
+) -> Result<Value, kube::Error> {
+    let media =
+        if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(http::header::CONTENT_TYPE, media)
+        .body(body.map(|body| body.to_string().into_bytes()).unwrap_or_default())
+        .map_err(kube::Error::HttpError)?;
+    client.request(request).await
 }
 
 /// The program name of a user in managed fields. These are upstream's names, by

@@ -24,8 +24,8 @@ use skiff_api::catalogue::{Catalogue, Resource};
 use crate::definitions::Kinds;
 use crate::error::ApiError;
 use crate::negotiate::{Form, Output};
-use crate::registry::json_response;
 use crate::resource_metrics;
+use crate::response::json_response;
 
 /// The Kubernetes version whose API is served.
 pub const KUBERNETES_VERSION: &str = "v1.35.0";

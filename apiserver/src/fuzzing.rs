@@ -16,9 +16,9 @@ use skiff_api::quota;
 use skiff_api::selector::{FieldSelector, LabelSelector};
 use skiff_api::warnings::Warnings;
 
-use crate::registry::Options;
 use crate::registry::fuzzing::{self, ContinueToken};
 use crate::request_info::RequestInfo;
+use crate::request_options::Options;
 
 const BODIES: [&str; 3] =
     ["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];

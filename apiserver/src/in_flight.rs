@@ -8,8 +8,8 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::authz::{MASTERS, node};
-use crate::user::UserInfo;
+use crate::authz::node;
+use crate::user::{MASTERS, UserInfo};
 
 /// Bytes of request bodies that the users of one class may have in memory.
 const BODIES: usize = 256 << 20;

@@ -27,7 +27,7 @@ use skiff_store::{Change, Contact, MemberStatus, Store, StoreError};
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::pki::{self, files};
-use crate::registry;
+use crate::response::json_response;
 
 /// Path that lists and changes members.
 pub const MEMBERS_PATH: &str = "/skiff/v1/members";
@@ -238,7 +238,7 @@ async fn read(body: Body) -> Result<Bytes, ApiError> {
 
 fn json(value: &impl Serialize) -> Result<Response<Body>, ApiError> {
     let text = serde_json::to_vec(value).map_err(|error| ApiError::internal(error.to_string()))?;
-    Ok(registry::json_response(StatusCode::OK, Body::from(text)))
+    Ok(json_response(StatusCode::OK, Body::from(text)))
 }
 
 #[cfg(test)]

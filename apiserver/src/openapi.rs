@@ -22,8 +22,8 @@ use tokio::sync::Mutex;
 use crate::definitions::Kinds;
 use crate::error::ApiError;
 use crate::negotiate::accepts_gzip;
-use crate::registry::json_response;
 use crate::request_info::param;
+use crate::response::json_response;
 
 /// Size of the pieces in which a document is decompressed for a client that does
 /// not accept gzip.

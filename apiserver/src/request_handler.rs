@@ -22,22 +22,25 @@ use crate::audit::{Audit, AuditContext};
 use crate::authn::{self, Authenticator, Peer};
 use crate::authz::{Attributes, Authorizer, gateway};
 use crate::backup;
+use crate::client::{self, Reviewed};
 use crate::compress;
 use crate::config::Config;
 use crate::discovery::Discovery;
 use crate::error::ApiError;
 use crate::health::Health;
-use crate::in_flight::{InFlightLimits, Permit, Pool};
+use crate::in_flight::{InFlightLimits, Permit};
 use crate::members;
 use crate::metrics::Metrics;
 use crate::negotiate::{Form, Output};
-use crate::observe;
+use crate::observability::Observability;
 use crate::openapi::Documents;
 use crate::pod_identity;
-use crate::registry::{self, Call, Converter, Options, Registry};
+use crate::registry::{self, Call, Converter, Registry};
 use crate::request_id;
 use crate::request_info::RequestInfo;
+use crate::request_options::Options;
 use crate::resource_metrics;
+use crate::response::{self, json_response};
 use crate::scheduling::Scheduling;
 use crate::user::UserInfo;
 
@@ -63,10 +66,9 @@ pub(crate) struct State {
     pub(crate) in_flight: InFlightLimits,
     /// Permits for requests with large bodies.
     pub(crate) large: Arc<Semaphore>,
-    /// Limit for open traces and dashboards.
-    pub(crate) observers: Arc<Pool>,
+    pub(crate) observability: Arc<Observability>,
     /// The way to the scheduler.
-    pub(crate) scheduling: Scheduling,
+    pub(crate) scheduling: Arc<Scheduling>,
     /// The audit log, if configured.
     pub(crate) audit: Option<Arc<Audit>>,
 }
@@ -78,7 +80,12 @@ pub struct ApiService(pub(crate) Arc<State>);
 impl ApiService {
     /// A client that acts as `user` without a connection.
     pub fn client(&self, user: UserInfo) -> kube::Client {
-        crate::client::client(self.clone(), user)
+        client::new(self.clone(), user, None)
+    }
+
+    /// Like [`ApiService::client`], but past webhooks and admission policies.
+    pub(crate) fn unreviewed_client(&self, user: UserInfo) -> kube::Client {
+        client::new(self.clone(), user, Some(Reviewed))
     }
 }
 
@@ -303,7 +310,7 @@ impl State {
             // For pods the request's own selector is enough.
             if info.resource != "pods" {
                 let options = Options::parse(parts.uri.query().unwrap_or_default())?;
-                return gateway::answer(&self.registry, &user, &info, &options).await;
+                return registry::gateway::answer(&self.registry, &user, &info, &options).await;
             }
         }
         let identities = pod_identity::redirect(&mut info);
@@ -341,13 +348,13 @@ impl State {
             options,
             output,
             headers,
-            reviewed: parts.extensions.get::<registry::Reviewed>().is_some(),
+            reviewed: parts.extensions.get::<Reviewed>().is_some(),
             recorder: recorder_of_call,
         };
         let served = self.registry.serve(call, parts, body).await;
         // Errors have the warnings too.
         let mut response = served.unwrap_or_else(ApiError::into_response);
-        registry::warn(response.headers_mut(), &recorder.warnings());
+        response::warn(response.headers_mut(), &recorder.warnings());
         Ok(response)
     }
 
@@ -382,7 +389,7 @@ impl State {
             return Ok(answer);
         }
         // Boxed, so that the future of every other request stays small.
-        if let Some(answer) = Box::pin(observe::answer(self, user, &info.path, query)).await {
+        if let Some(answer) = Box::pin(self.observability.answer(user, &info.path, query)).await {
             return answer;
         }
         // Aggregated APIs have a part in some documents, and documents of their own.
@@ -419,7 +426,7 @@ impl State {
 }
 
 fn json(value: &serde_json::Value) -> Response<Body> {
-    registry::json_response(http::StatusCode::OK, Body::from(value.to_string()))
+    json_response(StatusCode::OK, Body::from(value.to_string()))
 }
 
 fn is_stream(info: &RequestInfo) -> bool {

@@ -16,9 +16,9 @@ use skiff_api::selector::LabelSelector;
 use skiff_api::untyped::Place as _;
 
 use crate::error::ApiError;
-use crate::objects::Objects;
-use crate::registry::json_response;
 use crate::request_info::RequestInfo;
+use crate::response::json_response;
+use crate::stored::Objects;
 use crate::stream::{Streams, node_of};
 
 /// API group.

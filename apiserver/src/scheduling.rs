@@ -17,8 +17,9 @@ use skiff_api::scheduling::Explanation;
 
 use crate::error::ApiError;
 use crate::pki::{PEER_USER, Pki};
-use crate::registry::{Registry, json_response};
+use crate::registry::Registry;
 use crate::request_info::RequestInfo;
+use crate::response::json_response;
 use crate::user::UserInfo;
 
 /// Name of the subresource.

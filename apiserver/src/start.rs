@@ -26,22 +26,24 @@ use crate::definitions::{self, Kinds};
 use crate::discovery::Discovery;
 use crate::error::ApiError;
 use crate::health::Health;
-use crate::in_flight::{InFlightLimits, Pool};
+use crate::in_flight::InFlightLimits;
 use crate::leader_tasks::while_leading;
 use crate::metrics::Metrics;
-use crate::objects::Objects;
+use crate::observability::{self, Observability};
 use crate::openapi::Documents;
 use crate::pki::{Pki, PkiConfig, PkiError, signer};
 use crate::registry::field_cache::FieldCache;
+use crate::registry::marks::Marks;
 use crate::registry::pod_nodes::PodNodes;
-use crate::registry::{Registry, kind_check};
+use crate::registry::{Registry, gateway, kind_check};
 use crate::request_handler::{ApiService, LARGE_AT_ONCE, State};
 use crate::scheduling::{Explain, Scheduling};
 use crate::server::{Shutdown, Timeouts};
 use crate::service_client::ServiceClient;
+use crate::stored::Objects;
 use crate::stream::Streams;
 use crate::user::UserInfo;
-use crate::{bootstrap, client, observe, server};
+use crate::{bootstrap, server};
 
 /// Time that the start waits for the rules of aggregated roles.
 const AGGREGATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -174,9 +176,14 @@ pub async fn serve(
         streams,
         allocator: Allocator::new(config.service_cidr, config.node_port_range.clone()),
         field_cache: FieldCache::default(),
-        marks: observe::Marks::default(),
+        marks: Marks::default(),
+        gateway_routes: gateway::Routes::new(),
         closing: cancel.clone(),
     });
+    let large = Arc::new(Semaphore::new(LARGE_AT_ONCE));
+    let scheduling = Arc::new(Scheduling::new(Arc::clone(&pki)));
+    let observability =
+        Observability::new(Arc::clone(&registry), Arc::clone(&scheduling), Arc::clone(&large));
     let service = ApiService(Arc::new(State {
         registry,
         authenticator,
@@ -187,9 +194,9 @@ pub async fn serve(
         health: Health::default(),
         metrics: Metrics::new()?,
         in_flight: InFlightLimits::new(config.max_reading, config.max_writing),
-        observers: Pool::new(observe::MAX_OBSERVERS, observe::MAX_OBSERVERS / 2),
-        large: Arc::new(Semaphore::new(LARGE_AT_ONCE)),
-        scheduling: Scheduling::new(Arc::clone(&pki)),
+        observability: Arc::new(observability),
+        large,
+        scheduling,
         audit,
         config,
     }));
@@ -202,7 +209,7 @@ pub async fn serve(
     let (follow, followed) = (shutdown.drained.clone(), Arc::clone(&kinds));
     tasks.spawn(async move { followed.follow(follow).await });
     let (leadership, leading) = (service.0.registry.store.leadership(), service.clone());
-    let client_of = move |term| client::client(leading.clone(), UserInfo::loopback().in_term(term));
+    let client_of = move |term| leading.client(UserInfo::loopback().in_term(term));
     let aggregate = move |client| role_aggregation::run(Arc::clone(&policy_cache), client);
     let control = move |client| definitions::control(Arc::clone(&kinds), client);
     let signing = Arc::clone(&pki);
@@ -223,8 +230,8 @@ pub async fn serve(
     };
     tasks.spawn(while_leading(client_of.clone(), check, leadership.clone(), cancel.clone()));
     if let Some(endpoint) = service.0.config.otlp_endpoint.clone() {
-        let state = Arc::clone(&service.0);
-        let export = move |_| observe::export::run(Arc::clone(&state), endpoint.clone());
+        let state = Arc::clone(&service.0.observability);
+        let export = move |_| observability::export::run(Arc::clone(&state), endpoint.clone());
         tasks.spawn(while_leading(client_of.clone(), export, leadership.clone(), cancel.clone()));
     }
     let (until, leads) = (cancel.clone(), leadership.clone());
@@ -298,8 +305,7 @@ impl ApiServer {
         let store = service.0.registry.store.clone();
         let leadership = store.leadership();
         let leader = service.clone();
-        let client_of =
-            move |term| client::unreviewed(leader.clone(), UserInfo::loopback().in_term(term));
+        let client_of = move |term| leader.unreviewed_client(UserInfo::loopback().in_term(term));
         let work = move |client| {
             let service = service.clone();
             let ensure = async move |client: &kube::Client| {
@@ -337,7 +343,7 @@ impl ApiServer {
     /// Like [`ApiServer::client`], but past webhooks and admission policies. For objects
     /// without which nodes cannot work.
     pub fn unreviewed_client(&self, user: UserInfo) -> kube::Client {
-        client::unreviewed(self.service.clone(), user)
+        self.service.unreviewed_client(user)
     }
 
     /// The service itself, for other transports. The caller sets the user as a
@@ -375,7 +381,7 @@ async fn ensure_essentials(
     pki: Arc<Pki>,
     advertise: SocketAddr,
 ) -> Result<(), kube::Error> {
-    let client = client::unreviewed(service.clone(), UserInfo::loopback());
+    let client = service.unreviewed_client(UserInfo::loopback());
     let State { registry, config, .. } = &*service.0;
     // As the first step, this also finds out whether there is a quorum.
     kind_check::repair(&registry.store).await.map_err(|error| {

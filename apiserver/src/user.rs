@@ -1,6 +1,21 @@
-//! The authenticated user of a request.
+//! The authenticated user of a request, and the groups with a built-in meaning.
 
 use std::collections::BTreeMap;
+
+/// Group of superusers, independent of RBAC. It can repair a broken RBAC policy.
+pub const MASTERS: &str = "system:masters";
+/// Group of all nodes.
+pub const NODES: &str = "system:nodes";
+/// Group of all clients with a bootstrap token.
+pub const BOOTSTRAPPERS: &str = "system:bootstrappers";
+/// Group of clients with a token for masters.
+pub const JOINING_MASTERS: &str = "system:bootstrappers:skiff-masters";
+/// Group of all authenticated users.
+pub const AUTHENTICATED: &str = "system:authenticated";
+/// Group of clients without credentials.
+pub const UNAUTHENTICATED: &str = "system:unauthenticated";
+/// User of clients without credentials.
+pub const ANONYMOUS: &str = "system:anonymous";
 
 /// An authenticated user, as Kubernetes' `user.Info`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Hash)]
@@ -30,7 +45,7 @@ impl UserInfo {
 
     /// The user of the API server itself: bootstrap and loopback work.
     pub fn loopback() -> Self {
-        Self::new("system:apiserver", ["system:masters", "system:authenticated"])
+        Self::new("system:apiserver", [MASTERS, AUTHENTICATED])
     }
 
     /// Binds the user's writes to a leader's `term`: they are refused once another

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
 use super::{Attributes, Operation, Plugin};
-use crate::{authz::MASTERS, error::ApiError};
+use crate::{error::ApiError, user::MASTERS};
 
 const GROUP: &str = "certificates.k8s.io";
 const RESOURCE: &str = "certificatesigningrequests";

@@ -3,8 +3,8 @@
 //! A create or an update passes all plug-ins twice, in the order of `PLUGINS`.
 //! First `Plugin::mutate` edits the object. Then, after the validation of its
 //! kind, `Plugin::validate` may refuse it in its final form. Admission policies
-//! (`policy`) and webhooks (`webhook`) follow the plug-ins each time. They also review requests that
-//! write no object, such as `kubectl exec`; see [`Chain::review`].
+//! (`cel_policy`) and webhooks (`webhook`) follow the plug-ins each time. They also
+//! review requests that write no object, such as `kubectl exec`; see [`Chain::review`].
 //!
 //! To add a plug-in:
 //!
@@ -19,6 +19,7 @@
 //! `resource_quota`.
 
 mod affinity_keys;
+pub(crate) mod cel_policy;
 mod certificates;
 pub(crate) mod conditions;
 mod conversion;
@@ -29,11 +30,9 @@ mod limit_ranger;
 pub(crate) mod matching;
 mod namespace_lifecycle;
 mod node_restriction;
-pub(crate) mod parsed;
 mod pod_cidrs;
 mod pod_defaults;
 mod pod_security;
-pub(crate) mod policy;
 mod priority;
 mod rbac_escalation;
 mod recorder;
@@ -55,10 +54,10 @@ use crate::{
     authz::{self, Decision, policy_cache::PolicyCache},
     definitions::Kinds,
     error::ApiError,
-    objects::Objects,
-    registry::{DeleteOptions, Options},
     request_info::RequestInfo,
+    request_options::{DeleteOptions, Options},
     service_client::ServiceClient,
+    stored::Objects,
     user::UserInfo,
 };
 
@@ -85,7 +84,7 @@ static PLUGINS: &[&dyn Plugin] = &[
     &limit_ranger::LimitRanger,
     &certificates::CertificateApproval,
     &rbac_escalation::RbacEscalation,
-    &policy::ParamAccess,
+    &cel_policy::ParamAccess,
     &storage::PersistentVolumeClaimResize,
     // Last, so that a refused request gets no warnings about the object.
     &warnings::ObjectWarnings,
@@ -230,7 +229,7 @@ pub struct Chain {
     pub(crate) quota_locks: resource_quota::QuotaLocks,
     /// Validating plug-ins that the configuration turns on.
     optional: Vec<&'static dyn Plugin>,
-    policies: policy::Policies,
+    policies: cel_policy::Policies,
     webhooks: webhook::Webhooks,
 }
 
@@ -242,7 +241,7 @@ impl Chain {
         policy_cache: Arc<PolicyCache>,
         services: Arc<ServiceClient>,
     ) -> Self {
-        let policies = policy::Policies::new(conversion::Conversions(Arc::clone(&services)));
+        let policies = cel_policy::Policies::new(conversion::Conversions(Arc::clone(&services)));
         let webhooks = webhook::Webhooks::new(services);
         Self {
             objects,

@@ -12,9 +12,9 @@ use ipnet::IpNet;
 use serde_json::Value;
 use skiff_api::catalogue::{FieldError, FieldReason};
 
-use super::parsed::ParsedObjects;
 use super::{Attributes, Plugin, items};
 use crate::error::ApiError;
+use crate::stored::parsed::ParsedObjects;
 
 /// Names and CIDRs of the stored Nodes; thousands are not parsed for each new one.
 static NODES: LazyLock<ParsedObjects<(String, Vec<IpNet>)>> = LazyLock::new(|| {

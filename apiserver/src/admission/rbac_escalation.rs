@@ -6,11 +6,11 @@ use serde_json::Value;
 use super::{Attributes, Plugin};
 use crate::{
     authz::{
-        MASTERS,
         coverage::uncovered,
         rbac::{GROUP, RoleRef, Rule, read_rules},
     },
     error::ApiError,
+    user::MASTERS,
 };
 
 pub(super) struct RbacEscalation;

@@ -25,7 +25,7 @@ use super::{Attributes, Operation};
 use crate::allocate::Plan;
 use crate::error::ApiError;
 use crate::object_keys;
-use crate::registry::object;
+use crate::stored::object;
 
 /// Number of locks. Namespaces that share a lock wait for each other.
 const LOCKS: usize = 64;

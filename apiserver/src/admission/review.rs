@@ -7,7 +7,8 @@ use skiff_api::untyped::Place as _;
 
 use super::{Attributes, Operation};
 use crate::error::ApiError;
-use crate::registry::{DeleteOptions, Options, object, scale};
+use crate::request_options::{DeleteOptions, Options};
+use crate::stored::{object, scale};
 
 /// Form of a request's object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -18,11 +18,11 @@ use skiff_api::untyped::Place as _;
 use skiff_store::{KeyRange, Revision, Store, StoreError, Watch};
 
 use super::{Aggregation, GROUP, Remote, proxy};
-use crate::bootstrap::send;
+use crate::client::send;
 use crate::object_keys;
-use crate::objects::Objects;
-use crate::registry::object::timestamp;
 use crate::service_client::Place;
+use crate::stored::Objects;
+use crate::stored::object::timestamp;
 use crate::user::UserInfo;
 
 /// Time between checks of available servers, as upstream.

@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{Aggregation, Remote, availability, proxy};
 use crate::error::ApiError;
-use crate::registry::json_response;
+use crate::response::json_response;
 use crate::service_client;
 
 /// Time for which a fetched document is used.

@@ -19,10 +19,10 @@ use std::sync::Arc;
 use serde_json::Value;
 use skiff_api::catalogue;
 
-use crate::admission::parsed::ParsedObjects;
-use crate::objects::Objects;
 use crate::resource_metrics;
 use crate::service_client::{Client, Place, Server, ServiceClient, Trust};
+use crate::stored::Objects;
+use crate::stored::parsed::ParsedObjects;
 
 pub(crate) use authentication::objects as authentication_objects;
 pub(crate) use availability::keep as keep_conditions;

@@ -6,15 +6,15 @@ use jiff::Timestamp;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
-use crate::objects::Objects;
-use crate::user::UserInfo;
+use crate::stored::Objects;
+use crate::user::{BOOTSTRAPPERS, UserInfo};
+
+pub use crate::compat::bootstrap_token::*;
 
 /// Type of the Secret.
 pub const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 /// Namespace of the Secret.
 pub const NAMESPACE: &str = "kube-system";
-/// Group of all clients with a bootstrap token.
-pub const GROUP: &str = "system:bootstrappers";
 
 /// The user of a valid bootstrap token.
 pub(super) fn authenticate(objects: &Objects, token: &str, now: Timestamp) -> Option<UserInfo> {
@@ -56,7 +56,7 @@ fn check(object: &Value, id: &str, secret: &str, now: Timestamp) -> Option<UserI
     if field("usage-bootstrap-authentication")? != "true" {
         return None;
     }
-    let mut user = UserInfo::new(&format!("system:bootstrap:{id}"), [GROUP]);
+    let mut user = UserInfo::new(&format!("system:bootstrap:{id}"), [BOOTSTRAPPERS]);
     if let Some(groups) = field("auth-extra-groups") {
         for group in groups.split(',').map(str::trim).filter(|group| !group.is_empty()) {
             // Other groups could grant any permission.

@@ -3,11 +3,10 @@
 
 use http::HeaderMap;
 
-use super::{ANONYMOUS, AUTHENTICATED, UNAUTHENTICATED};
 use crate::{
     authz::{Attributes, Authorizer},
     error::ApiError,
-    user::UserInfo,
+    user::{ANONYMOUS, AUTHENTICATED, UNAUTHENTICATED, UserInfo},
 };
 
 const USER: &str = "impersonate-user";

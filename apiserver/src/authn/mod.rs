@@ -21,20 +21,15 @@ use http::{HeaderMap, header};
 use jiff::Timestamp;
 use rustls_pki_types::CertificateDer;
 
-use crate::objects::Objects;
+use crate::stored::Objects;
 use crate::{
     error::ApiError,
     pki::{Pki, ca, tls::ClientVerifier},
-    user::UserInfo,
+    user::{self, UserInfo},
 };
 use service_account::VerifiedTokens;
 
-/// Group of all authenticated users.
-pub const AUTHENTICATED: &str = "system:authenticated";
-/// Group of clients without credentials.
-pub const UNAUTHENTICATED: &str = "system:unauthenticated";
-/// User of clients without credentials.
-pub const ANONYMOUS: &str = "system:anonymous";
+pub use crate::compat::authn::*;
 
 /// The client of a connection, by its certificate. Created once per connection.
 #[derive(Debug, Clone, Default)]
@@ -131,7 +126,7 @@ impl Authenticator {
                 .ok_or_else(ApiError::unauthorized);
         }
         match peer {
-            Peer::Unknown => Ok(UserInfo::new(ANONYMOUS, [UNAUTHENTICATED])),
+            Peer::Unknown => Ok(UserInfo::new(user::ANONYMOUS, [user::UNAUTHENTICATED])),
             Peer::Certificate { .. } | Peer::Refused => Err(ApiError::unauthorized()),
         }
     }
@@ -169,8 +164,8 @@ impl Authenticator {
 }
 
 fn authenticated(mut user: UserInfo) -> UserInfo {
-    if !user.in_group(AUTHENTICATED) {
-        user.groups.push(AUTHENTICATED.to_owned());
+    if !user.in_group(user::AUTHENTICATED) {
+        user.groups.push(user::AUTHENTICATED.to_owned());
     }
     user
 }

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use skiff_api::meta;
 
 use super::Authenticator;
-use crate::objects::Objects;
+use crate::stored::Objects;
 use crate::user::UserInfo;
 
 /// Number of cached tokens. A full cache is emptied.

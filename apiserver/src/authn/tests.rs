@@ -81,7 +81,7 @@ async fn tokens_expire_with_account_pod_and_time() {
     let user = fixture.ask(&of_pod, now).unwrap();
     assert_eq!(user.name, "system:serviceaccount:a:bot");
     assert_eq!(user.uid, "sa-1");
-    let groups = ["system:serviceaccounts", "system:serviceaccounts:a", AUTHENTICATED];
+    let groups = ["system:serviceaccounts", "system:serviceaccounts:a", user::AUTHENTICATED];
     assert_eq!(user.groups, groups);
     assert_eq!(user.extra["authentication.kubernetes.io/pod-name"], ["p"]);
 
@@ -153,8 +153,8 @@ async fn invalid_certificates_are_refused_not_ignored() {
     let ask = |peer: Peer, now| fixture.authenticator.authenticate_at(&nothing, &peer, now);
     let user = UserInfo::new("jane", ["dev"]);
     let peer = Peer::Certificate { user, not_after: now + Duration::from_secs(10) };
-    assert_eq!(ask(peer.clone(), now).unwrap().groups, ["dev", AUTHENTICATED]);
+    assert_eq!(ask(peer.clone(), now).unwrap().groups, ["dev", user::AUTHENTICATED]);
     assert_eq!(ask(peer, now + Duration::from_secs(11)).unwrap_err().code, 401, "expired");
     assert_eq!(ask(Peer::Refused, now).unwrap_err().code, 401);
-    assert_eq!(ask(Peer::Unknown, now).unwrap().groups, [UNAUTHENTICATED]);
+    assert_eq!(ask(Peer::Unknown, now).unwrap().groups, [user::UNAUTHENTICATED]);
 }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use super::{Attributes, Authorizer, CATCH_UP, node};
 use crate::error::ApiError;
-use crate::registry::Call;
 use crate::request_info::RequestInfo;
 use crate::user::UserInfo;
 
@@ -19,9 +18,12 @@ pub(crate) struct Grant {
 }
 
 impl Grant {
-    /// The access of a call, if it has to be checked again.
-    pub(crate) fn of(call: &Call, authorizer: &Arc<Authorizer>) -> Option<Box<Self>> {
-        let Call { user, info, .. } = call;
+    /// The access of a request, if it has to be checked again.
+    pub(crate) fn of(
+        user: &UserInfo,
+        info: &RequestInfo,
+        authorizer: &Arc<Authorizer>,
+    ) -> Option<Box<Self>> {
         let is_guarded = matches!(&*info.resource, "secrets" | "configmaps");
         (is_guarded && node::node_name(user).is_some()).then(|| {
             let authorizer = Arc::clone(authorizer);

@@ -23,8 +23,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{error::ApiError, request_info::RequestInfo, user::UserInfo};
 use policy_cache::PolicyCache;
 
-/// Group of superusers, independent of RBAC. It can repair a broken RBAC policy.
-pub const MASTERS: &str = "system:masters";
+pub use crate::compat::authz::*;
 
 /// Time that a refusal waits for the newest roles.
 const CATCH_UP: Duration = Duration::from_millis(500);
@@ -118,13 +117,12 @@ pub enum Decision {
 #[derive(Clone)]
 pub struct Authorizer {
     policy_cache: Arc<PolicyCache>,
-    routes: Arc<gateway::Routes>,
 }
 
 impl Authorizer {
     /// Decides from `policy_cache`.
     pub fn new(policy_cache: Arc<PolicyCache>) -> Self {
-        Self { policy_cache, routes: Arc::new(gateway::Routes::new()) }
+        Self { policy_cache }
     }
 
     /// The policy on which decisions are based.

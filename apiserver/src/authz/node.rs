@@ -10,16 +10,16 @@ use serde_json::Value;
 
 use super::{Attributes, Decision};
 use crate::pod_identity;
-use crate::user::UserInfo;
+use crate::user::{NODES, UserInfo};
 
-/// Group of all nodes.
-pub const GROUP: &str = "system:nodes";
+pub use crate::compat::node::*;
+
 const PREFIX: &str = "system:node:";
 
 /// The node's name, if the user has both the name and the group of a node.
 pub fn node_name(user: &UserInfo) -> Option<&str> {
     let name = user.name.strip_prefix(PREFIX)?;
-    (!name.is_empty() && user.in_group(GROUP)).then_some(name)
+    (!name.is_empty() && user.in_group(NODES)).then_some(name)
 }
 
 /// One object by resource, namespace and name.
@@ -320,7 +320,7 @@ mod tests {
         resource: &str,
         at: (&str, &str),
     ) -> bool {
-        let user = UserInfo::new(&format!("{PREFIX}{node}"), [GROUP]);
+        let user = UserInfo::new(&format!("{PREFIX}{node}"), [NODES]);
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
         let asked = Attributes {
             user: &user,
@@ -383,7 +383,7 @@ mod tests {
 
     #[test]
     fn nodes_list_only_their_own_pods() {
-        let user = UserInfo::new("system:node:n1", [GROUP]);
+        let user = UserInfo::new("system:node:n1", [NODES]);
         for (selector, allowed) in
             [("spec.nodeName%3Dn1", true), ("spec.nodeName%3Dn2", false), ("", false)]
         {
@@ -423,10 +423,10 @@ mod tests {
 
     #[test]
     fn node_users_need_name_and_group() {
-        assert_eq!(node_name(&UserInfo::new("system:node:n1", [GROUP])), Some("n1"));
+        assert_eq!(node_name(&UserInfo::new("system:node:n1", [NODES])), Some("n1"));
         assert_eq!(node_name(&UserInfo::new("system:node:n1", [])), None);
-        assert_eq!(node_name(&UserInfo::new("system:node:", [GROUP])), None);
-        assert_eq!(node_name(&UserInfo::new("n1", [GROUP])), None);
+        assert_eq!(node_name(&UserInfo::new("system:node:", [NODES])), None);
+        assert_eq!(node_name(&UserInfo::new("n1", [NODES])), None);
     }
 
     #[test]

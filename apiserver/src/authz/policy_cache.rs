@@ -20,8 +20,8 @@ use super::{
     rbac::{self, Policy},
 };
 use crate::object_keys::split;
-use crate::objects::decode;
-use crate::registry::object::{self, Wanted};
+use crate::stored::decode;
+use crate::stored::object::{self, Wanted};
 
 const CLUSTER_ROLES: &str = "/rbac.authorization.k8s.io/clusterroles/";
 

@@ -4,7 +4,11 @@ use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
 use super::{Attributes, Authorizer, Decision, rbac::Rule};
-use crate::{error::ApiError, request_info::selected, user::UserInfo};
+use crate::{
+    error::ApiError,
+    request_info::selected,
+    user::{MASTERS, UserInfo},
+};
 
 impl Authorizer {
     /// SelfSubjectAccessReview: checks an access of the requesting user.
@@ -91,7 +95,7 @@ impl Authorizer {
             return Err(ApiError::bad_request("no namespace on request"));
         };
         let mut rules = self.policy_cache().policy(|policy| policy.rules_for(user, namespace));
-        if user.in_group(super::MASTERS) {
+        if user.in_group(MASTERS) {
             let all = || vec!["*".to_owned()];
             rules.push(Rule {
                 verbs: all(),

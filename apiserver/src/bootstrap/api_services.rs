@@ -9,7 +9,7 @@ use kube::Client;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Catalogue;
 
-use super::send;
+use crate::client::send;
 use crate::discovery::{self, Shown};
 
 const COLLECTION: &str = "/apis/apiregistration.k8s.io/v1/apiservices";

@@ -20,7 +20,7 @@ use skiff_store::{Compare, Key, Store, StoreError, Txn, Write};
 use crate::definitions::{Kinds, is_definition};
 use crate::error::ApiError;
 use crate::object_keys;
-use crate::registry::object;
+use crate::stored::object;
 
 /// Annotation `GENERATION/HASH` of the object as it was installed.
 const INSTALLED: &str = "skiff.dev/bundled";

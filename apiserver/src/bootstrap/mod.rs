@@ -15,12 +15,13 @@ pub(crate) mod kubernetes_service;
 
 use std::net::SocketAddr;
 
-use http::{Method, Request};
+use http::Method;
 use kube::Client;
 use serde_json::{Value, json};
 use skiff_api::volume::{DEFAULT_CLASS, LOCAL_PROVISIONER, WAIT_FOR_CONSUMER};
 
 use crate::aggregation;
+use crate::client::send;
 use crate::config::Config;
 use crate::pki::Pki;
 
@@ -233,24 +234,6 @@ async fn apply(client: &Client, desired: &Desired) -> Result<(), kube::Error> {
         }
     }
     Ok(())
-}
-
-/// Sends a request with an object, and returns the answer.
-pub(crate) async fn send(
-    client: &Client,
-    method: Method,
-    path: &str,
-    body: Option<&Value>,
-) -> Result<Value, kube::Error> {
-    let media =
-        if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-    let request = Request::builder()
-        .method(method)
-        .uri(path)
-        .header(http::header::CONTENT_TYPE, media)
-        .body(body.map(|body| body.to_string().into_bytes()).unwrap_or_default())
-        .map_err(kube::Error::HttpError)?;
-    client.request(request).await
 }
 
 /// Whether `observed` has all fields of `desired`.

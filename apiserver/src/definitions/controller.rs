@@ -17,11 +17,11 @@ use skiff_api::custom::{CLEANUP, Definition, TERMINATING, conditions};
 use skiff_store::{Key, StoreError, Txn, Write};
 
 use super::{GROUP, Kinds, PLURAL};
-use crate::bootstrap::send;
+use crate::client::Reviewed;
+use crate::client::send;
 use crate::object_keys;
-use crate::objects::decode;
-use crate::registry::Reviewed;
-use crate::registry::object::timestamp;
+use crate::stored::decode;
+use crate::stored::object::timestamp;
 
 /// Pause after a failed write.
 const RETRY: Duration = Duration::from_secs(1);

@@ -20,6 +20,9 @@ use rand::Rng;
 use skiff_client::Api;
 
 use crate::authn::bootstrap_token::{NAMESPACE, SECRET_TYPE};
+use crate::user::JOINING_MASTERS;
+
+pub use crate::compat::join::*;
 
 /// Default lifetime of a token.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -65,9 +68,6 @@ pub enum Purpose {
     /// A master, which gets the cluster's keys.
     Master,
 }
-
-/// Group of clients that authenticate with a token for masters.
-pub const MASTERS_GROUP: &str = "system:bootstrappers:skiff-masters";
 
 /// Creates a token for nodes. `ca_pin` is the hash of the cluster's CA certificate;
 /// a `ttl` of zero means no expiry.
@@ -168,7 +168,7 @@ fn secret(token: &JoinToken, purpose: Purpose, expires: Option<Timestamp>) -> Se
         Purpose::Node => put("description", "lets a machine join as a node"),
         Purpose::Master => {
             put("description", "lets a machine join as a master");
-            put("auth-extra-groups", MASTERS_GROUP);
+            put("auth-extra-groups", JOINING_MASTERS);
         }
     }
     if let Some(expires) = expires {

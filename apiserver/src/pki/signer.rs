@@ -45,10 +45,7 @@ use skiff_api::validation::names::dns1123_subdomain;
 use skiff_client::Api;
 
 use super::{AGENT_CLIENT_USER, Leaf, PEER_USER, Pki, ca::LEAF_VALIDITY};
-use crate::{
-    authn::bootstrap_token::GROUP as BOOTSTRAPPERS,
-    authz::{MASTERS, node::GROUP as NODES},
-};
+use crate::user::{BOOTSTRAPPERS, MASTERS, NODES};
 
 const NODE_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const NODE_SERVING: &str = "kubernetes.io/kubelet-serving";

@@ -13,8 +13,9 @@ use super::body::{self, Source};
 use super::create::set_namespace;
 use super::managed::{self, FieldWriter};
 use super::update::part_of;
-use super::{Call, Registry, Reply, object};
+use super::{Call, Registry, Reply};
 use crate::error::ApiError;
+use crate::stored::{object, scale};
 
 /// Attempts to create or update an object that others delete and create meanwhile.
 const ATTEMPTS: usize = 4;
@@ -165,7 +166,7 @@ impl Configuration {
             }
         }
         if let Some(replicas) = sent.pointer("/spec/replicas") {
-            super::scale::set(&mut config, paths.spec_replicas, replicas.clone())?;
+            scale::set(&mut config, paths.spec_replicas, replicas.clone())?;
         }
         Self::new(call, config)
     }

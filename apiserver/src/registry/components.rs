@@ -7,8 +7,8 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
 
-use super::object;
 use crate::error::ApiError;
+use crate::stored::object;
 
 /// Upstream's warning about the kind.
 pub(super) const WARNING: &str = "v1 ComponentStatus is deprecated in v1.19+";

@@ -12,11 +12,11 @@ use skiff_api::catalogue::Resource;
 use skiff_api::custom::Kind;
 use skiff_store::{Compare, Draft, Entry, Revision};
 
-use super::object;
 use crate::conversion_webhook;
 use crate::definitions;
 use crate::error::ApiError;
 use crate::service_client::ServiceClient;
+use crate::stored::object;
 
 /// Converts the objects of one kind. Cheap to clone.
 #[derive(Clone)]

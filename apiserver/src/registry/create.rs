@@ -13,11 +13,12 @@ use skiff_api::custom::Kind;
 use skiff_api::managed::Managers;
 use skiff_store::{Compare, Key, Revision, StoreError, Txn, Write};
 
-use super::{Call, Registry, Reply, body, convert, key, managed, object};
-use crate::admission::{Attributes, Operation, policy, resource_quota};
+use super::{Call, Registry, Reply, body, convert, key, managed};
+use crate::admission::{Attributes, Operation, cel_policy, resource_quota};
 use crate::allocate::Allocator;
 use crate::definitions;
 use crate::error::ApiError;
+use crate::stored::object;
 
 /// Attempts to generate a free name, as upstream.
 const NAME_ATTEMPTS: usize = 8;
@@ -110,7 +111,7 @@ impl Registry {
             let name = object::meta(&object, "name");
             return Err(ApiError::invalid(call.resource.group, call.resource.kind, name, errors));
         }
-        policy::check_types(&self.kinds, call.stored, &mut object);
+        cel_policy::check_types(&self.kinds, call.stored, &mut object);
         if let Err(refused) = self.admission.validate(&attributes, &object).await {
             if refused.by_webhook || !self.was_behind(seen).await? {
                 return Err(refused);

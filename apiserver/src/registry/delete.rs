@@ -18,10 +18,12 @@ use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 
 use super::read::Page;
 use super::update::{check_uid, is_finished, is_namespace};
-use super::{Call, Registry, body, object, options, view};
+use super::{Call, Registry, body, view};
 use crate::admission::{Attributes, Operation};
 use crate::allocate::Allocator;
 use crate::error::ApiError;
+use crate::request_options::{self, DeleteOptions, Policy};
+use crate::stored::object;
 
 /// Number of concurrent deletions in a collection, so that they share commits.
 const CONCURRENCY: usize = 64;
@@ -29,29 +31,6 @@ const CONCURRENCY: usize = 64;
 /// Finalizers that represent a propagation policy.
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
-
-/// A client's options for a deletion.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct DeleteOptions {
-    pub(crate) grace_period_seconds: Option<i64>,
-    pub(crate) policy: Option<Policy>,
-    pub(crate) uid: Option<String>,
-    pub(crate) resource_version: Option<String>,
-    pub(crate) dry_run: bool,
-    /// A condition that the object gets in the same write as its deletion timestamp.
-    pub(crate) condition: Option<Value>,
-}
-
-/// Propagation policy for an object's dependents.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Policy {
-    /// Dependents stay, without their owner reference.
-    Orphan,
-    /// Dependents are deleted after the object.
-    Background,
-    /// Dependents are deleted before the object.
-    Foreground,
-}
 
 /// Effect of a deletion on the stored object.
 #[derive(Debug, PartialEq)]
@@ -344,7 +323,7 @@ pub(super) fn read_delete_options(
     options.uid = preconditions.uid.filter(|uid| !uid.is_empty());
     options.resource_version = preconditions.resource_version.filter(|version| !version.is_empty());
     for mode in given.dry_run.iter().flatten() {
-        options.dry_run |= options::dry_run(mode)?;
+        options.dry_run |= request_options::dry_run(mode)?;
     }
     Ok(given)
 }

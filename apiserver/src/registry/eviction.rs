@@ -14,11 +14,13 @@ use skiff_api::selector::LabelSelector;
 use skiff_api::untyped::Place as _;
 use skiff_store::KeyRange;
 
-use super::delete::{self, DeleteOptions};
+use super::delete;
 use super::update::check_uid;
-use super::{Call, Registry, body, key, object, typed, view};
+use super::{Call, Registry, body, key, typed, view};
 use crate::admission::Operation;
 use crate::error::{ApiError, Cause};
+use crate::request_options::DeleteOptions;
+use crate::stored::object;
 
 /// Greatest number of evictions that the controller has not processed, as upstream.
 const MAX_DISRUPTED: usize = 2000;

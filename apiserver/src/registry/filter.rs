@@ -11,11 +11,12 @@ use skiff_api::catalogue::Resource;
 use skiff_api::selector::{FieldSelector, LabelSelector};
 use skiff_store::Entry;
 
+use super::Call;
 use super::field_cache::FieldCache;
-use super::object::Wanted;
 use super::pod_nodes::{self, PodNodes};
-use super::{Call, object};
 use crate::error::ApiError;
+use crate::stored::object;
+use crate::stored::object::Wanted;
 
 /// The selectors of one request.
 pub(crate) struct Filter {

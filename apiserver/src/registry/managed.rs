@@ -10,18 +10,15 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skiff_api::catalogue::{FieldError, FieldReason, Part};
 use skiff_api::managed::{Conflict, Managers, Writer, compare};
-use skiff_api::untyped::Place as _;
 
-use super::{Call, object, patch};
+use super::{Call, patch};
 use crate::error::{ApiError, Cause};
+use crate::stored::object;
 
 const FIELD: &str = "managedFields";
 
 /// Greatest length of a manager's name.
 const MAX_NAME: usize = 128;
-
-/// API version of the fields of a Scale.
-const SCALE: &str = "autoscaling/v1";
 
 /// The owned form of a [`Writer`].
 pub(super) struct FieldWriter {
@@ -250,43 +247,9 @@ pub(super) fn conflict(conflicts: &[Conflict]) -> ApiError {
     error
 }
 
-/// The managers of an object's replicas, for its Scale.
-pub(super) fn of_scale(object: &Value, replicas: &str) -> Option<Value> {
-    let path: String = replicas.split('/').skip(1).map(|field| format!("/f:{field}")).collect();
-    let list = object.get("metadata")?.get(FIELD)?.as_array()?;
-    let shown: Vec<Value> = list
-        .iter()
-        .filter(|entry| entry.get("fieldsV1").is_some_and(|f| f.pointer(&path).is_some()))
-        .map(|entry| {
-            let mut entry = entry.clone();
-            entry.put(&["apiVersion"], json!(SCALE));
-            entry.put(&["fieldsV1"], json!({"f:spec": {"f:replicas": {}}}));
-            entry
-        })
-        .collect();
-    (!shown.is_empty()).then_some(Value::Array(shown))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn scales_have_the_managers_of_replicas() {
-        let entry = |manager: &str, fields: Value| {
-            json!({"manager": manager, "operation": "Update", "apiVersion": "apps/v1",
-                "fieldsType": "FieldsV1", "fieldsV1": fields})
-        };
-        let object = json!({"metadata": {"managedFields": [
-            entry("a", json!({"f:spec": {"f:replicas": {}, "f:paused": {}}})),
-            entry("b", json!({"f:spec": {"f:paused": {}}})),
-        ]}});
-        let shown = of_scale(&object, "/spec/replicas").unwrap();
-        let mut expected = entry("a", json!({"f:spec": {"f:replicas": {}}}));
-        expected["apiVersion"] = json!("autoscaling/v1");
-        assert_eq!(shown, json!([expected]));
-        assert_eq!(of_scale(&json!({"metadata": {}}), "/spec/replicas"), None);
-    }
 
     #[test]
     fn take_removes_only_lists() {

@@ -15,17 +15,16 @@ mod delete;
 mod eviction;
 pub(crate) mod field_cache;
 mod filter;
+pub(crate) mod gateway;
 mod key;
 pub(crate) mod kind_check;
 mod managed;
-pub(crate) mod object;
-mod options;
-mod parts;
+pub(crate) mod marks;
 mod patch;
 pub(crate) mod pod_nodes;
 mod read;
 mod review;
-pub(crate) mod scale;
+mod scale;
 mod subresource;
 mod typed;
 mod update;
@@ -37,7 +36,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, Response, StatusCode};
 use serde_json::Value;
 use skiff_api::catalogue::{FieldValidation, Resource};
 use skiff_store::{Snapshot, Store};
@@ -51,15 +50,13 @@ use crate::definitions::{self, Kinds};
 use crate::error::ApiError;
 use crate::negotiate::Output;
 use crate::request_info::RequestInfo;
+use crate::request_options::Options;
 use crate::service_client::ServiceClient;
 use crate::stream::Streams;
 use crate::user::UserInfo;
 
 pub(crate) use body::{peek as peek_body, read as read_body, read_within as read_body_within};
 pub(crate) use convert::Converter;
-pub(crate) use delete::DeleteOptions;
-pub(crate) use options::Options;
-pub(crate) use view::json_response;
 
 /// Functions for `crate::fuzzing`.
 #[cfg(any(test, feature = "fuzzing"))]
@@ -105,15 +102,12 @@ pub(crate) struct Registry {
     /// Cached field values, for the selectors of watches.
     pub(crate) field_cache: field_cache::FieldCache,
     /// Times and requests of recent revisions, for traces.
-    pub(crate) marks: crate::observe::Marks,
+    pub(crate) marks: marks::Marks,
+    /// Parsed references of routes, for the gateway's reads.
+    pub(crate) gateway_routes: gateway::Routes,
     /// Ends watches at shutdown.
     pub(crate) closing: CancellationToken,
 }
-
-/// Extension of a request from inside the server, about which webhooks and admission
-/// policies are not asked.
-#[derive(Clone, Copy)]
-pub(crate) struct Reviewed;
 
 /// One request on one resource.
 pub(crate) struct Call {
@@ -395,14 +389,4 @@ fn cannot_be_handled(resource: &Resource, why: &str) -> ApiError {
     ApiError::bad_request(format!(
         "{kind} in version {version:?} cannot be handled as a {kind}: {why}"
     ))
-}
-
-/// Adds `Warning: 299` headers.
-pub(crate) fn warn(headers: &mut HeaderMap, warnings: &[String]) {
-    for warning in warnings.iter().take(100) {
-        let escaped = warning.replace('\\', "\\\\").replace('"', "\\\"");
-        if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{escaped}\"")) {
-            headers.append(http::header::WARNING, value);
-        }
-    }
 }

@@ -11,8 +11,9 @@ use skiff_api::patch::{MAX_OPERATIONS, PatchError, apply_json, apply_merge, appl
 use skiff_api::shape::Struct;
 
 use super::update::part_of;
-use super::{Call, Registry, Reply, body, managed, object};
+use super::{Call, Registry, Reply, body, managed};
 use crate::error::ApiError;
+use crate::stored::object;
 
 const JSON: &str = "application/json-patch+json";
 const MERGE: &str = "application/merge-patch+json";

@@ -10,10 +10,10 @@ use skiff_store::{Entry, KeyRange, Revision, Snapshot, StoreError};
 
 use super::continue_token::ContinueToken;
 use super::filter::Filter;
-use super::options::{VersionMatch, list_options_invalid};
 use super::view::{ListMeta, View};
 use super::{Call, Registry, key};
 use crate::error::ApiError;
+use crate::request_options::{VersionMatch, list_options_invalid};
 
 /// Number of objects that a selector filters before other requests on the thread run.
 const BATCH: usize = 256;

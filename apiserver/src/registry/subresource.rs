@@ -10,10 +10,11 @@ use skiff_api::catalogue::{self, FieldError, FieldReason};
 use skiff_api::untyped::{Place as _, truthy};
 
 use super::update::{BINDING, check_uid};
-use super::{Call, Registry, body, object, typed, view};
+use super::{Call, Registry, body, typed, view};
 use super::{delete, managed};
 use crate::admission::Operation;
 use crate::error::ApiError;
+use crate::stored::object;
 
 impl Registry {
     pub(super) async fn serve_subresource(

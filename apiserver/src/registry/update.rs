@@ -12,12 +12,13 @@ use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 
 use super::create::set_namespace;
 use super::managed::{self, ManagedFields};
-use super::{Call, Registry, Reply, body, convert, object};
-use crate::admission::{self, Operation, policy, resource_quota};
+use super::{Call, Registry, Reply, body, convert};
+use crate::admission::{self, Operation, cel_policy, resource_quota};
 use crate::allocate::{Allocator, carry_over};
 use crate::authz::Attributes;
 use crate::definitions;
 use crate::error::ApiError;
+use crate::stored::object;
 
 /// Attempts to apply a change without a resourceVersion before the client gets a conflict.
 const ATTEMPTS: usize = 30;
@@ -249,7 +250,7 @@ impl Registry {
             return Err(ApiError::invalid(call.resource.group, call.resource.kind, name, errors));
         }
         if new["spec"] != old["spec"] {
-            policy::check_types(&self.kinds, call.stored, new);
+            cel_policy::check_types(&self.kinds, call.stored, new);
         }
         self.admission.validate(&attributes, new).await?;
         Ok(managed_fields)

@@ -13,11 +13,13 @@ use skiff_api::catalogue::{Column, Resource};
 use skiff_api::table::SCALE;
 use skiff_api::untyped::Place as _;
 
-use super::options::IncludeObject;
-use super::{Call, Reply, object, warn};
+use super::{Call, Reply};
 use crate::error::{self, ApiError};
 use crate::negotiate::{Encoding, Form};
 use crate::pod_identity;
+use crate::request_options::IncludeObject;
+use crate::response::{json_response, warn};
+use crate::stored::object;
 
 /// Version and format of the objects in one response.
 #[derive(Clone, Copy)]
@@ -278,14 +280,6 @@ pub(crate) fn render(
             Ok(response)
         }
     }
-}
-
-pub(crate) fn json_response(code: StatusCode, body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
-    *response.status_mut() = code;
-    let media = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(header::CONTENT_TYPE, media);
-    response
 }
 
 /// Approximate size of the chunks of a list's body.

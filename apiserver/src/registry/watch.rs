@@ -22,14 +22,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::convert::Converter;
 use super::filter::Filter;
-use super::options::{VersionMatch, list_options_invalid};
-use super::view::{View, json_response};
-use super::{Call, Registry, key, object};
+use super::view::View;
+use super::{Call, Registry, key};
 use crate::authz::grant::Grant;
 use crate::definitions::{self, Served};
 use crate::error::ApiError;
 use crate::negotiate::Form;
 use crate::pod_identity;
+use crate::request_options::{VersionMatch, list_options_invalid};
+use crate::response::json_response;
+use crate::stored::object;
 
 /// Interval between bookmarks. They are only sent after a change.
 const BOOKMARK_PERIOD: Duration = Duration::from_secs(60);
@@ -67,7 +69,7 @@ impl Registry {
             bookmark: Box::pin(tokio::time::sleep(BOOKMARK_PERIOD)),
             closing: self.closing.clone(),
             definition: Definition::of(call.stored, self.kinds.changes()),
-            grant: Grant::of(call, &self.authorizer),
+            grant: Grant::of(&call.user, &call.info, &self.authorizer),
             ended: false,
             failed: None,
         };

@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::{Place, trust};
-use crate::objects::Objects;
+use crate::stored::Objects;
 use crate::stream::proxy::{Stream, Target, is_proxyable, service_targets};
 
 /// Time-out for one endpoint while others are left, and for the last one.

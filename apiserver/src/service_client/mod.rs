@@ -26,8 +26,8 @@ use hyper_util::client::legacy;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use serde_json::Value;
 
-use crate::objects::Objects;
 use crate::pki::tls::CurrentCertificate;
+use crate::stored::Objects;
 use dial::{Connector, HopError};
 pub(crate) use trust::Trust;
 

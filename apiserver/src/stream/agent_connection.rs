@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::{error::ApiError, objects::Objects};
+use crate::{error::ApiError, stored::Objects};
 
 /// Time-out for connecting and the TLS handshake together.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -19,7 +19,7 @@ use http_body_util::BodyExt;
 use serde_json::Value;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::{error::ApiError, objects::Objects, request_info::RequestInfo};
+use crate::{error::ApiError, request_info::RequestInfo, stored::Objects};
 use agent_connection::Agent;
 pub(crate) use agent_connection::is_upgrade;
 use target::LogQuery;

@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::{agent_connection, html_links};
-use crate::{error::ApiError, objects::Objects, request_info::RequestInfo};
+use crate::{error::ApiError, request_info::RequestInfo, stored::Objects};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -1,6 +1,6 @@
 //! ValidatingAdmissionPolicy: CEL rules that accept or refuse requests.
 //!
-//! `skiff-apiserver` enforces them; see its `admission/policy/`.
+//! `skiff-apiserver` enforces them; see its `admission/cel_policy/`.
 
 use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
 use serde_json::Value;

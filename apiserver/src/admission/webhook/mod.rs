@@ -18,11 +18,11 @@ use skiff_api::untyped::Place as _;
 
 use super::conversion::Conversions;
 use super::matching::is_exempt_from_webhooks;
-use super::parsed::ParsedObjects;
 use super::reinvocation::Round;
 use super::{Attributes, review};
 use crate::error::ApiError;
 use crate::service_client::ServiceClient;
+use crate::stored::parsed::ParsedObjects;
 use answer::Verdict;
 use hook::Hook;
 

@@ -20,8 +20,7 @@ pub use self::ensure::ensure;
 pub use self::spec::{BindingSpec, RoleSpec, Subject};
 
 use self::spec::{bind, paths, role, rule};
-use super::MASTERS;
-use crate::authn::{AUTHENTICATED, UNAUTHENTICATED};
+use crate::user::{AUTHENTICATED, JOINING_MASTERS, MASTERS, UNAUTHENTICATED};
 
 /// All default roles and bindings.
 pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
@@ -93,7 +92,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         bind("system:monitoring", &[Group("system:monitoring")]),
         bind("system:service-account-issuer-discovery", &[Group("system:serviceaccounts")]),
         bind("system:node-proxier", &[User("system:kube-proxy")]),
-        bind("skiff:join-master", &[Group(crate::join::MASTERS_GROUP)]),
+        bind("skiff:join-master", &[Group(JOINING_MASTERS)]),
         bind("skiff:master", &[User(crate::pki::PEER_USER)]),
         bind("system:node-bootstrapper", &[Group("system:bootstrappers")]),
         bind("system:kube-scheduler", &[User("system:kube-scheduler")]),

@@ -4,12 +4,11 @@ use serde_json::json;
 
 use super::policy;
 use super::spec::rule;
-use crate::authn::{AUTHENTICATED, UNAUTHENTICATED};
+use crate::authz::Attributes;
 use crate::authz::coverage::uncovered;
 use crate::authz::rbac::{Policy, RoleRef};
-use crate::authz::{Attributes, node};
 use crate::request_info::RequestInfo;
-use crate::user::UserInfo;
+use crate::user::{AUTHENTICATED, NODES, UNAUTHENTICATED, UserInfo};
 
 fn loaded() -> Policy {
     let mut loaded = Policy::default();
@@ -55,7 +54,7 @@ fn anonymous_clients_read_only_health_and_version() {
 #[test]
 fn rbac_grants_nodes_no_secrets() {
     let policy = loaded();
-    let user = UserInfo::new("system:node:n1", [node::GROUP, AUTHENTICATED]);
+    let user = UserInfo::new("system:node:n1", [NODES, AUTHENTICATED]);
     let rules = policy.rules_for(&user, "");
     assert!(rules.iter().all(|rule| !rule.resources.iter().any(|one| one == "secrets")));
 }

@@ -1,7 +1,8 @@
-//! Parses the query parameters of a request.
+//! Options of a request: its query parameters, and the `DeleteOptions` of a deletion.
 
 use std::time::Duration;
 
+use serde_json::Value;
 use skiff_api::catalogue::FieldValidation;
 use skiff_api::untyped::truthy;
 
@@ -46,6 +47,29 @@ pub(crate) struct Options {
     pub(crate) field_manager: String,
     /// `includeObject` of Tables.
     pub(crate) include_object: IncludeObject,
+}
+
+/// A client's options for a deletion.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct DeleteOptions {
+    pub(crate) grace_period_seconds: Option<i64>,
+    pub(crate) policy: Option<Policy>,
+    pub(crate) uid: Option<String>,
+    pub(crate) resource_version: Option<String>,
+    pub(crate) dry_run: bool,
+    /// A condition that the object gets in the same write as its deletion timestamp.
+    pub(crate) condition: Option<Value>,
+}
+
+/// Propagation policy for an object's dependents.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Policy {
+    /// Dependents stay, without their owner reference.
+    Orphan,
+    /// Dependents are deleted after the object.
+    Background,
+    /// Dependents are deleted before the object.
+    Foreground,
 }
 
 /// `resourceVersionMatch`

@@ -11,7 +11,7 @@ use skiff_observe::cluster::Mark;
 use skiff_observe::kind::Kind;
 use skiff_store::{KeyRange, Revision, Store, StoreError};
 
-use crate::registry::Call;
+use super::Call;
 use crate::{object_keys, request_id};
 
 /// Number of times that are kept, 24 bytes each.
@@ -77,7 +77,7 @@ impl Marks {
         requests.push_back((revision, (program, id)));
     }
 
-    pub(super) fn of(&self, revision: Revision) -> Mark {
+    pub(crate) fn of(&self, revision: Revision) -> Mark {
         let mut rings = self.lock();
         // A reader may be faster than `follow`.
         rings.reach(revision);

@@ -1,8 +1,13 @@
-//! Reads current objects for authentication, admission and streams.
+//! Stored objects: their encoding, and reads for the parts below the registry.
 //!
-//! Reads come from the store's newest snapshot and are no API requests of their
-//! own. Objects that every request reads, such as its namespace, stay parsed until
-//! they change.
+//! Authentication, admission and streams read [`Objects`] from the store's newest
+//! snapshot; these reads are no API requests of their own. Objects that every request
+//! reads, such as its namespace, stay parsed until they change.
+
+pub(crate) mod object;
+pub(crate) mod parsed;
+mod parts;
+pub(crate) mod scale;
 
 use std::sync::{Arc, Mutex, PoisonError};
 

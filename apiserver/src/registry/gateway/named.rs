@@ -6,9 +6,9 @@ use std::sync::Arc;
 use skiff_api::gateway::references::{SOURCES, Summary, named};
 use skiff_store::{Entry, Event, Snapshot};
 
-use crate::admission::parsed::ParsedObjects;
 use crate::object_keys;
-use crate::objects::decode;
+use crate::stored::decode;
+use crate::stored::parsed::ParsedObjects;
 
 /// Named objects by their keys; `None` for one that does not exist.
 pub(super) type Named = BTreeMap<String, Option<Arc<Entry>>>;

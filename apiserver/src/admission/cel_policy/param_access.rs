@@ -6,8 +6,8 @@ use skiff_api::catalogue::{FieldError, FieldReason};
 
 use super::source::GROUP;
 use crate::admission::{Attributes, Plugin};
-use crate::authz::MASTERS;
 use crate::error::ApiError;
+use crate::user::MASTERS;
 
 pub(in crate::admission) struct ParamAccess;
 

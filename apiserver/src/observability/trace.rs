@@ -14,11 +14,11 @@ use skiff_observe::kind::Kind;
 use skiff_observe::trace::{Answers, Questions, Scope, Trace};
 use tokio::sync::mpsc;
 
+use super::Observability;
 use super::mirror::{Mirror, REPLAYED, Selection};
 use super::{COUNT_PERIOD, Call, ask, internal};
 use crate::error::ApiError;
-use crate::registry::json_response;
-use crate::request_handler::State;
+use crate::response::json_response;
 
 const DEFAULT_PODS: usize = 3;
 pub(super) const MAX_PODS: usize = 100;
@@ -89,7 +89,7 @@ impl Subject {
     /// The current trace; `None` if the object does not exist.
     pub(super) async fn once(
         &self,
-        state: &State,
+        state: &Observability,
         mirror: &Mirror,
         packets: bool,
     ) -> Option<Trace> {
@@ -106,7 +106,7 @@ impl Subject {
     /// delays no other step.
     async fn follow(
         self,
-        state: Arc<State>,
+        state: Arc<Observability>,
         mut mirror: Mirror,
         lines_tx: mpsc::Sender<String>,
     ) -> Option<()> {

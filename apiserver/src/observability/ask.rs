@@ -9,9 +9,9 @@ use skiff_api::scheduling::Explanation;
 use skiff_observe::trace::PodQuestion;
 use skiff_observe::traffic::{Report, Reports, Revisions};
 
+use super::Observability;
 use super::internal;
 use crate::error::ApiError;
-use crate::request_handler::State;
 
 /// Time-out for one agent, and for all questions to the scheduler.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -20,7 +20,7 @@ const MAX_REPORT: usize = 2 << 20;
 
 /// The scheduler's reasons by pod UID, as far as it answers in time.
 pub(super) fn scheduler<'a>(
-    state: &'a State,
+    state: &'a Observability,
     namespace: &'a str,
     pods: Vec<PodQuestion>,
 ) -> BoxFuture<'a, BTreeMap<String, Explanation>> {
@@ -43,7 +43,7 @@ pub(super) fn scheduler<'a>(
 
 /// The reports of nodes, which wait a moment for the `wanted` revisions.
 pub(super) fn agents(
-    state: &State,
+    state: &Observability,
     nodes: Vec<String>,
     wanted: Revisions,
     packets: bool,
@@ -60,7 +60,7 @@ pub(super) fn agents(
     Box::pin(async move { join_all(nodes.into_iter().map(ask)).await.into_iter().collect() })
 }
 
-async fn agent(state: &State, node: &str, path: &str) -> Result<Report, ApiError> {
+async fn agent(state: &Observability, node: &str, path: &str) -> Result<Report, ApiError> {
     let response = state.registry.streams.get_from_agent(node, path).await?;
     let received = jiff::Timestamp::now();
     let body = Limited::new(response.into_body(), MAX_REPORT).collect().await.map_err(internal)?;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use skiff_store::{Entry, KeyRange, Snapshot};
 
 use crate::object_keys;
-use crate::objects::decode;
+use crate::stored::decode;
 
 /// The parsed objects of one kind, in the order of their names.
 pub(crate) struct ParsedObjects<T> {

@@ -15,10 +15,10 @@ use skiff_observe::kind::Kind;
 use skiff_observe::otlp;
 use skiff_observe::trace::{Stage, State as StepState, Step};
 
+use super::Observability;
 use super::mirror::{Mirror, Selection};
 use super::trace::{MAX_PODS, Subject};
 use crate::error::ApiError;
-use crate::request_handler::State;
 
 /// Time between two exports while objects change.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ const REMEMBERED: usize = 1000;
 const RULE_RETRIES: u8 = 10;
 
 /// Exports to the collector at the base URL `endpoint`.
-pub(crate) async fn run(state: Arc<State>, endpoint: Uri) {
+pub(crate) async fn run(state: Arc<Observability>, endpoint: Uri) {
     let client = match kube::Client::try_from(kube::Config::new(endpoint)) {
         Ok(client) => client,
         Err(error) => return tracing::error!(error = chain(&error), "cannot use --otlp-endpoint"),
@@ -45,7 +45,7 @@ pub(crate) async fn run(state: Arc<State>, endpoint: Uri) {
     }
 }
 
-async fn export(state: &State, collector: &mut Collector) -> Result<(), ApiError> {
+async fn export(state: &Observability, collector: &mut Collector) -> Result<(), ApiError> {
     let since = Timestamp::now();
     let selection = Selection { kinds: Kind::ALL.to_vec(), namespace: String::new() };
     let mut mirror = Mirror::open(&state.registry, selection, 0, None).await?;

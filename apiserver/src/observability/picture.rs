@@ -17,10 +17,10 @@ use skiff_observe::trace::MAX_NODES;
 use skiff_observe::traffic::Revisions;
 use tokio::sync::mpsc;
 
+use super::Observability;
 use super::mirror::{Mirror, Selection};
 use super::{COUNT_PERIOD, Call, ask};
 use crate::error::ApiError;
-use crate::request_handler::State;
 
 pub(super) async fn serve(call: Call<'_>) -> Result<Response<Body>, ApiError> {
     let namespace = call.parameter("namespace");
@@ -42,7 +42,7 @@ pub(super) async fn serve(call: Call<'_>) -> Result<Response<Body>, ApiError> {
 }
 
 async fn follow(
-    state: Arc<State>,
+    state: Arc<Observability>,
     mut mirror: Mirror,
     lines_tx: mpsc::Sender<String>,
 ) -> Option<()> {

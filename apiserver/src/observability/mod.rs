@@ -4,7 +4,6 @@
 //! only the kinds that the user may list in the namespace. Each request has its own
 //! `mirror` of these objects, so nothing is kept while nobody looks.
 
-mod marks;
 mod mirror;
 
 mod ask;
@@ -22,50 +21,69 @@ use futures::future::BoxFuture;
 use http::{HeaderValue, Response, StatusCode};
 use skiff_observe::kind::Kind;
 use skiff_observe::{page, state_metrics};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 
 use crate::authz::Attributes;
 use crate::error::ApiError;
-use crate::in_flight::Permit;
+use crate::in_flight::{Permit, Pool};
 use crate::object_keys;
-use crate::registry::json_response;
-use crate::request_handler::State;
+use crate::registry::Registry;
+use crate::response::json_response;
+use crate::scheduling::Scheduling;
 use crate::user::UserInfo;
 
-pub(crate) use marks::Marks;
-
 /// Number of mirrors at once. One user can have half of them.
-pub(crate) const MAX_OBSERVERS: usize = 32;
+const MAX_OBSERVERS: usize = 32;
 /// Time after which a stream ends, so that its user is authorized again.
 const STREAM_LIFETIME: Duration = Duration::from_secs(600);
 /// Period in which a stream reads packet counts; the kernel has no events for them.
 const COUNT_PERIOD: Duration = Duration::from_secs(3);
 
-/// Answers an authorized GET request, if its path belongs to this module.
-pub(crate) async fn answer(
-    state: &Arc<State>,
-    user: &UserInfo,
-    path: &str,
-    query: &str,
-) -> Option<Result<Response<Body>, ApiError>> {
-    let call = Call { state, user, query };
-    Some(match path {
-        "/skiff/trace" => trace::serve(call).await,
-        "/skiff/picture" => picture::serve(call).await,
-        "/metrics/state" => state_page(state).await,
-        "/ui" => {
-            let mut response = with_headers(Body::empty(), &[("location", "/ui/")]);
-            *response.status_mut() = StatusCode::FOUND;
-            Ok(response)
-        }
-        _ => Ok(file(page::find(path)?)),
-    })
+/// The sources of traces, the dashboard and state metrics.
+pub(crate) struct Observability {
+    registry: Arc<Registry>,
+    scheduling: Arc<Scheduling>,
+    /// Permits for work on much data, shared with requests that have large bodies.
+    large: Arc<Semaphore>,
+    /// Limit for open traces and dashboards.
+    observers: Arc<Pool>,
+}
+
+impl Observability {
+    pub(crate) fn new(
+        registry: Arc<Registry>,
+        scheduling: Arc<Scheduling>,
+        large: Arc<Semaphore>,
+    ) -> Self {
+        Self { registry, scheduling, large, observers: Pool::new(MAX_OBSERVERS, MAX_OBSERVERS / 2) }
+    }
+
+    /// Answers an authorized GET request, if its path belongs to this module.
+    pub(crate) async fn answer(
+        self: &Arc<Self>,
+        user: &UserInfo,
+        path: &str,
+        query: &str,
+    ) -> Option<Result<Response<Body>, ApiError>> {
+        let call = Call { state: self, user, query };
+        Some(match path {
+            "/skiff/trace" => trace::serve(call).await,
+            "/skiff/picture" => picture::serve(call).await,
+            "/metrics/state" => state_page(self).await,
+            "/ui" => {
+                let mut response = with_headers(Body::empty(), &[("location", "/ui/")]);
+                *response.status_mut() = StatusCode::FOUND;
+                Ok(response)
+            }
+            _ => Ok(file(page::find(path)?)),
+        })
+    }
 }
 
 /// A request for a trace or the picture.
 #[derive(Clone, Copy)]
 struct Call<'a> {
-    state: &'a Arc<State>,
+    state: &'a Arc<Observability>,
     user: &'a UserInfo,
     query: &'a str,
 }
@@ -104,7 +122,7 @@ impl Call<'_> {
             path: "",
             resource_request: true,
         };
-        self.state.authorizer.require(&attributes).await
+        self.state.registry.authorizer.require(&attributes).await
     }
 
     fn permit(&self) -> Result<Permit, ApiError> {
@@ -150,7 +168,7 @@ fn file(file: page::File) -> Response<Body> {
     with_headers(file.text.into(), &headers)
 }
 
-async fn state_page(state: &State) -> Result<Response<Body>, ApiError> {
+async fn state_page(state: &Observability) -> Result<Response<Body>, ApiError> {
     let snapshot = state.registry.store.snapshot();
     let permit = Arc::clone(&state.large).acquire_owned().await;
     let render = move || {

@@ -2,21 +2,17 @@
 //!
 //! Every node can get the gateway's token, so its account may not list these kinds. Its
 //! three watches are authorized as the subresource `gateway`, which no path reaches. They
-//! show only the Secrets and ConfigMaps that routes name, and the gateway's own pods.
+//! show only the Secrets and ConfigMaps that routes name, and the gateway's own pods;
+//! `registry::gateway` serves them.
 //!
 //! The requests have the ordinary paths, so gateways and masters of different releases
 //! work together. The admission plug-in GatewayRestriction checks the account's writes.
 
-mod named;
-mod serve;
-
 use skiff_api::gateway::{NAME, NAMESPACE, POD_LABEL, SECRET_SELECTOR, USER};
 
-pub(crate) use self::named::Routes;
-pub(crate) use self::serve::answer;
 use super::Attributes;
-use crate::registry::Options;
 use crate::request_info::RequestInfo;
+use crate::request_options::Options;
 use crate::user::UserInfo;
 
 const SUBRESOURCE: &str = "gateway";

@@ -12,8 +12,8 @@ use super::params::{self, ParamRef};
 use crate::admission::conditions::MatchConditions;
 use crate::admission::conversion::Conversions;
 use crate::admission::matching::{Matching, is_exempt_from_policies};
-use crate::admission::parsed::ParsedObjects;
 use crate::admission::{Attributes, items};
+use crate::stored::parsed::ParsedObjects;
 
 pub(super) const GROUP: &str = "admissionregistration.k8s.io";
 

@@ -6,7 +6,7 @@ use skiff_api::selector::LabelSelector;
 
 use crate::admission::Attributes;
 use crate::admission::conversion::Conversions;
-use crate::registry::object;
+use crate::stored::object;
 
 /// The field `paramRef` of a binding.
 #[derive(Debug)]

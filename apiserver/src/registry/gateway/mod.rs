@@ -1,8 +1,11 @@
-//! Lists and watches the Secrets or ConfigMaps that routes name.
+//! Serves the gateway's lists and watches of the Secrets or ConfigMaps that routes name.
+//! `authz::gateway` selects these requests.
 //!
 //! A watch sends the difference between what its client has and what is named now. So an
 //! object is `ADDED` with its first reference and `DELETED` with its last. Contents always
 //! come from the newest state: an old `resourceVersion` reveals no old Secret.
+
+mod named;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,12 +21,15 @@ use skiff_api::untyped::Place as _;
 use skiff_store::{Entry, KeyRange, Revision, Snapshot, StoreError, Watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::named::{Named, affects};
+pub(crate) use self::named::Routes;
+use self::named::{Named, affects};
+use super::Registry;
 use crate::error::ApiError;
 use crate::object_keys;
-use crate::objects::decode;
-use crate::registry::{Options, Registry, json_response};
 use crate::request_info::RequestInfo;
+use crate::request_options::Options;
+use crate::response::json_response;
+use crate::stored::decode;
 use crate::user::UserInfo;
 
 /// Time after which a watch ends, so that its token is checked again.
@@ -63,7 +69,7 @@ struct View {
 
 impl View {
     fn named(&self, snapshot: &Snapshot) -> Named {
-        self.registry.authorizer.routes.named(snapshot, self.resource.kind, self.resource.plural)
+        self.registry.gateway_routes.named(snapshot, self.resource.kind, self.resource.plural)
     }
 
     fn list(&self, snapshot: &Snapshot) -> Value {
