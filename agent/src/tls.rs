@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::{
-    ClientConfig, RootCertStore, ServerConfig,
+    ClientConfig, ServerConfig,
     crypto::ring,
     server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier},
-    sign::CertifiedKey,
+    sign::{CertifiedKey, SingleCertAndKey},
 };
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use rustls_pki_types::{CertificateDer, pem::PemObject};
+use skiff_http::{PemError, Trust, read_identity, read_roots};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 /// Name and group in the API server's client certificate for agents.
@@ -24,13 +25,22 @@ const NODE: (&str, &str) = ("system:node:", "system:nodes");
 pub(crate) enum TlsError {
     /// Invalid PEM text.
     #[error("unreadable PEM: {0}")]
-    Pem(#[from] rustls_pki_types::pem::Error),
+    Pem(#[source] rustls_pki_types::pem::Error),
     /// Rejected by rustls.
     #[error(transparent)]
     Tls(#[from] rustls::Error),
     /// The CA cannot verify clients.
     #[error(transparent)]
     Verifier(#[from] rustls::server::VerifierBuilderError),
+}
+
+impl From<PemError> for TlsError {
+    fn from(error: PemError) -> Self {
+        match error {
+            PemError::Certificate(error) | PemError::Key(error) => Self::Pem(error),
+            PemError::Unusable(error) => Self::Tls(error),
+        }
+    }
 }
 
 /// The server's certificate; replaced on renewal.
@@ -40,12 +50,15 @@ pub(crate) struct ServingCertificate(RwLock<Arc<CertifiedKey>>);
 impl ServingCertificate {
     /// Starts with this certificate and key.
     pub(crate) fn new(certificate_pem: &str, key_pem: &str) -> Result<Self, TlsError> {
-        Ok(Self(RwLock::new(Arc::new(certified(certificate_pem, key_pem)?))))
+        Ok(Self(RwLock::new(Arc::new(read_identity(
+            certificate_pem.as_bytes(),
+            key_pem.as_bytes(),
+        )?))))
     }
 
     /// Uses this certificate for later handshakes.
     pub(crate) fn replace(&self, certificate_pem: &str, key_pem: &str) -> Result<(), TlsError> {
-        let key = Arc::new(certified(certificate_pem, key_pem)?);
+        let key = Arc::new(read_identity(certificate_pem.as_bytes(), key_pem.as_bytes())?);
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = key;
         Ok(())
     }
@@ -57,15 +70,6 @@ impl ResolvesServerCert for ServingCertificate {
     }
 }
 
-fn certified(certificate_pem: &str, key_pem: &str) -> Result<CertifiedKey, TlsError> {
-    let chain = CertificateDer::pem_slice_iter(certificate_pem.as_bytes())
-        .collect::<Result<Vec<_>, _>>()?;
-    let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes())?;
-    let certified = CertifiedKey::new(chain, ring::sign::any_supported_type(&key)?);
-    certified.keys_match()?;
-    Ok(certified)
-}
-
 /// Server configuration that presents `certificate` and accepts client certificates of
 /// the CA `ca_pem`. Clients without a certificate are accepted for `/healthz`.
 pub(crate) fn server_config(
@@ -73,7 +77,7 @@ pub(crate) fn server_config(
     certificate: Arc<ServingCertificate>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let provider = Arc::new(ring::default_provider());
-    let roots = Arc::new(roots(ca_pem)?);
+    let roots = Arc::new(read_roots(ca_pem.as_bytes())?);
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
         .allow_unauthenticated()
         .build()?;
@@ -92,22 +96,10 @@ pub(crate) fn client_config(
     certificate_pem: &str,
     key_pem: &str,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let chain = CertificateDer::pem_slice_iter(certificate_pem.as_bytes())
-        .collect::<Result<Vec<_>, _>>()?;
-    let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes())?;
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots(ca_pem)?)
-        .with_client_auth_cert(chain, key)?;
-    Ok(Arc::new(config))
-}
-
-fn roots(ca_pem: &str) -> Result<RootCertStore, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for authority in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
-        roots.add(authority?)?;
-    }
-    Ok(roots)
+    let identity =
+        SingleCertAndKey::from(read_identity(certificate_pem.as_bytes(), key_pem.as_bytes())?);
+    let trust = Trust::Roots(Arc::new(read_roots(ca_pem.as_bytes())?));
+    Ok(Arc::new(skiff_http::client_config(trust, Some(Arc::new(identity)), &[])))
 }
 
 /// The IP addresses in a certificate; `None` when it is unreadable.

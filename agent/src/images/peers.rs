@@ -19,15 +19,13 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
-use rustls_pki_types::ServerName;
+use rustls::ClientConfig;
 use skiff_client::Api;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
-use tokio_rustls::TlsConnector;
 use tracing::debug;
 
 use super::access::Access;
@@ -84,7 +82,7 @@ impl ClusterPeers {
         Self { client, node: node.to_owned(), ca_pem: ca_pem.to_owned(), identity }
     }
 
-    async fn connector(&self) -> anyhow::Result<TlsConnector> {
+    async fn tls(&self) -> anyhow::Result<Arc<ClientConfig>> {
         let mut identity = self.identity.lock().await;
         let fresh = |identity: &Identity| {
             renewal_at(&identity.certificate_pem).is_ok_and(|at| at > Timestamp::now())
@@ -95,7 +93,7 @@ impl ClusterPeers {
         };
         let tls = tls::client_config(&self.ca_pem, &current.certificate_pem, &current.key_pem)?;
         *identity = Some(current);
-        Ok(TlsConnector::from(tls))
+        Ok(tls)
     }
 }
 
@@ -113,7 +111,7 @@ impl Peers for ClusterPeers {
                 let offer = async {
                     anyhow::ensure!(one.ready, "it is not ready");
                     let (name, pod) = wanted.as_ref();
-                    ask(&self.connector().await?, &one, name, pod).await
+                    ask(self.tls().await?, &one, name, pod).await
                 };
                 match offer.await {
                     Ok(offer) => offer.map(Ok),
@@ -193,30 +191,26 @@ fn address(node: &Node) -> Option<SocketAddr> {
 
 /// Requests the image from one node; `None` when it does not have it.
 async fn ask(
-    connector: &TlsConnector,
+    tls: Arc<ClientConfig>,
     one: &Candidate,
     image: &str,
     pod: &str,
 ) -> anyhow::Result<Option<Offer>> {
     // The certificate names the node, so another machine with the same address is
     // rejected.
-    let server = ServerName::try_from(one.node.clone())?;
-    let dial = async { connector.connect(server, TcpStream::connect(one.address).await?).await };
+    let server = skiff_http::server_name(&one.node)?;
+    let dial = async {
+        skiff_http::connect_tls(tls, server, TcpStream::connect(one.address).await?).await
+    };
     let stream = tokio::time::timeout(DIAL_TIMEOUT, dial).await??;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.await {
-            debug!(%error, "connection to another node ended");
-        }
-    });
     let image: String = form_urlencoded::byte_serialize(image.as_bytes()).collect();
     let request = http::Request::builder()
         .uri(format!("/images/tar?name={image}"))
         .header(http::header::HOST, &one.node)
         .header(ACCESS_HEADER, pod)
         .body(Empty::<Bytes>::new())?;
-    let response = tokio::time::timeout(ANSWER_TIMEOUT, sender.send_request(request)).await??;
+    let response =
+        tokio::time::timeout(ANSWER_TIMEOUT, skiff_http::send_once(stream, request)).await??;
     match response.status() {
         http::StatusCode::OK => {}
         http::StatusCode::NOT_FOUND => return Ok(None),
@@ -233,9 +227,7 @@ async fn ask(
     }
     let access = response.headers().get(ACCESS_HEADER).and_then(|value| value.to_str().ok());
     let Ok(access) = access.context("it does not say who may use the image")?.parse();
-    // The connection closes when the sender is dropped, so the body keeps it.
-    let body = response.into_body().into_data_stream().map(move |piece| {
-        let _open = &sender;
+    let body = response.into_body().into_data_stream().map(|piece| {
         piece.map_err(|error| RuntimeError::Refused(format!("the other node broke off: {error}")))
     });
     Ok(Some(Offer { node: one.node.clone(), access, tar: Box::pin(body) }))

@@ -5,23 +5,13 @@
 //! usual. A server with another CA fails the handshake before the client sends the
 //! secret.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::Timestamp;
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-    client::{
-        WebPkiServerVerifier,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature},
-};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::CertificateError;
+use skiff_http::{HandshakeFailure, Trust};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use super::{JoinToken, identity};
 
@@ -29,46 +19,33 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The CA of `server` that matches the pin, as PEM.
 pub(super) async fn fetch_ca(server: &http::Uri, token: &JoinToken) -> Result<String, String> {
-    let host = server.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-    let port = server.port_u16().unwrap_or(443);
-    let name = ServerName::try_from(host.clone()).map_err(|error| error.to_string())?;
-    let verifier = Arc::new(Pinned::new(token.clone()));
-    let tls = ClientConfig::builder_with_provider(Arc::clone(&verifier.provider))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::<Pinned>::clone(&verifier))
-        .with_no_client_auth();
+    let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
+    let name = skiff_http::server_name(host).map_err(|error| error.to_string())?;
+    let tls = Arc::new(skiff_http::client_config(trust(token.clone()), None, &[]));
     let dial = async {
-        let stream = TcpStream::connect((host.as_str(), port)).await?;
-        TlsConnector::from(Arc::new(tls)).connect(name, stream).await
+        let stream = TcpStream::connect((host, server.port_u16().unwrap_or(443))).await?;
+        skiff_http::connect_tls(tls, name, stream).await
     };
-    match tokio::time::timeout(TIMEOUT, dial).await {
-        Err(_) => Err("no answer in time".to_owned()),
-        Ok(Err(error)) => Err(explain(&error)),
-        Ok(Ok(_)) => {
-            let found = verifier.found.lock().unwrap_or_else(PoisonError::into_inner).take();
-            found.map(|der| identity::pem(&der)).ok_or_else(|| "it showed no authority".to_owned())
-        }
-    }
+    let dialled = tokio::time::timeout(TIMEOUT, dial).await.map_err(|_| "no answer in time")?;
+    let stream = dialled.map_err(|error| explain(&error))?;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let authority = chain.iter().find(|certificate| token.pins(certificate));
+    Ok(identity::pem(authority.ok_or("it showed no authority")?))
+}
+
+fn trust(token: JoinToken) -> Trust {
+    Trust::Pinned(Box::new(move |certificate| token.pins(certificate)))
 }
 
 /// The reason of a failed handshake, with the way out.
 fn explain(error: &std::io::Error) -> String {
-    use CertificateError as Invalid;
-    let tls = error.get_ref().and_then(|source| source.downcast_ref::<Error>());
-    match tls {
-        Some(Error::InvalidCertificate(Invalid::UnknownIssuer)) => {
+    match HandshakeFailure::of(error) {
+        HandshakeFailure::Certificate(CertificateError::UnknownIssuer) => {
             "it is not of the cluster that the token is for, and did not get the token; \
              `skiff token create` on that master prints the right one"
                 .to_owned()
         }
-        Some(Error::InvalidCertificate(
-            Invalid::Expired
-            | Invalid::ExpiredContext { .. }
-            | Invalid::NotValidYet
-            | Invalid::NotValidYetContext { .. },
-        )) => format!(
+        HandshakeFailure::OutOfDate => format!(
             "its certificate is not valid at {}, the time of this machine; set the clocks of both \
              (`timedatectl set-ntp true`)",
             Timestamp::now().strftime("%F %T UTC")
@@ -77,89 +54,12 @@ fn explain(error: &std::io::Error) -> String {
     }
 }
 
-/// Trusts only the pinned CA, and keeps it.
-#[derive(Debug)]
-struct Pinned {
-    token: Token,
-    provider: Arc<CryptoProvider>,
-    found: Mutex<Option<CertificateDer<'static>>>,
-}
-
-/// Hides the token from logs.
-struct Token(JoinToken);
-
-impl std::fmt::Debug for Token {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("JoinToken")
-    }
-}
-
-impl Pinned {
-    fn new(token: JoinToken) -> Self {
-        Self {
-            token: Token(token),
-            provider: Arc::new(ring::default_provider()),
-            found: Mutex::new(None),
-        }
-    }
-}
-
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let authority = intermediates
-            .iter()
-            .find(|certificate| self.token.0.pins(certificate))
-            .ok_or(Error::InvalidCertificate(CertificateError::UnknownIssuer))?
-            .clone()
-            .into_owned();
-        let mut roots = RootCertStore::empty();
-        roots.add(authority.clone())?;
-        let verifier = WebPkiServerVerifier::builder_with_provider(
-            Arc::new(roots),
-            Arc::clone(&self.provider),
-        )
-        .build()
-        .map_err(|error| Error::General(error.to_string()))?;
-        let verified = verifier.verify_server_cert(leaf, &[], name, ocsp, now)?;
-        *self.found.lock().unwrap_or_else(PoisonError::into_inner) = Some(authority);
-        Ok(verified)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signature, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+    use rustls::Error;
+    use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
+    use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
     use sha2::{Digest, Sha256};
 
     use super::*;
@@ -178,7 +78,7 @@ mod tests {
         let pin: String = Sha256::digest(pinned).iter().map(|byte| format!("{byte:02x}")).collect();
         let token = format!("skiff1.{pin}.abcdef.0123456789abcdef").parse().unwrap();
         let name = ServerName::try_from(host.to_owned()).unwrap();
-        Pinned::new(token).verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now())
+        trust(token).verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now())
     }
 
     #[test]

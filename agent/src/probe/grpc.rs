@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 
 use super::http::{BODY_BYTES, dial_error};
@@ -18,41 +17,31 @@ pub(super) async fn health(to: SocketAddr, service: &str, timeout: Duration) -> 
             let error = dial_error(&to.to_string(), &error);
             format!("error: failed to connect service at \"{to}\": {error}")
         })?;
-        let (mut sender, connection) =
-            hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
-                .await
-                .map_err(|error| error.to_string())?;
+        let mut sender =
+            skiff_http::connect_http2(stream, |_| {}).await.map_err(|error| error.to_string())?;
         let request = http::Request::post(format!("http://{to}/grpc.health.v1.Health/Check"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .body(Full::new(health_request(service)))
             .map_err(|error| error.to_string())?;
-        let answer = async {
-            let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
-            let body = Limited::new(answer.into_body(), BODY_BYTES)
-                .collect()
-                .await
-                .map_err(|error| error.to_string())?;
-            let code = body.trailers().and_then(|trailers| trailers.get("grpc-status")).cloned();
-            let serving = is_serving(&body.to_bytes());
-            match code.as_ref().and_then(|code| code.to_str().ok()) {
-                Some("0") | None if serving => Ok(()),
-                // Status `UNIMPLEMENTED`.
-                Some("12") => {
-                    Err("error: this server does not implement the grpc health protocol \
-                                   (grpc.health.v1.Health)"
-                        .to_owned())
-                }
-                Some(code) if code != "0" => Err(format!(
-                    "error: health rpc probe failed: rpc error: code = {}",
-                    code_name(code)
-                )),
-                _ => Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()),
-            }
-        };
-        tokio::select! {
-            answer = answer => answer,
-            Err(error) = connection => Err(error.to_string()),
+        let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
+        let body = Limited::new(answer.into_body(), BODY_BYTES)
+            .collect()
+            .await
+            .map_err(|error| error.to_string())?;
+        let code = body.trailers().and_then(|trailers| trailers.get("grpc-status")).cloned();
+        let serving = is_serving(&body.to_bytes());
+        match code.as_ref().and_then(|code| code.to_str().ok()) {
+            Some("0") | None if serving => Ok(()),
+            // Status `UNIMPLEMENTED`.
+            Some("12") => Err("error: this server does not implement the grpc health protocol \
+                     (grpc.health.v1.Health)"
+                .to_owned()),
+            Some(code) if code != "0" => Err(format!(
+                "error: health rpc probe failed: rpc error: code = {}",
+                code_name(code)
+            )),
+            _ => Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()),
         }
     };
     tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
@@ -105,6 +94,7 @@ fn is_serving(frame: &[u8]) -> bool {
 mod tests {
     use http_body_util::StreamBody;
     use hyper::body::Frame;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
     use tokio::net::TcpListener;
 
     use super::*;

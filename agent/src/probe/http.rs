@@ -8,11 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
-use rustls::pki_types::ServerName;
 use skiff_api::pod::port_number;
-use tokio::io::{AsyncRead, AsyncWrite};
+use skiff_http::{HandshakeFailure, Stream};
 use tokio::net::TcpStream;
 
 /// Bytes of a response body that are read.
@@ -177,9 +175,8 @@ async fn get_once(request: &Request) -> Result<Answer, String> {
         .await
         .map_err(|error| dial_error(&request.authority(), &error))?;
     if request.tls {
-        let name = ServerName::try_from(request.to.clone()).map_err(|error| error.to_string())?;
-        let stream = tokio_rustls::TlsConnector::from(skiff_client::any_certificate())
-            .connect(name, stream)
+        let name = skiff_http::server_name(&request.to).map_err(|error| error.to_string())?;
+        let stream = skiff_http::connect_tls(skiff_http::unchecked(), name, stream)
             .await
             .map_err(|error| tls_error(&error))?;
         send(request, stream).await
@@ -198,28 +195,21 @@ pub fn is_plain_answer(error: &str) -> bool {
 
 /// The message for a failed TLS handshake.
 fn tls_error(error: &std::io::Error) -> String {
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    match cause {
-        // The response is not TLS.
-        Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
-            PLAIN_ANSWER.to_owned()
-        }
+    match HandshakeFailure::of(error) {
+        HandshakeFailure::NotTls => PLAIN_ANSWER.to_owned(),
         _ => error.to_string(),
     }
 }
 
 /// The message for a failed request; a closed connection is `EOF`.
 fn said(error: &hyper::Error) -> String {
+    // A connection that fails before the request is written cancels it.
+    let cause = std::error::Error::source(error).filter(|_| error.is_canceled());
+    let error = cause.and_then(|cause| cause.downcast_ref()).unwrap_or(error);
     if error.is_incomplete_message() { "EOF".to_owned() } else { error.to_string() }
 }
 
-async fn send<S>(request: &Request, stream: S) -> Result<Answer, String>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| error.to_string())?;
+async fn send(request: &Request, stream: impl Stream) -> Result<Answer, String> {
     let mut builder = http::Request::get(&request.path).header("connection", "close");
     let has =
         |name: &str| request.headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name));
@@ -240,22 +230,16 @@ where
         }
     }
     let body = builder.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
-    let answer = async {
-        let answer = sender.send_request(body).await.map_err(|error| said(&error))?;
-        let status = answer.status().as_u16();
-        let location = answer.headers().get(http::header::LOCATION);
-        let location = location.and_then(|at| at.to_str().ok()).map(str::to_owned);
-        // Read the body, so that the server does not get a broken pipe. Longer ones are
-        // truncated.
-        let body = Limited::new(answer.into_body(), BODY_BYTES).collect().await;
-        let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-        let body = String::from_utf8_lossy(&body).into_owned();
-        Ok(Answer { status, body, location })
-    };
-    tokio::select! {
-        answer = answer => answer,
-        Err(error) = connection => Err(said(&error)),
-    }
+    let answer = skiff_http::send_once(stream, body).await.map_err(|error| said(&error))?;
+    let status = answer.status().as_u16();
+    let location = answer.headers().get(http::header::LOCATION);
+    let location = location.and_then(|at| at.to_str().ok()).map(str::to_owned);
+    // Read the body, so that the server does not get a broken pipe. Longer ones are
+    // truncated.
+    let body = Limited::new(answer.into_body(), BODY_BYTES).collect().await;
+    let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+    let body = String::from_utf8_lossy(&body).into_owned();
+    Ok(Answer { status, body, location })
 }
 
 #[cfg(test)]

@@ -12,8 +12,6 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyDataStream, BodyExt, Empty, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 
 use super::{LogOptions, Output, Result, RuntimeError};
@@ -28,15 +26,11 @@ pub(super) async fn read(
     options: &LogOptions,
 ) -> Result<BoxStream<'static, Result<Output>>> {
     let connection = UnixStream::connect(socket).await.map_err(down)?;
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(connection)).await.map_err(down)?;
-    // Ends with the response, or when its reader is dropped.
-    tokio::spawn(connection);
     let request = Request::get(target(id, options))
         .header(header::HOST, "docker")
         .body(Empty::<Bytes>::new())
         .map_err(|error| RuntimeError::Refused(error.to_string()))?;
-    let response = sender.send_request(request).await.map_err(down)?;
+    let response = skiff_http::send_once(connection, request).await.map_err(down)?;
     let status = response.status();
     if status.is_success() {
         let pieces = BodyDataStream::new(response.into_body());

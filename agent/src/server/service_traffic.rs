@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::{Extension, Json, body::Body, extract::Query};
-use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_api::gateway::ADMIN_PORT;
@@ -58,14 +57,10 @@ pub(super) async fn serve(
 /// Asks the gateway, whose connections to pods pass no service rule.
 async fn served_routes(address: IpAddr) -> Option<Vec<Value>> {
     let stream = tokio::net::TcpStream::connect((address, ADMIN_PORT)).await.ok()?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
-    let ask = async move {
-        let request = http::Request::get("/routes").header("host", "gateway").body(Body::empty());
-        let response = sender.send_request(request.ok()?).await.ok()?;
-        axum::body::to_bytes(Body::new(response.into_body()), MAX_COUNTERS).await.ok()
-    };
-    let routes: Vec<Value> = serde_json::from_slice(&tokio::join!(ask, connection).0?).ok()?;
+    let request = http::Request::get("/routes").header("host", "gateway").body(Body::empty());
+    let response = skiff_http::send_once(stream, request.ok()?).await.ok()?;
+    let body = axum::body::to_bytes(Body::new(response.into_body()), MAX_COUNTERS).await.ok()?;
+    let routes: Vec<Value> = serde_json::from_slice(&body).ok()?;
     let short = routes.iter().take(MAX_ROUTES).map(|route| {
         json!({
             "kind": route["kind"], "namespace": route["namespace"], "name": route["name"],

@@ -13,7 +13,6 @@
 //! - [`connect`] makes a client over the network, given the cluster's CA, for
 //!   nodes and for the administrator on a control-plane node. [`on_lost_quorum`]
 //!   reports a server that lost its quorum.
-//! - [`any_certificate`] skips certificate verification, for servers in pods.
 //! - [`tunnel()`] copies bytes between two connections.
 //!
 //! Objects have no `metadata.managedFields`: nothing here reads them, they are
@@ -26,21 +25,21 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod api;
+mod compat;
 mod error;
 mod object;
 mod pod;
 mod quorum;
 mod remote;
 mod tunnel;
-mod unchecked;
 mod watch;
 
 pub use api::Api;
+pub use compat::{any_certificate, any_verifier};
 pub use error::chain;
 pub use quorum::on_lost_quorum;
 pub use remote::{Credentials, RemoteError, connect};
 pub use tunnel::tunnel;
-pub use unchecked::{any_certificate, any_verifier};
 pub use watch::{watch, watch_optional, watch_untyped, watch_with};
 
 #[cfg(test)]

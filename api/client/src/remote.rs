@@ -13,10 +13,10 @@ use hyper_util::rt::TokioExecutor;
 use kube::Client;
 use kube::client::Body;
 use kube::client::middleware::BaseUriLayer;
+use rustls::RootCertStore;
 use rustls::client::ResolvesClientCert;
-use rustls::crypto::ring;
-use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::CertificateDer;
+use skiff_http::Trust;
 use tower::ServiceBuilder;
 
 /// Idle time after which keep-alive probes are sent.
@@ -53,16 +53,13 @@ pub fn connect(
 ) -> Result<Client, RemoteError> {
     let mut roots = RootCertStore::empty();
     roots.add(ca)?;
-    let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots);
-    let (tls, bearer) = match credentials {
+    let (identity, bearer) = match credentials {
         Credentials::Token(token) => {
             let mut bearer = HeaderValue::try_from(format!("Bearer {token}"))?;
             bearer.set_sensitive(true);
-            (tls.with_no_client_auth(), Some(bearer))
+            (None, Some(bearer))
         }
-        Credentials::Certificate(resolver) => (tls.with_client_cert_resolver(resolver), None),
+        Credentials::Certificate(resolver) => (Some(resolver), None),
     };
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
@@ -73,7 +70,7 @@ pub fn connect(
     tcp.set_tcp_user_timeout(Some(UNANSWERED));
     tcp.set_connect_timeout(Some(UNANSWERED));
     let https = hyper_rustls::HttpsConnectorBuilder::new()
-        .with_tls_config(tls)
+        .with_tls_config(skiff_http::client_config(Trust::Roots(Arc::new(roots)), identity, &[]))
         .https_only()
         .enable_http1()
         .wrap_connector(tcp);
@@ -97,6 +94,7 @@ mod tests {
 
     use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
     use rustls::ServerConfig;
+    use rustls::crypto::ring;
     use rustls::server::WebPkiClientVerifier;
     use rustls::sign::{CertifiedKey, SingleCertAndKey};
     use rustls_pki_types::PrivateKeyDer;

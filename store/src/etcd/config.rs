@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::SingleCertAndKey;
+use skiff_http::{PemError, Trust};
 
 use crate::types::StoreError;
 
@@ -71,35 +71,16 @@ pub(super) fn client_config(tls: &EtcdTls) -> Result<Arc<rustls::ClientConfig>, 
     let invalid = |what: &str, error: &dyn std::fmt::Display| {
         StoreError::Invalid(format!("{what} for etcd cannot be used: {error}"))
     };
-    let mut roots = rustls::RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(&tls.ca) {
-        let added = certificate
-            .map_err(|error| invalid("the authority", &error))
-            .map(|certificate| roots.add(certificate));
-        added?.map_err(|error| invalid("the authority", &error))?;
-    }
+    let roots =
+        skiff_http::read_roots(&tls.ca).map_err(|error| invalid("the authority", &error))?;
     if roots.is_empty() {
         return Err(invalid("the authority", &"it holds no certificate"));
     }
-    let builder = rustls::ClientConfig::builder_with_provider(Arc::new(
-        rustls::crypto::ring::default_provider(),
-    ))
-    .with_safe_default_protocol_versions()
-    .map_err(|error| invalid("TLS", &error))?
-    .with_root_certificates(roots);
-    let mut config = match &tls.identity {
-        None => builder.with_no_client_auth(),
-        Some((certificate, key)) => {
-            let chain = CertificateDer::pem_slice_iter(certificate)
-                .collect::<Result<Vec<_>, _>>()
-                .map_err(|error| invalid("the certificate", &error))?;
-            let key =
-                PrivateKeyDer::from_pem_slice(key).map_err(|error| invalid("the key", &error))?;
-            builder
-                .with_client_auth_cert(chain, key)
-                .map_err(|error| invalid("the certificate", &error))?
-        }
-    };
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(Arc::new(config))
+    let identity = tls.identity.as_ref().map(|(chain, key)| skiff_http::read_identity(chain, key));
+    let identity = identity.transpose().map_err(|error| match error {
+        PemError::Key(_) => invalid("the key", &error),
+        PemError::Certificate(_) | PemError::Unusable(_) => invalid("the certificate", &error),
+    })?;
+    let identity = identity.map(|identity| Arc::new(SingleCertAndKey::from(identity)) as _);
+    Ok(Arc::new(skiff_http::client_config(Trust::Roots(Arc::new(roots)), identity, &[b"h2"])))
 }

@@ -20,13 +20,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::{HeaderMap, Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming};
-use hyper::client::conn::http2::{self, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use prost::Message;
-use rustls::pki_types::ServerName;
+use skiff_http::{Http2Sender, Stream};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
-use tokio_rustls::TlsConnector;
 
 /// Interval and time-out of keep-alive pings. Without them a watch would wait
 /// forever for a dead server.
@@ -60,7 +58,7 @@ fn failed(error: impl std::fmt::Display) -> CallError {
 /// Endpoints of a cluster, and the connection to one of them.
 pub(super) struct Channel {
     endpoints: Vec<String>,
-    tls: Option<TlsConnector>,
+    tls: Option<Arc<rustls::ClientConfig>>,
     state: Mutex<State>,
 }
 
@@ -73,14 +71,14 @@ struct State {
 
 #[derive(Clone)]
 struct Connection {
-    sender: SendRequest<Outgoing>,
+    sender: Http2Sender<Outgoing>,
     endpoint: usize,
 }
 
 impl Channel {
     /// Creates a channel to `endpoints`, each `HOST:PORT`, without connecting.
     pub(super) fn new(endpoints: Vec<String>, tls: Option<Arc<rustls::ClientConfig>>) -> Self {
-        Self { endpoints, tls: tls.map(TlsConnector::from), state: Mutex::default() }
+        Self { endpoints, tls, state: Mutex::default() }
     }
 
     /// Sends a request and returns its answer.
@@ -168,23 +166,23 @@ impl Channel {
         Err(last)
     }
 
-    async fn connect(&self, endpoint: &str) -> Result<SendRequest<Outgoing>, CallError> {
+    async fn connect(&self, endpoint: &str) -> Result<Http2Sender<Outgoing>, CallError> {
         let connecting = self.connect_patiently(endpoint);
         tokio::time::timeout(CONNECT_TIMEOUT, connecting)
             .await
             .unwrap_or_else(|_| Err(failed("no connection in time")))
     }
 
-    async fn connect_patiently(&self, endpoint: &str) -> Result<SendRequest<Outgoing>, CallError> {
+    async fn connect_patiently(&self, endpoint: &str) -> Result<Http2Sender<Outgoing>, CallError> {
         let stream = TcpStream::connect(endpoint).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
         match &self.tls {
             None => handshake(stream).await,
             Some(tls) => {
                 let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
-                let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
-                    .map_err(failed)?;
-                handshake(tls.connect(name, stream).await.map_err(failed)?).await
+                let name = skiff_http::server_name(host).map_err(failed)?;
+                handshake(skiff_http::connect_tls(tls.clone(), name, stream).await.map_err(failed)?)
+                    .await
             }
         }
     }
@@ -199,21 +197,12 @@ impl Channel {
     }
 }
 
-async fn handshake(
-    stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
-) -> Result<SendRequest<Outgoing>, CallError> {
-    let (sender, connection) = http2::Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
-        .keep_alive_while_idle(true)
-        .adaptive_window(true)
-        .handshake(TokioIo::new(stream))
-        .await
-        .map_err(failed)?;
-    // Runs until the connection closes. Requests report its errors.
-    tokio::spawn(connection);
-    Ok(sender)
+async fn handshake(stream: impl Stream) -> Result<Http2Sender<Outgoing>, CallError> {
+    let connecting = skiff_http::connect_http2(stream, |settings| {
+        settings.timer(TokioTimer::new()).adaptive_window(true).keep_alive_while_idle(true);
+        settings.keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_TIMEOUT);
+    });
+    connecting.await.map_err(failed)
 }
 
 /// A stream of answers.

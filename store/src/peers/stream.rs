@@ -13,13 +13,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rustls::pki_types::ServerName;
+use skiff_http::TlsStream;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
-use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::Transport;
 use super::address_book::AddressBook;
@@ -206,7 +205,7 @@ impl Transport for Streams {
                 greeting: state.addresses.greeting(to, self.config.contact.clone()).encode(),
                 to,
                 address: address.clone(),
-                tls: TlsConnector::from(self.config.tls.clone()),
+                tls: self.config.tls.clone(),
                 requests,
             };
             self.runtime.spawn(outgoing.run(messages_rx));
@@ -235,7 +234,7 @@ struct Outgoing {
     greeting: Vec<u8>,
     to: u64,
     address: String,
-    tls: TlsConnector,
+    tls: Arc<rustls::ClientConfig>,
     requests: mpsc::WeakSender<Request>,
 }
 
@@ -274,9 +273,8 @@ impl Outgoing {
             tcp.set_nodelay(true)?;
             socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(UNACKNOWLEDGED))?;
             let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
-            let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-            let name = ServerName::try_from(host).map_err(std::io::Error::other)?;
-            let mut stream = self.tls.connect(name, tcp).await?;
+            let name = skiff_http::server_name(host).map_err(std::io::Error::other)?;
+            let mut stream = skiff_http::connect_tls(self.tls.clone(), name, tcp).await?;
             write_frame(&mut stream, &self.greeting).await?;
             Ok(stream)
         };

@@ -14,7 +14,6 @@ use http::{Method, Request, Response};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper_util::rt::TokioIo;
 use serde_json::{Map, Value};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
@@ -161,11 +160,9 @@ async fn docker(mut request: Request<Body>) -> anyhow::Result<Response<Incoming>
     let stream = UnixStream::connect(path).await.with_context(|| {
         format!("Docker does not answer at {path}; is it running, and may you use it?")
     })?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
     request.headers_mut().insert(http::header::HOST, http::HeaderValue::from_static("docker"));
-    let response = sender.send_request(request).await.context("Docker closed the connection")?;
+    let response =
+        skiff_http::send_once(stream, request).await.context("Docker closed the connection")?;
     if response.status().is_success() {
         return Ok(response);
     }

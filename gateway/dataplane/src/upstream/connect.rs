@@ -38,9 +38,7 @@ pub(crate) async fn connect(
         };
         let mut config = tls.config.clone();
         config.alpn_protocols.extend(alpn.map(Vec::from));
-        Ok(Box::new(
-            tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await?,
-        ))
+        Ok(Box::new(skiff_http::connect_tls(Arc::new(config), name, stream).await?))
     };
     let opened = tokio::time::timeout(limit.unwrap_or(CONNECT_TIMEOUT), opening).await;
     opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|err: &io::Error| {

@@ -8,8 +8,8 @@ use http::request::Parts;
 use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, Uri, Version};
 use http_body::Body as _;
-use hyper::client::conn::{TrySendError, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::client::conn::TrySendError;
+use skiff_http::Http2Sender;
 
 use super::Failure;
 use crate::message::body::{Body, Limits};
@@ -21,7 +21,7 @@ const MAX_STREAMS: usize = 100;
 
 #[derive(Clone)]
 pub(super) struct Connection {
-    sender: http2::SendRequest<Body>,
+    sender: Http2Sender<Body>,
     /// The reference count is the number of open streams, plus one for the pool.
     streams: Arc<()>,
     is_tls: bool,
@@ -29,14 +29,16 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) async fn handshake(io: Box<dyn Io>, is_tls: bool) -> io::Result<Self> {
-        let mut builder = http2::Builder::new(TokioExecutor::new());
-        // The connection's window holds all streams' windows, so a slow client stalls no other.
-        builder.initial_stream_window_size(256 << 10).initial_connection_window_size(32 << 20);
-        builder.max_header_list_size(MAX_HEAD_BYTES as u32);
-        let (sender, connection) =
-            builder.handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
-        tokio::spawn(connection);
-        Ok(Self { sender, streams: Arc::default(), is_tls })
+        let connecting = skiff_http::connect_http2(io, |settings| {
+            // The connection's window holds all streams' windows, so a slow client stalls no other.
+            settings.initial_stream_window_size(256 << 10).initial_connection_window_size(32 << 20);
+            settings.max_header_list_size(MAX_HEAD_BYTES as u32);
+        });
+        Ok(Self {
+            sender: connecting.await.map_err(io::Error::other)?,
+            streams: Arc::default(),
+            is_tls,
+        })
     }
 
     pub(super) fn is_open(&self) -> bool {

@@ -3,14 +3,12 @@
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, LazyLock};
 
-use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::server::ParsedCertificate;
+use rustls::client::Resumption;
 use rustls::sign::SingleCertAndKey;
-use rustls::{CertificateError, ClientConfig, RootCertStore};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, RootCertStore};
+use rustls_pki_types::ServerName;
 
-use super::{Certificate, PROVIDER, alt_names, covers, roots, verify_signatures};
+use super::{Certificate, alt_names, covers, roots};
 
 /// TLS to a backend.
 pub struct ClientTls {
@@ -44,7 +42,7 @@ pub enum AltName {
 
 static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots.add_parsable_certificates(skiff_http::system_certificates());
     Arc::new(roots)
 });
 
@@ -67,55 +65,27 @@ impl ClientTls {
             Trust::System => Some(SYSTEM_ROOTS.clone()),
             Trust::Pem(pem) => Some(roots(&pem)?),
         };
-        let builder = ClientConfig::builder_with_provider(PROVIDER.clone())
-            .with_safe_default_protocol_versions()
-            .map_err(|err| err.to_string())?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Verifier { roots, names }));
-        let mut config = match client {
-            Some(client) => {
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client.key)))
+        let trust = match roots {
+            None => skiff_http::Trust::AnyCertificate,
+            Some(roots) if names.is_empty() => skiff_http::Trust::Roots(roots),
+            Some(roots) => {
+                skiff_http::Trust::RootsAndNames(roots, Box::new(move |leaf| has_any(leaf, &names)))
             }
-            None => builder.with_no_client_auth(),
         };
+        let identity = client.map(|client| Arc::new(SingleCertAndKey::from(client.key)) as _);
+        let mut config = skiff_http::client_config(trust, identity, &[]);
         // Connections are pooled, and a session cache for each route costs memory.
         config.resumption = Resumption::disabled();
         Ok(Arc::new(Self { server_name, config, fingerprint }))
     }
 }
 
-#[derive(Debug)]
-struct Verifier {
-    roots: Option<Arc<RootCertStore>>,
-    names: Vec<AltName>,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        _ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
-        let (parsed, algorithms) =
-            (ParsedCertificate::try_from(leaf)?, PROVIDER.signature_verification_algorithms.all);
-        verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms)?;
-        let wanted = |presented: &AltName| {
-            self.names.iter().any(|wanted| match (presented, wanted) {
-                (AltName::Dns(presented), AltName::Dns(wanted)) => covers(presented, wanted),
-                _ => presented == wanted,
-            })
-        };
-        if self.names.is_empty() {
-            verify_server_name(&parsed, server_name)?;
-        } else if !alt_names(leaf).iter().any(wanted) {
-            return Err(CertificateError::NotValidForName.into());
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    verify_signatures!();
+/// Tests whether a certificate is issued for one of the names.
+fn has_any(certificate: &[u8], names: &[AltName]) -> bool {
+    alt_names(certificate).iter().any(|presented| {
+        names.iter().any(|wanted| match (presented, wanted) {
+            (AltName::Dns(presented), AltName::Dns(wanted)) => covers(presented, wanted),
+            _ => presented == wanted,
+        })
+    })
 }

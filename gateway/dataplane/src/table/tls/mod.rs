@@ -98,31 +98,3 @@ fn alt_names(der: &[u8]) -> Vec<AltName> {
     };
     extension.value.general_names.iter().filter_map(convert).collect()
 }
-
-/// Implements the methods that check a peer's possession of its key, for either verifier trait.
-macro_rules! verify_signatures {
-    () => {
-        verify_signatures!(verify_tls12_signature);
-        verify_signatures!(verify_tls13_signature);
-
-        fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-            PROVIDER.signature_verification_algorithms.supported_schemes()
-        }
-    };
-    ($method:ident) => {
-        fn $method(
-            &self,
-            message: &[u8],
-            certificate: &CertificateDer<'_>,
-            signature: &rustls::DigitallySignedStruct,
-        ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            rustls::crypto::$method(
-                message,
-                certificate,
-                signature,
-                &PROVIDER.signature_verification_algorithms,
-            )
-        }
-    };
-}
-use verify_signatures;

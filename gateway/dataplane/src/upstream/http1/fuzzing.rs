@@ -1,7 +1,6 @@
 //! Compares this client with itself and with hyper's, on arbitrary responses.
 
 use http::{HeaderMap, Request};
-use hyper_util::rt::TokioIo;
 use tokio_util::io::StreamReader;
 
 use super::*;
@@ -65,10 +64,7 @@ async fn with_hyper(method: &Method, reply: &[u8]) -> Option<Received> {
         }
         theirs.write_all(&reply).await
     });
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(ours)).await.ok()?;
-    tokio::spawn(connection);
-    let response = sender.send_request(request(method)).await.ok()?;
+    let response = skiff_http::send_once(ours, request(method)).await.ok()?;
     read(response.map(|body| Body::limited(body, Limits::default()))).await
 }
 

@@ -1,0 +1,50 @@
+//! HTTP on an open stream. A task drives each connection until nothing uses it.
+
+use std::error::Error;
+
+use hyper::body::{Body, Incoming};
+pub use hyper::client::conn::http2::SendRequest as Http2Sender;
+use hyper::client::conn::{http1, http2};
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// A connection, with or without TLS.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
+
+/// Sends one HTTP/1.1 request. The stream closes with the response's body or the tunnel of
+/// an upgrade, or when the caller stops waiting.
+pub async fn send_once<B>(
+    stream: impl Stream,
+    request: Request<B>,
+) -> hyper::Result<Response<Incoming>>
+where
+    B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
+{
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    // Queued first, so that the caller gets the error of a connection that fails at once.
+    let response = sender.send_request(request);
+    tokio::spawn(async move {
+        if let Err(error) = connection.with_upgrades().await {
+            tracing::debug!(%error, "HTTP connection ended");
+        }
+    });
+    response.await
+}
+
+/// Starts HTTP/2, with the settings that `configure` makes. Requests report its errors.
+pub async fn connect_http2<B>(
+    stream: impl Stream,
+    configure: impl FnOnce(&mut http2::Builder<TokioExecutor>),
+) -> hyper::Result<Http2Sender<B>>
+where
+    B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + Unpin + 'static,
+{
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    configure(&mut builder);
+    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    Ok(sender)
+}

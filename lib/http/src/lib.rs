@@ -1,0 +1,21 @@
+//! TLS and HTTP clients over any stream, and the checks of servers' certificates.
+//!
+//! A caller opens a stream, encrypts it with [`connect_tls`] if it needs to, and speaks HTTP
+//! with [`send_once`] or [`connect_http2`]. [`Trust`] lists all ways to recognize a server.
+//!
+//! Left to callers: dialling, time-outs, pools, and the wording of errors, which often
+//! follows that of a Go client.
+
+mod tls;
+mod trust;
+
+mod connection;
+mod pem;
+
+#[cfg(test)]
+mod tests;
+
+pub use connection::{Http2Sender, Stream, connect_http2, send_once};
+pub use pem::{PemError, read_identity, read_roots};
+pub use tls::{HandshakeFailure, TlsStream, client_config, connect_tls, server_name, unchecked};
+pub use trust::{Trust, system_certificates};
