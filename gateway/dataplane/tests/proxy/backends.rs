@@ -258,3 +258,22 @@ async fn a_reset_during_the_upload_does_not_complete_the_response() {
     let _ = soon(client.read_to_end(&mut rest)).await;
     assert!(!rest.is_empty() && !rest.ends_with(b"\r\n0\r\n\r\n"));
 }
+
+#[tokio::test]
+async fn a_backend_is_idle_only_after_it_stops_taking_the_upload() {
+    let (stream_tx, _open_rx) = mpsc::unbounded_channel();
+    let silent = server(move |stream| std::future::ready(stream_tx.send(stream))).await;
+    let mut route = route("/", &[silent]);
+    route.timeouts.idle = Some(10 * BRIEF);
+    let gateway = Gateway::new([route]);
+    let mut client = connect(gateway.address).await;
+    send(&mut client, "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 99\r\n\r\n").await;
+    let mut last_sent = std::time::Instant::now();
+    for _ in 0..15 {
+        tokio::time::sleep(BRIEF).await;
+        last_sent = std::time::Instant::now();
+        send(&mut client, "x").await;
+    }
+    assert!(read_until(&mut client, "\r\n").await.starts_with("HTTP/1.1 504"));
+    assert!(last_sent.elapsed() >= 10 * BRIEF);
+}
