@@ -4,10 +4,7 @@
 //! The registry is separate, because the API server may run in the same process.
 
 use k8s_openapi::api::core::v1::{ContainerState, Pod};
-use prometheus::{
-    Encoder, Histogram, HistogramOpts, IntCounter, IntGauge, IntGaugeVec, Opts, Registry,
-    TextEncoder,
-};
+use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, IntGaugeVec, Opts, Registry};
 
 /// The agent's metrics; cheap to clone.
 #[derive(Clone)]
@@ -105,11 +102,7 @@ impl Metrics {
             let number = states.iter().filter(|known| **known == state).count();
             self.kubelet_containers.with_label_values(&[state]).set(count(number));
         }
-        let mut text = Vec::new();
-        match TextEncoder::new().encode(&self.registry.gather(), &mut text) {
-            Ok(()) => String::from_utf8_lossy(&text).into_owned(),
-            Err(error) => format!("# {error}\n"),
-        }
+        skiff_metrics::registered(&self.registry)
     }
 }
 

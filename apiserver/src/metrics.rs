@@ -7,9 +7,9 @@ use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use prometheus::{
     HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
-    TextEncoder,
 };
 use skiff_api::catalogue;
+use skiff_metrics::Family;
 use skiff_store::{Snapshot, Stats, Store};
 
 use crate::request_info::RequestInfo;
@@ -146,39 +146,33 @@ impl Metrics {
 
     /// `/metrics`.
     pub(crate) fn page(&self, source: &Store) -> Response<Body> {
-        let mut families = self.registry.gather();
+        let mut text = skiff_metrics::registered(&self.registry);
         // The scheduler and the controllers run in this process.
-        families.extend(prometheus::gather());
-        let mut text = String::new();
-        if let Err(error) = TextEncoder::new().encode_utf8(&families, &mut text) {
-            tracing::error!(%error, "metrics cannot be written");
-        }
-        self.in_flight(&mut text);
-        objects(&mut text, &source.snapshot());
-        store(&mut text, &source.stats());
-        process(&mut text);
+        text += &skiff_metrics::registered(prometheus::default_registry());
+        let computed = [self.in_flight(), objects(&source.snapshot())].into_iter();
+        text += &skiff_metrics::page(computed.chain(store(&source.stats())).chain(process()));
         let mut response = Response::new(Body::from(text));
         let media = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
         response.headers_mut().insert(header::CONTENT_TYPE, media);
         response
     }
 
-    fn in_flight(&self, text: &mut String) {
-        let name = "apiserver_current_inflight_requests";
-        text.push_str(&format!("# HELP {name} Requests being answered.\n# TYPE {name} gauge\n"));
+    fn in_flight(&self) -> Family {
+        let mut family =
+            Family::gauge("apiserver_current_inflight_requests", "Requests being answered.");
         let writes = ["POST", "PUT", "PATCH", "DELETE", "DELETECOLLECTION"];
         for (kind, verbs) in [("readOnly", &["GET", "LIST"][..]), ("mutating", &writes)] {
             let sum: i64 =
                 verbs.iter().map(|verb| self.running.with_label_values(&[*verb]).get()).sum();
-            text.push_str(&format!("{name}{{request_kind=\"{kind}\"}} {sum}\n"));
+            family.add(&[("request_kind", kind)], sum);
         }
+        family
     }
 }
 
-/// Writes the number of stored objects of each kind.
-fn objects(text: &mut String, snapshot: &Snapshot) {
-    let name = "apiserver_storage_objects";
-    text.push_str(&format!("# HELP {name} Stored objects.\n# TYPE {name} gauge\n"));
+/// The number of stored objects of each kind.
+fn objects(snapshot: &Snapshot) -> Family {
+    let mut family = Family::gauge("apiserver_storage_objects", "Stored objects.");
     let mut counts = std::collections::BTreeMap::<_, u64>::new();
     for entry in snapshot.range(&skiff_store::KeyRange::all()) {
         // Allocations are no objects.
@@ -190,16 +184,13 @@ fn objects(text: &mut String, snapshot: &Snapshot) {
     }
     for ((group, plural), count) in counts {
         let dot = if group.is_empty() { "" } else { "." };
-        text.push_str(&format!("{name}{{resource=\"{plural}{dot}{group}\"}} {count}\n"));
+        family.add(&[("resource", &format!("{plural}{dot}{group}"))], count);
     }
+    family
 }
 
-fn line(text: &mut String, kind: &str, name: &str, help: &str, value: impl std::fmt::Display) {
-    text.push_str(&format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n"));
-}
-
-/// Writes the store's metrics, which the store counts itself.
-fn store(text: &mut String, stats: &Stats) {
+/// The store's metrics, which the store counts itself.
+fn store(stats: &Stats) -> Vec<Family> {
     let gauges: [(&str, &str, u64); 15] = [
         ("skiff_store_revision", "Newest revision.", stats.revision.0),
         (
@@ -221,36 +212,20 @@ fn store(text: &mut String, stats: &Stats) {
         ("skiff_store_log_bytes", "Bytes of the log on disk.", stats.log_bytes),
         ("skiff_store_state_bytes", "Bytes of the state on disk.", stats.state_bytes),
     ];
-    for (name, help, value) in gauges {
-        line(text, "gauge", name, help, value);
-    }
-    line(
-        text,
-        "counter",
-        "skiff_store_transactions_total",
-        "Transactions committed or refused.",
-        stats.transactions,
-    );
-    let name = "skiff_store_sync_duration_seconds";
-    text.push_str(&format!("# HELP {name} Time of durable log writes.\n# TYPE {name} histogram\n"));
-    let mut sum = 0;
-    for (at, count) in stats.sync_histogram.iter().enumerate() {
-        sum += count;
-        let bound = skiff_store::SYNC_BUCKETS_MICROS.get(at);
-        let bound = bound.map_or("+Inf".to_owned(), |micros| {
-            format!("{}", Duration::from_micros(*micros).as_secs_f64())
-        });
-        text.push_str(&format!("{name}_bucket{{le=\"{bound}\"}} {sum}\n"));
-    }
-    text.push_str(&format!(
-        "{name}_sum {}\n{name}_count {}\n",
-        stats.sync_time.as_secs_f64(),
-        stats.syncs
-    ));
+    let gauges = gauges.map(|(name, help, value)| Family::gauge(name, help).with(&[], value));
+    let transactions =
+        Family::counter("skiff_store_transactions_total", "Transactions committed or refused.");
+    let mut syncs =
+        Family::histogram("skiff_store_sync_duration_seconds", "Time of durable log writes.");
+    let bounds =
+        skiff_store::SYNC_BUCKETS_MICROS.map(|micros| Duration::from_micros(micros).as_secs_f64());
+    syncs.add_buckets(&[], &bounds, &stats.sync_histogram, stats.sync_time.as_secs_f64());
+    gauges.into_iter().chain([transactions.with(&[], stats.transactions), syncs]).collect()
 }
 
-/// Writes the process's metrics, as far as `/proc` has them.
-fn process(text: &mut String) {
+/// The process's metrics, as far as `/proc` has them.
+fn process() -> Vec<Family> {
+    let mut families = Vec::new();
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let status = read("/proc/self/status");
     let field = |name: &str| -> Option<u64> {
@@ -260,10 +235,13 @@ fn process(text: &mut String) {
             .and_then(|rest| rest.split_whitespace().next()?.parse().ok())
     };
     if let Some(kib) = field("VmRSS:") {
-        line(text, "gauge", "process_resident_memory_bytes", "Resident memory.", kib * 1024);
+        families.push(
+            Family::gauge("process_resident_memory_bytes", "Resident memory.")
+                .with(&[], kib * 1024),
+        );
     }
     if let Some(threads) = field("Threads:") {
-        line(text, "gauge", "process_threads", "Threads.", threads);
+        families.push(Family::gauge("process_threads", "Threads.").with(&[], threads));
     }
     // User and system time are the 14th and 15th field. The name in the second may
     // contain spaces, so counting starts after it. Ticks are 1/100 s.
@@ -273,11 +251,15 @@ fn process(text: &mut String) {
         after.split_whitespace().skip(11).take(2).filter_map(|n| n.parse::<u64>().ok()).sum();
     if ticks > 0 {
         let seconds = Duration::from_millis(ticks * 10).as_secs_f64();
-        line(text, "counter", "process_cpu_seconds_total", "User and system time.", seconds);
+        families.push(
+            Family::counter("process_cpu_seconds_total", "User and system time.")
+                .with(&[], seconds),
+        );
     }
     if let Ok(entries) = std::fs::read_dir("/proc/self/fd") {
-        line(text, "gauge", "process_open_fds", "Open files.", entries.count());
+        families.push(Family::gauge("process_open_fds", "Open files.").with(&[], entries.count()));
     }
+    families
 }
 
 #[cfg(test)]
@@ -302,9 +284,8 @@ mod tests {
         let info = RequestInfo::parse(&Method::GET, &"/api/v1/pods".parse().unwrap());
         let running = metrics.begin(&info);
         metrics.end(running, StatusCode::OK, Duration::from_millis(3));
-        let mut text = TextEncoder::new().encode_to_string(&metrics.registry.gather()).unwrap();
-        store(&mut text, &Stats::default());
-        process(&mut text);
+        let mut text = skiff_metrics::registered(&metrics.registry);
+        text += &skiff_metrics::page(store(&Stats::default()).into_iter().chain(process()));
         for part in [
             "apiserver_request_total{code=\"200\",group=\"\",resource=\"pods\",subresource=\"\",verb=\"LIST\",version=\"v1\"} 1",
             "apiserver_request_duration_seconds_bucket",

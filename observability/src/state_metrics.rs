@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use skiff_api::quantity::Quantity;
+use skiff_metrics::{Family, Labels};
 
 use crate::kind::Kind;
 use crate::object::{Object, Strings};
@@ -21,16 +22,13 @@ pub const KINDS: [Kind; 9] = [
     Kind::CronJob,
 ];
 
-type Labels<'a> = &'a [(&'a str, &'a str)];
-
 /// Collects the samples of objects.
 #[derive(Default)]
 pub struct Page {
-    /// Lines by metric name.
-    families: BTreeMap<String, String>,
+    families: BTreeMap<String, Family>,
     /// The current object's kind in lower case, and the labels that identify it.
     kind: String,
-    identity: String,
+    identity: Vec<(String, String)>,
 }
 
 impl Page {
@@ -40,12 +38,13 @@ impl Page {
         let meta = &object.metadata;
         self.kind = kind.name().to_lowercase();
         // Prometheus uses the label `job` itself.
-        self.identity = label(if kind == Kind::Job { "job_name" } else { &self.kind }, &meta.name);
+        let name_label = if kind == Kind::Job { "job_name" } else { &self.kind };
+        self.identity = vec![(name_label.into(), meta.name.clone())];
         if kind != Kind::Node {
-            self.identity += &format!(",{}", label("namespace", &meta.namespace));
+            self.identity.push(("namespace".into(), meta.namespace.clone()));
         }
         if kind == Kind::Pod {
-            self.identity += &format!(",{}", label("uid", &meta.uid));
+            self.identity.push(("uid".into(), meta.uid.clone()));
         }
         self.sample("created", &[], &meta.creation_timestamp.unwrap_or_default().as_second());
         if matches!(kind, Kind::Pod | Kind::ReplicaSet | Kind::Job) {
@@ -71,12 +70,7 @@ impl Page {
 
     /// All samples in Prometheus' text format.
     pub fn finish(self) -> String {
-        let family = |(name, lines): (String, String)| {
-            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-            let help = name.trim_start_matches("kube_").replace('_', " ");
-            format!("# HELP {name} From the API: {help}.\n# TYPE {name} {kind}\n{lines}")
-        };
-        self.families.into_iter().map(family).collect()
+        skiff_metrics::page(self.families.into_values())
     }
 
     fn pod(&mut self, pod: &Object) {
@@ -235,15 +229,18 @@ impl Page {
 
     fn sample(&mut self, name: &str, labels: Labels<'_>, value: &dyn Display) {
         let name = format!("kube_{}_{name}", self.kind);
-        let labels: String =
-            labels.iter().map(|(key, value)| format!(",{}", label(key, value))).collect();
-        let line = format!("{name}{{{}{labels}}} {value}\n", self.identity);
-        self.families.entry(name).or_default().push_str(&line);
+        let family = self.families.entry(name).or_insert_with_key(|name| {
+            let help =
+                format!("From the API: {}.", name.trim_start_matches("kube_").replace('_', " "));
+            if name.ends_with("_total") {
+                Family::counter(name, &help)
+            } else {
+                Family::gauge(name, &help)
+            }
+        });
+        let identity = self.identity.iter().map(|(label, value)| (&**label, &**value));
+        family.add(&Vec::from_iter(identity.chain(labels.iter().copied())), value);
     }
-}
-
-fn label(key: &str, value: &str) -> String {
-    format!("{key}=\"{}\"", value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n"))
 }
 
 #[cfg(test)]

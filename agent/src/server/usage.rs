@@ -28,5 +28,5 @@ pub(super) async fn cadvisor(State(node): State<Node>) -> Result<Response, Backe
 }
 
 fn prometheus(text: String) -> Response {
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()
+    ([(header::CONTENT_TYPE, skiff_metrics::CONTENT_TYPE)], text).into_response()
 }

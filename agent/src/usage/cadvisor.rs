@@ -7,12 +7,12 @@
 //!
 //! Left out: block devices, throttling, sockets, and cgroups outside pods.
 
-use std::fmt::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use futures::StreamExt;
 use jiff::Timestamp;
+use skiff_metrics::{Family, Labels};
 
 use super::{AT_ONCE, Meter, NodeUse};
 use crate::images::garbage_collection::Disk;
@@ -85,30 +85,21 @@ fn parse(dev: &str) -> Vec<Traffic> {
     interfaces.filter(|traffic| traffic.interface != "lo").collect()
 }
 
-/// Labels of a series, with their values escaped.
-struct Labels<'a>(&'a [(&'a str, &'a str)]);
+const WHOLE_MACHINE: Labels<'_> = &[("id", "/")];
 
-impl fmt::Display for Labels<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_char('{')?;
-        for (index, (name, value)) in self.0.iter().enumerate() {
-            let comma = if index == 0 { "" } else { "," };
-            let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            write!(f, "{comma}{name}=\"{value}\"")?;
-        }
-        f.write_char('}')
-    }
-}
-
-/// Appends one metric with its series.
-fn family(text: &mut String, name: &str, kind: &str, help: &str, series: Vec<(String, f64)>) {
-    if series.is_empty() {
-        return;
-    }
-    let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
-    for (labels, value) in series {
-        let _ = writeln!(text, "{name}{labels} {value}");
-    }
+/// Adds a sample with the labels of a container, and one more.
+fn add(family: &mut Family, container: &Container, more: Option<(&str, &str)>, value: f64) {
+    let id = format!("/docker/{}", container.id);
+    let mut all = vec![
+        ("container", container.label(labels::CONTAINER)),
+        ("id", &id),
+        ("image", &container.image),
+        ("name", &container.id),
+        ("namespace", container.label(labels::POD_NAMESPACE)),
+        ("pod", container.label(labels::POD_NAME)),
+    ];
+    all.extend(more);
+    family.add(&all, value);
 }
 
 type Value<'a> = &'a dyn Fn(&Used) -> Option<f64>;
@@ -119,39 +110,18 @@ fn render(
     node: NodeUse,
     disk: Option<Disk>,
 ) -> String {
-    let mut text = String::new();
-    let root = |value: f64| (r#"{id="/"}"#.to_owned(), value);
-    let of = |container: &Container, more: &[(&str, &str)]| {
-        let id = format!("/docker/{}", container.id);
-        let mut all = vec![
-            ("container", container.label(labels::CONTAINER)),
-            ("id", &id),
-            ("image", &container.image),
-            ("name", &container.id),
-            ("namespace", container.label(labels::POD_NAMESPACE)),
-            ("pod", container.label(labels::POD_NAME)),
-        ];
-        all.extend(more);
-        Labels(&all).to_string()
-    };
-    let each = |value: Value<'_>, more: &[(&str, &str)], whole: Option<f64>| {
-        let series = used.iter().filter_map(|one| Some((of(&one.container, more), value(one)?)));
-        whole.map(root).into_iter().chain(series).collect::<Vec<_>>()
-    };
     let seconds = |nanos: u64| nanos as f64 / 1e9;
     let limit = |get: fn(&Limits) -> Option<i64>| {
         move |one: &Used| get(&one.container.limits).map(|value| value as f64)
     };
 
-    let mut cpu = each(&|one| Some(seconds(one.stats.cpu_nanos)), &[("cpu", "total")], None);
-    cpu.insert(0, (r#"{cpu="total",id="/"}"#.to_owned(), seconds(node.cpu_nanos)));
-    family(
-        &mut text,
-        "container_cpu_usage_seconds_total",
-        "counter",
-        "Cumulative cpu time consumed in seconds.",
-        cpu,
-    );
+    let help = "Cumulative cpu time consumed in seconds.";
+    let mut cpu = Family::counter("container_cpu_usage_seconds_total", help);
+    cpu.add(&[("cpu", "total"), ("id", "/")], seconds(node.cpu_nanos));
+    for one in used {
+        add(&mut cpu, &one.container, Some(("cpu", "total")), seconds(one.stats.cpu_nanos));
+    }
+    let mut families = vec![cpu];
     let gauges: [(&str, &str, Value<'_>, Option<f64>); 9] = [
         (
             "container_memory_working_set_bytes",
@@ -209,7 +179,14 @@ fn render(
         ),
     ];
     for (name, help, value, whole) in gauges {
-        family(&mut text, name, "gauge", help, each(value, &[], whole));
+        let mut family = Family::gauge(name, help);
+        if let Some(whole) = whole {
+            family.add(WHOLE_MACHINE, whole);
+        }
+        for (one, value) in used.iter().filter_map(|one| Some((one, value(one)?))) {
+            add(&mut family, &one.container, None, value);
+        }
+        families.push(family);
     }
 
     let ways = [
@@ -224,36 +201,30 @@ fn render(
             ("packets_dropped", "packets dropped"),
         ];
         for (index, (name, noun)) in what.into_iter().enumerate() {
-            let series = traffic.iter().map(|(sandbox, one)| {
-                let interface = [("interface", one.interface.as_str())];
-                (of(sandbox, &interface), counters(one)[index] as f64)
-            });
             let name = format!("container_network_{way}_{name}_total");
-            let help = format!("Cumulative count of {noun} {done}.");
-            family(&mut text, &name, "counter", &help, series.collect());
+            let mut family = Family::counter(&name, &format!("Cumulative count of {noun} {done}."));
+            for (sandbox, one) in traffic {
+                let interface = Some(("interface", one.interface.as_str()));
+                add(&mut family, sandbox, interface, counters(one)[index] as f64);
+            }
+            families.push(family);
         }
     }
 
-    if let Some(disk) = disk {
-        let used = disk.capacity.saturating_sub(disk.available) as f64;
-        let limit = "Number of bytes that can be consumed on this filesystem.";
-        family(
-            &mut text,
-            "container_fs_limit_bytes",
-            "gauge",
-            limit,
-            vec![root(disk.capacity as f64)],
-        );
+    let mut gauge = |name, help, labels, value: u64| {
+        families.push(Family::gauge(name, help).with(labels, value));
+    };
+    if let Some(Disk { capacity, available }) = disk {
+        let help = "Number of bytes that can be consumed on this filesystem.";
+        gauge("container_fs_limit_bytes", help, WHOLE_MACHINE, capacity);
         let help = "Number of bytes that are consumed on this filesystem.";
-        family(&mut text, "container_fs_usage_bytes", "gauge", help, vec![root(used)]);
+        gauge("container_fs_usage_bytes", help, WHOLE_MACHINE, capacity.saturating_sub(available));
     }
-    let cores = std::thread::available_parallelism().map_or(1, usize::from) as f64;
-    let all = |value: f64| vec![(String::new(), value)];
-    family(&mut text, "machine_cpu_cores", "gauge", "Number of logical CPU cores.", all(cores));
-    let memory = node.memory_total as f64;
+    let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
+    gauge("machine_cpu_cores", "Number of logical CPU cores.", &[], cores);
     let help = "Amount of memory installed on the machine.";
-    family(&mut text, "machine_memory_bytes", "gauge", help, all(memory));
-    text
+    gauge("machine_memory_bytes", help, &[], node.memory_total);
+    skiff_metrics::page(families.into_iter().filter(Family::has_samples))
 }
 
 #[cfg(test)]
@@ -309,10 +280,5 @@ mod tests {
             assert!(text.lines().any(|found| found == line), "{line} is not in\n{text}");
         }
         assert!(!text.contains("interface=\"lo\"") && !text.contains("cpu_quota"), "{text}");
-    }
-
-    #[test]
-    fn values_of_labels_are_escaped() {
-        assert_eq!(Labels(&[("a", "x\"\\\n"), ("b", "")]).to_string(), r#"{a="x\"\\\n",b=""}"#);
     }
 }

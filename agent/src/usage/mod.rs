@@ -10,7 +10,6 @@
 mod cadvisor;
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +18,7 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use nix::sys::statvfs::statvfs;
 use serde_json::{Value, json};
+use skiff_metrics::Family;
 use tokio::sync::Mutex;
 
 use crate::runtime::{Container, Result, Runtime, State, Stats, labels};
@@ -284,86 +284,51 @@ fn summary(node: &str, earlier: &[Reading], now: &Reading, disk: Value) -> Value
 }
 
 fn resources(reading: &Reading) -> String {
-    let mut text = String::new();
-    let mut family =
-        |name: &str, kind: &str, help: &str, samples: Vec<(String, f64, Timestamp)>| {
-            let _ = writeln!(text, "# HELP {name} [STABLE] {help}\n# TYPE {name} {kind}");
-            for (labels, value, at) in samples {
-                let _ = writeln!(text, "{name}{labels} {value} {}", at.as_millisecond());
-            }
-        };
-    let seconds = |nanos: u64| nanos as f64 / 1e9;
-    let of = |container: &ContainerUse| {
-        // Names of pods, namespaces and containers need no escaping.
-        let ContainerUse { name, namespace, pod, .. } = container;
-        format!("{{container=\"{name}\",namespace=\"{namespace}\",pod=\"{pod}\"}}")
-    };
-    let each = |get: &dyn Fn(&ContainerUse) -> f64| -> Vec<(String, f64, Timestamp)> {
-        reading.containers.iter().map(|one| (of(one), get(one), one.stats.at)).collect()
-    };
-    let per_pod = |get: &dyn Fn(&ContainerUse) -> f64| {
-        let mut pods: BTreeMap<(&str, &str), f64> = BTreeMap::new();
+    type Get = fn(&ContainerUse) -> f64;
+    let cpu: Get = |one| one.stats.cpu_nanos as f64 / 1e9;
+    let memory: Get = |one| one.stats.memory_bytes as f64;
+    let started: Get = |one| one.started.as_millisecond() as f64 / 1e3;
+    let counter = |name, help| Family::counter(name, &format!("[STABLE] {help}"));
+    let gauge = |name, help| Family::gauge(name, &format!("[STABLE] {help}"));
+    let containers = |get: Get, mut family: Family| {
         for one in &reading.containers {
-            *pods.entry((&one.namespace, &one.pod)).or_default() += get(one);
+            let labels =
+                [("container", &*one.name), ("namespace", &one.namespace), ("pod", &one.pod)];
+            family.add_at(&labels, get(one), one.stats.at.as_millisecond());
         }
-        let sample = |((namespace, pod), value)| {
-            (format!("{{namespace=\"{namespace}\",pod=\"{pod}\"}}"), value, reading.at)
-        };
-        pods.into_iter().map(sample).collect::<Vec<_>>()
+        family
     };
-    let cpu = |one: &ContainerUse| seconds(one.stats.cpu_nanos);
-    let memory = |one: &ContainerUse| one.stats.memory_bytes as f64;
-    let node = |value: f64| vec![(String::new(), value, reading.at)];
-    family(
-        "container_cpu_usage_seconds_total",
-        "counter",
-        "Cumulative cpu time consumed by the container in core-seconds",
-        each(&cpu),
-    );
-    family(
-        "container_memory_working_set_bytes",
-        "gauge",
-        "Current working set of the container in bytes",
-        each(&memory),
-    );
-    let started = |one: &ContainerUse| one.started.as_millisecond() as f64 / 1e3;
-    family(
-        "container_start_time_seconds",
-        "gauge",
-        "Start time of the container since unix epoch in seconds",
-        each(&started),
-    );
-    family(
-        "node_cpu_usage_seconds_total",
-        "counter",
-        "Cumulative cpu time consumed by the node in core-seconds",
-        node(seconds(reading.node.cpu_nanos)),
-    );
-    family(
-        "node_memory_working_set_bytes",
-        "gauge",
-        "Current working set of the node in bytes",
-        node(reading.node.working_set() as f64),
-    );
-    family(
-        "pod_cpu_usage_seconds_total",
-        "counter",
-        "Cumulative cpu time consumed by the pod in core-seconds",
-        per_pod(&cpu),
-    );
-    family(
-        "pod_memory_working_set_bytes",
-        "gauge",
-        "Current working set of the pod in bytes",
-        per_pod(&memory),
-    );
-    family(
-        "resource_scrape_error",
-        "gauge",
-        "1 if there was an error while getting container metrics, 0 otherwise",
-        node(0.0),
-    );
-    text
+    let pods = |get: Get, mut family: Family| {
+        let mut sums = BTreeMap::<_, f64>::new();
+        for one in &reading.containers {
+            *sums.entry([("namespace", &*one.namespace), ("pod", &one.pod)]).or_default() +=
+                get(one);
+        }
+        for (labels, sum) in sums {
+            family.add_at(&labels, sum, reading.at.as_millisecond());
+        }
+        family
+    };
+    let node = |value: f64, mut family: Family| {
+        family.add_at(&[], value, reading.at.as_millisecond());
+        family
+    };
+    let cpu_help = |of| format!("Cumulative cpu time consumed by the {of} in core-seconds");
+    let memory_help = |of| format!("Current working set of the {of} in bytes");
+    let start_help = "Start time of the container since unix epoch in seconds";
+    let error_help = "1 if there was an error while getting container metrics, 0 otherwise";
+    let (node_cpu, node_memory) =
+        (reading.node.cpu_nanos as f64 / 1e9, reading.node.working_set() as f64);
+    skiff_metrics::page([
+        containers(cpu, counter("container_cpu_usage_seconds_total", cpu_help("container"))),
+        containers(memory, gauge("container_memory_working_set_bytes", memory_help("container"))),
+        containers(started, gauge("container_start_time_seconds", start_help.into())),
+        node(node_cpu, counter("node_cpu_usage_seconds_total", cpu_help("node"))),
+        node(node_memory, gauge("node_memory_working_set_bytes", memory_help("node"))),
+        pods(cpu, counter("pod_cpu_usage_seconds_total", cpu_help("pod"))),
+        pods(memory, gauge("pod_memory_working_set_bytes", memory_help("pod"))),
+        node(0.0, gauge("resource_scrape_error", error_help.into())),
+    ])
 }
 
 #[cfg(test)]

@@ -184,7 +184,7 @@ async fn state_page(state: &Observability) -> Result<Response<Body>, ApiError> {
         page.finish()
     };
     let text = tokio::task::spawn_blocking(render).await.map_err(internal)?;
-    Ok(with_headers(text.into(), &[("content-type", prometheus::TEXT_FORMAT)]))
+    Ok(with_headers(text.into(), &[("content-type", skiff_metrics::CONTENT_TYPE)]))
 }
 
 fn with_headers(body: Body, headers: &[(&'static str, &'static str)]) -> Response<Body> {

@@ -32,7 +32,7 @@ async fn answer(busy: &Busy, head: Parts, body: Incoming) -> Result<Response<Bod
     match head.uri.path() {
         "/healthz" => Ok(response("text/plain", "ok".into())),
         "/metrics" => {
-            Ok(response("text/plain; version=0.0.4", report(shared, render_metrics).await?))
+            Ok(response(skiff_metrics::CONTENT_TYPE, report(shared, render_metrics).await?))
         }
         "/routes" => {
             let text = report(shared, |shared| {
@@ -64,7 +64,7 @@ fn render_metrics(shared: &Shared) -> Option<String> {
     let (open_connections, refused_connections) = shared.admission.open_and_refused();
     let dropped_log_lines = shared.access_log.as_ref().map_or(0, |log| log.dropped());
     let process = ProcessStats { open_connections, refused_connections, dropped_log_lines };
-    metrics::render(shared.metrics.snapshot(&shared.table), process).ok()
+    Some(metrics::render(shared.metrics.snapshot(&shared.table), process))
 }
 
 /// Renders off the worker. Thousands of routes take megabytes, so few reports exist at a time.

@@ -4,7 +4,6 @@
 //! A route takes memory only after its first request.
 
 use std::collections::{HashMap, HashSet};
-use std::fmt::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,6 +12,7 @@ use std::time::Duration;
 use http::StatusCode;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use skiff_metrics::Family;
 
 use crate::stats::{BOUNDS, Stats};
 use crate::table::{Protocol, Route, Serves, Source, Table};
@@ -103,54 +103,33 @@ impl Metrics {
 }
 
 /// Renders Prometheus' text format.
-pub(crate) fn render(routes: Vec<RouteStats>, process: ProcessStats) -> Result<String, fmt::Error> {
-    const REQUESTS: &str = "skiff_gateway_requests_total";
-    const DURATION: &str = "skiff_gateway_request_duration_seconds";
-    let header = |name, kind, help| format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
-    let mut requests = header(REQUESTS, "counter", "Requests by route and status class.");
-    let mut text =
-        header(DURATION, "histogram", "Time from a request's head to the end of its response.");
+pub(crate) fn render(routes: Vec<RouteStats>, process: ProcessStats) -> String {
+    let mut requests =
+        Family::counter("skiff_gateway_requests_total", "Requests by route and status class.");
+    let mut durations = Family::histogram(
+        "skiff_gateway_request_duration_seconds",
+        "Time from a request's head to the end of its response.",
+    );
     for RouteStats { kind, namespace, name, stats } in routes {
-        let labels = format!("kind={kind:?},namespace={namespace:?},route={name:?}");
-        for (class, count) in
-            (1..).zip(stats.classes).filter(|&(class, count)| count > 0 || class == 5)
-        {
-            writeln!(requests, "{REQUESTS}{{{labels},code=\"{class}xx\"}} {count}")?;
+        let labels = [("kind", &*kind), ("namespace", &namespace), ("route", &name)];
+        for (code, count) in ["1xx", "2xx", "3xx", "4xx", "5xx"].into_iter().zip(stats.classes) {
+            if count > 0 || code == "5xx" {
+                requests.add(&[&labels[..], &[("code", code)]].concat(), count);
+            }
         }
-        let mut total = 0;
-        for (bound, count) in
-            BOUNDS.iter().map(f64::to_string).chain(["+Inf".into()]).zip(stats.buckets)
-        {
-            total += count;
-            writeln!(text, "{DURATION}_bucket{{{labels},le=\"{bound}\"}} {total}")?;
-        }
-        writeln!(
-            text,
-            "{DURATION}_sum{{{labels}}} {}\n{DURATION}_count{{{labels}}} {total}",
-            stats.seconds
-        )?;
+        durations.add_buckets(&labels, &BOUNDS, &stats.buckets, stats.seconds);
     }
-    for (name, kind, help, value) in [
-        (
-            "skiff_gateway_connections",
-            "gauge",
-            "Open client connections and UDP flows.",
-            process.open_connections,
-        ),
-        (
-            "skiff_gateway_connections_refused_total",
-            "counter",
-            "Connections over the limit.",
-            process.refused_connections,
-        ),
-        (
+    skiff_metrics::page([
+        durations,
+        Family::gauge("skiff_gateway_connections", "Open client connections and UDP flows.")
+            .with(&[], process.open_connections),
+        Family::counter("skiff_gateway_connections_refused_total", "Connections over the limit.")
+            .with(&[], process.refused_connections),
+        Family::counter(
             "skiff_gateway_access_log_dropped_total",
-            "counter",
             "Log lines lost to a slow reader.",
-            process.dropped_log_lines,
-        ),
-    ] {
-        writeln!(text, "{}{name} {value}", header(name, kind, help))?;
-    }
-    Ok(text + &requests)
+        )
+        .with(&[], process.dropped_log_lines),
+        requests,
+    ])
 }

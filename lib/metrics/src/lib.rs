@@ -1,0 +1,133 @@
+//! Writes metrics in Prometheus' text format.
+//!
+//! Counters that a component keeps belong in a registry of the `prometheus` crate, which
+//! [`registered`] writes. Values that a scrape computes, such as those of every pod, go into
+//! a [`Family`]. It holds only their text, while the library would keep two strings for each
+//! label of each sample until the page is complete.
+
+use std::fmt::{Display, Write};
+
+pub use prometheus::TEXT_FORMAT as CONTENT_TYPE;
+use prometheus::{Registry, TextEncoder};
+
+/// Names and values of labels, in the order in which they are written.
+pub type Labels<'a> = &'a [(&'a str, &'a str)];
+
+/// A metric with its samples.
+pub struct Family {
+    name: String,
+    header: String,
+    samples: String,
+}
+
+/// Writes the metrics of a registry.
+pub fn registered(registry: &Registry) -> String {
+    let text = TextEncoder::new().encode_to_string(&registry.gather());
+    text.inspect_err(|error| tracing::error!(%error, "metrics cannot be written"))
+        .unwrap_or_default()
+}
+
+/// Writes one family after the other. The texts of this crate may be joined to one page.
+pub fn page(families: impl IntoIterator<Item = Family>) -> String {
+    families.into_iter().flat_map(|family| [family.header, family.samples]).collect()
+}
+
+impl Family {
+    /// Starts a metric that only grows.
+    pub fn counter(name: &str, help: &str) -> Self {
+        Self::new("counter", name, help)
+    }
+
+    /// Starts a metric that goes up and down.
+    pub fn gauge(name: &str, help: &str) -> Self {
+        Self::new("gauge", name, help)
+    }
+
+    /// Starts a metric for [`Self::add_buckets`].
+    pub fn histogram(name: &str, help: &str) -> Self {
+        Self::new("histogram", name, help)
+    }
+
+    /// Adds a sample.
+    pub fn add(&mut self, labels: Labels<'_>, value: impl Display) {
+        self.write("", labels, &value);
+    }
+
+    /// Adds a sample, and returns the family.
+    pub fn with(mut self, labels: Labels<'_>, value: impl Display) -> Self {
+        self.add(labels, value);
+        self
+    }
+
+    /// Adds a sample with the time of its measurement.
+    pub fn add_at(&mut self, labels: Labels<'_>, value: impl Display, unix_millis: i64) {
+        self.write("", labels, &format_args!("{value} {unix_millis}"));
+    }
+
+    /// Adds a series of a histogram. `counts` has the observations within each bucket alone:
+    /// one number for each upper bound, and one for those above all bounds.
+    pub fn add_buckets(&mut self, labels: Labels<'_>, bounds: &[f64], counts: &[u64], sum: f64) {
+        let mut total = 0;
+        for (bound, count) in bounds.iter().map(f64::to_string).chain(["+Inf".into()]).zip(counts) {
+            total += count;
+            self.write("_bucket", &[labels, &[("le", &bound)]].concat(), &total);
+        }
+        self.write("_sum", labels, &sum);
+        self.write("_count", labels, &total);
+    }
+
+    /// Tests whether it has any sample.
+    pub fn has_samples(&self) -> bool {
+        !self.samples.is_empty()
+    }
+
+    fn new(kind: &str, name: &str, help: &str) -> Self {
+        let help = help.replace('\\', r"\\").replace('\n', r"\n");
+        let header = format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
+        Self { name: name.to_owned(), header, samples: String::new() }
+    }
+
+    fn write(&mut self, suffix: &str, labels: Labels<'_>, value: &dyn Display) {
+        let text = &mut self.samples;
+        text.extend([&self.name, suffix]);
+        for (position, (name, value)) in labels.iter().enumerate() {
+            text.extend([if position == 0 { "{" } else { "," }, name, "=\""]);
+            for character in value.chars() {
+                match character {
+                    '\n' => text.push_str(r"\n"),
+                    '\\' | '"' => text.extend(['\\', character]),
+                    _ => text.push(character),
+                }
+            }
+            text.push('"');
+        }
+        let _ = writeln!(text, "{} {value}", if labels.is_empty() { "" } else { "}" });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus::{HistogramOpts, HistogramVec};
+
+    use super::*;
+
+    #[test]
+    fn values_of_labels_are_escaped() {
+        let family = Family::gauge("m", "").with(&[("a", "x\"\\\n"), ("b", "")], 1).with(&[], 0.5);
+        assert_eq!(Vec::from_iter(family.samples.lines()), [r#"m{a="x\"\\\n",b=""} 1"#, "m 0.5"]);
+    }
+
+    #[test]
+    fn a_histogram_is_written_as_the_library_writes_it() {
+        let (odd, bounds, registry) = ("é\"\\\n", [0.00025, 1.0], Registry::new());
+        let options = HistogramOpts::new("m", odd).buckets(bounds.into());
+        let theirs = HistogramVec::new(options, &["a"]).unwrap();
+        for value in [0.0, 0.5, 1.0, 7.0] {
+            theirs.with_label_values(&[odd]).observe(value);
+        }
+        registry.register(Box::new(theirs)).unwrap();
+        let mut ours = Family::histogram("m", odd);
+        ours.add_buckets(&[("a", odd)], &bounds, &[1, 2, 1], 8.5);
+        assert_eq!(page([ours]), registered(&registry));
+    }
+}
