@@ -17,7 +17,8 @@ use rustls::{
     },
     sign::CertifiedKey,
 };
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject};
+use rustls_pki_types::{CertificateDer, UnixTime};
+use skiff_http::{PemError, Trust};
 
 use super::{CertificateAuthority, Issued, PkiError};
 
@@ -157,24 +158,17 @@ pub(super) fn client_config(
     certificate: Arc<CurrentCertificate>,
     protocol: &[u8],
 ) -> Result<Arc<ClientConfig>, PkiError> {
-    let mut config = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots(ca)?)
-        .with_client_cert_resolver(certificate);
-    config.alpn_protocols = vec![protocol.to_vec()];
-    Ok(Arc::new(config))
+    let trust = Trust::Roots(Arc::new(roots(ca)?));
+    Ok(Arc::new(skiff_http::client_config(trust, Some(certificate), &[protocol])))
 }
 
 fn certified(issued: &Issued) -> Result<CertifiedKey, PkiError> {
-    let unreadable = |error: rustls_pki_types::pem::Error| PkiError::Certificate(error.to_string());
-    let chain = CertificateDer::pem_slice_iter(issued.certificate_pem.as_bytes())
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(unreadable)?;
-    let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).map_err(unreadable)?;
-    let key = ring::sign::any_supported_type(&key)?;
-    let certified = CertifiedKey::new(chain, key);
-    certified.keys_match()?;
-    Ok(certified)
+    let read =
+        skiff_http::read_identity(issued.certificate_pem.as_bytes(), issued.key_pem.as_bytes());
+    read.map_err(|error| match error {
+        PemError::Unusable(error) => error.into(),
+        PemError::Certificate(_) | PemError::Key(_) => PkiError::Certificate(error.to_string()),
+    })
 }
 
 fn roots(ca: &CertificateAuthority) -> Result<RootCertStore, PkiError> {
@@ -192,6 +186,7 @@ mod tests {
     use std::time::Duration;
 
     use jiff::Timestamp;
+    use rustls_pki_types::pem::PemObject;
 
     use super::*;
     use crate::pki::{Leaf, ca::LEAF_VALIDITY};

@@ -15,14 +15,13 @@ use hyper_util::rt::TokioIo;
 use rand::seq::SliceRandom as _;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
+use skiff_http::{Stream, TlsStream};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 use super::{Place, trust};
 use crate::stored::Objects;
-use crate::stream::proxy::{Stream, Target, is_proxyable, service_targets};
+use crate::stream::proxy::{Target, is_proxyable, service_targets};
 
 /// Time-out for one endpoint while others are left, and for the last one.
 const NEXT: Duration = Duration::from_secs(3);
@@ -141,7 +140,7 @@ pub(super) struct Connector {
     hops: Arc<Hops>,
     place: Place,
     name: ServerName<'static>,
-    tls: TlsConnector,
+    tls: Arc<rustls::ClientConfig>,
 }
 
 impl Connector {
@@ -151,10 +150,9 @@ impl Connector {
         host: String,
         tls: Arc<rustls::ClientConfig>,
     ) -> Result<Self, String> {
-        let bare = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let name = ServerName::try_from(bare)
+        let name = skiff_http::server_name(&host)
             .map_err(|_| format!("{host:?} is no host name that a certificate can have"))?;
-        Ok(Self { hops, place, name, tls: TlsConnector::from(tls) })
+        Ok(Self { hops, place, name, tls })
     }
 }
 
@@ -172,7 +170,7 @@ impl tower::Service<Uri> for Connector {
         let Self { hops, place, name, tls } = self.clone();
         Box::pin(async move {
             let stream = hops.dial(&place).await?;
-            match timeout(LAST, tls.connect(name, stream)).await {
+            match timeout(LAST, skiff_http::connect_tls(tls, name, stream)).await {
                 Ok(Ok(stream)) => Ok(TlsConnection(TokioIo::new(stream))),
                 Ok(Err(error)) => Err(HopError(trust::explain(&error))),
                 Err(_) => Err(HopError("net/http: TLS handshake timeout".to_owned())),

@@ -7,10 +7,8 @@ use axum::body::Body;
 use http::{HeaderMap, HeaderName, Request, Response, StatusCode, Uri, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use rustls_pki_types::ServerName;
 use serde_json::Value;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use crate::{error::ApiError, stored::Objects};
 
@@ -69,32 +67,23 @@ impl Agent {
         };
         // The agent's certificate contains its node's name, so a machine that has
         // taken over the address is refused.
-        let name = ServerName::try_from(self.node.clone())
+        let name = skiff_http::server_name(&self.node)
             .map_err(|error| unreachable("its name is no host name", &error))?;
         let dial = async {
             let stream = TcpStream::connect(self.address).await?;
             stream.set_nodelay(true)?;
-            TlsConnector::from(Arc::clone(tls)).connect(name, stream).await
+            skiff_http::connect_tls(Arc::clone(tls), name, stream).await
         };
         let stream = tokio::time::timeout(DIAL_TIMEOUT, dial)
             .await
             .map_err(|_| unreachable("dial", &"timed out"))?
             .map_err(|error| unreachable("dial", &error))?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|error| unreachable("handshake", &error))?;
-        // Ends with the body of the response, or with the tunnel.
-        tokio::spawn(async move {
-            if let Err(error) = connection.with_upgrades().await {
-                tracing::debug!(%error, "connection to an agent ended");
-            }
-        });
         let mut request = request;
         crate::request_id::pass_on(request.headers_mut());
         if let Ok(host) = header::HeaderValue::from_str(&self.node) {
             request.headers_mut().insert(header::HOST, host);
         }
-        tokio::time::timeout(ANSWER_TIMEOUT, sender.send_request(request))
+        tokio::time::timeout(ANSWER_TIMEOUT, skiff_http::send_once(stream, request))
             .await
             .map_err(|_| unreachable("request", &"no answer in time"))?
             .map_err(|error| unreachable("request", &error))

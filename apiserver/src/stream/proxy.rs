@@ -14,13 +14,11 @@ use std::{
 use axum::body::Body;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use rand::seq::IndexedRandom as _;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite};
+use skiff_http::Stream;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use super::{agent_connection, html_links};
 use crate::{error::ApiError, request_info::RequestInfo, stored::Objects};
@@ -182,21 +180,13 @@ pub(super) async fn forward(
             return Ok(stream);
         }
         let name = ServerName::IpAddress(address.ip().into());
-        let connected =
-            TlsConnector::from(skiff_client::any_certificate()).connect(name, stream).await;
+        let connected = skiff_http::connect_tls(skiff_http::unchecked(), name, stream).await;
         connected.map(|stream| Box::new(stream) as Box<dyn Stream>).map_err(|error| failed(&error))
     };
     let stream =
         tokio::time::timeout(DIAL_TIMEOUT, dial).await.map_err(|_| failed(&"timed out"))??;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| failed(&error))?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "proxied connection ended");
-        }
-    });
-    let response = sender.send_request(forwarded).await.map_err(|error| failed(&error))?;
+    let response =
+        skiff_http::send_once(stream, forwarded).await.map_err(|error| failed(&error))?;
     Ok(Proxied { response, address })
 }
 
@@ -220,11 +210,6 @@ impl Proxied {
         response
     }
 }
-
-/// A connection with or without TLS.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Whether an address can belong to a pod or another machine.
 pub(crate) fn is_proxyable(ip: IpAddr) -> bool {
