@@ -1,6 +1,6 @@
 //! Measures the cost of a change with ten thousand services, and with a thousand
 //! endpoints in one service. Ignored by default; run with `cargo test -p skiff-proxy
-//! --release --test scale -- --ignored --nocapture`.
+//! --release scale:: -- --ignored --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::RwLock;
