@@ -7,7 +7,8 @@ export CARGO_TERM_COLOR ?= auto
 
 # Without a network rustup cannot fetch the pinned compiler, though `stable` may be that version.
 PINNED := $(shell sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
-ifneq ($(filter $(PINNED),$(shell RUSTUP_AUTO_INSTALL=0 rustc +stable --version 2>/dev/null)),)
+is_pinned = $(filter $(PINNED),$(shell RUSTUP_AUTO_INSTALL=0 rustc +$(1) --version 2>/dev/null))
+ifneq ($(if $(call is_pinned,$(PINNED)),,$(call is_pinned,stable)),)
 export RUSTUP_TOOLCHAIN ?= stable
 endif
 
@@ -56,10 +57,11 @@ lint-files:
 # Clippy with warnings denied; it builds the test programs in the same pass.
 lint-rust:
 	$(CARGO) deny check bans licenses sources
-	@scripts/build-tests all --deny-warnings
+	@scripts/build-tests unit --deny-warnings
+	@scripts/build-tests e2e --deny-warnings
 
 unit: ## Unit and integration tests of all crates, or TESTS="store apiserver/lib ..."
-	@scripts/build-tests all
+	@scripts/build-tests unit
 	@scripts/run-tests unit $(TESTS)
 
 sim: ## Simulate groups of masters and their faults: make sim SEEDS=N [FROM=SEED]
@@ -73,7 +75,7 @@ gateway-conformance: build ## Upstream's Gateway API conformance suite in a lab;
 	@scripts/gateway-conformance
 
 etcd: ## The API server's tests on Debian's etcd-server
-	@scripts/build-tests all
+	@scripts/build-tests unit
 	@scripts/run-tests etcd
 
 e2e: build ## End-to-end tests: real binaries, kubectl and Docker; all or TESTS="NAME ..."

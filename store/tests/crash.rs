@@ -6,6 +6,8 @@
 //! crashes again. The thresholds are so small that many kills happen during
 //! saves, snapshots and truncations.
 
+#![allow(clippy::unwrap_used)]
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write as _};
 use std::path::Path;
@@ -76,7 +78,7 @@ fn nothing_acknowledged_is_lost() {
     let mut total = 0;
     for round in 0..ROUNDS {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["crash::child", "--exact", "--ignored", "--nocapture", "--test-threads=1"])
+            .args(["child", "--exact", "--ignored", "--nocapture", "--test-threads=1"])
             .env(DIR, dir.path())
             .env(ROUND, round.to_string())
             .stdout(Stdio::piped())

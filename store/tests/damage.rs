@@ -1,5 +1,9 @@
 //! Damaged, foreign, locked and full data directories.
 
+#![allow(clippy::unwrap_used)]
+
+mod snapshots;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -140,7 +144,7 @@ async fn a_damaged_state_tree_is_rebuilt_where_a_panic_ends_the_process() {
             std::fs::write(&file, &std::fs::read(&file).unwrap()[..len * n / 8]).unwrap();
         }
         let output = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["damage::open_without_unwinding", "--exact", "--ignored", "--nocapture"])
+            .args(["open_without_unwinding", "--exact", "--ignored", "--nocapture"])
             .env(CHILD_DIR, copy.path())
             .output()
             .unwrap();

@@ -1,5 +1,9 @@
 //! The store on etcd: loss of etcd, of connections and of other masters.
 
+#![allow(clippy::unwrap_used)]
+
+mod common;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -3,12 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod backup;
-mod common;
-mod crash;
-mod damage;
-mod etcd;
 mod group;
 mod peers;
 mod reopen;
 mod snapshots;
-mod store;

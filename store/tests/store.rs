@@ -1,5 +1,9 @@
 //! The store through its public API: commits, conflicts, lists, watches.
 
+#![allow(clippy::unwrap_used)]
+
+mod common;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -139,6 +139,9 @@ mod tests {
 
     #[test]
     fn statx_and_the_table_agree() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path().canonicalize().unwrap().join("a pod");
         let [outer, plain] = ["outer", "plain/deep"].map(|name| dir.join(name));

@@ -167,6 +167,9 @@ mod tests {
 
     #[test]
     fn removal_unmounts_and_keeps_the_mounted_files() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
         let temporary = tempfile::tempdir().unwrap();
         let (pod, host) = (temporary.path().join("pod"), temporary.path().join("host"));
         let place = pod.join("volumes/data");
@@ -202,6 +205,9 @@ mod tests {
 
     #[test]
     fn mounts_are_found_behind_a_link_and_among_many_files() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
         let temporary = tempfile::tempdir().unwrap();
         let at = |name: &str| temporary.path().join(name);
         std::os::unix::fs::symlink(".", at("link")).unwrap();

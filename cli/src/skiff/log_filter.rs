@@ -6,7 +6,10 @@ use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::{ParseError, Targets};
 
 /// Modules that log: their path in a released version, and their present one.
-const MOVED: &[(&str, &str)] = &[("skiff_agent::network", "skiff_pod_network")];
+const MOVED: &[(&str, &str)] = &[
+    ("skiff_agent::network", "skiff_pod_network"),
+    ("skiff_cli::skiff::loadbalancer", "skiff_cli::skiff::api_failover"),
+];
 
 /// Reads a filter such as `info,skiff_proxy=debug`.
 pub(super) fn parse(filter: &str) -> Result<Targets, ParseError> {

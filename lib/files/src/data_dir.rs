@@ -153,6 +153,9 @@ mod tests {
 
     #[test]
     fn a_purge_stops_at_a_mount_and_can_be_repeated() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
         for (way, purge) in WAYS.iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let [data, host] = ["data", "host"].map(|name| dir.path().join(name));

@@ -128,6 +128,9 @@ pub(crate) mod tests {
 
     #[test]
     fn no_mount_is_entered() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
         let cases = [("host", "a tree"), ("host", "a tree/a/b"), ("host/file", "a tree/a/b/file")];
         for (way, remove) in WAYS.iter().enumerate() {
             for (from, to) in cases {

@@ -66,6 +66,9 @@ async fn live(node: &mut TestNode<FakeRuntime>, path: &str, value: &Value) {
 
 #[tokio::test]
 async fn extreme_numbers_do_not_stop_the_agent() {
+    if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+        return;
+    }
     const SHORT: &[&str] = &[
         "priority",
         "containers/0/startupProbe/initialDelaySeconds",

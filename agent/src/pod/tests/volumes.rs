@@ -112,6 +112,9 @@ async fn a_restarted_agent_updates_volumes_of_host_network_pods() {
 
 #[tokio::test]
 async fn pods_restart_while_the_api_is_unavailable() {
+    if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+        return;
+    }
     let mut node = hollow().await;
     let data = tempfile::tempdir().unwrap();
     let token = json!({"name": "token", "projected": {"sources": [
