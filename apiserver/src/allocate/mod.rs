@@ -41,6 +41,14 @@ pub(crate) struct Plan {
     pub(crate) writes: Vec<Write>,
 }
 
+impl Plan {
+    /// Makes the plan a part of a transaction.
+    pub(crate) fn add_to(self, txn: &mut skiff_store::Txn) {
+        txn.compares.extend(self.compares);
+        txn.writes.extend(self.writes);
+    }
+}
+
 impl Allocator {
     /// Allocates from a network per IP family and a range of ports.
     pub(crate) fn new(networks: Cidrs, ports: RangeInclusive<u16>) -> Self {

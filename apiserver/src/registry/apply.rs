@@ -36,11 +36,13 @@ impl Registry {
     /// PATCH with `application/apply-patch+yaml`. Creates a missing object.
     pub(super) async fn apply(&self, call: &Call, bytes: &Bytes) -> Result<Reply, ApiError> {
         let mut warnings = Vec::new();
+        // Read the configuration: the fields that this writer has an opinion on.
         let sent = read(call, bytes, &mut warnings)?;
         let config = Configuration::new(call, sent)?;
         let (name, part) = (call.info.name.as_str(), part_of(call));
         let key = call.key(name);
         for _ in 0..ATTEMPTS {
+            // Create the object if it is missing.
             if part == Part::Main && self.store.snapshot().get(&key).is_none() {
                 match self.create_applied(call, &config).await {
                     Err(taken) if taken.reason == "AlreadyExists" => {}
@@ -50,6 +52,7 @@ impl Registry {
                     }
                 }
             }
+            // Otherwise merge the configuration into it. Start again if it is gone meanwhile.
             match self.replace(call, name, part, |old, _| config.apply_to(call, old)).await {
                 Err(gone)
                     if part == Part::Main
@@ -194,7 +197,7 @@ impl Configuration {
             rules::sync_last_applied(&mut object, &self.sent);
         }
         decode(call, &mut object)?;
-        managed::attach(&mut object, &managers)?;
+        managed::attach(&mut object, managers)?;
         Ok(object)
     }
 

@@ -1,6 +1,5 @@
 //! Creates objects: POST to a collection.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -11,20 +10,14 @@ use rand::Rng as _;
 use serde_json::Value;
 use skiff_api::custom::Kind;
 use skiff_api::managed::Managers;
-use skiff_store::{Compare, Key, Revision, StoreError, Txn, Write};
+use skiff_store::Revision;
 
-use super::{Call, Registry, Reply, body, convert, key, managed};
-use crate::admission::{Attributes, Operation, cel_policy, resource_quota};
-use crate::allocate::Allocator;
+use super::{Call, Registry, Reply, body, managed};
+use crate::admission::{Attributes, Operation, cel_policy};
 use crate::definitions;
 use crate::error::ApiError;
+use crate::request_info::RequestInfo;
 use crate::stored::object;
-
-/// Attempts to generate a free name, as upstream.
-const NAME_ATTEMPTS: usize = 8;
-
-/// Attempts to allocate addresses and ports while others take them.
-const ALLOCATION_ATTEMPTS: usize = 16;
 
 /// Time that a refusal waits for the newest roles.
 const CATCH_UP: Duration = Duration::from_millis(500);
@@ -60,241 +53,111 @@ impl Registry {
         applied: Option<Managers>,
     ) -> Result<Bytes, ApiError> {
         let behaviour = call.stored.behaviour;
-        let mut kind = behaviour.custom();
-        check_terminating(kind.as_ref())?;
-        let given = managed::take(&mut object);
-        let mut base = set_metadata(call, &mut object)?;
-        behaviour.default(&mut object);
-        let managers =
-            applied.unwrap_or_else(|| managed::of_created(call, &object, given.as_ref()));
-
-        let mut info = Self::admission_info(call, object::meta(&object, "name"));
+        let kind = custom_kind(call)?;
         let seen = self.store.revision();
-        let attributes = Attributes {
-            generated_name: base.is_some(),
-            ..self.attributes(call, &info, Operation::Create, None)
-        };
-        let changed = match self.admission.mutate(&attributes, &mut object).await {
-            Err(refused) => {
-                // Another master may have created what is missing. Admission can run again,
-                // because it does not change fields that it has filled in.
-                if refused.by_webhook || !self.was_behind(seen).await? {
-                    return Err(refused);
-                }
-                self.admission.mutate(&attributes, &mut object).await?
-            }
-            Ok(changed) => changed,
-        };
-        if changed {
-            set_namespace(call, &mut object)?;
-            if object::meta(&object, "name") != info.name {
-                // A webhook has named the object.
-                base = None;
-                object::meta(&object, "name").clone_into(&mut info.name);
-            }
-        }
-        let attributes = self.attributes(call, &info, Operation::Create, None);
-        // After admission, because it depends on it: a pod's QoS class is derived from
-        // the requests that a LimitRange has added.
+
+        // Default: fill in what the client left out, and note the fields that it manages.
+        let given = managed::take(&mut object);
+        let mut name_base = set_metadata(call, &mut object)?;
+        behaviour.default(&mut object);
+        let managers = applied.unwrap_or_else(|| managed::of_created(call, &object, given));
+
+        // Mutate: admission may edit the object. Derived fields follow, since a pod's QoS
+        // class depends on the requests that a LimitRange has added.
+        let info = self.mutate_new(call, &mut object, &mut name_base, seen).await?;
         behaviour.prepare_create(&mut object);
         if definitions::is_definition(call.stored) {
             self.kinds.accept(&mut object, &object::timestamp(Timestamp::now()));
         }
-        let mut errors = behaviour.validate_create(&object);
-        call.resource.excuse(&mut errors);
-        // An old version of its own type may have stricter rules than the stored kind.
-        if errors.is_empty() && call.resource.legacy.is_some_and(|legacy| legacy.own_type) {
-            let shown = object::view(call.resource, object.clone());
-            errors = call.resource.behaviour.validate_create(&shown);
-        }
-        if !errors.is_empty() {
-            let name = object::meta(&object, "name");
-            return Err(ApiError::invalid(call.resource.group, call.resource.kind, name, errors));
-        }
-        cel_policy::check_types(&self.kinds, call.stored, &mut object);
-        if let Err(refused) = self.admission.validate(&attributes, &object).await {
-            if refused.by_webhook || !self.was_behind(seen).await? {
-                return Err(refused);
-            }
-            self.admission.validate(&attributes, &object).await?;
-        }
 
-        let quota_locks = &self.admission.quota_locks;
-        let _lock = quota_locks.lock(&self.store.snapshot(), &attributes).await;
-        managed::attach(&mut object, &managers)?;
-        drop((managers, given));
-        let mut names = 1;
-        let mut allocations = 1;
-        loop {
-            match self.try_create(call, &attributes, &mut object, kind.as_ref()).await? {
-                Created::Done(bytes) => return Ok(bytes),
-                Created::DefinitionChanged => {
-                    self.kinds.refresh(&self.latest().await?);
-                    // The entry stays when its definition goes.
-                    self.resolve(&call.info).await?;
-                    kind = behaviour.custom();
-                    check_terminating(kind.as_ref())?;
-                    behaviour.normalize(&mut object).map_err(ApiError::bad_request)?;
-                    behaviour.default(&mut object);
-                    let errors = behaviour.validate_create(&object);
-                    if !errors.is_empty() {
-                        let (group, kind) = (call.resource.group, call.resource.kind);
-                        let name = object::meta(&object, "name");
-                        return Err(ApiError::invalid(group, kind, name, errors));
-                    }
-                }
-                Created::NameTaken if base.is_some() && names < NAME_ATTEMPTS => {
-                    names += 1;
-                    let base = base.as_deref().unwrap_or_default();
-                    object::meta_mut(&mut object)?
-                        .insert("name".into(), generated_name(base).into());
-                }
-                Created::NameTaken => {
-                    return Err(self.already_exists(call, object::meta(&object, "name")));
-                }
-                Created::AllocationTaken if allocations < ALLOCATION_ATTEMPTS => allocations += 1,
-                Created::AllocationTaken => {
-                    return Err(ApiError::internal(
-                        "failed to allocate: too many writes at once, try again",
-                    ));
-                }
+        // Validate: the rules of the kind, and then admission, may refuse the final object.
+        check_new(call, &object)?;
+        cel_policy::check_types(&self.kinds, call.stored, &mut object);
+        let attributes = self.attributes(call, &info, Operation::Create, None);
+        self.admit_new(&attributes, &object, seen).await?;
+
+        // Commit: write it to the store, if its name is still free.
+        managed::attach(&mut object, managers)?;
+        self.commit_new(call, &attributes, object, kind, name_base).await
+    }
+
+    /// Runs mutating admission. Returns the request as validating admission will see it,
+    /// with the object's final name.
+    async fn mutate_new(
+        &self,
+        call: &Call,
+        object: &mut Value,
+        name_base: &mut Option<String>,
+        seen: Revision,
+    ) -> Result<RequestInfo, ApiError> {
+        let mut info = Self::admission_info(call, object::meta(object, "name"));
+        let attributes = Attributes {
+            generated_name: name_base.is_some(),
+            ..self.attributes(call, &info, Operation::Create, None)
+        };
+        let changed = match self.admission.mutate(&attributes, object).await {
+            // Admission can run again, because it does not change what it has filled in.
+            Err(refused) if self.is_outdated(&refused, seen).await? => {
+                self.admission.mutate(&attributes, object).await?
             }
+            result => result?,
+        };
+        if changed {
+            set_namespace(call, object)?;
+            if object::meta(object, "name") != info.name {
+                // A webhook has named the object.
+                *name_base = None;
+                object::meta(object, "name").clone_into(&mut info.name);
+            }
+        }
+        Ok(info)
+    }
+
+    /// Runs validating admission.
+    async fn admit_new(
+        &self,
+        attributes: &Attributes<'_>,
+        object: &Value,
+        seen: Revision,
+    ) -> Result<(), ApiError> {
+        match self.admission.validate(attributes, object).await {
+            Err(refused) if self.is_outdated(&refused, seen).await? => {
+                self.admission.validate(attributes, object).await
+            }
+            result => result,
         }
     }
 
-    /// Catches up with the newest state. Returns whether this member had missed writes
-    /// at revision `seen`.
-    async fn was_behind(&self, seen: Revision) -> Result<bool, ApiError> {
+    /// Whether a refusal at revision `seen` may not hold in the newest state, with which
+    /// this catches up. Another master may have created what was missing.
+    async fn is_outdated(&self, refused: &ApiError, seen: Revision) -> Result<bool, ApiError> {
+        if refused.by_webhook {
+            return Ok(false);
+        }
         let newest = self.latest().await?.revision();
         self.authorizer.policy_cache().catch_up(CATCH_UP).await;
         Ok(newest > seen)
     }
-
-    /// A 409 error. For an object that is being deleted it has upstream's prefix, by
-    /// which clients decide to retry.
-    fn already_exists(&self, call: &Call, name: &str) -> ApiError {
-        let (group, plural) = (call.resource.group, call.resource.plural);
-        let mut error = ApiError::already_exists(group, plural, name);
-        let entry = self.store.snapshot().get(&call.key(name));
-        let found = entry.and_then(|entry| object::decode_entry(&entry).ok());
-        if found.is_some_and(|found| object::is_deleting(&found)) {
-            error.message.insert_str(0, "object is being deleted: ");
-        }
-        error
-    }
-
-    /// Afterwards `given` is usable only if the object was not created.
-    async fn try_create(
-        &self,
-        call: &Call,
-        attributes: &Attributes<'_>,
-        given: &mut Value,
-        kind: Option<&Kind>,
-    ) -> Result<Created, ApiError> {
-        let object = &*given;
-        let namespace = if call.stored.namespaced { call.info.namespace.as_str() } else { "" };
-        let name = object::meta(object, "name");
-        let own_key: Key = Arc::from(key::object(call.stored, namespace, name));
-        let namespace_key: Option<Key> =
-            (!namespace.is_empty()).then(|| Arc::from(key::namespace(namespace)));
-
-        let mut txn = Txn::default();
-        if let Some(key) = &namespace_key {
-            txn = txn.when(Compare::Present(key.clone()));
-        }
-        txn = txn.when(Compare::Absent(own_key.clone()));
-        let definition_key = kind.map(|kind| definitions::key(&kind.definition().name));
-        txn.compares.extend(kind.map(convert::unchanged));
-        let allocated;
-        let object = if Allocator::serves(call.stored) {
-            let mut service = object.clone();
-            let plan = match self.allocator.plan_create(&self.store.snapshot(), &mut service) {
-                Ok(plan) => plan,
-                // Another master may have released what is taken.
-                Err(_) => {
-                    service = object.clone();
-                    self.allocator.plan_create(&self.latest().await?, &mut service)?
-                }
-            };
-            txn.compares.extend(plan.compares);
-            txn.writes.extend(plan.writes);
-            allocated = service;
-            &allocated
-        } else {
-            object
-        };
-        // Quota comes last, so that it only counts objects that pass all other checks.
-        // Only the newest state can refuse, because quota may have been released.
-        let quota = match resource_quota::plan(&self.store.snapshot(), attributes, object) {
-            Ok(plan) => plan,
-            Err(_) => resource_quota::plan(&self.latest().await?, attributes, object)?,
-        };
-        txn.compares.extend(quota.compares);
-        txn.writes.extend(quota.writes);
-
-        if call.options.dry_run {
-            let snapshot = self.latest().await?;
-            if let Some(key) = &namespace_key
-                && snapshot.get(key).is_none()
-            {
-                return Err(ApiError::not_found("", "namespaces", namespace));
-            }
-            return Ok(match snapshot.get(&own_key) {
-                Some(_) => Created::NameTaken,
-                None => Created::Done(object::encode(call.stored, object, "")?.0),
-            });
-        }
-        let draft = call.converter.draft(object).await?;
-        // Hundreds of requests may wait for one commit. Their trees would fill the CPU's
-        // caches, so an object that is stored as given waits as text.
-        let text = (kind.is_none() && !Allocator::serves(call.stored)).then(|| draft.bytes.clone());
-        if text.is_some() {
-            *given = Value::Null;
-        }
-        // The object is the first write, so that its entry is the first result.
-        txn.writes.insert(0, Write::Put(own_key.clone(), draft));
-        let committed = self.commit(call, txn).await;
-        if let (Err(StoreError::Conflict { .. }), Some(text)) = (&committed, text) {
-            *given = object::decode(&text)?;
-            object::canonicalize(call.stored, given);
-        }
-        match committed {
-            Ok(committed) => {
-                let entry = committed
-                    .entries
-                    .first()
-                    .ok_or_else(|| ApiError::internal("the write left no entry"))?;
-                Ok(Created::Done(entry.value.clone()))
-            }
-            Err(StoreError::Conflict { key, .. }) if key == own_key => Ok(Created::NameTaken),
-            Err(StoreError::Conflict { key, .. }) if Some(&key) == namespace_key.as_ref() => {
-                Err(ApiError::not_found("", "namespaces", namespace))
-            }
-            Err(StoreError::Conflict { key, .. }) if Some(&key) == definition_key.as_ref() => {
-                Ok(Created::DefinitionChanged)
-            }
-            Err(StoreError::Conflict { .. }) => Ok(Created::AllocationTaken),
-            Err(other) => Err(other.into()),
-        }
-    }
 }
 
-/// Result of one attempt to create.
-enum Created {
-    /// The object is created, with these stored bytes.
-    Done(Bytes),
-    /// The name exists.
-    NameTaken,
-    /// A concurrent write took an address, a port or the rest of a quota.
-    AllocationTaken,
-    /// The definition of a custom kind has changed since it checked the object.
-    DefinitionChanged,
+/// Validates a new object by the rules of its kind.
+fn check_new(call: &Call, object: &Value) -> Result<(), ApiError> {
+    let mut errors = call.stored.behaviour.validate_create(object);
+    call.resource.excuse(&mut errors);
+    // An old version of its own type may have stricter rules than the stored kind.
+    if errors.is_empty() && call.resource.legacy.is_some_and(|legacy| legacy.own_type) {
+        let shown = object::view(call.resource, object.clone());
+        errors = call.resource.behaviour.validate_create(&shown);
+    }
+    call.refuse_invalid(object, errors)
 }
 
-/// Refuses new objects of a kind whose definition is being deleted.
-fn check_terminating(kind: Option<&Kind>) -> Result<(), ApiError> {
-    if !kind.is_some_and(|kind| kind.definition().terminating) {
-        return Ok(());
+/// The call's kind as it is defined now, if it is a custom one. Refuses new objects while
+/// the definition is being deleted.
+pub(super) fn custom_kind(call: &Call) -> Result<Option<Kind>, ApiError> {
+    let kind = call.stored.behaviour.custom();
+    if !kind.as_ref().is_some_and(|kind| kind.definition().terminating) {
+        return Ok(kind);
     }
     let mut error = ApiError::method_not_allowed();
     "create not allowed while custom resource definition is terminating"
@@ -348,7 +211,7 @@ pub(super) fn set_namespace(call: &Call, object: &mut Value) -> Result<(), ApiEr
 }
 
 /// Appends five random characters, without vowels so that they form no words.
-fn generated_name(base: &str) -> String {
+pub(super) fn generated_name(base: &str) -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut cut = base.len().min(MAX_BASE);
     while !base.is_char_boundary(cut) {

@@ -118,8 +118,8 @@ pub(super) fn put(object: &mut Value, list: Option<Value>) {
 }
 
 /// The managers of a new object. `given` is the list in the request.
-pub(super) fn of_created(call: &Call, object: &Value, given: Option<&Value>) -> Managers {
-    let mut managers = Managers::given_or_live(given, None);
+pub(super) fn of_created(call: &Call, object: &Value, given: Option<Value>) -> Managers {
+    let mut managers = Managers::given_or_live(given.as_ref(), None);
     if let Some(types) = call.stored.behaviour.field_types() {
         let has_status = call.stored.subresource("status").is_some();
         managers.create(object, types.object(), &FieldWriter::of(call).as_ref(), |own| {
@@ -190,14 +190,14 @@ impl ManagedFields {
     pub(super) fn attach(self, object: &mut Value) -> Result<(), ApiError> {
         match self {
             Self::Kept(list) => put(object, list),
-            Self::New { managers, .. } => attach(object, &managers)?,
+            Self::New { managers, .. } => attach(object, managers)?,
         }
         Ok(())
     }
 }
 
 /// Writes managers into an object.
-pub(super) fn attach(object: &mut Value, managers: &Managers) -> Result<(), ApiError> {
+pub(super) fn attach(object: &mut Value, managers: Managers) -> Result<(), ApiError> {
     if !managers.is_empty() {
         let list = serde_json::to_value(managers)
             .map_err(|_| ApiError::internal("managed fields could not be encoded"))?;

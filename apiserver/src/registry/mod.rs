@@ -2,7 +2,7 @@
 //!
 //! The registry is generic over the catalogue of kinds. A request on a resource
 //! becomes a [`Call`], and its verb selects the file that serves it. Every write has
-//! the same steps: decode, default, admit, validate, commit with conditions, and retry
+//! the same steps: decode, default, mutate, validate, commit with conditions, and retry
 //! after a conflict. Reads return the stored bytes.
 
 mod apply;
@@ -11,6 +11,7 @@ mod components;
 mod continue_token;
 mod convert;
 mod create;
+mod create_commit;
 mod delete;
 mod eviction;
 pub(crate) mod field_cache;
@@ -38,7 +39,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
 use serde_json::Value;
-use skiff_api::catalogue::{FieldValidation, Resource};
+use skiff_api::catalogue::{FieldError, FieldValidation, Resource};
 use skiff_store::{Snapshot, Store};
 use tokio_util::sync::CancellationToken;
 
@@ -52,6 +53,7 @@ use crate::negotiate::Output;
 use crate::request_info::RequestInfo;
 use crate::request_options::Options;
 use crate::service_client::ServiceClient;
+use crate::stored::object;
 use crate::stream::Streams;
 use crate::user::UserInfo;
 
@@ -340,6 +342,15 @@ impl Call {
         key::object(self.stored, &self.info.namespace, name)
     }
 
+    /// Fails with a 422 if validation has found `errors` in `object`.
+    fn refuse_invalid(&self, object: &Value, errors: Vec<FieldError>) -> Result<(), ApiError> {
+        if errors.is_empty() {
+            return Ok(());
+        }
+        let name = object::meta(object, "name");
+        Err(ApiError::invalid(self.resource.group, self.resource.kind, name, errors))
+    }
+
     fn not_found(&self, name: &str) -> ApiError {
         ApiError::not_found(self.resource.group, self.resource.plural, name)
     }
@@ -351,6 +362,12 @@ impl Call {
     fn conflict(&self, name: &str, why: &str) -> ApiError {
         ApiError::conflict(self.resource.group, self.resource.plural, name, why)
     }
+}
+
+/// The stored bytes of a transaction's first write.
+fn written(committed: &skiff_store::Committed) -> Result<Bytes, ApiError> {
+    let entry = committed.entries.first();
+    Ok(entry.ok_or_else(|| ApiError::internal("the write left no entry"))?.value.clone())
 }
 
 /// Checks that an object has the type of the path. Fills in a missing type, as upstream's

@@ -46,6 +46,7 @@ impl Registry {
         let mut warnings = Vec::new();
         let part = part_of(call);
         let make = |old: &Value, _: &_| {
+            // Patch the object as the client would read it.
             let shown = object::view(call.resource, object::full(call.stored, old)?);
             let based_on = object::meta(&shown, "resourceVersion").to_owned();
             let mut new = patch.apply(shown, call.resource.behaviour.shape())?;
@@ -54,6 +55,7 @@ impl Registry {
             if object::meta(&new, "resourceVersion") == based_on {
                 object::meta_mut(&mut new)?.insert("resourceVersion".into(), "".into());
             }
+            // Check the result like the body of an update.
             keep_identity(&mut new, old)?;
             let list = managed::take(&mut new);
             // This runs again after a conflict.

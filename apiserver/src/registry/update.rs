@@ -12,9 +12,9 @@ use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 
 use super::create::set_namespace;
 use super::managed::{self, ManagedFields};
-use super::{Call, Registry, Reply, body, convert};
+use super::{Call, Registry, Reply, body, convert, written};
 use crate::admission::{self, Operation, cel_policy, resource_quota};
-use crate::allocate::{Allocator, carry_over};
+use crate::allocate::{Allocator, Plan, carry_over};
 use crate::authz::Attributes;
 use crate::definitions;
 use crate::error::ApiError;
@@ -114,110 +114,59 @@ impl Registry {
         Ok(modified(&self.latest().await?) == modified(snapshot))
     }
 
-    async fn try_replace<F>(
+    /// Changes the object as it is in `snapshot`.
+    async fn try_replace(
         &self,
         call: &Call,
         key: &Key,
         part: Part,
         snapshot: &Snapshot,
-        make: &mut F,
-    ) -> Result<Replaced, ApiError>
-    where
-        F: FnMut(&Value, &Entry) -> Result<Value, ApiError> + Send,
-    {
-        let name = call.info.name.as_str();
-        let entry = snapshot.get(key).ok_or_else(|| call.not_found(name))?;
-        // Of one time, although the definition of a custom kind may change at any.
+        make: &mut impl FnMut(&Value, &Entry) -> Result<Value, ApiError>,
+    ) -> Result<Replaced, ApiError> {
+        // Read the stored object, and compute the new one from it.
+        let entry = snapshot.get(key).ok_or_else(|| call.not_found(&call.info.name))?;
         let kind = call.stored.behaviour.custom();
-        let mut old = call.converter.value(object::decode_entry(&entry)?).await?;
-        object::canonicalize(call.stored, &mut old);
-        // Not the kind of the request: the eviction of a pod updates its budget.
-        if call.stored.group.is_empty() && call.stored.plural == "pods" {
-            admission::check_target(&call.user, name, &old)?;
+        let mut old = read_old(call, &entry).await?;
+        let (mut new, lists) = make_new(call, part, &entry, &mut old, make)?;
+
+        // Default: fill in what the client left out, and note the fields that it manages.
+        self.default_update(call, part, &mut new, &old)?;
+        let managers = ManagedFields::of_update(call, part, &old, &new, lists.stored, lists.given);
+
+        // Mutate: admission may edit the object.
+        let info = Self::admission_info(call, &call.info.name);
+        let attributes = self.attributes(call, &info, Operation::Update, Some(&old));
+        if self.admission.mutate(&attributes, &mut new).await? {
+            call.stored.behaviour.prepare_update(&mut new, &old, part);
         }
-        // A binding would only copy the list.
-        let kept = if part == BINDING { managed::take(&mut old) } else { None };
-        let mut new = make(&old, &entry)?;
-        remove_zero_version(&mut new);
-        let lists = (kept.or_else(|| managed::take(&mut old)), managed::take(&mut new));
-        let expected = object::meta(&new, "resourceVersion");
-        if !expected.is_empty() && expected.parse() != Ok(entry.modified.0) {
-            return Err(call.modified(name));
-        }
-        check_uid(call, name, object::meta(&new, "uid"), object::meta(&old, "uid"))?;
-        let managed_fields = self.prepare(call, part, &mut new, &old, lists).await?;
-        if is_unchanged(&new, &old) && managed_fields.is_unchanged() {
+
+        // Validate: the rules of the kind, and then admission, may refuse the change.
+        self.check_update(call, part, &mut new, &old)?;
+        self.admission.validate(&attributes, &new).await?;
+        if is_unchanged(&new, &old) && managers.is_unchanged() {
             return Ok(Replaced::Unchanged(entry.value.clone()));
         }
 
+        // Commit, if neither the object nor the definition of its kind has changed meanwhile.
         let mut txn = Txn::default().when(Compare::Unchanged(key.clone(), entry.modified));
         txn.compares.extend(kind.as_ref().map(convert::unchanged));
-        let gone = is_finished(call.stored, &new);
-        if Allocator::serves(call.stored) {
-            let plan = if gone {
-                Allocator::plan_delete(&old)
-            } else {
-                self.allocator.plan_update(snapshot, &mut new, &old)?
-            };
-            txn.compares.extend(plan.compares);
-            txn.writes.extend(plan.writes);
-        }
-        let info = Self::admission_info(call, name);
-        let attributes = self.attributes(call, &info, Operation::Update, Some(&old));
-        let quota = resource_quota::plan(snapshot, &attributes, &new)?;
-        txn.compares.extend(quota.compares);
-        txn.writes.extend(quota.writes);
-        managed_fields.attach(&mut new)?;
-        if call.options.dry_run {
-            let revision = object::meta(&old, "resourceVersion");
-            return Ok(Replaced::Unchanged(object::encode(call.stored, &new, revision)?.0));
-        }
-        let write = if gone {
-            Write::Delete(key.clone())
-        } else {
-            Write::Put(key.clone(), call.converter.draft(&new).await?)
-        };
-        // The object is the first write, so that its entry is the first result.
-        txn.writes.insert(0, write);
-        // Hundreds of requests may wait for one commit. Their trees would fill the CPU's caches.
-        drop(old);
-        let last_state = gone.then_some(new);
-        match (self.commit(call, txn).await, last_state) {
-            (Ok(committed), Some(last)) => {
-                let revision = committed.revision.to_string();
-                Ok(Replaced::Written(object::encode(call.stored, &last, &revision)?.0))
-            }
-            (Ok(committed), None) => {
-                let entry = committed.entries.first();
-                let entry = entry.ok_or_else(|| ApiError::internal("the write left no entry"))?;
-                Ok(Replaced::Written(entry.value.clone()))
-            }
-            // A concurrent write changed the object or took an address. If the client has set
-            // a resourceVersion, the next attempt refuses it.
-            (Err(StoreError::Conflict { .. }), _) => {
-                if kind.is_some() {
-                    self.kinds.refresh(&self.latest().await?);
-                }
-                Ok(Replaced::Lost)
-            }
-            (Err(other), _) => Ok(Replaced::Failed(other.into())),
-        }
+        self.reallocate(call, snapshot, &mut new, &old)?.add_to(&mut txn);
+        resource_quota::plan(snapshot, &attributes, &new)?.add_to(&mut txn);
+        managers.attach(&mut new)?;
+        self.commit_update(call, key, txn, new, old).await
     }
 
-    /// Applies defaults, admission and validation to a change. The last argument has the
-    /// managed fields of the stored object and of the request.
-    async fn prepare(
+    /// Restores the fields that a change to `part` cannot set, and applies defaults.
+    fn default_update(
         &self,
         call: &Call,
         part: Part,
         new: &mut Value,
         old: &Value,
-        (before, given): (Option<Value>, Option<Value>),
-    ) -> Result<ManagedFields, ApiError> {
+    ) -> Result<(), ApiError> {
         let behaviour = call.stored.behaviour;
         let metadata = object::meta_mut(new)?;
         metadata.remove("selfLink");
-        // Clients cannot change these fields.
         for field in ["uid", "generateName"] {
             match old.get("metadata").and_then(|m| m.get(field)) {
                 Some(value) => metadata.insert(field.into(), value.clone()),
@@ -237,24 +186,124 @@ impl Registry {
         if part == Part::Main && definitions::is_definition(call.stored) {
             self.kinds.accept(new, &object::timestamp(Timestamp::now()));
         }
-        let managed_fields = ManagedFields::of_update(call, part, old, new, before, given);
-        let info = Self::admission_info(call, &call.info.name);
-        let attributes = self.attributes(call, &info, Operation::Update, Some(old));
-        if self.admission.mutate(&attributes, new).await? {
-            behaviour.prepare_update(new, old, part);
-        }
-        let mut errors = behaviour.validate_update(new, old, part);
+        Ok(())
+    }
+
+    /// Validates a change by the rules of the kind.
+    fn check_update(
+        &self,
+        call: &Call,
+        part: Part,
+        new: &mut Value,
+        old: &Value,
+    ) -> Result<(), ApiError> {
+        let mut errors = call.stored.behaviour.validate_update(new, old, part);
         call.resource.excuse(&mut errors);
-        if !errors.is_empty() {
-            let name = object::meta(new, "name");
-            return Err(ApiError::invalid(call.resource.group, call.resource.kind, name, errors));
-        }
+        call.refuse_invalid(new, errors)?;
         if new["spec"] != old["spec"] {
             cel_policy::check_types(&self.kinds, call.stored, new);
         }
-        self.admission.validate(&attributes, new).await?;
-        Ok(managed_fields)
+        Ok(())
     }
+
+    /// The addresses and ports that a change to a Service takes and releases.
+    fn reallocate(
+        &self,
+        call: &Call,
+        snapshot: &Snapshot,
+        new: &mut Value,
+        old: &Value,
+    ) -> Result<Plan, ApiError> {
+        if !Allocator::serves(call.stored) {
+            Ok(Plan::default())
+        } else if is_finished(call.stored, new) {
+            Ok(Allocator::plan_delete(old))
+        } else {
+            self.allocator.plan_update(snapshot, new, old)
+        }
+    }
+
+    /// Commits `txn` with the object, or with its removal if its last finalizer has gone.
+    async fn commit_update(
+        &self,
+        call: &Call,
+        key: &Key,
+        mut txn: Txn,
+        new: Value,
+        old: Value,
+    ) -> Result<Replaced, ApiError> {
+        if call.options.dry_run {
+            let revision = object::meta(&old, "resourceVersion");
+            return Ok(Replaced::Unchanged(object::encode(call.stored, &new, revision)?.0));
+        }
+        let gone = is_finished(call.stored, &new);
+        let write = if gone {
+            Write::Delete(key.clone())
+        } else {
+            Write::Put(key.clone(), call.converter.draft(&new).await?)
+        };
+        // The object is the first write, so that its entry is the first result.
+        txn.writes.insert(0, write);
+        // Hundreds of requests may wait for one commit. Their trees would fill the CPU's caches.
+        drop(old);
+        let last_state = gone.then_some(new);
+        match (self.commit(call, txn).await, last_state) {
+            (Ok(committed), Some(last)) => {
+                let revision = committed.revision.to_string();
+                Ok(Replaced::Written(object::encode(call.stored, &last, &revision)?.0))
+            }
+            (Ok(committed), None) => Ok(Replaced::Written(written(&committed)?)),
+            // A concurrent write changed the object or took an address. If the client has set
+            // a resourceVersion, the next attempt refuses it.
+            (Err(StoreError::Conflict { .. }), _) => {
+                if call.stored.behaviour.custom().is_some() {
+                    self.kinds.refresh(&self.latest().await?);
+                }
+                Ok(Replaced::Lost)
+            }
+            (Err(other), _) => Ok(Replaced::Failed(other.into())),
+        }
+    }
+}
+
+/// Decodes the object that a call is about to change.
+async fn read_old(call: &Call, entry: &Entry) -> Result<Value, ApiError> {
+    let mut old = call.converter.value(object::decode_entry(entry)?).await?;
+    object::canonicalize(call.stored, &mut old);
+    // Not the kind of the request: the eviction of a pod updates its budget.
+    if call.stored.group.is_empty() && call.stored.plural == "pods" {
+        admission::check_target(&call.user, &call.info.name, &old)?;
+    }
+    Ok(old)
+}
+
+/// The managed fields of the stored object and of the request, taken out of both.
+struct Lists {
+    stored: Option<Value>,
+    given: Option<Value>,
+}
+
+/// Computes the new object, and checks that the client means this version of this object.
+fn make_new(
+    call: &Call,
+    part: Part,
+    entry: &Entry,
+    old: &mut Value,
+    make: &mut impl FnMut(&Value, &Entry) -> Result<Value, ApiError>,
+) -> Result<(Value, Lists), ApiError> {
+    let name = call.info.name.as_str();
+    // A binding would only copy the list.
+    let kept = if part == BINDING { managed::take(old) } else { None };
+    let mut new = make(old, entry)?;
+    remove_zero_version(&mut new);
+    let lists =
+        Lists { stored: kept.or_else(|| managed::take(old)), given: managed::take(&mut new) };
+    let expected = object::meta(&new, "resourceVersion");
+    if !expected.is_empty() && expected.parse() != Ok(entry.modified.0) {
+        return Err(call.modified(name));
+    }
+    check_uid(call, name, object::meta(&new, "uid"), object::meta(old, "uid"))?;
+    Ok((new, lists))
 }
 
 /// Result of one attempt to change an object.

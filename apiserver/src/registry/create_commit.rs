@@ -1,0 +1,247 @@
+//! Commits a new object together with its addresses, ports and quota.
+//!
+//! Nothing is locked in the store. The transaction has conditions, and the one that fails
+//! says whether another attempt can succeed.
+
+use bytes::Bytes;
+use serde_json::Value;
+use skiff_api::custom::Kind;
+use skiff_store::{Compare, Draft, Key, Snapshot, StoreError, Txn, Write};
+
+use super::create::{custom_kind, generated_name};
+use super::{Call, Registry, convert, key, written};
+use crate::admission::{Attributes, resource_quota};
+use crate::allocate::Allocator;
+use crate::definitions;
+use crate::error::ApiError;
+use crate::stored::object;
+
+/// Attempts to generate a free name, as upstream.
+const NAME_ATTEMPTS: usize = 8;
+
+/// Attempts to allocate addresses and ports while others take them.
+const ALLOCATION_ATTEMPTS: usize = 16;
+
+impl Registry {
+    /// Commits a valid object, and tries again where a concurrent write was in the way.
+    pub(super) async fn commit_new(
+        &self,
+        call: &Call,
+        attributes: &Attributes<'_>,
+        mut object: Value,
+        mut kind: Option<Kind>,
+        name_base: Option<String>,
+    ) -> Result<Bytes, ApiError> {
+        let _lock = self.admission.quota_locks.lock(&self.store.snapshot(), attributes).await;
+        let (mut names, mut allocations) = (1, 1);
+        loop {
+            let obstacle;
+            (obstacle, object) =
+                match self.try_create(call, attributes, object, kind.as_ref()).await? {
+                    Attempt::Created(bytes) => return Ok(bytes),
+                    Attempt::Blocked(obstacle, object) => (obstacle, object),
+                };
+            match (obstacle, &name_base) {
+                (Obstacle::NameTaken, Some(base)) if names < NAME_ATTEMPTS => {
+                    names += 1;
+                    object::meta_mut(&mut object)?
+                        .insert("name".into(), generated_name(base).into());
+                }
+                (Obstacle::NameTaken, _) => {
+                    return Err(self.already_exists(call, object::meta(&object, "name")));
+                }
+                (Obstacle::NoNamespace, _) => {
+                    return Err(ApiError::not_found("", "namespaces", &call.info.namespace));
+                }
+                (Obstacle::DefinitionChanged, _) => {
+                    kind = self.revalidate(call, &mut object).await?
+                }
+                (Obstacle::AllocationTaken, _) if allocations < ALLOCATION_ATTEMPTS => {
+                    allocations += 1
+                }
+                (Obstacle::AllocationTaken, _) => {
+                    let why = "failed to allocate: too many writes at once, try again";
+                    return Err(ApiError::internal(why));
+                }
+            }
+        }
+    }
+
+    /// Writes the object and all that it takes in one transaction.
+    async fn try_create(
+        &self,
+        call: &Call,
+        attributes: &Attributes<'_>,
+        object: Value,
+        kind: Option<&Kind>,
+    ) -> Result<Attempt, ApiError> {
+        // Conditions: the namespace exists, the name is free, the definition is the same.
+        let keys = Keys::of(call, &object, kind);
+        let mut txn = Txn::default();
+        txn.compares.extend(keys.namespace.clone().map(Compare::Present));
+        txn.compares.push(Compare::Absent(keys.own.clone()));
+        txn.compares.extend(kind.map(convert::unchanged));
+
+        // Allocate: a Service takes addresses and ports.
+        let service = self.allocate(call, &object, &mut txn).await?;
+        let complete = service.as_ref().unwrap_or(&object);
+
+        // Quota comes last, so that it only counts objects that pass all other checks.
+        self.plan_or_catch_up(|state| resource_quota::plan(state, attributes, complete))
+            .await?
+            .add_to(&mut txn);
+
+        if call.options.dry_run {
+            return Ok(match keys.obstacle_in(&self.latest().await?) {
+                Some(obstacle) => Attempt::Blocked(obstacle, object),
+                None => Attempt::Created(object::encode(call.stored, complete, "")?.0),
+            });
+        }
+
+        // Write: the object comes first, so that its entry is the first result.
+        let draft = call.converter.draft(complete).await?;
+        let spare = Spare::new(object, &draft, kind.is_none() && service.is_none());
+        txn.writes.insert(0, Write::Put(keys.own.clone(), draft));
+        match self.commit(call, txn).await {
+            Ok(committed) => Ok(Attempt::Created(written(&committed)?)),
+            Err(StoreError::Conflict { key, .. }) => {
+                Ok(Attempt::Blocked(keys.obstacle_at(&key), spare.into_object(call)?))
+            }
+            Err(other) => Err(other.into()),
+        }
+    }
+
+    /// For a Service, adds its addresses and ports to `txn` and returns it with them.
+    async fn allocate(
+        &self,
+        call: &Call,
+        object: &Value,
+        txn: &mut Txn,
+    ) -> Result<Option<Value>, ApiError> {
+        if !Allocator::serves(call.stored) {
+            return Ok(None);
+        }
+        let plan = |state: &Snapshot| {
+            let mut service = object.clone();
+            Ok((self.allocator.plan_create(state, &mut service)?, service))
+        };
+        let (plan, service) = self.plan_or_catch_up(plan).await?;
+        plan.add_to(txn);
+        Ok(Some(service))
+    }
+
+    /// Plans on this member's state. Only the newest state can refuse, because another
+    /// master may have released what is taken.
+    async fn plan_or_catch_up<T>(
+        &self,
+        plan: impl Fn(&Snapshot) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        if let Ok(planned) = plan(&self.store.snapshot()) {
+            return Ok(planned);
+        }
+        plan(&self.latest().await?)
+    }
+
+    /// Checks a custom object against the newest definition of its kind, and returns that.
+    async fn revalidate(&self, call: &Call, object: &mut Value) -> Result<Option<Kind>, ApiError> {
+        self.kinds.refresh(&self.latest().await?);
+        // The entry stays when its definition goes.
+        self.resolve(&call.info).await?;
+        let (behaviour, kind) = (call.stored.behaviour, custom_kind(call)?);
+        behaviour.normalize(object).map_err(ApiError::bad_request)?;
+        behaviour.default(object);
+        call.refuse_invalid(object, behaviour.validate_create(object))?;
+        Ok(kind)
+    }
+
+    /// A 409 error. For an object that is being deleted it has upstream's prefix, by
+    /// which clients decide to retry.
+    fn already_exists(&self, call: &Call, name: &str) -> ApiError {
+        let (group, plural) = (call.resource.group, call.resource.plural);
+        let mut error = ApiError::already_exists(group, plural, name);
+        let entry = self.store.snapshot().get(&call.key(name));
+        let found = entry.and_then(|entry| object::decode_entry(&entry).ok());
+        if found.is_some_and(|found| object::is_deleting(&found)) {
+            error.message.insert_str(0, "object is being deleted: ");
+        }
+        error
+    }
+}
+
+/// Result of one attempt to create.
+enum Attempt {
+    /// The object is created, with these stored bytes.
+    Created(Bytes),
+    /// A condition failed. The object is back for another attempt.
+    Blocked(Obstacle, Value),
+}
+
+enum Obstacle {
+    NoNamespace,
+    NameTaken,
+    /// The definition of a custom kind has changed since it checked the object.
+    DefinitionChanged,
+    /// A concurrent write took an address, a port or the rest of a quota.
+    AllocationTaken,
+}
+
+/// The keys in the conditions of a creation.
+struct Keys {
+    own: Key,
+    namespace: Option<Key>,
+    definition: Option<Key>,
+}
+
+impl Keys {
+    fn of(call: &Call, object: &Value, kind: Option<&Kind>) -> Self {
+        let namespace = if call.stored.namespaced { call.info.namespace.as_str() } else { "" };
+        Self {
+            own: key::object(call.stored, namespace, object::meta(object, "name")).into(),
+            namespace: (!namespace.is_empty()).then(|| key::namespace(namespace).into()),
+            definition: kind.map(|kind| definitions::key(&kind.definition().name)),
+        }
+    }
+
+    /// The meaning of a failed condition on `key`.
+    fn obstacle_at(&self, key: &Key) -> Obstacle {
+        match Some(key) {
+            _ if *key == self.own => Obstacle::NameTaken,
+            key if key == self.namespace.as_ref() => Obstacle::NoNamespace,
+            key if key == self.definition.as_ref() => Obstacle::DefinitionChanged,
+            _ => Obstacle::AllocationTaken,
+        }
+    }
+
+    /// The obstacle that a commit would meet in `state`, for a dry run.
+    fn obstacle_in(&self, state: &Snapshot) -> Option<Obstacle> {
+        if self.namespace.as_ref().is_some_and(|key| state.get(key).is_none()) {
+            return Some(Obstacle::NoNamespace);
+        }
+        state.get(&self.own).map(|_| Obstacle::NameTaken)
+    }
+}
+
+/// An object that is kept for another attempt while its commit is under way. Hundreds of
+/// requests may wait for one commit, and their trees would fill the CPU's caches. So an
+/// object that is stored as given waits as text.
+enum Spare {
+    Text(Bytes),
+    Tree(Value),
+}
+
+impl Spare {
+    fn new(object: Value, draft: &Draft, is_stored_as_given: bool) -> Self {
+        if is_stored_as_given { Self::Text(draft.bytes.clone()) } else { Self::Tree(object) }
+    }
+
+    fn into_object(self, call: &Call) -> Result<Value, ApiError> {
+        match self {
+            Self::Tree(object) => Ok(object),
+            Self::Text(text) => {
+                let mut object = object::decode(&text)?;
+                object::canonicalize(call.stored, &mut object);
+                Ok(object)
+            }
+        }
+    }
+}

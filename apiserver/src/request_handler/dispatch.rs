@@ -1,0 +1,165 @@
+//! Passes an authorized request to the part of the server that answers it.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use http::request::Parts;
+use http::{Method, Request, Response, StatusCode};
+
+use super::{State, is_stream};
+use crate::admission::Recorder;
+use crate::aggregation::Remote;
+use crate::authz::gateway;
+use crate::client::Reviewed;
+use crate::error::ApiError;
+use crate::negotiate::{Form, Output};
+use crate::registry::{self, Call, Converter};
+use crate::request_info::RequestInfo;
+use crate::request_options::Options;
+use crate::response::{self, json_response};
+use crate::scheduling::Scheduling;
+use crate::user::UserInfo;
+use crate::{backup, members, pod_identity, resource_metrics};
+
+impl State {
+    pub(super) async fn dispatch(
+        &self,
+        mut info: RequestInfo,
+        user: UserInfo,
+        mut parts: Parts,
+        body: Body,
+        recorder: &Arc<Recorder>,
+    ) -> Result<Response<Body>, ApiError> {
+        if !info.is_resource_request {
+            return self.page(&info, &user, parts, body).await;
+        }
+        if info.api_group == resource_metrics::GROUP {
+            let (registry, query) = (&self.registry, parts.uri.query().unwrap_or_default());
+            let objects = &registry.admission.objects;
+            return resource_metrics::answer(&registry.streams, objects, &info, query).await;
+        }
+        if Scheduling::serves(&info) {
+            return self.scheduling.answer(&self.registry, &info, &user).await;
+        }
+        if gateway::is_narrowed(&info) {
+            info.subresource.clear();
+            // For pods the request's own selector is enough.
+            if info.resource != "pods" {
+                let options = Options::parse(parts.uri.query().unwrap_or_default())?;
+                return registry::gateway::answer(&self.registry, &user, &info, &options).await;
+            }
+        }
+        let identities = pod_identity::redirect(&mut info);
+        if self.registry.kinds.find(&info.api_group, &info.api_version, &info.resource).is_none()
+            && let Some(remote) = self.aggregation.find(&info.api_group, &info.api_version)
+        {
+            return self.forward(&remote, &user, parts, body).await;
+        }
+        let resource = self.registry.resolve(&info).await?;
+        let output = Output::negotiate(&parts.headers);
+        // Streams have content types of their own.
+        let output = match output {
+            _ if identities => Output { form: Form::PodIdentity, ..Output::JSON },
+            Err(_) if is_stream(&info) => Output::JSON,
+            output => output?,
+        };
+        let options = Options::parse(parts.uri.query().unwrap_or_default())?;
+        // Streams forward the headers; no other request uses them again.
+        let headers = if is_stream(&info) {
+            parts.headers.clone()
+        } else {
+            std::mem::take(&mut parts.headers)
+        };
+        let stored = resource.stored();
+        if let Some(warning) = resource.warning() {
+            recorder.warn(warning);
+        }
+        let call = Call {
+            info,
+            user,
+            resource,
+            stored,
+            converter: Converter::new(stored, &self.registry.services),
+            options,
+            output,
+            headers,
+            reviewed: parts.extensions.get::<Reviewed>().is_some(),
+            recorder: Arc::clone(recorder),
+        };
+        let served = self.registry.serve(call, parts, body).await;
+        // Errors have the warnings too.
+        let mut response = served.unwrap_or_else(ApiError::into_response);
+        response::warn(response.headers_mut(), &recorder.warnings());
+        Ok(response)
+    }
+
+    /// Answers non-resource requests.
+    async fn page(
+        &self,
+        info: &RequestInfo,
+        user: &UserInfo,
+        parts: Parts,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
+        let path = info.path.trim_end_matches('/');
+        let store = &self.registry.store;
+        if let Some(answer) = members::answer(&parts.method, path, body, store, &self.config).await
+        {
+            return answer;
+        }
+        if !matches!(parts.method, Method::GET | Method::HEAD) {
+            return Err(ApiError::method_not_allowed());
+        }
+        let query = parts.uri.query().unwrap_or_default();
+        match path {
+            "/metrics" => return Ok(self.metrics.page(store)),
+            backup::PATH => return backup::answer(&self.registry.store).await,
+            "/.well-known/openid-configuration" => {
+                return Ok(json(&self.authenticator.openid_configuration()));
+            }
+            "/openid/v1/jwks" => return Ok(json(&self.authenticator.jwks())),
+            _ => {}
+        }
+        if let Some(answer) = self.health.page(path, query, &self.registry) {
+            return Ok(answer);
+        }
+        // Boxed, so that the future of every other request stays small.
+        if let Some(answer) = Box::pin(self.observability.answer(user, &info.path, query)).await {
+            return answer;
+        }
+        // Aggregated APIs have a part in some documents, and documents of their own.
+        let plain = self.aggregation.plain_headers(path, &parts.headers);
+        let headers = plain.as_ref().unwrap_or(&parts.headers);
+        let own = match self.documents.page(path, query, headers).await {
+            Ok(None) => self.discovery.page(path, headers),
+            Ok(Some(answer)) => Ok(answer),
+            Err(error) => Err(error),
+        };
+        match own {
+            own if plain.is_some() => self.aggregation.extend(path, own, &parts.headers).await,
+            Err(error) if error.code == StatusCode::NOT_FOUND => {
+                match self.aggregation.find_document(path) {
+                    Some(remote) => self.forward(&remote, user, parts, Body::empty()).await,
+                    None => Err(error),
+                }
+            }
+            own => own,
+        }
+    }
+
+    /// Forwards a request to an aggregated API server.
+    async fn forward(
+        &self,
+        remote: &Remote,
+        user: &UserInfo,
+        parts: Parts,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
+        let request = Request::from_parts(parts, body);
+        self.aggregation.forward(remote, user, &self.registry.streams, request).await
+    }
+}
+
+fn json(value: &serde_json::Value) -> Response<Body> {
+    json_response(StatusCode::OK, Body::from(value.to_string()))
+}
