@@ -138,6 +138,15 @@ impl Round {
     fn is_full(&self) -> bool {
         self.close.is_some() || self.taken >= MAX_ROUND || self.bytes >= MAX_ROUND_BYTES
     }
+
+    /// Reports the round's size to the allocator and to the thread's scheduling.
+    fn record_load(&self, batching: &mut Batching) {
+        skiff_malloc::record_work(self.bytes);
+        // An idle member has ticks, but no transactions.
+        if !self.txns.is_empty() || self.taken == 0 {
+            batching.record(self.txns.len());
+        }
+    }
 }
 
 impl<L: LogStore> Driver<L> {
@@ -162,51 +171,64 @@ impl<L: LogStore> Driver<L> {
         requests: &mut mpsc::Receiver<Request>,
         runtime: &Handle,
     ) -> (Result<(), StoreError>, Option<Reply<()>>) {
-        let (mut closer, mut batching) = (None, Batching::default());
+        let mut batching = Batching::default();
         let mut next_tick = skiff_clock::after(tokio::time::Instant::now(), TICK);
-        while closer.is_none() {
-            let ticking = self.core.needs_ticks();
-            let first = if ticking {
-                runtime.block_on(async { timeout_at(next_tick, requests.recv()).await })
-            } else {
-                Ok(requests.blocking_recv())
+        loop {
+            // Collect: wait for a request or a tick, then take all requests that have queued up.
+            let tick = self.core.needs_ticks().then_some(next_tick);
+            let Some(round) = self.collect(requests, tick, runtime) else {
+                return (self.core.close(), None);
             };
-            let mut round = Round::default();
-            match first {
-                Ok(Some(request)) => self.take(request, &mut round),
-                Ok(None) => break,
-                Err(_) => {}
-            }
-            while !round.is_full() {
-                match requests.try_recv() {
-                    Ok(request) => self.take(request, &mut round),
-                    Err(_) => break,
-                }
-            }
-            skiff_malloc::record_work(round.bytes);
-            // An idle member has ticks, but no transactions.
-            if !round.txns.is_empty() || round.taken == 0 {
-                batching.record(round.txns.len());
-            }
+            round.record_load(&mut batching);
+
+            // Propose: all transactions become one log entry.
             self.core.propose(round.txns);
             self.core.read(round.reads);
-            // After the messages: a member that was suspended first handles
+
+            // Tick after the messages: a member that was suspended first handles
             // messages from its leader. A longer suspension counts as one tick.
             let now = tokio::time::Instant::now();
-            if ticking && now >= next_tick {
+            if tick.is_some_and(|due| now >= due) {
                 next_tick = skiff_clock::after(now, TICK);
                 self.core.tick();
             }
-            closer = round.close;
+
+            // Turn: save, replicate, apply what a majority has, and answer its clients.
             if let Err(error) = self.core.turn(&mut self.effects) {
-                return (Err(error), closer);
+                return (Err(error), round.close);
             }
             if !Arc::ptr_eq(&self.members, self.core.members()) {
                 self.members = self.core.members().clone();
                 self.effects.transport.follow(&self.members);
             }
+            if round.close.is_some() {
+                return (self.core.close(), round.close);
+            }
         }
-        (self.core.close(), closer)
+    }
+
+    /// The requests of the next round, which is empty if `tick` comes first. `None` once all
+    /// handles are dropped.
+    fn collect(
+        &mut self,
+        requests: &mut mpsc::Receiver<Request>,
+        tick: Option<tokio::time::Instant>,
+        runtime: &Handle,
+    ) -> Option<Round> {
+        let first = match tick {
+            Some(due) => runtime.block_on(async { timeout_at(due, requests.recv()).await }),
+            None => Ok(requests.blocking_recv()),
+        };
+        let mut round = Round::default();
+        if let Ok(request) = first {
+            self.take(request?, &mut round);
+        }
+        while !round.is_full()
+            && let Ok(request) = requests.try_recv()
+        {
+            self.take(request, &mut round);
+        }
+        Some(round)
     }
 
     fn take(&mut self, request: Request, round: &mut Round) {
