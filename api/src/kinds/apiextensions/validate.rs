@@ -430,30 +430,46 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
     }
 }
 
+/// The meaning of the annotation [`APPROVED`].
+#[derive(Clone, Copy, PartialEq)]
+enum Approval {
+    Missing,
+    /// A reason that starts with "unapproved".
+    Bypassed,
+    /// The URL of the approval.
+    Granted,
+    Invalid,
+}
+
+impl Approval {
+    fn of(annotation: &str) -> Self {
+        match annotation {
+            "" => Self::Missing,
+            text if text.starts_with("unapproved") => Self::Bypassed,
+            text if text.contains("://") => Self::Granted,
+            _ => Self::Invalid,
+        }
+    }
+}
+
 /// Kinds in the groups of Kubernetes itself need an approval, or a reason without one.
 fn approval(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let given = meta::annotation(object, APPROVED).unwrap_or_default();
-    let is_url = |text: &str| text.contains("://");
-    let state = |text: &str| match text {
-        "" => 0,
-        text if text.starts_with("unapproved") => 1,
-        text if is_url(text) => 2,
-        _ => 3,
-    };
-    let before = old.map(|old| state(meta::annotation(old, APPROVED).unwrap_or_default()));
-    if !is_protected(text(&object["spec"], "group")) || before == Some(state(given)) {
+    let state = Approval::of(given);
+    let before = old.map(|old| Approval::of(meta::annotation(old, APPROVED).unwrap_or_default()));
+    if !is_protected(text(&object["spec"], "group")) || before == Some(state) {
         return;
     }
     let path = Path::root("metadata.annotations");
     let path = path.key(APPROVED);
     let see = "see https://github.com/kubernetes/enhancements/pull/1111";
     let needed = format!("protected groups must have approval annotation {APPROVED:?}");
-    match state(given) {
-        0 => errors.required(&path, format!("{needed}, {see}")),
-        3 => {
+    match state {
+        Approval::Missing => errors.required(&path, format!("{needed}, {see}")),
+        Approval::Invalid => {
             let with = r#"with either a URL or a reason starting with "unapproved""#;
             errors.invalid(&path, given, format!("{needed} {with}, {see}"));
         }
-        _ => {}
+        Approval::Granted | Approval::Bypassed => {}
     }
 }
