@@ -22,6 +22,11 @@ pub(super) struct Manifest {
     pub(super) object: Value,
 }
 
+/// A file without objects, by its name.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} holds no objects")]
+pub(super) struct NoObjects(String);
+
 /// Loads all objects of all files in order, with the items of lists.
 pub(super) async fn load(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
     if files.is_empty() {
@@ -62,7 +67,7 @@ pub(super) async fn load(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
 fn add(manifests: &mut Vec<Manifest>, source: &str, text: &str) -> anyhow::Result<()> {
     let found = parse(text).with_context(|| format!("error parsing {source}"))?;
     if found.is_empty() {
-        bail!("{source} holds no objects");
+        bail!(NoObjects(source.to_owned()));
     }
     manifests
         .extend(found.into_iter().map(|object| Manifest { source: source.to_owned(), object }));

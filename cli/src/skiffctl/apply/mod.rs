@@ -114,7 +114,7 @@ pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
     let report = Report::new(&args.write)?;
     let files = FileArgs { refuse_links: args.prune, ..args.files.clone() };
     let manifests = manifest::load(&files).await.map_err(|error| {
-        if error.to_string().ends_with("holds no objects") {
+        if error.is::<manifest::NoObjects>() {
             error.context("no objects passed to apply")
         } else {
             error
