@@ -163,7 +163,7 @@ async fn bodies_have_a_size_limit_and_a_known_type() {
     assert_eq!(post("application/json", deep.clone().into()).await.code, 400);
     assert_eq!(post("application/yaml", deep.into()).await.code, 400);
     let yaml =
-        post("application/yaml", "metadata: {name: y}\ndata: {a: b}\n".into()).await.expect(201);
+        post("application/yaml", "metadata: {name: 'y'}\ndata: {a: b}\n".into()).await.expect(201);
     assert_eq!(yaml["data"]["a"], "b");
 }
 

@@ -10,4 +10,3 @@
 mod manual;
 pub mod skiff;
 pub mod skiffctl;
-mod text;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
-use serde_json::{Value, json};
+use serde_json::json;
 use sha2::{Digest, Sha256};
 use skiff_api::catalogue;
 use skiff_api::pod::{CONFIG_MIRROR, CONFIG_SOURCE, uid};
@@ -62,10 +62,10 @@ impl ManifestDir {
     /// The pods in the directory, by UID.
     pub fn read(&self) -> BTreeMap<String, Pod> {
         let mut pods = BTreeMap::new();
-        for (file, read) in self.texts() {
+        for (file, read) in self.files() {
             match read
                 .map_err(|error| error.to_string())
-                .and_then(|text| parse(&text, &file, &self.node))
+                .and_then(|bytes| parse(&bytes, &file, &self.node))
             {
                 Ok(pod) => {
                     pods.insert(uid(&pod).to_owned(), pod);
@@ -77,7 +77,7 @@ impl ManifestDir {
     }
 
     /// Files that are not hidden. Editors use hidden names for incomplete files.
-    fn texts(&self) -> Vec<(PathBuf, io::Result<String>)> {
+    fn files(&self) -> Vec<(PathBuf, io::Result<Vec<u8>>)> {
         let entries = match std::fs::read_dir(&self.path) {
             Ok(entries) => entries,
             Err(error) => return vec![(self.path.clone(), Err(error))],
@@ -86,13 +86,14 @@ impl ManifestDir {
             let hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
             !hidden && entry.path().is_file()
         });
-        files.map(|file| (file.path(), std::fs::read_to_string(file.path()))).collect()
+        files.map(|file| (file.path(), std::fs::read(file.path()))).collect()
     }
 }
 
 /// Parses a manifest in YAML or JSON as a pod of `node`.
-fn parse(text: &str, file: &Path, node: &str) -> Result<Pod, String> {
-    let mut pod: Value = serde_yaml::from_str(text).map_err(|error| error.to_string())?;
+fn parse(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, String> {
+    let pod = skiff_yaml::decode(bytes).and_then(|text| skiff_yaml::read(&text));
+    let mut pod = pod.map_err(|error| error.to_string())?;
     if (pod["apiVersion"].as_str(), pod["kind"].as_str()) != (Some("v1"), Some("Pod")) {
         return Err("it is not a Pod of v1".to_owned());
     }
@@ -102,7 +103,7 @@ fn parse(text: &str, file: &Path, node: &str) -> Result<Pod, String> {
         return Err(format!("unknown field {field:?}"));
     }
     let mut hash = Sha256::new();
-    for part in [node.as_bytes(), file.as_os_str().as_encoded_bytes(), text.as_bytes()] {
+    for part in [node.as_bytes(), file.as_os_str().as_encoded_bytes(), bytes] {
         hash.update(part);
         hash.update([0]);
     }
@@ -157,7 +158,7 @@ spec: {containers: [{name: a, image: 'img:1'}]}
     #[test]
     fn a_manifest_is_a_pod_of_its_node() {
         let file = Path::new("/etc/pods/web.yaml");
-        let pod = parse(MANIFEST, file, "n1").unwrap();
+        let pod = parse(MANIFEST.as_bytes(), file, "n1").unwrap();
         assert_eq!(pod.metadata.name.as_deref(), Some("web-n1"));
         assert_eq!(pod.metadata.namespace.as_deref(), Some("default"));
         assert_eq!(pod.spec.as_ref().unwrap().node_name.as_deref(), Some("n1"));
@@ -168,15 +169,26 @@ spec: {containers: [{name: a, image: 'img:1'}]}
         assert_eq!(mirrored_uid(&mirror), pod.metadata.uid.as_deref());
         assert!(!is_static(&mirror) && mirror.metadata.uid.is_none());
         // The same content gives the same pod; any change gives another one.
-        assert_eq!(parse(MANIFEST, file, "n1").unwrap(), pod);
+        assert_eq!(parse(MANIFEST.as_bytes(), file, "n1").unwrap(), pod);
         for (text, file, node) in [
             (MANIFEST.replace("img:1", "img:2"), "/etc/pods/web.yaml", "n1"),
             (MANIFEST.to_owned(), "/etc/pods/copy.yaml", "n1"),
             (MANIFEST.to_owned(), "/etc/pods/web.yaml", "n2"),
         ] {
-            let other = parse(&text, Path::new(file), node).unwrap();
+            let other = parse(text.as_bytes(), Path::new(file), node).unwrap();
             assert_ne!(other.metadata.uid, pod.metadata.uid);
         }
+    }
+
+    #[test]
+    fn a_manifest_is_read_as_kubernetes_reads_it() {
+        let spec = "hostNetwork: yes, securityContext: {<<: {runAsUser: 5}}, \
+            volumes: [{name: v, downwardAPI: {defaultMode: 0440}}], containers";
+        let text = MANIFEST.replace("containers", spec);
+        let spec = json!(parse(text.as_bytes(), Path::new("/f"), "n1").unwrap().spec);
+        assert_eq!(spec["volumes"][0]["downwardAPI"]["defaultMode"], 0o440);
+        assert_eq!(spec["hostNetwork"], true);
+        assert_eq!(spec["securityContext"]["runAsUser"], 5);
     }
 
     #[test]
@@ -189,7 +201,7 @@ spec: {containers: [{name: a, image: 'img:1'}]}
             (&MANIFEST.replace("name: a,", "name: A_,"), "spec.containers[0].name"),
         ];
         for (text, expected) in cases {
-            let error = parse(text, Path::new("/f"), "n1").unwrap_err();
+            let error = parse(text.as_bytes(), Path::new("/f"), "n1").unwrap_err();
             assert!(error.contains(expected), "{text}: {error}");
         }
     }

@@ -76,8 +76,9 @@ impl Audit {
     /// Reads the policy and opens the log; `-` is the standard output.
     pub(crate) fn open(policy: &Path, log: &Path) -> Result<Self, AuditError> {
         let read = |source| AuditError::Read { path: policy.to_owned(), source };
-        let text = std::fs::read_to_string(policy).map_err(read)?;
+        let bytes = std::fs::read(policy).map_err(read)?;
         let refuse = |why| AuditError::Policy { path: policy.to_owned(), why };
+        let text = skiff_yaml::decode(&bytes).map_err(|error| refuse(error.to_string()))?;
         let parsed = Policy::parse(&text).map_err(refuse)?;
         let sink: Box<dyn std::io::Write + Send> = if log == Path::new("-") {
             Box::new(std::io::stdout())

@@ -119,7 +119,8 @@ pub struct Decision {
 impl Policy {
     /// Reads and validates a policy.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let policy: Self = serde_yaml::from_str(text).map_err(|err| err.to_string())?;
+        let policy = skiff_yaml::read_settings(text).and_then(|file| Self::deserialize(&file));
+        let policy = policy.map_err(|err| err.to_string())?;
         if policy.api_version != "audit.k8s.io/v1" || policy.kind != "Policy" {
             return Err(format!(
                 "it is a {} of {}, not a Policy of audit.k8s.io/v1",
@@ -266,6 +267,15 @@ rules:
         assert_eq!(log.omit_stages, [Stage::RequestReceived, Stage::ResponseStarted]);
         assert!(!log.omit_managed_fields);
         assert!(decide("/api/v1/namespaces/prod/pods").omit_managed_fields);
+    }
+
+    #[test]
+    fn names_need_no_quotes() {
+        let rule = "{level: None, namespaces: [no, 0440], users: ~, omitManagedFields: yes}";
+        let text = format!("apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{rule}]");
+        let rule = &Policy::parse(&text).unwrap().rules[0];
+        assert_eq!(rule.namespaces, ["no", "0440"]);
+        assert_eq!(rule.omit_managed_fields, Some(true));
     }
 
     #[test]

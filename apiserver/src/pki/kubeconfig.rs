@@ -1,6 +1,7 @@
 //! Writes and reads kubeconfig files with embedded certificates and keys.
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
+use serde::de::Error as _;
 use serde_json::{Value, json};
 
 use super::{Issued, PkiError};
@@ -31,7 +32,7 @@ impl std::str::FromStr for Kubeconfig {
     type Err = KubeconfigError;
 
     fn from_str(text: &str) -> Result<Self, KubeconfigError> {
-        let file: Value = serde_yaml::from_str(text)?;
+        let file = skiff_yaml::read(text).map_err(serde_yaml::Error::custom)?;
         let missing = KubeconfigError::Missing;
         let (cluster, user) = (&file["clusters"][0]["cluster"], &file["users"][0]["user"]);
         let pem = |of: &Value, field: &'static str| {
@@ -75,7 +76,7 @@ pub fn render(
         "current-context": context,
         "preferences": {},
     });
-    Ok(serde_yaml::to_string(&config)?)
+    Ok(skiff_yaml::write(&config).map_err(serde_yaml::Error::custom)?)
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use http::{HeaderMap, header};
 use http_body_util::BodyExt as _;
 use serde_json::Value;
 use skiff_api::catalogue::{FieldValidation, field_problems, unknown_field};
+use skiff_yaml::Document;
 
-use super::yaml::{self, Document};
 use crate::error::ApiError;
 use crate::protobuf;
 
@@ -163,9 +163,9 @@ pub(crate) fn parse_json(bytes: &[u8]) -> Result<Value, ApiError> {
     })
 }
 
-/// Parses YAML of limited size and depth; see [`yaml`].
+/// Parses YAML of limited size and depth.
 pub(crate) fn parse_yaml(bytes: &[u8]) -> Result<Document, ApiError> {
-    yaml::parse(bytes)
+    skiff_yaml::read_untrusted(bytes)
         .map_err(|why| ApiError::bad_request(format!("error converting YAML to JSON: yaml: {why}")))
 }
 
@@ -182,9 +182,9 @@ mod tests {
 
     #[test]
     fn bodies_are_parsed_by_content_type() {
-        let yaml = b"a: 1\nb: [x, true]\n3: y\n";
+        let yaml = b"a: 1\nb: [x, true]\n3: z\n";
         let parsed = parse(&with_type("application/yaml; charset=utf-8"), yaml).unwrap();
-        assert_eq!(parsed.value, json!({"a": 1, "b": ["x", true], "3": "y"}));
+        assert_eq!(parsed.value, json!({"a": 1, "b": ["x", true], "3": "z"}));
         let twice = parse(&with_type("application/json"), br#"{"a":1,"a":2}"#).unwrap();
         assert_eq!(twice.source.problems(&[]), [r#"duplicate field "a""#]);
         let twice = parse(&with_type("application/yaml"), b"{a: 1, a: 2, x: 1}").unwrap();

@@ -31,7 +31,6 @@ mod typed;
 mod update;
 mod view;
 mod watch;
-mod yaml;
 
 use std::sync::Arc;
 

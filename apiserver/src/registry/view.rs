@@ -273,7 +273,7 @@ pub(crate) fn render(
         }
         Encoding::Json => Ok(json_response(code, Body::from(value.to_string()))),
         Encoding::Yaml => {
-            let text = serde_yaml::to_string(value).map_err(failed)?;
+            let text = skiff_yaml::write(value).map_err(failed)?;
             let mut response = json_response(code, Body::from(text));
             let media = HeaderValue::from_static("application/yaml");
             response.headers_mut().insert(header::CONTENT_TYPE, media);

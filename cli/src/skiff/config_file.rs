@@ -12,15 +12,15 @@
 //! over the file.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use anyhow::{Context, anyhow, bail};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory};
-use serde_yaml::Value;
+use skiff_yaml::{Content, Node, Scalar};
 
 use super::args::Cli;
-use crate::text;
 
 /// Adds the entries of the file in `--config` or `SKIFF_CONFIG`, for commands
 /// with that flag.
@@ -36,13 +36,29 @@ pub fn expand(arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     else {
         return Ok(arguments);
     };
-    let text = std::fs::read(&path)
-        .map_err(anyhow::Error::from)
-        .and_then(text::decode)
-        .with_context(|| format!("cannot read the config file {}", path.display()))?;
+    let text =
+        read(&path).with_context(|| format!("cannot read the config file {}", path.display()))?;
     let extra = arguments_of(&text, command, |variable| std::env::var_os(variable).is_some())
         .with_context(|| format!("the config file {}", path.display()))?;
     Ok(insert(arguments, extra))
+}
+
+/// The value of one flag in a file.
+pub(super) fn value_of(path: &Path, flag: &str) -> anyhow::Result<Option<String>> {
+    let entries = entries(&read(path)?)?;
+    Ok(entries.iter().find(|(key, _)| key == flag).and_then(|(_, value)| text_of(value)))
+}
+
+fn read(path: &Path) -> anyhow::Result<String> {
+    Ok(skiff_yaml::decode(&std::fs::read(path)?)?)
+}
+
+fn entries(text: &str) -> anyhow::Result<Vec<(String, Rc<Node>)>> {
+    match skiff_yaml::read_settings(text)?.content {
+        Content::Object(entries) => Ok(entries),
+        Content::Scalar(Scalar::Null, _) => Ok(Vec::new()),
+        _ => bail!("expected a mapping such as `api-port: 7443`"),
+    }
 }
 
 /// Whether a command has a flag of this name.
@@ -103,40 +119,60 @@ fn arguments_of(
     command: &Command,
     is_set: impl Fn(&str) -> bool,
 ) -> anyhow::Result<Vec<OsString>> {
-    let entries = match serde_yaml::from_str(text)? {
-        Value::Mapping(entries) => entries,
-        Value::Null => return Ok(Vec::new()),
-        _ => bail!("expected a mapping such as `api-port: 7443`"),
-    };
     let mut arguments = Vec::new();
-    for (key, value) in entries {
-        let Value::String(key) = key else { bail!("a flag's name is text, not {key:?}") };
+    for (key, value) in entries(text)? {
         if is_set(&format!("SKIFF_{}", key.to_uppercase().replace('-', "_"))) {
             continue;
         }
-        // A list becomes one value with commas, as flags for lists expect. An
-        // argument on the command line replaces the whole list.
-        let text = |value: &Value| match value {
-            Value::String(text) => Ok(text.clone()),
-            Value::Number(number) => Ok(number.to_string()),
-            _ => bail!("{key}: expected text, a number, a switch or a list of those"),
+        let text = |value: &Rc<Node>| {
+            text_of(value).ok_or_else(|| {
+                anyhow!("{key}: expected text, a number, a switch or a list of those")
+            })
         };
-        let argument = match &value {
-            // A switch without a value.
-            Value::Bool(_) => format!("--{key}"),
-            Value::Sequence(values) => {
-                let values = values.iter().map(text).collect::<anyhow::Result<Vec<_>>>()?;
-                format!("--{key}={}", values.join(","))
+        let (argument, is_given) = match &value.content {
+            Content::Scalar(Scalar::Bool(on), _)
+                if is_switch(command, &key) || text_of(&value).is_none() =>
+            {
+                (format!("--{key}"), *on)
             }
-            value => format!("--{key}={}", text(value)?),
+            // A list becomes one value with commas, as flags for lists expect. An
+            // argument on the command line replaces the whole list.
+            Content::List(values) => {
+                let values = values.iter().map(text).collect::<anyhow::Result<Vec<_>>>()?;
+                (format!("--{key}={}", values.join(",")), true)
+            }
+            _ => (format!("--{key}={}", text(&value)?), true),
         };
         let argument = argument.into();
         check(command, &key, &argument)?;
-        if value != Value::Bool(false) {
-            arguments.push(argument);
-        }
+        arguments.extend(is_given.then_some(argument));
     }
     Ok(arguments)
+}
+
+fn is_switch(command: &Command, name: &str) -> bool {
+    let mut flags = command.get_arguments();
+    flags.any(|flag| flag.get_long() == Some(name) && !flag.get_action().takes_values())
+}
+
+/// The value that a scalar gives a flag; `None` for `true`, `false` and null. Spellings that
+/// only YAML 1.1 takes for a boolean or a number, such as `no` and `0440`, stay as they are:
+/// existing files mean them as text.
+fn text_of(node: &Node) -> Option<String> {
+    let Content::Scalar(scalar, written) = &node.content else { return None };
+    let digits = written.trim_start_matches(['+', '-']);
+    let is_padded =
+        digits.len() > 1 && digits.starts_with('0') && digits.bytes().all(|it| it.is_ascii_digit());
+    match *scalar {
+        Scalar::Null => None,
+        Scalar::Bool(on) if written.eq_ignore_ascii_case(&on.to_string()) => None,
+        _ if is_padded || written.contains(['_', 'X', 'O']) || digits.starts_with("0B") => {
+            Some(written.clone())
+        }
+        Scalar::Int(int) => Some(int.to_string()),
+        Scalar::Float(float) if float.is_finite() => Some(format!("{float:?}")),
+        _ => Some(written.clone()),
+    }
 }
 
 /// Inserts `extra` after the subcommand, before the other arguments.
@@ -198,6 +234,28 @@ mod tests {
     fn a_variable_takes_precedence_over_the_file() {
         let args = parse("node-name: filed\n", &["skiff", "up"], Some("SKIFF_NODE_NAME")).unwrap();
         assert_eq!(args.node.node_name, None);
+    }
+
+    #[test]
+    fn flags_that_take_text_keep_the_values_of_earlier_releases() {
+        let skiff = Cli::command();
+        let up = skiff.find_subcommand("up").unwrap();
+        let kept = ["yes", "on", "N", "0440", "-010", "08", "1_000", "0X1f", "2001-12-14", "1.0"];
+        let numbers = [("1.10", "1.1"), ("0x1f", "31"), ("0o17", "15"), ("1e3", "1000.0")];
+        let others = [("'1.10'", "1.10"), ("'true'", "true"), ("[no, 010, 2]", "no,010,2")];
+        for (written, value) in kept.map(|it| (it, it)).into_iter().chain(numbers).chain(others) {
+            let arguments = arguments_of(&format!("data-dir: {written}"), up, |_| false).unwrap();
+            assert_eq!(arguments, [format!("--data-dir={value}").as_str()]);
+        }
+    }
+
+    #[test]
+    fn switches_take_the_booleans_of_kubernetes() {
+        let command = clap::Command::new("c").arg(clap::arg!(--a));
+        for (written, count) in [("true", 1), ("yes", 1), ("On", 1), ("false", 0), ("no", 0)] {
+            let arguments = arguments_of(&format!("a: {written}"), &command, |_| false).unwrap();
+            assert_eq!(arguments, vec!["--a"; count]);
+        }
     }
 
     #[test]

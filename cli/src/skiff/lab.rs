@@ -213,14 +213,11 @@ fn voters(group: &Group) -> usize {
 
 /// Copies a master's kubeconfig with the lab's loopback port as its server.
 fn write_kubeconfig(original: &Path, copy: &Path, port: u16) -> anyhow::Result<()> {
-    let mut document: serde_yaml::Value =
-        serde_yaml::from_str(&std::fs::read_to_string(original)?)?;
-    let server = document
-        .get_mut("clusters")
-        .and_then(|clusters| clusters.get_mut(0)?.get_mut("cluster")?.get_mut("server"));
+    let mut document = skiff_yaml::read(&std::fs::read_to_string(original)?)?;
+    let server = document.pointer_mut("/clusters/0/cluster/server");
     *server.context("the master's kubeconfig names no server")? =
         format!("https://127.0.0.1:{port}").into();
-    let text = serde_yaml::to_string(&document)?;
+    let text = skiff_yaml::write(&document)?;
     if std::fs::read_to_string(copy).is_ok_and(|old| old == text) {
         return Ok(());
     }

@@ -19,7 +19,6 @@ use skiff_client::Api;
 use skiff_lab::{Lab, Role};
 
 use super::token;
-use crate::skiffctl::yaml;
 
 const VAGRANTFILE: &str = include_str!("../../../vagrant/Vagrantfile");
 const PROVISION: &str = include_str!("../../../packaging/provision");
@@ -109,7 +108,7 @@ pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
         let objects: Vec<Value> =
             list(&client, path).await?.into_iter().filter_map(portable).collect();
         if !objects.is_empty() {
-            let documents = objects.iter().map(yaml::to_string).collect::<Result<Vec<_>, _>>()?;
+            let documents = objects.iter().map(skiff_yaml::write).collect::<Result<Vec<_>, _>>()?;
             let name = path.rsplit('/').next().unwrap_or_default();
             files.push((format!("manifests/{number:04}-{name}.yaml"), documents.join("---\n")));
         }

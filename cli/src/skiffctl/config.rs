@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::args::GlobalArgs;
 use super::connect::{Session, kubeconfig_paths};
+use super::manifest;
 use super::output::{columns, json_text, to_base64};
-use super::{manifest, yaml};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -130,7 +130,7 @@ impl Files {
         let read = |path: PathBuf| {
             let mut file = json!({"apiVersion": "v1", "kind": "Config"});
             if path.exists() {
-                let text = manifest::read(&path).and_then(|text| yaml::documents(&text));
+                let text = manifest::read(&path).and_then(|text| Ok(skiff_yaml::read_all(&text)?));
                 let text = text.with_context(|| format!("cannot read {}", path.display()))?;
                 if let Some(document) = text.into_iter().next() {
                     file = document;
@@ -244,7 +244,7 @@ fn save(path: &Path, file: &Value) -> anyhow::Result<()> {
     }
     // A link stays a link.
     let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let text = yaml::to_string(file)?;
+    let text = skiff_yaml::write(file)?;
     let written = skiff_files::replace(&target, text.as_bytes(), skiff_files::Access::Private);
     written.with_context(|| format!("cannot write {}", path.display()))
 }
@@ -483,7 +483,7 @@ fn view(
         }
     }
     match output {
-        "yaml" => print!("{}", yaml::to_string(&merged)?),
+        "yaml" => print!("{}", skiff_yaml::write(&merged)?),
         "json" => print!("{}", json_text(merged)?),
         other => match super::output::Format::parse(other)? {
             super::output::Format::JsonPath(template) => print!("{}", template.render(&merged)),

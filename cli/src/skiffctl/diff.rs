@@ -12,7 +12,7 @@ use super::apply;
 use super::args::FileArgs;
 use super::connect::Session;
 use super::errors::{During, WithCode, is_not_found};
-use super::{manifest, output, target, yaml};
+use super::{manifest, output, target};
 
 /// Exit code when the comparison failed; 1 means that there are differences.
 const FAILED: u8 = 2;
@@ -98,7 +98,7 @@ async fn write_both(
         };
         let file = format!("{version}.{}.{namespace}.{name}", kind.kind);
         for (directory, object) in [(live, &before), (merged, &after)] {
-            let text = if object.is_null() { String::new() } else { yaml::to_string(object)? };
+            let text = if object.is_null() { String::new() } else { skiff_yaml::write(object)? };
             std::fs::write(directory.join(&file), text)?;
         }
     }

@@ -15,7 +15,7 @@ use super::errors;
 use super::select::SelectArgs;
 use super::target::{self, Found};
 use super::write::{self, Report};
-use super::{manifest, output, yaml};
+use super::{manifest, output};
 
 const HEAD: &str = "\
 # Please edit the object below. Lines beginning with a '#' will be ignored,
@@ -122,7 +122,11 @@ fn document(args: &EditArgs, found: &[Found]) -> anyhow::Result<String> {
         1 => objects.remove(0),
         _ => json!({"apiVersion": "v1", "kind": "List", "items": objects}),
     };
-    if args.output == "json" { output::json_text(document) } else { yaml::to_string(&document) }
+    if args.output == "json" {
+        output::json_text(document)
+    } else {
+        Ok(skiff_yaml::write(&document)?)
+    }
 }
 
 fn open_editor(path: &Path) -> anyhow::Result<()> {

@@ -9,8 +9,7 @@ use serde_json::Value;
 
 use super::args::FileArgs;
 use super::connect::{download, warn};
-use super::{kustomize, yaml};
-use crate::text;
+use super::kustomize;
 
 /// Extensions of files that are read from a directory.
 const ENDINGS: [&str; 3] = ["yaml", "yml", "json"];
@@ -46,7 +45,7 @@ pub(super) async fn load(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
     let mut manifests = Vec::new();
     for name in &files.filename {
         if name.starts_with("http://") || name.starts_with("https://") {
-            let text = download(name).await.and_then(text::decode);
+            let text = download(name).await.and_then(|bytes| Ok(skiff_yaml::decode(&bytes)?));
             let text = text.with_context(|| format!("cannot read {name}"))?;
             add(&mut manifests, name, &text)?;
             continue;
@@ -82,7 +81,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<String> {
     } else {
         bytes = fs::read(path)?;
     }
-    text::decode(bytes)
+    Ok(skiff_yaml::decode(&bytes)?)
 }
 
 fn files_of(path: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>> {
@@ -135,7 +134,7 @@ fn files_below(directory: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>
 /// Parses YAML documents or JSON.
 pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Value>> {
     let mut objects = Vec::new();
-    for document in yaml::documents(text)? {
+    for document in skiff_yaml::read_all(text)? {
         match document {
             object @ Value::Object(_) => flatten(object, &mut objects)?,
             other => bail!("expected an object with apiVersion and kind, found {other}"),

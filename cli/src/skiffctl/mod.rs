@@ -70,7 +70,6 @@ mod go_template;
 mod output;
 mod streams;
 mod tabs;
-pub(crate) mod yaml;
 
 use std::process::ExitCode;
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use skiff_api::jsonpath::Template;
 
 use super::discover::Kind;
-use super::{go_template, yaml};
+use super::go_template;
 
 /// An output format.
 #[derive(Debug)]
@@ -115,7 +115,7 @@ impl Format {
             }
             Self::Json { .. } => print!("{}", json_text(document(objects, alone))?),
             Self::Yaml { .. } => {
-                let text = yaml::to_string(&document(objects, alone))?;
+                let text = skiff_yaml::write(&document(objects, alone))?;
                 // Documents of one command are separated.
                 static PRINTED: AtomicBool = AtomicBool::new(false);
                 let separator = if PRINTED.swap(true, Ordering::Relaxed) { "---\n" } else { "" };

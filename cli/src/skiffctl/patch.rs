@@ -9,10 +9,10 @@ use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
 use super::args::{DryRun, WriteArgs};
 use super::connect::Session;
 use super::errors::status;
+use super::manifest;
 use super::select::SelectArgs;
 use super::target::{self, Found};
 use super::write::{JSON_PATCH, MERGE, Report, STRATEGIC, query};
-use super::{manifest, yaml};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -56,7 +56,8 @@ pub(super) async fn run(session: &Session, args: PatchArgs) -> anyhow::Result<()
             bail!("must specify --patch or --patch-file containing the contents of the patch")
         }
     };
-    let documents = yaml::documents(&text).with_context(|| format!("unable to parse {text:?}"))?;
+    let documents =
+        skiff_yaml::read_all(&text).with_context(|| format!("unable to parse {text:?}"))?;
     let [patch] = documents.as_slice() else { bail!("the patch is not one document") };
     let content_type = match args.r#type.as_str() {
         "json" => JSON_PATCH,

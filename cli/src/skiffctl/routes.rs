@@ -14,7 +14,6 @@ use skiff_gateway::proxy::{Explanation, Question, RouteStats, Stats, TOKEN_HEADE
 use super::connect::{Session, warn};
 use super::discover::encode;
 use super::output::{columns, escape_controls};
-use super::yaml;
 
 #[derive(Debug, Args)]
 pub(super) struct TopRoutesArgs {
@@ -115,7 +114,7 @@ pub(super) async fn why(
 ) -> anyhow::Result<()> {
     let explanations = explain(session, question).await?;
     match output {
-        Some("yaml") => print!("{}", yaml::to_string(&serde_json::to_value(&explanations)?)?),
+        Some("yaml") => print!("{}", skiff_yaml::write(&serde_json::to_value(&explanations)?)?),
         Some(_) => println!("{:#}", serde_json::to_value(&explanations)?),
         None => print!("{}", explanations.into_iter().map(render).collect::<Vec<_>>().join("\n")),
     }

@@ -13,7 +13,7 @@ use super::connect::Session;
 use super::discover::Kind;
 use super::target::Found;
 use super::write::{self, Report};
-use super::{attach, duration, streams, wait, yaml};
+use super::{attach, duration, streams, wait};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -207,7 +207,7 @@ pub(super) async fn started(
 
 /// Applies `--overrides`.
 fn change(pod: &mut Value, text: &str, form: &str) -> anyhow::Result<()> {
-    let documents = yaml::documents(text).context("invalid --overrides")?;
+    let documents = skiff_yaml::read_all(text).context("invalid --overrides")?;
     let [patch] = documents.as_slice() else { bail!("--overrides is not one document") };
     let shape =
         skiff_api::catalogue::find("", "v1", "pods").and_then(|pods| pods.behaviour.shape());

@@ -11,10 +11,10 @@ use jiff::tz::TimeZone;
 use skiff_observe::kind::Kind;
 use skiff_observe::trace::{Stage, State, Step, Trace};
 
+use super::FAILED;
 use super::connect::Session;
 use super::discover::encode;
 use super::output::escape_controls;
-use super::{FAILED, yaml};
 
 /// Delay before a watch that has ended starts again.
 const RECONNECT: Duration = Duration::from_millis(500);
@@ -128,7 +128,7 @@ struct Printer {
 impl Printer {
     fn print(&mut self, trace: &Trace) -> anyhow::Result<()> {
         match self.output.as_deref() {
-            Some("yaml") => print!("---\n{}", yaml::to_string(&serde_json::to_value(trace)?)?),
+            Some("yaml") => print!("---\n{}", skiff_yaml::write(&serde_json::to_value(trace)?)?),
             Some(_) => println!("{}", serde_json::to_string(trace)?),
             None => print!("{}", self.render(trace)),
         }

@@ -5,7 +5,6 @@ use serde_json::json;
 
 use super::connect::Session;
 use super::output::json_text;
-use super::yaml;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -43,7 +42,7 @@ pub(super) async fn run(session: &Session, args: VersionArgs) -> anyhow::Result<
     if args.output.as_deref() == Some("json") {
         print!("{}", json_text(versions)?);
     } else {
-        print!("{}", yaml::to_string(&versions)?);
+        print!("{}", skiff_yaml::write(&versions)?);
     }
     Ok(())
 }

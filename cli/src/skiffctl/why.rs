@@ -6,8 +6,8 @@ use skiff_api::scheduling::{Explanation, Verdict};
 
 use super::connect::Session;
 use super::output::{columns, escape_controls};
+use super::routes;
 use super::target::{self, Purpose};
-use super::{routes, yaml};
 
 /// Number of nodes that are shown; `-o json` has them all.
 const SHOWN: usize = 50;
@@ -57,7 +57,7 @@ pub(super) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> 
         answer => answer?,
     };
     match args.output.as_deref() {
-        Some("yaml") => print!("{}", yaml::to_string(&answer)?),
+        Some("yaml") => print!("{}", skiff_yaml::write(&answer)?),
         Some(_) => println!("{}", serde_json::to_string_pretty(&answer)?),
         None => {
             let explanation = serde_json::from_value(answer)

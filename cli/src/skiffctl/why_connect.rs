@@ -15,7 +15,6 @@ use skiff_policy::{Counters, denied_counter, rule_counter};
 use super::connect::Session;
 use super::output::columns;
 use super::target::{self, Purpose};
-use super::yaml;
 
 /// `HOST:PORT[/PROTOCOL]`.
 #[derive(Debug, PartialEq, Eq)]
@@ -76,7 +75,7 @@ pub(super) async fn run(
     }
     let answer = serde_json::json!({"endpoints": endpoints});
     match output {
-        Some("yaml") => print!("{}", yaml::to_string(&answer)?),
+        Some("yaml") => print!("{}", skiff_yaml::write(&answer)?),
         Some(_) => println!("{}", serde_json::to_string_pretty(&answer)?),
         None => print!("{}", render(&client.name, to, &endpoints)),
     }

@@ -12,7 +12,7 @@ const POLICY: &str = include_str!("../definitions/policy.yaml");
 /// Returns the definitions, and then the classes and APIServices, as JSON.
 pub fn bundled() -> Vec<Vec<String>> {
     let lines = BufReader::new(GzDecoder::new(GATEWAY_API)).lines();
-    let policy = serde_yaml::from_str::<Value>(POLICY).map(|policy| policy.to_string());
+    let policy = skiff_yaml::read(POLICY).map(|policy| policy.to_string());
     let class = |group: &str, kind: &str, spec: Value| {
         let version = format!("{group}/v1");
         json!({"apiVersion": version, "kind": kind, "metadata": {"name": CLASS}, "spec": spec})

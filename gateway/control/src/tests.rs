@@ -44,7 +44,7 @@ impl Cluster {
 
     /// Writes an object, and returns the objects that were translated again.
     fn put(&mut self, kind: Kind, path: &str, yaml: &str) -> Vec<Key> {
-        let mut object: Value = serde_yaml::from_str(yaml).unwrap();
+        let mut object: Value = skiff_yaml::read(yaml).unwrap();
         object["metadata"]["namespace"] = json!(key(kind, path).namespace);
         object["metadata"]["name"] = json!(key(kind, path).name);
         self.event(kind, Event::Apply(object))

@@ -15,6 +15,8 @@ use anyhow::{Context, bail};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, ValueHint};
 
+use crate::skiff::config_file;
+
 /// A variable and its value.
 pub(super) type Variable = (String, String);
 
@@ -93,12 +95,8 @@ pub(super) fn data_dir(text: &str, default: &str) -> anyhow::Result<String> {
         return Ok(dir);
     }
     let Some(config) = value_in(text, "SKIFF_CONFIG") else { return Ok(default.to_owned()) };
-    let read = || -> anyhow::Result<Option<String>> {
-        let text = crate::text::decode(std::fs::read(Path::new(&config))?)?;
-        let entries: serde_yaml::Value = serde_yaml::from_str(&text)?;
-        Ok(entries.get("data-dir").and_then(|dir| dir.as_str()).map(str::to_owned))
-    };
-    let dir = read().with_context(|| format!("cannot read the config file {config}"))?;
+    let dir = config_file::value_of(Path::new(&config), "data-dir")
+        .with_context(|| format!("cannot read the config file {config}"))?;
     Ok(dir.unwrap_or_else(|| default.to_owned()))
 }
 

@@ -21,7 +21,7 @@ use skiff_api::patch::apply_merge;
 
 use super::connect::Session;
 use super::create::{Sources, config_map, secret};
-use super::{manifest, yaml};
+use super::manifest;
 
 /// Names of the file, in the order of preference.
 const FILES: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "Kustomization"];
@@ -49,7 +49,7 @@ pub(super) struct KustomizeArgs {
 
 pub(super) async fn run(_: &Session, args: KustomizeArgs) -> anyhow::Result<()> {
     let documents = build(&args.directory)?;
-    let documents = documents.iter().map(yaml::to_string).collect::<anyhow::Result<Vec<_>>>()?;
+    let documents = documents.iter().map(skiff_yaml::write).collect::<Result<Vec<_>, _>>()?;
     let text = documents.join("---\n");
     match &args.output {
         Some(path) => {
@@ -130,8 +130,9 @@ fn accumulate(
         )
     })?;
     let read = || format!("cannot read {}", file.display());
-    let documents =
-        manifest::read(&file).and_then(|text| yaml::documents(&text)).with_context(read)?;
+    let documents = manifest::read(&file)
+        .and_then(|text| Ok(skiff_yaml::read_all(&text)?))
+        .with_context(read)?;
     let kustomization = match documents.as_slice() {
         [one] if one.is_object() => one,
         [] => &json!({}),

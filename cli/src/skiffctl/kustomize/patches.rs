@@ -8,7 +8,7 @@ use skiff_api::catalogue;
 use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
 use skiff_api::selector::LabelSelector;
 
-use super::super::{manifest, yaml};
+use super::super::manifest;
 use super::references::{find, names, namespaces};
 use super::{file_in, list, text};
 
@@ -32,7 +32,7 @@ pub(super) fn run(
             }
             None => (text(&entry["patch"]), "patch".to_owned()),
         };
-        for patch in yaml::documents(&content).with_context(|| shown.clone())? {
+        for patch in skiff_yaml::read_all(&content).with_context(|| shown.clone())? {
             apply(&patch, &entry["target"], objects).with_context(|| shown.clone())?;
         }
     }

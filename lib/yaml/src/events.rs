@@ -11,18 +11,18 @@ use std::ptr::null_mut;
 #[expect(clippy::unsafe_removed_from_name, reason = "its calls stay in unsafe blocks")]
 use unsafe_libyaml as sys;
 
-use super::Refusal;
+use crate::Error;
 
 /// A step through a text.
-pub(super) struct Event {
-    pub(super) kind: Kind,
+pub(crate) struct Event {
+    pub(crate) kind: Kind,
     /// The name that the node gets for aliases.
-    pub(super) anchor: Option<String>,
-    pub(super) tag: Option<String>,
-    pub(super) line: usize,
+    pub(crate) anchor: Option<String>,
+    pub(crate) tag: Option<String>,
+    pub(crate) line: usize,
 }
 
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// A document begins.
     Document,
     /// A list begins.
@@ -40,10 +40,10 @@ pub(super) enum Kind {
 }
 
 /// Gives each event to `take`, until the text ends, is invalid, or `take` refuses.
-pub(super) fn read(
+pub(crate) fn read(
     text: &str,
-    mut take: impl FnMut(Event) -> Result<(), Refusal>,
-) -> Result<(), Refusal> {
+    mut take: impl FnMut(Event) -> Result<(), Error>,
+) -> Result<(), Error> {
     let mut parser = MaybeUninit::<sys::yaml_parser_t>::uninit();
     let mut event = MaybeUninit::<sys::yaml_event_t>::uninit();
     let (parser, event) = (parser.as_mut_ptr(), event.as_mut_ptr());
@@ -52,7 +52,7 @@ pub(super) fn read(
     // call has filled it, and is deleted once.
     unsafe {
         if sys::yaml_parser_initialize(parser).fail {
-            return Err(Refusal::new(1, "the parser cannot start"));
+            return Err(Error::new(1, "the parser cannot start"));
         }
         sys::yaml_parser_set_input_string(parser, text.as_ptr(), text.len() as u64);
         let mut result = Ok(());
@@ -108,13 +108,23 @@ unsafe fn copy(event: &sys::yaml_event_t) -> Option<Event> {
 }
 
 /// Converts the error of a failed parser, with its line in `text`.
-fn problem(parser: &sys::yaml_parser_t, text: &str) -> Refusal {
-    // SAFETY: The parser sets the problem to a static C string.
-    let why = unsafe { c_string(parser.problem.cast()) }.unwrap_or_default();
+fn problem(parser: &sys::yaml_parser_t, text: &str) -> Error {
+    // SAFETY: The parser sets problem and context to static C strings, or to null.
+    let (why, context) =
+        unsafe { (c_string(parser.problem.cast()), c_string(parser.context.cast())) };
+    let why = why.unwrap_or_default();
     if parser.error == sys::YAML_READER_ERROR {
-        return Refusal::at_byte(text.as_bytes(), parser.problem_offset as usize, why);
+        return Error::at_byte(text.as_bytes(), parser.problem_offset as usize, why);
     }
-    Refusal::new(parser.problem_mark.line as usize + 1, why)
+    let (at, begun) = (parser.problem_mark, parser.context_mark);
+    let mut error = Error::new(at.line as usize + 1, why);
+    error.column = Some(at.column as usize + 1);
+    error.hint = match text.as_bytes().get(at.index as usize) {
+        Some(b'\t') => Some("indent with spaces, not tabs".to_owned()),
+        _ if begun.line < at.line => context.map(|it| format!("{it} from line {}", begun.line + 1)),
+        _ => None,
+    };
+    error
 }
 
 /// # Safety

@@ -1,25 +1,24 @@
-//! Decodes text files in the encodings of common editors and shells.
+//! Decodes text in the encodings of common editors and shells.
 
-use anyhow::bail;
+use crate::Error;
 
-/// Decodes UTF-8, and UTF-16 with a byte order mark, which PowerShell's `>`
-/// writes. The mark is removed.
-pub(crate) fn decode(bytes: Vec<u8>) -> anyhow::Result<String> {
-    let unit: fn([u8; 2]) -> u16 = match bytes.as_slice() {
+/// Decodes UTF-8, and UTF-16 with a byte order mark, which PowerShell's `>` writes. The mark
+/// is removed.
+pub fn decode(bytes: &[u8]) -> Result<String, Error> {
+    let unit: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,
         _ => {
-            let Ok(text) = String::from_utf8(bytes) else {
-                bail!("the text is neither UTF-8 nor UTF-16 with a byte order mark");
-            };
-            return Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text));
+            let text = str::from_utf8(bytes)
+                .map_err(|error| Error::at_byte(bytes, error.valid_up_to(), "invalid UTF-8"))?;
+            return Ok(text.strip_prefix('\u{feff}').unwrap_or(text).to_owned());
         }
     };
     let (pairs, rest) = bytes[2..].as_chunks::<2>();
     let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
     match String::from_utf16(&units) {
         Ok(text) if rest.is_empty() => Ok(text),
-        _ => bail!("the text begins as UTF-16 does and is not"),
+        _ => Err(Error::new(1, "the text begins as UTF-16 does and is not")),
     }
 }
 
@@ -41,10 +40,10 @@ mod tests {
             utf16([0xff, 0xfe], u16::to_le_bytes),
             utf16([0xfe, 0xff], u16::to_be_bytes),
         ] {
-            assert_eq!(decode(bytes).unwrap(), text);
+            assert_eq!(decode(&bytes).unwrap(), text);
         }
         for bytes in [&b"\xff\xfea"[..], b"\xff\xfe\x00\xd8", b"a: \xe4"] {
-            assert!(decode(bytes.to_vec()).is_err(), "{bytes:?}");
+            assert!(decode(bytes).is_err(), "{bytes:?}");
         }
     }
 }

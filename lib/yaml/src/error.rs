@@ -1,0 +1,48 @@
+//! Errors, with their place in the text.
+
+use std::fmt;
+
+/// An error in a YAML text, or a value that cannot be written. Its message has one line.
+#[derive(Debug)]
+pub struct Error {
+    pub(crate) line: Option<usize>,
+    pub(crate) column: Option<usize>,
+    why: String,
+    /// A likely cause, such as a quote that was opened earlier.
+    pub(crate) hint: Option<String>,
+}
+
+impl Error {
+    pub(crate) fn new(line: usize, why: impl Into<String>) -> Self {
+        Self { line: Some(line), column: None, why: why.into(), hint: None }
+    }
+
+    pub(crate) fn at_byte(bytes: &[u8], at: usize, why: impl Into<String>) -> Self {
+        Self::new(1 + bytes.iter().take(at).filter(|byte| **byte == b'\n').count(), why)
+    }
+
+    /// Only the line and the cause.
+    pub(crate) fn brief(self) -> Self {
+        Self { column: None, hint: None, ..self }
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.line, self.column) {
+            (Some(line), Some(column)) => write!(f, "line {line}, column {column}: ")?,
+            (Some(line), None) => write!(f, "line {line}: ")?,
+            (None, _) => {}
+        }
+        f.write_str(&self.why)?;
+        self.hint.iter().try_for_each(|hint| write!(f, " ({hint})"))
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl serde::de::Error for Error {
+    fn custom<T: fmt::Display>(why: T) -> Self {
+        Self { line: None, column: None, why: why.to_string(), hint: None }
+    }
+}

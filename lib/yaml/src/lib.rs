@@ -1,0 +1,126 @@
+//! Reads YAML as Kubernetes reads it, and writes YAML that reads back the same.
+//!
+//! Kubernetes converts YAML to JSON with go-yaml, which follows YAML 1.1 with some changes:
+//! `0440` is an octal number, `yes` a boolean, `<<` merges objects, and a key becomes text.
+//! Here `events` parses a text, `tree` builds its nodes within limits, `scalar` gives them
+//! their types, and `node` converts them.
+//!
+//! Where one document is expected, Kubernetes ignores further ones; this reader refuses them
+//! unless they are empty. It also refuses `[a:]` and `"\'"` as its parser does, and takes a few
+//! valid texts that Kubernetes refuses, such as `[a?b]`.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod events;
+mod node;
+mod scalar;
+mod tree;
+
+mod encoding;
+mod error;
+mod write;
+
+#[cfg(test)]
+mod tests;
+
+use serde_json::Value;
+
+pub use encoding::decode;
+pub use error::Error;
+pub use node::{Content, Node};
+pub use scalar::Scalar;
+use tree::{Size, Tree};
+pub use write::write;
+
+/// Greatest size of a document from a client, with aliases expanded. It may have as much text
+/// as a body in JSON.
+const UNTRUSTED: Size = Size { nodes: 200_000, text: 3 << 20 };
+
+/// Greatest number of bytes in all `%TAG` lines from a client. The parser reads them again
+/// for each directive and each tag.
+const DIRECTIVES: usize = 1024;
+
+/// Greatest number of bytes of white space in a row from a client. Within a scalar, the
+/// parser clears a buffer of that size after each word.
+const BLANKS: usize = 10_000;
+
+/// Reads one document in YAML or JSON. The last value of a repeated key counts.
+pub fn read(text: &str) -> Result<Value, Error> {
+    if is_like_json(text)
+        && let Ok(value) = serde_json::from_str(text)
+    {
+        return Ok(value);
+    }
+    Tree::parse(text, Size::for_file(text))?.only()?.to_value()
+}
+
+/// Reads all documents in YAML or JSON, as `kubectl -f` does. Empty ones are left out.
+pub fn read_all(text: &str) -> Result<Vec<Value>, Error> {
+    if is_like_json(text)
+        && let Ok(values) = serde_json::Deserializer::from_str(text).into_iter().collect()
+    {
+        return Ok(values);
+    }
+    // kubectl splits a file by lines. So the last one gets a line break, and each of several
+    // files that were joined may have a byte order mark.
+    let mut text = text.replace("---\n\u{feff}", "---\n").replace("---\r\n\u{feff}", "---\n");
+    if !text.ends_with('\n') {
+        text.push('\n');
+    }
+    let tree = Tree::parse(&text, Size::for_file(&text))?;
+    tree.documents.iter().filter(|node| !node.is_null()).map(|node| node.to_value()).collect()
+}
+
+/// Reads a file of settings, in which no key may be repeated. Its scalars keep their spelling
+/// for a reader that expects text: [`Node`] is a `serde::Deserializer`.
+pub fn read_settings(text: &str) -> Result<Node, Error> {
+    let mut tree = Tree::parse(text, Size::for_file(text))?;
+    match std::mem::take(&mut tree.duplicates).into_iter().next() {
+        Some(duplicate) => Err(duplicate),
+        None => Ok(Node::clone(&*tree.only()?)),
+    }
+}
+
+/// A document from a client.
+#[derive(Debug)]
+pub struct Document {
+    /// The value, in which the last value of a repeated key counts.
+    pub value: Value,
+    /// Messages about repeated keys, with Kubernetes' wording: `line 3: key "a" already set
+    /// in map`.
+    pub duplicates: Vec<String>,
+}
+
+/// Reads one document from a client, in time and memory that grow only with its length.
+/// Errors have Kubernetes' form: a line and a cause.
+pub fn read_untrusted(bytes: &[u8]) -> Result<Document, Error> {
+    let text = decode(bytes)?;
+    check_text(&text)?;
+    let tree = Tree::parse(&text, UNTRUSTED).map_err(Error::brief)?;
+    let duplicates = tree.duplicates.iter().map(Error::to_string).collect();
+    Ok(Document { value: tree.only()?.to_value()?, duplicates })
+}
+
+/// JSON has a parser of its own, because YAML refuses some of its tabs and escapes.
+fn is_like_json(text: &str) -> bool {
+    text.trim_start().starts_with('{')
+}
+
+/// Refuses what would keep the parser busy between two events.
+fn check_text(text: &str) -> Result<(), Error> {
+    let lines = text.trim_start_matches('\u{feff}');
+    let lines = lines.split(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);
+    if lines.filter(|line| line.starts_with("%TAG")).map(str::len).sum::<usize>() > DIRECTIVES {
+        return Err(Error::new(1, format!("more than {DIRECTIVES} bytes of %TAG directives")));
+    }
+    let mut blank_since = 0;
+    for (at, letter) in text.char_indices() {
+        if !letter.is_whitespace() {
+            blank_since = at + letter.len_utf8();
+        } else if at - blank_since >= BLANKS {
+            let why = format!("more than {BLANKS} bytes of white space in a row");
+            return Err(Error::at_byte(text.as_bytes(), blank_since, why));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! The nodes of a document, and their conversion to JSON or to a type.
+
+use std::rc::Rc;
+
+use serde::de::value::{MapDeserializer, SeqDeserializer};
+use serde::de::{Deserializer, IntoDeserializer, Visitor};
+use serde_json::{Number, Value};
+
+use crate::scalar::json_number;
+use crate::{Error, Scalar};
+
+/// A scalar, a list or an object. An alias shares the node of its anchor.
+#[derive(Debug, Clone)]
+pub struct Node {
+    pub(crate) line: usize,
+    /// The node's content.
+    pub content: Content,
+}
+
+/// The content of a node.
+#[derive(Debug, Clone)]
+pub enum Content {
+    /// A scalar's meaning, and its text.
+    Scalar(Scalar, String),
+    /// The items of a list.
+    List(Vec<Rc<Node>>),
+    /// Keys and values in their order, including merged ones. A key may be repeated.
+    Object(Vec<(String, Rc<Node>)>),
+}
+
+impl Node {
+    pub(crate) fn is_null(&self) -> bool {
+        matches!(self.content, Content::Scalar(Scalar::Null, _))
+    }
+
+    pub(crate) fn to_value(&self) -> Result<Value, Error> {
+        let number = |number: Option<Number>, text: &str| {
+            let refusal = || Error::new(self.line, format!("{text} is not a JSON number"));
+            number.map(Value::Number).ok_or_else(refusal)
+        };
+        match &self.content {
+            Content::Scalar(Scalar::Null, _) => Ok(Value::Null),
+            Content::Scalar(Scalar::Bool(value), _) => Ok(Value::Bool(*value)),
+            Content::Scalar(Scalar::Int(int), text) => number(Number::from_i128(*int), text),
+            Content::Scalar(Scalar::Float(float), text) => number(json_number(*float), text),
+            Content::Scalar(Scalar::Text, text) => Ok(text.as_str().into()),
+            Content::List(items) => items.iter().map(|item| item.to_value()).collect(),
+            Content::Object(entries) => {
+                entries.iter().map(|(key, value)| Ok((key.clone(), value.to_value()?))).collect()
+            }
+        }
+    }
+
+    /// Gives an error this node's line, unless it has that of an inner node.
+    fn locate<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+        result.map_err(|mut error| {
+            error.line.get_or_insert(self.line);
+            error
+        })
+    }
+}
+
+/// A field that takes text gets any scalar as it is written, as in go-yaml. Null is an empty
+/// text or list.
+impl<'de> Deserializer<'de> for &Node {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.locate(match &self.content {
+            Content::Scalar(..) => {
+                self.to_value()?.deserialize_any(visitor).map_err(serde::de::Error::custom)
+            }
+            Content::List(items) => {
+                visitor.visit_seq(SeqDeserializer::new(items.iter().map(|item| &**item)))
+            }
+            Content::Object(entries) => {
+                let entries = entries.iter().map(|(key, value)| (key.as_str(), &**value));
+                visitor.visit_map(MapDeserializer::new(entries))
+            }
+        })
+    }
+
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match &self.content {
+            Content::Scalar(Scalar::Null, _) => self.locate(visitor.visit_str("")),
+            Content::Scalar(_, text) => self.locate(visitor.visit_str(text)),
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let empty = Node { line: self.line, content: Content::List(Vec::new()) };
+        if self.is_null() { &empty } else { self }.deserialize_any(visitor)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if self.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        match &self.content {
+            Content::Scalar(_, text) => {
+                self.locate(visitor.visit_enum(text.as_str().into_deserializer()))
+            }
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str bytes byte_buf unit unit_struct
+        newtype_struct tuple tuple_struct map struct identifier ignored_any
+    }
+}
+
+impl IntoDeserializer<'_, Error> for &Node {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}

@@ -1,0 +1,134 @@
+//! Gives a scalar its type, by the rules of go-yaml.
+//!
+//! They are those of YAML 1.1, but dates and numbers in base 60 (`12:30`) stay text, and
+//! `0o17` and `1e3` are numbers.
+
+use base64::Engine as _;
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
+use serde_json::Number;
+
+/// Prefix of the tags that are written with `!!`.
+pub(crate) const STANDARD_TAG: &str = "tag:yaml.org,2002:";
+
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
+);
+
+/// The meaning of a scalar.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Scalar {
+    /// `null`, `~`, or nothing.
+    Null,
+    /// `true`, `yes`, `on`, `y`, or one of their opposites.
+    Bool(bool),
+    /// An integer within the range of `i64` or `u64`.
+    Int(i128),
+    /// Any other number, also `.inf` and `.nan`.
+    Float(f64),
+    /// The text itself.
+    Text,
+}
+
+impl Scalar {
+    /// The meaning of `text` without quotes or a tag.
+    pub fn of(text: &str) -> Self {
+        match text {
+            "" | "~" | "null" | "Null" | "NULL" => Self::Null,
+            "true" | "True" | "TRUE" | "yes" | "Yes" | "YES" => Self::Bool(true),
+            "on" | "On" | "ON" | "y" | "Y" => Self::Bool(true),
+            "false" | "False" | "FALSE" | "no" | "No" | "NO" => Self::Bool(false),
+            "off" | "Off" | "OFF" | "n" | "N" => Self::Bool(false),
+            ".nan" | ".NaN" | ".NAN" => Self::Float(f64::NAN),
+            ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => Self::Float(f64::INFINITY),
+            "-.inf" | "-.Inf" | "-.INF" => Self::Float(f64::NEG_INFINITY),
+            _ => number(text).unwrap_or(Self::Text),
+        }
+    }
+
+    /// The meaning of `text` with a tag. Unknown tags make a text; `!!binary` decodes it.
+    pub(crate) fn tagged(text: &mut String, tag: &str) -> Result<Self, String> {
+        match (tag.strip_prefix(STANDARD_TAG).unwrap_or_default(), Self::of(text)) {
+            ("null", found @ Self::Null)
+            | ("bool", found @ Self::Bool(_))
+            | ("int", found @ Self::Int(_))
+            | ("float", found @ Self::Float(_)) => Ok(found),
+            ("float", Self::Int(int)) => Ok(Self::Float(int as f64)),
+            ("null" | "bool" | "int" | "float", _) => Err(format!("the value does not fit {tag}")),
+            ("binary", _) => {
+                *text = binary(text).ok_or("!!binary value contains invalid base64 data")?;
+                Ok(Self::Text)
+            }
+            _ => Ok(Self::Text),
+        }
+    }
+
+    /// The key that a scalar becomes in JSON; `None` for null.
+    pub(crate) fn to_key(self, text: &str) -> Option<String> {
+        Some(match self {
+            Self::Null => return None,
+            Self::Bool(key) => key.to_string(),
+            Self::Int(key) => key.to_string(),
+            Self::Float(key) => float_key(key as f32),
+            Self::Text => text.to_owned(),
+        })
+    }
+}
+
+/// A float in JSON. Go writes a whole one without a fraction, so `replicas: 1.0` is valid.
+pub(crate) fn json_number(float: f64) -> Option<Number> {
+    let whole = (float.abs() < 1e21).then(|| float.to_string().parse().ok()).flatten();
+    whole.and_then(Number::from_i128).or_else(|| Number::from_f64(float))
+}
+
+fn number(text: &str) -> Option<Scalar> {
+    let is_digit = |side: Option<char>| side.is_some_and(|side| side.is_ascii_digit());
+    let is_between_digits = |(at, _): (usize, &str)| {
+        is_digit(text[..at].chars().next_back()) && is_digit(text[at + 1..].chars().next())
+    };
+    match text.chars().next()? {
+        '0'..='9' | '+' | '-' => {}
+        '.' if text.match_indices('_').all(is_between_digits) => {}
+        _ => return None,
+    }
+    let text = text.replace('_', "");
+    let float = || text.parse().ok().filter(|float: &f64| float.is_finite());
+    integer(&text).map(Scalar::Int).or_else(|| float().map(Scalar::Float))
+}
+
+fn integer(text: &str) -> Option<i128> {
+    // In binary alone, the sign may follow the prefix.
+    if let Some(signed) = text.strip_prefix("0b").filter(|rest| rest.starts_with(['+', '-'])) {
+        return i64::from_str_radix(signed, 2).ok().map(i128::from);
+    }
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let (radix, digits) = match unsigned.split_at_checked(2) {
+        Some(("0x" | "0X", digits)) => (16, digits),
+        Some(("0o" | "0O", digits)) => (8, digits),
+        Some(("0b" | "0B", digits)) => (2, digits),
+        _ if unsigned.starts_with('0') => (8, unsigned),
+        _ => (10, unsigned),
+    };
+    let size = u64::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))?;
+    let int = if text.starts_with('-') { -i128::from(size) } else { i128::from(size) };
+    (unsigned.len() == text.len() || i64::try_from(int).is_ok()).then_some(int)
+}
+
+/// Decodes base64. Each byte that is not UTF-8 becomes U+FFFD, as in Go's JSON.
+fn binary(text: &str) -> Option<String> {
+    let bytes = BASE64.decode(text.replace(['\r', '\n'], "")).ok()?;
+    let chunks = bytes.utf8_chunks();
+    Some(chunks.map(|it| it.valid().to_owned() + &"\u{fffd}".repeat(it.invalid().len())).collect())
+}
+
+/// A float as Go formats it with `%g`.
+fn float_key(float: f32) -> String {
+    let scientific = format!("{float:e}");
+    match scientific.split_once('e').and_then(|(digits, power)| Some((digits, power.parse().ok()?)))
+    {
+        Some((_, -4..6_i32)) => float.to_string(),
+        Some((digits, power)) => format!("{digits}e{power:+03}"),
+        None if float.is_nan() => ".nan".to_owned(),
+        None => scientific.replace("inf", ".inf"),
+    }
+}

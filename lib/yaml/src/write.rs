@@ -1,0 +1,34 @@
+//! Writes YAML in the layout of `kubectl -o yaml`.
+
+use serde::de::Error as _;
+use serde::{Serialize, Serializer};
+use serde_json::Value;
+use serde_saphyr::DoubleQuoted;
+
+use crate::Error;
+
+/// Writes a value as one document. Text that would be read as another type gets quotes.
+pub fn write(value: &Value) -> Result<String, Error> {
+    let options = serde_saphyr::ser_options! {
+        compact_list_indent: true,
+        // Long lines are not wrapped, so that they can be searched.
+        folded_wrap_chars: usize::MAX,
+    };
+    serde_saphyr::to_string_with_options(&Quoting(value), options).map_err(Error::custom)
+}
+
+/// Quotes text that begins with a tab. In a block, Kubernetes would take that for indentation.
+struct Quoting<'a>(&'a Value);
+
+impl Serialize for Quoting<'_> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Value::Array(items) => out.collect_seq(items.iter().map(Quoting)),
+            Value::Object(map) => out.collect_map(map.iter().map(|(key, it)| (key, Quoting(it)))),
+            Value::String(text) if text.trim_start_matches('\n').starts_with('\t') => {
+                DoubleQuoted(text).serialize(out)
+            }
+            other => other.serialize(out),
+        }
+    }
+}
