@@ -5,7 +5,7 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
-use crate::tls::PROVIDER;
+use crate::trust::PROVIDER;
 
 /// Errors from reading certificates and keys.
 #[derive(Debug, thiserror::Error)]

@@ -30,7 +30,7 @@ async fn connects(
     server: &CertifiedKey,
     version: &'static SupportedProtocolVersion,
 ) -> bool {
-    let server = ServerConfig::builder_with_provider(tls::PROVIDER.clone())
+    let server = ServerConfig::builder_with_provider(trust::PROVIDER.clone())
         .with_protocol_versions(&[version])
         .unwrap()
         .with_no_client_auth()

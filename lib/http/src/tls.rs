@@ -4,17 +4,13 @@ use std::io;
 use std::sync::{Arc, LazyLock};
 
 use rustls::client::ResolvesClientCert;
-use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{InvalidDnsNameError, ServerName};
 use rustls::{CertificateError, ClientConfig, Error, InvalidMessage};
 use tokio_rustls::TlsConnector;
 pub use tokio_rustls::client::TlsStream;
 
 use crate::connection::Stream;
-use crate::trust::Trust;
-
-pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(ring::default_provider()));
+use crate::trust::{PROVIDER, Trust};
 
 /// Makes the settings of a client. It presents `identity` to servers that ask for a
 /// certificate, and offers `protocols` by ALPN.
