@@ -7,18 +7,14 @@
 use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::{
-    ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig,
-    SignatureScheme,
-    client::{ResolvesClientCert, danger::HandshakeSignatureValid},
+    ClientConfig, RootCertStore, ServerConfig, SignatureScheme,
+    client::ResolvesClientCert,
     crypto::{CryptoProvider, ring},
-    server::{
-        ClientHello, ResolvesServerCert, WebPkiClientVerifier,
-        danger::{ClientCertVerified, ClientCertVerifier},
-    },
+    server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::CertifiedKey,
 };
 use rustls_pki_types::{CertificateDer, UnixTime};
-use skiff_http::{PemError, Trust};
+use skiff_http::{AnyClient, PemError, Trust};
 
 use super::{CertificateAuthority, Issued, PkiError};
 
@@ -89,51 +85,6 @@ impl ClientVerifier {
     }
 }
 
-/// Requests a certificate in the handshake and accepts any.
-#[derive(Debug)]
-struct AcceptAnyCertificate(Arc<ClientVerifier>);
-
-impl ClientCertVerifier for AcceptAnyCertificate {
-    fn client_auth_mandatory(&self) -> bool {
-        false
-    }
-
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.0.0.root_hint_subjects()
-    }
-
-    fn verify_client_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        Ok(ClientCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.0.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.0.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.0.supported_verify_schemes()
-    }
-}
-
 /// See [`super::Pki::server_config`].
 pub(super) fn server_config(
     certificate: Arc<CurrentCertificate>,
@@ -141,7 +92,7 @@ pub(super) fn server_config(
 ) -> Result<Arc<ServerConfig>, PkiError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(Arc::new(AcceptAnyCertificate(verifier)))
+        .with_client_cert_verifier(Arc::new(AnyClient(verifier.0.root_hint_subjects().to_vec())))
         .with_cert_resolver(certificate);
     // Only other masters request the last protocol.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), PEER_PROTOCOL.to_vec()];

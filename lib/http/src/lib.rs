@@ -1,4 +1,4 @@
-//! TLS and HTTP clients over any stream, and the checks of servers' certificates.
+//! TLS and HTTP clients over any stream, and the checks of certificates.
 //!
 //! A caller opens a stream, encrypts it with [`connect_tls`] if it needs to, and speaks HTTP
 //! with [`send_once`] or [`connect_http2`]. [`Trust`] lists all ways to recognize a server.
@@ -9,12 +9,14 @@
 mod tls;
 mod trust;
 
+mod any_client;
 mod connection;
 mod pem;
 
 #[cfg(test)]
 mod tests;
 
+pub use any_client::AnyClient;
 pub use connection::{Http2Sender, Stream, connect_http2, send_once};
 pub use pem::{PemError, read_identity, read_roots};
 pub use tls::{HandshakeFailure, TlsStream, client_config, connect_tls, server_name, unchecked};
