@@ -6,28 +6,27 @@
 //! has to list again, they get the difference between the two lists, so they
 //! never miss a deletion.
 //!
-//! `kube`'s `watcher` lists, watches and reconnects. Its shared `reflector` does
-//! not fit: it reports neither deletions nor the object before a change. A
-//! ReplicaSet needs both: a deleted pod needs a replacement, and a pod with a new
-//! owner concerns the old owner too.
+//! The client's `Reflector` lists, watches and reconnects. This projection adds indexes,
+//! and the object before a change: a pod with a new owner concerns the old owner too.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::BoxStream;
-use kube::runtime::utils::Backoff;
 use kube::runtime::watcher::{self, Event};
 use kube::{Client, Resource};
 use serde::de::DeserializeOwned;
-use skiff_client::{Api, watch_with};
+use skiff_client::{Api, Change, Delays, Reflector, watch_with};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, warn};
+use tracing::debug;
 
-use crate::error::chain;
 use crate::meta::{self, Key};
+
+/// Delays between attempts to reconnect: the server is in the same process or one hop away.
+pub(crate) const RECONNECT: Delays = Delays::new(Duration::from_millis(50), Duration::from_secs(5));
 
 type Subscriber<K> = Box<dyn Fn(Option<&Arc<K>>, Option<&Arc<K>>) + Send + Sync>;
 
@@ -171,22 +170,22 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         }
     }
 
-    /// Makes the cache hold exactly `listed` and notifies the subscribers of each
-    /// difference.
-    fn replace(&self, listed: Vec<K>) {
-        let mut gone: BTreeMap<Key, Arc<K>> = self.read().objects.clone();
-        for object in listed {
-            let known = gone.remove(&Key::of(object.meta()));
-            let unchanged = known.is_some_and(|known| {
-                known.meta().resource_version == object.meta().resource_version
-            });
-            if !unchanged {
-                self.apply(object);
-            }
+    /// Stores a listed object, unless the cache has this revision of it.
+    fn apply_listed(&self, object: K) {
+        let known = self.get(&Key::of_object(&object));
+        let version = &object.meta().resource_version;
+        if known.is_none_or(|known| known.meta().resource_version != *version) {
+            self.apply(object);
         }
-        for object in gone.into_values() {
-            self.remove(&object);
-        }
+    }
+
+    /// Drops the objects that a complete list did not have.
+    fn retain(&self, listed: &BTreeSet<Key>) {
+        let gone: Vec<_> = (self.read().objects.iter())
+            .filter(|(key, _)| !listed.contains(key))
+            .map(|(_, object)| Arc::clone(object))
+            .collect();
+        gone.iter().for_each(|object| self.remove(object));
     }
 }
 
@@ -230,7 +229,7 @@ where
         config: watcher::Config,
         cancel: CancellationToken,
     ) {
-        let events = watch_with(Api::<K>::all(client), config, Reconnect::default());
+        let events = watch_with(Api::<K>::all(client), config, RECONNECT);
         self.feed(&K::plural(&()), events, cancel).await;
     }
 }
@@ -241,61 +240,25 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     pub(crate) async fn feed(
         self,
         kind: &str,
-        mut events: BoxStream<'static, watcher::Result<Event<K>>>,
+        events: BoxStream<'static, watcher::Result<Event<K>>>,
         cancel: CancellationToken,
     ) {
-        let mut listed = Vec::new();
-        // Every attempt to list resets the watch's own back-off.
-        let mut failed_lists = Reconnect::default();
-        loop {
-            let event = tokio::select! {
-                () = cancel.cancelled() => return,
-                event = events.next() => event,
-            };
-            match event {
-                Some(Ok(Event::Apply(object))) => self.apply(object),
-                Some(Ok(Event::Delete(object))) => self.remove(&object),
-                Some(Ok(Event::Init)) => listed.clear(),
-                Some(Ok(Event::InitApply(object))) => listed.push(object),
-                Some(Ok(Event::InitDone)) => {
-                    self.replace(std::mem::take(&mut listed));
+        // Passes run meanwhile and trust `revision`, which a part of a list would raise.
+        let reflector = Reflector::over(kind, events).keyed(Key::of_object).whole_lists();
+        let mut reflector = reflector.list_delays(RECONNECT).warning();
+        while let Some(change) = cancel.run_until_cancelled(reflector.next()).await {
+            match change {
+                Change::Listing => {}
+                Change::Put(object) if reflector.is_listing() => self.apply_listed(object),
+                Change::Put(object) => self.apply(object),
+                Change::Delete(object) => self.remove(&object),
+                Change::Listed(keys) => {
+                    self.retain(&keys);
                     self.0.synced.send_replace(true);
-                    failed_lists.reset();
-                    debug!(kind, objects = self.read().objects.len(), "listed");
+                    debug!(kind, objects = keys.len(), "listed");
                 }
-                Some(Err(err)) => {
-                    warn!(kind, error = chain(&err), "watch interrupted, will reconnect");
-                    if matches!(err, watcher::Error::InitialListFailed(_)) {
-                        let pause = tokio::time::sleep(failed_lists.next().unwrap_or_default());
-                        cancel.run_until_cancelled(pause).await;
-                    }
-                }
-                None => return,
             }
         }
-    }
-}
-
-/// Delay between attempts to reconnect: 50 ms doubling to 5 s, since the
-/// server is in the same process or one hop away.
-#[derive(Default)]
-pub(crate) struct Reconnect {
-    attempts: u32,
-}
-
-impl Iterator for Reconnect {
-    type Item = std::time::Duration;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let delay = std::time::Duration::from_millis(50 << self.attempts.min(7));
-        self.attempts += 1;
-        Some(delay.min(std::time::Duration::from_secs(5)))
-    }
-}
-
-impl Backoff for Reconnect {
-    fn reset(&mut self) {
-        self.attempts = 0;
     }
 }
 
@@ -303,6 +266,7 @@ impl Backoff for Reconnect {
 mod tests {
     use std::sync::Mutex;
 
+    use futures::{FutureExt, StreamExt};
     use k8s_openapi::api::core::v1::ConfigMap;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -326,6 +290,12 @@ mod tests {
             index: |map| meta::labels(&map.metadata).values().cloned().collect(),
             ..Default::default()
         })
+    }
+
+    fn list(cache: &Cache<ConfigMap>, objects: Vec<ConfigMap>) {
+        let events = objects.into_iter().map(Event::InitApply).chain([Event::InitDone]);
+        let events = futures::stream::iter(events.map(Ok)).boxed();
+        cache.clone().feed("configmaps", events, CancellationToken::new()).now_or_never();
     }
 
     fn names(objects: &[Arc<ConfigMap>]) -> Vec<&str> {
@@ -358,17 +328,23 @@ mod tests {
             };
             log.lock().unwrap().push((name(old), name(new)));
         });
-        cache.replace(vec![
-            object("a", "kept", 1, "red"),
-            object("a", "gone", 2, "red"),
-            object("a", "new", 3, "red"),
-        ]);
+        list(
+            &cache,
+            vec![
+                object("a", "kept", 1, "red"),
+                object("a", "gone", 2, "red"),
+                object("a", "new", 3, "red"),
+            ],
+        );
         seen.lock().unwrap().clear();
-        cache.replace(vec![
-            object("a", "kept", 1, "red"),
-            object("a", "new", 5, "red"),
-            object("a", "more", 6, "red"),
-        ]);
+        list(
+            &cache,
+            vec![
+                object("a", "kept", 1, "red"),
+                object("a", "new", 5, "red"),
+                object("a", "more", 6, "red"),
+            ],
+        );
         let expected = [
             (Some("new".to_owned()), Some("new".to_owned())),
             (None, Some("more".to_owned())),

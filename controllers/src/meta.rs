@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -14,50 +13,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
 use kube::Resource;
 use kube::api::Preconditions;
 use kube::core::{Selector, SelectorExt};
+pub(crate) use skiff_client::Key;
 
 use crate::error::Error;
-
-/// Names an object of a kind that the context implies. Cluster-scoped objects
-/// have an empty namespace. Ordered by namespace first, so that the objects of
-/// one namespace are a range.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Key {
-    /// The namespace, empty for cluster-scoped objects.
-    pub(crate) namespace: String,
-    /// The name.
-    pub(crate) name: String,
-}
-
-impl Key {
-    /// The key of `namespace` and `name`.
-    pub(crate) fn new(namespace: &str, name: &str) -> Self {
-        Self { namespace: namespace.to_owned(), name: name.to_owned() }
-    }
-
-    /// The key of the object that carries `meta`.
-    pub(crate) fn of(meta: &ObjectMeta) -> Self {
-        Self {
-            namespace: meta.namespace.clone().unwrap_or_default(),
-            name: meta.name.clone().unwrap_or_default(),
-        }
-    }
-}
-
-impl fmt::Display for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.namespace.is_empty() {
-            f.write_str(&self.name)
-        } else {
-            write!(f, "{}/{}", self.namespace, self.name)
-        }
-    }
-}
-
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
 
 /// The object's name, empty when it has none.
 pub(crate) fn name(meta: &ObjectMeta) -> &str {

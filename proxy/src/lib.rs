@@ -26,7 +26,6 @@ pub mod host;
 
 pub mod dns;
 mod health;
-mod progress;
 mod watch;
 
 use std::net::{IpAddr, SocketAddr};

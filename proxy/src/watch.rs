@@ -12,16 +12,14 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::FutureExt;
 use futures::future::join_all;
-use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::core::PartialObjectMeta;
-use kube::runtime::watcher::{self, Event};
+use kube::runtime::watcher::Config;
 use kube::{Client, ResourceExt};
-use serde::de::DeserializeOwned;
-use skiff_client::{Api, chain};
+use skiff_client::{Api, Change, Reflector, chain};
 use skiff_hostnet::nft::NftError;
 use skiff_hostnet::notices::TableNotices;
 use skiff_hostnet::pace::Pace;
@@ -33,7 +31,6 @@ use tracing::{info, warn};
 
 use crate::health::HealthChecks;
 use crate::host::{self, QUIET, sleep_until};
-use crate::progress;
 use crate::rules::TABLE;
 use crate::sync::Rules;
 use crate::view::{ObjectName, View, read_service, read_slice};
@@ -57,105 +54,99 @@ pub(crate) struct Stages {
     pub(crate) ready: tokio::sync::watch::Sender<bool>,
 }
 
-enum Change {
-    Node(Box<Event<PartialObjectMeta<Node>>>),
-    Service(Box<Event<Service>>),
-    Slice(Box<Event<EndpointSlice>>),
-}
-
-/// The objects received so far in a list.
-#[derive(Debug, Default)]
-struct Listing {
-    listed: BTreeSet<ObjectName>,
-    /// Whether a list was received completely.
-    complete: bool,
-}
-
-/// Applies events to the view, and records the affected services.
+/// Applies the changes of the watches to the view, and records the affected services.
 struct Intake {
     view: Arc<RwLock<View>>,
+    node: Reflector<PartialObjectMeta<Node>>,
+    services: Reflector<Service, ObjectName>,
+    slices: Reflector<EndpointSlice, ObjectName>,
     newest: passes::Revisions,
-    services: Listing,
-    slices: Listing,
     dirty: BTreeSet<ObjectName>,
     zone: Option<String>,
-    knows_zone: bool,
 }
 
 impl Intake {
-    fn take(&mut self, change: Change) {
-        let view = Arc::clone(&self.view);
-        let mut view = view.write().unwrap_or_else(PoisonError::into_inner);
-        match change {
-            Change::Node(event) => match *event {
-                Event::Apply(node) | Event::InitApply(node) => {
-                    self.zone = node.labels().get(ZONE).cloned();
-                }
-                Event::InitDone => self.knows_zone = true,
-                Event::Init | Event::Delete(_) => {}
+    fn new(client: Client, node_name: &str, view: Arc<RwLock<View>>) -> Self {
+        let own = Config::default().fields(&format!("metadata.name={node_name}"));
+        let services = Reflector::new(Api::all(client.clone()), Config::default());
+        let slices = Reflector::new(Api::all(client.clone()), Config::default());
+        Self {
+            view,
+            node: Reflector::new(Api::all(client), own).warning(),
+            services: services.keyed(name_of).warning(),
+            slices: slices.keyed(name_of).warning(),
+            newest: passes::Revisions::default(),
+            dirty: BTreeSet::new(),
+            zone: None,
+        }
+    }
+
+    /// Waits for a change, and applies it and all that are available. Cancel-safe.
+    async fn take_batch(&mut self) {
+        self.take().await;
+        for _ in 1..BATCH {
+            let Some(()) = self.take().now_or_never() else { break };
+        }
+    }
+
+    async fn take(&mut self) {
+        tokio::select! {
+            change = self.node.next() => if let Change::Put(node) = change {
+                self.zone = node.labels().get(ZONE).cloned();
             },
-            Change::Service(event) => self.take_service(&mut view, *event),
-            Change::Slice(event) => self.take_slice(&mut view, *event),
+            change = self.services.next() => self.take_service(change),
+            change = self.slices.next() => self.take_slice(change),
         }
     }
 
-    fn take_service(&mut self, view: &mut View, event: Event<Service>) {
-        progress::note(&mut self.newest.services, &event);
-        match event {
-            Event::Init => self.services.listed.clear(),
-            Event::InitApply(service) => {
-                self.services.listed.insert(name_of(&service));
-                self.put_service(view, &service);
-            }
-            Event::Apply(service) => self.put_service(view, &service),
-            Event::InitDone => {
-                self.dirty.extend(view.retain_services(&self.services.listed));
-                self.services = Listing { complete: true, ..Listing::default() };
-            }
-            Event::Delete(service) => {
+    fn take_service(&mut self, change: Change<Service, ObjectName>) {
+        note_revision(&mut self.newest.services, &change);
+        let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        match change {
+            Change::Listing => {}
+            Change::Put(service) => {
                 let name = name_of(&service);
-                if view.remove_service(&name) {
-                    self.dirty.insert(name);
+                self.dirty.extend(view.put_service(&name, read_service(&service)).then_some(name));
+            }
+            Change::Delete(service) => {
+                let name = name_of(&service);
+                self.dirty.extend(view.remove_service(&name).then_some(name));
+            }
+            Change::Listed(names) => self.dirty.extend(view.retain_services(&names)),
+        }
+    }
+
+    fn take_slice(&mut self, change: Change<EndpointSlice, ObjectName>) {
+        note_revision(&mut self.newest.slices, &change);
+        let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        match change {
+            Change::Listing => {}
+            Change::Put(slice) => match (name_of(&slice), read_slice(&slice)) {
+                (name, Some((service, slice))) => {
+                    self.dirty.extend(view.put_slice(&name, &service, slice));
                 }
-            }
+                // Without the label the slice belongs to no service.
+                (name, None) => self.dirty.extend(view.remove_slice(&name)),
+            },
+            Change::Delete(slice) => self.dirty.extend(view.remove_slice(&name_of(&slice))),
+            Change::Listed(names) => self.dirty.extend(view.retain_slices(&names)),
         }
     }
 
-    fn take_slice(&mut self, view: &mut View, event: Event<EndpointSlice>) {
-        progress::note(&mut self.newest.slices, &event);
-        match event {
-            Event::Init => self.slices.listed.clear(),
-            Event::InitApply(slice) => {
-                self.slices.listed.insert(name_of(&slice));
-                self.put_slice(view, &slice);
-            }
-            Event::Apply(slice) => self.put_slice(view, &slice),
-            Event::InitDone => {
-                self.dirty.extend(view.retain_slices(&self.slices.listed));
-                self.slices = Listing { complete: true, ..Listing::default() };
-            }
-            Event::Delete(slice) => self.dirty.extend(view.remove_slice(&name_of(&slice))),
-        }
-    }
-
-    fn put_service(&mut self, view: &mut View, service: &Service) {
-        let name = name_of(service);
-        if view.put_service(&name, read_service(service)) {
-            self.dirty.insert(name);
-        }
-    }
-
-    fn put_slice(&mut self, view: &mut View, slice: &EndpointSlice) {
-        let name = name_of(slice);
-        match read_slice(slice) {
-            Some((service, slice)) => self.dirty.extend(view.put_slice(&name, &service, slice)),
-            // Without the label the slice belongs to no service.
-            None => self.dirty.extend(view.remove_slice(&name)),
-        }
+    fn has_services(&self) -> bool {
+        self.services.is_synced() && self.slices.is_synced()
     }
 
     fn is_complete(&self) -> bool {
-        self.services.complete && self.slices.complete && self.knows_zone
+        self.has_services() && self.node.is_synced()
+    }
+}
+
+/// Raises `newest` to the revision of a change, for traces.
+fn note_revision<K: kube::Resource>(newest: &mut u64, change: &Change<K, ObjectName>) {
+    if let Change::Put(object) | Change::Delete(object) = change {
+        let version = object.meta().resource_version.as_deref().unwrap_or_default();
+        *newest = version.parse().unwrap_or(0).max(*newest);
     }
 }
 
@@ -173,24 +164,8 @@ pub(crate) async fn run(
     Stages { listed, ready }: Stages,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let all = watcher::Config::default;
-    let node =
-        watch(client.clone(), all().fields(&format!("metadata.name={node_name}")), Change::Node);
-    let services = watch(client.clone(), all(), Change::Service);
-    let slices = watch(client, all(), Change::Slice);
-    let changes = stream::select(node, stream::select(services, slices));
-    let mut batches = Box::pin(changes.ready_chunks(BATCH));
     let has_ipv4 = tables.iter().any(|rules| rules.family() == Family::V4);
-
-    let mut intake = Intake {
-        view: Arc::clone(&view),
-        newest: passes::Revisions::default(),
-        services: Listing::default(),
-        slices: Listing::default(),
-        dirty: BTreeSet::new(),
-        zone: None,
-        knows_zone: false,
-    };
+    let mut intake = Intake::new(client, node_name, Arc::clone(&view));
     let mut notices = TableNotices::subscribe(TABLE).context("cannot listen for changed tables")?;
     let mut pace = Pace::new("rules of table skiff-proxy");
     let mut retry_delay = RETRY_DELAY;
@@ -204,17 +179,9 @@ pub(crate) async fn run(
         // Every arm is cancel-safe. A pass, once begun, finishes.
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
-            batch = batches.next() => {
-                let Some(batch) = batch else { return Ok(()) };
-                for change in batch {
-                    match change {
-                        Ok(change) => intake.take(change),
-                        // The stream backs off and lists again by itself.
-                        Err(err) => warn!(error = chain(&err), "a watch broke, will resume"),
-                    }
-                }
+            () = intake.take_batch() => {
                 tables.iter_mut().for_each(|rules| rules.set_zone(intake.zone.clone()));
-                listed.send_replace(intake.services.complete && intake.slices.complete);
+                listed.send_replace(intake.has_services());
             }
             touched = notices.changed() => {
                 if !touched.context("the kernel no longer tells of changed tables")?.own {
@@ -276,17 +243,4 @@ async fn apply(
         Some(dirty) => rules.apply(view, dirty).await,
         None => rules.apply_base().await,
     }
-}
-
-/// Watches objects of one kind in all namespaces.
-fn watch<K>(
-    client: Client,
-    config: watcher::Config,
-    wrap: fn(Box<Event<K>>) -> Change,
-) -> BoxStream<'static, watcher::Result<Change>>
-where
-    K: kube::Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
-{
-    let events = skiff_client::watch(Api::all(client), config);
-    events.map_ok(move |event| wrap(Box::new(event))).boxed()
 }

@@ -24,9 +24,9 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::Client;
 use kube::api::{Patch, PatchParams, PostParams};
-use kube::runtime::watcher::{Config, Event};
+use kube::runtime::watcher::Config;
 use serde_json::json;
-use skiff_client::{Api, chain, watch};
+use skiff_client::{Api, Change, Reflector, chain};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -155,24 +155,17 @@ impl Hollow {
     /// Reports the pods of all nodes.
     async fn run_pods(&self) {
         let bound = Config::default().fields("spec.nodeName!=");
-        let mut events = watch(Api::<Pod>::all(self.client.clone()), bound);
+        let mut pods = Reflector::new(Api::<Pod>::all(self.client.clone()), bound);
         let mut addresses = Addresses::default();
         let [statuses, deletions] = [POD_REPORTS; 2].map(Semaphore::new);
         let (mut tasks, slots) = (JoinSet::new(), Arc::new(Slots { statuses, deletions }));
-        while let Some(event) = events.next().await {
+        loop {
+            let change = pods.next().await;
             while tasks.try_join_next().is_some() {}
-            let pod = match event {
-                Ok(Event::Apply(pod) | Event::InitApply(pod)) => pod,
-                Ok(Event::Delete(pod)) => {
-                    addresses.free(&pod);
-                    continue;
-                }
-                Ok(Event::Init | Event::InitDone) => continue,
-                Err(error) => {
-                    debug!(%error, "watch on pods broke, will resume");
-                    continue;
-                }
-            };
+            if let Change::Delete(pod) = &change {
+                addresses.free(pod);
+            }
+            let Change::Put(pod) = change else { continue };
             let Some(number) = node::number(&pod).filter(|number| *number <= self.count) else {
                 continue;
             };

@@ -23,8 +23,6 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use futures::StreamExt;
-use futures::stream::BoxStream;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
@@ -34,12 +32,12 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::watcher;
 use serde_json::json;
-use skiff_client::Api;
+use skiff_client::{Api, Change, Reflector};
 use skiff_clock::after;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use crate::config::Config;
 use crate::devices::{self, Devices};
@@ -240,8 +238,8 @@ impl NodeAgent {
                         continue;
                     }
                 },
-                event = own.next() => match event {
-                    Some(Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node))) => {
+                change = own.next() => match change {
+                    Change::Put(node) => {
                         let was = seen.cordoned;
                         if !seen.take(node) {
                             continue;
@@ -254,22 +252,17 @@ impl NodeAgent {
                             written = None;
                         }
                     }
-                    Some(Ok(watcher::Event::Init)) => {
+                    Change::Listing => {
                         // After a restore the list has an older Node, or none.
                         seen.revision = None;
                         continue;
                     }
-                    Some(Ok(watcher::Event::InitDone)) if seen.revision.is_some() => continue,
-                    Some(Ok(watcher::Event::InitDone | watcher::Event::Delete(_))) => {
+                    Change::Listed(_) if seen.revision.is_some() => continue,
+                    Change::Listed(_) | Change::Delete(_) => {
                         seen.is_missing = true;
                         beat_at = Instant::now();
                         continue;
                     }
-                    Some(Err(error)) => {
-                        debug!(%error, "watch on our node broke, will resume");
-                        continue;
-                    }
-                    None => own = self.watch_self(),
                 },
                 () = facts.answered() => {}
                 () = changed(&mut health.runtime_rx) => facts.outdate(),
@@ -325,11 +318,11 @@ impl NodeAgent {
     }
 
     /// Watches this node's object.
-    fn watch_self(&self) -> BoxStream<'static, watcher::Result<watcher::Event<Node>>> {
+    fn watch_self(&self) -> Reflector<Node> {
         let config = watcher::Config::default()
             .any_semantic()
             .fields(&format!("metadata.name={}", self.config.node_name));
-        skiff_client::watch(Api::all(self.client.clone()), config)
+        Reflector::new(Api::all(self.client.clone()), config)
     }
 
     /// Records events for changed conditions.

@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::Status;
-use kube::runtime::WatchStreamExt;
 use serde_json::{Value, json};
 use skiff_api::pod::PREFERRED_POD_CIDRS;
 use skiff_api::volume::LOCAL_VOLUMES_DIR;
+use skiff_client::Change;
 use skiff_files::Access;
 use skiff_ip::{Cidrs, Family};
 use skiff_pod_network::pod_cidrs;
@@ -175,23 +174,15 @@ impl NodeAgent {
 
     /// Waits for the node's podCIDR in every family of the cluster. `None` when cancelled.
     pub async fn pod_cidr(&self, cancel: &CancellationToken) -> Option<Cidrs> {
-        let mut stream = self.watch_self().applied_objects();
+        let mut own = self.watch_self();
         loop {
-            let node = tokio::select! {
-                () = cancel.cancelled() => return None,
-                node = stream.next() => node?,
-            };
-            match node {
-                Ok(node) => {
-                    let families = self.config.cluster_cidr.families();
-                    let all: Option<Vec<_>> =
-                        families.map(|family| pod_cidrs(&node)?.get(family)).collect();
-                    if let Some(cidr) = all.and_then(Cidrs::first_of) {
-                        self.keep_pod_cidr(cidr);
-                        return Some(cidr);
-                    }
-                }
-                Err(error) => debug!(%error, "watch on our node broke, will resume"),
+            let Change::Put(node) = cancel.run_until_cancelled(own.next()).await? else { continue };
+            let families = self.config.cluster_cidr.families();
+            let all: Option<Vec<_>> =
+                families.map(|family| pod_cidrs(&node)?.get(family)).collect();
+            if let Some(cidr) = all.and_then(Cidrs::first_of) {
+                self.keep_pod_cidr(cidr);
+                return Some(cidr);
             }
         }
     }

@@ -14,7 +14,7 @@ use futures::stream::BoxStream;
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher;
 use skiff_api::pod::{is_static, is_terminal, mirrored_uid, uid};
-use skiff_client::Api;
+use skiff_client::{Api, Change, Reflector};
 use skiff_clock::after;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinSet};
@@ -53,10 +53,8 @@ pub struct Manager {
     containers: BTreeMap<String, Vec<Container>>,
     /// Whether the API has sent a full list.
     listed: bool,
-    /// UIDs in the list that is being received.
-    listing: BTreeSet<String>,
-    /// New pods in that list. They are admitted when the list is complete and all other
-    /// pods are known.
+    /// New pods in the list that is being received. They are admitted when it is complete
+    /// and all other pods are known.
     newcomers: Vec<Pod>,
     /// The directory of static pods.
     manifests: Option<ManifestDir>,
@@ -86,7 +84,6 @@ impl Manager {
             tasks: JoinSet::new(),
             containers: BTreeMap::new(),
             listed: false,
-            listing: BTreeSet::new(),
             newcomers: Vec::new(),
             manifests: None,
             statics: BTreeMap::new(),
@@ -129,10 +126,12 @@ impl Manager {
                     (Ok(()), None) => {}
                 },
                 () = cancel.cancelled() => break,
-                event = pods.next() => match event {
-                    Some(Ok(event)) => self.take_pod(event).await,
-                    Some(Err(error)) => warn!(%error, "watch on pods broke, will resume"),
-                    None => break,
+                change = pods.next() => match change {
+                    Change::Listing => self.begin_list(),
+                    Change::Put(pod) if pods.is_listing() => self.take_listed(pod).await,
+                    Change::Listed(uids) => self.end_list(&uids).await,
+                    Change::Put(pod) => self.take_changed(pod).await,
+                    Change::Delete(pod) => self.take_deleted(&pod),
                 },
                 () = api_back.notified() => pods = self.watch_pods(),
                 event = runtime_events.next() => match event {
@@ -164,12 +163,13 @@ impl Manager {
         while self.tasks.join_next().await.is_some() {}
     }
 
-    fn watch_pods(&self) -> BoxStream<'static, watcher::Result<watcher::Event<Pod>>> {
+    fn watch_pods(&self) -> Reflector<Pod, String> {
         // Read from the leader: a lagging server could omit pods, and pods that are
         // missing in a full list are removed.
         let config = watcher::Config::default()
             .fields(&format!("spec.nodeName={}", self.ctx.config.node_name));
-        skiff_client::watch(Api::all(self.ctx.client.clone()), config)
+        let pods = Reflector::new(Api::all(self.ctx.client.clone()), config);
+        pods.keyed(|pod| uid(pod).to_owned()).warning()
     }
 
     /// Subscribes to events and then lists containers, so that no change is missed.
@@ -215,65 +215,60 @@ impl Manager {
         Ok(events)
     }
 
-    async fn take_pod(&mut self, event: watcher::Event<Pod>) {
-        match event {
-            watcher::Event::Init => {
-                self.listing.clear();
-                self.newcomers.clear();
-                self.statics.values_mut().for_each(|mirror| *mirror = None);
-            }
-            watcher::Event::InitApply(pod) if self.is_mirror(&pod) => self.take_mirror(pod),
-            watcher::Event::Apply(pod) if self.is_mirror(&pod) => {
-                self.take_mirror(pod);
-                self.update_mirrors();
-            }
-            watcher::Event::Delete(pod) if self.is_mirror(&pod) => {
-                let mirror = mirrored_uid(&pod).and_then(|uid| self.statics.get_mut(uid));
-                if let Some(mirror) = mirror
-                    && mirror.as_deref().is_some_and(|known| uid(known) == uid(&pod))
-                {
-                    *mirror = None;
-                }
-                // Mirrors of other pods as well: a new one may wait for the name.
-                self.update_mirrors();
-            }
-            watcher::Event::InitApply(pod) => {
-                self.listing.insert(uid(&pod).to_owned());
-                if self.is_new(&pod) {
-                    self.newcomers.push(pod);
-                } else {
-                    self.ensure(pod).await;
-                }
-            }
-            watcher::Event::Apply(pod) => {
-                self.ensure(pod).await;
-                self.workers.room_changed();
-            }
-            watcher::Event::Delete(pod) => {
-                self.ctx.devices.ends(uid(&pod));
-                self.gone(uid(&pod));
-            }
-            watcher::Event::InitDone => {
-                let listing = std::mem::take(&mut self.listing);
-                let is_there =
-                    |uid: &String| listing.contains(uid) || self.statics.contains_key(uid);
-                self.held.retain(|uid, _| is_there(uid));
-                for (uid, inbox) in self.workers.inboxes().iter() {
-                    if !listing.contains(uid) && !self.statics.contains_key(uid) {
-                        inbox.gone();
-                    }
-                }
-                let mut newcomers = std::mem::take(&mut self.newcomers);
-                newcomers
-                    .sort_by_key(|pod| (!was_taken(pod), pod.metadata.creation_timestamp.clone()));
-                for pod in newcomers {
-                    self.ensure(pod).await;
-                }
-                self.listed = true;
-                self.update_mirrors();
-                self.sweep().await;
+    fn begin_list(&mut self) {
+        self.newcomers.clear();
+        self.statics.values_mut().for_each(|mirror| *mirror = None);
+    }
+
+    async fn take_listed(&mut self, pod: Pod) {
+        if self.is_mirror(&pod) {
+            self.take_mirror(pod);
+        } else if self.is_new(&pod) {
+            self.newcomers.push(pod);
+        } else {
+            self.ensure(pod).await;
+        }
+    }
+
+    /// Ends the pods that the list did not have, and admits its new ones.
+    async fn end_list(&mut self, listed: &BTreeSet<String>) {
+        let is_there = |uid: &String| listed.contains(uid) || self.statics.contains_key(uid);
+        self.held.retain(|uid, _| is_there(uid));
+        for (uid, inbox) in self.workers.inboxes().iter() {
+            if !is_there(uid) {
+                inbox.gone();
             }
         }
+        let mut newcomers = std::mem::take(&mut self.newcomers);
+        newcomers.sort_by_key(|pod| (!was_taken(pod), pod.metadata.creation_timestamp.clone()));
+        for pod in newcomers {
+            self.ensure(pod).await;
+        }
+        self.listed = true;
+        self.update_mirrors();
+        self.sweep().await;
+    }
+
+    async fn take_changed(&mut self, pod: Pod) {
+        if self.is_mirror(&pod) {
+            self.take_mirror(pod);
+            self.update_mirrors();
+        } else {
+            self.ensure(pod).await;
+            self.workers.room_changed();
+        }
+    }
+
+    fn take_deleted(&mut self, pod: &Pod) {
+        if !self.is_mirror(pod) {
+            self.ctx.devices.ends(uid(pod));
+            return self.gone(uid(pod));
+        }
+        if let Some(mirror) = mirrored_uid(pod).and_then(|uid| self.statics.get_mut(uid)) {
+            mirror.take_if(|known| uid(known) == uid(pod));
+        }
+        // Mirrors of other pods as well: a new one may wait for the name.
+        self.update_mirrors();
     }
 
     /// Starts new static pods and ends removed ones.

@@ -8,17 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures::{FutureExt, StreamExt};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service};
-use kube::runtime::{WatchStreamExt, reflector, watcher};
+use kube::runtime::watcher;
 use kube::{Client, Resource};
 use serde::de::DeserializeOwned;
 use skiff_api::selector::LabelSelector;
-use skiff_client::Api;
+use skiff_client::{Api, Cache, Key, Reflector};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tracing::debug;
 
 /// Time-out for the first read of an object.
 const FIRST_ANSWER: Duration = Duration::from_secs(10);
@@ -32,7 +30,7 @@ pub struct Objects {
     pub config_maps: Watched<ConfigMap>,
     /// Secrets.
     pub secrets: Watched<Secret>,
-    services: reflector::Store<Service>,
+    services_rx: watch::Receiver<Cache<Arc<Service>>>,
 }
 
 impl Objects {
@@ -42,33 +40,28 @@ impl Objects {
         wake: Wake,
         cancel: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send) {
-        let (services, writer) = reflector::store();
+        let (services_tx, services_rx) = watch::channel(Cache::default());
         let any = watcher::Config::default().any_semantic();
-        let stream = skiff_client::watch(Api::<Service>::all(client.clone()), any);
+        let mut services = Reflector::new(Api::all(client.clone()), any).keyed(Key::of_object);
         let task = async move {
-            let mut stream = stream.reflect(writer).boxed();
-            loop {
-                tokio::select! {
-                    () = cancel.cancelled() => return,
-                    event = stream.next() => match event {
-                        Some(Ok(_)) => {}
-                        Some(Err(error)) => debug!(%error, "watch on services broke, will resume"),
-                        None => return,
-                    },
-                }
+            while let Some(change) = cancel.run_until_cancelled(services.next()).await {
+                services_tx
+                    .send_if_modified(|cache| cache.apply(change, |one| Some(Arc::new(one))));
             }
         };
         let config_maps = Watched::new(client.clone(), wake.clone());
-        (Self { config_maps, secrets: Watched::new(client, wake), services }, task)
+        (Self { config_maps, secrets: Watched::new(client, wake), services_rx }, task)
     }
 
     /// Services for the environment of containers in this namespace.
     pub async fn services(&self, namespace: &str) -> Vec<Arc<Service>> {
         // After the time-out the pod starts without them, as in the kubelet.
-        if tokio::time::timeout(FIRST_ANSWER, self.services.wait_until_ready()).await.is_err() {
+        let mut services_rx = self.services_rx.clone();
+        let synced = services_rx.wait_for(|cache| cache.objects().is_some());
+        let Ok(Ok(cache)) = tokio::time::timeout(FIRST_ANSWER, synced).await else {
             return Vec::new();
-        }
-        let mut found = self.services.state();
+        };
+        let mut found = Vec::from_iter(cache.values().cloned());
         found.retain(|service| {
             let own = service.metadata.namespace.as_deref();
             own == Some(namespace)
@@ -81,13 +74,12 @@ impl Objects {
 
     /// Whether a Service selects the pod; true until services are known.
     pub fn is_served(&self, pod: &Pod) -> bool {
-        if self.services.wait_until_ready().now_or_never().is_none() {
-            return true;
-        }
         let (namespace, labels) = (&pod.metadata.namespace, pod.metadata.labels.as_ref());
-        self.services
-            .find(|service| service.metadata.namespace == *namespace && selects(service, labels))
-            .is_some()
+        self.services_rx.borrow().objects().is_none_or(|services| {
+            services
+                .values()
+                .any(|one| one.metadata.namespace == *namespace && selects(one, labels))
+        })
     }
 
     /// Stops the watches that only this pod used.
@@ -123,6 +115,7 @@ impl<K> Watched<K>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
         + DeserializeOwned
+        + PartialEq
         + Send
         + Sync
         + 'static,
@@ -194,28 +187,15 @@ async fn follow<K>(
     users: &Mutex<BTreeSet<String>>,
     wake: &Wake,
 ) where
-    K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
+    K: Resource<DynamicType = ()> + DeserializeOwned + PartialEq + Send + 'static,
 {
-    let mut events = skiff_client::watch(api, config);
-    let mut listed = None;
-    while let Some(event) = events.next().await {
-        let newest = match event {
-            Ok(watcher::Event::Init) => {
-                listed = None;
-                continue;
-            }
-            Ok(watcher::Event::InitApply(object)) => {
-                listed = Some(object);
-                continue;
-            }
-            Ok(watcher::Event::InitDone) => listed.take().map(Arc::new),
-            Ok(watcher::Event::Apply(object)) => Some(Arc::new(object)),
-            Ok(watcher::Event::Delete(_)) => None,
-            Err(error) => {
-                debug!(%error, "watch on an object of a pod broke, will resume");
-                continue;
-            }
-        };
+    let mut reflector = Reflector::new(api, config).keyed(Key::of_object);
+    let mut cache = Cache::default();
+    loop {
+        if !cache.apply(reflector.next().await, |object| Some(Arc::new(object))) {
+            continue;
+        }
+        let newest = cache.values().next().cloned();
         let version = |object: &Option<Arc<K>>| {
             object.as_ref().and_then(|object| object.meta().resource_version.clone())
         };

@@ -9,6 +9,8 @@
 //! - [`Api`] has the calls of [`kube::Api`] that we use, with the same names,
 //!   parameters and errors; [`watch()`] is `kube`'s `watcher`, and also lists again after
 //!   a restore.
+//! - [`Reflector`] follows a watch through its lists and errors, and feeds a [`Cache`] or
+//!   another projection of the objects.
 //! - [`chain`] formats errors.
 //! - [`connect`] makes a client over the network, given the cluster's CA, for
 //!   nodes and for the administrator on a control-plane node. [`on_lost_quorum`]
@@ -25,19 +27,23 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod api;
+mod cache;
 mod compat;
 mod error;
 mod object;
 mod pod;
 mod quorum;
+mod reflector;
 mod remote;
 mod tunnel;
 mod watch;
 
 pub use api::Api;
+pub use cache::{Cache, Key};
 pub use compat::{any_certificate, any_verifier};
 pub use error::chain;
 pub use quorum::on_lost_quorum;
+pub use reflector::{Change, Delays, Reflector};
 pub use remote::{Credentials, RemoteError, connect};
 pub use tunnel::tunnel;
 pub use watch::{watch, watch_optional, watch_untyped, watch_with};

@@ -11,7 +11,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use futures::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use kube::Client;
@@ -19,12 +18,12 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::runtime::watcher;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use skiff_client::{Api, chain};
+use skiff_client::{Api, Change, Reflector};
 use skiff_files::Access;
 use skiff_ip::Cidrs;
 use skiff_store::Store;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 /// Namespace of the ConfigMap.
 const NAMESPACE: &str = "kube-public";
@@ -141,25 +140,12 @@ pub(super) async fn follow(
 ) {
     let api: Api<ConfigMap> = Api::namespaced(client, NAMESPACE);
     let only = watcher::Config::default().fields(&format!("metadata.name={NAME}"));
-    let mut events = skiff_client::watch(api, only);
+    let mut settings = Reflector::new(api, only);
     let mut known = None;
-    loop {
-        let event = tokio::select! {
-            () = cancel.cancelled() => return,
-            event = events.next() => event,
-        };
-        let info = match event {
-            Some(Ok(watcher::Event::Apply(map) | watcher::Event::InitApply(map))) => parse(&map),
-            // Deleted: the leader will write it again.
-            Some(Ok(_)) => continue,
-            // The watch continues after a back-off.
-            Some(Err(error)) => {
-                debug!(error = chain(&error), "watching the cluster's settings");
-                continue;
-            }
-            None => return,
-        };
-        match info {
+    while let Some(change) = cancel.run_until_cancelled(settings.next()).await {
+        // After a deletion the leader writes the settings again.
+        let Change::Put(map) = change else { continue };
+        match parse(&map) {
             Ok(info) if known.as_ref() != Some(&info) => {
                 learnt(&info);
                 if let Err(error) = save(&info, &data_dir.join(COPY)) {

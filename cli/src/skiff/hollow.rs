@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
-use kube::runtime::watcher::{Config, Event};
+use kube::runtime::watcher::Config;
 use skiff_api::node::{HOLLOW, is_ready, taints};
-use skiff_client::{Api, watch};
+use skiff_client::{Api, Change, Reflector};
 use skiff_lab::Lab;
 use tokio_util::sync::CancellationToken;
 
@@ -31,9 +30,10 @@ pub(super) async fn run(lab: Lab) -> anyhow::Result<()> {
 /// Waits until this many hollow nodes take pods.
 pub(super) async fn ready(client: Client, count: u32) -> anyhow::Result<()> {
     let hollow = Config::default().labels(HOLLOW);
-    let (mut nodes, mut ready) = (watch(Api::<Node>::all(client), hollow), BTreeSet::new());
+    let (mut nodes, mut ready) =
+        (Reflector::new(Api::<Node>::all(client), hollow), BTreeSet::new());
     while ready.len() < count as usize {
-        if let Some(Ok(Event::Apply(node) | Event::InitApply(node))) = nodes.next().await
+        if let Change::Put(node) = nodes.next().await
             && is_ready(&node)
             && taints(&node).is_empty()
         {

@@ -5,15 +5,14 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::Context;
-use futures::StreamExt;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
-use kube::runtime::watcher::{Config, Event};
+use kube::runtime::watcher::Config;
 use sd_notify::NotifyState;
 use skiff_api::node::is_ready;
-use skiff_client::{Api, watch};
+use skiff_client::{Api, Change, Reflector};
 use skiff_ip::Family;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
@@ -35,10 +34,9 @@ pub(super) fn announce(text: &str) {
 /// Waits until all nodes in `names` are Ready.
 pub(super) async fn nodes(client: Client, names: &[String]) -> anyhow::Result<()> {
     let mut missing: Vec<&String> = names.iter().collect();
-    let mut nodes = watch(Api::<Node>::all(client), Config::default());
+    let mut nodes = Reflector::new(Api::<Node>::all(client), Config::default());
     while !missing.is_empty() {
-        // Errors are expected while the server starts; the watcher tries again.
-        if let Some(Ok(Event::Apply(node) | Event::InitApply(node))) = nodes.next().await
+        if let Change::Put(node) = nodes.next().await
             && is_ready(&node)
         {
             missing.retain(|name| Some(name.as_str()) != node.metadata.name.as_deref());

@@ -24,7 +24,7 @@ use skiff_client::{Api, watch_optional};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cache::{Cache, Reconnect, Shape};
+use crate::cache::{Cache, RECONNECT, Shape};
 use crate::context::Context;
 use crate::error::{Doing, Error, ignore_not_found, is_already_exists};
 use crate::meta::Key;
@@ -92,7 +92,7 @@ impl Gateways {
     pub(crate) async fn watch(self: Arc<Self>, cancel: CancellationToken) -> anyhow::Result<()> {
         let feeds = self.caches().map(|(group, plural, cache)| {
             let api = Api::of_resource(self.context.client.clone(), group, "v1", plural, "");
-            let events = watch_optional(api, watcher::Config::default(), Reconnect::default());
+            let events = watch_optional(api, watcher::Config::default(), RECONNECT);
             cache.clone().feed(plural, events, cancel.clone())
         });
         futures::future::join_all(feeds).await;

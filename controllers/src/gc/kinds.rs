@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::graph::{Graph, Kind, Object, Uid};
-use crate::cache::{Cache, Reconnect, Shape};
+use crate::cache::{Cache, RECONNECT, Shape};
 use crate::context::Context;
 use crate::discovery::{Discovered, Served, discover};
 use crate::error::{Error, chain};
@@ -274,7 +274,7 @@ impl Kinds {
 
 /// A watch that ends with the error of its first failed list.
 fn until_list_fails(api: Api<Metadata>) -> impl Stream<Item = watcher::Result<Event<Metadata>>> {
-    let events = watch_untyped(api, Config::default(), Box::<Reconnect>::default());
+    let events = watch_untyped(api, Config::default(), Box::new(RECONNECT));
     stream::unfold(Some(events), |events| async {
         let mut events = events?;
         let event = events.next().await?;

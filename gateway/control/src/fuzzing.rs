@@ -1,7 +1,7 @@
 //! Entry point of the fuzz target `routes`; no part of the product.
 
-use kube::runtime::watcher::Event;
 use serde_json::Value;
+use skiff_client::Change;
 use skiff_gateway::telemetry::{Question, explain};
 
 use crate::kind::Kind;
@@ -17,7 +17,7 @@ pub fn routes(data: &[u8]) -> Option<Vec<String>> {
     let (mut objects, mut model) = (Objects::default(), Model::default());
     for object in serde_json::from_str::<Vec<Value>>(list).ok()? {
         let kind = Kind::ALL.iter().find(|kind| object["kind"] == kind.name())?;
-        objects.apply(*kind, Event::Apply(object));
+        objects.apply(*kind, Change::Put(object));
     }
     let changes = std::mem::take(&mut objects.changes);
     model.update(&objects, &changes, 0);

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kube::runtime::watcher::Event;
 use serde_json::Value;
 use skiff_api::meta;
+use skiff_client::Change;
 
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
@@ -18,8 +18,6 @@ pub(crate) struct Objects {
     all: BTreeMap<Key, Object>,
     /// Pairs of a Service and one of its EndpointSlices.
     slices: BTreeSet<(Key, Key)>,
-    /// The keys that the running list of each kind has shown so far.
-    listing: BTreeMap<Kind, BTreeSet<Key>>,
     listed: BTreeSet<Kind>,
     pub(crate) changes: Changes,
 }
@@ -72,18 +70,12 @@ impl Object {
 }
 
 impl Objects {
-    pub(crate) fn apply(&mut self, kind: Kind, event: Event<Value>) {
-        match event {
-            Event::Apply(value) => self.put(Key::of(kind, &value), Some(value)),
-            Event::Delete(value) => self.put(Key::of(kind, &value), None),
-            Event::Init => _ = self.listing.remove(&kind),
-            Event::InitApply(value) => {
-                let key = Key::of(kind, &value);
-                self.listing.entry(kind).or_default().insert(key.clone());
-                self.put(key, Some(value));
-            }
-            Event::InitDone => {
-                let shown = self.listing.remove(&kind).unwrap_or_default();
+    pub(crate) fn apply(&mut self, kind: Kind, change: Change<Value, Key>) {
+        match change {
+            Change::Listing => {}
+            Change::Put(value) => self.put(Key::of(kind, &value), Some(value)),
+            Change::Delete(value) => self.put(Key::of(kind, &value), None),
+            Change::Listed(shown) => {
                 for key in Vec::from_iter(self.keys(kind).filter(|key| !shown.contains(key))) {
                     self.put(key, None);
                 }

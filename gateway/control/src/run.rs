@@ -8,9 +8,8 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
 use kube::Client;
-use kube::runtime::utils::Backoff;
 use skiff_api::gateway::ADMIN_PORT;
-use skiff_client::{chain, watch_optional};
+use skiff_client::{Delays, Reflector, watch_optional};
 use skiff_gateway::server::{Options, Proxy};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -77,8 +76,10 @@ pub async fn run(
     tasks.spawn(crate::scale::run(client.clone(), scale_rx));
     let watches = stream::select_all(Kind::ALL.iter().map(|&kind| {
         let (namespace, selection) = kind.selection();
-        watch_optional(kind.api(&client, namespace), selection, Reconnect)
-            .map(move |event| (kind, event))
+        let events = watch_optional(kind.api(&client, namespace), selection, Delays::ONE_SECOND);
+        let reflector =
+            Reflector::over(kind.name(), events).keyed(move |object| Key::of(kind, object));
+        reflector.warning().into_stream().map(move |change| (kind, change))
     }));
     // Events that arrive together share one new table.
     let mut batches = watches.ready_chunks(128);
@@ -105,11 +106,8 @@ pub async fn run(
             () = &mut stop => break,
             Some(batch) = batches.next() => {
                 untrimmed += batch.len();
-                for (kind, event) in batch {
-                    match event {
-                        Ok(event) => state.objects.apply(kind, event),
-                        Err(error) => warn!(kind = kind.name(), error = chain(&error), "watch interrupted"),
-                    }
+                for (kind, change) in batch {
+                    state.objects.apply(kind, change);
                 }
                 state.apply_changes();
             }
@@ -335,19 +333,4 @@ impl State {
 
 fn has_status(key: &Key) -> bool {
     key.kind >= Kind::Gateway
-}
-
-/// A constant pause between attempts to watch: stale endpoints cost requests.
-struct Reconnect;
-
-impl Iterator for Reconnect {
-    type Item = Duration;
-
-    fn next(&mut self) -> Option<Duration> {
-        Some(Duration::from_secs(1))
-    }
-}
-
-impl Backoff for Reconnect {
-    fn reset(&mut self) {}
 }

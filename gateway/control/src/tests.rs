@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 use skiff_api::gateway::references::{SOURCES, named};
+use skiff_client::Change;
 
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
@@ -47,10 +47,10 @@ impl Cluster {
         let mut object: Value = skiff_yaml::read(yaml).unwrap();
         object["metadata"]["namespace"] = json!(key(kind, path).namespace);
         object["metadata"]["name"] = json!(key(kind, path).name);
-        self.event(kind, Event::Apply(object))
+        self.event(kind, Change::Put(object))
     }
 
-    fn event(&mut self, kind: Kind, event: Event<Value>) -> Vec<Key> {
+    fn event(&mut self, kind: Kind, event: Change<Value, Key>) -> Vec<Key> {
         self.objects.apply(kind, event);
         let changes = std::mem::take(&mut self.objects.changes);
         self.model.update(&self.objects, &changes, self.now)
@@ -130,7 +130,7 @@ fn a_change_translates_only_its_readers() {
         []
     );
     // The grant was deleted while the watch was interrupted.
-    assert_eq!(cluster.event(Kind::ReferenceGrant, Event::InitDone), route);
+    assert_eq!(cluster.event(Kind::ReferenceGrant, Change::Listed([].into())), route);
     assert_eq!(cluster.route_reasons("a/r"), "Accepted RefNotPermitted");
 }
 

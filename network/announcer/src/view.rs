@@ -3,20 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use futures::StreamExt;
-use futures::stream::BoxStream;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::runtime::watcher::{self, Event};
+use kube::runtime::watcher::Config;
 use kube::{Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use skiff_api::load_balancer::{
     FROM_NODES, FROM_POOL, Frontend, accepts, assigned, condition, frontends, is_excluded,
     is_local, node_addresses, reserved,
 };
-use skiff_client::{Api, chain};
+use skiff_client::{Api, Cache, Key, Reflector};
 use tokio::sync::watch;
-use tracing::debug;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Duties {
@@ -28,31 +25,33 @@ pub(crate) struct Duties {
     pub(crate) addresses: BTreeSet<IpAddr>,
 }
 
-/// Namespace and name.
-type Key = (Option<String>, String);
-
 /// Publishes the duties whenever they change. Never returns.
 pub(crate) async fn follow(node_name: &str, client: Client, duties_tx: watch::Sender<Duties>) {
-    let mut services = Cache::<Service, Service>::new(&client, "spec.type=LoadBalancer");
-    let mut nodes = Cache::<Node, Node>::new(&client, &format!("metadata.name={node_name}"));
-    let mut slices: Option<Cache<EndpointSlice, Key>> = None;
+    let mut service_watch = follow_all::<Service>(&client, "spec.type=LoadBalancer");
+    let mut node_watch = follow_all::<Node>(&client, &format!("metadata.name={node_name}"));
+    let (mut services, mut nodes) = (Cache::default(), Cache::default());
+    let mut slices: Option<(Reflector<EndpointSlice, Key>, Cache<Key>)> = None;
     loop {
         let endpoints = async {
-            slices.as_mut()?.update(|slice| served_here(&slice, node_name)).await;
-            Some(())
+            let (watch, cache) = slices.as_mut()?;
+            Some(cache.apply(watch.next().await, |slice| served_here(&slice, node_name)))
         };
-        tokio::select! {
-            () = services.update(Some) => {}
-            () = nodes.update(Some) => {}
-            Some(()) = endpoints => {}
-        }
-        let (Some(services), Some(nodes)) = (&services.objects, &nodes.objects) else { continue };
+        let has_changed = tokio::select! {
+            change = service_watch.next() => services.apply(change, Some),
+            change = node_watch.next() => nodes.apply(change, Some),
+            Some(has_changed) = endpoints => has_changed,
+        };
+        let (true, Some(services), Some(nodes)) =
+            (has_changed, services.objects(), nodes.objects())
+        else {
+            continue;
+        };
         if services.values().any(|service| is_local(service) && uses(service, FROM_POOL)) {
-            slices.get_or_insert_with(|| Cache::new(&client, ""));
+            slices.get_or_insert_with(|| (follow_all(&client, ""), Cache::default()));
         } else {
             slices = None;
         }
-        let local = slices.iter().flat_map(|slices| &slices.objects).flat_map(BTreeMap::values);
+        let local = slices.iter().flat_map(|(_, cache)| cache.values());
         let duties =
             nodes.values().next().map(|node| plan_duties(node, services, &local.collect()));
         let duties = duties.unwrap_or_default();
@@ -90,42 +89,12 @@ fn served_here(slice: &EndpointSlice, node: &str) -> Option<Key> {
             && endpoint.conditions.as_ref().and_then(|state| state.ready) != Some(false)
     });
     let service = slice.labels().get("kubernetes.io/service-name").filter(|_| is_here)?;
-    Some((slice.namespace(), service.clone()))
+    Some(Key::new(&slice.namespace().unwrap_or_default(), service))
 }
 
-/// Watched objects of kind `K`, reduced to `V`.
-struct Cache<K, V> {
-    events: BoxStream<'static, watcher::Result<Event<K>>>,
-    /// `None` before the first complete list.
-    objects: Option<BTreeMap<Key, V>>,
-    listing: BTreeMap<Key, V>,
-}
-
-impl<K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static, V> Cache<K, V> {
-    fn new(client: &Client, fields: &str) -> Self {
-        let config = watcher::Config::default().fields(fields);
-        let events = skiff_client::watch(Api::all(client.clone()), config);
-        Self { events, objects: None, listing: BTreeMap::new() }
-    }
-
-    /// Applies the next event. Cancel-safe.
-    async fn update(&mut self, reduce: impl Fn(K) -> Option<V>) {
-        let key = |object: &K| (object.namespace(), object.name_any());
-        let put = |map: &mut BTreeMap<Key, V>, object: K| match (key(&object), reduce(object)) {
-            (key, Some(value)) => drop(map.insert(key, value)),
-            (key, None) => drop(map.remove(&key)),
-        };
-        let Some(event) = self.events.next().await else { return std::future::pending().await };
-        match event {
-            Ok(Event::Init) => self.listing.clear(),
-            Ok(Event::InitApply(object)) => put(&mut self.listing, object),
-            Ok(Event::InitDone) => self.objects = Some(std::mem::take(&mut self.listing)),
-            Ok(Event::Apply(object)) => put(self.objects.get_or_insert_default(), object),
-            Ok(Event::Delete(object)) => {
-                drop(self.objects.get_or_insert_default().remove(&key(&object)))
-            }
-            // The agent warns of an unreachable API server already.
-            Err(err) => debug!(error = chain(&err), "a watch broke, will resume"),
-        }
-    }
+fn follow_all<K>(client: &Client, fields: &str) -> Reflector<K, Key>
+where
+    K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
+{
+    Reflector::new(Api::all(client.clone()), Config::default().fields(fields)).keyed(Key::of_object)
 }

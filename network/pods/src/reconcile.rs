@@ -13,12 +13,11 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::time::Duration;
 
-use futures::{Stream, TryStreamExt};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
-use kube::runtime::watcher::{self, Event};
-use skiff_client::{Api, chain, watch};
+use kube::runtime::watcher;
+use skiff_client::{Api, Key, Reflector, chain};
 use skiff_clock::after;
 use skiff_hostnet::nft;
 use skiff_hostnet::notices::{Interest, RouteNotices, TableNotices};
@@ -105,13 +104,12 @@ impl PodNetwork {
         client: Client,
         cancel: CancellationToken,
     ) -> Result<(), NetworkError> {
-        let events = watch(Api::<Node>::all(client), watcher::Config::default());
-        self.keep_for(events, cancel).await
+        self.keep_for(Reflector::new(Api::all(client), watcher::Config::default()), cancel).await
     }
 
     pub(super) async fn keep_for(
         &self,
-        events: impl Stream<Item = watcher::Result<Event<Node>>>,
+        nodes: Reflector<Node>,
         cancel: CancellationToken,
     ) -> Result<(), NetworkError> {
         let socket = |source| NetworkError::Socket { source };
@@ -122,7 +120,7 @@ impl PodNetwork {
         };
         let mut route_notices = RouteNotices::subscribe(interest).map_err(socket)?;
         let mut table_notices = TableNotices::subscribe(TABLE).map_err(socket)?;
-        let mut events = std::pin::pin!(events);
+        let mut nodes = nodes.keyed(Key::of_object).warning();
         let mut view = NodeView::default();
         let mut transit = false;
         let mut laid = BTreeMap::new();
@@ -142,12 +140,7 @@ impl PodNetwork {
             // Every arm is cancel-safe. A pass, once begun, finishes.
             tokio::select! {
                 () = cancel.cancelled() => return Ok(()),
-                event = events.try_next() => match event {
-                    Ok(Some(event)) => nodes_changed = view.observe(event),
-                    Ok(None) => return Ok(()),
-                    // The stream backs off and lists again by itself.
-                    Err(err) => warn!(error = chain(&err), "the watch on nodes broke, will resume"),
-                },
+                change = nodes.next() => nodes_changed = view.observe(change),
                 changed = route_notices.changed() => {
                     changed.map_err(socket)?;
                     if routes.notice() {

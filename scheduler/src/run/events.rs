@@ -1,5 +1,8 @@
 //! Applies the events of the watches, and the results of writes, to the cached
 //! state.
+//!
+//! A new list of pods, nodes or storage empties that part of the state, and decisions wait
+//! for its end. So no assumption outlives a restore of the store.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -7,8 +10,8 @@ use std::time::Instant;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::runtime::watcher;
 use skiff_api::scheduling::Explanation;
+use skiff_client::Change;
 
 use super::{Question, Scheduler, Synced, Update};
 use crate::SCHEDULER_NAME;
@@ -51,13 +54,13 @@ const CLASSES: StorageKind<StorageClass> = StorageKind {
 impl Scheduler {
     pub(super) fn handle(&mut self, update: Update) {
         match update {
-            Update::Pod(event) => self.handle_pod(*event),
-            Update::Node(event) => self.handle_node(*event),
-            Update::Namespace(event) => self.handle_namespace(*event),
-            Update::Claim(event) => self.handle_storage(*event, &CLAIMS),
-            Update::Volume(event) => self.handle_storage(*event, &VOLUMES),
-            Update::Class(event) => self.handle_storage(*event, &CLASSES),
-            Update::Budget(event) => self.handle_budget(*event),
+            Update::Pod(change) => self.handle_pod(*change),
+            Update::Node(change) => self.handle_node(*change),
+            Update::Namespace(change) => self.handle_namespace(*change),
+            Update::Claim(change) => self.handle_storage(*change, &CLAIMS),
+            Update::Volume(change) => self.handle_storage(*change, &VOLUMES),
+            Update::Class(change) => self.handle_storage(*change, &CLASSES),
+            Update::Budget(change) => self.handle_budget(*change),
             Update::Question(Question { pod, answer_tx }) => {
                 let uid = pod.metadata.uid.as_deref().unwrap_or_default();
                 let reported = self.queue.reported(uid).map(str::to_owned);
@@ -98,38 +101,33 @@ impl Scheduler {
         }
     }
 
-    fn handle_storage<K>(&mut self, event: watcher::Event<K>, kind: &StorageKind<K>) {
+    fn handle_storage<K>(&mut self, change: Change<K>, kind: &StorageKind<K>) {
         let volumes = self.cluster.volumes_mut();
-        match event {
-            watcher::Event::Init => {
+        match change {
+            Change::Listing => {
                 (kind.clear)(volumes);
                 *(kind.synced)(&mut self.synced) = false;
             }
-            watcher::Event::InitDone => *(kind.synced)(&mut self.synced) = true,
-            watcher::Event::Apply(object) | watcher::Event::InitApply(object) => {
-                (kind.upsert)(volumes, object);
-            }
-            watcher::Event::Delete(object) => (kind.remove)(volumes, &object),
+            Change::Listed(_) => *(kind.synced)(&mut self.synced) = true,
+            Change::Put(object) => (kind.upsert)(volumes, object),
+            Change::Delete(object) => (kind.remove)(volumes, &object),
         }
         self.changes = self.changes | Changes::STORAGE;
     }
 
-    fn handle_budget(&mut self, event: watcher::Event<PodDisruptionBudget>) {
+    fn handle_budget(&mut self, change: Change<PodDisruptionBudget>) {
         let budgets = self.cluster.budgets_mut();
-        match event {
-            watcher::Event::Init => budgets.clear(),
-            watcher::Event::InitDone => self.synced.budgets = true,
-            watcher::Event::Apply(budget) | watcher::Event::InitApply(budget) => {
-                budgets.upsert(&budget);
-            }
-            watcher::Event::Delete(budget) => budgets.remove(&budget),
+        match change {
+            Change::Listing => budgets.clear(),
+            Change::Listed(_) => self.synced.budgets = true,
+            Change::Put(budget) => budgets.upsert(&budget),
+            Change::Delete(budget) => budgets.remove(&budget),
         }
     }
 
-    fn handle_pod(&mut self, event: watcher::Event<Pod>) {
-        match event {
-            watcher::Event::Init => {
-                // A new list follows. Pods that are not in it are deleted.
+    fn handle_pod(&mut self, change: Change<Pod>) {
+        match change {
+            Change::Listing => {
                 self.synced.pods = false;
                 let uids: Vec<String> = self.cluster.pods().map(|pod| pod.uid.clone()).collect();
                 uids.iter().for_each(|uid| {
@@ -140,9 +138,9 @@ impl Scheduler {
                 self.waiting.clear();
                 self.evicting.clear();
             }
-            watcher::Event::InitDone => self.synced.pods = true,
-            watcher::Event::Apply(pod) | watcher::Event::InitApply(pod) => self.upsert_pod(&pod),
-            watcher::Event::Delete(pod) => {
+            Change::Listed(_) => self.synced.pods = true,
+            Change::Put(pod) => self.upsert_pod(&pod),
+            Change::Delete(pod) => {
                 let uid = pod.metadata.uid.unwrap_or_default();
                 self.queue.remove(&uid);
                 self.waiting.remove(&uid);
@@ -152,39 +150,39 @@ impl Scheduler {
         }
     }
 
-    fn handle_node(&mut self, event: watcher::Event<Node>) {
-        match event {
-            watcher::Event::Init => {
+    fn handle_node(&mut self, change: Change<Node>) {
+        match change {
+            Change::Listing => {
                 self.synced.nodes = false;
                 let nodes = self.cluster.nodes().iter();
                 let names: Vec<String> = nodes.map(|node| node.name().to_owned()).collect();
                 names.iter().for_each(|name| self.cluster.remove_node(name));
                 return;
             }
-            watcher::Event::InitDone => self.synced.nodes = true,
-            watcher::Event::Apply(node) | watcher::Event::InitApply(node) => {
+            Change::Listed(_) => self.synced.nodes = true,
+            Change::Put(node) => {
                 if !self.cluster.upsert_node(&node) {
                     return;
                 }
             }
-            watcher::Event::Delete(node) => {
+            Change::Delete(node) => {
                 self.cluster.remove_node(&node.metadata.name.unwrap_or_default())
             }
         }
         self.changes = self.changes | Changes::NODE;
     }
 
-    fn handle_namespace(&mut self, event: watcher::Event<Namespace>) {
-        match event {
-            watcher::Event::Init => {}
-            watcher::Event::InitDone => self.synced.namespaces = true,
-            watcher::Event::Apply(namespace) | watcher::Event::InitApply(namespace) => {
+    fn handle_namespace(&mut self, change: Change<Namespace>) {
+        match change {
+            Change::Listing => {}
+            Change::Listed(_) => self.synced.namespaces = true,
+            Change::Put(namespace) => {
                 // Affinity terms select namespaces by their labels.
                 if self.cluster.upsert_namespace(&namespace) {
                     self.changes = self.changes | Changes::POD_PLACED | Changes::POD_GONE;
                 }
             }
-            watcher::Event::Delete(namespace) => {
+            Change::Delete(namespace) => {
                 self.cluster.remove_namespace(&namespace.metadata.name.unwrap_or_default());
             }
         }

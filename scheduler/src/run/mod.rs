@@ -14,7 +14,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -22,7 +21,7 @@ use kube::runtime::watcher;
 use kube::{Client, Resource};
 use serde::de::DeserializeOwned;
 use skiff_api::scheduling::Explanation;
-use skiff_client::{Api, chain, watch};
+use skiff_client::{Api, Change, Reflector, chain};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -57,13 +56,13 @@ const QUESTIONS: usize = 16;
 
 /// Updates from watches and from failed writes.
 enum Update {
-    Pod(Box<watcher::Event<Pod>>),
-    Node(Box<watcher::Event<Node>>),
-    Namespace(Box<watcher::Event<Namespace>>),
-    Claim(Box<watcher::Event<PersistentVolumeClaim>>),
-    Volume(Box<watcher::Event<PersistentVolume>>),
-    Class(Box<watcher::Event<StorageClass>>),
-    Budget(Box<watcher::Event<PodDisruptionBudget>>),
+    Pod(Box<Change<Pod>>),
+    Node(Box<Change<Node>>),
+    Namespace(Box<Change<Namespace>>),
+    Claim(Box<Change<PersistentVolumeClaim>>),
+    Volume(Box<Change<PersistentVolume>>),
+    Class(Box<Change<StorageClass>>),
+    Budget(Box<Change<PodDisruptionBudget>>),
     /// Somebody asks about a pod.
     Question(Question),
     /// The choice for a pod's claims was not written.
@@ -141,26 +140,17 @@ pub async fn run(
     }
 }
 
-/// Watches one kind forever, with back-off after errors.
+/// Passes the changes of one kind to the main loop.
 async fn forward<K>(
     client: Client,
     config: watcher::Config,
-    wrap: fn(Box<watcher::Event<K>>) -> Update,
+    wrap: fn(Box<Change<K>>) -> Update,
     updates_tx: mpsc::Sender<Update>,
 ) where
     K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
 {
-    let mut events = watch(Api::all(client), config);
-    while let Some(event) = events.next().await {
-        match event {
-            Ok(event) => {
-                if updates_tx.send(wrap(Box::new(event))).await.is_err() {
-                    return;
-                }
-            }
-            Err(error) => debug!(error = chain(&error), "watch interrupted"),
-        }
-    }
+    let mut reflector = Reflector::new(Api::all(client), config);
+    while updates_tx.send(wrap(Box::new(reflector.next().await))).await.is_ok() {}
 }
 
 /// Kinds whose initial list is complete. Decisions wait for all of them.

@@ -43,7 +43,7 @@ fn pending(name: &str, owner: Option<&str>, mut spec: Value) -> Value {
 impl Scheduler {
     fn see(&mut self, pod: Value) {
         let pod = serde_json::from_value(pod).unwrap();
-        self.handle(Update::Pod(Box::new(watcher::Event::Apply(pod))));
+        self.handle(Update::Pod(Box::new(Change::Put(pod))));
     }
 
     fn see_pod(&mut self, name: &str, owner: Option<&str>, spec: Value) {
@@ -58,11 +58,11 @@ impl Scheduler {
 
     fn see_end(&mut self, name: &str) {
         let pod = serde_json::from_value(pending(name, None, json!({}))).unwrap();
-        self.handle(Update::Pod(Box::new(watcher::Event::Delete(pod))));
+        self.handle(Update::Pod(Box::new(Change::Delete(pod))));
     }
 
     fn see_node(&mut self, name: &str, patch: Value) {
-        self.handle(Update::Node(Box::new(watcher::Event::Apply(node(name, patch)))));
+        self.handle(Update::Node(Box::new(Change::Put(node(name, patch)))));
     }
 
     /// Runs the scheduler until only retries after minutes are left.

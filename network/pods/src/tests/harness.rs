@@ -15,6 +15,7 @@ use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
 use nix::sched::{CloneFlags, setns};
+use skiff_client::{Key, Reflector};
 use tokio_util::sync::CancellationToken;
 
 use crate::nodes::NodeView;
@@ -200,14 +201,13 @@ pub(super) fn node_object(name: &str, config: &Config) -> Node {
     .unwrap()
 }
 
-/// The initial events of a watch on these nodes.
-pub(super) fn list_of(configs: &[Config]) -> Vec<Event<Node>> {
+/// A watch that lists these nodes.
+pub(super) fn list_of(configs: &[Config]) -> Reflector<Node> {
     let nodes = configs.iter().enumerate();
     let nodes = nodes.map(|(number, config)| node_object(&format!("node-{number}"), config));
-    let mut events = vec![Event::Init];
-    events.extend(nodes.map(Event::InitApply));
-    events.push(Event::InitDone);
-    events
+    let events =
+        [Event::Init].into_iter().chain(nodes.map(Event::InitApply)).chain([Event::InitDone]);
+    Reflector::over("nodes", stream::iter(Vec::from_iter(events.map(Ok))).boxed())
 }
 
 /// A running pod network, reconciled until the end of the test.
@@ -225,15 +225,14 @@ impl Kept {
         configs: &[Config],
         sandbox: &Sandbox,
     ) -> Self {
-        let (own, events, pid) = (own.clone(), list_of(configs), sandbox.pid());
+        let (own, nodes, pid) = (own.clone(), list_of(configs), sandbox.pid());
         let cancel = CancellationToken::new();
         let (pod_tx, pod_rx) = std::sync::mpsc::channel();
         let (there, child) = (Arc::clone(node), cancel.clone());
         let work = move || async move {
             let network = PodNetwork::open(own).await.unwrap();
             pod_tx.send(network.attach("pod", pid, &[]).await.unwrap().primary()).unwrap();
-            let events = stream::iter(events.into_iter().map(Ok)).chain(stream::pending());
-            network.keep_for(events, child).await.unwrap();
+            network.keep_for(nodes, child).await.unwrap();
         };
         let thread = Some(thread::spawn(move || there.block_on(work)));
         Self { cancel, thread, pod: pod_rx.recv().unwrap() }
@@ -274,10 +273,8 @@ pub(super) fn bring_up(
     let (own, configs, pid) = (own.clone(), configs.to_vec(), sandbox.pid());
     node.block_on(move || async move {
         let network = PodNetwork::open(own).await.unwrap();
-        let mut view = NodeView::default();
-        for event in list_of(&configs) {
-            view.observe(event);
-        }
+        let (mut view, mut nodes) = (NodeView::default(), list_of(&configs).keyed(Key::of_object));
+        while !view.observe(nodes.next().await) {}
         network.sync_routes(&view, &mut BTreeMap::new()).await.unwrap();
         network.attach("pod", pid, &[]).await.unwrap().primary()
     })

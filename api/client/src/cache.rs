@@ -1,0 +1,109 @@
+//! Watch cache: the objects of one kind by namespace and name, each reduced to the part
+//! that its user needs. A [`Reflector`](crate::Reflector) feeds it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use kube::Resource;
+use kube::core::ObjectMeta;
+
+use crate::Change;
+
+/// Projections `V` of watched objects.
+#[derive(Debug)]
+pub struct Cache<V> {
+    objects: BTreeMap<Key, V>,
+    is_listing: bool,
+    is_synced: bool,
+}
+
+impl<V> Default for Cache<V> {
+    fn default() -> Self {
+        Self { objects: BTreeMap::new(), is_listing: false, is_synced: false }
+    }
+}
+
+impl<V: PartialEq> Cache<V> {
+    /// Applies a change. An object that `project` turns into `None` is not kept.
+    ///
+    /// Returns whether readers should look again: after a change of a projection, and at the
+    /// end of a list, but not during it.
+    pub fn apply<K: Resource>(
+        &mut self,
+        change: Change<K, Key>,
+        project: impl FnOnce(K) -> Option<V>,
+    ) -> bool {
+        let (key, new) = match change {
+            Change::Put(object) => (Key::of_object(&object), project(object)),
+            Change::Delete(object) => (Key::of_object(&object), None),
+            Change::Listing => {
+                self.is_listing = true;
+                return false;
+            }
+            Change::Listed(keys) => {
+                self.objects.retain(|key, _| keys.contains(key));
+                (self.is_listing, self.is_synced) = (false, true);
+                return true;
+            }
+        };
+        let has_changed = self.objects.remove(&key) != new;
+        self.objects.extend(new.map(|new| (key, new)));
+        has_changed && !self.is_listing
+    }
+
+    /// The objects; `None` before the first complete list.
+    pub fn objects(&self) -> Option<&BTreeMap<Key, V>> {
+        self.is_synced.then_some(&self.objects)
+    }
+
+    /// The objects in the order of their keys; none before the first complete list.
+    pub fn values(&self) -> impl Iterator<Item = &V> {
+        self.objects().into_iter().flat_map(BTreeMap::values)
+    }
+}
+
+/// Names an object of a kind that the context implies. Ordered by namespace first, so that
+/// the objects of one namespace are a range.
+#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Key {
+    /// The namespace, empty for cluster-scoped objects.
+    pub namespace: String,
+    /// The name.
+    pub name: String,
+}
+
+impl Key {
+    /// The key of `namespace` and `name`.
+    pub fn new(namespace: &str, name: &str) -> Self {
+        Self { namespace: namespace.to_owned(), name: name.to_owned() }
+    }
+
+    /// The key of the object that carries `meta`.
+    pub fn of(meta: &ObjectMeta) -> Self {
+        Self {
+            namespace: meta.namespace.clone().unwrap_or_default(),
+            name: meta.name.clone().unwrap_or_default(),
+        }
+    }
+
+    /// The key of an object.
+    pub fn of_object<K: Resource>(object: &K) -> Self {
+        Self::of(object.meta())
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.namespace.is_empty() {
+            f.write_str(&self.name)
+        } else {
+            write!(f, "{}/{}", self.namespace, self.name)
+        }
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
