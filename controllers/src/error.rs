@@ -1,7 +1,7 @@
 //! Errors of a pass. Each is retried with back-off; the variants differ in the log
 //! level.
 
-pub(crate) use skiff_client::chain;
+pub(crate) use skiff_client::{chain, is_namespace_terminating};
 
 /// Error of a pass.
 #[derive(Debug, thiserror::Error)]
@@ -87,20 +87,4 @@ pub(crate) fn is_already_exists(err: &kube::Error) -> bool {
 /// A precondition on uid or resourceVersion failed.
 pub(crate) fn is_conflict(err: &kube::Error) -> bool {
     matches!(err, kube::Error::Api(status) if status.is_conflict())
-}
-
-/// The object's namespace is being deleted, so nothing new may enter it.
-pub(crate) fn is_namespace_terminating(err: &kube::Error) -> bool {
-    match err {
-        kube::Error::Api(status) => {
-            status.code == 403
-                && (status.message.contains("being terminated")
-                    || status
-                        .details
-                        .iter()
-                        .flat_map(|details| &details.causes)
-                        .any(|cause| cause.reason == "NamespaceTerminating"))
-        }
-        _ => false,
-    }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use anyhow::bail;
 
 use kube::Client;
+use skiff_client::{Recorder, RecorderOptions};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -17,7 +18,6 @@ use crate::daemonset::DaemonSets;
 use crate::deployment::Deployments;
 use crate::disruption::Disruptions;
 use crate::endpoints::{LegacyEndpoints, Mirror, Slices};
-use crate::events;
 use crate::expiry::Expiry;
 use crate::gateway::Gateways;
 use crate::gc::Collector;
@@ -48,7 +48,8 @@ pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> a
     // The child token stops every task when one fails; the caller's token stops them
     // too.
     let cancel = cancel.child_token();
-    let (recorder, sender) = events::channel(client.clone());
+    let options = RecorderOptions { warns: true, ..RecorderOptions::default() };
+    let (recorder, write_events) = Recorder::new(client.clone(), options);
     let caches = Arc::new(Caches::new());
     let context = Context { client, caches, events: recorder, config: Arc::new(config) };
 
@@ -56,7 +57,7 @@ pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> a
     // after the caches are filled, so none acts on a part of the state.
     let controllers = controllers(&context, &cancel);
     let mut tasks = JoinSet::new();
-    let sending = sender.run(cancel.clone());
+    let sending = cancel.clone().run_until_cancelled_owned(write_events);
     tasks.spawn(async move {
         sending.await;
         Ok(())

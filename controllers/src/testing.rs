@@ -15,8 +15,9 @@ use serde_json::{Value, json};
 
 use crate::Config;
 use crate::context::{Caches, Context};
+use crate::events::Recorder;
+use crate::meta;
 use crate::runner::{Controller, Next};
-use crate::{events, meta};
 
 /// The requests to a fake server: method with path, and body.
 pub(crate) type Asked = Arc<Mutex<Vec<(String, Value)>>>;
@@ -53,9 +54,8 @@ pub(crate) fn server<const N: usize>(codes: [u16; N]) -> (Client, Asked) {
 
 /// Empty caches around a client.
 pub(crate) fn context(client: Client) -> Context {
-    let (recorder, _) = events::channel(client.clone());
     let (caches, config) = (Arc::new(Caches::new()), Arc::new(Config::default()));
-    Context { client, caches, events: recorder, config }
+    Context { client, caches, events: Recorder::silent(), config }
 }
 
 /// Runs passes on a paused clock until none asks for another. Returns the seconds that took.

@@ -3,20 +3,22 @@
 //! A write that times out may have taken effect. Bindings and evictions are therefore
 //! repeated for a while: another decision in their place could overcommit a node or evict
 //! a second victim.
+//!
+//! An Event costs the API server as much as the binding that it reports. So Events are
+//! written one at a time: in a burst the pods get their nodes first.
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Client, Resource};
 use serde_json::json;
 use skiff_api::volume::{BOUND_BY_CONTROLLER, SELECTED_NODE};
-use skiff_client::{Api, chain};
+use skiff_client::{Api, Event, Recorder, Severity, chain};
 use tracing::warn;
 
 use crate::SCHEDULER_NAME;
 use crate::cluster::{DISRUPTION_TARGET, PREEMPTED, PodInfo};
-use crate::events::{Reason, Recorder};
 use crate::queue::Report;
 use crate::volumes::Choice;
 
@@ -71,7 +73,7 @@ impl Binder {
             until_certain(|| api.create_subresource("binding", &pod.name, &params, &binding))
                 .await?;
         let note = format!("Successfully assigned {}/{} to {node}", pod.namespace, pod.name);
-        self.recorder.record(Reason::Scheduled, pod, None, note);
+        self.record(Severity::Normal, "Scheduled", "Binding", pod, None, note);
         Ok(())
     }
 
@@ -112,8 +114,31 @@ impl Binder {
     pub(crate) async fn refuse(&self, pod: &PodInfo, refused: Refused) {
         self.patch_status(pod, refusal(pod, &refused, jiff::Timestamp::now())).await;
         if refused.report.is_some() {
-            self.recorder.record(Reason::FailedScheduling, pod, None, refused.message);
+            let note = refused.message;
+            self.record(Severity::Warning, "FailedScheduling", "Scheduling", pod, None, note);
         }
+    }
+
+    fn record(
+        &self,
+        severity: Severity,
+        reason: &'static str,
+        action: &'static str,
+        pod: &PodInfo,
+        related: Option<&PodInfo>,
+        message: String,
+    ) {
+        let reference = |pod: &PodInfo| ObjectReference {
+            api_version: Some("v1".into()),
+            kind: Some("Pod".into()),
+            namespace: Some(pod.namespace.clone()),
+            name: Some(pod.name.clone()),
+            uid: Some(pod.uid.clone()),
+            ..ObjectReference::default()
+        };
+        let (component, regarding, reason) = (SCHEDULER_NAME, reference(pod), reason.into());
+        let action = Some((action, related.map(reference).map(Box::new)));
+        self.recorder.send(Event { component, regarding, severity, reason, message, action });
     }
 
     async fn patch_status(&self, pod: &PodInfo, status: serde_json::Value) {
@@ -157,7 +182,7 @@ impl Binder {
             Err(error) => return Err(error),
         }
         let note = format!("Preempted by pod {} on node {node}", pod.uid);
-        self.recorder.record(Reason::Preempted, victim, Some(pod), note);
+        self.record(Severity::Normal, "Preempted", "Preempting", victim, Some(pod), note);
         Ok(())
     }
 }

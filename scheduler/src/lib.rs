@@ -40,7 +40,6 @@ pub mod preempt;
 
 mod bind;
 mod changes;
-mod events;
 mod explain;
 mod metrics;
 mod queue;

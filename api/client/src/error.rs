@@ -1,4 +1,4 @@
-//! Formats errors for users and logs.
+//! Formats errors for users and logs, and recognizes a namespace that is being deleted.
 
 use std::error::Error;
 
@@ -19,6 +19,15 @@ pub fn chain(error: &(dyn Error + 'static)) -> String {
         next = error.source();
     }
     text
+}
+
+/// Whether the object's namespace is being deleted, so that nothing new may enter it.
+pub fn is_namespace_terminating(error: &kube::Error) -> bool {
+    let kube::Error::Api(status) = error else { return false };
+    let mut causes = status.details.iter().flat_map(|details| &details.causes);
+    status.code == 403
+        && (status.message.contains("being terminated")
+            || causes.any(|cause| cause.reason == "NamespaceTerminating"))
 }
 
 #[cfg(test)]

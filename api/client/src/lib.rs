@@ -11,6 +11,7 @@
 //!   a restore.
 //! - [`Reflector`] follows a watch through its lists and errors, and feeds a [`Cache`] or
 //!   another projection of the objects.
+//! - [`Recorder`] writes Events.
 //! - [`chain`] formats errors.
 //! - [`connect`] makes a client over the network, given the cluster's CA, for
 //!   nodes and for the administrator on a control-plane node. [`on_lost_quorum`]
@@ -30,6 +31,7 @@ mod api;
 mod cache;
 mod compat;
 mod error;
+mod events;
 mod object;
 mod pod;
 mod quorum;
@@ -41,7 +43,8 @@ mod watch;
 pub use api::Api;
 pub use cache::{Cache, Key};
 pub use compat::{any_certificate, any_verifier};
-pub use error::chain;
+pub use error::{chain, is_namespace_terminating};
+pub use events::{Event, Recorder, RecorderOptions, Severity};
 pub use quorum::on_lost_quorum;
 pub use reflector::{Change, Delays, Reflector};
 pub use remote::{Credentials, RemoteError, connect};

@@ -216,7 +216,7 @@ impl Controller for Autoscalers {
         let next = if plan.is_early { EARLY_PERIOD } else { SYNC_PERIOD };
         let regarding = meta::object_reference(&*autoscaler);
         for notice in plan.notices {
-            self.context.events.report(COMPONENT, &regarding, notice);
+            notice.record(&self.context.events, COMPONENT, &regarding);
         }
         if !autoscaler.status.as_ref().is_some_and(|status| equal(status, &plan.status)) {
             let update =

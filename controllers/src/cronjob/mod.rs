@@ -173,7 +173,7 @@ impl CronJobs {
     }
 
     fn report(&self, cron: &CronJob, notice: Notice) {
-        self.context.events.report(COMPONENT, &meta::object_reference(cron), notice);
+        notice.record(&self.context.events, COMPONENT, &meta::object_reference(cron));
     }
 }
 

@@ -21,7 +21,7 @@ use kube::runtime::watcher;
 use kube::{Client, Resource};
 use serde::de::DeserializeOwned;
 use skiff_api::scheduling::Explanation;
-use skiff_client::{Api, Change, Reflector, chain};
+use skiff_client::{Api, Change, Recorder, RecorderOptions, Reflector, chain};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -31,7 +31,6 @@ use tracing::{debug, info, warn};
 use crate::bind::{Binder, Nomination, Refused};
 use crate::changes::Changes;
 use crate::cluster::{Cluster, PodInfo, SharedSpecs};
-use crate::events::Recorder;
 use crate::explain::Decisions;
 use crate::filter::Refusal;
 use crate::metrics;
@@ -47,6 +46,8 @@ const WRITES_AT_ONCE: usize = 128;
 const PREEMPTIONS_AT_ONCE: usize = 8;
 /// Capacity of the event queue. When it is full, the watches wait.
 const EVENT_QUEUE: usize = 1024;
+/// Number of Events that may wait behind a burst of bindings. Further ones are dropped.
+const UNWRITTEN_EVENTS: usize = 16_384;
 /// Time spent on decisions before other tasks of the program may run.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 /// Number of changed nodes that are compared with every unschedulable pod.
@@ -207,7 +208,8 @@ impl Drop for Scheduler {
 
 impl Scheduler {
     fn new(client: Client, updates_tx: mpsc::Sender<Update>) -> Self {
-        let (recorder, write_events) = Recorder::new(client.clone());
+        let options = RecorderOptions { queue: UNWRITTEN_EVENTS, ..RecorderOptions::default() };
+        let (recorder, write_events) = Recorder::new(client.clone(), options);
         Self {
             cluster: Cluster::default(),
             specs: SharedSpecs::default(),
