@@ -12,8 +12,8 @@
 //! The rest is thin: `run` updates the cache from watches and runs the queue, `bind`
 //! writes to the API, `explain` answers why a pod has its node, or none.
 //!
-//! Left out: sampling of nodes. Every decision considers all of them, and looks
-//! again only at those that have changed.
+//! A decision looks again only at nodes that have changed (`assessment`), and in a large
+//! cluster only at a part of them (`sampling`).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
@@ -29,6 +29,7 @@ pub mod filter;
 pub mod score;
 
 mod assessment;
+mod sampling;
 mod topology;
 
 pub mod affinity;

@@ -1,8 +1,8 @@
 //! Picks a node for a pod: filters the nodes, then takes the one with the
 //! highest score.
 //!
-//! In a large cluster the search ends when enough nodes fit, as upstream, and the next
-//! one begins elsewhere. Unlike upstream, a pod with preferences sees all nodes.
+//! In a large cluster the search ends when enough nodes fit (`sampling`). Unlike
+//! upstream, a pod with preferences sees all nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use std::sync::Arc;
 use crate::assessment::Assessment;
 use crate::cluster::{Cluster, PodInfo};
 use crate::filter::Refusal;
+use crate::sampling::Candidates;
 use crate::score::{RULES, Scales, total};
+use crate::volumes::Wants;
 
 /// Number of assessments that are kept for later pods. One takes about 60 bytes
 /// per node, more with rules about other pods.
 const KEPT: usize = 8;
 /// Number of nodes in a [`Placement`]'s ranking.
 const RANKED: usize = 5;
-/// Number of fitting nodes that ends a search. Upstream takes as many of 5,000.
-const ENOUGH: usize = 500;
 
 /// No node fits, with the reasons.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,10 +95,12 @@ pub struct Ranked {
 pub struct Placer {
     /// The most recently used one comes first.
     known: VecDeque<Assessment>,
-    /// Nodes that fit, with the raw values of the rules that compare them. Kept for
-    /// its memory.
-    fits: Vec<(usize, [i64; 4])>,
+    /// Kept for its memory.
+    fits: Vec<Fit>,
 }
+
+/// The index of a node that fits, with the raw values of the rules that compare nodes.
+type Fit = (usize, [i64; 4]);
 
 impl Placer {
     /// Picks a node for `pod`, or returns the reasons why none fits. If the
@@ -109,135 +111,123 @@ impl Placer {
         nominated: Option<&str>,
         cluster: &Cluster,
     ) -> Result<Placement, Unschedulable> {
-        let nodes = cluster.nodes();
-        let volumes = cluster.volumes();
-        let wants = volumes.wants(pod, cluster).map_err(|problem| Unschedulable {
-            nodes: nodes.len(),
-            refusals: BTreeMap::new(),
-            problem: Some(problem),
-            preemption: None,
-        })?;
-        let mut fits = std::mem::take(&mut self.fits);
-        fits.clear();
-        let assessment = self.assess(pod, cluster);
-        let floors = assessment.floors();
-        let check = |index: usize| {
-            assessment.check(index, &floors)?;
-            if wants.is_empty() { Ok(()) } else { volumes.filter(&wants, &nodes[index]) }
-        };
+        let nodes = cluster.nodes().len();
+        let unschedulable =
+            |refusals, problem| Unschedulable { nodes, refusals, problem, preemption: None };
+        let wants = cluster.volumes().wants(pod, cluster);
+        let wants = wants.map_err(|problem| unschedulable(BTreeMap::new(), Some(problem)))?;
+        let search = Search::new(assess(&mut self.known, pod, cluster), wants, cluster);
+
+        // Candidates: the nominated node, or else all nodes or a sample of them.
         let nominated = nominated.and_then(|name| cluster.position(name).ok());
-        let local = |index: usize| assessment.local(index, cluster);
-        let nominated =
-            nominated.filter(|index| local(*index).refusals.is_empty() && check(*index).is_ok());
-        let all = nodes.len();
-        let (candidates, mut missing) = match nominated {
-            Some(index) => (walk(all, index, 1).take(1), usize::MAX),
-            None if all > ENOUGH && !assessment.has_preferences() => {
-                (walk(all, scatter(cluster.version()) % all, long_step(all)).take(all), ENOUGH)
-            }
-            None => (walk(all, 0, 1).take(all), usize::MAX),
+        let mut candidates = match nominated.filter(|index| search.fits(*index)) {
+            Some(index) => Candidates::only(index),
+            None if search.assessment.has_preferences() => Candidates::all(nodes),
+            None => Candidates::sample(nodes, cluster.version()),
         };
 
-        let (mut scales, mut refusals) = (Scales::new(), Tally::default());
-        for index in candidates {
-            let local = local(index);
-            if !local.refusals.is_empty() {
-                // Refusals are reported only if no node fits.
-                local
-                    .refusals
-                    .iter()
-                    .filter(|_| fits.is_empty())
-                    .for_each(|refusal| refusals.add(refusal));
-            } else if let Err(refusal) = check(index) {
-                refusals.add(&refusal);
-            } else {
-                let (affinity, crowding) = assessment.preferences(index);
-                let raw = local.points.compared(affinity, crowding);
-                scales.include(&raw);
-                fits.push((index, raw));
-                missing -= usize::from(!local.points.is_disliked());
-                if missing == 0 {
-                    break;
-                }
-            }
-        }
-        // The best nodes in order. Ties go to the first one found, so replaying a
-        // decision repeats it.
-        let mut best: Vec<(i64, usize, [i64; RULES.len()])> = Vec::with_capacity(RANKED + 1);
-        for (index, raw) in &fits {
-            let points = scales.points(&local(*index).points, raw);
-            let score = total(&points);
-            if best.len() == RANKED && best[RANKED - 1].0 >= score {
-                continue;
-            }
-            let place = best.partition_point(|(other, ..)| *other >= score);
-            best.insert(place, (score, *index, points));
-            best.truncate(RANKED);
-        }
-        let fitting = fits.len();
-        self.fits = fits;
-        let Some((_, chosen, _)) = best.first() else {
-            let refusals = refusals.finish();
-            return Err(Unschedulable {
-                nodes: nodes.len(),
-                refusals,
-                problem: None,
-                preemption: None,
-            });
+        // Filter: keep the candidates that meet every requirement of the pod.
+        let refusals = search.filter(&mut candidates, &mut self.fits);
+
+        // Score: rank those by the preferences, and take the best.
+        let ranking = search.score(&self.fits);
+        let Some(best) = ranking.first() else {
+            return Err(unschedulable(refusals.finish(), None));
         };
-        let name = |index: usize| nodes[index].name().to_owned();
-        let ranked = |(score, index, points): &(i64, usize, _)| Ranked {
-            node: name(*index),
-            score: *score,
-            points: *points,
-        };
-        Ok(Placement {
-            node: name(*chosen),
-            nodes: nodes.len(),
-            fitting,
-            ended_early: missing == 0,
-            ranking: best.iter().map(ranked).collect(),
-        })
+        let (fitting, ended_early) = (self.fits.len(), candidates.has_enough());
+        Ok(Placement { node: best.node.clone(), nodes, fitting, ended_early, ranking })
     }
 
     /// The assessment for `pod`, up to date.
     pub(crate) fn assess(&mut self, pod: &Arc<PodInfo>, cluster: &Cluster) -> &mut Assessment {
-        let found = self.known.iter().position(|known| known.serves(pod, cluster));
-        let mut assessment = match found.and_then(|index| self.known.remove(index)) {
-            Some(known) => known,
-            None => Assessment::new(pod.clone(), cluster),
-        };
-        assessment.refresh(cluster);
-        self.known.push_front(assessment);
-        self.known.truncate(KEPT);
-        &mut self.known[0]
+        assess(&mut self.known, pod, cluster)
     }
 }
 
-/// Indexes below `count`, from `first` on, going round and round.
-fn walk(count: usize, first: usize, step: usize) -> impl Iterator<Item = usize> {
-    std::iter::successors(Some(first), move |index| {
-        Some((index + step).checked_sub(count).unwrap_or(index + step))
-    })
+/// Brings the assessment for `pod` to the front of the `known` ones.
+fn assess<'a>(
+    known: &'a mut VecDeque<Assessment>,
+    pod: &Arc<PodInfo>,
+    cluster: &Cluster,
+) -> &'a mut Assessment {
+    let found = known.iter().position(|known| known.serves(pod, cluster));
+    let found = found.and_then(|index| known.remove(index));
+    let mut assessment = found.unwrap_or_else(|| Assessment::new(pod.clone(), cluster));
+    assessment.refresh(cluster);
+    known.push_front(assessment);
+    known.truncate(KEPT);
+    &mut known[0]
 }
 
-/// A step that reaches each of `count` indexes once, and all parts of them early: nodes
-/// with neighbouring names are often in the same zone.
-fn long_step(count: usize) -> usize {
-    let is_coprime = |step: &usize| {
-        let (mut one, mut other) = (count, *step);
-        while other > 0 {
-            (one, other) = (other, one % other);
+/// The rules of one pod, applied to nodes by their indexes.
+struct Search<'a> {
+    assessment: &'a Assessment,
+    floors: Vec<i64>,
+    wants: Wants<'a>,
+    cluster: &'a Cluster,
+}
+
+impl<'a> Search<'a> {
+    fn new(assessment: &'a Assessment, wants: Wants<'a>, cluster: &'a Cluster) -> Self {
+        Self { assessment, floors: assessment.floors(), wants, cluster }
+    }
+
+    fn fits(&self, index: usize) -> bool {
+        self.assessment.local(index, self.cluster).refusals.is_empty() && self.check(index).is_ok()
+    }
+
+    /// Checks the requirements that the node alone does not decide: other pods and volumes.
+    #[inline]
+    fn check(&self, index: usize) -> Result<(), Refusal> {
+        self.assessment.check(index, &self.floors)?;
+        if self.wants.is_empty() {
+            return Ok(());
         }
-        one == 1
-    };
-    // The golden ratio spreads most evenly.
-    (count * 618 / 1000..count).find(is_coprime).unwrap_or(1)
-}
+        self.cluster.volumes().filter(&self.wants, &self.cluster.nodes()[index])
+    }
 
-/// Maps neighbouring numbers to distant ones (Fibonacci hashing).
-fn scatter(number: u64) -> usize {
-    (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize
+    /// Fills `fits` with the candidates that fit. The refusals are complete only if none does.
+    fn filter(&self, candidates: &mut Candidates, fits: &mut Vec<Fit>) -> Tally {
+        let mut refusals = Tally::default();
+        fits.clear();
+        while let Some(index) = candidates.next() {
+            let local = self.assessment.local(index, self.cluster);
+            if !local.refusals.is_empty() {
+                if fits.is_empty() {
+                    local.refusals.iter().for_each(|refusal| refusals.add(refusal));
+                }
+            } else if let Err(refusal) = self.check(index) {
+                refusals.add(&refusal);
+            } else {
+                let (affinity, crowding) = self.assessment.preferences(index);
+                fits.push((index, local.points.compared(affinity, crowding)));
+                if !local.points.is_disliked() {
+                    candidates.found_one();
+                }
+            }
+        }
+        refusals
+    }
+
+    /// The best of `fits` in order. Ties go to the first one found, so replaying a decision
+    /// repeats it.
+    fn score(&self, fits: &[Fit]) -> Vec<Ranked> {
+        let mut scales = Scales::new();
+        fits.iter().for_each(|(_, raw)| scales.include(raw));
+        let mut best: Vec<(i64, usize, [i64; RULES.len()])> = Vec::with_capacity(RANKED + 1);
+        for (index, raw) in fits {
+            let points = scales.points(&self.assessment.local(*index, self.cluster).points, raw);
+            let score = total(&points);
+            if best.len() < RANKED || best[RANKED - 1].0 < score {
+                let place = best.partition_point(|(other, ..)| *other >= score);
+                best.insert(place, (score, *index, points));
+                best.truncate(RANKED);
+            }
+        }
+        let name = |index: usize| self.cluster.nodes()[index].name().to_owned();
+        let ranked = |(score, index, points)| Ranked { node: name(index), score, points };
+        best.into_iter().map(ranked).collect()
+    }
 }
 
 /// Counts refusals. Neighbours often have the same one.
@@ -278,6 +268,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::sampling::ENOUGH;
     use crate::testing::{cluster, cpu, node, pod};
 
     /// A cluster of 2,000 nodes, of which one has the patch `one`.
@@ -308,18 +299,6 @@ mod tests {
         assert!(placed.iter().all(|placement| placement.fitting == ENOUGH));
         for thousand in ["n0", "n1"] {
             assert!(placed.iter().any(|placement| placement.node.starts_with(thousand)));
-        }
-    }
-
-    #[test]
-    fn a_long_walk_reaches_every_node_once_and_every_tenth_early() {
-        for count in [501, 512, 1000, 2310, 5000] {
-            let mut indexes: Vec<_> = walk(count, 7, long_step(count)).take(count).collect();
-            let tenths: BTreeMap<_, _> =
-                indexes[..100].iter().map(|at| (at * 10 / count, ())).collect();
-            assert_eq!(tenths.len(), 10, "{count}");
-            indexes.sort_unstable();
-            assert!(indexes.into_iter().eq(0..count), "{count}");
         }
     }
 

@@ -299,35 +299,11 @@ impl Scheduler {
     /// Schedules all ready pods. Returns false if there was none.
     async fn place_ready(&mut self) -> bool {
         let (mut any, mut began) = (false, Instant::now());
-        // Refusals by owner, valid until a pod is placed or preempted: equal replicas
-        // get the same result.
-        let mut refused: HashMap<String, (Arc<PodInfo>, Unschedulable)> = HashMap::new();
-        while let Some(pod) = self.queue.pop() {
+        let mut refused = RefusedReplicas::default();
+        loop {
+            let attempted = Instant::now();
+            let Some(result) = self.schedule_one(&mut refused) else { return any };
             any = true;
-            let (attempted, mut result) = (Instant::now(), "unschedulable");
-            let nominated = self.cluster.withdraw(&pod.uid);
-            let sibling = pod.owner.as_ref().and_then(|owner| refused.get(owner));
-            let sibling = sibling.filter(|(sibling, _)| {
-                nominated.is_none() && sibling.labels == pod.labels && sibling.asks_like(&pod)
-            });
-            if let Some((_, why)) = sibling {
-                let (why, nomination) = (why.clone(), self.lost_nomination(&pod, nominated));
-                self.refuse(&pod, &why, nomination);
-            } else {
-                match self.placer.place(&pod, nominated.as_deref(), &self.cluster) {
-                    Ok(placement) => {
-                        refused.clear();
-                        result = "scheduled";
-                        self.assume_and_bind(pod, placement);
-                    }
-                    Err(why) => match self.preempt(&pod, nominated, why) {
-                        Some(why) => {
-                            refused.extend(pod.owner.clone().map(|owner| (owner, (pod, why))));
-                        }
-                        None => refused.clear(),
-                    },
-                }
-            }
             metrics::attempt(result, attempted.elapsed());
             if began.elapsed() >= TIME_SLICE {
                 metrics::pending(self.queue.lengths());
@@ -335,7 +311,45 @@ impl Scheduler {
                 began = Instant::now();
             }
         }
-        any
+    }
+
+    /// The scheduling cycle. Returns its result for the metrics; `None` if no pod is ready.
+    fn schedule_one(&mut self, refused: &mut RefusedReplicas) -> Option<&'static str> {
+        // Take the most important pod. Room that was kept for it is free for this attempt.
+        let pod = self.queue.pop()?;
+        let nominated = self.cluster.withdraw(&pod.uid);
+        if let Some(why) = refused.like(&pod).filter(|_| nominated.is_none()) {
+            let nomination = self.lost_nomination(&pod, None);
+            self.refuse(&pod, why, nomination);
+            return Some("unschedulable");
+        }
+
+        // Place: filter and score the nodes. If none fits, try to preempt other pods.
+        let placement = match self.placer.place(&pod, nominated.as_deref(), &self.cluster) {
+            Ok(placement) => placement,
+            Err(why) => {
+                match self.preempt(&pod, nominated, why) {
+                    Some(why) => refused.add(pod, why),
+                    None => refused.clear(),
+                }
+                return Some("unschedulable");
+            }
+        };
+        refused.clear();
+
+        // Assume: the pod uses the node from now on, so the next one need not wait for a write.
+        let node = placement.node.clone();
+        let claims = self.assume(&pod, placement);
+
+        // Bind in the background. Claims that wait for their first pod are bound before it.
+        match claims {
+            None => self.bind(pod, node),
+            Some(choices) => {
+                self.waiting.insert(pod.uid.clone(), (pod.clone(), node));
+                self.choose(pod, choices);
+            }
+        }
+        Some("scheduled")
     }
 
     /// Makes room for a pod that no node fits. If that is impossible, returns the
@@ -379,6 +393,7 @@ impl Scheduler {
         let was_displaced = self.displaced.remove(&pod.uid);
         if was_displaced || nominated.is_some() { Nomination::Clear } else { Nomination::Keep }
     }
+
     /// Keeps the room of the victims for `pod` and evicts them.
     fn evict(&mut self, pod: &Arc<PodInfo>, preemption: Preemption, why: &Unschedulable) {
         let Preemption { node, victims } = preemption;
@@ -427,13 +442,15 @@ impl Scheduler {
         }
     }
 
-    fn assume_and_bind(&mut self, pod: Arc<PodInfo>, placement: Placement) {
+    /// Puts the pod on its node in the cache. Returns the choices for its claims, if it must
+    /// wait for those.
+    fn assume(&mut self, pod: &PodInfo, placement: Placement) -> Option<Vec<Choice>> {
         self.displaced.remove(&pod.uid);
         let node = placement.node.clone();
         self.decisions.add(&pod.uid, placement, jiff::Timestamp::now());
-        let assumed = Arc::new(PodInfo { node: Some(node.clone()), ..(*pod).clone() });
+        let assumed = Arc::new(PodInfo { node: Some(node.clone()), ..pod.clone() });
         let volumes = self.cluster.volumes();
-        let wants = volumes.wants(&pod, &self.cluster).unwrap_or_default();
+        let wants = volumes.wants(pod, &self.cluster).unwrap_or_default();
         let must_wait = wants.must_wait();
         let choices = (self.cluster.node(&node))
             .and_then(|node| volumes.choose(&wants, node).ok())
@@ -441,12 +458,7 @@ impl Scheduler {
         self.cluster.volumes_mut().assume(&node, &choices);
         self.cluster.upsert_pod(assumed);
         self.changes = self.changes | Changes::POD_PLACED;
-        if must_wait {
-            self.waiting.insert(pod.uid.clone(), (pod.clone(), node));
-            self.choose(pod, choices);
-        } else {
-            self.bind(pod, node);
-        }
+        must_wait.then_some(choices)
     }
 
     /// Starts a write. It waits while too many others are in progress.
@@ -552,6 +564,26 @@ impl Scheduler {
             report,
             nomination,
         })
+    }
+}
+
+/// The last refused pod of each owner, until a pod is placed or preempted: equal replicas get
+/// the same result.
+#[derive(Default)]
+struct RefusedReplicas(HashMap<String, (Arc<PodInfo>, Unschedulable)>);
+
+impl RefusedReplicas {
+    fn like(&self, pod: &PodInfo) -> Option<&Unschedulable> {
+        let (sibling, why) = self.0.get(pod.owner.as_ref()?)?;
+        (sibling.labels == pod.labels && sibling.asks_like(pod)).then_some(why)
+    }
+
+    fn add(&mut self, pod: Arc<PodInfo>, why: Unschedulable) {
+        self.0.extend(pod.owner.clone().map(|owner| (owner, (pod, why))));
+    }
+
+    fn clear(&mut self) {
+        self.0.clear();
     }
 }
 
