@@ -90,11 +90,11 @@ pub(crate) struct OwnedPods<'a> {
     owner: ObjectReference,
 }
 
-/// Result of creating a pod.
+/// Result of creating a pod or its claims.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Made {
-    /// The pod exists.
-    Pod,
+    /// The object exists.
+    Object,
     /// Its namespace is being deleted and takes no new objects. That is no error.
     Nothing,
 }
@@ -138,7 +138,7 @@ impl OwnedPods<'_> {
             Ok(created) => {
                 self.control.expectations.wrote(self.key, &created.metadata);
                 self.record(Action::Create, meta::name(&created.metadata), None);
-                Ok(Made::Pod)
+                Ok(Made::Object)
             }
             Err(err) if is_namespace_terminating(&err) => Ok(Made::Nothing),
             // An earlier request took effect although it failed, or another owner has a

@@ -245,12 +245,34 @@ impl Deployments {
         Ok(outdated)
     }
 
+    /// Adopts and releases sets by the selector. `None` if the Deployment has no usable one.
+    async fn claim_sets(&self, key: &Key, deployment: &Deployment) -> Result<Option<Sets>, Error> {
+        let Some(spec) = &deployment.spec else { return Ok(None) };
+        let selector = meta::selector(&spec.selector)?;
+        if selector.selects_all() {
+            let text = "This deployment is selecting all pods. A non-empty selector is required.";
+            let regarding = meta::object_reference(deployment);
+            self.context.events.record(COMPONENT, &regarding, Warning, "SelectingAll", text.into());
+            return Ok(None);
+        }
+        let deleting = meta::is_deleting(&deployment.metadata);
+        let candidates = self.context.caches.replica_sets.in_namespace(&key.namespace);
+        let claim = plan_claim(meta::uid(&deployment.metadata), deleting, &selector, candidates);
+        let owned = apply_claim(&self.context.client, deployment, claim).await?;
+        Ok(Some(Sets::of(deployment, owned)))
+    }
+
+    /// Deletes old sets beyond the history limit, unless a rollout is under way.
     async fn delete_surplus(
         &self,
         key: &Key,
         deployment: &Deployment,
         sets: &Sets,
     ) -> Result<(), Error> {
+        let is_complete = |status| plan_status::is_complete(spec::replicas(deployment), status);
+        if !deployment.status.as_ref().is_some_and(is_complete) && !spec::is_paused(deployment) {
+            return Ok(());
+        }
         for set in plan_cleanup(deployment, sets) {
             let name = meta::name(&set.metadata);
             // The server refuses if another client has scaled it up meanwhile.
@@ -280,58 +302,42 @@ impl Controller for Deployments {
     const NAME: &'static str = "deployment";
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
+        // Observe: the Deployment, once the caches show the writes of the last pass.
         // Revisions are read before objects: those may be newer, never older.
         let caches = &self.context.caches;
         let (own, observed) = (caches.deployments.revision(), caches.replica_sets.revision());
-        let Some(deployment) = self.context.caches.deployments.get(key) else {
+        let Some(deployment) = caches.deployments.get(key) else {
             self.expectations.forget(key);
             self.own.forget(key);
             return Ok(Next::OnChange);
         };
-        let wait = self
-            .own
-            .wait(key, own, |_| false)
-            .or_else(|| self.expectations.wait(key, observed, |_| false));
-        if let Some(wait) = wait {
+        let wait = self.own.wait(key, own, |_| false);
+        if let Some(wait) = wait.or_else(|| self.expectations.wait(key, observed, |_| false)) {
             return Ok(Next::After(wait));
         }
-        let selector = match &deployment.spec {
-            Some(spec) => meta::selector(&spec.selector)?,
-            None => return Ok(Next::OnChange),
-        };
-        if selector.selects_all() {
-            let message =
-                "This deployment is selecting all pods. A non-empty selector is required."
-                    .to_owned();
-            let regarding = meta::object_reference(&*deployment);
-            self.context.events.record(COMPONENT, &regarding, Warning, "SelectingAll", message);
+
+        // Claim: find its sets. The one with the current template is new, all others are old.
+        let Some(sets) = self.claim_sets(key, &deployment).await? else {
             return Ok(Next::OnChange);
-        }
-        let deleting = meta::is_deleting(&deployment.metadata);
-        let candidates = self.context.caches.replica_sets.in_namespace(&key.namespace);
-        let claim = plan_claim(meta::uid(&deployment.metadata), deleting, &selector, candidates);
-        let owned = apply_claim(&self.context.client, &*deployment, claim).await?;
-        let sets = Sets::of(&deployment, owned);
-        if deleting {
+        };
+        if meta::is_deleting(&deployment.metadata) {
             return self.write_status(key, &deployment, &sets, Outcome::Looked).await;
         }
         if self.mark_revision(key, &deployment, &sets).await? {
             return Ok(Next::OnChange);
         }
+
+        // Plan and apply one step of the rollout.
         match plan_rollout(&deployment, &sets, || self.old_pods_running(&sets)) {
             Step::Create(replicas) => self.create_set(key, &deployment, &sets, replicas).await,
             Step::Resize(sizes) => {
                 self.resize_sets(key, &deployment, sizes).await?;
                 Ok(Next::OnChange)
             }
+            // Report, now that nothing is about to change.
             Step::Wait => {
                 let next = self.write_status(key, &deployment, &sets, Outcome::Looked).await?;
-                let complete = deployment.status.as_ref().is_some_and(|status| {
-                    plan_status::is_complete(spec::replicas(&deployment), status)
-                });
-                if complete || spec::is_paused(&deployment) {
-                    self.delete_surplus(key, &deployment, &sets).await?;
-                }
+                self.delete_surplus(key, &deployment, &sets).await?;
                 Ok(next)
             }
         }

@@ -142,10 +142,32 @@ struct Draft {
 fn plan_slices(
     service: &Service,
     backends: &[Backend],
-    observed: Vec<Arc<EndpointSlice>>,
+    mut observed: Vec<Arc<EndpointSlice>>,
 ) -> SlicePlan {
     let mut plan = SlicePlan::default();
-    let mut groups: BTreeMap<(Family, Vec<Port>), Vec<Endpoint>> = BTreeMap::new();
+    // Group the endpoints: a slice has one address family and one list of ports.
+    for ((family, ports), desired) in group_endpoints(service, backends) {
+        let ports = slice_ports(&ports);
+        let own = observed.extract_if(.., |slice| {
+            slice.address_type == family.as_str()
+                && slice.ports.as_deref().unwrap_or_default() == ports
+        });
+        // Keep each endpoint in its slice, then find room for the new ones.
+        let (mut drafts, new) = keep_endpoints(own, desired);
+        add_endpoints(&mut drafts, new);
+        // Write the slices that differ.
+        plan_writes(service, family, &ports, drafts, &mut plan);
+    }
+    // Delete the slices of groups that no longer exist.
+    plan.delete.extend(observed);
+    plan
+}
+
+fn group_endpoints(
+    service: &Service,
+    backends: &[Backend],
+) -> BTreeMap<(Family, Vec<Port>), Vec<Endpoint>> {
+    let mut groups: BTreeMap<_, Vec<Endpoint>> = BTreeMap::new();
     for family in families(service) {
         for backend in backends {
             if let Some(address) = backend.address(family) {
@@ -159,72 +181,53 @@ fn plan_slices(
             groups.insert((family, Vec::new()), Vec::new());
         }
     }
-    let mut observed = observed;
-    for ((family, ports), endpoints) in groups {
-        let ports = slice_ports(&ports);
-        let belongs = |slice: &Arc<EndpointSlice>| {
-            slice.address_type == family.as_str()
-                && slice.ports.as_deref().unwrap_or_default() == ports
-        };
-        let (own, rest): (Vec<_>, Vec<_>) = observed.into_iter().partition(belongs);
-        observed = rest;
-        plan_group(service, family, &ports, endpoints, own, &mut plan);
-    }
-    plan.delete.extend(observed);
-    plan
+    groups
 }
 
-fn plan_group(
+/// The `observed` slices with those of their endpoints that are `desired`, as they should be
+/// now, and the endpoints that are in no slice.
+fn keep_endpoints(
+    observed: impl Iterator<Item = Arc<EndpointSlice>>,
+    desired: Vec<Endpoint>,
+) -> (Vec<Draft>, Vec<Endpoint>) {
+    let order: Vec<String> = desired.iter().map(identity).collect();
+    let mut missing: HashMap<String, Endpoint> = order.iter().cloned().zip(desired).collect();
+    let drafts = Vec::from_iter(observed.map(|slice| {
+        let kept = slice.endpoints.iter().filter_map(|known| missing.remove(&identity(known)));
+        let endpoints: Vec<Endpoint> = kept.collect();
+        Draft { changed: endpoints != slice.endpoints, endpoints, observed: Some(slice) }
+    }));
+    (drafts, order.iter().filter_map(|identity| missing.remove(identity)).collect())
+}
+
+/// Fills the slices that are written anyway, then the others, then new ones.
+fn add_endpoints(drafts: &mut Vec<Draft>, new: Vec<Endpoint>) {
+    let mut new = new.into_iter();
+    drafts.sort_by_key(|draft| !draft.changed);
+    for draft in drafts.iter_mut() {
+        let before = draft.endpoints.len();
+        draft.endpoints.extend(new.by_ref().take(SLICE_CAPACITY.saturating_sub(before)));
+        draft.changed |= draft.endpoints.len() != before;
+    }
+    while new.len() > 0 || drafts.is_empty() {
+        let endpoints = new.by_ref().take(SLICE_CAPACITY).collect();
+        drafts.push(Draft { observed: None, endpoints, changed: true });
+    }
+}
+
+fn plan_writes(
     service: &Service,
     family: Family,
     ports: &[EndpointPort],
-    desired: Vec<Endpoint>,
-    observed: Vec<Arc<EndpointSlice>>,
+    drafts: Vec<Draft>,
     plan: &mut SlicePlan,
 ) {
-    let order: Vec<String> = desired.iter().map(identity).collect();
-    let mut missing: HashMap<String, Endpoint> = order.iter().cloned().zip(desired).collect();
-    let mut drafts: Vec<Draft> = observed
-        .into_iter()
-        .map(|slice| {
-            // Each endpoint stays where it is, as it should be now.
-            let kept: Vec<Endpoint> = slice
-                .endpoints
-                .iter()
-                .filter_map(|known| missing.remove(&identity(known)))
-                .collect();
-            Draft { changed: kept != slice.endpoints, endpoints: kept, observed: Some(slice) }
-        })
-        .collect();
-    let mut left = order
-        .iter()
-        .filter_map(|identity| missing.remove(identity))
-        .collect::<Vec<_>>()
-        .into_iter();
-    // Slices that are written anyway take new endpoints first.
-    drafts.sort_by_key(|draft| !draft.changed);
-    for draft in &mut drafts {
-        let room = SLICE_CAPACITY.saturating_sub(draft.endpoints.len());
-        let before = draft.endpoints.len();
-        draft.endpoints.extend(left.by_ref().take(room));
-        draft.changed |= draft.endpoints.len() != before;
-    }
-    loop {
-        let endpoints: Vec<Endpoint> = left.by_ref().take(SLICE_CAPACITY).collect();
-        if endpoints.is_empty() && !drafts.is_empty() {
-            break;
-        }
-        drafts.push(Draft { observed: None, endpoints, changed: true });
-    }
-    // One empty slice stays if there is no other.
-    let mut keep_empty = usize::from(drafts.iter().all(|draft| draft.endpoints.is_empty()));
-    for draft in drafts {
-        if draft.endpoints.is_empty() {
-            if keep_empty == 0 {
-                plan.delete.extend(draft.observed);
-                continue;
-            }
-            keep_empty -= 1;
+    let has_endpoints = drafts.iter().any(|draft| !draft.endpoints.is_empty());
+    for (index, draft) in drafts.into_iter().enumerate() {
+        // One empty slice stays if there is no other.
+        if draft.endpoints.is_empty() && (has_endpoints || index > 0) {
+            plan.delete.extend(draft.observed);
+            continue;
         }
         let labels = slice_labels(service);
         match draft.observed {

@@ -76,6 +76,33 @@ impl<O: Replicated> ReplicaSets<O> {
         }
     }
 
+    /// Writes the status if it differs. Returns the time until it changes without an event.
+    async fn report(
+        &self,
+        key: &Key,
+        set: &O,
+        pods: &[Arc<Pod>],
+        failed: Option<&Failed>,
+        now: Timestamp,
+    ) -> Result<Next, Error> {
+        let failure = failed.map(|failed| Failure {
+            reason: failed.reason.to_owned(),
+            message: chain(&failed.error),
+            since: now,
+        });
+        let (desired, next) = plan_status(set, pods, failure, now);
+        if desired != set.status() {
+            let api: Api<O> = Api::namespaced(self.context.client.clone(), &key.namespace);
+            let update = set.with_status(&desired);
+            let updated = api.replace_status(&key.name, &PostParams::default(), &update).await;
+            let updated = updated.doing(|| format!("update status of {} {key}", O::kind(&())))?;
+            // Pods change faster than this write comes back. A pass before that
+            // would only run into a conflict.
+            self.own.wrote(key, updated.meta());
+        }
+        Ok(next.into())
+    }
+
     /// The pods of all sets under the same Deployment as this one.
     fn related(&self, set: &O, own: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
         let Some(parent) = meta::controller_of(set.meta()) else { return own.to_vec() };
@@ -95,6 +122,7 @@ impl<O: Replicated> Controller for ReplicaSets<O> {
     const NAME: &'static str = O::CONTROLLER;
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
+        // Observe: the set and its pods, once the caches show the writes of the last pass.
         // Revisions are read before objects: those may be newer, never older.
         let (own, observed) = (self.sets.revision(), self.context.caches.pods.revision());
         let Some(set) = self.sets.get(key) else {
@@ -107,40 +135,30 @@ impl<O: Replicated> Controller for ReplicaSets<O> {
         }
         let uid = meta::uid(set.meta());
         let mut candidates = pods::candidates(&self.context.caches.pods, &key.namespace, uid);
-        if let Some(wait) =
-            self.pods.expectations.wait(key, observed, |uid| pods::is_staying(&candidates, uid))
-        {
+        let is_staying = |uid: &str| pods::is_staying(&candidates, uid);
+        if let Some(wait) = self.pods.expectations.wait(key, observed, is_staying) {
             return Ok(Next::After(wait));
         }
+
+        // Claim: adopt orphans that match the selector, and release pods that no longer do.
         // Ended pods do not count; they are kept for their logs.
         candidates.retain(|pod| !pods::is_terminal(pod));
         let deleting = meta::is_deleting(set.meta());
         let claim = plan_claim(uid, deleting, &set.selector()?, candidates);
         let owned = apply_claim(&self.context.client, &*set, claim).await?;
+
+        // Plan and apply: create the missing pods, or delete the surplus.
         let now = meta::now();
-        let applied = if deleting {
-            Ok(())
+        let plan = if deleting {
+            PodPlan::Settled
         } else {
-            let plan = plan_pods(set.replicas(), &owned, |active| self.related(&set, active), now);
-            self.apply(key, &set, plan).await
+            plan_pods(set.replicas(), &owned, |active| self.related(&set, active), now)
         };
-        let failure = applied.as_ref().err().map(|failed| Failure {
-            reason: failed.reason.to_owned(),
-            message: chain(&failed.error),
-            since: now,
-        });
-        let (desired, next) = plan_status(&*set, &owned, failure, now);
-        if desired != set.status() {
-            let api: Api<O> = Api::namespaced(self.context.client.clone(), &key.namespace);
-            let update = set.with_status(&desired);
-            let updated = api.replace_status(&key.name, &PostParams::default(), &update).await;
-            let updated = updated.doing(|| format!("update status of {} {key}", O::kind(&())))?;
-            // Pods change faster than this write comes back. A pass before that
-            // would only run into a conflict.
-            self.own.wrote(key, updated.meta());
-        }
-        applied.map_err(|failed| failed.error)?;
-        Ok(next.into())
+        let failed = self.apply(key, &set, plan).await.err();
+
+        // Report: the counts, and a failure as a condition.
+        let next = self.report(key, &set, &owned, failed.as_ref(), now).await?;
+        failed.map_or(Ok(next), |failed| Err(failed.error))
     }
 }
 

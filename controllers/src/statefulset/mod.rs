@@ -320,7 +320,7 @@ impl Apply<'_> {
                 return Ok(Made::Nothing);
             }
         }
-        Ok(Made::Pod)
+        Ok(Made::Object)
     }
 
     async fn create_claim(&self, pod: &str, claim: &PersistentVolumeClaim) -> Result<Made, Error> {
@@ -330,10 +330,10 @@ impl Apply<'_> {
                 self.controller.claims.wrote(self.key, &created.metadata);
                 let message = format!("create Claim {name} Pod {pod} in StatefulSet {set} success");
                 self.pods.report(Normal, "SuccessfulCreate", message);
-                Ok(Made::Pod)
+                Ok(Made::Object)
             }
             // The cache lags behind.
-            Err(err) if is_already_exists(&err) => Ok(Made::Pod),
+            Err(err) if is_already_exists(&err) => Ok(Made::Object),
             Err(err) if is_namespace_terminating(&err) => Ok(Made::Nothing),
             Err(err) => {
                 let error = chain(&err);

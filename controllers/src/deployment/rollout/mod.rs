@@ -37,6 +37,7 @@ pub(crate) fn plan_rollout(
     sets: &Sets,
     old_pods_running: impl FnOnce() -> bool,
 ) -> Step {
+    // Scaling comes before a rollout, and is all that a paused Deployment does.
     if is_paused(deployment) || was_scaled(deployment, sets) {
         return resize(plan_scale(deployment, sets));
     }
@@ -82,10 +83,12 @@ fn plan_recreate(
 }
 
 fn plan_rolling(deployment: &Deployment, sets: &Sets) -> Step {
+    // Grow the new set as far as `maxSurge` allows.
     let desired = new_set_size(deployment, sets);
     match &sets.new {
         None => Step::Create(desired),
         Some(new) if size(new) != desired => Step::Resize(vec![(Arc::clone(new), desired)]),
+        // Then shrink the old sets as far as `maxUnavailable` allows.
         Some(new) => resize(plan_old_sets(deployment, new, sets)),
     }
 }
