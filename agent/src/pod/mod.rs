@@ -10,7 +10,7 @@
 
 pub mod admit;
 pub mod model;
-pub mod restart;
+pub mod restart_policy;
 
 pub mod plan;
 pub mod resize;
@@ -35,6 +35,10 @@ pub mod image_users;
 pub mod objects;
 pub mod read_write_once_pod;
 pub mod resources;
+
+/// The name that released versions exported. It is not in `compat`, which would import this
+/// module in a circle.
+pub use restart_policy as restart;
 
 #[cfg(test)]
 pub(crate) mod fake_api;

@@ -22,7 +22,7 @@ use super::model::{
     PULL_ERROR_SHOWN, TERMINATED, Work, known_end, known_restarts, waits_until,
 };
 use super::resize::other_limits;
-use super::restart::{ended_for_good, is_once, prepares_again, restarts};
+use super::restart_policy::{ended_for_good, is_once, prepares_again, restarts};
 use crate::runtime::{Limits, State, labels};
 
 /// Steps for now, and the time of the next plan.
@@ -107,12 +107,15 @@ pub enum Outcome {
 
 /// Plans the next steps for `pod`. `gone` means that the API has deleted it.
 pub fn plan_pod(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Plan {
+    // A deleted pod: stop its containers, clean up, and delete its object.
     if gone || pod.metadata.deletion_timestamp.is_some() {
         return plan_end(pod, gone, observed, now);
     }
+    // A finished pod: stop what still runs, and keep the containers for their logs.
     if let Some(outcome) = outcome(pod, observed, now) {
         return plan_finished(pod, outcome, observed, now);
     }
+    // Any other pod should run.
     let mut plan = plan_run(pod, observed, now);
     if let Some(due) = deadline_of(pod) {
         plan.look_at(due);
@@ -193,35 +196,15 @@ fn wants_restart(pod: &Pod, container: &Container, attempt: &Attempt, exit_code:
 
 fn plan_run(pod: &Pod, observed: &Observed, now: Timestamp) -> Plan {
     let mut plan = Plan::default();
-    if observed.busy.contains_key(labels::SANDBOX) {
+    // The sandbox comes first: it holds the network of all containers.
+    if !plan_sandbox(pod, observed, now, &mut plan) {
         return plan;
-    }
-    let network_ready = !observed.ips.is_empty() || spec(pod).host_network == Some(true);
-    match &observed.sandbox {
-        Some(sandbox) if sandbox.is_running() && network_ready => {}
-        Some(sandbox) if sandbox.is_running() => {
-            // The network is missing or not checked yet.
-            plan.set_up(sandbox.number, observed, now);
-            return plan;
-        }
-        lost => {
-            // Containers of a lost sandbox have no network; they restart in the new
-            // one.
-            let message = "Pod sandbox changed, it will be killed and re-created.";
-            stop_all(pod, spec_grace(pod), message, observed, now, &mut plan);
-            if plan.actions.is_empty() && observed.busy.is_empty() {
-                let known = lost.iter().map(|sandbox| sandbox.number);
-                let used = observed.containers.values().flatten().map(|attempt| attempt.sandbox);
-                let next = known.chain(used).max().map_or(0, |last| last.saturating_add(1));
-                plan.set_up(next, observed, now);
-            }
-            return plan;
-        }
     }
     // Ephemeral containers start in any state of the pod.
     for own in spec(pod).ephemeral_containers.iter().flatten() {
         plan.container(pod, &ephemeral_as_container(own), observed, now);
     }
+    // Init containers run one after the other, then the main containers together.
     if plan_init(pod, observed, now, &mut plan) {
         for container in &spec(pod).containers {
             plan.container(pod, container, observed, now);
@@ -232,6 +215,32 @@ fn plan_run(pod: &Pod, observed: &Observed, now: Timestamp) -> Plan {
     }
     plan.remove_old(observed);
     plan
+}
+
+/// Plans the sandbox. Returns whether it is ready for containers.
+fn plan_sandbox(pod: &Pod, observed: &Observed, now: Timestamp, plan: &mut Plan) -> bool {
+    if observed.busy.contains_key(labels::SANDBOX) {
+        return false;
+    }
+    let network_ready = !observed.ips.is_empty() || spec(pod).host_network == Some(true);
+    match &observed.sandbox {
+        Some(sandbox) if sandbox.is_running() && network_ready => return true,
+        // The network is missing or not checked yet.
+        Some(sandbox) if sandbox.is_running() => plan.set_up(sandbox.number, observed, now),
+        lost => {
+            // Containers of a lost sandbox have no network; they restart in the new
+            // one.
+            let message = "Pod sandbox changed, it will be killed and re-created.";
+            stop_all(pod, spec_grace(pod), message, observed, now, plan);
+            if plan.actions.is_empty() && observed.busy.is_empty() {
+                let known = lost.iter().map(|sandbox| sandbox.number);
+                let used = observed.containers.values().flatten().map(|attempt| attempt.sandbox);
+                let next = known.chain(used).max().map_or(0, |last| last.saturating_add(1));
+                plan.set_up(next, observed, now);
+            }
+        }
+    }
+    false
 }
 
 /// Whether later containers wait for this one's postStart hook, as in the kubelet:

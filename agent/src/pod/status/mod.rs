@@ -21,7 +21,7 @@ use super::model::{
 use super::plan::{Outcome, is_pull, outcome};
 use super::resize::{other_limits, restart_key};
 use super::resources::qos_class;
-use super::restart::{ended_for_good, restarts};
+use super::restart_policy::{ended_for_good, restarts};
 use crate::runtime::{State, labels};
 use crate::time::seconds;
 pub use container::user_in;

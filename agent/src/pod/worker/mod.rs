@@ -1,4 +1,4 @@
-//! Worker of one pod: plans, runs jobs, and reports the status.
+//! Worker of one pod: observes, plans, runs jobs, and reports the status.
 //!
 //! The worker wakes for changes in the API, events of the runtime, probe results,
 //! finished jobs and deadlines, and plans again each time. Slow steps run as `jobs`, so
@@ -12,6 +12,7 @@ mod mirror;
 mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -165,63 +166,82 @@ impl Worker {
     pub async fn run(mut self, cancel: CancellationToken) {
         self.fill_in().await;
         loop {
+            // Observe: complete the picture that news and finished jobs have left.
             let now = Timestamp::now();
-            if self.pod.metadata.deletion_timestamp.is_some() {
-                self.note_deletion(now);
-            }
+            self.note_deletion(now);
             self.settle_resize();
             self.publish_running();
             // Registered first, so that a new container is not started before its
             // startup probe.
             self.watch_probes().await;
+
+            // Plan: compare the pod with its containers.
             let plan = if self.runtime_lost {
                 Plan::default()
             } else {
                 plan_pod(&self.wanted, self.gone, &self.observed, now)
             };
+
+            // Apply: start each step as a job.
             self.release_devices(now);
             let again = self.act(&plan, now).await;
+
+            // Report: write the status if it has changed.
             self.ensure_mirror(now);
             self.report(now);
             self.inbox.set_over(self.is_over());
+
             if again {
                 continue;
             }
             if self.gone && self.observed.cleaned {
                 return self.leave().await;
             }
-            let due = [
-                plan.deadline,
-                self.volumes_due(now),
-                self.end_retry.waits_until(now),
-                self.report_retry.waits_until(now),
-                self.report_held,
-                self.observed.settled_at(now),
-                self.mirror_retry.waits_until(now),
-            ];
-            let due = due.into_iter().flatten().min();
-            let sleep = async {
-                match due {
-                    Some(at) => {
-                        let wait = left(at, Timestamp::now());
-                        // A little longer, in case the clocks differ.
-                        tokio::time::sleep(wait.saturating_add(Duration::from_millis(1))).await;
-                    }
-                    None => std::future::pending().await,
-                }
-            };
-            let inbox = self.inbox.clone();
-            tokio::select! {
-                () = cancel.cancelled() => return,
-                () = inbox.wake.notified() => self.take_news().await,
-                Some(done) = self.jobs.join_next(), if !self.jobs.is_empty() => self.take_joined(done).await,
-                () = sleep => {}
-            }
-            // Handles all finished jobs at once.
-            while let Some(done) = self.jobs.try_join_next() {
-                self.take_joined(done).await;
+            if self.wait(self.due(&plan, now), &cancel).await.is_break() {
+                return;
             }
         }
+    }
+
+    /// The time of the next plan, if nothing happens before.
+    fn due(&self, plan: &Plan, now: Timestamp) -> Option<Timestamp> {
+        let due = [
+            plan.deadline,
+            self.volumes_due(now),
+            self.end_retry.waits_until(now),
+            self.report_retry.waits_until(now),
+            self.report_held,
+            self.observed.settled_at(now),
+            self.mirror_retry.waits_until(now),
+        ];
+        due.into_iter().flatten().min()
+    }
+
+    /// Waits for news, a finished job or the time `due`, and takes in what has come. Breaks
+    /// when cancelled.
+    async fn wait(
+        &mut self,
+        due: Option<Timestamp>,
+        cancel: &CancellationToken,
+    ) -> ControlFlow<()> {
+        let sleep = async {
+            let Some(due) = due else { return std::future::pending().await };
+            // A little longer, in case the clocks differ.
+            let wait = left(due, Timestamp::now()).saturating_add(Duration::from_millis(1));
+            tokio::time::sleep(wait).await;
+        };
+        let inbox = self.inbox.clone();
+        tokio::select! {
+            () = cancel.cancelled() => return ControlFlow::Break(()),
+            () = inbox.wake.notified() => self.take_news().await,
+            Some(done) = self.jobs.join_next(), if !self.jobs.is_empty() => self.take_joined(done).await,
+            () = sleep => {}
+        }
+        // Handles all finished jobs at once.
+        while let Some(done) = self.jobs.try_join_next() {
+            self.take_joined(done).await;
+        }
+        ControlFlow::Continue(())
     }
 
     /// Releases the pod's devices when no container can use them any more: before its
@@ -248,7 +268,7 @@ impl Worker {
     /// Records when the pod's deletion was noticed, and whether a Service selected it
     /// then.
     fn note_deletion(&mut self, now: Timestamp) {
-        if self.observed.ending_since.is_none() {
+        if self.pod.metadata.deletion_timestamp.is_some() && self.observed.ending_since.is_none() {
             self.observed.ending_since = Some(now);
             self.observed.served = self.ctx.objects.is_served(&self.pod);
         }
