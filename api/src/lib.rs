@@ -5,6 +5,7 @@
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 pub mod catalogue;
+pub mod conditions;
 pub mod custom;
 pub mod expressions;
 pub mod field;

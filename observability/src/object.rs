@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use skiff_api::conditions;
 
 use crate::cluster::Marks;
 use crate::kind::Kind;
@@ -192,6 +193,16 @@ parts! {
 
 type Time = Option<Timestamp>;
 
+impl conditions::Condition for Condition {
+    fn type_(&self) -> &str {
+        &self.r#type
+    }
+
+    fn status(&self) -> &str {
+        &self.status
+    }
+}
+
 impl Object {
     pub(crate) fn parse(kind: Kind, json: &[u8]) -> serde_json::Result<Self> {
         Ok(Self { kind, ..serde_json::from_slice(json)? })
@@ -211,12 +222,12 @@ impl Object {
     }
 
     pub(crate) fn condition(&self, name: &str) -> Option<&Condition> {
-        self.status.conditions.iter().find(|condition| condition.r#type == name)
+        conditions::find(&self.status.conditions, name)
     }
 
     /// Whether a condition is true.
     pub(crate) fn is(&self, name: &str) -> bool {
-        self.condition(name).is_some_and(|condition| condition.status == "True")
+        conditions::is_true(&self.status.conditions, name)
     }
 
     pub(crate) fn is_deleting(&self) -> bool {

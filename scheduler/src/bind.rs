@@ -210,8 +210,7 @@ async fn until_certain<T, F: Future<Output = Result<T, kube::Error>>>(
 
 /// Whether the pod's condition `PodScheduled` is false.
 pub(crate) fn is_refused(pod: &Pod) -> bool {
-    let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.into_iter().any(|one| one.type_ == POD_SCHEDULED && one.status == "False")
+    skiff_api::pod::condition(pod, POD_SCHEDULED).is_some_and(|one| one.status == "False")
 }
 
 /// Status patch with the reason why a pod has no node, and with its nomination.

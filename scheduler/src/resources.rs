@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use skiff_api::conditions;
 use skiff_api::quantity;
 
 /// CPU with which a container without a request is scored, so that many such
@@ -139,11 +140,9 @@ struct Given<'a> {
 
 impl<'a> Given<'a> {
     fn by(status: Option<&'a PodStatus>) -> Self {
-        let mut conditions =
-            status.into_iter().flat_map(|status| status.conditions.iter().flatten());
-        let is_infeasible = conditions.any(|one| {
-            one.type_ == "PodResizePending" && one.reason.as_deref() == Some("Infeasible")
-        });
+        let all = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
+        let pending = conditions::find(all, "PodResizePending");
+        let is_infeasible = pending.is_some_and(|one| one.reason.as_deref() == Some("Infeasible"));
         Self { status, is_infeasible }
     }
 

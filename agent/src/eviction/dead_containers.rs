@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use skiff_api::pod::uid;
+use skiff_api::pod::{is_terminal_phase, uid};
 
 use crate::runtime::{Container, State, labels};
 
@@ -31,7 +31,7 @@ pub(super) fn removable(found: &[Container], pods: &[Arc<Pod>]) -> Vec<String> {
         matches!(one.state, State::Exited { .. }) && one.label(labels::CONTAINER) != labels::SANDBOX
     });
     let removable = dead.filter(|one| match phases.get(one.label(labels::POD_UID)) {
-        Some(&("Succeeded" | "Failed")) => true,
+        Some(phase) if is_terminal_phase(phase) => true,
         Some(_) => newest.get(&of(one)).is_some_and(|newest| number(one) < *newest),
         // The worker of a deleted pod removes its containers.
         None => false,

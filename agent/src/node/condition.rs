@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{NodeCondition, NodeStatus};
+use skiff_api::conditions;
 
 use super::pressure::Pressures;
 use crate::time::seconds;
@@ -59,18 +60,15 @@ fn condition(
     old: &[NodeCondition],
     now: Timestamp,
 ) -> NodeCondition {
-    let status = if holds { "True" } else { "False" };
-    let known = old.iter().find(|known| known.type_ == kind && known.status == status);
-    NodeCondition {
+    let new = NodeCondition {
         type_: kind.to_owned(),
-        status: status.to_owned(),
+        status: conditions::status(holds).to_owned(),
         reason: Some(reason.to_owned()),
         message: Some(message),
         last_heartbeat_time: Some(seconds(now)),
-        last_transition_time: known
-            .and_then(|known| known.last_transition_time.clone())
-            .or(Some(seconds(now))),
-    }
+        last_transition_time: Some(seconds(now)),
+    };
+    conditions::succeeding(old, new)
 }
 
 /// Whether two statuses are equal except for heartbeat times.
@@ -87,18 +85,12 @@ pub(super) fn same(known: &NodeStatus, computed: &NodeStatus) -> bool {
 
 /// Whether `theirs` contains all our conditions with the same status.
 pub(super) fn agree(ours: &NodeStatus, theirs: &[NodeCondition]) -> bool {
-    ours.conditions.iter().flatten().all(|own| {
-        theirs.iter().any(|known| known.type_ == own.type_ && known.status == own.status)
-    })
+    ours.conditions.iter().flatten().all(|own| conditions::has(theirs, &own.type_, &own.status))
 }
 
 /// Whether the conditions say that the node is ready.
 pub(super) fn is_ready(conditions: &[NodeCondition]) -> bool {
-    holds(conditions, "Ready")
-}
-
-fn holds(conditions: &[NodeCondition], kind: &str) -> bool {
-    conditions.iter().any(|condition| condition.type_ == kind && condition.status == "True")
+    conditions::is_true(conditions, "Ready")
 }
 
 /// Event reasons of the kubelet for conditions that became true or false.
@@ -115,7 +107,7 @@ pub(super) fn changes(
     computed: &[NodeCondition],
 ) -> impl Iterator<Item = &'static str> {
     REASONS.iter().filter_map(move |(kind, began, ceased)| {
-        match (holds(known, kind), holds(computed, kind)) {
+        match (conditions::is_true(known, kind), conditions::is_true(computed, kind)) {
             (false, true) => Some(*began),
             (true, false) => Some(*ceased),
             _ => None,

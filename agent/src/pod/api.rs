@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{
 use kube::Client;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use serde_json::{Value, json};
+use skiff_api::conditions;
 
 use super::apply::find_image;
 use super::context::Context;
@@ -103,8 +104,7 @@ fn status_patch(pod: &Pod, status: &PodStatus) -> Result<Value, String> {
         ips.push(json!({"$patch": "replace"}));
     }
     // Our conditions that no longer apply must be deleted explicitly.
-    let is_kept =
-        |kind: &str| status.conditions.iter().flatten().any(|condition| condition.type_ == kind);
+    let is_kept = |kind: &str| conditions::find(status.conditions.iter().flatten(), kind).is_some();
     let gone = old.and_then(|old| old.conditions.as_ref()).into_iter().flatten();
     let gone = gone.filter(|known| is_ours(known) && !is_kept(&known.type_));
     if let Some(Value::Array(conditions)) = body.get_mut("conditions") {

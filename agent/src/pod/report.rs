@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
-use skiff_api::pod::spec;
+use skiff_api::conditions;
+use skiff_api::pod::{is_terminal_phase, spec};
 use skiff_api::shape::equal;
 use skiff_clock::later;
 
@@ -122,7 +123,7 @@ impl Worker {
             conditions: Some(conditions),
             nominated_node_name: theirs.nominated_node_name,
             // An eviction through the API sets the phase.
-            phase: if matches!(theirs.phase.as_deref(), Some("Succeeded" | "Failed")) {
+            phase: if theirs.phase.as_deref().is_some_and(is_terminal_phase) {
                 theirs.phase
             } else {
                 reported.phase.clone()
@@ -155,8 +156,7 @@ fn resize_event(
     computed: &PodStatus,
 ) -> Option<(Severity, &'static str, String)> {
     let find = |status: Option<&PodStatus>, kind: &str| {
-        let all = status.and_then(|status| status.conditions.as_ref()).into_iter().flatten();
-        all.into_iter().find(|condition| condition.type_ == kind).cloned()
+        conditions::find(status?.conditions.as_ref()?, kind).cloned()
     };
     let said = |kind: &str| {
         let (old, new) = (find(known, kind), find(Some(computed), kind));
@@ -219,12 +219,8 @@ fn held_until(
 fn is_only_heard(known: &PodStatus, computed: &PodStatus) -> bool {
     let mut heard = computed.clone();
     heard.observed_generation = known.observed_generation;
-    let before = |kind: &str| {
-        let all = known.conditions.as_ref().into_iter().flatten();
-        all.into_iter().find(|condition| condition.type_ == kind)
-    };
     for condition in heard.conditions.iter_mut().flatten() {
-        let before = before(&condition.type_);
+        let before = conditions::find(known.conditions.iter().flatten(), &condition.type_);
         condition.observed_generation = before.and_then(|before| before.observed_generation);
     }
     same(known, &heard)

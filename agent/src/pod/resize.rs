@@ -13,7 +13,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use skiff_api::pod::{is_terminal, parse_quantity, raise, requests, spec};
+use skiff_api::pod::{condition, is_terminal, parse_quantity, raise, requests, spec};
 
 use super::model::Attempt;
 use super::resources;
@@ -141,10 +141,7 @@ fn rank(pod: &Pod) -> impl Ord + use<> {
         "Burstable" => 1,
         _ => 2,
     };
-    let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let since = conditions
-        .filter(|condition| condition.type_ == RESIZE_PENDING)
-        .find_map(|condition| condition.last_transition_time.as_ref().map(|time| time.0));
+    let since = condition(pod, RESIZE_PENDING).and_then(|one| one.last_transition_time.clone());
     let priority = spec(pod).priority.unwrap_or_default();
     (Reverse(priority), quality, since.is_none(), since, pod.metadata.uid.clone())
 }

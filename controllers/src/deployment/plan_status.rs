@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
+use skiff_api::conditions;
 
 use super::revision::Sets;
 use super::spec::{self, actual, available, max_unavailable, progress_deadline, replicas, size};
@@ -184,8 +185,7 @@ fn has_progressed(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
 /// Reason and message of a failure to create pods, first from the new set.
 fn replica_failure(sets: &Sets) -> Option<(&str, &str)> {
     let failure = sets.new.iter().chain(&sets.old).find_map(|set| {
-        let conditions = set.status.as_ref()?.conditions.as_ref()?;
-        conditions.iter().find(|condition| condition.type_ == REPLICA_FAILURE)
+        conditions::find(set.status.as_ref()?.conditions.as_ref()?, REPLICA_FAILURE)
     })?;
     Some((
         failure.reason.as_deref().unwrap_or_default(),
@@ -200,7 +200,7 @@ struct Conditions {
 
 impl Conditions {
     fn get(&self, type_: &str) -> Option<&DeploymentCondition> {
-        self.list.iter().find(|condition| condition.type_ == type_)
+        conditions::find(&self.list, type_)
     }
 
     fn reason(&self, type_: &str) -> Option<&str> {
@@ -208,7 +208,7 @@ impl Conditions {
     }
 
     fn remove(&mut self, type_: &str) {
-        self.list.retain(|condition| condition.type_ != type_);
+        conditions::remove(&mut self.list, type_);
     }
 
     /// Sets a condition. With the same status and reason it stays unchanged, which
@@ -229,20 +229,15 @@ impl Conditions {
     }
 
     fn put(&mut self, type_: &str, status: &str, reason: &str, message: &str) {
-        let now = meta::time(self.now);
-        let unchanged_since = self
-            .get(type_)
-            .filter(|known| known.status == status)
-            .and_then(|known| known.last_transition_time.clone());
-        self.remove(type_);
-        self.list.push(DeploymentCondition {
+        let new = DeploymentCondition {
             type_: type_.into(),
             status: status.into(),
             reason: Some(reason.into()),
             message: Some(message.into()),
-            last_update_time: Some(now.clone()),
-            last_transition_time: Some(unchanged_since.unwrap_or(now)),
-        });
+            last_update_time: Some(meta::time(self.now)),
+            last_transition_time: Some(meta::time(self.now)),
+        };
+        conditions::set_last(&mut self.list, new);
     }
 }
 

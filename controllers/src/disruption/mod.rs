@@ -22,6 +22,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::api::PostParams;
 use kube::core::SelectorExt;
+use skiff_api::conditions;
 use skiff_api::shape::equal;
 use skiff_client::Api;
 
@@ -221,20 +222,17 @@ fn conditions(
     (status, reason, message): (&str, &str, &str),
     now: Timestamp,
 ) -> Vec<Condition> {
-    const DISRUPTION_ALLOWED: &str = "DisruptionAllowed";
-    let mut conditions = known.conditions.clone().unwrap_or_default();
-    let old = conditions.iter().find(|condition| condition.type_ == DISRUPTION_ALLOWED);
-    let since = old.filter(|old| old.status == status).map(|old| old.last_transition_time.clone());
-    conditions.retain(|condition| condition.type_ != DISRUPTION_ALLOWED);
-    conditions.push(Condition {
-        type_: DISRUPTION_ALLOWED.into(),
+    let new = Condition {
+        type_: "DisruptionAllowed".into(),
         status: status.into(),
         reason: reason.into(),
         message: message.into(),
         observed_generation: budget.metadata.generation,
-        last_transition_time: since.unwrap_or_else(|| meta::time(now)),
-    });
-    conditions
+        last_transition_time: meta::time(now),
+    };
+    let mut all = known.conditions.clone().unwrap_or_default();
+    conditions::set_last(&mut all, new);
+    all
 }
 
 #[cfg(test)]

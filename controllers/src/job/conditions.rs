@@ -4,6 +4,7 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{JobCondition, JobStatus};
+use skiff_api::conditions;
 
 use crate::meta;
 
@@ -32,7 +33,8 @@ impl Ending {
     /// The ending that the status reports already.
     pub(super) fn reported(status: &JobStatus) -> Option<Self> {
         let reported = |type_, succeeds| {
-            let condition = condition(status, type_).filter(|one| one.status == "True")?;
+            let condition = conditions::find(status.conditions.as_ref()?, type_)
+                .filter(|one| one.status == "True")?;
             Some(Self {
                 succeeds,
                 reason: condition.reason.clone().unwrap_or_default(),
@@ -74,7 +76,7 @@ pub(super) fn suspend(status: &mut JobStatus, suspended: bool, now: Timestamp) {
 
 /// Whether the status reports the job as suspended.
 pub(super) fn is_suspended(status: &JobStatus) -> bool {
-    condition(status, "Suspended").is_some_and(|condition| condition.status == "True")
+    conditions::is_true(status.conditions.iter().flatten(), "Suspended")
 }
 
 /// The condition that reports the job's end.
@@ -85,10 +87,6 @@ pub(super) fn end(status: &JobStatus) -> Option<&JobCondition> {
         .find(|one| matches!(one.type_.as_str(), "Complete" | "Failed") && one.status == "True")
 }
 
-fn condition<'a>(status: &'a JobStatus, type_: &str) -> Option<&'a JobCondition> {
-    status.conditions.iter().flatten().find(|condition| condition.type_ == type_)
-}
-
 fn set(
     status: &mut JobStatus,
     type_: &str,
@@ -97,17 +95,17 @@ fn set(
     message: &str,
     now: Timestamp,
 ) {
-    if condition(status, type_).is_some_and(|known| known.status == value) {
+    let all = status.conditions.get_or_insert_default();
+    if conditions::has(&*all, type_, value) {
         return;
     }
-    let conditions = status.conditions.get_or_insert_default();
-    conditions.retain(|known| known.type_ != type_);
-    conditions.push(JobCondition {
+    let new = JobCondition {
         type_: type_.into(),
         status: value.into(),
         reason: Some(reason.into()),
         message: Some(message.into()),
         last_probe_time: Some(meta::time(now)),
         last_transition_time: Some(meta::time(now)),
-    });
+    };
+    conditions::set_last(all, new);
 }

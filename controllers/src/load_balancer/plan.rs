@@ -9,6 +9,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use serde_json::{Value, json};
+use skiff_api::conditions;
 use skiff_api::load_balancer::{
     CONDITION, FROM_NODES, FROM_POOL, Frontend, accepts, assigned, condition, frontends,
     node_addresses, requested,
@@ -85,12 +86,12 @@ pub(super) fn plan_status(
     now: Timestamp,
 ) -> Option<Value> {
     let all = service.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let mut conditions: Vec<_> =
-        all.filter(|one| one.type_ != CONDITION).map(|one| json!(one)).collect();
+    let mut all = Vec::from_iter(all.map(|one| json!(one)));
     let Some(desired) = desired else {
-        return Some(json!({"conditions": conditions, "loadBalancer": {"ingress": null}}));
+        conditions::remove(&mut all, CONDITION);
+        return Some(json!({"conditions": all, "loadBalancer": {"ingress": null}}));
     };
-    let status = if desired.addresses.is_empty() { "False" } else { "True" };
+    let status = conditions::status(!desired.addresses.is_empty());
     let reason = if desired.from_pool { FROM_POOL } else { FROM_NODES };
     let (message, old) = (desired.message(), condition(service).filter(|old| old.status == status));
     let entry = |address: &IpAddr| {
@@ -111,13 +112,13 @@ pub(super) fn plan_status(
     {
         return None;
     }
-    let since = old.map_or(meta::time(now), |old| old.last_transition_time.clone());
-    conditions.push(json!({
+    let new = json!({
         "type": CONDITION, "status": status, "reason": reason, "message": message,
-        "lastTransitionTime": since,
-    }));
+        "lastTransitionTime": meta::time(now),
+    });
+    conditions::set_last(&mut all, new);
     let ingress = (!ingress.is_empty()).then_some(ingress);
-    Some(json!({"conditions": conditions, "loadBalancer": {"ingress": ingress}}))
+    Some(json!({"conditions": all, "loadBalancer": {"ingress": ingress}}))
 }
 
 pub(super) fn is_balancer(service: &Service) -> bool {

@@ -25,6 +25,7 @@ use kube::api::{DeleteParams, DynamicObject, ListParams, PostParams};
 use kube::core::PartialObjectMeta;
 use kube::discovery::ApiResource;
 use kube::{Api, Client};
+use skiff_api::conditions;
 use tracing::warn;
 
 pub(crate) use self::defaults::NamespaceDefaults;
@@ -305,30 +306,22 @@ fn plan_conditions(
             ("ContentHasNoFinalizers", "All content-preserving finalizers finished"),
         ),
     ];
-    let mut conditions = known.conditions.clone().unwrap_or_default();
+    let mut all = known.conditions.clone().unwrap_or_default();
     for (type_, (problem, why), (fine, all_is_well)) in desired {
         let (status, reason, message) = match problem {
             Some(problem) => ("True", why, problem),
             None => ("False", fine, all_is_well.to_owned()),
         };
-        let old = conditions.iter().find(|condition| condition.type_ == type_);
-        let since = old
-            .filter(|old| old.status == status)
-            .and_then(|old| old.last_transition_time.clone())
-            .unwrap_or_else(|| meta::time(now));
         let condition = NamespaceCondition {
             type_: type_.to_owned(),
             status: status.to_owned(),
             reason: Some(reason.to_owned()),
             message: Some(message),
-            last_transition_time: Some(since),
+            last_transition_time: Some(meta::time(now)),
         };
-        match conditions.iter_mut().find(|condition| condition.type_ == type_) {
-            Some(known) => *known = condition,
-            None => conditions.push(condition),
-        }
+        conditions::set(&mut all, condition);
     }
-    conditions
+    all
 }
 
 #[cfg(test)]

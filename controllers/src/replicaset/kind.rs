@@ -15,6 +15,7 @@ use kube::Resource;
 use kube::core::Selector;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skiff_api::conditions;
 
 use crate::error::Error;
 use crate::meta;
@@ -119,8 +120,7 @@ macro_rules! replicated {
 
             fn status(&self) -> Counts {
                 let Some(status) = &self.status else { return Counts::default() };
-                let mut conditions = status.conditions.iter().flatten();
-                let failure = conditions.find(|condition| condition.type_ == REPLICA_FAILURE);
+                let failure = conditions::find(status.conditions.iter().flatten(), REPLICA_FAILURE);
                 Counts {
                     replicas: status.replicas,
                     fully_labeled: status.fully_labeled_replicas.unwrap_or(0),
@@ -140,7 +140,7 @@ macro_rules! replicated {
             fn with_status(&self, counts: &Counts) -> Self {
                 let old = self.status.as_ref().and_then(|status| status.conditions.clone());
                 let mut conditions = old.unwrap_or_default();
-                conditions.retain(|condition| condition.type_ != REPLICA_FAILURE);
+                conditions::remove(&mut conditions, REPLICA_FAILURE);
                 conditions.extend(counts.failure.as_ref().map(|failure| $condition {
                     type_: REPLICA_FAILURE.into(),
                     status: "True".into(),

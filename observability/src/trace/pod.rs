@@ -90,7 +90,7 @@ fn node_obstacle(scope: &Scope<'_>, pod: &Object, events: &[&Object]) -> Option<
             &advice::ended_by_node(pod),
         ));
     }
-    if matches!(status.phase.as_str(), "Succeeded" | "Failed") {
+    if skiff_api::pod::is_terminal_phase(&status.phase) {
         return None;
     }
     match scope.cluster.find(Kind::Node, "", name) {

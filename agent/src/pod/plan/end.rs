@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
-use skiff_api::pod::{is_sidecar, spec};
+use skiff_api::pod::{is_ready, is_sidecar, spec};
 use skiff_clock::{later, left, signed};
 
 use super::super::model::{Disruption, Observed, Work};
@@ -128,12 +128,9 @@ pub(super) fn stop_all(
 /// over or not needed.
 fn settles_until(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Option<Timestamp> {
     let until = later(observed.ending_since?, SETTLE);
-    let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
-    let was_ready = conditions
-        .is_some_and(|all| all.iter().any(|one| one.type_ == "Ready" && one.status == "True"));
     let runs = observed.running().next().is_some();
     let urgent = gone || end_grace(pod, gone, observed, now).is_zero();
-    (was_ready && runs && observed.served && !urgent && now < until).then_some(until)
+    (is_ready(pod) && runs && observed.served && !urgent && now < until).then_some(until)
 }
 
 /// The rest of the deletion's grace period. It counts from when this node noticed the

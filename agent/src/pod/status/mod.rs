@@ -13,6 +13,8 @@ use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStatus, HostIP, Pod, PodCondition,
     PodIP, PodStatus, ResourceRequirements,
 };
+use skiff_api::conditions;
+use skiff_api::pod::{condition, ephemeral_as_container, is_sidecar, is_terminal_phase, spec, uid};
 
 use super::model::{
     Attempt, DEADLINE_EXCEEDED, Disruption, Failure, Observed, PULL_ERROR_SHOWN, Work, known_end,
@@ -28,7 +30,6 @@ pub use container::user_in;
 use container::{
     close, container_user, image_id, message_bytes, mount_statuses, terminated, waiting,
 };
-use skiff_api::pod::{ephemeral_as_container, is_sidecar, spec, uid};
 
 /// Condition of a pod whose resize does not fit.
 pub const RESIZE_PENDING: &str = "PodResizePending";
@@ -42,12 +43,8 @@ const BY_NODE: &str = "TerminationByKubelet";
 
 /// The disruption in a pod's status, from before the agent was restarted.
 pub fn disruption_of(pod: &Pod) -> Option<Disruption> {
-    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
-    let told = conditions.iter().find(|one| {
-        one.type_ == DISRUPTION_TARGET
-            && one.status == "True"
-            && one.reason.as_deref() == Some(BY_NODE)
-    });
+    let told = condition(pod, DISRUPTION_TARGET)
+        .filter(|one| one.status == "True" && one.reason.as_deref() == Some(BY_NODE));
     Some(Disruption::from_condition(told?.message.as_deref().unwrap_or_default()))
 }
 
@@ -58,7 +55,7 @@ pub fn compute(pod: &Pod, observed: &Observed, node_ips: &[IpAddr], now: Timesta
     let view = View { pod, observed, ended, now };
 
     let phase = view.phase();
-    let done = matches!(phase, "Succeeded" | "Failed");
+    let done = is_terminal_phase(phase);
     let mut ips: Vec<_> = observed.ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect();
     if spec(pod).host_network == Some(true) && observed.sandbox.is_some() {
         ips = node_ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect();
@@ -265,25 +262,20 @@ impl View<'_> {
     /// The first readiness gate that is not true.
     fn closed_gate(&self, old: &[PodCondition]) -> Option<String> {
         let gates = spec(self.pod).readiness_gates.iter().flatten();
-        let open =
-            |gate: &str| old.iter().any(|known| known.type_ == gate && known.status == "True");
-        gates.map(|gate| gate.condition_type.clone()).find(|gate| !open(gate))
+        gates.map(|gate| gate.condition_type.clone()).find(|gate| !conditions::is_true(old, gate))
     }
 
     fn condition(&self, kind: &str, verdict: Verdict, old: &[PodCondition]) -> PodCondition {
-        let status = if verdict.holds { "True" } else { "False" };
-        let known = old.iter().find(|known| known.type_ == kind && known.status == status);
-        PodCondition {
+        let new = PodCondition {
             type_: kind.to_owned(),
-            status: status.to_owned(),
+            status: conditions::status(verdict.holds).to_owned(),
             last_probe_time: None,
-            last_transition_time: known
-                .and_then(|known| known.last_transition_time.clone())
-                .or_else(|| Some(seconds(self.now))),
+            last_transition_time: Some(seconds(self.now)),
             reason: verdict.reason.map(str::to_owned),
             message: (!verdict.message.is_empty()).then_some(verdict.message),
             observed_generation: self.pod.metadata.generation,
-        }
+        };
+        conditions::succeeding(old, new)
     }
 
     fn is_initialized(&self, init: &Container) -> bool {

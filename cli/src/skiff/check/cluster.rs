@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use skiff_api::conditions;
 use skiff_api::node::is_ready;
 use skiff_apiserver::members::Group;
 
@@ -136,7 +137,7 @@ fn nodes(cluster: &Cluster) -> Vec<Finding> {
         let status = node.status.as_ref();
         let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
         if !is_ready(node) {
-            let ready = conditions.iter().find(|condition| condition.type_ == "Ready");
+            let ready = conditions::find(conditions, "Ready");
             let why = ready.and_then(|ready| ready.message.as_deref()).unwrap_or("is not Ready");
             let silent = ready.is_none_or(|ready| ready.status == "Unknown");
             let cure = match silent {
@@ -216,7 +217,7 @@ fn pod(pod: &Pod) -> Option<Finding> {
             return Some(Finding { level: *level, ..finding });
         }
     }
-    let scheduled = status.conditions.iter().flatten().find(|one| one.type_ == "PodScheduled");
+    let scheduled = conditions::find(status.conditions.iter().flatten(), "PodScheduled");
     let refused = scheduled.filter(|one| one.status == "False")?;
     Some(Finding::error(
         format!("pod {name}"),

@@ -16,6 +16,7 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use skiff_api::conditions;
 use skiff_api::pod::parse_quantity;
 use tokio::time::Instant;
 
@@ -98,22 +99,14 @@ impl Plan {
 
     /// Sets a condition.
     pub(super) fn condition(&mut self, type_: &str, holds: bool, reason: &str, message: String) {
-        let status = if holds { "True" } else { "False" };
-        let conditions = self.status.conditions.get_or_insert_default();
-        let changed = Some(meta::time(self.now));
-        let known = match conditions.iter_mut().find(|known| known.type_ == type_) {
-            Some(known) => known,
-            None => conditions.push_mut(HorizontalPodAutoscalerCondition {
-                type_: type_.to_owned(),
-                ..HorizontalPodAutoscalerCondition::default()
-            }),
+        let new = HorizontalPodAutoscalerCondition {
+            type_: type_.to_owned(),
+            status: conditions::status(holds).to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message),
+            last_transition_time: Some(meta::time(self.now)),
         };
-        if known.status != status {
-            known.last_transition_time = changed;
-        }
-        known.status = status.to_owned();
-        known.reason = Some(reason.to_owned());
-        known.message = Some(message);
+        conditions::set(self.status.conditions.get_or_insert_default(), new);
     }
 
     /// Records a warning.

@@ -1,6 +1,7 @@
 //! Builds lists of status conditions.
 
 use serde_json::{Value, json};
+use skiff_api::conditions;
 
 use crate::json::Json as _;
 use crate::references::Problem;
@@ -48,15 +49,14 @@ impl Conditions<'_> {
     /// The new `conditions` of `observed`. A condition keeps its time while its status
     /// stays. Those of other controllers, which have a domain in their type, are kept.
     pub(super) fn merge(self, observed: &Value, desired: Vec<Condition>) -> Value {
-        let observed = observed["conditions"].list();
+        let observed = conditions::of(observed);
         let own = desired.into_iter().map(|new| {
-            let status = if new.holds { "True" } else { "False" };
-            let same = observed.iter().find(|old| old["type"] == new.name && old["status"] == status);
-            json!({
-                "type": new.name, "status": status, "reason": new.reason, "message": new.message,
-                "observedGeneration": self.generation,
-                "lastTransitionTime": same.map_or(self.now, |same| same["lastTransitionTime"].text()),
-            })
+            let new = json!({
+                "type": new.name, "status": conditions::status(new.holds), "reason": new.reason,
+                "message": new.message, "observedGeneration": self.generation,
+                "lastTransitionTime": self.now,
+            });
+            conditions::succeeding(observed, new)
         });
         own.chain(observed.iter().filter(|old| old["type"].text().contains('/')).cloned()).collect()
     }

@@ -55,10 +55,7 @@ pub(super) fn ready_pods(objects: &Objects) -> Vec<Pod> {
     all.sort_by_key(|(_, object)| object.created);
     let pods = all.into_iter().filter_map(|(key, object)| {
         let (pod, status) = (object.value(), object.status());
-        let is_ready = status["conditions"]
-            .list()
-            .iter()
-            .any(|is| is["type"] == "Ready" && is["status"] == "True");
+        let is_ready = skiff_api::conditions::is_true(status["conditions"].list(), "Ready");
         let addresses =
             status["hostIPs"].list().iter().filter_map(|own| own["ip"].text().parse().ok());
         let addresses: Vec<IpAddr> = addresses.collect();
