@@ -11,6 +11,7 @@ pub mod expressions;
 pub mod field;
 pub mod gateway;
 pub mod indexes;
+pub mod job;
 pub mod jsonpath;
 mod kinds;
 pub mod load_balancer;

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cache::{Cache, Shape};
 use crate::events::Recorder;
-use crate::{Config, endpoints, expiry, pods, volume};
+use crate::{Config, indexes, pods};
 
 /// The shared parts. Clones share them.
 #[derive(Clone)]
@@ -95,8 +95,8 @@ caches! {
     deployments: Deployment,
     /// Services.
     services: Service,
-    /// EndpointSlices, indexed by service (`endpoints::service_term`).
-    slices: EndpointSlice { index: endpoints::index_slice },
+    /// EndpointSlices, indexed by service (`indexes::service_term`).
+    slices: EndpointSlice { index: indexes::index_slice },
     /// Endpoints.
     endpoints: Endpoints,
     /// Namespaces.
@@ -106,7 +106,7 @@ caches! {
     /// Leases. Those in `kube-node-lease` are the heartbeats of nodes.
     leases: Lease,
     /// Metadata of Events: only their age matters.
-    events: PartialObjectMeta<Event> { strip: expiry::strip_event },
+    events: PartialObjectMeta<Event> { strip: strip_event },
     /// Bootstrap tokens, with which nodes join.
     bootstrap_tokens: Secret where "type=bootstrap.kubernetes.io/token",
     /// CertificateSigningRequests.
@@ -131,7 +131,7 @@ caches! {
     /// PodDisruptionBudgets.
     disruption_budgets: PodDisruptionBudget,
     /// PersistentVolumes, indexed by the claim that they refer to.
-    volumes: PersistentVolume { index: volume::index_volume },
+    volumes: PersistentVolume { index: indexes::index_volume },
     /// PersistentVolumeClaims.
     claims: PersistentVolumeClaim,
     /// StorageClasses.
@@ -149,4 +149,11 @@ fn strip_images(node: &mut Node) {
     if let Some(status) = &mut node.status {
         status.images = None;
     }
+}
+
+/// Drops the metadata that the expiry of an event does not need.
+fn strip_event(event: &mut PartialObjectMeta<Event>) {
+    event.types = None;
+    event.metadata.annotations = None;
+    event.metadata.labels = None;
 }

@@ -86,13 +86,6 @@ fn created<K: Resource>(object: &K) -> Option<Timestamp> {
     object.meta().creation_timestamp.as_ref().map(|time| time.0)
 }
 
-/// Drops the metadata that the expiry of an event does not need.
-pub(crate) fn strip_event(event: &mut PartialObjectMeta<Event>) {
-    event.types = None;
-    event.metadata.annotations = None;
-    event.metadata.labels = None;
-}
-
 /// The expiry controller of one kind.
 pub(crate) struct Expiry<K> {
     context: Context,

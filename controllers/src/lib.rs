@@ -72,6 +72,7 @@ mod discovery;
 mod error;
 mod events;
 mod expectations;
+mod indexes;
 mod meta;
 mod metrics;
 mod pace;

@@ -17,10 +17,10 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::slices::{MANAGED_BY, SlicePlan, apply};
-use super::{SERVICE_NAME, service_term};
 use crate::context::Context;
 use crate::error::Error;
 use crate::expectations::Expectations;
+use crate::indexes::{SERVICE_NAME, service_term};
 use crate::meta::{self, Key};
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};

@@ -21,31 +21,13 @@ pub(crate) use self::legacy::LegacyEndpoints;
 pub(crate) use self::mirror::Mirror;
 pub(crate) use self::slices::Slices;
 use crate::context::{Caches, Context};
+use crate::indexes::service_of;
 use crate::meta::{self, Key};
 use crate::queue::Queue;
 use crate::triggers::selecting;
 
-/// Label of an EndpointSlice: the service it belongs to.
-pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Label of endpoints whose service has no virtual address.
 const HEADLESS: &str = "service.kubernetes.io/headless";
-
-/// Index term of the EndpointSlices of a service.
-pub(crate) fn service_term(namespace: &str, service: &str) -> String {
-    format!("{namespace}/{service}")
-}
-
-/// The index terms of a cached EndpointSlice.
-pub(crate) fn index_slice(slice: &EndpointSlice) -> Vec<String> {
-    let service = service_of(slice);
-    service.map(|key| service_term(&key.namespace, &key.name)).into_iter().collect()
-}
-
-/// Key of the service that an EndpointSlice belongs to.
-pub(crate) fn service_of(slice: &EndpointSlice) -> Option<Key> {
-    let service = meta::labels(&slice.metadata).get(SERVICE_NAME)?;
-    Some(Key::new(meta::namespace(&slice.metadata), service))
-}
 
 /// A queue of services, triggered by changes of services, and of pods in the fields
 /// that endpoints show.

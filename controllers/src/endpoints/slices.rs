@@ -22,10 +22,11 @@ use skiff_client::Api;
 use skiff_ip::Family;
 
 use super::backend::{Backend, Port, families, is_headless};
-use super::{HEADLESS, SERVICE_NAME, backends_of, hints, service_term};
+use super::{HEADLESS, backends_of, hints};
 use crate::context::Context;
 use crate::error::{Doing, Error, ignore_not_found, is_namespace_terminating};
 use crate::expectations::Expectations;
+use crate::indexes::{SERVICE_NAME, service_term};
 use crate::meta::{self, Key};
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};

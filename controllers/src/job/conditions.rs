@@ -79,14 +79,6 @@ pub(super) fn is_suspended(status: &JobStatus) -> bool {
     conditions::is_true(status.conditions.iter().flatten(), "Suspended")
 }
 
-/// The condition that reports the job's end.
-pub(super) fn end(status: &JobStatus) -> Option<&JobCondition> {
-    let conditions = status.conditions.iter().flatten();
-    conditions
-        .into_iter()
-        .find(|one| matches!(one.type_.as_str(), "Complete" | "Failed") && one.status == "True")
-}
-
 fn set(
     status: &mut JobStatus,
     type_: &str,

@@ -21,11 +21,12 @@ mod orphans;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
+use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::{EnvVar, Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::json;
+use skiff_api::job;
 use skiff_api::shape::equal;
 use skiff_client::Api;
 
@@ -118,7 +119,7 @@ impl Jobs {
             (true, false) => record(Normal, "Resumed", "Job resumed".to_owned()),
             _ => {}
         }
-        let Some(end) = conditions::end(now).filter(|_| conditions::end(before).is_none()) else {
+        let Some(end) = job::end(now).filter(|_| job::end(before).is_none()) else {
             return;
         };
         if end.type_ == "Complete" {
@@ -276,11 +277,6 @@ impl Controller for Jobs {
             Task::Pod(key) => self.pass_pod(key).await,
         }
     }
-}
-
-/// The condition that reports how the job ended; `None` while it runs.
-pub(crate) fn end_of(job: &Job) -> Option<&JobCondition> {
-    conditions::end(job.status.as_ref()?)
 }
 
 /// Whether this controller manages the job; `spec.managedBy` may name another.

@@ -26,9 +26,9 @@ use skiff_api::node::is_ready;
 use skiff_client::Api;
 
 use crate::context::Context;
-use crate::endpoints::{service_of, service_term};
 use crate::error::{Doing, Error, ignore_not_found};
 use crate::events::Severity;
+use crate::indexes::{service_of, service_term};
 use crate::meta;
 use crate::pods::host_ports;
 use crate::queue::Queue;

@@ -21,13 +21,13 @@ use super::bound::{self, Reclaim};
 use super::claim::{self, Note};
 use super::local::Local;
 use super::write;
-use super::{claim_key, claim_phase, claim_uid, volume_name, volume_phase};
+use super::{claim_phase, claim_uid, volume_name, volume_phase};
 use crate::cache::Cache;
 use crate::context::Context;
 use crate::error::{Doing, Error};
 use crate::events::Severity;
+use crate::indexes::{by_claim, claim_key};
 use crate::meta::{self, Key};
-
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};
 
@@ -43,16 +43,6 @@ pub(crate) enum Task {
     Claim(Key),
     /// A volume.
     Volume(Key),
-}
-
-/// Index term of the volumes that refer to a claim.
-pub(crate) fn by_claim(claim: &Key) -> String {
-    claim.to_string()
-}
-
-/// The index terms of a volume.
-pub(crate) fn index_volume(volume: &PersistentVolume) -> Vec<String> {
-    claim_key(volume).map(|key| by_claim(&key)).into_iter().collect()
 }
 
 fn volume_tasks(volumes: &[Arc<PersistentVolume>]) -> Vec<Task> {

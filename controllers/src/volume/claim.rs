@@ -8,8 +8,9 @@ use skiff_api::volume::{
     is_bound_to, mismatch,
 };
 
-use super::{claim_key, volume_name};
+use super::volume_name;
 use crate::events::Severity;
+use crate::indexes::claim_key;
 use crate::meta;
 
 /// The plan for a claim.

@@ -24,13 +24,11 @@ mod local;
 mod protection;
 mod write;
 
-pub(crate) use binder::{VolumeBinder, index_volume};
+pub(crate) use binder::VolumeBinder;
 pub(crate) use ephemeral::EphemeralVolumes;
 pub(crate) use protection::{ClaimProtection, VolumeProtection};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-
-use crate::meta::Key;
 
 /// The name of the claim's volume, if its spec has one.
 fn volume_name(claim: &PersistentVolumeClaim) -> Option<&str> {
@@ -43,12 +41,6 @@ fn claim_phase(claim: &PersistentVolumeClaim) -> Option<&str> {
 
 fn volume_phase(volume: &PersistentVolume) -> Option<&str> {
     volume.status.as_ref()?.phase.as_deref()
-}
-
-/// The claim that the volume refers to.
-fn claim_key(volume: &PersistentVolume) -> Option<Key> {
-    let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
-    Some(Key::new(reference.namespace.as_deref()?, reference.name.as_deref()?))
 }
 
 /// The uid of the claim that the volume is bound to; `None` when it is free or only

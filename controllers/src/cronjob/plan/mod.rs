@@ -8,11 +8,11 @@ use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use skiff_api::job;
 use skiff_api::validation::cron::{Schedule, Times, time_zone};
 
 use crate::events::Notice;
 use crate::events::Severity::{Normal, Warning};
-use crate::job;
 use crate::meta;
 
 /// Annotation of a job: the time of its run.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
+use skiff_api::job;
 
 use super::accounting::{self, Tally, index_of, is_in_range, is_tracked};
 use super::conditions::{self, Ending};
@@ -51,7 +52,7 @@ pub(crate) struct NewPod {
 /// Time until a finished job is deleted; `None` if it stays.
 pub(crate) fn expires_in(job: &Job, now: Timestamp) -> Option<Duration> {
     let ttl = job.spec.as_ref()?.ttl_seconds_after_finished?;
-    let ended = conditions::end(job.status.as_ref()?)?.last_transition_time.as_ref()?;
+    let ended = job::end_of(job)?.last_transition_time.as_ref()?;
     Some(skiff_clock::elapsed(now, skiff_clock::later(ended.0, meta::seconds(ttl))))
 }
 
@@ -62,7 +63,7 @@ pub(crate) fn plan(job: &Job, observed: &[Arc<Pod>], now: Timestamp) -> Plan {
     let mut plan = Plan { status: job.status.clone().unwrap_or_default(), ..Plan::default() };
     let mut active: Vec<Arc<Pod>> =
         observed.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
-    if conditions::end(&plan.status).is_some() {
+    if job::end(&plan.status).is_some() {
         // Pods that outlived the end of the job.
         plan.untrack = observed.iter().filter(|pod| is_tracked(pod)).take(BURST).cloned().collect();
         active.truncate(BURST);

@@ -134,7 +134,7 @@ impl World {
 
     /// Type and reason of the condition that ended the job.
     fn end_of(&self) -> Option<(&str, &str)> {
-        let end = conditions::end(self.status())?;
+        let end = job::end(self.status())?;
         Some((end.type_.as_str(), end.reason.as_deref().unwrap()))
     }
 
@@ -319,7 +319,7 @@ fn a_failure_policy_ends_ignores_and_counts() {
     assert_eq!((world.running().len(), world.counts()), (1, (0, 0)), "ignored");
     world.end(None, 42);
     assert_eq!((world.end_of(), world.counts()), (Some(("Failed", "PodFailurePolicy")), (0, 1)));
-    let message = conditions::end(world.status()).unwrap().message.clone().unwrap();
+    let message = job::end(world.status()).unwrap().message.clone().unwrap();
     assert!(message.contains("exit code 42 matching FailJob rule at index 1"), "{message}");
 }
 

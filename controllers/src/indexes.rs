@@ -1,0 +1,42 @@
+//! Index terms of the cached EndpointSlices and volumes. Those of pods are in `pods`.
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+
+use crate::meta::{self, Key};
+
+/// Label of an EndpointSlice: the service it belongs to.
+pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
+
+/// Index term of the EndpointSlices of a service.
+pub(crate) fn service_term(namespace: &str, service: &str) -> String {
+    format!("{namespace}/{service}")
+}
+
+/// The index terms of a cached EndpointSlice.
+pub(crate) fn index_slice(slice: &EndpointSlice) -> Vec<String> {
+    let service = service_of(slice);
+    service.map(|key| service_term(&key.namespace, &key.name)).into_iter().collect()
+}
+
+/// Key of the service that an EndpointSlice belongs to.
+pub(crate) fn service_of(slice: &EndpointSlice) -> Option<Key> {
+    let service = meta::labels(&slice.metadata).get(SERVICE_NAME)?;
+    Some(Key::new(meta::namespace(&slice.metadata), service))
+}
+
+/// Index term of the volumes that refer to a claim.
+pub(crate) fn by_claim(claim: &Key) -> String {
+    claim.to_string()
+}
+
+/// The index terms of a volume.
+pub(crate) fn index_volume(volume: &PersistentVolume) -> Vec<String> {
+    claim_key(volume).map(|key| by_claim(&key)).into_iter().collect()
+}
+
+/// The claim that the volume refers to.
+pub(crate) fn claim_key(volume: &PersistentVolume) -> Option<Key> {
+    let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    Some(Key::new(reference.namespace.as_deref()?, reference.name.as_deref()?))
+}
