@@ -20,6 +20,7 @@ mod ingress;
 mod policies;
 mod references;
 mod services;
+mod translation;
 
 mod publish;
 mod scale;

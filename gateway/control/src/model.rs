@@ -5,16 +5,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
 
-use skiff_api::gateway::{ADMIN_PORT, CLASS, service_type};
+use skiff_api::gateway::ADMIN_PORT;
 use skiff_gateway::table::{Port, Protocol, Socket, Table};
 
 use crate::gateway_api::GatewayApi;
 use crate::ingress::Ingresses;
-use crate::kind::{Key, Kind};
-use crate::memo::{Dirty, Missing, Pass, Reader};
+use crate::kind::Key;
+use crate::memo::{Dirty, Missing, Pass};
 use crate::objects::{Changes, Objects};
 use crate::policies::Policies;
 use crate::services::Services;
+use crate::translation::Frontend;
 
 /// The pods that have host ports on a node, by protocol and number: `TCP/80`.
 pub(crate) type HostPorts = BTreeMap<String, String>;
@@ -32,26 +33,6 @@ pub(crate) struct Model {
     pub(crate) missing: Missing,
 }
 
-/// The ports behind one address: those of a Gateway, or those of all Ingresses.
-pub(crate) struct Frontend {
-    /// The Gateway, or `Frontend::ingress_key`.
-    pub(crate) key: Key,
-    /// The object whose age decides on the nodes' ports.
-    pub(crate) oldest: Key,
-    pub(crate) ports: Vec<Arc<Port>>,
-    /// Addresses that the user has asked for.
-    pub(crate) addresses: Vec<IpAddr>,
-}
-
-/// The inputs of one object's translation.
-#[derive(Clone, Copy)]
-pub(crate) struct Scope<'a> {
-    pub(crate) key: &'a Key,
-    pub(crate) reader: &'a Reader<'a>,
-    pub(crate) services: &'a Services,
-    pub(crate) policies: &'a Policies,
-}
-
 /// The sockets of a frontend's port, two for each family, as indexes into the table.
 pub(crate) struct Placement {
     pub(crate) frontend: Key,
@@ -60,23 +41,6 @@ pub(crate) struct Placement {
     pub(crate) private: Range<usize>,
     /// The sockets on the node's port of the same number, or the reason against them.
     pub(crate) node: Result<Range<usize>, String>,
-}
-
-impl Frontend {
-    pub(crate) fn ingress_key() -> Key {
-        Key::new(Kind::IngressClass, "", CLASS)
-    }
-
-    /// The type of its Service.
-    pub(crate) fn service_type(&self, objects: &Objects) -> String {
-        let object = objects.get(&self.key).map(|object| object.value()).unwrap_or_default();
-        service_type(&object).to_owned()
-    }
-
-    /// Whether it listens on the nodes' ports. A load balancer without a pool needs them itself.
-    pub(crate) fn wants_node_ports(&self, objects: &Objects) -> bool {
-        self.addresses.is_empty() && self.service_type(objects) != "LoadBalancer"
-    }
 }
 
 impl Model {

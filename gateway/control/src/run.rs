@@ -17,10 +17,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use crate::kind::{Key, Kind};
-use crate::model::{Frontend, HostPorts, Model};
+use crate::model::{HostPorts, Model};
 use crate::objects::{Changes, Objects};
 use crate::publish::address::{Bound, Reach, service_key};
 use crate::publish::{Pod, View, ready_pods};
+use crate::translation::Frontend;
 use crate::writer::Writer;
 
 /// Pause before another attempt at a busy port. The kernel does not tell when it is free.

@@ -7,8 +7,8 @@ use super::gateway::Gateway;
 use super::route::Rules;
 use crate::json::Json as _;
 use crate::kind::Kind;
-use crate::model::Scope;
 use crate::references::{Problem, permitted};
+use crate::translation::Scope;
 
 /// Collects the rules of one route for one Gateway.
 pub(super) struct Builder<'a> {

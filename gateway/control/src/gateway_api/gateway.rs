@@ -9,8 +9,8 @@ use skiff_gateway::table::Certificate;
 use super::listener::{self, Listener, Namespaces};
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::model::Scope;
 use crate::references::{Problem, referenced_certificate};
+use crate::translation::Scope;
 
 pub(crate) struct Gateway {
     pub(crate) refused: Option<Problem>,

@@ -9,8 +9,8 @@ use skiff_gateway::table::{ClientValidation, Policy, ServerTls};
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::Reader;
-use crate::model::Scope;
 use crate::references::{Problem, ca_bundle, referenced_certificate};
+use crate::translation::Scope;
 
 pub(crate) struct Listener {
     /// The Gateway or ListenerSet.

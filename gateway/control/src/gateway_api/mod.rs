@@ -18,9 +18,9 @@ use self::listener::Family;
 use self::route::Parent;
 use crate::kind::{Key, Kind};
 use crate::memo::{Memos, Pass};
-use crate::model::{Frontend, Scope};
 use crate::policies::Policies;
 use crate::services::Services;
+use crate::translation::{Frontend, Scope};
 
 /// The Gateways of Skiff's classes, and their routes.
 #[derive(Default)]

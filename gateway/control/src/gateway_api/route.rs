@@ -10,8 +10,8 @@ use super::rules;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::Memos;
-use crate::model::Scope;
 use crate::references::Problem;
+use crate::translation::Scope;
 
 /// A route under one of its parents.
 pub(crate) struct Parent {

@@ -15,7 +15,7 @@ use super::gateway::Gateway;
 use super::route::Rules;
 use crate::json::Json as _;
 use crate::kind::Kind;
-use crate::model::Scope;
+use crate::translation::Scope;
 
 const REGEX: &str = "RegularExpression";
 

@@ -16,8 +16,8 @@ use skiff_gateway::table::{
 
 use super::annotations::{Annotations, items, parse};
 use crate::kind::{Key, Kind};
-use crate::model::Scope;
 use crate::references::certificate;
+use crate::translation::Scope;
 
 /// An `auth-url` whose host is `$host`: the parts before and after it.
 ///

@@ -21,10 +21,10 @@ use skiff_gateway::table::{
 use self::translate::{HostCertificate, Path, Plan};
 use crate::kind::{Key, Kind};
 use crate::memo::{Memos, Pass};
-use crate::model::{Frontend, Scope};
 use crate::policies::Policies;
 use crate::references::Problem;
 use crate::services::Services;
+use crate::translation::{Frontend, Scope};
 
 /// All Ingresses that Skiff serves.
 #[derive(Default)]

@@ -10,7 +10,7 @@ use skiff_gateway::table::{
 
 use super::access;
 use super::annotations::{Annotations, items, parse};
-use crate::model::Scope;
+use crate::translation::Scope;
 
 /// The settings that all paths of an Ingress share.
 #[derive(Default)]

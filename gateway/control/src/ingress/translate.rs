@@ -19,8 +19,8 @@ use super::canary::Canary;
 use super::options::Options;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::model::Scope;
 use crate::references::{Problem, certificate};
+use crate::translation::Scope;
 
 /// Regular expressions of one Ingress. Each may take a quarter of a megabyte.
 const MAX_EXPRESSIONS: usize = 500;

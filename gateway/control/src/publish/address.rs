@@ -19,9 +19,10 @@ use skiff_gateway::table::Port;
 use super::{Pod, View, Write};
 use crate::json::{Json as _, contains};
 use crate::kind::{Key, Kind};
-use crate::model::{Frontend, transport};
+use crate::model::transport;
 use crate::objects::{Objects, SERVICE_LABEL};
 use crate::references::Problem;
+use crate::translation::Frontend;
 
 /// Annotation with a hash of the applied object, which shows that a field has to go.
 const APPLIED: &str = "skiff.dev/applied";

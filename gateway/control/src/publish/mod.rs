@@ -19,9 +19,10 @@ use self::address::{Bound, Reach};
 use self::conditions::Conditions;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::model::{Frontend, HostPorts, Model};
+use crate::model::{HostPorts, Model};
 use crate::objects::Objects;
 use crate::references::Problem;
+use crate::translation::Frontend;
 
 /// Events of one object at a time.
 const MAX_EVENTS: usize = 50;
