@@ -2,11 +2,11 @@
 //!
 //! `assessment.rs` counts the pods that they select by topology domain.
 
-use k8s_openapi::api::core::v1::{PodAffinityTerm, PodSpec};
-use skiff_api::selector::LabelSelector;
+use std::collections::BTreeMap;
 
-use crate::cluster::{Cluster, PodInfo};
-use crate::spread::compile;
+use k8s_openapi::api::core::v1::{PodAffinityTerm, PodSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
+use skiff_api::selector::LabelSelector;
 
 /// All terms of a pod.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -80,28 +80,34 @@ impl Term {
         }
     }
 
-    /// Whether the term selects `pod`. Without namespaces and namespace
-    /// selector it applies to its own namespace; with an empty namespace
-    /// selector, to all.
-    pub(crate) fn selects(&self, pod: &PodInfo, cluster: &Cluster) -> bool {
+    /// Whether the term selects a pod with this namespace and these labels. Without
+    /// namespaces and namespace selector it applies to its own namespace; with an empty
+    /// namespace selector, to all.
+    pub(crate) fn selects<'a>(
+        &self,
+        namespace: &String,
+        labels: &BTreeMap<String, String>,
+        namespace_labels: impl FnOnce() -> Option<&'a BTreeMap<String, String>>,
+    ) -> bool {
+        let matches = |selector: &Option<LabelSelector>, labels| {
+            selector.as_ref().is_some_and(|selector| selector.matches_labels(Some(labels)))
+        };
         let in_scope = match &self.namespace_selector {
-            None if self.namespaces.is_empty() => pod.namespace == self.home,
-            None => self.namespaces.contains(&pod.namespace),
+            None if self.namespaces.is_empty() => *namespace == self.home,
+            None => self.namespaces.contains(namespace),
             Some(selector) => {
-                let labels = || cluster.namespace_labels(&pod.namespace);
-                self.namespaces.contains(&pod.namespace)
-                    || selector
-                        .as_ref()
-                        .zip(labels())
-                        .is_some_and(|(selector, labels)| selector.matches_labels(Some(labels)))
+                self.namespaces.contains(namespace)
+                    || namespace_labels().is_some_and(|labels| matches(selector, labels))
             }
         };
-        in_scope
-            && self
-                .selector
-                .as_ref()
-                .is_some_and(|selector| selector.matches_labels(Some(&pod.labels)))
+        in_scope && matches(&self.selector, labels)
     }
+}
+
+/// Compiles a selector. `None`, which matches nothing, if there is none or it
+/// is invalid (the API server refuses invalid ones).
+pub(crate) fn compile(selector: Option<&meta::LabelSelector>) -> Option<LabelSelector> {
+    LabelSelector::from_object(selector?).ok()
 }
 
 #[cfg(test)]

@@ -62,11 +62,11 @@ impl Rule {
             Self::Siblings => siblings(pod, node),
             Self::Near => matching(&|other| all_select(pod, other, cluster)),
             Self::Apart(term) | Self::Preferred(term, _) => {
-                matching(&|other| term.selects(other, cluster))
+                matching(&|other| cluster.selects(term, other))
             }
             Self::Guarded(key) => matching(&|other| {
                 let mut terms = other.anti_affinity().iter();
-                terms.any(|term| term.topology_key == *key && term.selects(pod, cluster))
+                terms.any(|term| term.topology_key == *key && cluster.selects(term, pod))
             }),
         }
     }
@@ -75,7 +75,7 @@ impl Rule {
 /// Whether all required affinity terms of `pod` select `other`.
 fn all_select(pod: &PodInfo, other: &PodInfo, cluster: &Cluster) -> bool {
     let terms = pod.terms.as_ref().map_or(&[][..], |terms| &terms.near);
-    terms.iter().all(|term| term.selects(other, cluster))
+    terms.iter().all(|term| cluster.selects(term, other))
 }
 
 /// Verdict on one node, without the rules about other pods.

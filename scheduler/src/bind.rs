@@ -18,7 +18,7 @@ use skiff_client::{Api, Event, Recorder, Severity, chain};
 use tracing::warn;
 
 use crate::SCHEDULER_NAME;
-use crate::cluster::{DISRUPTION_TARGET, PREEMPTED, PodInfo};
+use crate::pod_info::{DISRUPTION_TARGET, PREEMPTED, PodInfo};
 use crate::queue::Report;
 use crate::volumes::Choice;
 

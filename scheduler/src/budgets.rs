@@ -8,8 +8,8 @@ use std::collections::{HashMap, HashSet};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use skiff_api::selector::LabelSelector;
 
-use crate::cluster::PodInfo;
-use crate::spread::compile;
+use crate::affinity::compile;
+use crate::pod_info::PodInfo;
 
 /// All budgets of the cluster.
 #[derive(Debug, Clone, Default)]

@@ -9,322 +9,15 @@
 //! `assessment.rs` looks again only at nodes that have changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{
-    Container, EphemeralVolumeSource, Namespace, Node, Pod, PodSpec, Taint, Volume,
-};
-use skiff_api::placement::NodeView;
-use skiff_api::pod;
-use skiff_api::quantity::Quantity;
+use k8s_openapi::api::core::v1::{Namespace, Node};
 
-use crate::affinity::Terms;
+use crate::affinity::Term;
 use crate::budgets::Budgets;
-use crate::resources::{Resources, UNREQUESTED_CPU_MILLI, UNREQUESTED_MEMORY_BYTES};
-use crate::volumes::Volumes;
-
-/// Condition of a pod that is about to be deleted for a disruption.
-pub(crate) const DISRUPTION_TARGET: &str = "DisruptionTarget";
-/// Reason of that condition for victims of a preemption.
-pub(crate) const PREEMPTED: &str = "PreemptionByScheduler";
-
-/// Labels of an object.
-pub type Labels = BTreeMap<String, String>;
-
-/// A pod, reduced to the data that scheduling needs.
-#[derive(Debug, Clone, PartialEq)]
-pub struct PodInfo {
-    /// `metadata.uid`.
-    pub uid: String,
-    /// `metadata.namespace`.
-    pub namespace: String,
-    /// `metadata.name`.
-    pub name: String,
-    /// `metadata.generation`.
-    pub generation: Option<i64>,
-    /// `metadata.labels`.
-    pub labels: Labels,
-    /// Uid of the controlling owner, whose pods are spread.
-    pub owner: Option<String>,
-    /// `spec.priority`; higher priorities are scheduled first.
-    pub priority: i32,
-    /// Resource requests.
-    pub requests: Resources,
-    /// Node that it is bound or assigned to.
-    pub node: Option<String>,
-    /// Whether it has a deletion timestamp. It still uses resources.
-    pub terminating: bool,
-    /// Whether it is being preempted: condition `DisruptionTarget` with the
-    /// reason `PreemptionByScheduler`.
-    pub preempted: bool,
-    /// Whether it may preempt others (`spec.preemptionPolicy`).
-    pub may_preempt: bool,
-    /// `status.startTime` in seconds. A pod that has not started counts as the
-    /// youngest.
-    pub started: i64,
-    /// The parts of its spec that scheduling reads.
-    pub spec: Arc<PodSpec>,
-    /// Its affinity to other pods, compiled; `None` if it has none.
-    pub terms: Option<Arc<Terms>>,
-}
-
-impl PodInfo {
-    /// Converts a pod from the API; `None` if it has no uid or spec.
-    pub fn of(pod: &Pod) -> Option<Self> {
-        let spec = pod.spec.as_ref()?;
-        let meta = &pod.metadata;
-        let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
-        Some(Self {
-            uid: meta.uid.clone()?,
-            namespace: meta.namespace.clone().unwrap_or_default(),
-            name: meta.name.clone().unwrap_or_default(),
-            generation: meta.generation,
-            labels: meta.labels.clone().unwrap_or_default(),
-            owner: (meta.owner_references.iter().flatten())
-                .find(|owner| owner.controller == Some(true))
-                .map(|owner| owner.uid.clone()),
-            priority: spec.priority.unwrap_or(0),
-            requests: Resources::requested_by(spec, pod.status.as_ref()),
-            node: spec.node_name.clone().filter(|name| !name.is_empty()),
-            terminating: meta.deletion_timestamp.is_some(),
-            preempted: pod::condition(pod, DISRUPTION_TARGET).is_some_and(|one| {
-                one.status == "True" && one.reason.as_deref() == Some(PREEMPTED)
-            }),
-            may_preempt: spec.preemption_policy.as_deref() != Some("Never"),
-            started: started.map_or(i64::MAX, |time| time.0.as_second()),
-            spec: Arc::new(spec_for_placement(spec)),
-            terms: Terms::of(spec, meta.namespace.as_deref().unwrap_or_default()).map(Arc::new),
-        })
-    }
-
-    /// Whether both pods get the same result in any cluster, apart from their
-    /// labels. Always false for pods with claims.
-    pub(crate) fn asks_like(&self, other: &Self) -> bool {
-        self.namespace == other.namespace
-            && self.owner == other.owner
-            && self.priority == other.priority
-            && self.requests == other.requests
-            && self.node == other.node
-            && self.spec.volumes.is_none()
-            && (Arc::ptr_eq(&self.spec, &other.spec) || self.spec == other.spec)
-    }
-
-    /// Required anti-affinity, which other pods must respect.
-    pub(crate) fn anti_affinity(&self) -> &[crate::affinity::Term] {
-        self.terms.as_ref().map_or(&[], |terms| &terms.apart)
-    }
-
-    /// CPU and memory with which it is scored.
-    fn nominal(&self) -> (i64, i64) {
-        let nominal = |amount: i64, stand_in: i64| if amount == 0 { stand_in } else { amount };
-        (
-            nominal(self.requests.cpu_milli, UNREQUESTED_CPU_MILLI),
-            nominal(self.requests.memory_bytes, UNREQUESTED_MEMORY_BYTES),
-        )
-    }
-}
-
-/// Copies the parts of a spec that scheduling reads. Commands, environments and
-/// volumes without a claim would take most of the scheduler's memory.
-fn spec_for_placement(spec: &PodSpec) -> PodSpec {
-    let container = |container: &Container| Container {
-        name: container.name.clone(),
-        image: container.image.clone(),
-        ports: container.ports.clone(),
-        restart_policy: container.restart_policy.clone(),
-        ..Container::default()
-    };
-    let claim = |volume: &Volume| {
-        let named = volume.persistent_volume_claim.clone();
-        let made = volume.ephemeral.as_ref().map(|_| EphemeralVolumeSource::default());
-        (named.is_some() || made.is_some()).then(|| Volume {
-            name: volume.name.clone(),
-            persistent_volume_claim: named,
-            ephemeral: made,
-            ..Volume::default()
-        })
-    };
-    let claims: Vec<Volume> = spec.volumes.iter().flatten().filter_map(claim).collect();
-    PodSpec {
-        affinity: spec.affinity.clone(),
-        containers: spec.containers.iter().map(container).collect(),
-        host_network: spec.host_network,
-        init_containers: (spec.init_containers.as_ref())
-            .map(|containers| containers.iter().map(container).collect()),
-        node_selector: spec.node_selector.clone(),
-        scheduler_name: spec.scheduler_name.clone(),
-        tolerations: spec.tolerations.clone(),
-        topology_spread_constraints: spec.topology_spread_constraints.clone(),
-        volumes: (!claims.is_empty()).then_some(claims),
-        ..PodSpec::default()
-    }
-}
-
-/// Shares equal specs between the pods of an owner, to save memory.
-#[derive(Debug, Default)]
-pub(crate) struct SharedSpecs {
-    /// Last spec by the owner's uid, with its compiled terms.
-    known: HashMap<String, (Weak<PodSpec>, Option<Weak<Terms>>)>,
-    /// Number of owners at which those without pods are removed.
-    limit: usize,
-}
-
-impl SharedSpecs {
-    /// Replaces the pod's spec by the equal one of its siblings.
-    pub(crate) fn share(&mut self, pod: &mut PodInfo) {
-        let Some(owner) = &pod.owner else { return };
-        if let Some((spec, terms)) = self.known.get(owner)
-            && let Some(spec) = spec.upgrade().filter(|spec| *spec == pod.spec)
-        {
-            pod.spec = spec;
-            if let Some(terms) = terms.as_ref().and_then(Weak::upgrade) {
-                pod.terms = Some(terms);
-            }
-            return;
-        }
-        if self.known.len() >= self.limit {
-            self.known.retain(|_, (spec, _)| spec.strong_count() > 0);
-            self.limit = (2 * self.known.len()).max(64);
-        }
-        let known = (Arc::downgrade(&pod.spec), pod.terms.as_ref().map(Arc::downgrade));
-        self.known.insert(owner.clone(), known);
-    }
-}
-
-/// Properties of a node, reduced to the data that scheduling needs.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct Properties {
-    /// `metadata.name`.
-    pub name: String,
-    /// `metadata.labels`.
-    pub labels: Labels,
-    /// `spec.taints`.
-    pub taints: Vec<Taint>,
-    /// `spec.unschedulable`, set by `kubectl cordon`.
-    pub unschedulable: bool,
-    /// `status.allocatable`.
-    pub allocatable: Resources,
-    /// Maximum number of pods.
-    pub max_pods: usize,
-    /// Names of its images, with their sizes in bytes.
-    pub images: HashMap<String, i64>,
-}
-
-impl Properties {
-    fn of(node: &Node) -> Self {
-        let spec = node.spec.clone().unwrap_or_default();
-        let status = node.status.as_ref();
-        let allocatable =
-            status.and_then(|status| status.allocatable.as_ref().or(status.capacity.as_ref()));
-        let mut images = HashMap::new();
-        for image in status.and_then(|status| status.images.as_ref()).into_iter().flatten() {
-            for name in image.names.iter().flatten() {
-                images.insert(name.clone(), image.size_bytes.unwrap_or(0));
-            }
-        }
-        Self {
-            name: node.metadata.name.clone().unwrap_or_default(),
-            labels: node.metadata.labels.clone().unwrap_or_default(),
-            taints: spec.taints.unwrap_or_default(),
-            unschedulable: spec.unschedulable.unwrap_or(false),
-            max_pods: (allocatable.and_then(|list| list.get("pods")))
-                .and_then(|amount| amount.0.parse::<Quantity>().ok())
-                .map_or(0, |amount| usize::try_from(amount.units()).unwrap_or(0)),
-            allocatable: allocatable.map(Resources::from_list).unwrap_or_default(),
-            images,
-        }
-    }
-
-    /// Whether both would fit the same pods if they were empty.
-    fn takes_like(&self, other: &Self) -> bool {
-        self.labels == other.labels
-            && self.taints == other.taints
-            && self.unschedulable == other.unschedulable
-            && self.allocatable == other.allocatable
-            && self.max_pods == other.max_pods
-    }
-}
-
-/// A node with its pods. A clone is cheap: a supposed node, without the victims
-/// of a preemption or with its nominees.
-#[derive(Debug, Clone, Default)]
-pub struct NodeInfo {
-    /// The node itself.
-    pub properties: Arc<Properties>,
-    /// Its pods.
-    pub pods: Vec<Arc<PodInfo>>,
-    /// Pods for which room is kept here.
-    pub nominees: Vec<Arc<PodInfo>>,
-    /// Sum of its pods' requests.
-    pub requested: Resources,
-    /// Sum of CPU and memory with which its pods are scored.
-    pub nominal: (i64, i64),
-}
-
-impl NodeInfo {
-    /// Its name.
-    pub fn name(&self) -> &str {
-        &self.properties.name
-    }
-
-    /// The value of its label `key`, which is its topology domain.
-    pub fn label(&self, key: &str) -> Option<&str> {
-        self.properties.labels.get(key).map(String::as_str)
-    }
-
-    /// The node as selectors see it.
-    pub fn view(&self) -> NodeView<'_> {
-        NodeView { name: self.name(), labels: &self.properties.labels }
-    }
-
-    /// Adds a pod.
-    pub fn add(&mut self, pod: Arc<PodInfo>) {
-        self.requested.add(&pod.requests);
-        let (cpu, memory) = pod.nominal();
-        self.nominal = (self.nominal.0.saturating_add(cpu), self.nominal.1.saturating_add(memory));
-        self.pods.push(pod);
-    }
-
-    /// Removes a pod. Returns whether it was there.
-    pub fn remove(&mut self, uid: &str) -> bool {
-        // A preemption often removes the pod that it has just added.
-        let Some(index) = self.pods.iter().rposition(|pod| pod.uid == uid) else { return false };
-        let pod = self.pods.swap_remove(index);
-        self.release(&pod);
-        true
-    }
-
-    /// Subtracts the resources of a pod that is gone.
-    fn release(&mut self, pod: &PodInfo) {
-        self.requested.subtract(&pod.requests);
-        let (cpu, memory) = pod.nominal();
-        self.nominal = (self.nominal.0 - cpu, self.nominal.1 - memory);
-    }
-
-    /// The node without the pods that `goes` selects, and these pods.
-    pub fn without(&self, goes: impl Fn(&PodInfo) -> bool) -> (Self, Vec<Arc<PodInfo>>) {
-        let (gone, stay): (Vec<_>, Vec<_>) = self.pods.iter().cloned().partition(|pod| goes(pod));
-        let mut rest = Self {
-            properties: self.properties.clone(),
-            nominees: self.nominees.clone(),
-            requested: self.requested.clone(),
-            nominal: self.nominal,
-            pods: stay,
-        };
-        gone.iter().for_each(|pod| rest.release(pod));
-        (rest, gone)
-    }
-
-    /// The node as a pod of this priority must see it: with the nominees that it
-    /// may not displace. `None` if there are none.
-    pub fn with_nominees(&self, priority: i32) -> Option<Self> {
-        let mut kept = self.nominees.iter().filter(|pod| pod.priority >= priority).peekable();
-        kept.peek()?;
-        let mut node = self.clone();
-        kept.for_each(|pod| node.add(pod.clone()));
-        Some(node)
-    }
-}
+pub use crate::node_info::{NodeInfo, Properties};
+pub use crate::pod_info::{Labels, PodInfo};
+use crate::volumes::{Volumes, Wants};
 
 /// Nodes, their pods, labels of namespaces, volumes and disruption budgets.
 #[derive(Debug, Clone, Default)]
@@ -395,7 +88,7 @@ impl Cluster {
     }
 
     /// All pods that have a node.
-    pub fn pods(&self) -> impl Iterator<Item = &Arc<PodInfo>> {
+    pub fn pods(&self) -> impl Iterator<Item = &Arc<PodInfo>> + Clone {
         self.pods.values()
     }
 
@@ -424,6 +117,11 @@ impl Cluster {
         &mut self.volumes
     }
 
+    /// The requirements of the pod's claims, or the reason why no node can meet them.
+    pub(crate) fn wants(&self, pod: &PodInfo) -> Result<Wants<'_>, String> {
+        self.volumes.wants_among(pod, self.pods.values())
+    }
+
     /// PodDisruptionBudgets.
     pub fn budgets(&self) -> &Budgets {
         &self.budgets
@@ -437,6 +135,11 @@ impl Cluster {
     /// The labels of a namespace, if it is known.
     pub fn namespace_labels(&self, name: &str) -> Option<&Labels> {
         self.namespaces.get(name)
+    }
+
+    /// Whether an affinity term selects `pod`.
+    pub(crate) fn selects(&self, term: &Term, pod: &PodInfo) -> bool {
+        term.selects(&pod.namespace, &pod.labels, || self.namespace_labels(&pod.namespace))
     }
 
     /// Adds or replaces a node. Returns whether a change may affect which pods
@@ -591,6 +294,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::pod_info::SharedSpecs;
     use crate::testing::{node, pod};
 
     #[test]

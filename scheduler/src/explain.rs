@@ -184,7 +184,7 @@ fn explain_pending(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluster) -
     }
     let assessment = placer.assess(pod, cluster);
     let (floors, volumes) = (assessment.floors(), cluster.volumes());
-    let wants = volumes.wants(pod, cluster).unwrap_or_default();
+    let wants = cluster.wants(pod).unwrap_or_default();
     let mut refused = Vec::new();
     for (index, real) in nodes.iter().enumerate() {
         let with_nominees = real.with_nominees(pod.priority);

@@ -16,7 +16,8 @@ use std::fmt;
 use k8s_openapi::api::core::v1::Taint;
 use skiff_api::placement::{HostPorts, is_tolerated, untolerated};
 
-use crate::cluster::{NodeInfo, PodInfo};
+use crate::node_info::NodeInfo;
+use crate::pod_info::PodInfo;
 use crate::resources::Resources;
 
 /// The rules that compare a pod with a node, in upstream's order.

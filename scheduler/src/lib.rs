@@ -21,6 +21,8 @@
 mod run;
 
 pub mod cluster;
+mod node_info;
+mod pod_info;
 pub mod resources;
 
 pub mod place;
@@ -41,6 +43,7 @@ pub mod preempt;
 
 mod bind;
 mod changes;
+mod compat;
 mod explain;
 mod metrics;
 mod queue;

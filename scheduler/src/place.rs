@@ -114,7 +114,7 @@ impl Placer {
         let nodes = cluster.nodes().len();
         let unschedulable =
             |refusals, problem| Unschedulable { nodes, refusals, problem, preemption: None };
-        let wants = cluster.volumes().wants(pod, cluster);
+        let wants = cluster.wants(pod);
         let wants = wants.map_err(|problem| unschedulable(BTreeMap::new(), Some(problem)))?;
         let search = Search::new(assess(&mut self.known, pod, cluster), wants, cluster);
 

@@ -8,10 +8,10 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::TopologySpreadConstraint;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use skiff_api::placement::untolerated;
 use skiff_api::selector::LabelSelector;
 
+use crate::affinity::compile;
 use crate::cluster::{NodeInfo, PodInfo};
 use crate::topology::IGNORED;
 
@@ -114,12 +114,6 @@ fn effective_selector(
         }
     }
     compile(Some(&selector))
-}
-
-/// Compiles a selector. `None`, which matches nothing, if there is none or it
-/// is invalid (the API server refuses invalid ones).
-pub(crate) fn compile(selector: Option<&meta::LabelSelector>) -> Option<LabelSelector> {
-    LabelSelector::from_object(selector?).ok()
 }
 
 #[cfg(test)]

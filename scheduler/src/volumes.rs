@@ -20,8 +20,9 @@ use skiff_api::volume::{
     BIND_COMPLETED, Place, SELECTED_NODE, WAIT_FOR_CONSUMER, best_match, claim_name, class_of_claim,
 };
 
-use crate::cluster::{Cluster, NodeInfo, PodInfo};
 use crate::filter::Refusal;
+use crate::node_info::NodeInfo;
+use crate::pod_info::PodInfo;
 
 /// A claim's namespace and name.
 pub type ClaimKey = (String, String);
@@ -186,8 +187,12 @@ impl Volumes {
     }
 
     /// Returns the requirements of the pod's claims, or the reason why no node
-    /// can meet them.
-    pub fn wants<'a>(&'a self, pod: &PodInfo, cluster: &'a Cluster) -> Result<Wants<'a>, String> {
+    /// can meet them. `pods` are all that have a node.
+    pub(crate) fn wants_among<'a>(
+        &'a self,
+        pod: &PodInfo,
+        pods: impl Iterator<Item = &'a Arc<PodInfo>> + Clone,
+    ) -> Result<Wants<'a>, String> {
         let mut wants = Wants::default();
         for key in claims_of(pod) {
             let name = &key.1;
@@ -215,7 +220,7 @@ impl Volumes {
                 let uses = |other: &&Arc<PodInfo>| {
                     other.uid != pod.uid && claims_of(other).any(|used| used == key)
                 };
-                wants.users.extend(cluster.pods().filter(uses));
+                wants.users.extend(pods.clone().filter(uses));
             }
         }
         Ok(wants)
@@ -304,6 +309,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::cluster::Cluster;
     use crate::place::place;
     use crate::testing::{node, pod};
 
@@ -422,7 +428,7 @@ mod tests {
         ];
         let mut cluster = cluster(objects);
         let first = user("first");
-        let wants = cluster.volumes().wants(&first, &cluster).unwrap();
+        let wants = cluster.wants(&first).unwrap();
         assert!(wants.must_wait());
         let choices = cluster.volumes().choose(&wants, cluster.node("b").unwrap()).unwrap();
         assert!(matches!(&choices[..], [Choice::Take(..)]));
@@ -441,7 +447,7 @@ mod tests {
         let mut cluster =
             cluster(vec![claim("data", "later", json!({SELECTED_NODE: "b"}), ""), class("x/y")]);
         let pod = user("p");
-        let wants = cluster.volumes().wants(&pod, &cluster).unwrap();
+        let wants = cluster.wants(&pod).unwrap();
         let choices = cluster.volumes().choose(&wants, cluster.node("b").unwrap()).unwrap();
         cluster.volumes_mut().assume("b", &choices);
         assert!(cluster.volumes().has_assumed(&pod));

@@ -81,7 +81,7 @@ pub fn plan_preemption(
     }
     let nodes = cluster.nodes();
     let unhelpful = || counted(nodes.len(), &BTreeMap::from([(NOT_HELPFUL, nodes.len())]));
-    let Ok(wants) = cluster.volumes().wants(pod, cluster) else { return Err(unhelpful()) };
+    let Ok(wants) = cluster.wants(pod) else { return Err(unhelpful()) };
     let assessment = placer.assess(pod, cluster);
     let floors = assessment.floors();
     let may_help = |index: &usize| {

@@ -30,11 +30,12 @@ use tracing::{debug, info, warn};
 
 use crate::bind::{Binder, Nomination, Refused};
 use crate::changes::Changes;
-use crate::cluster::{Cluster, PodInfo, SharedSpecs};
+use crate::cluster::{Cluster, PodInfo};
 use crate::explain::Decisions;
 use crate::filter::Refusal;
 use crate::metrics;
 use crate::place::{Placement, Placer, Unschedulable};
+use crate::pod_info::SharedSpecs;
 use crate::preempt::{Preemption, awaits_victims, may_run, plan_preemption};
 use crate::queue::{Hope, Queue};
 use crate::volumes::{Choice, ClaimKey};
@@ -450,7 +451,7 @@ impl Scheduler {
         self.decisions.add(&pod.uid, placement, jiff::Timestamp::now());
         let assumed = Arc::new(PodInfo { node: Some(node.clone()), ..pod.clone() });
         let volumes = self.cluster.volumes();
-        let wants = volumes.wants(pod, &self.cluster).unwrap_or_default();
+        let wants = self.cluster.wants(pod).unwrap_or_default();
         let must_wait = wants.must_wait();
         let choices = (self.cluster.node(&node))
             .and_then(|node| volumes.choose(&wants, node).ok())
@@ -502,7 +503,7 @@ impl Scheduler {
         let waiting: Vec<_> = self.waiting.values().cloned().collect();
         for (pod, node) in waiting {
             let volumes = self.cluster.volumes();
-            let wants = volumes.wants(&pod, &self.cluster);
+            let wants = self.cluster.wants(&pod);
             let served = wants.as_ref().is_ok_and(|wants| {
                 let here = self.cluster.node(&node);
                 !wants.must_wait() && here.is_some_and(|node| volumes.filter(wants, node).is_ok())

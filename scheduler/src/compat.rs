@@ -1,0 +1,11 @@
+//! Names that released versions exported. Skiff's own code does not use them.
+
+use crate::cluster::{Cluster, PodInfo};
+use crate::volumes::{Volumes, Wants};
+
+impl Volumes {
+    /// Returns the requirements of the pod's claims, or the reason why no node can meet them.
+    pub fn wants<'a>(&'a self, pod: &PodInfo, cluster: &'a Cluster) -> Result<Wants<'a>, String> {
+        self.wants_among(pod, cluster.pods())
+    }
+}
