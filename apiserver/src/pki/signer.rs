@@ -42,7 +42,7 @@ use kube::{
 use rcgen::{CertificateSigningRequestParams, DnType, DnValue, SanType};
 use skiff_api::node::is_ready;
 use skiff_api::validation::names::dns1123_subdomain;
-use skiff_client::Api;
+use skiff_client::{Api, Change, Reflector};
 
 use super::{AGENT_CLIENT_USER, Leaf, PEER_USER, Pki, ca::LEAF_VALIDITY};
 use crate::user::{BOOTSTRAPPERS, MASTERS, NODES};
@@ -96,25 +96,17 @@ pub(crate) async fn sign(
     client: Client,
 ) {
     let signer = Signer { pki, masters, api: Api::all(client.clone()), nodes: Api::all(client) };
-    let mut events = skiff_client::watch(signer.api.clone(), watcher::Config::default());
+    let mut requests = Reflector::new(signer.api.clone(), watcher::Config::default()).warning();
     let mut retries: FuturesUnordered<BoxFuture<'static, String>> = FuturesUnordered::new();
     // Consecutive failures of each request. Every request in this map has one pending retry.
     let mut failures: HashMap<String, u32> = HashMap::new();
     loop {
         let (name, is_retry, served) = tokio::select! {
-            event = events.next() => match event {
-                Some(Ok(watcher::Event::Apply(request) | watcher::Event::InitApply(request))) => {
-                    let name = request.metadata.name.clone().unwrap_or_default();
-                    (name, false, signer.apply_request(&request).await)
-                }
-                Some(Ok(_)) => continue,
-                // The watch recovers by itself.
-                Some(Err(error)) => {
-                    tracing::warn!(%error, "watching certificate signing requests");
-                    continue;
-                }
-                None => return,
-            },
+            change = requests.next() => {
+                let Change::Put(request) = change else { continue };
+                let name = request.metadata.name.clone().unwrap_or_default();
+                (name, false, signer.apply_request(&request).await)
+            }
             Some(name) = retries.next() => {
                 let served = signer.retry(&name).await;
                 (name, true, served)
