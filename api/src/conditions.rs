@@ -7,6 +7,8 @@ use k8s_openapi::api::{apps, autoscaling, batch, certificates, core};
 use k8s_openapi::apimachinery::pkg::apis::meta;
 use serde_json::Value;
 
+use crate::untyped::Place as _;
+
 /// A condition of any kind.
 pub trait Condition {
     /// The aspect that it reports, such as `Ready`.
@@ -48,6 +50,15 @@ pub fn status(holds: bool) -> &'static str {
 /// The conditions of a status in JSON.
 pub fn of(status: &Value) -> &[Value] {
     status["conditions"].as_array().map_or(&[], Vec::as_slice)
+}
+
+/// The conditions of a status in JSON, to change them. Anything but a list becomes an empty one.
+pub fn of_mut(status: &mut Value) -> &mut Vec<Value> {
+    let all = status.place(&["conditions"]);
+    if !all.is_array() {
+        *all = Value::Array(Vec::new());
+    }
+    all.as_array_mut().expect("it is a list by now")
 }
 
 /// `new` as the successor of its type in `old`. It comes with the present time, and keeps

@@ -9,6 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
+use crate::conditions;
+
 /// Type of the condition on every Service that Skiff balances.
 pub const CONDITION: &str = "skiff.dev/AddressAssigned";
 /// Reason of the condition for a Service that uses the pool.
@@ -49,7 +51,7 @@ pub fn frontends(service: &Service, address: IpAddr) -> Vec<Frontend> {
 
 /// The Service's condition of type [`CONDITION`].
 pub fn condition(service: &Service) -> Option<&Condition> {
-    service.status.as_ref()?.conditions.as_ref()?.iter().find(|one| one.type_ == CONDITION)
+    conditions::find(service.status.as_ref()?.conditions.as_ref()?, CONDITION)
 }
 
 /// The addresses in the Service's status.

@@ -2,6 +2,8 @@
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 
+use crate::conditions;
+
 /// Label of hollow nodes, which report their pods as running but run nothing.
 pub const HOLLOW: &str = "skiff.dev/hollow";
 
@@ -12,7 +14,7 @@ pub fn is_hollow(node: &Node) -> bool {
 
 /// The node's condition of this type.
 pub fn condition<'a>(node: &'a Node, type_: &str) -> Option<&'a NodeCondition> {
-    node.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == type_)
+    conditions::find(node.status.as_ref()?.conditions.as_ref()?, type_)
 }
 
 /// Whether the node reports that it takes pods.

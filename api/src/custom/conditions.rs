@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::definition::Names;
 use super::{ESTABLISHED, NAMES_ACCEPTED, TERMINATING};
+use crate::conditions;
 use crate::untyped::Place as _;
 
 const APPROVAL: &str = "KubernetesAPIApprovalPolicyConformant";
@@ -111,29 +112,15 @@ pub fn plan_status(definition: &Value, taken: &Taken, now: &str) -> Option<Value
 
 /// Whether a condition is true.
 pub fn holds(status: &Value, r#type: &str) -> bool {
-    let conditions = status.get("conditions").and_then(Value::as_array).into_iter().flatten();
-    conditions.into_iter().any(|known| known["type"] == r#type && known["status"] == "True")
+    conditions::is_true(conditions::of(status), r#type)
 }
 
 /// Sets a condition. Its time changes with its state.
 pub fn set(status: &mut Value, r#type: &str, state: &str, reason: &str, message: &str, now: &str) {
-    let conditions = status.place(&["conditions"]);
-    if !conditions.is_array() {
-        *conditions = json!([]);
-    }
-    let Value::Array(conditions) = conditions else { return };
-    let mut condition = json!({
+    let condition = json!({
         "type": r#type, "status": state, "reason": reason, "message": message, "lastTransitionTime": now,
     });
-    match conditions.iter_mut().find(|known| known["type"] == r#type) {
-        Some(known) => {
-            if known["status"] == state {
-                condition["lastTransitionTime"] = known["lastTransitionTime"].clone();
-            }
-            *known = condition;
-        }
-        None => conditions.push(condition),
-    }
+    conditions::set(conditions::of_mut(status), condition);
 }
 
 /// Marks a definition whose deletion begins.

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use crate::conditions;
 use crate::quantity::Quantity as Amount;
 
 pub use crate::kinds::core::pod::resources::qos_class;
@@ -66,7 +67,7 @@ pub fn is_deleting(pod: &Pod) -> bool {
 
 /// The pod's condition of this type.
 pub fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
-    pod.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == type_)
+    conditions::find(pod.status.as_ref()?.conditions.as_ref()?, type_)
 }
 
 /// Whether the pod's readiness probes and gates pass.

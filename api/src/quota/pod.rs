@@ -7,6 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use super::{Usage, parse};
+use crate::pod::is_terminal_phase;
 use crate::quantity::Quantity;
 
 /// Names that every container must set once a quota limits them.
@@ -73,7 +74,7 @@ fn raise(peak: &mut Usage, other: Usage) {
 
 /// Whether a pod uses, or may still use, resources of its node.
 pub(super) fn counts(pod: &Value, now: Timestamp) -> bool {
-    if matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")) {
+    if pod["status"]["phase"].as_str().is_some_and(is_terminal_phase) {
         return false;
     }
     let deleted = pod["metadata"]["deletionTimestamp"].as_str();

@@ -13,6 +13,8 @@ use std::borrow::Cow;
 
 use serde_json::Value;
 
+use crate::conditions;
+
 pub use time::human_duration;
 pub(crate) use time::{age, since};
 
@@ -173,7 +175,7 @@ pub(crate) fn balancer(object: &Value) -> Option<String> {
 
 /// A condition of an object by type.
 pub(crate) fn condition<'a>(object: &'a Value, r#type: &str) -> Option<&'a Value> {
-    items(&object["status"]["conditions"]).iter().find(|condition| condition["type"] == r#type)
+    conditions::find(conditions::of(&object["status"]), r#type)
 }
 
 /// Whether a condition is `True`.

@@ -3,6 +3,7 @@
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use skiff_api::conditions;
 use skiff_api::untyped::Place as _;
 
 use super::{Attributes, Operation, Plugin};
@@ -111,16 +112,8 @@ fn stamp(object: &mut Value, old: &Value, now: &Value) {
             condition.put(&["lastUpdateTime"], now.clone());
         }
         if condition["lastTransitionTime"].is_null() {
-            let before = old["status"]["conditions"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .find(|b| b["type"] == condition["type"] && b["status"] == condition["status"]);
-            let since = before.map(|before| before["lastTransitionTime"].clone());
-            condition.put(
-                &["lastTransitionTime"],
-                since.filter(Value::is_string).unwrap_or_else(|| now.clone()),
-            );
+            condition.put(&["lastTransitionTime"], now.clone());
+            *condition = conditions::succeeding(conditions::of(&old["status"]), condition.take());
         }
     }
 }

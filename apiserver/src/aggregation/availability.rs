@@ -14,6 +14,7 @@ use http::{Method, Request, StatusCode};
 use jiff::Timestamp;
 use kube::Client;
 use serde_json::{Value, json};
+use skiff_api::conditions;
 use skiff_api::untyped::Place as _;
 use skiff_store::{KeyRange, Revision, Store, StoreError, Watch};
 
@@ -199,26 +200,22 @@ fn missing(objects: &Objects, place: &Place) -> Option<(&'static str, String)> {
 
 /// The APIService with a new condition; `None` if it has it already.
 fn plan_status(service: &Value, finding: &Finding, at: &str) -> Option<Value> {
-    let conditions = service["status"]["conditions"].as_array();
-    let old = conditions.and_then(|all| all.iter().find(|one| one["type"] == "Available"));
-    let status = if finding.available { "True" } else { "False" };
+    let old = conditions::find(conditions::of(&service["status"]), "Available");
+    let status = conditions::status(finding.available);
     let same = |field: &str, value: &str| old.is_some_and(|old| old[field] == value);
     if same("status", status) && same("reason", finding.reason) && same("message", &finding.message)
     {
         return None;
     }
-    let since = old.filter(|old| old["status"] == status).map(|old| &old["lastTransitionTime"]);
     let condition = json!({
         "type": "Available",
         "status": status,
         "reason": finding.reason,
         "message": finding.message,
-        "lastTransitionTime": since.cloned().unwrap_or_else(|| json!(at)),
+        "lastTransitionTime": at,
     });
-    let others = conditions.into_iter().flatten().filter(|one| one["type"] != "Available");
-    let all: Vec<Value> = others.cloned().chain([condition]).collect();
     let mut new = service.clone();
-    new.put(&["status", "conditions"], json!(all));
+    conditions::set_last(conditions::of_mut(new.place(&["status"])), condition);
     Some(new)
 }
 

@@ -17,7 +17,7 @@ mod proxy;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_api::catalogue;
+use skiff_api::{catalogue, conditions};
 
 use crate::resource_metrics;
 use crate::service_client::{Client, Place, Server, ServiceClient, Trust};
@@ -99,15 +99,13 @@ impl Remote {
             true => Trust::Anything,
             false => Trust::of_bundle(&spec["caBundle"]),
         };
-        let conditions = service["status"]["conditions"].as_array().into_iter().flatten();
-        let mut available = conditions.filter(|condition| condition["type"] == "Available");
         Some(Self {
             group,
             version,
             group_priority: spec["groupPriorityMinimum"].as_i64().unwrap_or(0),
             version_priority: spec["versionPriority"].as_i64().unwrap_or(0),
             server: Server { place, trust, front_proxy: true },
-            available: available.any(|condition| condition["status"] == "True"),
+            available: conditions::is_true(conditions::of(&service["status"]), "Available"),
         })
     }
 

@@ -40,6 +40,7 @@ use kube::{
     runtime::watcher,
 };
 use rcgen::{CertificateSigningRequestParams, DnType, DnValue, SanType};
+use skiff_api::conditions;
 use skiff_api::node::is_ready;
 use skiff_api::validation::names::dns1123_subdomain;
 use skiff_client::{Api, Change, Reflector};
@@ -234,7 +235,7 @@ fn plan_request(
     }
     let conditions =
         request.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    let has = |kind: &str| conditions.iter().any(|condition| condition.type_ == kind);
+    let has = |kind: &str| conditions::find(conditions, kind).is_some();
     let signed = request.status.as_ref().is_some_and(|status| status.certificate.is_some());
     if signed || has("Denied") || has("Failed") {
         return Step::Wait;

@@ -13,6 +13,8 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
+use skiff_api::conditions;
+use skiff_api::pod::is_terminal_phase;
 use skiff_api::untyped::Place as _;
 use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 
@@ -186,7 +188,8 @@ impl Registry {
             }
             Plan::Mark(mut marked) => {
                 if let Some(condition) = &options.condition {
-                    set_condition(&mut marked, condition);
+                    let all = conditions::of_mut(marked.place(&["status"]));
+                    conditions::set_last(all, condition.clone());
                 }
                 txn.writes.push(Write::Put(key.clone(), call.converter.draft(&marked).await?));
             }
@@ -236,13 +239,6 @@ impl Registry {
             Err(other) => Deleted::Failed(other.into()),
         })
     }
-}
-
-fn set_condition(object: &mut Value, condition: &Value) {
-    let before = object["status"]["conditions"].as_array().into_iter().flatten();
-    let others = before.filter(|other| other["type"] != condition["type"]);
-    let conditions: Value = others.chain([condition]).cloned().collect();
-    object.put(&["status", "conditions"], conditions);
 }
 
 /// The warning for a deletion of a Job without a propagation policy: its pods stay.
@@ -397,7 +393,7 @@ fn grace_seconds(resource: &Resource, object: &Value, asked: Option<i64>) -> i64
     }
     let spec = &object["spec"];
     let scheduled = spec["nodeName"].as_str().is_some_and(|node| !node.is_empty());
-    let finished = matches!(object["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
+    let finished = object["status"]["phase"].as_str().is_some_and(is_terminal_phase);
     if !scheduled || finished {
         return 0;
     }

@@ -10,6 +10,8 @@ use http::{Response, StatusCode};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skiff_api::catalogue::{self, Part};
+use skiff_api::conditions;
+use skiff_api::pod::is_terminal_phase;
 use skiff_api::selector::LabelSelector;
 use skiff_api::untyped::Place as _;
 use skiff_store::KeyRange;
@@ -132,7 +134,7 @@ impl Registry {
 fn permission(pod: &Value, budgets: &[Value]) -> Result<Permission, ApiError> {
     // A finished or terminating pod does not count as healthy.
     let phase = pod["status"]["phase"].as_str().unwrap_or_default();
-    if matches!(phase, "Succeeded" | "Failed") || object::is_deleting(pod) {
+    if is_terminal_phase(phase) || object::is_deleting(pod) {
         return Ok(Permission::Free);
     }
     if phase == "Pending" {
@@ -163,8 +165,7 @@ fn covers(budget: &Value, pod: &Value) -> bool {
 }
 
 fn is_ready(pod: &Value) -> bool {
-    let conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.into_iter().any(|one| one["type"] == "Ready" && one["status"] == "True")
+    conditions::is_true(conditions::of(&pod["status"]), "Ready")
 }
 
 /// Subtracts one allowed disruption from a budget, and adds the pod to its list.

@@ -7,6 +7,7 @@ use http::{Request, Response, StatusCode};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skiff_api::catalogue::{self, FieldError, FieldReason};
+use skiff_api::conditions;
 use skiff_api::untyped::{Place as _, truthy};
 
 use super::update::{BINDING, check_uid};
@@ -227,14 +228,7 @@ fn plan_bind(call: &Call, old: &Value, binding: &Value, at: &str) -> Result<Valu
         "type": "PodScheduled", "status": "True", "lastTransitionTime": at,
         "observedGeneration": old["metadata"]["generation"],
     });
-    let conditions = new.place(&["status", "conditions"]);
-    if !conditions.is_array() {
-        *conditions = json!([]);
-    }
-    if let Some(conditions) = conditions.as_array_mut() {
-        conditions.retain(|c| c["type"] != "PodScheduled");
-        conditions.push(condition);
-    }
+    conditions::set_last(conditions::of_mut(new.place(&["status"])), condition);
     Ok(new)
 }
 

@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use crate::catalogue::subresources::{STATUS_VERBS, status, sub};
 use crate::catalogue::{Part, Resource, Rules, Typed};
+use crate::conditions;
 use crate::field::{Errors, FieldError, IMMUTABLE, Path, SPEC, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::validation::meta::{check_create, check_update};
@@ -200,7 +201,7 @@ fn conditions(errors: &mut Errors, conditions: &[CertificateSigningRequestCondit
 }
 
 fn has(conditions: &[CertificateSigningRequestCondition], kind: &str) -> bool {
-    conditions.iter().any(|condition| condition.type_ == kind)
+    conditions::find(conditions, kind).is_some()
 }
 
 /// The issued certificate; `None` if it is empty.

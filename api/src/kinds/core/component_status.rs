@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::ComponentStatus;
 
 use crate::catalogue::{Resource, Typed};
+use crate::conditions;
 use crate::table::{self, Column, NAME, Printer};
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -24,9 +25,7 @@ static PRINTER: Printer = Printer {
         Column::text("Error", "What is wrong."),
     ],
     row: |object, _| {
-        let healthy = table::items(&object["conditions"])
-            .iter()
-            .find(|condition| condition["type"] == "Healthy");
+        let healthy = conditions::find(conditions::of(object), "Healthy");
         let (status, message, error) = match healthy {
             Some(condition) => {
                 let status = match table::text_or(&condition["status"], "Unknown") {

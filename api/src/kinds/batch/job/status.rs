@@ -9,6 +9,7 @@ use std::collections::HashSet;
 use k8s_openapi::api::batch::v1::{Job, JobStatus};
 use serde_json::Value;
 
+use crate::conditions;
 use crate::field::{Errors, Path, json, list, or_default, text};
 use crate::indexes::{self, Indexes};
 
@@ -54,7 +55,7 @@ pub(super) fn validate_update(errors: &mut Errors, job: &Job, old_job: &Job) {
 }
 
 fn holds(status: &JobStatus, type_: &str) -> bool {
-    list(&status.conditions).iter().any(|one| one.type_ == type_ && one.status == "True")
+    conditions::is_true(list(&status.conditions), type_)
 }
 
 fn is_finished(status: &JobStatus) -> bool {
