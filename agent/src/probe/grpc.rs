@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use tokio::net::TcpStream;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::http::{BODY_BYTES, dial_error};
 
@@ -17,8 +18,9 @@ pub(super) async fn health(to: SocketAddr, service: &str, timeout: Duration) -> 
             let error = dial_error(&to.to_string(), &error);
             format!("error: failed to connect service at \"{to}\": {error}")
         })?;
-        let mut sender =
+        let (mut sender, task) =
             skiff_http::connect_http2(stream, |_| {}).await.map_err(|error| error.to_string())?;
+        let _task = AbortOnDropHandle::new(task);
         let request = http::Request::post(format!("http://{to}/grpc.health.v1.Health/Check"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
@@ -157,6 +159,26 @@ mod tests {
             let found = health(to, "db", Duration::from_secs(5)).await;
             assert_eq!(found, expected.map_err(str::to_owned), "{name}");
             server.await.unwrap();
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_probe_that_times_out_closes_its_connection() {
+        use std::io::{Read, Write};
+        // SETTINGS with MAX_CONCURRENT_STREAMS 0, which races with the request.
+        const NO_STREAMS: [u8; 15] = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0];
+        for _ in 0..100 {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let to = listener.local_addr().unwrap();
+            let server = tokio::task::spawn_blocking(move || {
+                let (mut stream, _) = listener.accept()?;
+                stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+                stream.write_all(&NO_STREAMS)?;
+                stream.read_to_end(&mut Vec::new())
+            });
+            assert!(health(to, "", Duration::from_millis(20)).await.is_err());
+            let ended = server.await.unwrap().map_err(|error| error.kind());
+            assert_ne!(ended, Err(std::io::ErrorKind::WouldBlock));
         }
     }
 

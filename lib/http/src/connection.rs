@@ -8,6 +8,7 @@ use hyper::client::conn::{http1, http2};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::JoinHandle;
 
 /// A connection, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -35,16 +36,16 @@ where
 }
 
 /// Starts HTTP/2, with the settings that `configure` makes. Requests report its errors.
+/// The returned task outlives its senders while the server allows no stream; abort it to give up.
 pub async fn connect_http2<B>(
     stream: impl Stream,
     configure: impl FnOnce(&mut http2::Builder<TokioExecutor>),
-) -> hyper::Result<Http2Sender<B>>
+) -> hyper::Result<(Http2Sender<B>, JoinHandle<hyper::Result<()>>)>
 where
     B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + Unpin + 'static,
 {
     let mut builder = http2::Builder::new(TokioExecutor::new());
     configure(&mut builder);
     let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
-    Ok(sender)
+    Ok((sender, tokio::spawn(connection)))
 }

@@ -202,7 +202,7 @@ async fn handshake(stream: impl Stream) -> Result<Http2Sender<Outgoing>, CallErr
         settings.timer(TokioTimer::new()).adaptive_window(true).keep_alive_while_idle(true);
         settings.keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_TIMEOUT);
     });
-    connecting.await.map_err(failed)
+    Ok(connecting.await.map_err(failed)?.0)
 }
 
 /// A stream of answers.

@@ -35,7 +35,7 @@ impl Connection {
             settings.max_header_list_size(MAX_HEAD_BYTES as u32);
         });
         Ok(Self {
-            sender: connecting.await.map_err(io::Error::other)?,
+            sender: connecting.await.map_err(io::Error::other)?.0,
             streams: Arc::default(),
             is_tls,
         })
