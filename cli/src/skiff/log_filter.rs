@@ -9,6 +9,8 @@ use tracing_subscriber::filter::{ParseError, Targets};
 const MOVED: &[(&str, &str)] = &[
     ("skiff_agent::network", "skiff_pod_network"),
     ("skiff_cli::skiff::loadbalancer", "skiff_cli::skiff::api_failover"),
+    ("skiff_gateway::policy", "skiff_gateway::filters"),
+    ("skiff_gateway::proxy", "skiff_gateway::server"),
 ];
 
 /// Reads a filter such as `info,skiff_proxy=debug`.
@@ -40,6 +42,13 @@ fn level_of(filter: &Targets, target: &str) -> LevelFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_gateway_follows_its_old_names() {
+        let filter = parse("info,skiff_gateway::proxy=debug,skiff_gateway::policy=off").unwrap();
+        assert_eq!(level_of(&filter, "skiff_gateway::server::listen::stream"), LevelFilter::DEBUG);
+        assert_eq!(level_of(&filter, "skiff_gateway::filters::jwt"), LevelFilter::OFF);
+    }
 
     #[test]
     fn moved_modules_follow_their_old_and_their_new_names() {

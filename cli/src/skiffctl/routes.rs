@@ -9,7 +9,8 @@ use clap::Args;
 use futures::{StreamExt, stream};
 use http::Request;
 use skiff_api::gateway::{ADMIN_PORT, NAME, NAMESPACE, POD_LABEL};
-use skiff_gateway::proxy::{Explanation, Question, RouteStats, Stats, TOKEN_HEADER};
+use skiff_gateway::server::TOKEN_HEADER;
+use skiff_gateway::telemetry::{Explanation, Question, RouteStats, Stats};
 
 use super::connect::{Session, warn};
 use super::discover::encode;
