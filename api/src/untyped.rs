@@ -5,6 +5,16 @@
 
 use serde_json::{Map, Value};
 
+/// The text of a value; empty if it is missing or of another type.
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// The items of a list; none if it is missing or of another type.
+pub fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
 /// Writing by path into JSON.
 pub trait Place {
     /// The value at a path of object keys. Missing objects are created, and

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, text};
 
 use crate::error::ApiError;
 use crate::service_client::{ServiceClient, target};
@@ -32,7 +32,7 @@ pub(crate) async fn convert(
         .map(|(place, object)| (object.clone(), place))
         .unzip();
     let Some(first) = sent.first() else { return Ok(objects) };
-    let kind = format!("{}, Kind={}", text(first, "apiVersion"), text(first, "kind"));
+    let kind = format!("{}, Kind={}", text(&first["apiVersion"]), text(&first["kind"]));
     let failed = |why: String| {
         let why = format!("conversion webhook for {kind} failed: {why}");
         tracing::info!(why, "objects cannot be converted");
@@ -62,10 +62,6 @@ pub(crate) async fn convert(
         objects[places[index]] = new;
     }
     Ok(objects)
-}
-
-fn text<'a>(object: &'a Value, field: &str) -> &'a str {
-    object[field].as_str().unwrap_or_default()
 }
 
 /// The first known version in `conversionReviewVersions`.
@@ -128,18 +124,18 @@ fn read(answer: Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
 
 /// Checks one converted object, and restores its metadata.
 fn check(mut new: Value, old: &Value, desired: &str) -> Result<Value, String> {
-    let (version, kind) = (text(&new, "apiVersion"), text(&new, "kind"));
+    let (version, kind) = (text(&new["apiVersion"]), text(&new["kind"]));
     if version != desired {
         return Err(format!("invalid groupVersion (expected {desired}, received {version})"));
     }
-    if kind != text(old, "kind") {
-        return Err(format!("invalid kind (expected {}, received {kind})", text(old, "kind")));
+    if kind != text(&old["kind"]) {
+        return Err(format!("invalid kind (expected {}, received {kind})", text(&old["kind"])));
     }
     if !new["metadata"].is_object() {
         return Err("it has no metadata".to_owned());
     }
     for field in ["name", "namespace", "uid"] {
-        let (got, expected) = (text(&new["metadata"], field), text(&old["metadata"], field));
+        let (got, expected) = (text(&new["metadata"][field]), text(&old["metadata"][field]));
         if got != expected {
             return Err(format!("must have the same {field}: {expected:?} != {got:?}"));
         }

@@ -11,6 +11,7 @@ use super::admission::{self, Options};
 use crate::catalogue::Resource;
 use crate::custom::rules::field_types;
 use crate::shape::{Shape, Struct};
+use crate::untyped::items;
 
 /// Most types that are checked.
 const MAX_TYPES: usize = 10;
@@ -33,7 +34,7 @@ pub fn status(
     let environments: Vec<_> =
         types.iter().map(|(kind, ty)| (kind, environment(spec, ty))).collect();
     let mut warnings = Vec::new();
-    for (index, validation) in items(&spec["validations"]).enumerate() {
+    for (index, validation) in items(&spec["validations"]).iter().enumerate() {
         for field in ["expression", "messageExpression"] {
             let source = validation[field].as_str().unwrap_or_default();
             if source.is_empty() {
@@ -58,10 +59,6 @@ pub fn status(
     json!({ "observedGeneration": policy["metadata"]["generation"], "typeChecking": checked })
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
 /// The kinds that the rules name. A rule with `*` names none.
 fn matched(
     spec: &Value,
@@ -69,7 +66,8 @@ fn matched(
 ) -> Vec<&'static Resource> {
     let mut found: Vec<&'static Resource> = Vec::new();
     for rule in items(&spec["matchConstraints"]["resourceRules"]) {
-        let texts = |field: &str| items(&rule[field]).filter_map(Value::as_str).collect::<Vec<_>>();
+        let texts =
+            |field: &str| items(&rule[field]).iter().filter_map(Value::as_str).collect::<Vec<_>>();
         let (groups, versions) = (texts("apiGroups"), texts("apiVersions"));
         if groups.contains(&"*") || versions.contains(&"*") {
             continue;

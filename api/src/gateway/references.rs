@@ -13,6 +13,7 @@ use super::{
     serves_ingress,
 };
 use crate::meta;
+use crate::untyped::{items, text};
 
 /// Reduces an object to its [`Summary`].
 pub type Summarize = fn(&Value) -> Summary;
@@ -113,8 +114,10 @@ pub fn named<'a>(all: &[&'a Summary]) -> BTreeSet<&'a Object> {
 pub fn permits(grant: &Value, from: &Object, to: &Object) -> bool {
     let is_kind =
         |entry: &Value, of: &Object| text(&entry["group"]) == of.group && entry["kind"] == of.kind;
-    items(&grant["from"]).any(|entry| is_kind(entry, from) && entry["namespace"] == from.namespace)
-        && items(&grant["to"]).any(|entry| {
+    items(&grant["from"])
+        .iter()
+        .any(|entry| is_kind(entry, from) && entry["namespace"] == from.namespace)
+        && items(&grant["to"]).iter().any(|entry| {
             is_kind(entry, to) && entry["name"].as_str().is_none_or(|name| name == to.name)
         })
 }
@@ -141,7 +144,9 @@ impl Summary {
     }
 
     fn add_certificates(&mut self, listeners: &Value) {
-        for reference in items(listeners).flat_map(|one| items(&one["tls"]["certificateRefs"])) {
+        for reference in
+            items(listeners).iter().flat_map(|one| items(&one["tls"]["certificateRefs"]))
+        {
             self.add_reference(reference, &[SECRET]);
         }
     }
@@ -192,7 +197,9 @@ fn gateway(object: &Value) -> Summary {
     summary.add_certificates(&spec["listeners"]);
     summary.add_reference(&spec["tls"]["backend"]["clientCertificateRef"], &[SECRET]);
     let frontend = &spec["tls"]["frontend"];
-    for tls in items(&frontend["perPort"]).map(|port| &port["tls"]).chain([&frontend["default"]]) {
+    for tls in
+        items(&frontend["perPort"]).iter().map(|port| &port["tls"]).chain([&frontend["default"]])
+    {
         summary.add_authorities(&tls["validation"]);
     }
     summary
@@ -226,12 +233,4 @@ fn traffic_policy(object: &Value) -> Summary {
     }
     summary.add(CONFIG_MAP, None, text(&spec["grpcTranscoding"]["configMapRef"]["name"]));
     summary
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }

@@ -9,14 +9,11 @@ use serde_json::Value;
 use super::{Usage, parse};
 use crate::pod::is_terminal_phase;
 use crate::quantity::Quantity;
+use crate::untyped::items;
 
 /// Names that every container must set once a quota limits them.
 const REQUIRED: [&str; 6] =
     ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
 
 /// Requests or limits (`side`) of a whole pod.
 ///

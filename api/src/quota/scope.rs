@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::pod;
+use crate::untyped::items;
 
 /// Whether a quota with this spec counts the object. Scopes select only pods:
 /// objects of other kinds count only in quotas without scopes.
@@ -14,10 +15,6 @@ pub fn matches(spec: &Value, group: &str, resource: &str, object: &Value) -> boo
         && selected
             .iter()
             .all(|expression| is_pod && in_scope(&expression["scopeName"], expression, object))
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
 }
 
 fn in_scope(scope: &Value, expression: &Value, pod: &Value) -> bool {

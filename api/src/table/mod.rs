@@ -14,6 +14,7 @@ use std::borrow::Cow;
 use serde_json::Value;
 
 use crate::conditions;
+use crate::untyped::items;
 
 pub use time::human_duration;
 pub(crate) use time::{age, since};
@@ -124,11 +125,6 @@ pub(crate) fn text_or<'a>(value: &'a Value, otherwise: &'a str) -> &'a str {
 
 pub(crate) fn number(value: &Value) -> i64 {
     value.as_i64().unwrap_or(0)
-}
-
-/// The items of a list; none if it is not there.
-pub(crate) fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// `a=b,c=d` of a map of labels.

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::{Column, items, selector};
+use super::{Column, selector};
+use crate::untyped::items;
 
 pub(crate) const CONTAINERS: Column =
     Column::wide("Containers", "Names of the containers in the template.");

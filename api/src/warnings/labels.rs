@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use super::{Warnings, items, text};
+use super::{Warnings, items};
+use crate::untyped::text;
 
 /// Upstream's message about a deprecated node label.
 pub(super) fn renamed(label: &str) -> Option<&'static str> {
@@ -41,7 +42,7 @@ pub(super) fn map(warnings: &mut Warnings, path: &str, labels: &Value) {
 /// Warns about deprecated labels in a list of expressions.
 pub(super) fn expressions(warnings: &mut Warnings, path: &str, list: &Value) {
     for (at, expression) in items(list, path) {
-        let label = text(expression, "key");
+        let label = text(&expression["key"]);
         if let Some(warning) = renamed(label) {
             warnings.at(&format!("{at}.key"), &format!("{label} is {warning}"));
         }
@@ -65,7 +66,7 @@ pub fn storage_class(class: &Value, warnings: &mut Warnings) {
     for (at, topology) in items(&class["allowedTopologies"], "allowedTopologies") {
         let path = format!("{at}.matchLabelExpressions");
         for (at, expression) in items(&topology["matchLabelExpressions"], &path) {
-            if let Some(warning) = renamed(text(expression, "key")) {
+            if let Some(warning) = renamed(text(&expression["key"])) {
                 warnings.at(&format!("{at}.key"), warning);
             }
         }
@@ -84,7 +85,7 @@ pub fn node(node: &Value, warnings: &mut Warnings) {
     if node["spec"].get("configSource").is_some() {
         warnings.at("spec.configSource", "the feature is no longer supported");
     }
-    if !text(&node["spec"], "externalID").is_empty() {
+    if !text(&node["spec"]["externalID"]).is_empty() {
         let warning = "this field is deprecated, and is unused by Kubernetes";
         warnings.at("spec.externalID", warning);
     }

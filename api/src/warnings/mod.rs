@@ -84,10 +84,5 @@ fn items<'a>(list: &'a Value, path: &str) -> impl Iterator<Item = (String, &'a V
     })
 }
 
-/// The text of a field that may be missing.
-fn text<'a>(object: &'a Value, field: &str) -> &'a str {
-    object[field].as_str().unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests;

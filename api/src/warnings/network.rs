@@ -3,8 +3,9 @@
 
 use serde_json::Value;
 
-use super::{Warnings, address, items, text};
+use super::{Warnings, address, items};
 use crate::catalogue;
+use crate::untyped::text;
 
 /// Warnings about a Service.
 pub fn service(service: &Value, warnings: &mut Warnings) {
@@ -16,11 +17,11 @@ pub fn service(service: &Value, warnings: &mut Warnings) {
         );
     }
     let external = spec["externalIPs"].as_array().is_some_and(|list| !list.is_empty());
-    if text(spec, "type") == "ClusterIP" && text(spec, "clusterIP") == "None" {
+    if text(&spec["type"]) == "ClusterIP" && text(&spec["clusterIP"]) == "None" {
         let ignored = [
-            ("spec.loadBalancerIP", !text(spec, "loadBalancerIP").is_empty()),
+            ("spec.loadBalancerIP", !text(&spec["loadBalancerIP"]).is_empty()),
             ("spec.externalIPs", external),
-            ("spec.SessionAffinity", text(spec, "sessionAffinity") == "ClientIP"),
+            ("spec.SessionAffinity", text(&spec["sessionAffinity"]) == "ClientIP"),
         ];
         for (field, given) in ignored {
             if given {
@@ -31,16 +32,16 @@ pub fn service(service: &Value, warnings: &mut Warnings) {
     for (path, value) in items(&spec["externalIPs"], "spec.externalIPs") {
         address::address(warnings, &path, value.as_str().unwrap_or_default());
     }
-    address::address(warnings, "spec.loadBalancerIP", text(spec, "loadBalancerIP"));
+    address::address(warnings, "spec.loadBalancerIP", text(&spec["loadBalancerIP"]));
     for (path, value) in items(&spec["loadBalancerSourceRanges"], "spec.loadBalancerSourceRanges") {
         address::range(warnings, &path, value.as_str().unwrap_or_default());
     }
-    let by_name = text(spec, "type") == "ExternalName";
+    let by_name = text(&spec["type"]) == "ExternalName";
     if by_name && external {
         let warning = r#"spec.externalIPs is ignored when spec.type is "ExternalName""#;
         warnings.add(warning.to_owned());
     }
-    if !by_name && !text(spec, "externalName").is_empty() {
+    if !by_name && !text(&spec["externalName"]).is_empty() {
         let warning = r#"spec.externalName is ignored when spec.type is not "ExternalName""#;
         warnings.add(warning.to_owned());
     }
@@ -48,13 +49,13 @@ pub fn service(service: &Value, warnings: &mut Warnings) {
 
 /// Warnings about Endpoints that no controller manages.
 pub fn endpoints(endpoints: &Value, warnings: &mut Warnings) {
-    if !text(&endpoints["metadata"]["labels"], "endpoints.kubernetes.io/managed-by").is_empty() {
+    if !text(&endpoints["metadata"]["labels"]["endpoints.kubernetes.io/managed-by"]).is_empty() {
         return;
     }
     for (at, subset) in items(&endpoints["subsets"], "subsets") {
         for field in ["addresses", "notReadyAddresses"] {
             for (at, entry) in items(&subset[field], &format!("{at}.{field}")) {
-                address::address(warnings, &format!("{at}.ip"), text(entry, "ip"));
+                address::address(warnings, &format!("{at}.ip"), text(&entry["ip"]));
             }
         }
     }
@@ -63,8 +64,8 @@ pub fn endpoints(endpoints: &Value, warnings: &mut Warnings) {
 /// Warnings about an EndpointSlice that no controller manages.
 pub fn endpoint_slice(slice: &Value, warnings: &mut Warnings) {
     let labels = &slice["metadata"]["labels"];
-    let by_controller = text(labels, "endpointslice.kubernetes.io/managed-by");
-    if by_controller.ends_with(".k8s.io") || text(slice, "addressType") == "FQDN" {
+    let by_controller = text(&labels["endpointslice.kubernetes.io/managed-by"]);
+    if by_controller.ends_with(".k8s.io") || text(&slice["addressType"]) == "FQDN" {
         return;
     }
     for (at, endpoint) in items(&slice["endpoints"], "endpoints") {
@@ -90,7 +91,7 @@ pub fn network_policy(policy: &Value, warnings: &mut Warnings) {
         for (at, rule) in items(&policy["spec"][direction], &format!("spec.{direction}")) {
             for (at, peer) in items(&rule[peers], &format!("{at}.{peers}")) {
                 let block = &peer["ipBlock"];
-                address::range(warnings, &format!("{at}.ipBlock.cidr"), text(block, "cidr"));
+                address::range(warnings, &format!("{at}.ipBlock.cidr"), text(&block["cidr"]));
                 for (at, except) in items(&block["except"], &format!("{at}.ipBlock.except")) {
                     address::range(warnings, &at, except.as_str().unwrap_or_default());
                 }
@@ -112,15 +113,15 @@ pub fn service_account(account: &Value, warnings: &mut Warnings) {
 /// itself.
 pub fn api_service(service: &Value, warnings: &mut Warnings) {
     let spec = &service["spec"];
-    let (group, version) = (text(spec, "group"), text(spec, "version"));
+    let (group, version) = (text(&spec["group"]), text(&spec["version"]));
     let mut served = catalogue::groups().iter();
     let is_served = group == "metrics.k8s.io"
         || served.any(|(name, versions)| *name == group && versions.contains(&version));
     if let Some(behind) = spec.get("service").filter(|service| service.is_object() && is_served) {
         warnings.add(format!(
             "the cluster serves {group}/{version} itself; requests are not forwarded to the service {}/{}",
-            text(behind, "namespace"),
-            text(behind, "name"),
+            text(&behind["namespace"]),
+            text(&behind["name"]),
         ));
     }
 }

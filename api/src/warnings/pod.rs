@@ -5,7 +5,8 @@ use std::collections::HashSet;
 use serde_json::Value;
 
 use super::ports::Ports;
-use super::{Warnings, address, items, labels, storage, text, virtual_paths};
+use super::{Warnings, address, items, labels, storage, virtual_paths};
+use crate::untyped::text;
 use crate::validation::names;
 
 /// Pod annotations without effect.
@@ -32,7 +33,7 @@ const NO_SELECTOR: &str = "a null labelSelector results in matching no pod";
 
 /// Warnings about a Pod.
 pub fn pod(pod: &Value, warnings: &mut Warnings) {
-    let broken = names::dns1123_label(text(&pod["metadata"], "name"));
+    let broken = names::dns1123_label(text(&pod["metadata"]["name"]));
     if !broken.is_empty() {
         let warning = format!(
             "this is used in the Pod's hostname, which can result in surprising behavior; a DNS label is recommended: [{}]",
@@ -60,7 +61,7 @@ pub(super) fn pod_or_template(warnings: &mut Warnings, path: &str, pod: &Value) 
     twice(warnings, &spec["hostAliases"], &format!("{at}.hostAliases"), "ip");
     twice(warnings, &spec["imagePullSecrets"], &format!("{at}.imagePullSecrets"), "name");
     for (at, secret) in items(&spec["imagePullSecrets"], &format!("{at}.imagePullSecrets")) {
-        if text(secret, "name").is_empty() {
+        if text(&secret["name"]).is_empty() {
             warnings.at(&format!("{at}.name"), r#"invalid empty name """#);
         }
     }
@@ -75,7 +76,7 @@ pub(super) fn pod_or_template(warnings: &mut Warnings, path: &str, pod: &Value) 
         address::address(warnings, &at, server.as_str().unwrap_or_default());
     }
     for (at, alias) in items(&spec["hostAliases"], &format!("{at}.hostAliases")) {
-        address::address(warnings, &format!("{at}.ip"), text(alias, "ip"));
+        address::address(warnings, &format!("{at}.ip"), text(&alias["ip"]));
     }
 }
 
@@ -108,7 +109,7 @@ fn placement(warnings: &mut Warnings, at: &str, spec: &Value) {
     }
     let constraints = format!("{at}.topologySpreadConstraints");
     for (at, constraint) in items(&spec["topologySpreadConstraints"], &constraints) {
-        let key = text(constraint, "topologyKey");
+        let key = text(&constraint["topologyKey"]);
         if let Some(warning) = labels::renamed(key) {
             warnings.at(&format!("{at}.topologyKey"), &format!("{key} is {warning}"));
         }
@@ -137,7 +138,7 @@ fn containers(warnings: &mut Warnings, path: &str, pod: &Value) {
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for (at, container) in items(&spec[list], &format!("{path}spec.{list}")) {
             if !annotations.is_null() {
-                let name = text(container, "name");
+                let name = text(&container["name"]);
                 if !has(container, "seccompProfile") {
                     let key = format!("container.seccomp.security.alpha.kubernetes.io/{name}");
                     annotated(warnings, &key, SECCOMP);
@@ -167,7 +168,7 @@ fn bytes(warnings: &mut Warnings, path: &str, amounts: &Value) {
 fn environment(warnings: &mut Warnings, path: &str, list: &Value) {
     let mut seen = HashSet::new();
     for (at, variable) in items(list, path) {
-        let (name, value) = (text(variable, "name"), text(variable, "value"));
+        let (name, value) = (text(&variable["name"]), text(&variable["value"]));
         if seen.insert(name) {
             continue;
         }
@@ -185,7 +186,7 @@ fn environment(warnings: &mut Warnings, path: &str, list: &Value) {
 fn twice(warnings: &mut Warnings, list: &Value, path: &str, field: &str) {
     let mut seen = HashSet::new();
     for (at, item) in items(list, path) {
-        let value = text(item, field);
+        let value = text(&item[field]);
         if !seen.insert(value) {
             warnings.at(&format!("{at}.{field}"), &format!("duplicate {field} {value:?}"));
         }

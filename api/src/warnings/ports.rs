@@ -4,7 +4,8 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 
-use super::{Warnings, items, text};
+use super::{Warnings, items};
+use crate::untyped::text;
 
 /// The ports so far, indexed by the properties that can conflict, so that each
 /// port is looked up and not compared with all earlier ones.
@@ -31,7 +32,7 @@ impl<'a> Ports<'a> {
     fn add_port(&mut self, warnings: &mut Warnings, at: String, port: &'a Value) {
         let number = |field: &str| port[field].as_i64().unwrap_or(0);
         let (name, protocol, host) =
-            (text(port, "name"), text(port, "protocol"), text(port, "hostIP"));
+            (text(&port["name"]), text(&port["protocol"]), text(&port["hostIP"]));
         let (own, host_port) = ((number("containerPort"), protocol), number("hostPort"));
         if !host.is_empty() && host_port == 0 {
             warnings.at(

@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use super::{Warnings, labels, text};
+use super::{Warnings, labels};
+use crate::untyped::text;
 
 const CLASS: (&str, &str) = (
     "volume.beta.kubernetes.io/storage-class",
@@ -40,7 +41,7 @@ pub fn persistent_volume(volume: &Value, warnings: &mut Warnings) {
     );
     warnings.annotations("", volume, &[CLASS, mount_options]);
     let spec = &volume["spec"];
-    if text(spec, "persistentVolumeReclaimPolicy") == "Recycle" {
+    if text(&spec["persistentVolumeReclaimPolicy"]) == "Recycle" {
         warnings.at(
             "spec.persistentVolumeReclaimPolicy",
             "The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic provisioning.",

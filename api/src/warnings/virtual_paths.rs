@@ -6,22 +6,24 @@ use std::ops::Bound;
 
 use serde_json::Value;
 
-use super::{Warnings, items, text};
+use super::{Warnings, items};
+use crate::untyped::text;
 
 /// Warns about conflicting files of a volume.
 pub(super) fn overlaps(warnings: &mut Warnings, volume: &Value) {
-    let name = text(volume, "name");
+    let name = text(&volume["name"]);
     for (kind, called) in
         [("configMap", "ConfigMap"), ("secret", "Secret"), ("downwardAPI", "DownwardAPI")]
     {
         let source = &volume[kind];
-        let description = match text(source, if kind == "secret" { "secretName" } else { "name" }) {
+        let description = match text(&source[if kind == "secret" { "secretName" } else { "name" }])
+        {
             "" => called.to_owned(),
             named => format!("{called} {named:?}"),
         };
         let mut files = Files::default();
         for (_, item) in items(&source["items"], "") {
-            files.add(warnings, name, &description, text(item, "path"), "");
+            files.add(warnings, name, &description, text(&item["path"]), "");
         }
     }
     let mut files = Files::default();
@@ -32,21 +34,21 @@ pub(super) fn overlaps(warnings: &mut Warnings, volume: &Value) {
             continue;
         };
         let called = match kind.as_str() {
-            "configMap" => format!("ConfigMap {:?}", text(source, "name")),
-            "secret" => format!("Secret {:?}", text(source, "name")),
+            "configMap" => format!("ConfigMap {:?}", text(&source["name"])),
+            "secret" => format!("Secret {:?}", text(&source["name"])),
             "downwardAPI" => "DownwardAPI".to_owned(),
             "serviceAccountToken" => "ServiceAccountToken".to_owned(),
             "clusterTrustBundle" => {
-                let signer = Some(text(source, "name")).filter(|name| !name.is_empty());
-                let named = signer.unwrap_or_else(|| text(source, "signerName"));
+                let signer = Some(text(&source["name"])).filter(|name| !name.is_empty());
+                let named = signer.unwrap_or_else(|| text(&source["signerName"]));
                 format!("ClusterTrustBundle {named:?}")
             }
             _ => continue,
         };
         for (_, item) in items(&source["items"], "") {
-            files.add(warnings, name, "Projected", text(item, "path"), &called);
+            files.add(warnings, name, "Projected", text(&item["path"]), &called);
         }
-        files.add(warnings, name, "Projected", text(source, "path"), &called);
+        files.add(warnings, name, "Projected", text(&source["path"]), &called);
     }
 }
 

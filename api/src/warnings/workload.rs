@@ -2,8 +2,9 @@
 
 use serde_json::Value;
 
+use super::Warnings;
 use super::pod::pod_or_template;
-use super::{Warnings, text};
+use crate::untyped::text;
 use crate::validation::names;
 
 /// An indexed Job beyond this number of completions and the parallelism below
@@ -37,7 +38,7 @@ pub fn cron_job(object: &Value, warnings: &mut Warnings) {
 
 fn job_spec(warnings: &mut Warnings, path: &str, spec: &Value) {
     let number = |field: &str| spec[field].as_i64().unwrap_or(0);
-    if text(spec, "completionMode") == "Indexed"
+    if text(&spec["completionMode"]) == "Indexed"
         && number("completions") > MANY_COMPLETIONS
         && number("parallelism") > MUCH_PARALLELISM
     {
@@ -50,7 +51,7 @@ fn job_spec(warnings: &mut Warnings, path: &str, spec: &Value) {
 }
 
 fn name(warnings: &mut Warnings, object: &Value) {
-    let broken = names::dns1123_label(text(&object["metadata"], "name"));
+    let broken = names::dns1123_label(text(&object["metadata"]["name"]));
     if !broken.is_empty() {
         let warning = format!(
             "this is used in Pod names and hostnames, which can result in surprising behavior; a DNS label is recommended: [{}]",

@@ -4,10 +4,11 @@
 use serde_json::Value;
 use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::{self, Data, Options, Scope};
+use skiff_api::untyped::items;
 use skiff_cel::MATCH_CONDITIONS_LIMIT;
 
 use super::expressions::{Expression, Failure, Subject};
-use super::{Attributes, items, review};
+use super::{Attributes, review};
 
 /// The conditions of a webhook or a policy.
 #[derive(Debug, Default)]
@@ -16,13 +17,13 @@ pub(crate) struct MatchConditions(Vec<Expression>);
 impl MatchConditions {
     /// Compiles the field `matchConditions`. Those of a policy may read its parameters.
     pub(crate) fn compile(conditions: &Value, has_params: bool) -> Self {
-        if items(conditions).next().is_none() {
+        if items(conditions).is_empty() {
             return Self::default();
         }
         let options = Options { params: has_params, authorizer: true, ..Options::default() };
         let env = admission::env(&options);
         let compile = |condition: &Value| Expression::compile(&env, &condition["expression"]);
-        Self(items(conditions).map(compile).collect())
+        Self(items(conditions).iter().map(compile).collect())
     }
 
     /// Whether all conditions hold for a request that is reviewed in `version`. `object` is

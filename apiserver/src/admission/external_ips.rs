@@ -6,8 +6,9 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use skiff_api::untyped::items;
 
-use super::{Attributes, Plugin, items};
+use super::{Attributes, Plugin};
 use crate::error::ApiError;
 
 pub(super) struct DenyServiceExternalIps;
@@ -28,5 +29,5 @@ impl Plugin for DenyServiceExternalIps {
 }
 
 fn external_ips(service: &Value) -> impl Iterator<Item = &str> {
-    items(&service["spec"]["externalIPs"]).filter_map(Value::as_str)
+    items(&service["spec"]["externalIPs"]).iter().filter_map(Value::as_str)
 }

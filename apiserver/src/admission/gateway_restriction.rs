@@ -12,8 +12,9 @@ use skiff_api::gateway::{
     SLICE_MANAGED_BY, USER, service_name, service_type,
 };
 use skiff_api::meta;
+use skiff_api::untyped::items;
 
-use super::{Attributes, Plugin, items};
+use super::{Attributes, Plugin};
 use crate::error::ApiError;
 
 pub(super) struct GatewayRestriction;
@@ -60,10 +61,12 @@ fn fits_frontend(request: &Attributes<'_>, old: &Value, service: &Value) -> bool
     let Some(frontend) = frontend(request, service) else { return false };
     let (old, spec) = (&old["spec"], &service["spec"]);
     let ip = |text: &Value| text.as_str()?.parse::<IpAddr>().ok();
-    let asked = items(&frontend["spec"]["addresses"]).map(|address| &address["value"]);
+    let asked = items(&frontend["spec"]["addresses"]).iter().map(|address| &address["value"]);
     let allowed = Vec::from_iter(asked.chain(items(&old["externalIPs"])).filter_map(ip));
     spec["type"] == service_type(&frontend)
-        && items(&spec["externalIPs"]).all(|it| ip(it).is_some_and(|it| allowed.contains(&it)))
+        && items(&spec["externalIPs"])
+            .iter()
+            .all(|it| ip(it).is_some_and(|it| allowed.contains(&it)))
         && ["selector", "externalName", "loadBalancerIP"].iter().all(|of| spec[of] == old[of])
 }
 
@@ -76,7 +79,8 @@ fn frontend(request: &Attributes<'_>, service: &Value) -> Option<Value> {
         return Some(class.unwrap_or_default());
     }
     let owners = items(&service["metadata"]["ownerReferences"]);
-    let owner = owners.filter_map(|it| it["name"].as_str()).find(|it| service_name(it) == *name)?;
+    let owner =
+        owners.iter().filter_map(|it| it["name"].as_str()).find(|it| service_name(it) == *name)?;
     let gateway = objects.get(GROUP, "gateways", namespace, owner)?;
     let class = gateway["spec"]["gatewayClassName"].as_str()?;
     let class = objects.get(GROUP, "gatewayclasses", "", class)?;

@@ -4,9 +4,9 @@
 use serde_json::{Value, json};
 use skiff_api::quantity::Quantity;
 use skiff_api::quota;
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, items};
 
-use super::{Attributes, Operation, Plugin, items};
+use super::{Attributes, Operation, Plugin};
 use crate::error::ApiError;
 
 /// Lists on a pod the resources that were filled in, as upstream.
@@ -30,7 +30,7 @@ impl Plugin for LimitRanger {
         let mut set = Vec::new();
         for range in request.objects.list("", "limitranges", &request.info.namespace) {
             for limit in
-                items(&range["spec"]["limits"]).filter(|limit| limit["type"] == "Container")
+                items(&range["spec"]["limits"]).iter().filter(|limit| limit["type"] == "Container")
             {
                 for (list, what) in LISTS {
                     for container in pod.place(&["spec", list]).as_array_mut().into_iter().flatten()

@@ -7,8 +7,9 @@
 use serde_json::Value;
 use skiff_api::catalogue::{self, Resource};
 use skiff_api::selector::LabelSelector;
+use skiff_api::untyped::items;
 
-use super::{Attributes, Operation, items};
+use super::{Attributes, Operation};
 use crate::error::ApiError;
 
 /// The group of webhook configurations and admission policies.
@@ -57,7 +58,7 @@ pub(crate) fn is_exempt_from_policies(request: &Attributes<'_>) -> bool {
 impl Matching {
     /// Reads a webhook, or the `matchConstraints` or `matchResources` of a policy.
     pub(crate) fn parse(value: &Value) -> Self {
-        let rules = |field: &str| items(&value[field]).map(Rule::parse).collect::<Vec<_>>();
+        let rules = |field: &str| items(&value[field]).iter().map(Rule::parse).collect::<Vec<_>>();
         let selector = |field: &str| match &value[field] {
             Value::Null => Ok(LabelSelector::default()),
             selector => LabelSelector::from_value(selector).map_err(|error| error.to_string()),
@@ -141,7 +142,10 @@ impl Matching {
 impl Rule {
     fn parse(value: &Value) -> Self {
         let texts = |field: &str| {
-            items(&value[field]).filter_map(|text| text.as_str().map(str::to_owned)).collect()
+            items(&value[field])
+                .iter()
+                .filter_map(|text| text.as_str().map(str::to_owned))
+                .collect()
         };
         Self {
             operations: texts("operations"),

@@ -347,11 +347,6 @@ impl Chain {
     }
 }
 
-/// The items of a list that may be absent.
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
 /// The list at `key` in `object`, created if absent. `None` if another type is
 /// there, which validation refuses.
 fn list_mut<'a>(object: &'a mut Value, key: &str) -> Option<&'a mut Vec<Value>> {

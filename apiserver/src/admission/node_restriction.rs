@@ -4,10 +4,10 @@
 
 use serde_json::{Value, json};
 use skiff_api::node::HOLLOW;
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, items};
 use skiff_api::{gateway, meta};
 
-use super::{Attributes, Operation, Plugin, items};
+use super::{Attributes, Operation, Plugin};
 use crate::authz::node::{node_name, refers_to_objects};
 use crate::error::ApiError;
 use crate::user::UserInfo;
@@ -24,7 +24,7 @@ impl Plugin for NodeRestriction {
     fn mutate(&self, request: &Attributes<'_>, pod: &mut Value) -> Result<(), ApiError> {
         if let Some(name) = node_name(request.user)
             && request.creates("", "pods")
-            && items(&pod["metadata"]["ownerReferences"]).next().is_none()
+            && items(&pod["metadata"]["ownerReferences"]).is_empty()
             && let Some(node) = request.objects.get("", "nodes", "", name)
         {
             let owners = json!([{
@@ -130,11 +130,12 @@ fn check_mirror_pod(request: &Attributes<'_>, pod: &Value, node: &str) -> Result
     let is_gateway = meta::namespace(pod) == gateway::NAMESPACE
         && meta::label(pod, gateway::POD_LABEL) == Some(gateway::NAME);
     ensure(!is_gateway, || format!("node {node:?} can not create pods with the gateway's label"))?;
-    let projects = items(&pod["spec"]["volumes"]).any(|volume| volume["projected"].is_object());
+    let projects =
+        items(&pod["spec"]["volumes"]).iter().any(|volume| volume["projected"].is_object());
     ensure(!projects && !refers_to_objects(pod), || {
         format!("node {node:?} can not create pods that reference API objects")
     })?;
-    ensure(items(&pod["metadata"]["ownerReferences"]).next().is_some(), || {
+    ensure(!items(&pod["metadata"]["ownerReferences"]).is_empty(), || {
         format!("node {node:?} must register before it creates mirror pods, which its Node owns")
     })
 }
@@ -182,7 +183,7 @@ fn attracts_pods(request: &Attributes<'_>, label: &str, value: Option<&str>) -> 
 }
 
 fn taints(node: &Value) -> Vec<&Value> {
-    items(&node["spec"]["taints"]).collect()
+    items(&node["spec"]["taints"]).iter().collect()
 }
 
 fn changed_labels(old: &Value, new: &Value) -> Vec<String> {
@@ -247,8 +248,10 @@ fn check_token(request: &Attributes<'_>, node: &str, review: &Value) -> Result<(
             && pod["spec"]["serviceAccountName"] == request.info.name.as_str()
     });
     ensure(fits, || format!("node {node:?} requested token bound to a pod that is not its own"))?;
-    let asked: Vec<&str> =
-        items(&review["spec"]["audiences"]).map(|one| one.as_str().unwrap_or_default()).collect();
+    let asked: Vec<&str> = items(&review["spec"]["audiences"])
+        .iter()
+        .map(|one| one.as_str().unwrap_or_default())
+        .collect();
     // Without an audience the token is for the API server.
     for audience in if asked.is_empty() { vec![""] } else { asked } {
         let (namespace, account) = (&request.info.namespace, &request.info.name);
@@ -264,7 +267,7 @@ fn check_token(request: &Attributes<'_>, node: &str, review: &Value) -> Result<(
 /// Whether a volume of the pod projects a token for this audience.
 fn names_audience(pod: &Value, audience: &str) -> bool {
     let sources =
-        items(&pod["spec"]["volumes"]).flat_map(|one| items(&one["projected"]["sources"]));
+        items(&pod["spec"]["volumes"]).iter().flat_map(|one| items(&one["projected"]["sources"]));
     let mut tokens = sources.map(|source| &source["serviceAccountToken"]);
     tokens.any(|token| {
         token.is_object() && token["audience"].as_str().unwrap_or_default() == audience

@@ -11,8 +11,9 @@ use std::sync::LazyLock;
 use ipnet::IpNet;
 use serde_json::Value;
 use skiff_api::catalogue::{FieldError, FieldReason};
+use skiff_api::untyped::items;
 
-use super::{Attributes, Plugin, items};
+use super::{Attributes, Plugin};
 use crate::error::ApiError;
 use crate::stored::parsed::ParsedObjects;
 

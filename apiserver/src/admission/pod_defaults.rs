@@ -2,9 +2,9 @@
 //! lost node, and the taint of a new node.
 
 use serde_json::{Value, json};
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, items};
 
-use super::{Attributes, Plugin, items, list_mut};
+use super::{Attributes, Plugin, list_mut};
 use crate::error::ApiError;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -24,7 +24,7 @@ impl Plugin for DefaultTolerationSeconds {
             return Ok(());
         }
         for taint in [NOT_READY, UNREACHABLE] {
-            if items(&pod["spec"]["tolerations"]).any(|one| tolerates(one, taint)) {
+            if items(&pod["spec"]["tolerations"]).iter().any(|one| tolerates(one, taint)) {
                 continue;
             }
             if let Some(tolerations) = list_mut(pod.place(&["spec"]), "tolerations") {
@@ -60,7 +60,7 @@ impl Plugin for TaintNodesByCondition {
             node.put(&["spec"], json!({}));
         }
         let tainted = |taint: &Value| taint["key"] == NOT_READY && taint["effect"] == "NoSchedule";
-        if items(&node["spec"]["taints"]).any(tainted) {
+        if items(&node["spec"]["taints"]).iter().any(tainted) {
             return Ok(());
         }
         if let Some(taints) = list_mut(node.place(&["spec"]), "taints") {

@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 use skiff_api::pod_security::{Level, Policies, Policy, describe, template, violations};
+use skiff_api::untyped::items;
 
-use super::{Attributes, Plugin, items};
+use super::{Attributes, Plugin};
 use crate::error::ApiError;
 
 /// Most existing pods that a stricter level is checked against, as upstream.
@@ -72,7 +73,7 @@ fn changes_containers(old: &Value, new: &Value) -> bool {
     lists.iter().any(|list| {
         let images = |pod: &Value| -> Vec<(Value, Value)> {
             let containers = items(&pod["spec"][*list]);
-            containers.map(|one| (one["name"].clone(), one["image"].clone())).collect()
+            containers.iter().map(|one| (one["name"].clone(), one["image"].clone())).collect()
         };
         images(old) != images(new)
     })

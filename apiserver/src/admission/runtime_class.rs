@@ -2,9 +2,9 @@
 
 use serde_json::{Map, Value, json};
 use skiff_api::quota::parse;
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, items};
 
-use super::{Attributes, Plugin, items, list_mut};
+use super::{Attributes, Plugin, list_mut};
 use crate::error::ApiError;
 
 pub(super) struct RuntimeClass;

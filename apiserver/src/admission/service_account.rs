@@ -3,9 +3,9 @@
 
 use rand::Rng;
 use serde_json::{Value, json};
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, items};
 
-use super::{Attributes, Plugin, items, list_mut};
+use super::{Attributes, Plugin, list_mut};
 use crate::error::ApiError;
 
 /// Mount path of the token, the CA and the namespace.
@@ -46,8 +46,8 @@ impl Plugin for ServiceAccount {
         if automount(pod, &account) {
             mount(pod);
         }
-        if items(&pod["spec"]["imagePullSecrets"]).next().is_none()
-            && items(&account["imagePullSecrets"]).next().is_some()
+        if items(&pod["spec"]["imagePullSecrets"]).is_empty()
+            && !items(&account["imagePullSecrets"]).is_empty()
         {
             pod.put(&["spec", "imagePullSecrets"], account["imagePullSecrets"].clone());
         }
@@ -64,9 +64,10 @@ fn check_mirror(pod: &Value) -> Result<(), &'static str> {
     let secret = |volume: &Value| {
         volume["secret"].is_object()
             || items(&volume["projected"]["sources"])
+                .iter()
                 .any(|source| source["serviceAccountToken"].is_object())
     };
-    if items(&pod["spec"]["volumes"]).any(secret) {
+    if items(&pod["spec"]["volumes"]).iter().any(secret) {
         return Err("a mirror pod may not reference secrets or service account tokens");
     }
     Ok(())
@@ -86,7 +87,10 @@ fn mount(pod: &mut Value) {
     let mut mounted = false;
     for list in ["initContainers", "containers"] {
         for container in pod.place(&["spec", list]).as_array_mut().into_iter().flatten() {
-            if items(&container["volumeMounts"]).any(|mount| mount["mountPath"] == MOUNT_PATH) {
+            if items(&container["volumeMounts"])
+                .iter()
+                .any(|mount| mount["mountPath"] == MOUNT_PATH)
+            {
                 continue;
             }
             if let Some(mounts) = list_mut(container, "volumeMounts") {

@@ -4,10 +4,10 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use skiff_api::quantity::Quantity;
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, items};
 use skiff_api::volume::{CLAIM_PROTECTION, VOLUME_PROTECTION, default_class};
 
-use super::{Attributes, Operation, Plugin, items, list_mut};
+use super::{Attributes, Operation, Plugin, list_mut};
 use crate::error::ApiError;
 
 const GROUP: &str = "storage.k8s.io";
@@ -52,7 +52,7 @@ impl Plugin for StorageObjectInUseProtection {
         } else {
             return Ok(());
         };
-        if !items(&object["metadata"]["finalizers"]).any(|one| one == finalizer)
+        if !items(&object["metadata"]["finalizers"]).iter().any(|one| one == finalizer)
             && let Some(finalizers) = list_mut(object.place(&["metadata"]), "finalizers")
         {
             finalizers.push(json!(finalizer));

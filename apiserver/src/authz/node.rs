@@ -7,6 +7,7 @@
 use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
+use skiff_api::untyped::items;
 
 use super::{Attributes, Decision};
 use crate::pod_identity;
@@ -270,10 +271,6 @@ fn volume_secrets(volume: &Value) -> VolumeSecrets {
         claim: target(&volume["spec"]["claimRef"]).unwrap_or_default(),
         secrets: keys.iter().filter_map(|key| target(&volume["spec"]["csi"][key])).collect(),
     }
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use anyhow::{Context, bail};
 use serde_json::Value;
 
 use skiff_api::catalogue;
+use skiff_api::untyped::items;
 
 use super::connect::Session;
 
@@ -88,7 +89,7 @@ impl Kind {
         }
         let (spec, names) = (&object["spec"], &object["spec"]["names"]);
         // `v1beta1` may name its only version in `spec.version`.
-        let versions = list(&spec["versions"]).iter().map(|version| &version["name"]);
+        let versions = items(&spec["versions"]).iter().map(|version| &version["name"]);
         let versions = versions.chain([&spec["version"]]).filter_map(Value::as_str);
         let kinds = versions.map(|version| Self {
             group: text(&spec["group"]),
@@ -203,33 +204,29 @@ impl Kinds {
 
 fn kinds_of(document: &Value) -> Vec<Kind> {
     let mut kinds = Vec::new();
-    for group in list(&document["items"]) {
-        for version in list(&group["versions"]) {
-            for resource in list(&version["resources"]) {
+    for group in items(&document["items"]) {
+        for version in items(&group["versions"]) {
+            for resource in items(&version["resources"]) {
                 kinds.push(Kind {
                     group: text(&group["metadata"]["name"]),
                     version: text(&version["version"]),
                     kind: text(&resource["responseKind"]["kind"]),
                     plural: text(&resource["resource"]),
                     singular: text(&resource["singularResource"]),
-                    short_names: list(&resource["shortNames"]).iter().map(text).collect(),
-                    categories: list(&resource["categories"]).iter().map(text).collect(),
+                    short_names: items(&resource["shortNames"]).iter().map(text).collect(),
+                    categories: items(&resource["categories"]).iter().map(text).collect(),
                     namespaced: resource["scope"] == "Namespaced",
-                    subresources: list(&resource["subresources"])
+                    subresources: items(&resource["subresources"])
                         .iter()
                         .map(|sub| text(&sub["subresource"]))
                         .collect(),
-                    verbs: list(&resource["verbs"]).iter().map(text).collect(),
-                    listed: !list(&resource["verbs"]).is_empty(),
+                    verbs: items(&resource["verbs"]).iter().map(text).collect(),
+                    listed: !items(&resource["verbs"]).is_empty(),
                 });
             }
         }
     }
     kinds
-}
-
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 fn text(value: &Value) -> String {

@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context, bail};
 use serde::Serialize;
 use serde_json::Value;
+use skiff_api::untyped::{items, text};
 use skiff_policy::{Connection, Direction, Kind, Name, Pod, Protocol, Verdict, View};
 use skiff_policy::{Counters, denied_counter, rule_counter};
 
@@ -96,7 +97,7 @@ async fn read_view(session: &Session) -> anyhow::Result<View> {
         (Kind::Namespace, "/api/v1/namespaces"),
         (Kind::Pod, "/api/v1/pods"),
     ] {
-        list(&session.get(path).await?["items"]).for_each(|object| view.put(kind, object));
+        items(&session.get(path).await?["items"]).iter().for_each(|object| view.put(kind, object));
     }
     Ok(view)
 }
@@ -124,7 +125,7 @@ async fn resolve(
     let name = format!("{}/{name}", namespace.unwrap_or(&session.namespace));
     let address = to.host.parse::<IpAddr>().ok();
     let services = session.get("/api/v1/services").await?;
-    let service = list(&services["items"]).find(|service| match address {
+    let service = items(&services["items"]).iter().find(|service| match address {
         Some(ip) => addresses(service).any(|own| own == ip) && port_of(service, to).is_some(),
         None => Name::of(service).to_string() == name,
     });
@@ -140,13 +141,16 @@ async fn resolve(
 }
 
 fn addresses(service: &Value) -> impl Iterator<Item = IpAddr> {
-    let balancers = list(&service["status"]["loadBalancer"]["ingress"]).map(|entry| &entry["ip"]);
-    let own = list(&service["spec"]["clusterIPs"]).chain(list(&service["spec"]["externalIPs"]));
+    let balancers =
+        items(&service["status"]["loadBalancer"]["ingress"]).iter().map(|entry| &entry["ip"]);
+    let own =
+        items(&service["spec"]["clusterIPs"]).iter().chain(items(&service["spec"]["externalIPs"]));
     own.chain(balancers).filter_map(|address| address.as_str()?.parse().ok())
 }
 
 fn port_of<'a>(service: &'a Value, to: &Destination<'_>) -> Option<&'a Value> {
-    list(&service["spec"]["ports"])
+    items(&service["spec"]["ports"])
+        .iter()
         .find(|port| port["port"] == to.port && Protocol::of_port(port) == Some(to.protocol))
 }
 
@@ -168,12 +172,13 @@ async fn endpoints_of(
          ?labelSelector=kubernetes.io%2Fservice-name%3D{name}"
     );
     let mut found = Vec::new();
-    for slice in list(&session.get(&path).await?["items"]) {
+    for slice in items(&session.get(&path).await?["items"]) {
         let port = port_name.map_or(Some(to.port), |name| {
-            let port = list(&slice["ports"]).find(|port| text(&port["name"]) == name)?;
+            let port = items(&slice["ports"]).iter().find(|port| text(&port["name"]) == name)?;
             port["port"].as_u64()?.try_into().ok()
         });
-        let ready = list(&slice["endpoints"]).filter(|one| one["conditions"]["ready"] != false);
+        let ready =
+            items(&slice["endpoints"]).iter().filter(|one| one["conditions"]["ready"] != false);
         found.extend(ready.filter_map(|one| {
             Some(SocketAddr::new(text(&one["addresses"][0]).parse().ok()?, port?))
         }));
@@ -274,12 +279,4 @@ fn render(client: &Name, to: &str, endpoints: &[Endpoint]) -> String {
         }));
     }
     format!("Pod {client} {summary} {to}.\n\n{}", columns(&rows))
-}
-
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }

@@ -16,6 +16,7 @@ use crate::kinds::admissionregistration::matching::{
     default_match_resources, expression, match_conditions, match_resources, variables,
 };
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update};
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -158,7 +159,7 @@ static PRINTER: Printer = Printer {
         };
         vec![
             table::name(object),
-            table::items(&object["spec"]["validations"]).len().into(),
+            items(&object["spec"]["validations"]).len().into(),
             kind.into(),
             table::age(object, now),
         ]

@@ -11,6 +11,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 use crate::field::{Errors, Path, fill, fill_nonzero, fill_text, json, list, text};
 use crate::kinds::admissionregistration::matching::{match_conditions, rules};
 use crate::table::{self, AGE, Column, NAME, Printer};
+use crate::untyped::items;
 use crate::validation::names;
 
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
@@ -211,10 +212,6 @@ fn webhook_url(errors: &mut Errors, url: &str, path: &Path<'_>) {
 pub(super) static PRINTER: Printer = Printer {
     columns: &[NAME, Column::integer("Webhooks", "Number of webhooks."), AGE],
     row: |object, now| {
-        vec![
-            table::name(object),
-            table::items(&object["webhooks"]).len().into(),
-            table::age(object, now),
-        ]
+        vec![table::name(object), items(&object["webhooks"]).len().into(), table::age(object, now)]
     },
 };

@@ -16,6 +16,7 @@ use crate::custom::{ESTABLISHED, schema, structural};
 use crate::field::{Errors, FieldError, IMMUTABLE, Path, SPEC};
 use crate::jsonpath::Template;
 use crate::meta;
+use crate::untyped::{items, text};
 use crate::validation::{MetaRules, generic_create, names};
 
 /// Greatest number of selectable fields of a version.
@@ -30,7 +31,7 @@ pub(super) fn create(object: &Value) -> Vec<FieldError> {
     };
     let mut own = Errors::new();
     let (spec, name) = (&object["spec"], meta::name(object));
-    if name != format!("{}.{}", text(&spec["names"], "plural"), text(spec, "group")) {
+    if name != format!("{}.{}", text(&spec["names"]["plural"]), text(&spec["group"])) {
         let why = r#"must be spec.names.plural+"."+spec.group"#;
         own.invalid(&Path::root("metadata.name"), name, why);
     }
@@ -67,18 +68,10 @@ pub(super) fn update(object: &Value, old: &Value, part: Part) -> Vec<FieldError>
     errors
 }
 
-fn text<'a>(value: &'a Value, name: &str) -> &'a str {
-    value.get(name).and_then(Value::as_str).unwrap_or_default()
-}
-
-fn list<'a>(value: &'a Value, name: &str) -> &'a [Value] {
-    value.get(name).and_then(Value::as_array).map_or(&[], Vec::as_slice)
-}
-
 fn common(object: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let spec = &object["spec"];
-    let group = text(spec, "group");
+    let group = text(&spec["group"]);
     let path = SPEC.child("group");
     if group.is_empty() {
         errors.required(&path, "");
@@ -87,12 +80,12 @@ fn common(object: &Value, old: Option<&Value>) -> Vec<FieldError> {
     } else if !group.contains('.') {
         errors.invalid(&path, group, "should be a domain with at least one dot");
     }
-    let scope = Some(text(spec, "scope"));
+    let scope = Some(text(&spec["scope"]));
     errors.required_one_of(&SPEC.child("scope"), scope, &["Cluster", "Namespaced"]);
 
     let name_path = SPEC.child("names");
     for name in ["plural", "singular", "kind", "listKind"] {
-        if text(&spec["names"], name).is_empty() {
+        if text(&spec["names"][name]).is_empty() {
             errors.required(&name_path.child(name), "");
         }
     }
@@ -119,17 +112,17 @@ fn check_names(names: &Value, path: &Path<'_>, errors: &mut Errors) {
         }
     };
     for name in ["plural", "singular"] {
-        let value = text(names, name);
+        let value = text(&names[name]);
         label(&path.child(name), value, "", names::dns1035_label(value));
     }
     for name in ["kind", "listKind"] {
-        let value = text(names, name);
+        let value = text(&names[name]);
         let prefix = "may have mixed case, but should otherwise match: ";
         label(&path.child(name), value, prefix, names::dns1035_label(&value.to_lowercase()));
     }
     for name in ["shortNames", "categories"] {
         let path = path.child(name);
-        for (at, value) in list(names, name).iter().enumerate() {
+        for (at, value) in items(&names[name]).iter().enumerate() {
             let value = value.as_str().unwrap_or_default();
             let wrong = names::dns1035_label(value);
             if !wrong.is_empty() {
@@ -137,8 +130,8 @@ fn check_names(names: &Value, path: &Path<'_>, errors: &mut Errors) {
             }
         }
     }
-    let kind = text(names, "kind");
-    if !kind.is_empty() && kind == text(names, "listKind") {
+    let kind = text(&names["kind"]);
+    if !kind.is_empty() && kind == text(&names["listKind"]) {
         errors.invalid(&path.child("listKind"), kind, "kind and listKind may not be the same");
     }
 }
@@ -150,7 +143,7 @@ fn is_shared(versions: &[Value], name: &str) -> bool {
 }
 
 fn versions(spec: &Value, old: Option<&Value>) -> Vec<FieldError> {
-    let all = list(spec, "versions");
+    let all = items(&spec["versions"]);
     let path = SPEC.child("versions");
     let preserves = spec["preserveUnknownFields"] == true;
     let mut errors = Errors::new();
@@ -159,7 +152,7 @@ fn versions(spec: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let mut unique = true;
     for (at, version) in all.iter().enumerate() {
         let path = path.index(at);
-        let name = text(version, "name");
+        let name = text(&version["name"]);
         unique &= seen.insert(name);
         let wrong = names::dns1035_label(name);
         if !wrong.is_empty() {
@@ -193,7 +186,7 @@ fn versions(spec: &Value, old: Option<&Value>) -> Vec<FieldError> {
         }
         if !is_checked("additionalPrinterColumns") {
             let path = top("additionalPrinterColumns", "additionalPrinterColumns");
-            for (at, column) in list(version, "additionalPrinterColumns").iter().enumerate() {
+            for (at, column) in items(&version["additionalPrinterColumns"]).iter().enumerate() {
                 printer_column(column, &path.index(at), &mut errors);
             }
         }
@@ -218,7 +211,7 @@ fn names_of(versions: &[Value]) -> Value {
 }
 
 fn is_unchanged(version: &Value, old: Option<&Value>) -> bool {
-    let old = old.map_or(&[][..], |old| list(old, "versions"));
+    let old = old.map_or(&[][..], |old| items(&old["versions"]));
     let same =
         |old: &Value| ["name", "schema"].iter().all(|name| old.get(name) == version.get(name));
     old.iter().any(same)
@@ -266,7 +259,7 @@ fn scale(scale: &Value, path: &Path<'_>, errors: &mut Errors) {
         ),
     ] {
         let path = path.child("scale");
-        let (path, value) = (path.child(name), text(scale, name));
+        let (path, value) = (path.child(name), text(&scale[name]));
         if value.is_empty() {
             if name != "labelSelectorPath" {
                 errors.required(&path, "");
@@ -283,21 +276,21 @@ fn printer_column(column: &Value, path: &Path<'_>, errors: &mut Errors) {
     const TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
     const FORMATS: [&str; 8] =
         ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
-    if text(column, "name").is_empty() {
+    if text(&column["name"]).is_empty() {
         errors.required(&path.child("name"), "");
     }
-    let (kind, types) = (text(column, "type"), format!("must be one of {}", TYPES.join(",")));
+    let (kind, types) = (text(&column["type"]), format!("must be one of {}", TYPES.join(",")));
     if kind.is_empty() {
         errors.required(&path.child("type"), types);
     } else if !TYPES.contains(&kind) {
         errors.invalid(&path.child("type"), kind, types);
     }
-    let format = text(column, "format");
+    let format = text(&column["format"]);
     if !format.is_empty() && !FORMATS.contains(&format) {
         let why = format!("must be one of {}", FORMATS.join(","));
         errors.invalid(&path.child("format"), format, why);
     }
-    let (json_path, path) = (text(column, "jsonPath"), path.child("JSONPath"));
+    let (json_path, path) = (text(&column["jsonPath"]), path.child("JSONPath"));
     if json_path.is_empty() {
         errors.required(&path, "");
     } else if simple_path(json_path, &path, errors)
@@ -308,7 +301,7 @@ fn printer_column(column: &Value, path: &Path<'_>, errors: &mut Errors) {
 }
 
 fn selectable(version: &Value, path: &Path<'_>, errors: &mut Errors) {
-    let fields = list(version, "selectableFields");
+    let fields = items(&version["selectableFields"]);
     if fields.is_empty() {
         return;
     }
@@ -317,7 +310,7 @@ fn selectable(version: &Value, path: &Path<'_>, errors: &mut Errors) {
     let mut seen = HashSet::new();
     for (at, field) in fields.iter().enumerate() {
         let path = path.index(at);
-        let (path, value) = (path.child("jsonPath"), text(field, "jsonPath"));
+        let (path, value) = (path.child("jsonPath"), text(&field["jsonPath"]));
         if value.is_empty() {
             errors.required(&path, "");
             continue;
@@ -352,7 +345,7 @@ fn conversion(spec: &Value, errors: &mut Errors) {
         return;
     }
     let path = SPEC.child("conversion");
-    let strategy = text(conversion, "strategy");
+    let strategy = text(&conversion["strategy"]);
     let strategy_path = path.child("strategy");
     errors.required_one_of(&strategy_path, Some(strategy), &["None", "Webhook"]);
     let config_path = path.child("webhookClientConfig");
@@ -391,7 +384,7 @@ fn conversion(spec: &Value, errors: &mut Errors) {
                 ("name", "service name is required"),
                 ("namespace", "service namespace is required"),
             ] {
-                if text(service, name).is_empty() {
+                if text(&service[name]).is_empty() {
                     errors.required(&path.child(name), why);
                 }
             }
@@ -404,7 +397,7 @@ fn conversion(spec: &Value, errors: &mut Errors) {
         }
     }
     let path = path.child("conversionReviewVersions");
-    let versions = list(webhook, "conversionReviewVersions");
+    let versions = items(&webhook["conversionReviewVersions"]);
     if versions.is_empty() {
         errors.required(&path, "");
     } else if !versions.iter().any(|version| *version == "v1" || *version == "v1beta1") {
@@ -414,11 +407,11 @@ fn conversion(spec: &Value, errors: &mut Errors) {
 
 fn stored_versions(object: &Value, errors: &mut Errors) {
     let path = Path::root("status.storedVersions");
-    let stored = list(&object["status"], "storedVersions");
+    let stored = items(&object["status"]["storedVersions"]);
     if stored.is_empty() {
         return errors.invalid(&path, json!(stored), "must have at least one stored version");
     }
-    let versions = list(&object["spec"], "versions");
+    let versions = items(&object["spec"]["versions"]);
     for (at, stored) in stored.iter().enumerate() {
         if !versions.iter().any(|version| version["name"] == *stored) {
             let name = stored.as_str().unwrap_or_default();
@@ -457,7 +450,7 @@ fn approval(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let given = meta::annotation(object, APPROVED).unwrap_or_default();
     let state = Approval::of(given);
     let before = old.map(|old| Approval::of(meta::annotation(old, APPROVED).unwrap_or_default()));
-    if !is_protected(text(&object["spec"], "group")) || before == Some(state) {
+    if !is_protected(text(&object["spec"]["group"])) || before == Some(state) {
         return;
     }
     let path = Path::root("metadata.annotations");

@@ -8,6 +8,7 @@ use crate::catalogue::{Part, Resource, Typed};
 use crate::field::{FieldError, IMMUTABLE, Path, json};
 use crate::meta::split_api_version;
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update};
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -56,9 +57,8 @@ static PRINTER: Printer = Printer {
         AGE,
     ],
     row: |object, now| {
-        let owner = table::items(&object["metadata"]["ownerReferences"])
-            .iter()
-            .find(|o| o["controller"] == true);
+        let owner =
+            items(&object["metadata"]["ownerReferences"]).iter().find(|o| o["controller"] == true);
         let controller = owner.map_or_else(
             || NONE.to_owned(),
             |owner| {

@@ -11,6 +11,7 @@ use crate::kinds::batch::job::spec;
 use crate::kinds::core::pod::defaults;
 use crate::table::template::{templated, with_template};
 use crate::table::{self, Column, NONE, Printer};
+use crate::untyped::items;
 use crate::validation::cron::{self, Schedule};
 use crate::validation::meta::{check_create, check_update, template_meta};
 use crate::validation::{MetaRules, names};
@@ -163,7 +164,7 @@ static PRINTER: Printer = Printer {
             spec["schedule"].clone(),
             table::text_or(&spec["timeZone"], NONE).into(),
             suspended.into(),
-            table::items(&status["active"]).len().into(),
+            items(&status["active"]).len().into(),
             last.into(),
             table::age(object, now),
         ];

@@ -6,6 +6,7 @@ use crate::catalogue::{Part, Resource, Typed};
 use crate::field::{Errors, FieldError, Path, fill_text, list, text};
 use crate::kinds::discovery::reachable_ip;
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
@@ -101,13 +102,13 @@ static PRINTER: Printer = Printer {
     columns: &[NAME, Column::text("Endpoints", "Addresses and ports."), AGE],
     row: |object, now| {
         let mut all = Vec::new();
-        for subset in table::items(&object["subsets"]) {
+        for subset in items(&object["subsets"]) {
             let addresses =
-                || table::items(&subset["addresses"]).iter().map(|a| table::text_or(&a["ip"], ""));
-            for port in table::items(&subset["ports"]) {
+                || items(&subset["addresses"]).iter().map(|a| table::text_or(&a["ip"], ""));
+            for port in items(&subset["ports"]) {
                 all.extend(addresses().map(|ip| host_port(ip, table::number(&port["port"]))));
             }
-            if table::items(&subset["ports"]).is_empty() {
+            if items(&subset["ports"]).is_empty() {
                 all.extend(addresses().map(str::to_owned));
             }
         }

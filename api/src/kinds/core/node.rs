@@ -11,6 +11,7 @@ use crate::field::{Errors, FieldError, Path, json, list, or_default, text};
 use crate::kinds::core::pod::resources;
 use crate::kinds::core::pod::scheduling::EFFECTS;
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
+use crate::untyped::items;
 use crate::validation::meta::{self, check_create, check_update};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
@@ -150,8 +151,7 @@ static PRINTER: Printer = Printer {
     row: |object, now| {
         let info = &object["status"]["nodeInfo"];
         let address = |kind: &str| {
-            let found =
-                table::items(&object["status"]["addresses"]).iter().find(|a| a["type"] == kind);
+            let found = items(&object["status"]["addresses"]).iter().find(|a| a["type"] == kind);
             found.map_or(NONE, |address| table::text_or(&address["address"], NONE))
         };
         vec![

@@ -12,6 +12,7 @@ use crate::field::{Errors, FieldError, Path, SPEC, fill, fill_text, list, or_def
 use crate::kinds::core::pod::resources::{self, ResourceList};
 use crate::meta::{annotation, is_deleting};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update, label_selector};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
@@ -238,7 +239,7 @@ pub(super) fn short_access_modes(modes: &Value) -> String {
         ("ReadWriteMany", "RWX"),
         ("ReadWriteOncePod", "RWOP"),
     ];
-    let has = |mode: &str| table::items(modes).iter().any(|m| m == mode);
+    let has = |mode: &str| items(modes).iter().any(|m| m == mode);
     SHORT
         .iter()
         .filter(|(mode, _)| has(mode))

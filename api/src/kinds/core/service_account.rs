@@ -6,6 +6,7 @@ use crate::catalogue::subresources::sub;
 use crate::catalogue::{Part, Resource, Typed};
 use crate::field::FieldError;
 use crate::table::{self, AGE, Column, NAME, Printer};
+use crate::untyped::items;
 use crate::validation::{MetaRules, generic_create, generic_update, names};
 use crate::warnings;
 
@@ -41,11 +42,7 @@ fn validate_update(new: &ServiceAccount, old: &ServiceAccount, _part: Part) -> V
 static PRINTER: Printer = Printer {
     columns: &[NAME, Column::integer("Secrets", "Secrets that its pods may use."), AGE],
     row: |object, now| {
-        vec![
-            table::name(object),
-            table::items(&object["secrets"]).len().into(),
-            table::age(object, now),
-        ]
+        vec![table::name(object), items(&object["secrets"]).len().into(), table::age(object, now)]
     },
 };
 

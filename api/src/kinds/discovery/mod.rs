@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::catalogue::{Part, Resource, Rules, Typed};
 use crate::field::{Errors, FieldError, Path, fill, fill_text, json, list, text};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update, label_key};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
@@ -201,10 +202,10 @@ static PRINTER: Printer = Printer {
         let port = |port: &Value| {
             port["port"].as_i64().map_or_else(|| "*".to_owned(), |port| port.to_string())
         };
-        let ports: Vec<String> = table::items(&object["ports"]).iter().map(port).collect();
-        let endpoints = table::items(&object["endpoints"]).iter();
+        let ports: Vec<String> = items(&object["ports"]).iter().map(port).collect();
+        let endpoints = items(&object["endpoints"]).iter();
         let addresses: Vec<String> = endpoints
-            .flat_map(|endpoint| table::items(&endpoint["addresses"]))
+            .flat_map(|endpoint| items(&endpoint["addresses"]))
             .map(|address| table::text_or(address, "").to_owned())
             .collect();
         vec![

@@ -7,6 +7,7 @@ use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed};
 use crate::field::{Errors, FieldError, Path, SPEC, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update};
 use crate::validation::names;
 use crate::warnings;
@@ -198,12 +199,12 @@ static PRINTER: Printer = Printer {
     row: |object, now| {
         let spec = &object["spec"];
         let annotation = crate::meta::annotation(object, "kubernetes.io/ingress.class");
-        let hosts: Vec<String> = table::items(&spec["rules"])
+        let hosts: Vec<String> = items(&spec["rules"])
             .iter()
             .filter_map(|rule| rule["host"].as_str().filter(|host| !host.is_empty()))
             .map(str::to_owned)
             .collect();
-        let ports = if table::items(&spec["tls"]).is_empty() { "80" } else { "80, 443" };
+        let ports = if items(&spec["tls"]).is_empty() { "80" } else { "80, 443" };
         vec![
             table::name(object),
             table::text_or(&spec["ingressClassName"], annotation.unwrap_or(NONE)).into(),

@@ -9,6 +9,7 @@ use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed};
 use crate::field::{Errors, FieldError, SPEC, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
 
@@ -96,7 +97,7 @@ static PRINTER: Printer = Printer {
     columns: &[NAME, Column::text("CIDRs", "Ranges of addresses for services."), AGE],
     row: |object, now| {
         let ranges: Vec<&str> =
-            table::items(&object["spec"]["cidrs"]).iter().filter_map(Value::as_str).collect();
+            items(&object["spec"]["cidrs"]).iter().filter_map(Value::as_str).collect();
         vec![table::name(object), ranges.join(",").into(), table::age(object, now)]
     },
 };

@@ -6,6 +6,7 @@ use super::{GROUP, META, RBAC};
 use crate::catalogue::{Part, Resource, Typed};
 use crate::field::{Errors, FieldError, Path, fill_text, json, list, text};
 use crate::table::{self, AGE, Column, NAME, Printer};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update};
 use crate::validation::names;
 
@@ -121,7 +122,7 @@ pub(super) static PRINTER: Printer = Printer {
         let role = &object["roleRef"];
         let subjects = |kind: &str| {
             let subjects =
-                table::items(&object["subjects"]).iter().filter(|subject| subject["kind"] == kind);
+                items(&object["subjects"]).iter().filter(|subject| subject["kind"] == kind);
             let names = subjects.map(|subject| match table::text_or(&subject["namespace"], "") {
                 "" => table::text_or(&subject["name"], "").to_owned(),
                 namespace => format!("{namespace}/{}", table::text_or(&subject["name"], "")),

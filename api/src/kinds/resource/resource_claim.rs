@@ -9,6 +9,7 @@ use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed};
 use crate::field::{Errors, FieldError, Path, SPEC, fill_text, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update};
 use crate::validation::names;
 
@@ -171,7 +172,7 @@ static PRINTER: Printer = Printer {
             (true, true) => "deleted",
             (true, false) => "deleted,allocated",
             (false, true) => "pending",
-            (false, false) if table::items(&status["reservedFor"]).is_empty() => "allocated",
+            (false, false) if items(&status["reservedFor"]).is_empty() => "allocated",
             (false, false) => "allocated,reserved",
         };
         vec![table::name(object), state.into(), table::age(object, now)]

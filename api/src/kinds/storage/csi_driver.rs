@@ -7,6 +7,7 @@ use super::{META, STORAGE};
 use crate::catalogue::{Part, Resource, Rules, Typed};
 use crate::field::{FieldError, SPEC, fill, list};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer, UNSET};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update};
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -91,12 +92,9 @@ static PRINTER: Printer = Printer {
         let list = |all: Vec<&str>, empty: &str| {
             if all.is_empty() { empty.to_owned() } else { all.join(",") }
         };
-        let audiences = table::items(&spec["tokenRequests"])
-            .iter()
-            .filter_map(|t| t["audience"].as_str())
-            .collect();
-        let modes =
-            table::items(&spec["volumeLifecycleModes"]).iter().filter_map(Value::as_str).collect();
+        let audiences =
+            items(&spec["tokenRequests"]).iter().filter_map(|t| t["audience"].as_str()).collect();
+        let modes = items(&spec["volumeLifecycleModes"]).iter().filter_map(Value::as_str).collect();
         vec![
             table::name(object),
             (spec["attachRequired"] != false).into(),

@@ -9,6 +9,7 @@ use crate::catalogue::{Part, Resource, Typed};
 use crate::field::{Errors, FieldError, SPEC, list};
 use crate::kinds::core::pod::volume;
 use crate::table::{self, AGE, Column, NAME, Printer};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update};
 use crate::validation::names;
 
@@ -87,7 +88,7 @@ static PRINTER: Printer = Printer {
     row: |object, now| {
         vec![
             table::name(object),
-            table::items(&object["spec"]["drivers"]).len().into(),
+            items(&object["spec"]["drivers"]).len().into(),
             table::age(object, now),
         ]
     },

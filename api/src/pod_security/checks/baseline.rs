@@ -6,10 +6,10 @@ use serde_json::Value;
 
 use super::restricted;
 use super::words::{
-    containers, containers_with, has_own_users, list, named, plural, quoted, setters, text,
-    violation,
+    containers, containers_with, has_own_users, named, plural, quoted, setters, violation,
 };
 use crate::pod_security::{Version, Violation};
+use crate::untyped::{items, text};
 
 pub(super) fn app_armor(_: Version, pod: &Value) -> Option<Violation> {
     const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
@@ -59,7 +59,7 @@ pub(super) fn app_armor(_: Version, pod: &Value) -> Option<Violation> {
 pub(super) fn added<'a>(pod: &'a Value, allowed: &[&str]) -> Option<(Vec<&'a str>, String)> {
     let mut extra = BTreeSet::new();
     let names = containers_with(pod, |context| {
-        let added = list(&context["capabilities"]["add"]).map(text);
+        let added = items(&context["capabilities"]["add"]).iter().map(text);
         let bad: Vec<&str> = added.filter(|capability| !allowed.contains(capability)).collect();
         extra.extend(bad.iter().copied());
         !bad.is_empty()
@@ -102,7 +102,8 @@ pub(super) fn host_namespaces(_: Version, pod: &Value) -> Option<Violation> {
 }
 
 pub(super) fn host_path(_: Version, pod: &Value) -> Option<Violation> {
-    let names: Vec<&str> = list(&pod["spec"]["volumes"])
+    let names: Vec<&str> = items(&pod["spec"]["volumes"])
+        .iter()
         .filter(|volume| !volume["hostPath"].is_null())
         .map(|volume| text(&volume["name"]))
         .collect();
@@ -117,7 +118,8 @@ pub(super) fn host_ports(_: Version, pod: &Value) -> Option<Violation> {
     let mut ports = BTreeSet::new();
     let mut names = Vec::new();
     for container in containers(pod) {
-        let own: Vec<String> = list(&container["ports"])
+        let own: Vec<String> = items(&container["ports"])
+            .iter()
             .filter_map(|port| port["hostPort"].as_i64().filter(|port| *port != 0))
             .map(|port| port.to_string())
             .collect();
@@ -257,7 +259,8 @@ const SYSCTLS: [(&str, u32); 12] = [
 pub(super) fn sysctls(version: Version, pod: &Value) -> Option<Violation> {
     let safe =
         |name: &str| SYSCTLS.iter().any(|(known, since)| *known == name && version.since(*since));
-    let names: Vec<&str> = list(&pod["spec"]["securityContext"]["sysctls"])
+    let names: Vec<&str> = items(&pod["spec"]["securityContext"]["sysctls"])
+        .iter()
         .map(|sysctl| text(&sysctl["name"]))
         .filter(|name| !safe(name))
         .collect();

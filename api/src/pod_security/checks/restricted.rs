@@ -6,10 +6,10 @@ use serde_json::Value;
 
 use super::baseline;
 use super::words::{
-    containers_with, has_own_users, is_windows, list, named, plural, quoted, setters, text,
-    violation,
+    containers_with, has_own_users, is_windows, named, plural, quoted, setters, violation,
 };
 use crate::pod_security::{Version, Violation};
+use crate::untyped::{items, text};
 
 pub(super) fn privilege_escalation(version: Version, pod: &Value) -> Option<Violation> {
     if !version.since(8) || is_windows(version, pod) {
@@ -29,7 +29,7 @@ pub(super) fn capabilities(version: Version, pod: &Value) -> Option<Violation> {
         return None;
     }
     let keeping = containers_with(pod, |context| {
-        !list(&context["capabilities"]["drop"]).any(|capability| capability == "ALL")
+        !items(&context["capabilities"]["drop"]).iter().any(|capability| capability == "ALL")
     });
     let mut details = Vec::new();
     if !keeping.is_empty() {
@@ -73,7 +73,7 @@ pub(super) fn volumes(_: Version, pod: &Value) -> Option<Violation> {
         "secret",
     ];
     let (mut names, mut kinds) = (Vec::new(), BTreeSet::new());
-    for volume in list(&pod["spec"]["volumes"]) {
+    for volume in items(&pod["spec"]["volumes"]) {
         let sources = volume.as_object().into_iter().flatten();
         let mut sources =
             sources.filter(|(key, value)| *key != "name" && !value.is_null()).map(|(key, _)| key);

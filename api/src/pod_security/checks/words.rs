@@ -3,19 +3,12 @@
 use serde_json::Value;
 
 use crate::pod_security::{Version, Violation};
-
-pub(super) fn list(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
-pub(super) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
+use crate::untyped::{items, text};
 
 /// Init containers, containers and ephemeral containers.
 pub(super) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     let lists = ["initContainers", "containers", "ephemeralContainers"];
-    lists.into_iter().flat_map(|key| list(&pod["spec"][key]))
+    lists.into_iter().flat_map(|key| items(&pod["spec"][key]))
 }
 
 /// The names of the containers whose security context is `bad`.

@@ -6,13 +6,14 @@ use skiff_api::expressions::admission::{self, Data, Options, Scope};
 use skiff_api::managed::{FieldTypes, Type, overlay};
 use skiff_api::patch::{PatchError, apply_json};
 use skiff_api::shape::Struct;
+use skiff_api::untyped::items;
 use skiff_cel::OBJECT_LIMIT;
 
 use super::source::{Binding, Current, Invocation, Policy, Rules};
 use crate::admission::conversion::Conversions;
 use crate::admission::expressions::{Expression, Failure, Subject};
 use crate::admission::reinvocation::Round;
-use crate::admission::{Attributes, items, review};
+use crate::admission::{Attributes, review};
 use crate::error::{ApiError, Cause};
 
 /// The mutations of a policy.
@@ -43,7 +44,7 @@ impl Rules for Mutations {
             }
         };
         Self {
-            mutations: items(&spec["mutations"]).map(mutation).collect(),
+            mutations: items(&spec["mutations"]).iter().map(mutation).collect(),
             reinvoked: spec["reinvocationPolicy"] == "IfNeeded",
         }
     }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::Options;
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, items};
 use skiff_cel::Program;
 
 use super::params::{self, ParamRef};
+use crate::admission::Attributes;
 use crate::admission::conditions::MatchConditions;
 use crate::admission::conversion::Conversions;
 use crate::admission::matching::{Matching, is_exempt_from_policies};
-use crate::admission::{Attributes, items};
 use crate::stored::parsed::ParsedObjects;
 
 pub(super) const GROUP: &str = "admissionregistration.k8s.io";
@@ -171,7 +171,7 @@ impl Binding {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut resources = spec["matchResources"].clone();
         let matching = resources.is_object().then(|| {
-            if items(&resources["resourceRules"]).next().is_none() {
+            if items(&resources["resourceRules"]).is_empty() {
                 // Without rules a binding applies to everything that the policy matches.
                 let all = json!([{
                     "operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"],
@@ -183,7 +183,7 @@ impl Binding {
         });
         Self {
             name: text(&binding["metadata"]["name"]),
-            actions: items(&spec["validationActions"]).map(text).collect(),
+            actions: items(&spec["validationActions"]).iter().map(text).collect(),
             policy: text(&spec["policyName"]),
             matching,
             params: spec["paramRef"].is_object().then(|| ParamRef::parse(&spec["paramRef"])),

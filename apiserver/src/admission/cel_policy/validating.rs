@@ -8,12 +8,13 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::{self, Data, Options, Scope};
+use skiff_api::untyped::items;
 use skiff_cel::OBJECT_LIMIT;
 
 use super::source::{Binding, Current, Invocation, Misfit, Policy, Rules};
 use crate::admission::conversion::{Conversions, Converted};
 use crate::admission::expressions::{Expression, Failure, Subject};
-use crate::admission::{Attributes, items, review};
+use crate::admission::{Attributes, review};
 use crate::error::{ApiError, Cause};
 
 /// Longest message that an expression may produce.
@@ -69,8 +70,8 @@ impl Rules for Validations {
             (key, Expression::compile(&env, &rule["valueExpression"]))
         };
         Self {
-            validations: items(&spec["validations"]).map(validation).collect(),
-            annotations: items(&spec["auditAnnotations"]).map(annotation).collect(),
+            validations: items(&spec["validations"]).iter().map(validation).collect(),
+            annotations: items(&spec["auditAnnotations"]).iter().map(annotation).collect(),
         }
     }
 }

@@ -5,10 +5,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use skiff_api::untyped::items;
 use tokio::sync::Semaphore;
 
 use crate::admission::conditions::MatchConditions;
-use crate::admission::items;
 use crate::admission::matching::Matching;
 use crate::service_client::{Client, Server, ServiceClient, target};
 
@@ -58,7 +58,7 @@ impl Hook {
     pub(super) fn parse_all(configuration: &Value) -> Vec<Self> {
         let name = configuration["metadata"]["name"].as_str().unwrap_or_default();
         let mut seen = HashMap::new();
-        let hooks = items(&configuration["webhooks"]).map(|hook| {
+        let hooks = items(&configuration["webhooks"]).iter().map(|hook| {
             let mut hook = Self::parse(name, hook);
             let nth = seen.entry(hook.name.clone()).or_insert(0);
             hook.uid = format!("{name}/{}/{nth}", hook.name);
@@ -70,7 +70,7 @@ impl Hook {
 
     fn parse(configuration: &str, hook: &Value) -> Self {
         let versions: Vec<&str> =
-            items(&hook["admissionReviewVersions"]).filter_map(Value::as_str).collect();
+            items(&hook["admissionReviewVersions"]).iter().filter_map(Value::as_str).collect();
         // The first one that is known counts.
         let known = versions.iter().find(|version| matches!(**version, "v1" | "v1beta1"));
         Self {

@@ -1,9 +1,9 @@
 //! The pages of configuration, namespaces, quotas and permissions.
 
 use serde_json::Value;
+use skiff_api::untyped::items;
 
 use super::super::output::from_base64;
-use super::list;
 use super::page::{Page, fields, join, put, text, text_or};
 use super::related::Related;
 
@@ -78,7 +78,7 @@ pub(super) async fn service_account(page: &mut Page, account: &Value, related: &
     page.name(account);
     page.metadata(account);
     let names = |field: &str| -> Vec<String> {
-        list(&account[field]).iter().map(|entry| text(&entry["name"])).collect()
+        items(&account[field]).iter().map(|entry| text(&entry["name"])).collect()
     };
     let secrets = related.list("secrets", "").await.unwrap_or_default();
     let tokens = secrets
@@ -105,7 +105,7 @@ pub(super) async fn service_account(page: &mut Page, account: &Value, related: &
 
 pub(super) fn quota(page: &mut Page, quota: &Value) {
     page.name(quota);
-    if !list(&quota["spec"]["scopes"]).is_empty() {
+    if !items(&quota["spec"]["scopes"]).is_empty() {
         put!(page, 0, "Scopes:\t{}", join(&quota["spec"]["scopes"], ", "));
     }
     quota_table(page, 0, quota);
@@ -137,7 +137,7 @@ fn limit_table(page: &mut Page, level: usize, range: &Value) {
         "----\t--------\t---\t---\t---------------\t-------------\t-----------------------"
     );
     const COLUMNS: [&str; 5] = ["min", "max", "defaultRequest", "default", "maxLimitRequestRatio"];
-    for limit in list(&range["spec"]["limits"]) {
+    for limit in items(&range["spec"]["limits"]) {
         let mut resources: Vec<&String> = COLUMNS
             .iter()
             .flat_map(|column| fields(&limit[*column]))
@@ -158,7 +158,7 @@ pub(super) fn role(page: &mut Page, role: &Value) {
     put!(page, 0, "PolicyRule:");
     put!(page, 1, "Resources\tNon-Resource URLs\tResource Names\tVerbs");
     put!(page, 1, "---------\t-----------------\t--------------\t-----");
-    for row in rules(list(&role["rules"])) {
+    for row in rules(items(&role["rules"])) {
         put!(page, 1, "{}", row.join("\t"));
     }
 }
@@ -168,11 +168,11 @@ pub(super) fn rules(rules: &[Value]) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for rule in rules {
         let (names, verbs) = (words(&rule["resourceNames"]), words(&rule["verbs"]));
-        for url in list(&rule["nonResourceURLs"]) {
+        for url in items(&rule["nonResourceURLs"]) {
             rows.push(vec![String::new(), format!("[{}]", text(url)), "[]".into(), verbs.clone()]);
         }
-        for group in list(&rule["apiGroups"]) {
-            for resource in list(&rule["resources"]) {
+        for group in items(&rule["apiGroups"]) {
+            for resource in items(&rule["resources"]) {
                 let group = text(group);
                 let suffix = if group.is_empty() { group } else { format!(".{group}") };
                 rows.push(vec![
@@ -201,7 +201,7 @@ pub(super) fn binding(page: &mut Page, binding: &Value) {
     put!(page, 0, "Subjects:");
     put!(page, 1, "Kind\tName\tNamespace");
     put!(page, 1, "----\t----\t---------");
-    for subject in list(&binding["subjects"]) {
+    for subject in items(&binding["subjects"]) {
         let (kind, name) = (text(&subject["kind"]), text(&subject["name"]));
         put!(page, 1, "{kind}\t{name}\t{}", text(&subject["namespace"]));
     }

@@ -17,6 +17,7 @@ mod workload;
 
 use clap::Args;
 use serde_json::Value;
+use skiff_api::untyped::items;
 
 use super::connect::Session;
 use super::errors::{Failures, is_not_found};
@@ -153,15 +154,10 @@ async fn describe(page: &mut Page, related: &Related<'_>) {
     }
 }
 
-/// Items of a list field; nothing if it is missing.
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
 /// A container of a pod by its name; null if there is none.
 pub(super) fn container_of<'a>(pod: &'a Value, name: &str) -> &'a Value {
     let lists = ["containers", "initContainers", "ephemeralContainers"];
-    let mut containers = lists.iter().flat_map(|field| list(&pod["spec"][*field]));
+    let mut containers = lists.iter().flat_map(|field| items(&pod["spec"][*field]));
     containers.find(|container| container["name"] == *name).unwrap_or(&Value::Null)
 }
 

@@ -1,9 +1,9 @@
 //! The pages of services, their endpoints, and ingresses.
 
 use serde_json::Value;
+use skiff_api::untyped::items;
 
 use super::super::discover::encode;
-use super::list;
 use super::page::{Page, join, put, selector, text, text_or};
 use super::related::Related;
 
@@ -22,7 +22,7 @@ pub(super) async fn service(page: &mut Page, service: &Value, related: &Related<
     put!(page, 0, "IP Families:\t{}", join(&spec["ipFamilies"], ","));
     put!(page, 0, "IP:\t{}", text(&spec["clusterIP"]));
     put!(page, 0, "IPs:\t{}", join(&spec["clusterIPs"], ","));
-    if !list(&spec["externalIPs"]).is_empty() {
+    if !items(&spec["externalIPs"]).is_empty() {
         put!(page, 0, "External IPs:\t{}", join(&spec["externalIPs"], ","));
     }
     if let Some(address) = spec["loadBalancerIP"].as_str() {
@@ -31,7 +31,7 @@ pub(super) async fn service(page: &mut Page, service: &Value, related: &Related<
     if let Some(name) = spec["externalName"].as_str() {
         put!(page, 0, "External Name:\t{name}");
     }
-    let ingress: Vec<String> = list(&service["status"]["loadBalancer"]["ingress"])
+    let ingress: Vec<String> = items(&service["status"]["loadBalancer"]["ingress"])
         .iter()
         .map(|entry| text_or(&entry["ip"], &text(&entry["hostname"])))
         .collect();
@@ -39,7 +39,7 @@ pub(super) async fn service(page: &mut Page, service: &Value, related: &Related<
         put!(page, 0, "LoadBalancer Ingress:\t{}", ingress.join(", "));
     }
     let slices = slices(related, &text(&service["metadata"]["name"])).await;
-    for port in list(&spec["ports"]) {
+    for port in items(&spec["ports"]) {
         let (name, protocol) = (text_or(&port["name"], "<unset>"), text(&port["protocol"]));
         put!(page, 0, "Port:\t{name}\t{}/{protocol}", text(&port["port"]));
         put!(page, 0, "TargetPort:\t{}/{protocol}", text(&port["targetPort"]));
@@ -59,7 +59,7 @@ pub(super) async fn service(page: &mut Page, service: &Value, related: &Related<
             put!(page, 0, "{title}:\t{}", text(&spec[field]));
         }
     }
-    if !list(&spec["loadBalancerSourceRanges"]).is_empty() {
+    if !items(&spec["loadBalancerSourceRanges"]).is_empty() {
         put!(
             page,
             0,
@@ -83,12 +83,12 @@ fn endpoints_of(slices: &[Value], port_name: &str) -> String {
     }
     let mut addresses = Vec::new();
     for slice in slices {
-        let port = list(&slice["ports"]).iter().find(|port| text(&port["name"]) == port_name);
+        let port = items(&slice["ports"]).iter().find(|port| text(&port["name"]) == port_name);
         let Some(port) = port else { continue };
-        let ready = list(&slice["endpoints"])
+        let ready = items(&slice["endpoints"])
             .iter()
             .filter(|endpoint| endpoint["conditions"]["ready"] != false);
-        for address in ready.flat_map(|endpoint| list(&endpoint["addresses"])) {
+        for address in ready.flat_map(|endpoint| items(&endpoint["addresses"])) {
             addresses.push(format!("{}:{}", text(address), text(&port["port"])));
         }
     }
@@ -108,17 +108,17 @@ pub(super) fn endpoints(page: &mut Page, endpoints: &Value) {
     page.name(endpoints);
     page.metadata(endpoints);
     put!(page, 0, "Subsets:");
-    for subset in list(&endpoints["subsets"]) {
+    for subset in items(&endpoints["subsets"]) {
         for (title, field) in
             [("Addresses", "addresses"), ("NotReadyAddresses", "notReadyAddresses")]
         {
             let addresses: Vec<String> =
-                list(&subset[field]).iter().map(|address| text(&address["ip"])).collect();
+                items(&subset[field]).iter().map(|address| text(&address["ip"])).collect();
             let addresses =
                 if addresses.is_empty() { "<none>".into() } else { addresses.join(",") };
             put!(page, 1, "{title}:\t{addresses}");
         }
-        let ports = list(&subset["ports"]);
+        let ports = items(&subset["ports"]);
         if !ports.is_empty() {
             put!(page, 1, "Ports:");
             put!(page, 2, "Name\tPort\tProtocol");
@@ -136,17 +136,17 @@ pub(super) async fn ingress(page: &mut Page, ingress: &Value, related: &Related<
     let spec = &ingress["spec"];
     page.name(ingress);
     page.labels("", "Labels", &ingress["metadata"]["labels"]);
-    let addresses: Vec<String> = list(&ingress["status"]["loadBalancer"]["ingress"])
+    let addresses: Vec<String> = items(&ingress["status"]["loadBalancer"]["ingress"])
         .iter()
         .map(|entry| text_or(&entry["ip"], &text(&entry["hostname"])))
         .collect();
     put!(page, 0, "Address:\t{}", addresses.join(","));
     put!(page, 0, "Ingress Class:\t{}", text_or(&spec["ingressClassName"], "<none>"));
     put!(page, 0, "Default backend:\t{}", backend(&spec["defaultBackend"], related).await);
-    if !list(&spec["tls"]).is_empty() {
+    if !items(&spec["tls"]).is_empty() {
         put!(page, 0, "TLS:");
     }
-    for entry in list(&spec["tls"]) {
+    for entry in items(&spec["tls"]) {
         let hosts = join(&entry["hosts"], ",");
         match entry["secretName"].as_str() {
             Some(secret) => put!(page, 1, "{secret} terminates {hosts}"),
@@ -156,9 +156,9 @@ pub(super) async fn ingress(page: &mut Page, ingress: &Value, related: &Related<
     put!(page, 0, "Rules:");
     put!(page, 1, "Host\tPath\tBackends");
     put!(page, 1, "----\t----\t--------");
-    for rule in list(&spec["rules"]) {
+    for rule in items(&spec["rules"]) {
         put!(page, 1, "{}\t", text_or(&rule["host"], "*"));
-        for path in list(&rule["http"]["paths"]) {
+        for path in items(&rule["http"]["paths"]) {
             let target = backend(&path["backend"], related).await;
             put!(page, 1, "\t{} \t{target}", text(&path["path"]));
         }
@@ -185,7 +185,7 @@ async fn backend(backend: &Value, related: &Related<'_>) -> String {
     let Some(found) = found.and_then(|services| services.into_iter().next()) else {
         return format!("{name}:{port} (<error: services {name:?} not found>)");
     };
-    let of_service = list(&found["spec"]["ports"])
+    let of_service = items(&found["spec"]["ports"])
         .iter()
         .find(|entry| text(&entry["name"]) == port || text(&entry["port"]) == port);
     let port_name = of_service.map_or(String::new(), |entry| text(&entry["name"]));

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 use skiff_api::quantity::Quantity;
+use skiff_api::untyped::items;
 
 use super::super::discover::encode;
-use super::list;
 use super::page::{Page, age, fields, join, put, text, time};
 use super::related::Related;
 
@@ -28,7 +28,7 @@ pub(super) async fn node(page: &mut Page, node: &Value, related: &Related<'_>) {
     put!(page, 0, "Roles:\t{roles}");
     page.metadata(node);
     page.created(node);
-    let mut taints: Vec<String> = list(&spec["taints"]).iter().map(taint).collect();
+    let mut taints: Vec<String> = items(&spec["taints"]).iter().map(taint).collect();
     if taints.is_empty() {
         taints.push("<none>".into());
     }
@@ -45,7 +45,7 @@ pub(super) async fn node(page: &mut Page, node: &Value, related: &Related<'_>) {
     ];
     page.conditions(node, &columns);
     put!(page, 0, "Addresses:");
-    for address in list(&status["addresses"]) {
+    for address in items(&status["addresses"]) {
         put!(page, 1, "{}:\t{}", text(&address["type"]), text(&address["address"]));
     }
     page.resources(0, "Capacity", &status["capacity"]);
@@ -125,9 +125,9 @@ fn demand(pod: &Value, list_name: &str, resource: &str) -> Quantity {
         return quantity(whole);
     }
     let mut running: Quantity =
-        list(&spec["containers"]).iter().map(of).fold(Quantity::ZERO, |sum, one| sum + one);
+        items(&spec["containers"]).iter().map(of).fold(Quantity::ZERO, |sum, one| sum + one);
     let (mut sidecars, mut starting) = (Quantity::ZERO, Quantity::ZERO);
-    for container in list(&spec["initContainers"]) {
+    for container in items(&spec["initContainers"]) {
         if container["restartPolicy"] == "Always" {
             sidecars += of(container);
             starting = starting.max(sidecars);

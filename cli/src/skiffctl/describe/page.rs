@@ -7,11 +7,11 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::Value;
 use skiff_api::table::human_duration;
+use skiff_api::untyped::items;
 
 use super::super::output;
 use super::super::tabs;
 use super::super::target;
-use super::list;
 
 /// Annotation with the last applied manifest, which repeats the object.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -105,7 +105,7 @@ impl Page {
 
     /// The controller that owns the object, if any.
     pub(super) fn controller(&mut self, object: &Value) {
-        let owners = list(&object["metadata"]["ownerReferences"]);
+        let owners = items(&object["metadata"]["ownerReferences"]);
         if let Some(owner) = owners.iter().find(|owner| owner["controller"] == true) {
             put!(self, 0, "Controlled By:\t{}/{}", text(&owner["kind"]), text(&owner["name"]));
         }
@@ -113,7 +113,7 @@ impl Page {
 
     /// Conditions with the given columns, which are fields of a condition.
     pub(super) fn conditions(&mut self, object: &Value, columns: &[(&str, &str)]) {
-        let conditions = list(&object["status"]["conditions"]);
+        let conditions = items(&object["status"]["conditions"]);
         if conditions.is_empty() {
             return;
         }
@@ -200,7 +200,7 @@ pub(super) fn text_or(value: &Value, missing: &str) -> String {
 
 /// Values joined by `separator`, or `<none>`.
 pub(super) fn join(values: &Value, separator: &str) -> String {
-    let values: Vec<String> = list(values).iter().map(text).collect();
+    let values: Vec<String> = items(values).iter().map(text).collect();
     if values.is_empty() { "<none>".into() } else { values.join(separator) }
 }
 

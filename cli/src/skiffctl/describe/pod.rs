@@ -1,8 +1,8 @@
 //! The page of a pod.
 
 use serde_json::Value;
+use skiff_api::untyped::items;
 
-use super::list;
 use super::page::{Page, age, put, text, time};
 use super::pod_spec::{containers, reason, seccomp, spread, tolerations, volumes};
 
@@ -38,7 +38,7 @@ pub(super) fn pod(page: &mut Page, pod: &Value) {
     reason(page, 0, status);
     seccomp(page, 0, &spec["securityContext"]);
     put!(page, 0, "IP:\t{}", text(&status["podIP"]));
-    let addresses = list(&status["podIPs"]);
+    let addresses = items(&status["podIPs"]);
     put!(page, 0, "IPs:{}", if addresses.is_empty() { "\t<none>" } else { "" });
     for address in addresses {
         put!(page, 1, "IP:\t{}", text(&address["ip"]));
@@ -49,12 +49,12 @@ pub(super) fn pod(page: &mut Page, pod: &Value) {
     }
     page.resources(0, "Limits", &spec["resources"]["limits"]);
     page.resources(0, "Requests", &spec["resources"]["requests"]);
-    if !list(&spec["initContainers"]).is_empty() {
+    if !items(&spec["initContainers"]).is_empty() {
         let states = Some((pod, "initContainerStatuses"));
         containers(page, "", "Init Containers", &spec["initContainers"], states);
     }
     containers(page, "", "Containers", &spec["containers"], Some((pod, "containerStatuses")));
-    if !list(&spec["ephemeralContainers"]).is_empty() {
+    if !items(&spec["ephemeralContainers"]).is_empty() {
         let states = Some((pod, "ephemeralContainerStatuses"));
         containers(page, "", "Ephemeral Containers", &spec["ephemeralContainers"], states);
     }
@@ -67,8 +67,8 @@ pub(super) fn pod(page: &mut Page, pod: &Value) {
 }
 
 fn conditions(page: &mut Page, pod: &Value) {
-    let conditions = list(&pod["status"]["conditions"]);
-    let gates = list(&pod["spec"]["readinessGates"]);
+    let conditions = items(&pod["status"]["conditions"]);
+    let gates = items(&pod["spec"]["readinessGates"]);
     if !gates.is_empty() {
         put!(page, 0, "Readiness Gates:");
         put!(page, 1, "Type\tStatus");

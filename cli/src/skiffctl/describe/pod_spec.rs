@@ -2,8 +2,8 @@
 //! workloads share.
 
 use serde_json::Value;
+use skiff_api::untyped::items;
 
-use super::list;
 use super::page::{Page, fields, join, put, text, text_or, time, truth};
 
 /// The pod template of a workload.
@@ -17,7 +17,7 @@ pub(super) fn template(page: &mut Page, template: &Value) {
     if let Some(account) = spec["serviceAccountName"].as_str() {
         put!(page, 1, "Service Account:\t{account}");
     }
-    if !list(&spec["initContainers"]).is_empty() {
+    if !items(&spec["initContainers"]).is_empty() {
         containers(page, "  ", "Init Containers", &spec["initContainers"], None);
     }
     containers(page, "  ", "Containers", &spec["containers"], None);
@@ -38,7 +38,7 @@ pub(super) fn containers(
     containers: &Value,
     pod: Option<(&Value, &str)>,
 ) {
-    let containers = list(containers);
+    let containers = items(containers);
     let none = if containers.is_empty() { " <none>" } else { "" };
     put!(page, 0, "{indent}{title}:{none}");
     for container in containers {
@@ -46,7 +46,7 @@ pub(super) fn containers(
         let offset = if indent.is_empty() { "" } else { " " };
         put!(page, 1, "{offset}{name}:");
         let status = pod.and_then(|(pod, statuses)| {
-            list(&pod["status"][statuses]).iter().find(|status| status["name"] == *name)
+            items(&pod["status"][statuses]).iter().find(|status| status["name"] == *name)
         });
         if let Some(status) = status {
             put!(page, 2, "Container ID:\t{}", text(&status["containerID"]));
@@ -58,7 +58,7 @@ pub(super) fn containers(
         ports(page, container);
         seccomp(page, 2, &container["securityContext"]);
         for (title, field) in [("Command", "command"), ("Args", "args")] {
-            let words = list(&container[field]);
+            let words = items(&container[field]);
             if !words.is_empty() {
                 put!(page, 2, "{title}:");
                 words
@@ -106,7 +106,7 @@ pub(super) fn seccomp(page: &mut Page, level: usize, context: &Value) {
 
 fn ports(page: &mut Page, container: &Value) {
     for (title, field) in [("Port", "containerPort"), ("Host Port", "hostPort")] {
-        let ports: Vec<String> = list(&container["ports"])
+        let ports: Vec<String> = items(&container["ports"])
             .iter()
             .map(|port| {
                 let protocol = text_or(&port["protocol"], "TCP");
@@ -177,7 +177,7 @@ fn probe(probe: &Value) -> String {
 }
 
 fn environment(page: &mut Page, container: &Value, pod: Option<&Value>) {
-    let sources = list(&container["envFrom"]);
+    let sources = items(&container["envFrom"]);
     if !sources.is_empty() {
         put!(page, 2, "Environment Variables from:");
     }
@@ -192,7 +192,7 @@ fn environment(page: &mut Page, container: &Value, pod: Option<&Value>) {
         let optional = reference["optional"] == true;
         put!(page, 3, "{}\t{kind}{prefix}\tOptional: {optional}", text(&reference["name"]));
     }
-    let variables = list(&container["env"]);
+    let variables = items(&container["env"]);
     put!(page, 2, "Environment:{}", if variables.is_empty() { "\t<none>" } else { "" });
     for variable in variables {
         let (name, from) = (text(&variable["name"]), &variable["valueFrom"]);
@@ -240,7 +240,7 @@ fn pod_field(pod: &Value, path: &str) -> String {
 }
 
 fn mounts(page: &mut Page, container: &Value) {
-    let mut mounts: Vec<&Value> = list(&container["volumeMounts"]).iter().collect();
+    let mut mounts: Vec<&Value> = items(&container["volumeMounts"]).iter().collect();
     put!(page, 2, "Mounts:{}", if mounts.is_empty() { "\t<none>" } else { "" });
     mounts.sort_by_key(|mount| mount["mountPath"].as_str());
     for mount in mounts {
@@ -251,7 +251,7 @@ fn mounts(page: &mut Page, container: &Value) {
         let (path, name) = (text(&mount["mountPath"]), text(&mount["name"]));
         put!(page, 3, "{path} from {name} ({})", flags.join(","));
     }
-    let devices = list(&container["volumeDevices"]);
+    let devices = items(&container["volumeDevices"]);
     if !devices.is_empty() {
         put!(page, 2, "Devices:");
     }
@@ -262,7 +262,7 @@ fn mounts(page: &mut Page, container: &Value) {
 
 /// Volumes with their sources.
 pub(super) fn volumes(page: &mut Page, indent: &str, spec: &Value) {
-    let volumes = list(&spec["volumes"]);
+    let volumes = items(&spec["volumes"]);
     if volumes.is_empty() {
         put!(page, 0, "{indent}Volumes:\t<none>");
         return;
@@ -333,7 +333,7 @@ pub(super) fn source(page: &mut Page, volume: &Value) {
     } else if let Some(fields) = volume.get("downwardAPI") {
         put!(page, 2, "Type:\tDownwardAPI (a volume populated by information about the pod)");
         put!(page, 2, "Items:");
-        for item in list(&fields["items"]) {
+        for item in items(&fields["items"]) {
             let field = text_or(
                 &item["fieldRef"]["fieldPath"],
                 &text(&item["resourceFieldRef"]["resource"]),
@@ -346,7 +346,7 @@ pub(super) fn source(page: &mut Page, volume: &Value) {
             2,
             "Type:\tProjected (a volume that contains injected data from multiple sources)"
         );
-        for source in list(&projected["sources"]) {
+        for source in items(&projected["sources"]) {
             if let Some(secret) = source.get("secret") {
                 put!(page, 2, "SecretName:\t{}", text(&secret["name"]));
                 put!(page, 2, "SecretOptionalName:\t{}", text_or(&secret["optional"], "<nil>"));
@@ -381,7 +381,7 @@ pub(super) fn source(page: &mut Page, volume: &Value) {
 
 /// Topology spread constraints, if there are any.
 pub(super) fn spread(page: &mut Page, indent: &str, spec: &Value) {
-    let lines: Vec<String> = list(&spec["topologySpreadConstraints"])
+    let lines: Vec<String> = items(&spec["topologySpreadConstraints"])
         .iter()
         .map(|rule| {
             let (key, unsatisfiable) =
@@ -398,7 +398,7 @@ pub(super) fn spread(page: &mut Page, indent: &str, spec: &Value) {
 
 /// Tolerations, one a line.
 pub(super) fn tolerations(page: &mut Page, indent: &str, spec: &Value) {
-    let mut tolerations: Vec<&Value> = list(&spec["tolerations"]).iter().collect();
+    let mut tolerations: Vec<&Value> = items(&spec["tolerations"]).iter().collect();
     tolerations.sort_by_key(|toleration| toleration["key"].as_str());
     let mut lines: Vec<String> = tolerations.into_iter().map(toleration).collect();
     if lines.is_empty() {

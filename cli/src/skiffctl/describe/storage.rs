@@ -1,8 +1,8 @@
 //! The pages of persistent volumes, claims and storage classes.
 
 use serde_json::Value;
+use skiff_api::untyped::items;
 
-use super::list;
 use super::page::{Page, age, fields, join, put, text, text_or};
 use super::pod_spec::source;
 use super::related::Related;
@@ -20,7 +20,7 @@ fn modes(value: &Value) -> String {
         let known = MODES.iter().find(|(long, _)| mode == long);
         known.map_or_else(|| text(mode), |(_, short)| (*short).to_owned())
     };
-    list(value).iter().map(short).collect::<Vec<_>>().join(",")
+    items(value).iter().map(short).collect::<Vec<_>>().join(",")
 }
 
 fn status(page: &mut Page, object: &Value) {
@@ -51,7 +51,7 @@ pub(super) async fn claim(page: &mut Page, claim: &Value, related: &Related<'_>)
     }
     let name = &claim["metadata"]["name"];
     let uses = |pod: &Value| {
-        let mut volumes = list(&pod["spec"]["volumes"]).iter();
+        let mut volumes = items(&pod["spec"]["volumes"]).iter();
         volumes.any(|volume| volume["persistentVolumeClaim"]["claimName"] == *name)
     };
     let pods = related.list("pods", "").await.unwrap_or_default();
@@ -90,13 +90,13 @@ pub(super) fn volume(page: &mut Page, volume: &Value) {
     put!(page, 0, "Access Modes:\t{}", modes(&spec["accessModes"]));
     put!(page, 0, "VolumeMode:\t{}", text(&spec["volumeMode"]));
     put!(page, 0, "Capacity:\t{}", text(&spec["capacity"]["storage"]));
-    let terms = list(&spec["nodeAffinity"]["required"]["nodeSelectorTerms"]);
+    let terms = items(&spec["nodeAffinity"]["required"]["nodeSelectorTerms"]);
     put!(page, 0, "Node Affinity:\t{}", if terms.is_empty() { "<none>" } else { "" });
     if !terms.is_empty() {
         put!(page, 1, "Required Terms:\t");
     }
     for (place, term) in terms.iter().enumerate() {
-        let rules: Vec<String> = list(&term["matchExpressions"])
+        let rules: Vec<String> = items(&term["matchExpressions"])
             .iter()
             .map(|rule| {
                 let operator = text(&rule["operator"]).to_lowercase();

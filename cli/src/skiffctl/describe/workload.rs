@@ -3,8 +3,8 @@
 use jiff::Timestamp;
 use serde_json::Value;
 use skiff_api::table::human_duration;
+use skiff_api::untyped::items;
 
-use super::list;
 use super::page::{Page, put, selector, text, text_or, time, truth};
 use super::pod_spec::template;
 use super::related::Related;
@@ -55,7 +55,7 @@ fn replica_sets(deployment: &Value, sets: &[Value]) -> (String, String) {
     const REVISION: &str = "deployment.kubernetes.io/revision";
     let uid = &deployment["metadata"]["uid"];
     let owned = sets.iter().filter(|set| {
-        list(&set["metadata"]["ownerReferences"]).iter().any(|owner| owner["uid"] == *uid)
+        items(&set["metadata"]["ownerReferences"]).iter().any(|owner| owner["uid"] == *uid)
     });
     let revision = |object: &Value| text(&object["metadata"]["annotations"][REVISION]);
     let current = revision(deployment);
@@ -82,7 +82,7 @@ async fn pods(page: &mut Page, object: &Value, related: &Related<'_>) {
     };
     let uid = &object["metadata"]["uid"];
     pods.retain(|pod| {
-        list(&pod["metadata"]["ownerReferences"]).iter().any(|owner| owner["uid"] == *uid)
+        items(&pod["metadata"]["ownerReferences"]).iter().any(|owner| owner["uid"] == *uid)
     });
     let count = |phase: &str| pods.iter().filter(|pod| pod["status"]["phase"] == *phase).count();
     put!(
@@ -132,7 +132,7 @@ pub(super) async fn stateful_set(page: &mut Page, set: &Value, related: &Related
     }
     pods(page, set, related).await;
     template(page, &spec["template"]);
-    let claims = list(&spec["volumeClaimTemplates"]);
+    let claims = items(&spec["volumeClaimTemplates"]);
     put!(page, 0, "Volume Claims:{}", if claims.is_empty() { "\t<none>" } else { "" });
     for claim in claims {
         put!(page, 1, "Name:\t{}", text(&claim["metadata"]["name"]));
@@ -249,7 +249,7 @@ pub(super) fn cron_job(page: &mut Page, job: &Value) {
     template(page, &made["template"]);
     put!(page, 0, "Last Schedule Time:\t{}", time(&status["lastScheduleTime"]));
     let active: Vec<String> =
-        list(&status["active"]).iter().map(|job| text(&job["name"])).collect();
+        items(&status["active"]).iter().map(|job| text(&job["name"])).collect();
     put!(
         page,
         0,
@@ -288,7 +288,7 @@ pub(super) fn autoscaler(page: &mut Page, scaler: &Value) {
     let target = &spec["scaleTargetRef"];
     put!(page, 0, "Reference:\t{}/{}", text(&target["kind"]), text(&target["name"]));
     put!(page, 0, "Metrics:\t( current / target )");
-    for (place, metric) in list(&spec["metrics"]).iter().enumerate() {
+    for (place, metric) in items(&spec["metrics"]).iter().enumerate() {
         let (title, current, target) = metric_line(metric, &status["currentMetrics"][place]);
         put!(page, 1, "{title}:\t{current} / {target}");
     }
@@ -305,7 +305,7 @@ pub(super) fn autoscaler(page: &mut Page, scaler: &Value) {
         }
         put!(page, 1, "Select Policy: {}", text_or(&rules["selectPolicy"], "Max"));
         put!(page, 1, "Policies:");
-        for policy in list(&rules["policies"]) {
+        for policy in items(&rules["policies"]) {
             let (kind, value) = (text(&policy["type"]), text(&policy["value"]));
             put!(
                 page,

@@ -18,6 +18,7 @@ use clap::Args;
 use ring::digest;
 use serde_json::{Map, Value, json};
 use skiff_api::patch::apply_merge;
+use skiff_api::untyped::items;
 
 use super::connect::Session;
 use super::create::{Sources, config_map, secret};
@@ -108,10 +109,6 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
 /// Adds a directory's objects to `objects` and applies its changes to all of them.
 fn accumulate(
     directory: &Path,
@@ -162,7 +159,8 @@ fn apply_fields(
     depth: usize,
 ) -> anyhow::Result<()> {
     let mut own = Vec::new();
-    for resource in list(&kustomization["resources"]).iter().chain(list(&kustomization["bases"])) {
+    for resource in items(&kustomization["resources"]).iter().chain(items(&kustomization["bases"]))
+    {
         let name = text(resource);
         let path = directory.join(&name);
         if path.is_dir() {
@@ -179,13 +177,13 @@ fn apply_fields(
     }
     // Kustomize lists the objects of generators last.
     objects.append(&mut own);
-    for component in list(&kustomization["components"]) {
+    for component in items(&kustomization["components"]) {
         let taken = std::mem::take(objects);
         *objects = accumulate(&directory.join(text(component)), taken, depth + 1)?;
     }
     let options = &kustomization["generatorOptions"];
     for (field, kind) in [("configMapGenerator", "ConfigMap"), ("secretGenerator", "Secret")] {
-        for generator in list(&kustomization[field]) {
+        for generator in items(&kustomization[field]) {
             generate(directory, generator, kind, options, objects)?;
         }
     }
@@ -201,10 +199,10 @@ fn apply_fields(
     patches::run(directory, &kustomization["patchesJson6902"], objects)?;
     for object in objects.iter_mut() {
         places::for_each_container(object, &mut |container| {
-            set_image(container, list(&kustomization["images"]));
+            set_image(container, items(&kustomization["images"]));
         });
     }
-    for wanted in list(&kustomization["replicas"]) {
+    for wanted in items(&kustomization["replicas"]) {
         let mut found = false;
         for object in objects
             .iter_mut()
@@ -232,7 +230,7 @@ fn generate(
     common: &Value,
     objects: &mut Vec<Value>,
 ) -> anyhow::Result<()> {
-    let texts = |value: &Value| list(value).iter().map(text).collect::<Vec<_>>();
+    let texts = |value: &Value| items(value).iter().map(text).collect::<Vec<_>>();
     let name = text(&generator["name"]);
     let mut env = texts(&generator["envs"]);
     env.extend(generator["env"].as_str().map(str::to_owned));
@@ -332,7 +330,7 @@ fn label(object: &mut Value, kustomization: &Value) -> anyhow::Result<()> {
         }
     };
     let mut all = vec![(kustomization["commonLabels"].clone(), true, true)];
-    for entry in list(&kustomization["labels"]) {
+    for entry in items(&kustomization["labels"]) {
         let selects = entry["includeSelectors"] == true;
         all.push((entry["pairs"].clone(), selects, selects || entry["includeTemplates"] == true));
     }

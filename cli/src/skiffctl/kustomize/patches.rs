@@ -7,10 +7,11 @@ use serde_json::{Value, json};
 use skiff_api::catalogue;
 use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
 use skiff_api::selector::LabelSelector;
+use skiff_api::untyped::items;
 
 use super::super::manifest;
 use super::references::{find, names, namespaces};
-use super::{file_in, list, text};
+use super::{file_in, text};
 
 /// Applies a list of patches.
 pub(super) fn run(
@@ -18,7 +19,7 @@ pub(super) fn run(
     entries: &Value,
     objects: &mut Vec<Value>,
 ) -> anyhow::Result<()> {
-    for entry in list(entries) {
+    for entry in items(entries) {
         // An entry of `patchesStrategicMerge` is a patch or its path.
         let entry = match entry.as_str() {
             Some(text) if text.contains('\n') => &json!({"patch": text}),

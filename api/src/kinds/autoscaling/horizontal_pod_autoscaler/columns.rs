@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use crate::table::{self, AGE, Column, NAME, NONE, Printer, UNSET};
+use crate::untyped::items;
 
 pub(super) static PRINTER: Printer = Printer {
     columns: &[
@@ -38,8 +39,8 @@ pub(super) static PRINTER: Printer = Printer {
 
 /// Observed and target values of at most two metrics: `cpu: 10%/80%`.
 fn metrics(hpa: &Value) -> String {
-    let observed = table::items(&hpa["status"]["currentMetrics"]);
-    let specs = table::items(&hpa["spec"]["metrics"]);
+    let observed = items(&hpa["status"]["currentMetrics"]);
+    let specs = items(&hpa["spec"]["metrics"]);
     let all: Vec<String> =
         specs.iter().enumerate().map(|(at, spec)| metric(spec, observed.get(at))).collect();
     table::some_of(&all, 2, NONE).replace(',', ", ")

@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use crate::meta::is_deleting;
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
+use crate::untyped::items;
 
 pub(super) static PRINTER: Printer = Printer {
     columns: &[
@@ -63,8 +64,8 @@ impl<'a> Summary<'a> {
 fn summarize(pod: &Value) -> Summary<'_> {
     let (spec, status) = (&pod["spec"], &pod["status"]);
     let mut summary = Summary {
-        containers: table::items(&spec["containers"]).len()
-            + table::items(&spec["initContainers"])
+        containers: items(&spec["containers"]).len()
+            + items(&spec["initContainers"])
                 .iter()
                 .filter(|container| is_sidecar(container))
                 .count(),
@@ -99,9 +100,8 @@ fn is_sidecar(container: &Value) -> bool {
 /// Summarizes the init containers up to the first unfinished one. Returns whether
 /// there is one.
 fn init_containers<'a>(pod: &'a Value, summary: &mut Summary<'a>) -> bool {
-    let specs = table::items(&pod["spec"]["initContainers"]);
-    for (index, status) in table::items(&pod["status"]["initContainerStatuses"]).iter().enumerate()
-    {
+    let specs = items(&pod["spec"]["initContainers"]);
+    for (index, status) in items(&pod["status"]["initContainerStatuses"]).iter().enumerate() {
         summary.count_restarts(status);
         let sidecar = specs.iter().any(|spec| spec["name"] == status["name"] && is_sidecar(spec));
         let (terminated, waiting) = (&status["state"]["terminated"], &status["state"]["waiting"]);
@@ -128,15 +128,15 @@ fn init_containers<'a>(pod: &'a Value, summary: &mut Summary<'a>) -> bool {
 fn main_containers<'a>(pod: &'a Value, summary: &mut Summary<'a>) {
     // Init containers that have run to their end no longer matter; sidecars do.
     (summary.restarts, summary.last_restart) = (0, None);
-    let specs = table::items(&pod["spec"]["initContainers"]);
-    for status in table::items(&pod["status"]["initContainerStatuses"]) {
+    let specs = items(&pod["spec"]["initContainers"]);
+    for status in items(&pod["status"]["initContainerStatuses"]) {
         if specs.iter().any(|spec| spec["name"] == status["name"] && is_sidecar(spec)) {
             summary.count_restarts(status);
         }
     }
     let mut running = false;
     // Backwards, so that the first container has the last word.
-    for status in table::items(&pod["status"]["containerStatuses"]).iter().rev() {
+    for status in items(&pod["status"]["containerStatuses"]).iter().rev() {
         summary.count_restarts(status);
         let (terminated, waiting) = (&status["state"]["terminated"], &status["state"]["waiting"]);
         if let Some(reason) = waiting["reason"].as_str().filter(|reason| !reason.is_empty()) {
@@ -163,7 +163,7 @@ fn end_of(terminated: &Value) -> String {
 }
 
 fn readiness_gates(pod: &Value) -> String {
-    let gates = table::items(&pod["spec"]["readinessGates"]);
+    let gates = items(&pod["spec"]["readinessGates"]);
     let open = gates
         .iter()
         .filter(|gate| table::holds(pod, gate["conditionType"].as_str().unwrap_or("")))

@@ -12,6 +12,7 @@ use crate::catalogue::subresources::{PROXY_VERBS, status, sub};
 use crate::catalogue::{Part, Resource, Rules, Typed};
 use crate::field::{Errors, FieldError, Path, SPEC, fill, fill_text, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
+use crate::untyped::items;
 use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
@@ -209,7 +210,7 @@ static PRINTER: Printer = Printer {
                 table::text_or(&port["protocol"], "TCP")
             )
         };
-        let ports: Vec<String> = table::items(&spec["ports"]).iter().map(ports).collect();
+        let ports: Vec<String> = items(&spec["ports"]).iter().map(ports).collect();
         vec![
             table::name(object),
             table::text_or(&spec["type"], "ClusterIP").into(),
@@ -224,8 +225,7 @@ static PRINTER: Printer = Printer {
 
 fn external_ip(service: &Value) -> String {
     let spec = &service["spec"];
-    let own: Vec<&str> =
-        table::items(&spec["externalIPs"]).iter().filter_map(Value::as_str).collect();
+    let own: Vec<&str> = items(&spec["externalIPs"]).iter().filter_map(Value::as_str).collect();
     match table::text_or(&spec["type"], "ClusterIP") {
         "ExternalName" => table::text_or(&spec["externalName"], NONE).to_owned(),
         "LoadBalancer" => {
