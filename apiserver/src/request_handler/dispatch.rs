@@ -22,6 +22,7 @@ use crate::user::UserInfo;
 use crate::{backup, members, pod_identity, resource_metrics};
 
 impl State {
+    /// Finds the part that serves a path. For most resources that is the registry.
     pub(super) async fn dispatch(
         &self,
         mut info: RequestInfo,
@@ -55,6 +56,23 @@ impl State {
         {
             return self.forward(&remote, &user, parts, body).await;
         }
+        let call = self.call(info, user, &mut parts, identities, recorder).await?;
+        let served = self.registry.serve(call, parts, body).await;
+        // Errors have the warnings too.
+        let mut response = served.unwrap_or_else(ApiError::into_response);
+        response::warn(response.headers_mut(), &recorder.warnings());
+        Ok(response)
+    }
+
+    /// The registry's form of a request. With `identities` it shows pods as their identities.
+    async fn call(
+        &self,
+        info: RequestInfo,
+        user: UserInfo,
+        parts: &mut Parts,
+        identities: bool,
+        recorder: &Arc<Recorder>,
+    ) -> Result<Call, ApiError> {
         let resource = self.registry.resolve(&info).await?;
         let output = Output::negotiate(&parts.headers);
         // Streams have content types of their own.
@@ -74,7 +92,7 @@ impl State {
         if let Some(warning) = resource.warning() {
             recorder.warn(warning);
         }
-        let call = Call {
+        Ok(Call {
             info,
             user,
             resource,
@@ -85,12 +103,7 @@ impl State {
             headers,
             reviewed: parts.extensions.get::<Reviewed>().is_some(),
             recorder: Arc::clone(recorder),
-        };
-        let served = self.registry.serve(call, parts, body).await;
-        // Errors have the warnings too.
-        let mut response = served.unwrap_or_else(ApiError::into_response);
-        response::warn(response.headers_mut(), &recorder.warnings());
-        Ok(response)
+        })
     }
 
     /// Answers non-resource requests.
