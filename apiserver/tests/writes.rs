@@ -168,6 +168,27 @@ async fn bodies_have_a_size_limit_and_a_known_type() {
 }
 
 #[tokio::test]
+async fn yaml_is_read_and_written_as_in_kubernetes() {
+    let server = start().await;
+    let pod = "metadata: {name: p, labels: {a: 'yes'}}
+spec:
+  containers: [{name: c, image: i, stdin: yes}]
+  securityContext: {<<: {runAsUser: 5}}
+  volumes: [{name: v, configMap: {name: m, defaultMode: 0644}}]";
+    let (pods, yaml) = ("/api/v1/namespaces/default/pods", "application/yaml");
+    let made = server.send(Method::POST, pods, &[("content-type", yaml)], pod).await;
+    let made = made.expect(201);
+    assert_eq!(made["spec"]["containers"][0]["stdin"], true);
+    assert_eq!(made["spec"]["securityContext"]["runAsUser"], 5);
+    assert_eq!(made["spec"]["volumes"][0]["configMap"]["defaultMode"], 420);
+
+    let request = http::Request::get(format!("{pods}/p")).header("accept", yaml);
+    let answer = server.raw(request.body(axum::body::Body::empty()).unwrap()).await;
+    let text = axum::body::to_bytes(answer.into_body(), usize::MAX).await.unwrap();
+    assert_eq!(skiff_yaml::read_untrusted(&text).unwrap().value, made);
+}
+
+#[tokio::test]
 async fn updates_are_checked_against_the_stored_object() {
     let server = start().await;
     let uri = format!("{MAPS}/u");
