@@ -13,13 +13,14 @@ use crate::Change;
 #[derive(Debug)]
 pub struct Cache<V> {
     objects: BTreeMap<Key, V>,
-    is_listing: bool,
+    /// The running list. Readers see the earlier objects until it is complete.
+    listing: Option<BTreeMap<Key, V>>,
     is_synced: bool,
 }
 
 impl<V> Default for Cache<V> {
     fn default() -> Self {
-        Self { objects: BTreeMap::new(), is_listing: false, is_synced: false }
+        Self { objects: BTreeMap::new(), listing: None, is_synced: false }
     }
 }
 
@@ -37,18 +38,18 @@ impl<V: PartialEq> Cache<V> {
             Change::Put(object) => (Key::of_object(&object), project(object)),
             Change::Delete(object) => (Key::of_object(&object), None),
             Change::Listing => {
-                self.is_listing = true;
+                self.listing = Some(BTreeMap::new());
                 return false;
             }
-            Change::Listed(keys) => {
-                self.objects.retain(|key, _| keys.contains(key));
-                (self.is_listing, self.is_synced) = (false, true);
+            Change::Listed(_) => {
+                (self.objects, self.is_synced) = (self.listing.take().unwrap_or_default(), true);
                 return true;
             }
         };
-        let has_changed = self.objects.remove(&key) != new;
-        self.objects.extend(new.map(|new| (key, new)));
-        has_changed && !self.is_listing
+        let objects = self.listing.as_mut().unwrap_or(&mut self.objects);
+        let has_changed = objects.remove(&key) != new;
+        objects.extend(new.map(|new| (key, new)));
+        has_changed && self.listing.is_none()
     }
 
     /// The objects; `None` before the first complete list.
@@ -105,5 +106,38 @@ impl fmt::Display for Key {
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::Node;
+
+    use super::*;
+
+    fn put(name: &str) -> Change<Node, Key> {
+        let metadata = ObjectMeta { name: Some(name.into()), ..ObjectMeta::default() };
+        Change::Put(Node { metadata, ..Node::default() })
+    }
+
+    #[test]
+    fn a_part_of_a_list_is_not_shown() {
+        let listed = || Change::Listed([Key::new("", "a"), Key::new("", "z")].into());
+        let mut cache = Cache::default();
+        // An endpoint moves from `a` to `z`. Readers must see it all the time.
+        let steps = [
+            (Change::Listing, None, 0),
+            (put("a"), Some(()), 0),
+            (put("z"), None, 0),
+            (listed(), None, 1),
+            (Change::Listing, None, 1),
+            (put("a"), None, 1),
+            (put("z"), Some(()), 1),
+            (listed(), None, 1),
+        ];
+        for (step, (change, projection, count)) in steps.into_iter().enumerate() {
+            cache.apply(change, |_| projection);
+            assert_eq!(cache.values().count(), count, "step {step}");
+        }
     }
 }

@@ -4,9 +4,9 @@
 //! a structure with more indexes. The reflector owns the rest: the progress of lists,
 //! errors, and pauses.
 //!
-//! A watch that cannot be continued lists again. The listed objects update the copy in
-//! place, and only the end of a complete list removes those that are gone. So a copy is
-//! never half empty, and a list needs no more memory than its keys.
+//! A watch that cannot be continued lists again. Only the end of a complete list removes
+//! the objects that are gone, so a copy is never half empty. A [`Cache`] shows a list when it
+//! is complete; a large copy is updated in place and needs only the keys of the list.
 //!
 //! [`Cache`]: crate::Cache
 
