@@ -61,8 +61,8 @@ pub fn of_mut(status: &mut Value) -> &mut Vec<Value> {
     all.as_array_mut().expect("it is a list by now")
 }
 
-/// `new` as the successor of its type in `old`. It comes with the present time, and keeps
-/// that only if the status changes.
+/// `new`, with the transition time of its predecessor in `old` if the status is the same.
+/// The caller gives `new` the present time.
 pub fn succeeding<C: Transition>(old: &[C], mut new: C) -> C {
     if let Some(old) = find(old, new.type_()).filter(|old| old.status() == new.status()) {
         new.keep_time(old);

@@ -181,7 +181,7 @@ impl<L: LogStore> Driver<L> {
             };
             round.record_load(&mut batching);
 
-            // Propose: all transactions become one log entry.
+            // Propose: the transactions share a log entry, or several if they are large.
             self.core.propose(round.txns);
             self.core.read(round.reads);
 

@@ -8,6 +8,9 @@ use tracing_subscriber::filter::{ParseError, Targets};
 /// Modules that log: their path in a released version, and their present one.
 const MOVED: &[(&str, &str)] = &[
     ("skiff_agent::network", "skiff_pod_network"),
+    ("skiff_apiserver::objects", "skiff_apiserver::stored"),
+    ("skiff_apiserver::observe", "skiff_apiserver::observability"),
+    ("skiff_apiserver::registry::object", "skiff_apiserver::stored::object"),
     ("skiff_cli::skiff::loadbalancer", "skiff_cli::skiff::api_failover"),
     ("skiff_gateway::policy", "skiff_gateway::filters"),
     ("skiff_gateway::proxy", "skiff_gateway::server"),
@@ -42,6 +45,14 @@ fn level_of(filter: &Targets, target: &str) -> LevelFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_api_server_follows_its_old_names() {
+        let filter = "info,skiff_apiserver::observe=debug,skiff_apiserver::registry=off";
+        let filter = parse(filter).unwrap();
+        assert_eq!(level_of(&filter, "skiff_apiserver::observability::mirror"), LevelFilter::DEBUG);
+        assert_eq!(level_of(&filter, "skiff_apiserver::stored::object"), LevelFilter::OFF);
+    }
 
     #[test]
     fn the_gateway_follows_its_old_names() {

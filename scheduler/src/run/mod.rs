@@ -319,6 +319,7 @@ impl Scheduler {
         // Take the most important pod. Room that was kept for it is free for this attempt.
         let pod = self.queue.pop()?;
         let nominated = self.cluster.withdraw(&pod.uid);
+        // A replica like one that was just refused gets the same answer, without a search.
         if let Some(why) = refused.like(&pod).filter(|_| nominated.is_none()) {
             let nomination = self.lost_nomination(&pod, None);
             self.refuse(&pod, why, nomination);
