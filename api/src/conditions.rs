@@ -63,16 +63,16 @@ pub fn of_mut(status: &mut Value) -> &mut Vec<Value> {
 
 /// `new`, with the transition time of its predecessor in `old` if the status is the same.
 /// The caller gives `new` the present time.
-pub fn succeeding<C: Transition>(old: &[C], mut new: C) -> C {
+pub fn keeping_time<C: Transition>(old: &[C], mut new: C) -> C {
     if let Some(old) = find(old, new.type_()).filter(|old| old.status() == new.status()) {
         new.keep_time(old);
     }
     new
 }
 
-/// Sets a condition in the place of its predecessor, or else at the end; see [`succeeding`].
+/// Sets a condition in the place of its predecessor, or else at the end; see [`keeping_time`].
 pub fn set<C: Transition>(all: &mut Vec<C>, new: C) {
-    let new = succeeding(all, new);
+    let new = keeping_time(all, new);
     match all.iter_mut().find(|old| old.type_() == new.type_()) {
         Some(old) => *old = new,
         None => all.push(new),
@@ -81,7 +81,7 @@ pub fn set<C: Transition>(all: &mut Vec<C>, new: C) {
 
 /// [`set`] for the kinds whose newest condition comes last, as upstream writes them.
 pub fn set_last<C: Transition>(all: &mut Vec<C>, new: C) {
-    let new = succeeding(all, new);
+    let new = keeping_time(all, new);
     remove(all, new.type_());
     all.push(new);
 }

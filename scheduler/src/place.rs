@@ -114,6 +114,8 @@ impl Placer {
         let nodes = cluster.nodes().len();
         let unschedulable =
             |refusals, problem| Unschedulable { nodes, refusals, problem, preemption: None };
+
+        // Prepare: find what the pod asks of a node, with its volumes and the other pods.
         let wants = cluster.wants(pod);
         let wants = wants.map_err(|problem| unschedulable(BTreeMap::new(), Some(problem)))?;
         let search = Search::new(assess(&mut self.known, pod, cluster), wants, cluster);

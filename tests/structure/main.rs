@@ -3,19 +3,25 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod layers;
+mod one_of_each;
 mod test_modules;
+mod tour;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The repository's files with this name, without those that a build made.
-fn files_named(name: &str) -> Vec<PathBuf> {
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
+
+/// The repository's files with such a name, without those that a build made.
+fn files(is_wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut directories = vec![Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()];
+    let mut directories = vec![repository().to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
             let own = entry.file_name().to_string_lossy().into_owned();
-            if own == name {
+            if is_wanted(&own) {
                 found.push(entry.path());
             } else if entry.file_type().unwrap().is_dir()
                 && !own.starts_with('.')
@@ -27,4 +33,24 @@ fn files_named(name: &str) -> Vec<PathBuf> {
     }
     found.sort();
     found
+}
+
+/// The file without comments and items for tests.
+fn code(file: &Path) -> String {
+    let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{file:?}: {error}"));
+    let mut lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let mut code = String::new();
+    while let Some(line) = lines.next() {
+        if line.trim_start() != "#[cfg(test)]" {
+            code.push_str(line);
+            code.push('\n');
+            continue;
+        }
+        let indent = &line[..line.len() - line.trim_start().len()];
+        let item = lines.find(|line| !line.trim_start().starts_with("#["));
+        if item.is_some_and(|item| !item.ends_with([';', ',', '}'])) {
+            lines.find(|line| line.strip_prefix(indent) == Some("}"));
+        }
+    }
+    code
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 #[test]
 fn every_file_of_a_test_program_is_one_of_its_modules() {
-    let mut roots = crate::files_named("main.rs");
+    let mut roots = crate::files(|name| name == "main.rs");
     roots.retain(|root| ["tests/main.rs", "e2e/main.rs"].iter().any(|end| root.ends_with(end)));
     assert!(roots.len() > 5, "test programs are found: {roots:?}");
     for root in roots {

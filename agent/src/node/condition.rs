@@ -68,7 +68,7 @@ fn condition(
         last_heartbeat_time: Some(seconds(now)),
         last_transition_time: Some(seconds(now)),
     };
-    conditions::succeeding(old, new)
+    conditions::keeping_time(old, new)
 }
 
 /// Whether two statuses are equal except for heartbeat times.

@@ -36,9 +36,7 @@ pub mod objects;
 pub mod read_write_once_pod;
 pub mod resources;
 
-/// The name that released versions exported. It is not in `compat`, which would import this
-/// module in a circle.
-pub use restart_policy as restart;
+pub use crate::compat::restart;
 
 #[cfg(test)]
 pub(crate) mod fake_api;

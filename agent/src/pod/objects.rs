@@ -14,7 +14,7 @@ use kube::runtime::watcher;
 use kube::{Client, Resource};
 use serde::de::DeserializeOwned;
 use skiff_api::selector::LabelSelector;
-use skiff_client::{Api, Cache, Key, Reflector};
+use skiff_client::{Api, Cache, Change, Key, Reflector};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -115,7 +115,6 @@ impl<K> Watched<K>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
         + DeserializeOwned
-        + PartialEq
         + Send
         + Sync
         + 'static,
@@ -187,15 +186,18 @@ async fn follow<K>(
     users: &Mutex<BTreeSet<String>>,
     wake: &Wake,
 ) where
-    K: Resource<DynamicType = ()> + DeserializeOwned + PartialEq + Send + 'static,
+    K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
 {
     let mut reflector = Reflector::new(api, config).keyed(Key::of_object);
-    let mut cache = Cache::default();
+    let mut newest = None;
     loop {
-        if !cache.apply(reflector.next().await, |object| Some(Arc::new(object))) {
-            continue;
+        // The list has at most one object, so it is complete as soon as that arrives.
+        match reflector.next().await {
+            Change::Listing => continue,
+            Change::Put(object) => newest = Some(Arc::new(object)),
+            Change::Delete(_) => newest = None,
+            Change::Listed(keys) => newest = newest.filter(|_| !keys.is_empty()),
         }
-        let newest = cache.values().next().cloned();
         let version = |object: &Option<Arc<K>>| {
             object.as_ref().and_then(|object| object.meta().resource_version.clone())
         };
@@ -203,7 +205,7 @@ async fn follow<K>(
         if known.as_ref() == Some(&version(&newest)) {
             continue;
         }
-        newest_tx.send_replace(Some(newest));
+        newest_tx.send_replace(Some(newest.clone()));
         // The first response is awaited in `get`.
         if known.is_some() {
             let users = users.lock().unwrap_or_else(PoisonError::into_inner).clone();

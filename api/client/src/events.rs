@@ -117,7 +117,9 @@ impl Recorder {
     /// Records an event.
     pub fn send(&self, event: Event) {
         if let Err(error) = self.0.try_send((event, Timestamp::now())) {
-            debug!(reason = &*error.into_inner().0.reason, "event dropped");
+            let Event { reason, regarding: ObjectReference { namespace, name, .. }, .. } =
+                error.into_inner().0;
+            debug!(reason = &*reason, namespace, name, "event dropped");
         }
     }
 }
@@ -153,10 +155,11 @@ impl Writer {
         let Err(error) = self.write(event, at).await else { return };
         let is_expected = is_namespace_terminating(&error)
             || matches!(&error, kube::Error::Api(status) if status.code == 404);
+        let (reason, ObjectReference { namespace, name, .. }) = (&*event.reason, &event.regarding);
         if self.options.warns && !is_expected {
-            warn!(reason = &*event.reason, error = chain(&error), "cannot record event");
+            warn!(reason, namespace, name, error = chain(&error), "cannot record event");
         } else {
-            debug!(reason = &*event.reason, error = chain(&error), "cannot record event");
+            debug!(reason, namespace, name, error = chain(&error), "cannot record event");
         }
     }
 

@@ -113,7 +113,7 @@ fn stamp(object: &mut Value, old: &Value, now: &Value) {
         }
         if condition["lastTransitionTime"].is_null() {
             condition.put(&["lastTransitionTime"], now.clone());
-            *condition = conditions::succeeding(conditions::of(&old["status"]), condition.take());
+            *condition = conditions::keeping_time(conditions::of(&old["status"]), condition.take());
         }
     }
 }

@@ -139,6 +139,7 @@ impl State {
             let user = self.authenticate(&mut parts, &info, audit.as_mut()).await?;
 
             // Authorize: check the user's right to this verb and resource, or answer 403.
+            // The gateway asks for all Secrets, and is judged on those that routes name.
             gateway::narrow(&user, &mut info, parts.uri.query().unwrap_or_default());
             self.authorize(&user, &info, audit.as_mut()).await?;
 

@@ -16,6 +16,10 @@ const MOVED: &[(&str, &str)] = &[
     ("skiff_gateway::proxy", "skiff_gateway::server"),
 ];
 
+/// Code that logs on behalf of many components. It is as verbose as the most verbose of them.
+const SHARED: &[&str] =
+    &["skiff_client::reflector", "skiff_client::events", "skiff_http", "skiff_metrics"];
+
 /// Reads a filter such as `info,skiff_proxy=debug`.
 pub(super) fn parse(filter: &str) -> Result<Targets, ParseError> {
     let given: Targets = filter.parse()?;
@@ -34,6 +38,13 @@ pub(super) fn parse(filter: &str) -> Result<Targets, ParseError> {
             }
         }
     }
+    let components = given.iter().filter(|(target, _)| target.starts_with("skiff_"));
+    let loudest = components.map(|(_, level)| level).max().unwrap_or(LevelFilter::OFF);
+    for shared in SHARED {
+        if !given.iter().any(|(target, _)| shared.starts_with(target)) {
+            all = all.with_target(*shared, loudest.max(level_of(&given, shared)));
+        }
+    }
     Ok(all)
 }
 
@@ -47,38 +58,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_api_server_follows_its_old_names() {
-        let filter = "info,skiff_apiserver::observe=debug,skiff_apiserver::registry=off";
-        let filter = parse(filter).unwrap();
-        assert_eq!(level_of(&filter, "skiff_apiserver::observability::mirror"), LevelFilter::DEBUG);
-        assert_eq!(level_of(&filter, "skiff_apiserver::stored::object"), LevelFilter::OFF);
-    }
-
-    #[test]
-    fn the_gateway_follows_its_old_names() {
-        let filter = parse("info,skiff_gateway::proxy=debug,skiff_gateway::policy=off").unwrap();
-        assert_eq!(level_of(&filter, "skiff_gateway::server::listen::stream"), LevelFilter::DEBUG);
-        assert_eq!(level_of(&filter, "skiff_gateway::filters::jwt"), LevelFilter::OFF);
-    }
-
-    #[test]
-    fn moved_modules_follow_their_old_and_their_new_names() {
+    fn moved_and_shared_modules_follow_their_old_and_their_new_names() {
+        let (veth, watches) = ("skiff_pod_network::veth", "skiff_client::reflector");
         let cases = [
-            ("info", LevelFilter::INFO),
-            ("info,skiff_agent=debug", LevelFilter::DEBUG),
-            ("info,skiff_agent=off", LevelFilter::OFF),
-            ("info,skiff_agent=debug,skiff_agent::network=warn", LevelFilter::WARN),
-            ("info,skiff_agent::network::veth=debug", LevelFilter::DEBUG),
-            ("info,skiff_agent::network::routes=debug", LevelFilter::INFO),
-            ("info,skiff_agent::pod=debug", LevelFilter::INFO),
-            ("info,skiff_agent=debug,skiff_pod_network=error", LevelFilter::ERROR),
+            ("info", veth, "info"),
+            ("info,skiff_agent=debug", veth, "debug"),
+            ("info,skiff_agent=off", veth, "off"),
+            ("info,skiff_agent=debug,skiff_agent::network=warn", veth, "warn"),
+            ("info,skiff_agent::network::veth=debug", veth, "debug"),
+            ("info,skiff_agent::network::routes=debug", veth, "info"),
+            ("info,skiff_agent=debug,skiff_pod_network=error", veth, "error"),
+            ("info,skiff_gateway::proxy=debug", "skiff_gateway::server::listen", "debug"),
+            ("info,skiff_gateway::policy=off", "skiff_gateway::filters::jwt", "off"),
+            ("info,skiff_apiserver::observe=off", "skiff_apiserver::observability::otlp", "off"),
+            ("info,skiff_apiserver::registry=debug", "skiff_apiserver::stored::object", "debug"),
+            ("info,skiff_proxy=debug", watches, "debug"),
+            ("info,skiff_proxy=off", watches, "info"),
+            ("info,skiff_proxy=debug,skiff_client=warn", watches, "warn"),
         ];
-        for (filter, expected) in cases {
-            assert_eq!(
-                level_of(&parse(filter).unwrap(), "skiff_pod_network::veth"),
-                expected,
-                "{filter}"
-            );
+        for (filter, target, expected) in cases {
+            assert_eq!(level_of(&parse(filter).unwrap(), target).to_string(), expected, "{filter}");
         }
     }
 }

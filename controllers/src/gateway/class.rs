@@ -20,7 +20,7 @@ pub(super) fn plan_status(class: &DynamicObject, now: Timestamp) -> Option<Value
         "observedGeneration": class.metadata.generation, "lastTransitionTime": meta::rfc3339(now),
     });
     let mut all = conditions::of(observed).to_vec();
-    let accepted = conditions::succeeding(&all, accepted);
+    let accepted = conditions::keeping_time(&all, accepted);
     let features: Value = FEATURES.lines().map(|name| json!({"name": name})).collect();
     if all.contains(&accepted) && observed["supportedFeatures"] == features {
         return None;

@@ -195,8 +195,9 @@ impl PodNetwork {
     ) -> Result<Ips, NetworkError> {
         let pair = VethPair::of(pod_uid);
         let _plugging = self.plugging.read().await;
-        // After a failure the pod keeps its addresses for the next attempt; `detach`
-        // releases them.
+
+        // Address: take one of each family from the node's range. After a failure the pod
+        // keeps them for the next attempt; `detach` releases them.
         for stack in &self.stacks {
             stack
                 .pool()
@@ -205,9 +206,13 @@ impl PodNetwork {
         }
         let pod_cidr = self.config.pod_cidr.primary();
         let ips = self.held(&pair.key).ok_or(NetworkError::NoAddress { pod_cidr })?;
+
+        // Connect: a veth pair from the sandbox to the node, with a route on each side.
         let (namespace, file) = PodNamespace::open(sandbox_pid)?;
         ensure_veth_pair(&self.node, &pair, pod_uid, file, ips, self.mtu).await?;
         self.attached().insert(pod_uid.to_owned(), namespace);
+
+        // Forward: lead the node's host ports to the pod.
         for stack in &self.stacks {
             stack.forward(&pair.key, ports).await?;
         }

@@ -275,7 +275,7 @@ impl View<'_> {
             message: (!verdict.message.is_empty()).then_some(verdict.message),
             observed_generation: self.pod.metadata.generation,
         };
-        conditions::succeeding(old, new)
+        conditions::keeping_time(old, new)
     }
 
     fn is_initialized(&self, init: &Container) -> bool {

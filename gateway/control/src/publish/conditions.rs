@@ -56,7 +56,7 @@ impl Conditions<'_> {
                 "message": new.message, "observedGeneration": self.generation,
                 "lastTransitionTime": self.now,
             });
-            conditions::succeeding(observed, new)
+            conditions::keeping_time(observed, new)
         });
         own.chain(observed.iter().filter(|old| old["type"].text().contains('/')).cloned()).collect()
     }

@@ -128,18 +128,23 @@ pub fn plan_service(
         return fragment;
     }
     for port in &service.ports {
+        // Endpoints: the ready pods to which this node sends the port's connections.
         let mut choice = choose(entry, service, port, node);
         if *name == reserved::api_service() {
             choice.lead_to_loopback(&node.ips);
         }
         let sticky = service.affinity_seconds.map(|seconds| Sticky::new(name, port, seconds));
         let offer = Offer { owner: format!("{name}:{}", port.name), choice, sticky };
+
+        // Frontends: each address and node port of the Service leads to a choice among them.
         for (key, policy) in frontends(service, port, node.family()) {
             if is_free(key, policy.is_external()) {
                 offer.add_frontend(&mut fragment, key, policy);
                 check_sources(&mut fragment, name, service, key);
             }
         }
+
+        // Affinity: chains that send a known client to its earlier endpoint.
         if let Some(sticky) = &offer.sticky {
             sticky.add_chains(&mut fragment, &offer.choice, node.cluster_cidr);
         }

@@ -1,0 +1,39 @@
+//! Things that the product does in one place only. Tests and benchmarks may have their own.
+
+/// A text that gives a second copy away, and the path at which it may stand.
+const HOMES: &[(&str, &str)] = &[
+    ("InitDone", "api/client/src/"),
+    ("source: Some(EventSource", "api/client/src/events.rs"),
+    ("CertVerifier for", "lib/http/"),
+    ("ClientConfig::builder", "lib/http/"),
+    ("client::conn::", "lib/http/"),
+    ("# TYPE", "lib/metrics/"),
+    ("TextEncoder", "lib/metrics/"),
+    ("serde_yaml::from_", "lib/yaml/"),
+    ("serde_saphyr", "lib/yaml/"),
+    (r#"{"match":"#, "network/host/src/nft/"),
+    ("apply_script", "network/"),
+];
+
+#[test]
+fn nothing_is_written_a_second_time() {
+    let mut found = Vec::new();
+    let mut at_home = vec![false; HOMES.len()];
+    for file in crate::files(|name| name.ends_with(".rs")) {
+        let path = file.strip_prefix(crate::repository()).unwrap().to_str().unwrap();
+        if ["test", "bench/", "examples/", "fuzzing"].iter().any(|part| path.contains(part)) {
+            continue;
+        }
+        let code = crate::code(&file);
+        for (at, (text, home)) in
+            HOMES.iter().enumerate().filter(|(_, (text, _))| code.contains(text))
+        {
+            match path.starts_with(home) {
+                true => at_home[at] = true,
+                false => found.push(format!("{path} has `{text}`; use {home}")),
+            }
+        }
+    }
+    assert!(found.is_empty(), "{}", found.join("\n"));
+    assert!(!at_home.contains(&false), "each text still marks its original: {at_home:?}");
+}
