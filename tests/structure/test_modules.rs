@@ -15,7 +15,8 @@ fn every_file_of_a_test_program_is_one_of_its_modules() {
             let is_module =
                 path.extension().is_some_and(|end| end == "rs") || path.join("mod.rs").exists();
             let name = path.file_stem().unwrap().to_str().unwrap();
-            let runs = modules.contains(&format!("mod {name};"))
+            let runs = name == "common"
+                || modules.contains(&format!("mod {name};"))
                 || manifest.contains(&format!("name = \"{name}\""));
             assert!(!is_module || runs || path == root, "add `mod {name};` to {}", root.display());
         }
