@@ -10,7 +10,7 @@ const HOMES: &[(&str, &str)] = &[
     (".handshake(TokioIo", "lib/http/"),
     ("# TYPE", "lib/metrics/"),
     ("TextEncoder", "lib/metrics/"),
-    ("serde_yaml::from_", "lib/yaml/"),
+    ("unsafe_libyaml", "lib/yaml/"),
     ("serde_saphyr", "lib/yaml/"),
     (r#"{"match":"#, "network/host/src/nft/"),
     ("apply_script", "network/"),

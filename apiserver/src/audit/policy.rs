@@ -279,6 +279,13 @@ rules:
     }
 
     #[test]
+    fn an_empty_item_is_an_object_and_a_list_is_none() {
+        let head = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules:\n- level: Metadata\n";
+        assert!(Policy::parse(&format!("{head}  resources:\n  - # group: ''\n")).is_ok());
+        assert!(Policy::parse(&format!("{head}  resources:\n  - [secrets]\n")).is_err());
+    }
+
+    #[test]
     fn invalid_policies_are_refused() {
         let head = "apiVersion: audit.k8s.io/v1\nkind: Policy\n";
         let cases = [

@@ -133,8 +133,13 @@ fn files_below(directory: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>
 
 /// Parses YAML documents or JSON.
 pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Value>> {
+    objects_of(skiff_yaml::read_all(text)?)
+}
+
+/// The objects in documents, with the items of lists in their place.
+pub(super) fn objects_of(documents: Vec<Value>) -> anyhow::Result<Vec<Value>> {
     let mut objects = Vec::new();
-    for document in skiff_yaml::read_all(text)? {
+    for document in documents {
         match document {
             object @ Value::Object(_) => flatten(object, &mut objects)?,
             other => bail!("expected an object with apiVersion and kind, found {other}"),

@@ -7,7 +7,7 @@ use std::fmt;
 pub struct Error {
     pub(crate) line: Option<usize>,
     pub(crate) column: Option<usize>,
-    why: String,
+    pub(crate) why: String,
     /// A likely cause, such as a quote that was opened earlier.
     pub(crate) hint: Option<String>,
 }

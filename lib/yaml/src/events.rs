@@ -35,6 +35,7 @@ pub(crate) enum Kind {
     Scalar {
         text: String,
         plain: bool,
+        double_quoted: bool,
     },
     Alias(String),
 }
@@ -98,7 +99,8 @@ unsafe fn copy(event: &sys::yaml_event_t) -> Option<Event> {
                 let bytes = std::slice::from_raw_parts(scalar.value, scalar.length as usize);
                 let text = String::from_utf8_lossy(bytes).into_owned();
                 let plain = scalar.style == sys::YAML_PLAIN_SCALAR_STYLE;
-                (Kind::Scalar { text, plain }, scalar.anchor, scalar.tag)
+                let double_quoted = scalar.style == sys::YAML_DOUBLE_QUOTED_SCALAR_STYLE;
+                (Kind::Scalar { text, plain, double_quoted }, scalar.anchor, scalar.tag)
             }
             _ => return None,
         };

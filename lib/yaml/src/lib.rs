@@ -6,12 +6,12 @@
 //! their types, and `node` converts them.
 //!
 //! Where one document is expected, Kubernetes ignores further ones; this reader refuses them
-//! unless they are empty. It also refuses `[a:]` and `"\'"` as its parser does, and takes a few
-//! valid texts that Kubernetes refuses, such as `[a?b]`.
+//! unless they are empty. It takes a few valid texts that Kubernetes refuses, such as `[a?b]`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod events;
+mod mask;
 mod node;
 mod scalar;
 mod tree;
@@ -29,7 +29,7 @@ pub use encoding::decode;
 pub use error::Error;
 pub use node::{Content, Node};
 pub use scalar::Scalar;
-use tree::{Size, Tree};
+use tree::{Keys, Size, Tree};
 pub use write::write;
 
 /// Greatest size of a document from a client, with aliases expanded. It may have as much text
@@ -56,6 +56,16 @@ pub fn read(text: &str) -> Result<Value, Error> {
 
 /// Reads all documents in YAML or JSON, as `kubectl -f` does. Empty ones are left out.
 pub fn read_all(text: &str) -> Result<Vec<Value>, Error> {
+    documents(text, Keys::Kubernetes)
+}
+
+/// Reads the resources or patches of a kustomization. Unlike in [`read_all`], a key stays as it
+/// is written, and a merge overrides none.
+pub fn read_all_as_kustomize(text: &str) -> Result<Vec<Value>, Error> {
+    documents(text, Keys::Kustomize)
+}
+
+fn documents(text: &str, keys: Keys) -> Result<Vec<Value>, Error> {
     if is_like_json(text)
         && let Ok(values) = serde_json::Deserializer::from_str(text).into_iter().collect()
     {
@@ -67,7 +77,7 @@ pub fn read_all(text: &str) -> Result<Vec<Value>, Error> {
     if !text.ends_with('\n') {
         text.push('\n');
     }
-    let tree = Tree::parse(&text, Size::for_file(&text))?;
+    let tree = Tree::parse_with(&text, Size::for_file(&text), keys)?;
     tree.documents.iter().filter(|node| !node.is_null()).map(|node| node.to_value()).collect()
 }
 

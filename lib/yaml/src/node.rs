@@ -61,7 +61,7 @@ impl Node {
 }
 
 /// A field that takes text gets any scalar as it is written, as in go-yaml. Null is an empty
-/// text or list.
+/// text, list or object.
 impl<'de> Deserializer<'de> for &Node {
     type Error = Error;
 
@@ -93,6 +93,21 @@ impl<'de> Deserializer<'de> for &Node {
         if self.is_null() { &empty } else { self }.deserialize_any(visitor)
     }
 
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        let empty = Node { line: self.line, content: Content::Object(Vec::new()) };
+        match self.content {
+            // serde would take its items for the fields.
+            Content::List(_) => Err(Error::new(self.line, "expected an object, not a list")),
+            _ if self.is_null() => (&empty).deserialize_any(visitor),
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         if self.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
     }
@@ -113,7 +128,7 @@ impl<'de> Deserializer<'de> for &Node {
 
     serde::forward_to_deserialize_any! {
         bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str bytes byte_buf unit unit_struct
-        newtype_struct tuple tuple_struct map struct identifier ignored_any
+        newtype_struct tuple tuple_struct map identifier ignored_any
     }
 }
 

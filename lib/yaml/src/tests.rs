@@ -216,6 +216,12 @@ fn settings_keep_their_spelling_where_text_is_expected() {
 }
 
 #[test]
+fn kustomize_keeps_keys_and_lets_no_merge_override_them() {
+    let read = read_all_as_kustomize("y: a\non: b\nk: own\n<<: {k: base, l: base}").unwrap();
+    assert_eq!(read, [json!({"y": "a", "on": "b", "k": "own", "l": "base"})]);
+}
+
+#[test]
 fn documents_are_separated() {
     let text = "# first\n---\na: 1\n---\n---\na: 2\n...\n---\nnull\n";
     assert_eq!(read_all(text).unwrap(), [json!({"a": 1}), json!({"a": 2})]);

@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use crate::events::{self, Event, Kind};
 use crate::scalar::STANDARD_TAG;
-use crate::{Content, Error, Node, Scalar};
+use crate::{Content, Error, Node, Scalar, mask};
 
 /// Greatest depth, with aliases expanded.
 const DEPTH: usize = 128;
@@ -42,9 +42,33 @@ pub(crate) struct Tree {
     pub(crate) duplicates: Vec<Error>,
 }
 
+/// Whose rules make the keys of an object.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum Keys {
+    #[default]
+    Kubernetes,
+    /// A key stays as it is written, and a merge overrides none.
+    Kustomize,
+}
+
 impl Tree {
     pub(crate) fn parse(text: &str, limit: Size) -> Result<Self, Error> {
-        let mut builder = Builder { limit, ..Builder::default() };
+        Self::parse_with(text, limit, Keys::Kubernetes)
+    }
+
+    pub(crate) fn parse_with(text: &str, limit: Size, keys: Keys) -> Result<Self, Error> {
+        let builder = |is_masked| Builder { limit, keys, is_masked, ..Builder::default() };
+        Self::build(text, builder(false)).or_else(|error| {
+            let may_help =
+                matches!(&*error.why, "found unexpected ':'" | "found unknown escape character");
+            match may_help.then(|| mask::apply(text)).flatten() {
+                Some(masked) => Self::build(&masked, builder(true)),
+                None => Err(error),
+            }
+        })
+    }
+
+    fn build(text: &str, mut builder: Builder) -> Result<Self, Error> {
         match events::read(text, |event| builder.push(event)) {
             Ok(()) => Ok(builder.tree),
             Err(error) => Err(builder.explain(error)),
@@ -99,6 +123,8 @@ struct Builder {
     anchored: Vec<Option<Built>>,
     size: Size,
     limit: Size,
+    keys: Keys,
+    is_masked: bool,
 }
 
 impl Builder {
@@ -129,9 +155,10 @@ impl Builder {
                 self.count(line, built.size, built.height)?;
                 self.add(built, None, line, false);
             }
-            Kind::Scalar { mut text, plain } => {
-                size.text += text.len();
-                self.count(line, size, 0)?;
+            Kind::Scalar { mut text, plain, double_quoted } => {
+                if self.is_masked {
+                    text = mask::remove(&text, double_quoted);
+                }
                 let is_merge_key = text == "<<" && may_merge(plain, tag.as_deref());
                 let scalar = match tag {
                     Some(tag) => {
@@ -140,6 +167,9 @@ impl Builder {
                     None if plain => Scalar::of(&text),
                     None => Scalar::Text,
                 };
+                // Decoded `!!binary` can be longer than its source.
+                size.text += text.len();
+                self.count(line, size, 0)?;
                 let node = Rc::new(Node { line, content: Content::Scalar(scalar, text) });
                 self.add(Built { node, size, height: 0 }, anchor, line, is_merge_key);
             }
@@ -208,7 +238,12 @@ impl Builder {
     /// the keys before it, unlike in the specification.
     fn entries(&mut self, children: &[Child]) -> Result<Vec<(String, Rc<Node>)>, Error> {
         let (mut entries, mut lines) = (Vec::new(), Vec::new());
-        for [key, value] in children.as_chunks().0 {
+        let as_kustomize = self.keys == Keys::Kustomize;
+        let mut pairs: Vec<&[Child; 2]> = children.as_chunks().0.iter().collect();
+        if as_kustomize {
+            pairs.sort_by_key(|[key, _]| !key.is_merge_key);
+        }
+        for [key, value] in pairs {
             if key.is_merge_key {
                 let why = "map merge requires map or sequence of maps as the value";
                 let merged = merged(&value.node).ok_or_else(|| Error::new(value.line, why))?;
@@ -220,6 +255,7 @@ impl Builder {
                 continue;
             }
             let name = match &key.node.content {
+                Content::Scalar(_, text) if as_kustomize => Some(text.clone()),
                 Content::Scalar(scalar, text) => scalar.to_key(text),
                 _ => None,
             };

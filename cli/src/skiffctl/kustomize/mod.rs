@@ -166,8 +166,8 @@ fn apply_fields(
         if path.is_dir() {
             own.extend(accumulate(&path, Vec::new(), depth + 1)?);
         } else if path.is_file() {
-            let parsed =
-                manifest::read(&file_in(directory, &name)?).and_then(|text| manifest::parse(&text));
+            let parsed = manifest::read(&file_in(directory, &name)?)
+                .and_then(|text| manifest::objects_of(skiff_yaml::read_all_as_kustomize(&text)?));
             own.extend(parsed.with_context(|| format!("resource {name}"))?);
         } else {
             bail!(

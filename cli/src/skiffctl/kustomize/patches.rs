@@ -33,7 +33,7 @@ pub(super) fn run(
             }
             None => (text(&entry["patch"]), "patch".to_owned()),
         };
-        for patch in skiff_yaml::read_all(&content).with_context(|| shown.clone())? {
+        for patch in skiff_yaml::read_all_as_kustomize(&content).with_context(|| shown.clone())? {
             apply(&patch, &entry["target"], objects).with_context(|| shown.clone())?;
         }
     }

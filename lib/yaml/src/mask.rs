@@ -1,0 +1,36 @@
+//! Hides from libyaml what only the parser of Kubernetes reads: `[a:]`, `{a:}` and `"\'"`.
+//!
+//! Only the parser knows which of them are in brackets or quotes. So all get a mark, which is
+//! taken out of the scalars again. The marks are noncharacters of Unicode.
+
+/// Follows a colon before `,`, `]` or `}`.
+const AFTER_COLON: char = '\u{fdd0}';
+
+/// Replaces the backslash before a `'`.
+const BACKSLASH: char = '\u{fdd1}';
+
+/// The text with marks; `None` if it needs none, or may have such characters of its own.
+pub(crate) fn apply(text: &str) -> Option<String> {
+    let lower = text.to_ascii_lowercase();
+    if text.contains([AFTER_COLON, BACKSLASH])
+        || lower.contains("\\ufdd")
+        || lower.contains("\\u0000fdd")
+    {
+        return None;
+    }
+    let (mut masked, mut is_escape) = (String::new(), false);
+    for (at, letter) in text.char_indices() {
+        let rest = &text[at + letter.len_utf8()..];
+        is_escape = letter == '\\' && !is_escape;
+        masked.push(if is_escape && rest.starts_with('\'') { BACKSLASH } else { letter });
+        if letter == ':' && rest.starts_with([',', ']', '}']) {
+            masked.push(AFTER_COLON);
+        }
+    }
+    (masked.len() > text.len()).then_some(masked)
+}
+
+/// A scalar without the marks.
+pub(crate) fn remove(scalar: &str, double_quoted: bool) -> String {
+    scalar.replace(AFTER_COLON, "").replace(BACKSLASH, if double_quoted { "" } else { "\\" })
+}
