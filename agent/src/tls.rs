@@ -120,7 +120,6 @@ pub(crate) fn addresses(certificate_pem: &str) -> Option<Vec<IpAddr>> {
 /// The authenticated client. The handshake has verified its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// The API server.
     ApiServer,
     /// Another node.
     Node,

@@ -30,7 +30,6 @@ use crate::response::json_response;
 /// The Kubernetes version whose API is served.
 pub const KUBERNETES_VERSION: &str = "v1.35.0";
 
-/// All discovery documents.
 pub(crate) struct Discovery {
     kinds: Arc<Kinds>,
     /// The aggregated document of all groups but the core group, for one catalogue.
@@ -166,7 +165,6 @@ fn group(name: &str, versions: &[&str]) -> Value {
     json!({"name": name, "versions": versions, "preferredVersion": versions.first()})
 }
 
-/// The advertised verbs of a resource.
 fn verbs(resource: &Resource) -> &'static [&'static str] {
     if resource.is_dropped() { &[] } else { resource.verbs }
 }

@@ -14,7 +14,6 @@ use skiff_store::{Snapshot, Stats, Store};
 
 use crate::request_info::RequestInfo;
 
-/// The metrics of one server.
 pub(crate) struct Metrics {
     registry: Registry,
     requests: IntCounterVec,
@@ -37,7 +36,6 @@ impl Drop for Running {
     }
 }
 
-/// The labels of one request.
 #[derive(Clone, Copy)]
 struct Labels {
     verb: &'static str,
@@ -85,7 +83,6 @@ impl Labels {
 }
 
 impl Metrics {
-    /// Registers all metrics.
     pub(crate) fn new() -> Result<Self, prometheus::Error> {
         let registry = Registry::new();
         let requests = IntCounterVec::new(

@@ -29,7 +29,6 @@ use crate::response::json_response;
 /// not accept gzip.
 const PIECE: usize = 64 * 1024;
 
-/// One of the documents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Document {
     /// OpenAPI version 2 of the whole API, as JSON.

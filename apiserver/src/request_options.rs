@@ -11,9 +11,7 @@ use crate::error::ApiError;
 /// Options in the query of a request.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Options {
-    /// `labelSelector`
     pub(crate) label_selector: String,
-    /// `fieldSelector`
     pub(crate) field_selector: String,
     /// `limit`; 0 means no limit.
     pub(crate) limit: usize,
@@ -21,13 +19,11 @@ pub(crate) struct Options {
     pub(crate) continue_token: String,
     /// `resourceVersion`, `None` when absent or empty.
     pub(crate) resource_version: Option<u64>,
-    /// `resourceVersionMatch`
     pub(crate) version_match: Option<VersionMatch>,
     /// `timeoutSeconds`
     pub(crate) timeout: Option<Duration>,
     /// `allowWatchBookmarks`
     pub(crate) bookmarks: bool,
-    /// `sendInitialEvents`
     pub(crate) send_initial_events: Option<bool>,
     /// `dryRun=All`
     pub(crate) dry_run: bool,
@@ -35,15 +31,10 @@ pub(crate) struct Options {
     pub(crate) field_validation: Validation,
     /// `pretty=true`
     pub(crate) pretty: bool,
-    /// `gracePeriodSeconds`
     pub(crate) grace_period_seconds: Option<i64>,
-    /// `propagationPolicy`
     pub(crate) propagation_policy: Option<String>,
-    /// `orphanDependents`
     pub(crate) orphan_dependents: Option<bool>,
-    /// `force`
     pub(crate) force: Option<bool>,
-    /// `fieldManager`
     pub(crate) field_manager: String,
     /// `includeObject` of Tables.
     pub(crate) include_object: IncludeObject,
@@ -72,7 +63,6 @@ pub(crate) enum Policy {
     Foreground,
 }
 
-/// `resourceVersionMatch`
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VersionMatch {
     /// The state at exactly this revision.
@@ -94,12 +84,9 @@ impl Default for Validation {
 /// Part of each object in the rows of a Table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum IncludeObject {
-    /// Nothing.
     None,
-    /// Only metadata.
     #[default]
     Metadata,
-    /// The whole object.
     Object,
 }
 

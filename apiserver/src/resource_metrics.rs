@@ -21,9 +21,7 @@ use crate::response::json_response;
 use crate::stored::Objects;
 use crate::stream::{Streams, node_of};
 
-/// API group.
 pub(crate) const GROUP: &str = "metrics.k8s.io";
-/// API version.
 pub(crate) const VERSION: &str = "v1beta1";
 /// Plural, kind and whether it is namespaced, of each resource.
 pub(crate) const RESOURCES: [(&str, &str, bool); 2] =

@@ -22,7 +22,6 @@ use crate::request_info::RequestInfo;
 use crate::response::json_response;
 use crate::user::UserInfo;
 
-/// Name of the subresource.
 const SUBRESOURCE: &str = "scheduling";
 /// Time-out for the answer of the leading master.
 const TIMEOUT: Duration = Duration::from_secs(10);

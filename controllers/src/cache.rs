@@ -92,7 +92,6 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
             .push(Box::new(subscriber));
     }
 
-    /// The object of this key.
     pub(crate) fn get(&self, key: &Key) -> Option<Arc<K>> {
         self.read().objects.get(key).cloned()
     }
@@ -102,7 +101,6 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         self.read().objects.values().cloned().collect()
     }
 
-    /// The objects of one namespace.
     pub(crate) fn in_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
         let state = self.read();
         let start = Key::new(namespace, "");

@@ -36,7 +36,6 @@ pub(crate) struct Context {
     pub(crate) client: Client,
     /// The cluster as the watches show it.
     pub(crate) caches: Arc<Caches>,
-    /// Records events.
     pub(crate) events: Recorder,
     /// The configuration that `run` got.
     pub(crate) config: Arc<Config>,
@@ -87,19 +86,13 @@ macro_rules! caches {
 caches! {
     /// Pods, without the fields that only the kubelet reads.
     pods: Pod { strip: pods::strip, index: pods::index },
-    /// ReplicaSets.
     replica_sets: ReplicaSet,
-    /// ReplicationControllers.
     replication_controllers: ReplicationController,
-    /// Deployments.
     deployments: Deployment,
-    /// Services.
     services: Service,
     /// EndpointSlices, indexed by service (`indexes::service_term`).
     slices: EndpointSlice { index: indexes::index_slice },
-    /// Endpoints.
     endpoints: Endpoints,
-    /// Namespaces.
     namespaces: Namespace,
     /// Nodes, without their list of images.
     nodes: Node { strip: strip_images },
@@ -109,11 +102,8 @@ caches! {
     events: PartialObjectMeta<Event> { strip: strip_event },
     /// Bootstrap tokens, with which nodes join.
     bootstrap_tokens: Secret where "type=bootstrap.kubernetes.io/token",
-    /// CertificateSigningRequests.
     signing_requests: CertificateSigningRequest,
-    /// DaemonSets.
     daemon_sets: DaemonSet,
-    /// StatefulSets.
     stateful_sets: StatefulSet,
     /// ControllerRevisions, the templates of DaemonSets and StatefulSets, indexed like
     /// pods by their controller or, without one, by namespace.
@@ -122,19 +112,13 @@ caches! {
     },
     /// Jobs, indexed like pods by their controller or, without one, by namespace.
     jobs: Job { index: |job| vec![pods::owner_term(&job.metadata)] },
-    /// CronJobs.
     cron_jobs: CronJob,
-    /// HorizontalPodAutoscalers.
     autoscalers: HorizontalPodAutoscaler,
-    /// ResourceQuotas.
     resource_quotas: ResourceQuota,
-    /// PodDisruptionBudgets.
     disruption_budgets: PodDisruptionBudget,
     /// PersistentVolumes, indexed by the claim that they refer to.
     volumes: PersistentVolume { index: indexes::index_volume },
-    /// PersistentVolumeClaims.
     claims: PersistentVolumeClaim,
-    /// StorageClasses.
     storage_classes: StorageClass,
     /// The settings of load balancers.
     balancer_settings: ConfigMap

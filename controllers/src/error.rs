@@ -3,7 +3,6 @@
 
 pub(crate) use skiff_client::{chain, is_namespace_terminating};
 
-/// Error of a pass.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     /// The API server refused or could not be reached.
@@ -79,7 +78,6 @@ pub(crate) fn is_not_found(err: &kube::Error) -> bool {
     matches!(err, kube::Error::Api(status) if status.code == 404)
 }
 
-/// The object exists already.
 pub(crate) fn is_already_exists(err: &kube::Error) -> bool {
     matches!(err, kube::Error::Api(status) if status.is_already_exists())
 }

@@ -36,7 +36,6 @@ struct Expected {
 }
 
 impl<K: Clone + Eq + Hash> Expectations<K> {
-    /// No expectations.
     pub(crate) fn new() -> Self {
         Self(Mutex::new(HashMap::new()))
     }

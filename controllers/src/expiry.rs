@@ -26,7 +26,6 @@ use crate::meta::{self, Key};
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};
 
-/// Lifetime of an Event.
 const EVENT_LIFETIME: Duration = Duration::from_secs(3600);
 /// Lifetime of a signing request after its answer.
 const ANSWERED_LIFETIME: Duration = Duration::from_secs(3600);

@@ -7,7 +7,6 @@ use prometheus::{
     register_histogram_vec, register_int_counter_vec, register_int_gauge_vec,
 };
 
-/// The series of one queue.
 #[derive(Clone)]
 pub(crate) struct QueueMetrics {
     pub(crate) depth: IntGauge,

@@ -29,11 +29,9 @@ pub(crate) const BURST: usize = 500;
 /// An action on a pod, as an event reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Create the pod.
     Create,
     /// Change its metadata.
     Update,
-    /// Delete it.
     Delete,
 }
 
@@ -131,7 +129,6 @@ impl OwnedPods<'_> {
         in_batches(pods, |pod| self.create_one(pod)).await
     }
 
-    /// Makes a pod.
     pub(crate) async fn create_one(&self, pod: impl Borrow<Pod>) -> Result<Made, Error> {
         let pod = pod.borrow();
         match self.api.create(&PostParams::default(), pod).await {

@@ -40,13 +40,11 @@ const QUARANTINE: Duration = Duration::from_secs(40);
 /// Subject of a pass.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Task {
-    /// One pod.
     Pod(Key),
     /// The number of ended pods.
     Ended,
 }
 
-/// The pod garbage collector.
 pub(crate) struct PodCollector {
     context: Context,
     countdowns: Countdowns<Key>,

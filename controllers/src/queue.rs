@@ -77,7 +77,6 @@ struct Failures {
 }
 
 impl<K: Clone + Eq + Hash> Queue<K> {
-    /// An empty queue.
     pub(crate) fn new() -> Self {
         let state = State {
             ready: VecDeque::new(),

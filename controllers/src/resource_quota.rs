@@ -52,7 +52,6 @@ const PAGE: u32 = 500;
 /// namespace.
 pub(crate) type Deleted = Arc<dyn Fn(&str, &str, &str) + Send + Sync>;
 
-/// The quota controller.
 pub(crate) struct ResourceQuotas {
     context: Context,
     /// Time of the last count of each quota.

@@ -65,7 +65,6 @@ impl Targets {
         Ok(Api::namespaced_with(self.client.clone(), namespace, &resource))
     }
 
-    /// The target's scale.
     pub(crate) async fn scale(
         &self,
         namespace: &str,

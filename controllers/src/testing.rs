@@ -88,7 +88,6 @@ pub(crate) fn meta(name: &str) -> ObjectMeta {
     }
 }
 
-/// Labels from pairs.
 pub(crate) fn labels(pairs: &[(&str, &str)]) -> Option<std::collections::BTreeMap<String, String>> {
     Some(pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect())
 }

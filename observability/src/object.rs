@@ -251,13 +251,11 @@ impl Object {
         self.metadata.labels.get("kubernetes.io/service-name").map(String::as_str)
     }
 
-    /// The selector of a Service.
     pub(crate) fn selector(&self) -> impl Iterator<Item = (&String, &str)> {
         let pairs = self.spec.selector.as_object().into_iter().flatten();
         pairs.filter_map(|(key, value)| Some((key, value.as_str()?)))
     }
 
-    /// Whether this Service selects `pod`.
     pub(crate) fn selects(&self, pod: &Self) -> bool {
         let has =
             |(key, value)| pod.metadata.labels.get::<String>(key).is_some_and(|own| own == value);

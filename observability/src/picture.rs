@@ -20,7 +20,6 @@ pub struct Item {
     /// Id of its controller; for an EndpointSlice, of its Service.
     #[serde(skip_serializing_if = "Option::is_none")]
     owner: Option<String>,
-    /// The node of a pod.
     #[serde(skip_serializing_if = "String::is_empty")]
     node: String,
     /// Ids of the objects to which it sends traffic.

@@ -67,7 +67,6 @@ pub(crate) struct Flow {
     packets: u64,
 }
 
-/// State of a node's rules.
 pub(crate) enum Rules {
     Behind,
     /// With the time of the pass, if the report reaches back that far.

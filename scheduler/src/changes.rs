@@ -8,7 +8,6 @@ use std::ops::BitOr;
 use crate::filter::Refusal;
 use crate::place::Unschedulable;
 
-/// A set of kinds of changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Changes(u8);
 

@@ -26,7 +26,6 @@ pub struct Cluster {
     nodes: Vec<NodeInfo>,
     /// The version of each node.
     versions: Vec<u64>,
-    /// The newest version.
     version: u64,
     /// Version of the last change that affects other nodes too: a new node, a
     /// label, a namespace.
@@ -67,7 +66,6 @@ impl Cluster {
         changed.map(|(index, _)| index)
     }
 
-    /// The newest version.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }

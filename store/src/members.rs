@@ -112,7 +112,6 @@ pub(crate) struct Refusal {
 }
 
 impl Refusal {
-    /// A temporary refusal.
     pub(crate) fn for_now(why: impl Into<String>) -> Self {
         Self { why: why.into(), passing: true }
     }

@@ -171,12 +171,10 @@ impl StateMachine {
         self.revision = self.revision.max(revision);
     }
 
-    /// The live entries.
     pub(crate) fn entries(&self) -> &Entries {
         &self.entries
     }
 
-    /// The newest revision.
     pub(crate) fn revision(&self) -> Revision {
         self.revision
     }

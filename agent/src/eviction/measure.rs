@@ -32,7 +32,6 @@ pub(super) async fn running(meter: &Meter, kind: Kind) -> Result<BTreeMap<String
 /// Parts of a pod to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Place {
-    /// Its volumes.
     pub(super) volumes: bool,
     /// Writable layers and logs of containers.
     pub(super) containers: bool,

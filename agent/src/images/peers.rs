@@ -141,7 +141,6 @@ struct Candidate {
     address: SocketAddr,
     /// Whether its status lists the image.
     has: bool,
-    /// Whether it is ready.
     ready: bool,
 }
 

@@ -26,9 +26,7 @@ const FILE: &str = "identity.json";
 pub(crate) struct Identity {
     /// The cluster's CA.
     pub(crate) ca_pem: String,
-    /// The certificate.
     pub(crate) certificate_pem: String,
-    /// Its key.
     pub(crate) key_pem: String,
 }
 

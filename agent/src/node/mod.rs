@@ -96,7 +96,6 @@ pub struct NodeAgent {
     facts_tx: watch::Sender<NodeFacts>,
     /// The devices for pods, once they are detected.
     devices: OnceLock<Arc<Devices>>,
-    /// The node's podCIDR.
     pod_cidr: OnceLock<skiff_ip::Cidrs>,
     pod_cidr_changed: Notify,
     /// The node's addresses, the preferred one first.
@@ -149,7 +148,6 @@ impl NodeAgent {
         &self.machine.kernel
     }
 
-    /// The node's resources.
     fn capacity(&self) -> BTreeMap<String, Quantity> {
         let mut resources =
             self.machine.resources(self.config.max_pods, &self.config.extended_resources);

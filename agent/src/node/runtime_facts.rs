@@ -29,7 +29,6 @@ type Question = BoxFuture<'static, Result<(Version, Vec<Image>)>>;
 pub(super) struct Facts {
     /// The runtime's version, once known.
     pub(super) version: Option<Version>,
-    /// Its images.
     pub(super) images: Vec<ContainerImage>,
     /// The error of the last request.
     pub(super) silence: Option<String>,

@@ -26,7 +26,6 @@ impl PodWorkers {
         self.inboxes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The inbox of one pod.
     pub(super) fn get(&self, uid: &str) -> Option<Arc<Inbox>> {
         self.inboxes().get(uid).cloned()
     }

@@ -73,7 +73,6 @@ pub(super) fn dial_error(to: &str, error: &std::io::Error) -> String {
 }
 
 impl Request {
-    /// The URL of the request.
     fn url(&self) -> String {
         let scheme = if self.tls { "https" } else { "http" };
         format!("{scheme}://{}{}", self.authority(), self.path)

@@ -534,7 +534,6 @@ fn stalled(name: &str) -> RuntimeError {
     RuntimeError::Refused(format!("no progress for {minutes} minutes while pulling {name}"))
 }
 
-/// Whether a container has a terminal.
 async fn has_terminal(client: &bollard::Docker, id: &str) -> Result<bool> {
     let found = client.inspect_container(id, None::<query::InspectContainerOptions>).await;
     Ok(found.map_err(from_docker)?.config.and_then(|config| config.tty).unwrap_or(false))

@@ -23,7 +23,6 @@ pub(super) const CPU_PERIOD_US: i64 = 100_000;
 const LOG_MAX_SIZE: &str = "10m";
 const LOG_MAX_FILES: &str = "5";
 
-/// The body of a create call.
 pub(super) fn create_body(spec: &ContainerSpec) -> ContainerCreateBody {
     ContainerCreateBody {
         hostname: spec.hostname.clone(),

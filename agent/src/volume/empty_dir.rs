@@ -18,9 +18,7 @@ use super::mounts;
 pub(super) enum Medium {
     /// The disk. Eviction enforces the size limit.
     Disk,
-    /// In memory.
     Memory {
-        /// Maximum size.
         size_bytes: Option<i64>,
     },
     /// Huge pages of this size in bytes.

@@ -65,7 +65,6 @@ impl Env {
         })
     }
 
-    /// All functions of this name.
     pub(crate) fn functions(&self, name: &str) -> impl Iterator<Item = &'static Function> {
         let libraries = STANDARD.iter().chain(&self.libraries);
         libraries.flat_map(|library| library.iter()).filter(move |function| function.name == name)
@@ -84,7 +83,6 @@ pub struct CompileError {
     text: String,
 }
 
-/// Errors that are printed.
 const MAX_ERRORS: usize = 20;
 
 impl CompileError {

@@ -39,7 +39,6 @@ impl Range {
     /// A size that nothing is known of.
     pub(crate) const UNKNOWN: Range = Range { min: 0, max: u64::MAX };
 
-    /// Exactly this.
     pub(crate) const fn of(exact: u64) -> Range {
         Range { min: exact, max: exact }
     }
@@ -67,7 +66,6 @@ impl Range {
 #[derive(Debug, Clone)]
 pub struct Operand {
     pub(crate) ty: Type,
-    /// Cost of evaluating it.
     pub(crate) cost: Range,
     /// Characters, bytes, items or entries.
     pub(crate) size: Option<Range>,
@@ -241,7 +239,6 @@ pub(crate) fn from_bytes(args: &[Operand]) -> CallEstimate {
     }
 }
 
-/// `a in list`
 pub(crate) fn in_list(args: &[Operand]) -> CallEstimate {
     cost(args[1].size())
 }

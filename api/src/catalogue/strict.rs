@@ -28,7 +28,6 @@ pub fn field_problems(body: &[u8], unknown: &[String]) -> Vec<String> {
     found.iter().cloned().chain(moved).map(|(problem, path)| problem.about(&path)).collect()
 }
 
-/// Problem with a field.
 #[derive(Debug, Clone, Copy)]
 enum Problem {
     Unknown,

@@ -2,7 +2,6 @@
 
 use super::label::{LabelSelector, Operator, Requirement, SelectorError};
 
-/// Parses a selector.
 pub(super) fn selector(text: &str) -> Result<LabelSelector, SelectorError> {
     Parser { tokens: lex(text), at: 0 }.selector()
 }

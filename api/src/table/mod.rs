@@ -58,7 +58,6 @@ impl Column {
         }
     }
 
-    /// A text column.
     pub(crate) const fn text(name: &'static str, description: &'static str) -> Column {
         Column::new(name, "string", 0, description)
     }
@@ -169,7 +168,6 @@ pub(crate) fn balancer(object: &Value) -> Option<String> {
     (!all.is_empty()).then(|| all.join(","))
 }
 
-/// A condition of an object by type.
 pub(crate) fn condition<'a>(object: &'a Value, r#type: &str) -> Option<&'a Value> {
     conditions::find(conditions::of(&object["status"]), r#type)
 }

@@ -33,7 +33,6 @@ impl Addresses {
         all.saturating_sub(2)
     }
 
-    /// A free address.
     pub(super) fn pick(&self, free: impl Fn(&IpAddr) -> bool) -> Option<IpAddr> {
         let size = self.size();
         // As upstream, 16 to 256 low addresses are reserved for explicit requests.
@@ -60,7 +59,6 @@ impl Addresses {
     }
 }
 
-/// A range of ports.
 #[derive(Debug, Clone)]
 pub(super) struct Ports {
     range: RangeInclusive<u16>,
@@ -71,7 +69,6 @@ impl Ports {
         Self { range }
     }
 
-    /// A free port.
     pub(super) fn pick(&self, free: impl Fn(u16) -> bool) -> Option<u16> {
         let (first, last) = (u32::from(*self.range.start()), u32::from(*self.range.end()));
         let size = last - first + 1;

@@ -27,7 +27,6 @@ const GROUP_STEP: usize = 100;
 const VERSION_PRIORITY: usize = 100;
 const VERSION_STEP: usize = 10;
 
-/// One write.
 #[derive(Debug, PartialEq)]
 enum Step {
     Create(Value),

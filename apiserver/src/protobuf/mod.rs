@@ -21,7 +21,6 @@ use skiff_api::shape::{Field, Shape, Struct};
 use table::{Entry, Numbers};
 use wire::{Reader, Wire};
 
-/// The media type.
 pub(crate) const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 
 const MAGIC: &[u8] = b"k8s\0";

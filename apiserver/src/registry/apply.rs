@@ -20,7 +20,6 @@ use crate::stored::{object, scale};
 /// Attempts to create or update an object that others delete and create meanwhile.
 const ATTEMPTS: usize = 4;
 
-/// A configuration to apply.
 pub(super) struct Configuration {
     /// The configuration as sent.
     sent: Value,

@@ -95,7 +95,6 @@ pub(super) fn check_problems(
 
 /// A parsed body, and its source for problems with its fields.
 pub(crate) struct Parsed<'a> {
-    /// The value.
     pub(crate) value: Value,
     pub(crate) source: Source<'a>,
 }

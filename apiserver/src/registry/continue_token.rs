@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::ApiError;
 
-/// A decoded token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ContinueToken {
     v: String,
@@ -49,7 +48,6 @@ impl ContinueToken {
         now.as_second().saturating_sub(self.since).unsigned_abs() > LIFETIME.as_secs()
     }
 
-    /// Encodes the token for the client.
     pub(crate) fn encode(&self) -> String {
         URL_SAFE_NO_PAD.encode(
             serde_json::json!({"v": self.v, "rv": self.rv, "start": self.start, "since": self.since})
@@ -57,7 +55,6 @@ impl ContinueToken {
         )
     }
 
-    /// Decodes a client's token.
     pub(crate) fn decode(text: &str) -> Result<Self, ApiError> {
         let refuse = |why: &str| ApiError::bad_request(format!("continue key is not valid: {why}"));
         let json = URL_SAFE_NO_PAD.decode(text).map_err(|err| refuse(&err.to_string()))?;

@@ -11,13 +11,11 @@ pub(crate) fn collection(resource: &Resource, namespace: &str) -> String {
     object_keys::prefix(resource.group, resource.plural, namespace)
 }
 
-/// The key of one object.
 pub(crate) fn object(resource: &Resource, namespace: &str, name: &str) -> String {
     let namespace = if resource.namespaced { namespace } else { "" };
     object_keys::object(resource.group, resource.plural, namespace, name)
 }
 
-/// The key of a namespace.
 pub(crate) fn namespace(name: &str) -> String {
     object_keys::object("", "namespaces", "", name)
 }

@@ -23,7 +23,6 @@ pub(super) const APPLY: &str = "application/apply-patch+yaml";
 /// Fields of an operation in a JSON patch.
 const OPERATION: [&str; 4] = ["from", "op", "path", "value"];
 
-/// A parsed patch.
 pub(super) enum Patch {
     Json(Value),
     Merge(Value),

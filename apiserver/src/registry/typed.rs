@@ -8,7 +8,6 @@ use skiff_api::catalogue::{Behaviour, Typed};
 use super::{Call, body};
 use crate::error::ApiError;
 
-/// Type of a subresource's body.
 #[derive(Clone, Copy)]
 pub(super) struct BodyType {
     kind: &'static str,
@@ -32,7 +31,6 @@ pub(super) const TOKEN_REQUEST: BodyType = BodyType {
 };
 
 impl BodyType {
-    /// Parses a body of this type.
     pub(super) fn parse(self, call: &Call, bytes: &[u8]) -> Result<Value, ApiError> {
         let value = body::parse(&call.headers, bytes)?.value;
         match value.get("kind").and_then(Value::as_str) {

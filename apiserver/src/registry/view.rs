@@ -32,7 +32,6 @@ pub(crate) struct View {
     pub(crate) pretty: bool,
 }
 
-/// Metadata of a list.
 #[derive(Debug, Default)]
 pub(crate) struct ListMeta {
     pub(crate) revision: u64,
@@ -54,7 +53,6 @@ impl ListMeta {
 }
 
 impl View {
-    /// The view for a call.
     pub(crate) fn of(call: &Call) -> Self {
         Self {
             resource: call.resource,
@@ -183,7 +181,6 @@ impl View {
     }
 }
 
-/// A Table.
 fn table(columns: &[Column], version: &str, metadata: Value, rows: Vec<Value>) -> Value {
     let columns: Vec<Value> = columns
         .iter()

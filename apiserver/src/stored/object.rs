@@ -187,7 +187,6 @@ pub(crate) fn decode_to_delete(entry: &Entry) -> Option<Value> {
     decode_entry(entry).ok().filter(|object| !is_deeper(object, MAX_DEPTH))
 }
 
-/// Parses the object of an entry.
 pub(crate) fn decode_entry(entry: &Entry) -> Result<Value, ApiError> {
     decode(&entry.value)
 }

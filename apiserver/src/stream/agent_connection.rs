@@ -33,7 +33,6 @@ const UPGRADE_HEADERS: [HeaderName; 7] = [
 const ACCEPTED_VERSIONS: HeaderName =
     HeaderName::from_static("x-accepted-stream-protocol-versions");
 
-/// One agent.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Agent {
     node: String,
@@ -41,7 +40,6 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    /// The agent of a node.
     pub(super) fn of(objects: &Objects, node: &str) -> Result<Self, ApiError> {
         let object = objects
             .get("", "nodes", "", node)

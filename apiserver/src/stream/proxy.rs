@@ -94,7 +94,6 @@ pub(super) fn with_slash(info: &RequestInfo, request: &Request<Body>) -> Option<
     Some(response)
 }
 
-/// Target of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) address: SocketAddr,

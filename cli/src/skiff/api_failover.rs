@@ -64,7 +64,6 @@ struct State {
     checked: HashMap<SocketAddr, Instant>,
 }
 
-/// A connection to a master.
 struct Connection {
     master: SocketAddr,
     /// Closes the connection.
@@ -236,7 +235,6 @@ async fn dial(master: SocketAddr) -> std::io::Result<TcpStream> {
 
 /// Listening port of a load balancer.
 pub(super) struct Frontend {
-    /// Address of the port.
     pub(super) address: SocketAddr,
     listener: TcpListener,
     balancer: LoadBalancer,

@@ -41,11 +41,8 @@ const PATIENCE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_
 pub(super) struct ClusterInfo {
     /// Addresses of pods.
     pub(super) cluster_cidr: Cidrs,
-    /// Addresses of services.
     pub(super) service_cidr: Cidrs,
-    /// Address of the cluster DNS.
     pub(super) cluster_dns: IpAddr,
-    /// Domain of the cluster DNS.
     pub(super) cluster_domain: String,
     /// Addresses of the masters.
     #[serde(default)]

@@ -41,7 +41,6 @@ pub(super) fn own_ips(common: &CommonArgs, named: Option<Family>) -> anyhow::Res
 
 /// A running control plane.
 pub(super) struct ControlPlane {
-    /// The API server.
     pub(super) api: Arc<ApiServer>,
     /// Settings that it publishes to the nodes.
     pub(super) info: ClusterInfo,
@@ -52,7 +51,6 @@ pub(super) struct ControlPlane {
 
 /// Identity of this master among the others.
 pub(super) struct Identity {
-    /// Its name.
     pub(super) name: String,
     /// Id that it was assigned when it joined.
     pub(super) joined_as: Option<u64>,

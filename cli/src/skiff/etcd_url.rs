@@ -9,7 +9,6 @@ use skiff_store::{EtcdConfig, EtcdTls, Store, StoreConfig};
 
 use super::args::StoreArgs;
 
-/// Default port of etcd.
 const DEFAULT_PORT: u16 = 2379;
 
 /// Members of an etcd cluster, each `HOST:PORT`.

@@ -35,7 +35,6 @@ const STATUS_PATIENCE: Duration = Duration::from_secs(3);
 /// Validity of join tokens: long enough for the start.
 const TOKEN_TTL: Duration = Duration::from_secs(3600);
 
-/// Runs one lab command.
 pub(super) fn run(args: LabArgs) -> anyhow::Result<ExitCode> {
     preflight::need_root("skiff lab")?;
     let program = std::env::current_exe().context("cannot find my own program file")?;

@@ -119,7 +119,6 @@ struct Status {
     /// Time at which the cluster was created.
     #[serde(skip_serializing_if = "Option::is_none")]
     created: Option<Timestamp>,
-    /// Certificates of this machine.
     certificates: Vec<Certificate>,
 }
 

@@ -18,7 +18,6 @@ use super::supervise::Supervisor;
 pub(super) struct Cluster {
     /// Client with the node's identity.
     pub(super) client: Client,
-    /// The cluster's CA.
     pub(super) ca_pem: String,
     /// Its address ranges and DNS.
     pub(super) info: ClusterInfo,
@@ -28,7 +27,6 @@ pub(super) struct Cluster {
 pub(super) struct Machine {
     /// Reserves the network namespace for this node.
     pub(super) lock: NamespaceLock,
-    /// The node's name.
     pub(super) name: String,
     /// Addresses for other machines.
     pub(super) ips: Ips,

@@ -45,11 +45,9 @@ pub(super) enum Backend {
     Etcd,
 }
 
-/// Content of the marker.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Marker {
-    /// Id of the member.
     member: u64,
     /// The group's number, in hexadecimal digits.
     group: String,

@@ -70,7 +70,6 @@ impl Session {
         self.client.as_ref().map(|(client, _)| client).map_err(|why| anyhow!("{why}"))
     }
 
-    /// Address of the server.
     pub(super) fn server(&self) -> anyhow::Result<&http::Uri> {
         self.client.as_ref().map(|(_, server)| server).map_err(|why| anyhow!("{why}"))
     }

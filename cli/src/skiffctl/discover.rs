@@ -130,7 +130,6 @@ impl Kind {
         format!("{root}/{}{namespace}/{}", self.api_version(), self.plural)
     }
 
-    /// Path of an object.
     pub(super) fn object_path(&self, namespace: &str, name: &str) -> String {
         format!("{}/{}", self.path(Some(namespace)), encode(name))
     }

@@ -30,7 +30,6 @@ impl fmt::Display for WithCode {
 
 impl std::error::Error for WithCode {}
 
-/// Exit code for an error.
 pub(super) fn code(error: &anyhow::Error) -> u8 {
     error.downcast_ref::<WithCode>().map_or(super::FAILED, |error| error.code)
 }

@@ -12,7 +12,6 @@ use skiff_api::jsonpath::Template;
 use super::discover::Kind;
 use super::go_template;
 
-/// An output format.
 #[derive(Debug)]
 pub(super) enum Format {
     /// Table with the server's columns.

@@ -17,7 +17,6 @@ use super::connect::Session;
 /// Annotation that names the container for commands that name none.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
-/// The pods of a namespace.
 pub(super) fn pods(session: &Session, namespace: &str) -> anyhow::Result<Api<Pod>> {
     Ok(Api::namespaced(session.client()?.clone(), namespace))
 }

@@ -121,7 +121,6 @@ pub(super) fn namespace_of(session: &Session, object: &Value) -> anyhow::Result<
     }
 }
 
-/// Parses the arguments of a command.
 pub(super) async fn parse(session: &Session, words: &[String]) -> anyhow::Result<Vec<Target>> {
     let kinds = session.kinds().await?;
     let target = |kind: &Kind, name: Option<&str>| {
@@ -227,7 +226,6 @@ fn rank(pod: &Value, purpose: Purpose) -> impl Ord + use<> {
     )
 }
 
-/// Returns the items of a list.
 pub(super) fn items(list: Value) -> Vec<Value> {
     match list {
         Value::Object(mut list) => match list.remove("items") {

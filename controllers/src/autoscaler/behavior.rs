@@ -40,7 +40,6 @@ pub(super) struct Limits<'a> {
 /// A number of replicas within the limits.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Limited {
-    /// The number.
     pub(super) replicas: i32,
     /// Reason and message of the condition `AbleToScale`.
     pub(super) able: (&'static str, &'static str),

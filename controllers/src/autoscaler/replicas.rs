@@ -47,7 +47,6 @@ pub(super) struct Workload<'a> {
     pub(super) observed: i32,
     /// Deviations from a target that change nothing.
     pub(super) tolerance: Tolerance,
-    /// The time.
     pub(super) now: Timestamp,
 }
 

@@ -39,7 +39,6 @@ use crate::runner::{Controller, Next};
 
 const COMPONENT: &str = "cronjob-controller";
 
-/// The CronJob controller.
 pub(crate) struct CronJobs {
     context: Context,
     /// Writes to the CronJobs themselves.

@@ -44,7 +44,6 @@ const LONGEST_BACKOFF: Duration = Duration::from_secs(15 * 60);
 /// without a back-off.
 type Place = (String, i64, String);
 
-/// The DaemonSet controller.
 pub(crate) struct DaemonSets {
     context: Context,
     pods: PodControl,
@@ -212,7 +211,6 @@ fn new_pod(key: &Key, set: &DaemonSet, hash: &str, node: &str) -> Option<Pod> {
 struct Plan {
     /// Nodes that need a pod.
     create: Vec<String>,
-    /// Pods to delete.
     delete: Vec<Arc<Pod>>,
     /// Nodes whose failed pod is deleted and replaced.
     retried: Vec<String>,

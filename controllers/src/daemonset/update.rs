@@ -25,7 +25,6 @@ pub(super) struct Nodes {
     pub(super) stranded: i32,
 }
 
-/// A node with an outdated pod.
 pub(super) struct Outdated<'a> {
     pub(super) node: &'a str,
     pub(super) pod: &'a Arc<Pod>,

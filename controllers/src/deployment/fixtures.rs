@@ -32,7 +32,6 @@ pub(crate) fn rolling(
     deployment
 }
 
-/// A Deployment with this strategy.
 pub(crate) fn with_strategy(replicas: i32, image: &str, strategy: &str) -> Deployment {
     Deployment {
         metadata: testing::meta("web"),

@@ -48,7 +48,6 @@ use skiff_api::shape::equal;
 
 const COMPONENT: &str = "deployment-controller";
 
-/// The Deployment controller.
 pub(crate) struct Deployments {
     context: Context,
     expectations: Expectations<Key>,

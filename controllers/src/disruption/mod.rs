@@ -44,7 +44,6 @@ const COMPONENT: &str = "disruption-controller";
 /// Time after an eviction in which the pod's deletion has to begin.
 const EVICTION_PATIENCE: Duration = Duration::from_secs(120);
 
-/// The disruption controller.
 pub(crate) struct Disruptions {
     context: Context,
     /// Writes to the budgets themselves.

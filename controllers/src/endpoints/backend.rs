@@ -21,7 +21,6 @@ pub(crate) struct Port {
     pub(crate) name: String,
     /// `TCP`, `UDP` or `SCTP`.
     pub(crate) protocol: String,
-    /// Port number on the pod.
     pub(crate) number: i32,
     /// Application protocol of the service's port.
     pub(crate) app_protocol: Option<String>,
@@ -30,7 +29,6 @@ pub(crate) struct Port {
 /// A pod behind a service.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Backend {
-    /// Its addresses.
     pub(crate) addresses: Vec<(Family, String)>,
     /// Its ports, sorted.
     pub(crate) ports: Vec<Port>,
@@ -40,7 +38,6 @@ pub(crate) struct Backend {
     pub(crate) terminating: bool,
     /// Its host name in DNS, below the service's name.
     pub(crate) hostname: Option<String>,
-    /// Its node.
     pub(crate) node: Option<String>,
     /// The zone of its node.
     pub(crate) zone: Option<String>,
@@ -56,7 +53,6 @@ impl Backend {
         publishes_not_ready(service) || (self.serving && !self.terminating)
     }
 
-    /// Its address of one family.
     pub(crate) fn address(&self, family: Family) -> Option<&str> {
         self.addresses
             .iter()
@@ -171,7 +167,6 @@ fn protocol(protocol: Option<&str>) -> &str {
     protocol.filter(|protocol| !protocol.is_empty()).unwrap_or("TCP")
 }
 
-/// The address families of the service.
 pub(crate) fn families(service: &Service) -> Vec<Family> {
     let Some(spec) = &service.spec else { return Vec::new() };
     let named: Vec<Family> = spec

@@ -34,7 +34,6 @@ const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 /// Largest number of addresses in one object.
 const CAPACITY: usize = 1000;
 
-/// The Endpoints controller.
 pub(crate) struct LegacyEndpoints {
     context: Context,
     /// Writes to the Endpoints, so that no pass works on an older state.

@@ -36,7 +36,6 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// Largest number of addresses per list of ports; the rest is left out.
 const CAPACITY: usize = 1000;
 
-/// The mirroring controller.
 pub(crate) struct Mirror {
     context: Context,
     expectations: Expectations<Key>,

@@ -19,7 +19,6 @@ pub(crate) const ORPHAN: &str = "orphan";
 /// Number of owners whose deletion with the policy `Orphan` is remembered.
 const ORPHANINGS_KEPT: usize = 1000;
 
-/// A uid.
 pub(crate) type Uid = Arc<str>;
 
 /// Group and kind, shared by all objects of a kind.
@@ -34,15 +33,11 @@ pub(crate) struct Kind {
 /// The metadata of an object that the collector needs.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Object {
-    /// Its kind.
     pub(crate) kind: Arc<Kind>,
     /// Empty for a cluster-scoped object.
     pub(crate) namespace: String,
-    /// Its name.
     pub(crate) name: String,
-    /// Its owners.
     pub(crate) owners: Vec<OwnerReference>,
-    /// Whether it is being deleted.
     pub(crate) deleting: bool,
     /// Whether its dependents are deleted first.
     pub(crate) foreground: bool,
@@ -186,7 +181,6 @@ impl Graph {
         self.objects.get(uid).is_some_and(Object::awaits_dependents)
     }
 
-    /// The object of this uid.
     pub(crate) fn get(&self, uid: &str) -> Option<&Object> {
         self.objects.get(uid)
     }
@@ -281,10 +275,8 @@ pub(crate) enum Policy {
     Background,
 }
 
-/// The action for an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// None.
     Nothing,
     /// Remove it from the owners of these dependents, then remove the orphan
     /// finalizer.
@@ -298,7 +290,6 @@ pub(crate) enum Action {
     Disown(Vec<String>),
     /// Delete it: no owner is left.
     Delete {
-        /// The propagation policy.
         policy: Policy,
         /// Whether it first stops blocking its owners, since they wait for each other.
         unblock: bool,

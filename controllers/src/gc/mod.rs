@@ -47,7 +47,6 @@ const RECHECK: Duration = Duration::from_secs(15);
 /// webhook may hang, and other garbage needs passes too.
 const SLOW_LOOKUPS: usize = 4;
 
-/// The garbage collector.
 pub(crate) struct Collector {
     context: Context,
     graph: Arc<Mutex<Graph>>,

@@ -63,7 +63,6 @@ pub(crate) enum Task {
     Pod(Key),
 }
 
-/// The Job controller.
 pub(crate) struct Jobs {
     context: Context,
     pods: PodControl,

@@ -40,7 +40,6 @@ const COMPONENT: &str = "service-controller";
 /// Delay of a pass that is ahead of the cache.
 const CACHE_DELAY: Duration = Duration::from_millis(100);
 
-/// The load balancer controller.
 pub(crate) struct LoadBalancers {
     context: Context,
     /// The revision of the newest write.

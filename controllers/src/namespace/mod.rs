@@ -43,7 +43,6 @@ const FINALIZER: &str = "kubernetes";
 /// Time for which an otherwise empty namespace waits for an aggregated API server.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// The namespace controller.
 pub(crate) struct Namespaces {
     context: Context,
     countdowns: Countdowns<String>,
@@ -163,11 +162,9 @@ fn awaits_cleanup(namespace: &Namespace) -> bool {
 /// The rest of a namespace's content.
 #[derive(Debug, Default, PartialEq)]
 struct Left {
-    /// Error of the discovery of kinds.
     discovery_failure: Option<String>,
     /// Groups whose aggregated API server does not answer.
     unavailable: Vec<String>,
-    /// Errors of deletions.
     deletion_failures: Vec<String>,
     /// Number of remaining objects of each resource.
     resources: BTreeMap<String, usize>,

@@ -31,7 +31,6 @@ use crate::runner::{Controller, Next};
 
 const COMPONENT: &str = "taint-eviction-controller";
 
-/// The taint eviction controller.
 pub(crate) struct TaintEvictions {
     context: Context,
     countdowns: Countdowns<Key>,

@@ -41,7 +41,6 @@ const LEASES: &str = "kube-node-lease";
 /// Delay of a timer from which this master counts as having been stopped.
 const LATE: Duration = Duration::from_secs(5);
 
-/// The node lifecycle controller.
 pub(crate) struct NodeLifecycle {
     context: Context,
     heartbeats: Arc<Mutex<HashMap<String, Heartbeat>>>,

@@ -45,9 +45,7 @@ pub(crate) trait Replicated:
     fn replicas(&self) -> i32;
     /// Time for which a pod must be ready to be available.
     fn min_ready(&self) -> Duration;
-    /// Selector of the pods.
     fn selector(&self) -> Result<Selector, Error>;
-    /// Template of new pods.
     fn template(&self) -> Option<&PodTemplateSpec>;
     /// The status last reported.
     fn status(&self) -> Counts;
@@ -62,7 +60,6 @@ pub(crate) struct Counts {
     pub(crate) replicas: i32,
     /// Live pods that carry all labels of the template.
     pub(crate) fully_labeled: i32,
-    /// Ready pods.
     pub(crate) ready: i32,
     /// Pods ready for long enough.
     pub(crate) available: i32,

@@ -20,7 +20,6 @@ const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 /// Label of a pod for its ordinal.
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
-/// Name of the pod of an ordinal.
 pub(super) fn pod_name(set: &str, ordinal: i32) -> String {
     format!("{set}-{ordinal}")
 }
@@ -51,7 +50,6 @@ pub(super) fn possible_owners(claim: &str) -> impl Iterator<Item = &str> {
     stem.match_indices('-').filter_map(|(at, _)| stem.get(at.saturating_add(1)..))
 }
 
-/// The claim templates of a set.
 pub(super) fn claim_templates(set: &StatefulSet) -> &[PersistentVolumeClaim] {
     let templates = set.spec.as_ref().and_then(|spec| spec.volume_claim_templates.as_ref());
     templates.map(Vec::as_slice).unwrap_or_default()

@@ -63,7 +63,6 @@ const LONGEST_BACKOFF: Duration = Duration::from_secs(60);
 /// back-off.
 type Place = (String, i64, i32);
 
-/// The StatefulSet controller.
 pub(crate) struct StatefulSets {
     context: Context,
     pods: PodControl,

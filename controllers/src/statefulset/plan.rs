@@ -46,7 +46,6 @@ pub(super) struct View<'a> {
     pub(super) now: Timestamp,
 }
 
-/// A write.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Step {
     /// Create the pod of this ordinal from the revision of this name, after its claims.

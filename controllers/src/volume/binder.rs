@@ -39,9 +39,7 @@ const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
 /// Subject of a pass.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Task {
-    /// A claim.
     Claim(Key),
-    /// A volume.
     Volume(Key),
 }
 

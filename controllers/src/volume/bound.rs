@@ -6,7 +6,6 @@ use skiff_api::volume::{BOUND_BY_CONTROLLER, LOCAL_PROVISIONER, PROVISIONED_BY};
 use super::{claim_uid, volume_name, volume_phase};
 use crate::meta;
 
-/// The plan for a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Plan {
     /// It is free, or reserved for a claim that does not exist yet.
@@ -54,7 +53,6 @@ pub(super) fn plan(volume: &PersistentVolume, claim: Option<&PersistentVolumeCla
     }
 }
 
-/// The volume's reclaim policy.
 pub(super) fn reclaim(volume: &PersistentVolume) -> Reclaim {
     let spec = volume.spec.as_ref();
     let policy = spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());

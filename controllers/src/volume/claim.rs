@@ -13,7 +13,6 @@ use crate::events::Severity;
 use crate::indexes::claim_key;
 use crate::meta;
 
-/// The plan for a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Plan {
     /// Bind it to the volume of this name.
@@ -30,7 +29,6 @@ pub(super) enum Plan {
     Lost(Note),
 }
 
-/// An event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Note {
     pub(super) severity: Severity,

@@ -24,7 +24,6 @@ use crate::triggers::selecting;
 /// The controller's name in events.
 const COMPONENT: &str = "ephemeral-volume-controller";
 
-/// The ephemeral volume controller.
 pub(crate) struct EphemeralVolumes {
     context: Context,
 }
@@ -34,7 +33,6 @@ pub(crate) struct EphemeralVolumes {
 enum Plan {
     /// Nothing: its claim exists.
     Keep,
-    /// Create this claim.
     Create(Box<PersistentVolumeClaim>),
     /// Report that a claim with another owner has this name.
     Taken(String),

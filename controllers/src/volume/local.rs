@@ -138,7 +138,6 @@ impl Local {
         Ok(())
     }
 
-    /// Removes the finalizer.
     pub(super) async fn remove_finalizer(&self, volume: &PersistentVolume) -> Result<(), Error> {
         if !meta::has_finalizer(&volume.metadata, FINALIZER) {
             return Ok(());

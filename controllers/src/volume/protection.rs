@@ -23,12 +23,10 @@ use crate::pods;
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};
 
-/// Protects claims.
 pub(crate) struct ClaimProtection {
     context: Context,
 }
 
-/// Protects volumes.
 pub(crate) struct VolumeProtection {
     context: Context,
 }

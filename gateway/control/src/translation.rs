@@ -37,7 +37,6 @@ impl Frontend {
         Key::new(Kind::IngressClass, "", CLASS)
     }
 
-    /// The type of its Service.
     pub(crate) fn service_type(&self, objects: &Objects) -> String {
         let object = objects.get(&self.key).map(|object| object.value()).unwrap_or_default();
         service_type(&object).to_owned()

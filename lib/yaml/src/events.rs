@@ -23,9 +23,7 @@ pub(crate) struct Event {
 }
 
 pub(crate) enum Kind {
-    /// A document begins.
     Document,
-    /// A list begins.
     List,
     /// An object begins; its keys and values follow in turn.
     Object,

@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use rtnetlink::packet_core::NlasIterator;
 
-/// A netlink message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Message<'a> {
     pub(crate) kind: u16,
@@ -58,7 +57,6 @@ pub(crate) fn encode(kind: u16, flags: u16, sender: u32, payload: &[u8]) -> Vec<
     bytes
 }
 
-/// Encodes an attribute.
 pub(crate) fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(value.len() + 4).unwrap_or(u16::MAX);
     let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();

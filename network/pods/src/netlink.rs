@@ -26,7 +26,6 @@ use super::NetworkError;
 /// Protocol number of all routes of the pod network (`ip route` shows `proto 115`).
 const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL_NUMBER);
 
-/// The protocol number.
 pub(super) const ROUTE_PROTOCOL_NUMBER: u8 = 115;
 
 /// The attributes of a network interface that the agent uses.
@@ -46,7 +45,6 @@ pub(super) struct Link {
     pub(super) tunnel_local: Option<IpAddr>,
 }
 
-/// An address on an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct InterfaceAddress {
     pub(super) link: u32,
@@ -105,7 +103,6 @@ pub(super) async fn link_named(handle: &Handle, name: &str) -> Result<Option<Lin
     }
 }
 
-/// All interfaces.
 pub(super) async fn links(handle: &Handle) -> Result<Vec<Link>, NetworkError> {
     let links = handle.link().get().execute().map_ok(describe_link).try_collect().await;
     links.map_err(failed("list interfaces"))
@@ -244,12 +241,10 @@ pub(super) async fn delete_route(handle: &Handle, route: RouteMessage) -> Result
     }
 }
 
-/// Whether a route is of type `unreachable`.
 pub(super) fn is_unreachable(route: &RouteMessage) -> bool {
     route.header.kind == RouteType::Unreachable
 }
 
-/// The output interface of a route.
 pub(super) fn output_interface(route: &RouteMessage) -> Option<u32> {
     route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Oif(index) => Some(*index),

@@ -24,7 +24,6 @@ use super::netlink::{
 };
 use super::{NetworkError, sysctl};
 
-/// The tunnel interface.
 pub(super) const TUNNEL: &str = "skiffvx0";
 
 /// The interface with the address of a node that lacks a family.
@@ -36,7 +35,6 @@ const TUNNEL_PORT: u16 = 8472;
 /// The VXLAN network identifier, equal on all nodes.
 const TUNNEL_ID: u32 = 115;
 
-/// One node's end of the tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TunnelEnd {
     node: IpAddr,

@@ -67,7 +67,6 @@ impl VethPair {
         Self { name: format!("skiff{key}"), key, node_mac: mac(0x0a), pod_mac: mac(0x0e) }
     }
 
-    /// The veth pair with this key.
     fn of_key(key: &str) -> Option<Self> {
         let number = u64::from_str_radix(key, 16).ok().filter(|_| key.len() == 10)?;
         let [_, _, _, bytes @ ..] = number.to_be_bytes();

@@ -19,7 +19,6 @@ use crate::rules::shared::SharedChains;
 use crate::rules::{Fragment, Key, plan_changes};
 use crate::view::{ObjectName, Protocol, View};
 
-/// The applied rules.
 #[derive(Debug, Default)]
 pub(crate) struct Applied {
     services: HashMap<ObjectName, Fragment>,

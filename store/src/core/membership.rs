@@ -193,7 +193,6 @@ impl<L: LogStore> Core<L> {
         self.removed = true;
     }
 
-    /// The members of the group.
     pub(crate) fn members(&self) -> &Arc<Members> {
         &self.applied.members
     }

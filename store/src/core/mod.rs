@@ -48,7 +48,6 @@ use proposals::Proposals;
 use reads::Reads;
 use snapshots::{IncomingSnapshot, OutgoingSnapshots, ReceivedSnapshot};
 
-/// Duration of a tick.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 
 /// Ticks without a leader after which requests fail at once: a few elections.
@@ -83,7 +82,6 @@ pub(crate) trait Effects {
     fn answer(&mut self, ticket: Ticket, result: Result<Done, StoreError>);
 }
 
-/// Arguments of [`Core::new`].
 pub(crate) struct CoreParts<L> {
     pub(crate) member: u64,
     /// Number that no other run of any member has. It distinguishes this run's

@@ -72,7 +72,6 @@ pub(super) fn position(message: &Message) -> Position {
     Position { index: metadata.index, term: metadata.term }
 }
 
-/// Summary of the applied state.
 pub(super) fn summary(applied: &Applied, machine: &StateMachine) -> Meta {
     Meta {
         applied: applied.clone(),

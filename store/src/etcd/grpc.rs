@@ -40,7 +40,6 @@ const PREFIX: usize = 5;
 /// gRPC's status code for invalid arguments, which a retry cannot fix.
 const INVALID_ARGUMENT: u32 = 3;
 
-/// Errors of a call.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum CallError {
     /// etcd refused the request as invalid.
@@ -205,7 +204,6 @@ async fn handshake(stream: impl Stream) -> Result<Http2Sender<Outgoing>, CallErr
     Ok(connecting.await.map_err(failed)?.0)
 }
 
-/// A stream of answers.
 pub(super) struct Answers<A> {
     body: Incoming,
     buffer: BytesMut,

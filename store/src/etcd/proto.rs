@@ -7,19 +7,12 @@
 
 use prost::Message;
 
-/// `etcdserverpb.KV/Range`
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
-/// `etcdserverpb.KV/Txn`
 pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
-/// `etcdserverpb.KV/Compact`
 pub(super) const COMPACT: &str = "/etcdserverpb.KV/Compact";
-/// `etcdserverpb.Watch/Watch`
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
-/// `etcdserverpb.Lease/LeaseGrant`
 pub(super) const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
-/// `etcdserverpb.Lease/LeaseRevoke`
 pub(super) const LEASE_REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
-/// `etcdserverpb.Lease/LeaseKeepAlive`
 pub(super) const LEASE_KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// Header of every answer.

@@ -13,14 +13,12 @@ use raft::eraftpb::{Entry, HardState};
 
 use crate::members::Members;
 
-/// A position in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Position {
     pub(crate) index: u64,
     pub(crate) term: u64,
 }
 
-/// Errors of the log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogError {
     /// The disk failed.

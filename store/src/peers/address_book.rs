@@ -33,12 +33,10 @@ impl AddressBook {
         self.member = member;
     }
 
-    /// The address of a peer.
     pub(crate) fn address(&self, peer: u64) -> Option<&str> {
         self.announced.get(&peer).or_else(|| self.recorded.get(&peer)).map(String::as_str)
     }
 
-    /// The greeting for a peer.
     pub(crate) fn greeting(&self, to: u64, contact: Contact) -> Greeting {
         Greeting { group: self.group, from: self.member, to, contact }
     }

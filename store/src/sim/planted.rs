@@ -3,7 +3,6 @@
 
 use std::cell::Cell;
 
-/// A deliberate bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Bug {
     /// A write to the log returns before it is durable.

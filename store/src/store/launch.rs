@@ -46,7 +46,6 @@ pub(crate) type StartCheckpointer = Box<
         + Send,
 >;
 
-/// Creates a member in memory.
 pub(super) fn in_memory(
     member: u64,
     members: Members,

@@ -179,7 +179,6 @@ impl<'a> Reader<'a> {
             .map_err(|_| WireError::Invalid("text that is not UTF-8"))
     }
 
-    /// Reads a key.
     pub(super) fn key(&mut self) -> Result<Key, WireError> {
         std::str::from_utf8(self.bytes()?)
             .map(Key::from)

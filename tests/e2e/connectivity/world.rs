@@ -186,7 +186,6 @@ impl World {
         self.plan.machine(machine).unwrap()
     }
 
-    /// The network of a machine.
     pub(crate) fn network(&self, machine: &str) -> Sandbox {
         let machine = self.named(machine);
         Sandbox::at(netns::path(&machine.namespace), machine.ips().iter().collect()).unwrap()

@@ -438,7 +438,6 @@ impl Watcher {
     }
 }
 
-/// All clients.
 pub(crate) struct Clients {
     locations: Vec<Location>,
     recorder: Arc<Recorder>,

@@ -16,7 +16,6 @@ use skiff_tests::{Lab, SmallDisk};
 /// new space for a while.
 const FULL: Duration = Duration::from_secs(6);
 
-/// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
     /// SIGKILL.

@@ -13,7 +13,6 @@ use std::sync::{Mutex, MutexGuard};
 
 use skiff_store::checker::{Change, History, Operation, Outcome};
 
-/// The answer to a call.
 #[derive(Debug)]
 pub(crate) enum Answer {
     Outcome(Outcome),
@@ -74,7 +73,6 @@ impl Recorder {
         number
     }
 
-    /// Adds the answer to a call.
     pub(crate) fn answer(&self, call: usize, answer: Answer) {
         let mut record = self.lock();
         if matches!(answer, Answer::Deleted(_) | Answer::Outcome(Outcome::Written { .. })) {

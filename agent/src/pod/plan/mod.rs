@@ -325,7 +325,6 @@ impl Plan {
         }
     }
 
-    /// Plans one container.
     fn container(&mut self, pod: &Pod, container: &Container, observed: &Observed, now: Timestamp) {
         let name = &container.name;
         if observed.busy.contains_key(name) {

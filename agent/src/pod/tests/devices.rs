@@ -8,7 +8,6 @@ use crate::runtime::fake::FakeRuntime;
 
 const OTHER: &str = "/api/v1/namespaces/ns/pods/other";
 
-/// A node with two GPUs.
 async fn with_gpus() -> TestNode<FakeRuntime> {
     let mut node = hollow().await;
     node.runtime.serve_devices(&[offer::NVIDIA], &[]);

@@ -10,7 +10,6 @@ use crate::runtime::docker::Docker;
 
 const DOCKER: &str = "/var/run/docker.sock";
 
-/// Behaviour of the proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProxyMode {
     /// Forwards everything.

@@ -104,7 +104,6 @@ struct TestNode<R> {
     /// Address of a D-Bus without logind.
     bus: Option<String>,
     logind: Option<FakeLogind>,
-    /// The node's devices.
     offers: Offers,
     dir: tempfile::TempDir,
     name: &'static str,

@@ -19,7 +19,6 @@ use crate::revision::Revision;
 use crate::runtime::{Container, RuntimeError, labels};
 use crate::volume::Volumes;
 
-/// Result of a job.
 pub(in crate::pod) enum JobResult {
     SetUp(Result<Ready, Failed>),
     Volumes(Result<Volumes, Failed>),

@@ -343,7 +343,6 @@ fn checked(node: Node, ty: Type, cost: Range) -> Checked {
     sized(node, ty, cost, None)
 }
 
-/// A variable.
 fn read(node: Node, ty: Type, decl: Option<Arc<Decl>>) -> Checked {
     sized(node, ty, Range::of(SELECT), decl)
 }

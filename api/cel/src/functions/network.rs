@@ -163,7 +163,6 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// An IP address.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Ip(IpAddr);
 

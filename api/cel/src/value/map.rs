@@ -124,7 +124,6 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// The value at a key.
     pub(crate) fn get(&self, key: &Value<'a>) -> Option<Value<'a>> {
         match (self, key) {
             (Map::Json(map, decl), Value::Text(key)) => {

@@ -44,7 +44,6 @@ pub struct Rules {
 /// A rule with its programs.
 #[derive(Debug)]
 struct Rule {
-    /// The expression.
     source: String,
     program: Result<Program, String>,
     /// The message; may be empty.

@@ -32,9 +32,7 @@ impl ReviewVersion {
     }
 }
 
-/// A webhook.
 pub(super) struct Hook {
-    /// Name of the configuration.
     pub(super) configuration: String,
     pub(super) name: String,
     /// Unique among all webhooks.

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use crate::load::Measured;
 
-/// One block.
 const BLOCK: usize = 4096;
 
 /// Appends blocks to a file and syncs each one.

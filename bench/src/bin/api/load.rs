@@ -21,7 +21,6 @@ const READ: usize = 100;
 /// Counter for unique object names.
 static NAMES: AtomicUsize = AtomicUsize::new(0);
 
-/// Type of the requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Work {
     /// Creates small ConfigMaps.

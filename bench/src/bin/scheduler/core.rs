@@ -14,7 +14,6 @@ use skiff_scheduler::preempt::plan_preemption;
 /// Replicas of one owner.
 const REPLICAS: usize = 100;
 
-/// A kind of pods.
 struct Load {
     name: &'static str,
     /// The spec of the pod with this number.

@@ -29,7 +29,6 @@ const SLOW_SYNC_MICROS: u64 = 30_000;
 /// Findings of one kind that are listed.
 const LISTED: usize = 8;
 
-/// State of a cluster.
 pub(super) struct Cluster {
     pub(super) now: Timestamp,
     pub(super) group: Option<Group>,

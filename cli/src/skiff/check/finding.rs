@@ -16,7 +16,6 @@ pub(super) enum Level {
     Error,
 }
 
-/// Result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
     /// The checked thing, such as `docker` or `node web-1`.

@@ -19,7 +19,6 @@ const MEMORY_MIB: u64 = 400;
 /// Part of the disk, in percent, at which nodes evict pods.
 const DISK_PERCENT: u64 = 10;
 
-/// State of a machine.
 #[derive(Debug, Clone)]
 pub(super) struct Machine {
     pub(super) is_root: bool,

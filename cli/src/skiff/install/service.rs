@@ -29,7 +29,6 @@ impl From<&ServiceCommand> for Service {
 }
 
 impl Service {
-    /// All services.
     pub(super) const ALL: [Self; 3] = [Self::Up, Self::Server, Self::Agent];
 
     /// The command of `skiff` that it runs.
@@ -41,7 +40,6 @@ impl Service {
         }
     }
 
-    /// Name of its unit.
     pub(super) fn unit(self) -> &'static str {
         match self {
             Self::Up => "skiff.service",

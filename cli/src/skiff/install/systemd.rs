@@ -15,7 +15,6 @@ const RUNNING: &str = "/run/systemd/system";
 /// Time-out for a service to become ready.
 const START_PATIENCE: Duration = Duration::from_secs(120);
 
-/// State of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct State {
     /// Starts at boot.
@@ -29,7 +28,6 @@ pub(super) struct State {
 pub(super) enum Step {
     /// Let it start at boot.
     Enable,
-    /// Start it.
     Start,
     /// Start it again, with its new program or flags.
     Restart,
@@ -56,7 +54,6 @@ pub(super) fn is_running() -> bool {
     Path::new(RUNNING).is_dir()
 }
 
-/// State of a service.
 pub(super) async fn state(service: Service) -> anyhow::Result<State> {
     let property = |name: &'static str| async move {
         let shown = systemctl(&["show", "--value", "--property", name, service.unit()]).await?;

@@ -6,7 +6,6 @@ use std::cmp::Ordering;
 use anyhow::{Context, bail};
 use serde_json::{Number, Value};
 
-/// Calls a function.
 pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
     let text = || -> String { arguments.iter().map(|value| show(value, false)).collect() };
     Ok(match (name, arguments) {

@@ -67,7 +67,6 @@ pub(super) fn revision_of(object: &Value) -> Option<i64> {
     object["metadata"]["annotations"][REVISION].as_str()?.parse().ok()
 }
 
-/// The pod template of a revision.
 fn template(revision: &Value) -> Value {
     let source = if revision["data"].is_object() { &revision["data"] } else { revision };
     let mut template = source["spec"]["template"].clone();

@@ -37,9 +37,7 @@ const STARTING: Duration = Duration::from_secs(60);
 /// The result of a pass: the status, events, and the change of the target.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Plan {
-    /// The status to write.
     pub(super) status: HorizontalPodAutoscalerStatus,
-    /// Events.
     pub(super) notices: Vec<Notice>,
     /// The new number of replicas and the reason for it.
     pub(super) rescale: Option<(i32, String)>,
@@ -97,7 +95,6 @@ impl Plan {
         self.is_early = is_young(&autoscaler.metadata, self.now);
     }
 
-    /// Sets a condition.
     pub(super) fn condition(&mut self, type_: &str, holds: bool, reason: &str, message: String) {
         let new = HorizontalPodAutoscalerCondition {
             type_: type_.to_owned(),
@@ -109,7 +106,6 @@ impl Plan {
         conditions::set(self.status.conditions.get_or_insert_default(), new);
     }
 
-    /// Records a warning.
     pub(super) fn warn(&mut self, reason: &'static str, message: String) {
         self.notices.push(Notice::new(Warning, reason, message));
     }

@@ -25,11 +25,9 @@ const MANY_MISSED: usize = 100;
 pub(super) struct Plan {
     /// Running jobs to delete, because the new one takes their place.
     pub(super) replaced: Vec<Arc<Job>>,
-    /// The run to start.
     pub(super) start: Option<Run>,
     /// The status, to which a started run is added.
     pub(super) status: CronJobStatus,
-    /// Events.
     pub(super) notices: Vec<Notice>,
     /// Finished jobs beyond the history limits.
     pub(super) expired: Vec<Arc<Job>>,
@@ -37,12 +35,10 @@ pub(super) struct Plan {
     pub(super) next: Option<Duration>,
 }
 
-/// A run to start.
 #[derive(Debug, PartialEq)]
 pub(super) struct Run {
     /// Its time in the schedule.
     pub(super) at: Timestamp,
-    /// Its job.
     pub(super) job: Job,
 }
 

@@ -34,13 +34,11 @@ pub(crate) struct Plan {
     pub(crate) surplus: Vec<Arc<Pod>>,
     /// Pods to delete because the job ends.
     pub(crate) delete: Vec<Arc<Pod>>,
-    /// Pods to create.
     pub(crate) create: Vec<NewPod>,
     /// Time until the next pass if nothing changes.
     pub(crate) next: Option<Duration>,
 }
 
-/// A pod to create.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct NewPod {
     /// Its completion index, if the job is indexed.

@@ -31,7 +31,6 @@ pub(super) fn set(replicas: i32) -> StatefulSet {
     }
 }
 
-/// A claim template.
 pub(super) fn claim_template(name: &str) -> PersistentVolumeClaim {
     PersistentVolumeClaim {
         metadata: ObjectMeta {

@@ -8,7 +8,6 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// An event.
 #[derive(Debug, Clone)]
 enum Event {
     /// The controller makes a pass, on the state of so many events ago.

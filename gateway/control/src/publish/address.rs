@@ -53,7 +53,6 @@ pub(crate) struct Reach {
     pub(super) warnings: Vec<Problem>,
 }
 
-/// The Service of a frontend.
 pub(crate) fn service_key(frontend: &Key) -> Key {
     match frontend.kind {
         Kind::Gateway => {

@@ -6,7 +6,6 @@ use skiff_api::conditions;
 use crate::json::Json as _;
 use crate::references::Problem;
 
-/// One desired condition.
 pub(super) struct Condition {
     name: &'static str,
     holds: bool,

@@ -191,7 +191,6 @@ pub(super) fn join(a: &Namespace, a_end: (&str, &str), b: &Namespace, b_end: (&s
     }
 }
 
-/// The Node object for this configuration.
 pub(super) fn node_object(name: &str, config: &Config) -> Node {
     serde_json::from_value(serde_json::json!({
         "metadata": {"name": name},

@@ -36,7 +36,6 @@ const PATIENCE: u64 = 30;
 /// Milliseconds between two ticks of an accurate clock.
 const TICK_MS: u64 = TICK.as_millis() as u64;
 
-/// A scheduled event.
 enum Event {
     Tick {
         member: u64,
@@ -75,7 +74,6 @@ enum Event {
     },
 }
 
-/// Kinds of fault.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Crash,
@@ -91,7 +89,6 @@ enum Fault {
     VanishedStore,
 }
 
-/// The world of one run.
 pub(super) struct World {
     plan: Plan,
     rng: StdRng,
@@ -111,7 +108,6 @@ pub(super) struct World {
     oracle: Oracle,
 }
 
-/// Summary of a run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Summary {
     pub(super) acknowledged: usize,
@@ -157,7 +153,6 @@ impl World {
         }
     }
 
-    /// Executes the run.
     pub(super) fn run(mut self) -> Result<Summary, String> {
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             self.start(id)?;

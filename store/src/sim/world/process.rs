@@ -36,7 +36,6 @@ pub(super) struct Member {
     pub(super) address: String,
 }
 
-/// A running process.
 pub(super) struct Process {
     pub(super) core: Core<SimLog>,
     pub(super) shared: Arc<Shared>,

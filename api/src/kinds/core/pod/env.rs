@@ -68,7 +68,6 @@ pub(super) enum Shown {
     File,
 }
 
-/// Checks the variables of a container.
 pub(super) fn variables(errors: &mut Errors, vars: &[EnvVar], path: &Path<'_>) {
     for (index, var) in vars.iter().enumerate() {
         let path = path.index(index);

@@ -17,7 +17,6 @@ pub(super) enum Purpose {
     Startup,
 }
 
-/// Checks a probe.
 pub(super) fn probe(errors: &mut Errors, probe: &Probe, purpose: Purpose, path: &Path<'_>) {
     let handlers = Handlers {
         exec: probe.exec.as_ref(),

@@ -23,7 +23,6 @@ pub(crate) fn is_negative(quantity: &Quantity) -> bool {
     parse(quantity).map_or(true, Amount::is_negative)
 }
 
-/// Whether a quantity is positive.
 pub(crate) fn is_positive(quantity: &Quantity) -> bool {
     parse(quantity).is_ok_and(|amount| amount > Amount::ZERO)
 }

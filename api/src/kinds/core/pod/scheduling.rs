@@ -163,7 +163,6 @@ fn pod_affinity_term(errors: &mut Errors, term: &PodAffinityTerm, path: &Path<'_
     meta::label_key(errors, &term.topology_key, &path);
 }
 
-/// Checks tolerations.
 pub(crate) fn tolerations(errors: &mut Errors, tolerations: &[Toleration], path: &Path<'_>) {
     for (index, toleration) in tolerations.iter().enumerate() {
         toleration_rules(errors, toleration, &path.index(index));

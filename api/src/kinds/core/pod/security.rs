@@ -121,7 +121,6 @@ fn is_sysctl_segment(segment: &str) -> bool {
         && bytes.iter().all(|byte| edge(Some(byte)) || b"-_".contains(byte))
 }
 
-/// Checks the security context of a container.
 pub(super) fn container_context(errors: &mut Errors, context: &SecurityContext, path: &Path<'_>) {
     ids(errors, &[("runAsUser", context.run_as_user), ("runAsGroup", context.run_as_group)], path);
     errors.one_of(

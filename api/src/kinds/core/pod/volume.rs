@@ -14,7 +14,6 @@ use crate::kinds::core::pod::env::Shown;
 use crate::kinds::core::pod::security::{descending_path, no_backsteps};
 use crate::validation::names;
 
-/// Checks the volumes of a pod.
 pub(super) fn volumes(errors: &mut Errors, volumes: &[Volume], path: &Path<'_>) {
     let mut seen = HashSet::new();
     for (index, volume) in volumes.iter().enumerate() {
@@ -186,7 +185,6 @@ fn required(errors: &mut Errors, value: &str, path: &Path<'_>) {
     }
 }
 
-/// Checks a path on the node.
 pub(crate) fn host_path(errors: &mut Errors, source: &HostPathVolumeSource, path: &Path<'_>) {
     let path_path = path.child("path");
     if source.path.is_empty() {
@@ -216,7 +214,6 @@ pub(crate) fn nfs(errors: &mut Errors, server: &str, export: &str, path: &Path<'
     }
 }
 
-/// Checks the name of a CSI driver.
 pub(crate) fn csi_driver(errors: &mut Errors, driver: &str, path: &Path<'_>) {
     if driver.is_empty() {
         errors.required(path, "");
