@@ -25,6 +25,7 @@ pub use behaviour::{Behaviour, Part};
 pub use prepare::{InitialStatus, Rules};
 pub use resource::{ALL_VERBS, Legacy, Resource, ScalePaths, Subresource};
 pub use strict::{duplicate_field, duplicate_fields, field_problems, unknown_field};
+pub(crate) use typed::Validate;
 pub use typed::{Typed, ValidateUpdate};
 
 /// Group, version, and plural name or kind.

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::marker::PhantomData;
 
+use k8s_openapi::Metadata;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,13 +15,40 @@ use skiff_codec::{decode, encode, schemas};
 
 use super::prepare::{self, Rules};
 use super::{Behaviour, Column, FieldError, FieldReason, Part};
+use crate::field::Errors;
 use crate::shape::{self, Shape, Struct, WrongType};
 use crate::table::{self, Printer};
 use crate::untyped::Place as _;
+use crate::validation::meta::{check_create, check_update};
 use crate::validation::{self, MetaRules, names};
 
 /// Checks a change: new, old, and which part is written.
 pub type ValidateUpdate<T> = fn(&T, &T, Part) -> Vec<FieldError>;
+
+/// A kind's own rules. Those of all metadata are checked before them.
+pub(crate) trait Validate: Metadata<Ty = ObjectMeta> {
+    /// The scope of its objects and the format of their names.
+    const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
+
+    /// Checks a new object.
+    fn validate(errors: &mut Errors, object: &Self);
+
+    /// Checks a change. Most kinds add immutable fields and rules for their status.
+    fn validate_update(errors: &mut Errors, new: &Self, _old: &Self, _part: Part) {
+        Self::validate(errors, new);
+    }
+
+    /// All rules that a new object breaks.
+    fn create_errors(&self) -> Vec<FieldError> {
+        check_create(self.metadata(), Self::META, |errors| Self::validate(errors, self))
+    }
+
+    /// All rules that the change from `old` breaks.
+    fn update_errors(&self, old: &Self, part: Part) -> Vec<FieldError> {
+        let own = |errors: &mut Errors| Self::validate_update(errors, self, old, part);
+        check_update(self.metadata(), old.metadata(), own)
+    }
+}
 
 /// Behaviour of a kind with the Rust type `T`.
 pub struct Typed<T> {
@@ -57,6 +85,18 @@ impl<T> Typed<T> {
         selectable: &[],
         of: PhantomData,
     };
+
+    /// [`Self::PLAIN`] with the kind's [`Validate`].
+    pub(crate) const fn validated() -> Self
+    where
+        T: Validate,
+    {
+        Typed {
+            validate: Some(T::create_errors),
+            validate_update: Some(T::update_errors),
+            ..Self::PLAIN
+        }
+    }
 }
 
 impl<T> Behaviour for Typed<T>

@@ -8,8 +8,8 @@
 //! updates. Values that depend on other objects or on the cluster, such as the
 //! address of a Service, are set elsewhere.
 //!
-//! `validate` and `validate_update` run after `default` and return all broken
-//! rules. They use [`crate::validation`] for the rules that kinds share.
+//! A kind's [`Validate`](crate::catalogue::Validate) runs after `default` and reports
+//! all broken rules. It uses [`crate::validation`] for the rules that kinds share.
 
 pub(crate) mod admissionregistration;
 pub(crate) mod apiextensions;

@@ -7,24 +7,20 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::catalogue::{Part, Resource};
+use crate::catalogue::{Part, Resource, Validate};
 use crate::field::FieldError;
 
 /// A change: where (a JSON pointer; `-` appends), what (`null` removes), and
 /// the errors that follow, each the beginning of `path: Reason: detail`.
 pub(crate) type Case<'a> = (&'a str, Value, &'a [&'a str]);
 
-pub(crate) type Update<T> = fn(&T, &T, Part) -> Vec<FieldError>;
-
 /// A kind under test.
 pub(crate) struct Kind<T> {
     pub(crate) minimal: Value,
     pub(crate) default: fn(&mut T),
-    pub(crate) create: fn(&T) -> Vec<FieldError>,
-    pub(crate) update: Option<Update<T>>,
 }
 
-impl<T: DeserializeOwned> Kind<T> {
+impl<T: DeserializeOwned + Validate> Kind<T> {
     pub(crate) fn read(&self, changes: &[(&str, Value)]) -> T {
         let mut object = self.minimal.clone();
         for (pointer, value) in changes {
@@ -37,17 +33,17 @@ impl<T: DeserializeOwned> Kind<T> {
 
     /// The minimal object passes; with each change it gives just these errors.
     pub(crate) fn creates(&self, cases: &[Case<'_>]) {
-        assert_lines("the minimal object", &(self.create)(&self.read(&[])), &[]);
+        assert_lines("the minimal object", &self.read(&[]).create_errors(), &[]);
         for (pointer, value, expected) in cases {
             let object = self.read(&[(pointer, value.clone())]);
-            assert_lines(&format!("{pointer} = {value}"), &(self.create)(&object), expected);
+            assert_lines(&format!("{pointer} = {value}"), &object.create_errors(), expected);
         }
     }
 
     /// Several changes at once give all their errors.
     pub(crate) fn creates_with(&self, changes: &[(&str, Value)], expected: &[&str]) {
         let object = self.read(changes);
-        assert_lines(&format!("{changes:?}"), &(self.create)(&object), expected);
+        assert_lines(&format!("{changes:?}"), &object.create_errors(), expected);
     }
 
     /// Each change to the minimal object gives just these errors.
@@ -57,12 +53,11 @@ impl<T: DeserializeOwned> Kind<T> {
 
     /// As [`Kind::updates`], the old object being the minimal one so changed.
     pub(crate) fn updates_from(&self, old: &[(&str, Value)], part: Part, cases: &[Case<'_>]) {
-        let update = self.update.unwrap();
         let before = self.read(old);
         for (pointer, value, expected) in cases {
             let mut changes = old.to_vec();
             changes.push((*pointer, value.clone()));
-            let errors = update(&self.read(&changes), &before, part);
+            let errors = self.read(&changes).update_errors(&before, part);
             assert_lines(&format!("{pointer} = {value}"), &errors, expected);
         }
     }

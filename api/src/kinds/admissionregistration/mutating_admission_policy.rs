@@ -5,15 +5,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skiff_cel::{Env, Type};
 
-use super::{ADMISSION, META};
-use crate::catalogue::{Part, Resource, Rules, Typed};
+use super::ADMISSION;
+use crate::catalogue::{Resource, Rules, Typed, Validate};
 use crate::expressions::admission;
 use crate::expressions::admission::Options;
-use crate::field::{Errors, FieldError, Path, SPEC, fill_text, json, list, or_default, text};
+use crate::field::{Errors, Path, SPEC, fill_text, json, list, or_default, text};
 use crate::kinds::admissionregistration::matching::{
     default_match_resources, expression, match_conditions, match_resources, variables,
 };
-use crate::validation::meta::{check_create, check_update};
+use crate::validation::MetaRules;
 
 pub(crate) const ENTRY: Resource = Resource {
     version: "v1beta1",
@@ -24,10 +24,8 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     behaviour: &Typed::<MutatingAdmissionPolicy> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::GENERATION,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..ADMISSION
 };
@@ -37,7 +35,6 @@ pub(super) fn as_v1<T: DeserializeOwned + Default>(part: &impl Serialize) -> T {
     skiff_codec::decode(&json(part)).unwrap_or_default()
 }
 
-/// Fills in a MutatingAdmissionPolicy.
 fn default(policy: &mut MutatingAdmissionPolicy) {
     if let Some(spec) = &mut policy.spec {
         fill_text(&mut spec.failure_policy, "Fail");
@@ -49,58 +46,49 @@ fn default(policy: &mut MutatingAdmissionPolicy) {
     }
 }
 
-/// Checks a new MutatingAdmissionPolicy.
-fn validate(policy: &MutatingAdmissionPolicy) -> Vec<FieldError> {
-    check_create(&policy.metadata, META, |errors| policy_rules(errors, policy))
-}
+impl Validate for MutatingAdmissionPolicy {
+    const META: MetaRules = super::META;
 
-/// Checks an update of a MutatingAdmissionPolicy.
-fn validate_update(
-    new: &MutatingAdmissionPolicy,
-    old: &MutatingAdmissionPolicy,
-    _part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| policy_rules(errors, new))
-}
-
-fn policy_rules(errors: &mut Errors, policy: &MutatingAdmissionPolicy) {
-    let spec = or_default(&policy.spec);
-    let failure = spec.failure_policy.as_deref();
-    errors.required_one_of(&SPEC.child("failurePolicy"), failure, &["Fail", "Ignore"]);
-    let reinvocation = spec.reinvocation_policy.as_deref();
-    let path = SPEC.child("reinvocationPolicy");
-    errors.required_one_of(&path, reinvocation, &["IfNeeded", "Never"]);
-    if let Some(kind) = &spec.param_kind {
-        let path = SPEC.child("paramKind");
-        for (field, value) in [("apiVersion", &kind.api_version), ("kind", &kind.kind)] {
-            if text(value).is_empty() {
-                errors.required(&path.child(field), "");
+    fn validate(errors: &mut Errors, policy: &Self) {
+        let spec = or_default(&policy.spec);
+        let failure = spec.failure_policy.as_deref();
+        errors.required_one_of(&SPEC.child("failurePolicy"), failure, &["Fail", "Ignore"]);
+        let reinvocation = spec.reinvocation_policy.as_deref();
+        let path = SPEC.child("reinvocationPolicy");
+        errors.required_one_of(&path, reinvocation, &["IfNeeded", "Never"]);
+        if let Some(kind) = &spec.param_kind {
+            let path = SPEC.child("paramKind");
+            for (field, value) in [("apiVersion", &kind.api_version), ("kind", &kind.kind)] {
+                if text(value).is_empty() {
+                    errors.required(&path.child(field), "");
+                }
             }
         }
-    }
-    match &spec.match_constraints {
-        None => errors.required(&SPEC.child("matchConstraints"), ""),
-        Some(constraints) => {
-            let path = SPEC.child("matchConstraints");
-            match_resources(errors, &as_v1(constraints), &path);
-            if list(&constraints.resource_rules).is_empty() {
-                errors.required(&path.child("resourceRules"), "");
+        match &spec.match_constraints {
+            None => errors.required(&SPEC.child("matchConstraints"), ""),
+            Some(constraints) => {
+                let path = SPEC.child("matchConstraints");
+                match_resources(errors, &as_v1(constraints), &path);
+                if list(&constraints.resource_rules).is_empty() {
+                    errors.required(&path.child("resourceRules"), "");
+                }
             }
         }
-    }
-    let params = spec.param_kind.is_some();
-    let conditions: Vec<_> = as_v1(&list(&spec.match_conditions));
-    match_conditions(errors, &conditions, params, &SPEC.child("matchConditions"));
-    let mut options = Options { params, authorizer: true, messages: true, ..Options::default() };
-    let declared: Vec<_> = as_v1(&list(&spec.variables));
-    variables(errors, &declared, &mut options);
-    let env = admission::env(&options);
-    let path = SPEC.child("mutations");
-    if list(&spec.mutations).is_empty() {
-        errors.required(&path, "mutations must contain at least one item");
-    }
-    for (index, mutation) in list(&spec.mutations).iter().enumerate() {
-        mutation_rules(errors, mutation, &env, &path.index(index));
+        let params = spec.param_kind.is_some();
+        let conditions: Vec<_> = as_v1(&list(&spec.match_conditions));
+        match_conditions(errors, &conditions, params, &SPEC.child("matchConditions"));
+        let mut options =
+            Options { params, authorizer: true, messages: true, ..Options::default() };
+        let declared: Vec<_> = as_v1(&list(&spec.variables));
+        variables(errors, &declared, &mut options);
+        let env = admission::env(&options);
+        let path = SPEC.child("mutations");
+        if list(&spec.mutations).is_empty() {
+            errors.required(&path, "mutations must contain at least one item");
+        }
+        for (index, mutation) in list(&spec.mutations).iter().enumerate() {
+            mutation_rules(errors, mutation, &env, &path.index(index));
+        }
     }
 }
 
@@ -153,8 +141,6 @@ mod tests {
                 }}],
             }}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/mutations", json!([]), &["spec.mutations: Required"]),

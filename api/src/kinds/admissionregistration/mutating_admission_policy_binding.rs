@@ -2,14 +2,13 @@
 
 use k8s_openapi::api::admissionregistration::v1beta1::MutatingAdmissionPolicyBinding;
 
+use super::ADMISSION;
 use super::mutating_admission_policy::as_v1;
 use super::validating_admission_policy_binding::param_ref;
-use super::{ADMISSION, META};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, SPEC, or_default, text};
+use crate::catalogue::{Resource, Rules, Typed, Validate};
+use crate::field::{Errors, SPEC, or_default, text};
 use crate::kinds::admissionregistration::matching::{default_match_resources, match_resources};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::names;
+use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
     version: "v1beta1",
@@ -20,15 +19,12 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     behaviour: &Typed::<MutatingAdmissionPolicyBinding> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::GENERATION,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..ADMISSION
 };
 
-/// Fills in a MutatingAdmissionPolicyBinding.
 fn default(binding: &mut MutatingAdmissionPolicyBinding) {
     if let Some(resources) = binding.spec.as_mut().and_then(|spec| spec.match_resources.as_mut()) {
         let mut filled = as_v1(resources);
@@ -37,32 +33,22 @@ fn default(binding: &mut MutatingAdmissionPolicyBinding) {
     }
 }
 
-/// Checks a new MutatingAdmissionPolicyBinding.
-fn validate(binding: &MutatingAdmissionPolicyBinding) -> Vec<FieldError> {
-    check_create(&binding.metadata, META, |errors| binding_rules(errors, binding))
-}
+impl Validate for MutatingAdmissionPolicyBinding {
+    const META: MetaRules = super::META;
 
-/// Checks an update of a MutatingAdmissionPolicyBinding.
-fn validate_update(
-    new: &MutatingAdmissionPolicyBinding,
-    old: &MutatingAdmissionPolicyBinding,
-    _part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| binding_rules(errors, new))
-}
-
-fn binding_rules(errors: &mut Errors, binding: &MutatingAdmissionPolicyBinding) {
-    let spec = or_default(&binding.spec);
-    let (name, path) = (text(&spec.policy_name), SPEC.child("policyName"));
-    if name.is_empty() {
-        errors.required(&path, "");
-    } else {
-        errors.invalid_each(&path, name, names::dns1123_subdomain(name));
-    }
-    if let Some(parameters) = &spec.param_ref {
-        param_ref(errors, &as_v1(parameters), &SPEC.child("paramRef"));
-    }
-    if let Some(resources) = &spec.match_resources {
-        match_resources(errors, &as_v1(resources), &SPEC.child("matchResources"));
+    fn validate(errors: &mut Errors, binding: &Self) {
+        let spec = or_default(&binding.spec);
+        let (name, path) = (text(&spec.policy_name), SPEC.child("policyName"));
+        if name.is_empty() {
+            errors.required(&path, "");
+        } else {
+            errors.invalid_each(&path, name, names::dns1123_subdomain(name));
+        }
+        if let Some(parameters) = &spec.param_ref {
+            param_ref(errors, &as_v1(parameters), &SPEC.child("paramRef"));
+        }
+        if let Some(resources) = &spec.match_resources {
+            match_resources(errors, &as_v1(resources), &SPEC.child("matchResources"));
+        }
     }
 }

@@ -2,11 +2,11 @@
 
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 
+use super::ADMISSION;
 use super::webhook::{NO_EFFECTS, PRINTER, allowed_effects, default_mutating, mutating_webhooks};
-use super::{ADMISSION, META};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{FieldError, list};
-use crate::validation::meta::{check_create, check_update};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, list};
+use crate::validation::MetaRules;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "MutatingWebhookConfiguration",
@@ -15,30 +15,24 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["api-extensions"],
     namespaced: false,
     behaviour: &Typed::<MutatingWebhookConfiguration> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         default: Some(default_mutating),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..ADMISSION
 };
 
-/// Checks a new MutatingWebhookConfiguration.
-fn validate(configuration: &MutatingWebhookConfiguration) -> Vec<FieldError> {
-    check_create(&configuration.metadata, META, |errors| {
-        mutating_webhooks(errors, configuration, NO_EFFECTS)
-    })
-}
+impl Validate for MutatingWebhookConfiguration {
+    const META: MetaRules = super::META;
 
-/// Checks an update of a MutatingWebhookConfiguration.
-fn validate_update(
-    new: &MutatingWebhookConfiguration,
-    old: &MutatingWebhookConfiguration,
-    _part: Part,
-) -> Vec<FieldError> {
-    let old_effects = list(&old.webhooks).iter().map(|hook| hook.side_effects.as_str());
-    let effects = allowed_effects(old_effects);
-    check_update(&new.metadata, &old.metadata, |errors| mutating_webhooks(errors, new, effects))
+    fn validate(errors: &mut Errors, configuration: &Self) {
+        mutating_webhooks(errors, configuration, NO_EFFECTS);
+    }
+
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        let old_effects = list(&old.webhooks).iter().map(|hook| hook.side_effects.as_str());
+        let effects = allowed_effects(old_effects);
+        mutating_webhooks(errors, new, effects);
+    }
 }

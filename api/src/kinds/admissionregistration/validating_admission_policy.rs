@@ -6,18 +6,18 @@ use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
 use serde_json::Value;
 use skiff_cel::Type;
 
-use super::{ADMISSION, META};
+use super::ADMISSION;
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::expressions::admission::Options;
 use crate::expressions::{self, admission};
-use crate::field::{Errors, FieldError, SPEC, fill_text, list, or_default, text};
+use crate::field::{Errors, SPEC, fill_text, list, or_default, text};
 use crate::kinds::admissionregistration::matching::{
     default_match_resources, expression, match_conditions, match_resources, variables,
 };
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update};
+use crate::validation::MetaRules;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "ValidatingAdmissionPolicy",
@@ -28,16 +28,13 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("ValidatingAdmissionPolicy", "admissionregistration.k8s.io", "v1")],
     behaviour: &Typed::<ValidatingAdmissionPolicy> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..ADMISSION
 };
 
-/// Fills in a ValidatingAdmissionPolicy.
 fn default(policy: &mut ValidatingAdmissionPolicy) {
     if let Some(spec) = &mut policy.spec {
         fill_text(&mut spec.failure_policy, "Fail");
@@ -47,96 +44,92 @@ fn default(policy: &mut ValidatingAdmissionPolicy) {
     }
 }
 
-/// Checks a new ValidatingAdmissionPolicy.
-fn validate(policy: &ValidatingAdmissionPolicy) -> Vec<FieldError> {
-    check_create(&policy.metadata, META, |errors| policy_rules(errors, policy))
-}
+impl Validate for ValidatingAdmissionPolicy {
+    const META: MetaRules = super::META;
 
-/// Checks an update of a ValidatingAdmissionPolicy.
-fn validate_update(
-    new: &ValidatingAdmissionPolicy,
-    old: &ValidatingAdmissionPolicy,
-    part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate(errors: &mut Errors, policy: &Self) {
+        let spec = or_default(&policy.spec);
+        let failure = spec.failure_policy.as_deref();
+        errors.required_one_of(&SPEC.child("failurePolicy"), failure, &["Fail", "Ignore"]);
+        if let Some(kind) = &spec.param_kind {
+            let path = SPEC.child("paramKind");
+            for (field, value) in [("apiVersion", &kind.api_version), ("kind", &kind.kind)] {
+                if text(value).is_empty() {
+                    errors.required(&path.child(field), "");
+                }
+            }
+        }
+        match &spec.match_constraints {
+            None => errors.required(&SPEC.child("matchConstraints"), ""),
+            Some(constraints) => {
+                let path = SPEC.child("matchConstraints");
+                match_resources(errors, constraints, &path);
+                if list(&constraints.resource_rules).is_empty() {
+                    errors.required(&path.child("resourceRules"), "");
+                }
+            }
+        }
+        let params = spec.param_kind.is_some();
+        let path = SPEC.child("matchConditions");
+        match_conditions(errors, list(&spec.match_conditions), params, &path);
+        let mut options = Options { params, ..Options::default() };
+        variables(errors, list(&spec.variables), &mut options);
+        let messages = admission::env(&options);
+        let env = admission::env(&Options { authorizer: true, ..options });
+        let (validations, annotations) = (list(&spec.validations), list(&spec.audit_annotations));
+        if validations.is_empty() && annotations.is_empty() {
+            let detail = "validations or auditAnnotations must contain at least one item";
+            errors.required(&SPEC.child("validations"), detail);
+            errors.required(&SPEC.child("auditAnnotations"), detail);
+        }
+        let path = SPEC.child("validations");
+        for (index, validation) in validations.iter().enumerate() {
+            let path = path.index(index);
+            if validation.expression.trim().is_empty() {
+                errors.required(&path.child("expression"), "expression is not specified");
+            } else {
+                expression(errors, &env, &validation.expression, &[Type::Bool], &path);
+            }
+            let source = text(&validation.message_expression);
+            if !source.trim().is_empty()
+                && let Err(err) = expressions::compile(&messages, source, &[Type::Text])
+            {
+                errors.invalid(&path.child("messageExpression"), source, err);
+            }
+            if text(&validation.message).contains('\n') {
+                let value = text(&validation.message);
+                errors.invalid(
+                    &path.child("message"),
+                    value,
+                    "message must not contain line breaks",
+                );
+            }
+            errors.one_of(
+                &path.child("reason"),
+                validation.reason.as_deref(),
+                &["Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized"],
+            );
+        }
+        let path = SPEC.child("auditAnnotations");
+        for (index, annotation) in annotations.iter().enumerate() {
+            let path = path.index(index);
+            if annotation.key.is_empty() {
+                errors.required(&path.child("key"), "");
+            }
+            if annotation.value_expression.trim().is_empty() {
+                errors.required(&path.child("valueExpression"), "valueExpression is not specified");
+            } else if let Err(err) =
+                expressions::compile(&env, &annotation.value_expression, &[Type::Text, Type::Null])
+            {
+                let source = annotation.value_expression.as_str();
+                errors.invalid(&path.child("valueExpression"), source, err);
+            }
+        }
+    }
+
+    fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part == Part::Main {
-            policy_rules(errors, new);
-        }
-    })
-}
-
-fn policy_rules(errors: &mut Errors, policy: &ValidatingAdmissionPolicy) {
-    let spec = or_default(&policy.spec);
-    let failure = spec.failure_policy.as_deref();
-    errors.required_one_of(&SPEC.child("failurePolicy"), failure, &["Fail", "Ignore"]);
-    if let Some(kind) = &spec.param_kind {
-        let path = SPEC.child("paramKind");
-        for (field, value) in [("apiVersion", &kind.api_version), ("kind", &kind.kind)] {
-            if text(value).is_empty() {
-                errors.required(&path.child(field), "");
-            }
-        }
-    }
-    match &spec.match_constraints {
-        None => errors.required(&SPEC.child("matchConstraints"), ""),
-        Some(constraints) => {
-            let path = SPEC.child("matchConstraints");
-            match_resources(errors, constraints, &path);
-            if list(&constraints.resource_rules).is_empty() {
-                errors.required(&path.child("resourceRules"), "");
-            }
-        }
-    }
-    let params = spec.param_kind.is_some();
-    let path = SPEC.child("matchConditions");
-    match_conditions(errors, list(&spec.match_conditions), params, &path);
-    let mut options = Options { params, ..Options::default() };
-    variables(errors, list(&spec.variables), &mut options);
-    let messages = admission::env(&options);
-    let env = admission::env(&Options { authorizer: true, ..options });
-    let (validations, annotations) = (list(&spec.validations), list(&spec.audit_annotations));
-    if validations.is_empty() && annotations.is_empty() {
-        let detail = "validations or auditAnnotations must contain at least one item";
-        errors.required(&SPEC.child("validations"), detail);
-        errors.required(&SPEC.child("auditAnnotations"), detail);
-    }
-    let path = SPEC.child("validations");
-    for (index, validation) in validations.iter().enumerate() {
-        let path = path.index(index);
-        if validation.expression.trim().is_empty() {
-            errors.required(&path.child("expression"), "expression is not specified");
-        } else {
-            expression(errors, &env, &validation.expression, &[Type::Bool], &path);
-        }
-        let source = text(&validation.message_expression);
-        if !source.trim().is_empty()
-            && let Err(err) = expressions::compile(&messages, source, &[Type::Text])
-        {
-            errors.invalid(&path.child("messageExpression"), source, err);
-        }
-        if text(&validation.message).contains('\n') {
-            let value = text(&validation.message);
-            errors.invalid(&path.child("message"), value, "message must not contain line breaks");
-        }
-        errors.one_of(
-            &path.child("reason"),
-            validation.reason.as_deref(),
-            &["Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized"],
-        );
-    }
-    let path = SPEC.child("auditAnnotations");
-    for (index, annotation) in annotations.iter().enumerate() {
-        let path = path.index(index);
-        if annotation.key.is_empty() {
-            errors.required(&path.child("key"), "");
-        }
-        if annotation.value_expression.trim().is_empty() {
-            errors.required(&path.child("valueExpression"), "valueExpression is not specified");
-        } else if let Err(err) =
-            expressions::compile(&env, &annotation.value_expression, &[Type::Text, Type::Null])
-        {
-            let source = annotation.value_expression.as_str();
-            errors.invalid(&path.child("valueExpression"), source, err);
+            Self::validate(errors, new);
         }
     }
 }
@@ -183,8 +176,6 @@ mod tests {
                 "validations": [{"expression": "true"}],
             }}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         let both = "validations or auditAnnotations must contain at least one item";
         kind.creates(&[

@@ -5,13 +5,13 @@ use std::collections::HashSet;
 use k8s_openapi::api::admissionregistration::v1::{ParamRef, ValidatingAdmissionPolicyBinding};
 use serde_json::Value;
 
-use super::{ADMISSION, META};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, json, list, or_default, text};
+use super::ADMISSION;
+use crate::catalogue::{Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, json, list, or_default, text};
 use crate::kinds::admissionregistration::matching::{default_match_resources, match_resources};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
-use crate::validation::meta::{check_create, check_update, label_selector};
-use crate::validation::names;
+use crate::validation::meta::label_selector;
+use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "ValidatingAdmissionPolicyBinding",
@@ -21,66 +21,53 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     behaviour: &Typed::<ValidatingAdmissionPolicyBinding> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..ADMISSION
 };
 
-/// Fills in a ValidatingAdmissionPolicyBinding.
 fn default(binding: &mut ValidatingAdmissionPolicyBinding) {
     if let Some(resources) = binding.spec.as_mut().and_then(|spec| spec.match_resources.as_mut()) {
         default_match_resources(resources);
     }
 }
 
-/// Checks a new ValidatingAdmissionPolicyBinding.
-fn validate(binding: &ValidatingAdmissionPolicyBinding) -> Vec<FieldError> {
-    check_create(&binding.metadata, META, |errors| binding_rules(errors, binding))
-}
+impl Validate for ValidatingAdmissionPolicyBinding {
+    const META: MetaRules = super::META;
 
-/// Checks an update of a ValidatingAdmissionPolicyBinding.
-fn validate_update(
-    new: &ValidatingAdmissionPolicyBinding,
-    old: &ValidatingAdmissionPolicyBinding,
-    _part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| binding_rules(errors, new))
-}
-
-fn binding_rules(errors: &mut Errors, binding: &ValidatingAdmissionPolicyBinding) {
-    let spec = or_default(&binding.spec);
-    let (name, path) = (text(&spec.policy_name), SPEC.child("policyName"));
-    if name.is_empty() {
-        errors.required(&path, "");
-    } else {
-        errors.invalid_each(&path, name, names::dns1123_subdomain(name));
-    }
-    if let Some(parameters) = &spec.param_ref {
-        param_ref(errors, parameters, &SPEC.child("paramRef"));
-    }
-    if let Some(resources) = &spec.match_resources {
-        match_resources(errors, resources, &SPEC.child("matchResources"));
-    }
-    let (actions, path) = (list(&spec.validation_actions), SPEC.child("validationActions"));
-    if actions.is_empty() {
-        errors.required(&path, "");
-    }
-    let mut seen = HashSet::new();
-    for (index, action) in actions.iter().enumerate() {
-        errors.one_of(&path.index(index), Some(action), &["Audit", "Deny", "Warn"]);
-        if !seen.insert(action) {
-            errors.duplicate(&path.index(index), action.as_str());
+    fn validate(errors: &mut Errors, binding: &Self) {
+        let spec = or_default(&binding.spec);
+        let (name, path) = (text(&spec.policy_name), SPEC.child("policyName"));
+        if name.is_empty() {
+            errors.required(&path, "");
+        } else {
+            errors.invalid_each(&path, name, names::dns1123_subdomain(name));
         }
-    }
-    let has = |name: &str| actions.iter().any(|action| action == name);
-    if has("Deny") && has("Warn") {
-        let detail = "must not contain both Deny and Warn (repeating the same validation failure \
+        if let Some(parameters) = &spec.param_ref {
+            param_ref(errors, parameters, &SPEC.child("paramRef"));
+        }
+        if let Some(resources) = &spec.match_resources {
+            match_resources(errors, resources, &SPEC.child("matchResources"));
+        }
+        let (actions, path) = (list(&spec.validation_actions), SPEC.child("validationActions"));
+        if actions.is_empty() {
+            errors.required(&path, "");
+        }
+        let mut seen = HashSet::new();
+        for (index, action) in actions.iter().enumerate() {
+            errors.one_of(&path.index(index), Some(action), &["Audit", "Deny", "Warn"]);
+            if !seen.insert(action) {
+                errors.duplicate(&path.index(index), action.as_str());
+            }
+        }
+        let has = |name: &str| actions.iter().any(|action| action == name);
+        if has("Deny") && has("Warn") {
+            let detail = "must not contain both Deny and Warn (repeating the same validation failure \
                       information in the API response and headers serves no purpose)";
-        errors.invalid(&path, json(actions), detail);
+            errors.invalid(&path, json(actions), detail);
+        }
     }
 }
 
@@ -142,8 +129,6 @@ mod tests {
         let kind = Kind::<ValidatingAdmissionPolicyBinding> {
             minimal: json!({"metadata": {"name": "b"}, "spec": {"policyName": "p", "validationActions": ["Deny"]}}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/policyName", json!(""), &["spec.policyName: Required"]),

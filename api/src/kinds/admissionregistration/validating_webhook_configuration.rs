@@ -2,13 +2,13 @@
 
 use k8s_openapi::api::admissionregistration::v1::ValidatingWebhookConfiguration;
 
+use super::ADMISSION;
 use super::webhook::{
     NO_EFFECTS, PRINTER, allowed_effects, default_validating, validating_webhooks,
 };
-use super::{ADMISSION, META};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{FieldError, list};
-use crate::validation::meta::{check_create, check_update};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, list};
+use crate::validation::MetaRules;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "ValidatingWebhookConfiguration",
@@ -17,32 +17,26 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["api-extensions"],
     namespaced: false,
     behaviour: &Typed::<ValidatingWebhookConfiguration> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         default: Some(default_validating),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..ADMISSION
 };
 
-/// Checks a new ValidatingWebhookConfiguration.
-fn validate(configuration: &ValidatingWebhookConfiguration) -> Vec<FieldError> {
-    check_create(&configuration.metadata, META, |errors| {
-        validating_webhooks(errors, configuration, NO_EFFECTS)
-    })
-}
+impl Validate for ValidatingWebhookConfiguration {
+    const META: MetaRules = super::META;
 
-/// Checks an update of a ValidatingWebhookConfiguration.
-fn validate_update(
-    new: &ValidatingWebhookConfiguration,
-    old: &ValidatingWebhookConfiguration,
-    _part: Part,
-) -> Vec<FieldError> {
-    let old_effects = list(&old.webhooks).iter().map(|hook| hook.side_effects.as_str());
-    let effects = allowed_effects(old_effects);
-    check_update(&new.metadata, &old.metadata, |errors| validating_webhooks(errors, new, effects))
+    fn validate(errors: &mut Errors, configuration: &Self) {
+        validating_webhooks(errors, configuration, NO_EFFECTS);
+    }
+
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        let old_effects = list(&old.webhooks).iter().map(|hook| hook.side_effects.as_str());
+        let effects = allowed_effects(old_effects);
+        validating_webhooks(errors, new, effects);
+    }
 }
 
 #[cfg(test)]
@@ -63,8 +57,6 @@ mod tests {
                 "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}],
             }]}),
             default: default_validating,
-            create: validate,
-            update: Some(validate_update),
         };
         let url = |url: &str| json!({"url": url});
         kind.creates(&[

@@ -9,17 +9,13 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
 };
 
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, or_default, text};
+use crate::catalogue::{Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, or_default, text};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
 
 const GROUP: &str = "apiregistration.k8s.io";
-
-/// The core group's object is named `v1.`, which is no domain name.
-const META: MetaRules = MetaRules::cluster(names::path_segment_name);
 
 pub(crate) const ENTRIES: &[Resource] = &[ENTRY];
 
@@ -34,12 +30,10 @@ const ENTRY: Resource = Resource {
     subresources: &[status("APIService", GROUP, "v1")],
     behaviour: &Typed::<APIService> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         prepare: Some(prepare),
         rules: Rules::STATUS,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
@@ -66,40 +60,35 @@ fn prepare(service: &mut APIService) {
     }]);
 }
 
-/// Checks a new APIService.
-fn validate(service: &APIService) -> Vec<FieldError> {
-    check_create(&service.metadata, META, |errors| service_rules(errors, service))
-}
+impl Validate for APIService {
+    /// The core group's object is named `v1.`, which is no domain name.
+    const META: MetaRules = MetaRules::cluster(names::path_segment_name);
 
-/// Checks an update of an APIService.
-fn validate_update(new: &APIService, old: &APIService, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| service_rules(errors, new))
-}
-
-fn service_rules(errors: &mut Errors, service: &APIService) {
-    let spec = or_default(&service.spec);
-    let (group, version) = (text(&spec.group), text(&spec.version));
-    let name = text(&service.metadata.name);
-    let wanted = format!("{version}.{group}");
-    if name != wanted {
-        let detail = format!("must be `spec.version+\".\"+spec.group`: {wanted:?}");
-        errors.invalid(&Path::root("metadata.name"), name, detail);
-    }
-    if !group.is_empty() {
-        errors.invalid_each(&SPEC.child("group"), group, names::dns1123_subdomain(group));
-    }
-    errors.invalid_each(&SPEC.child("version"), version, names::dns1035_label(version));
-    let priorities = [
-        ("groupPriorityMinimum", spec.group_priority_minimum, 20_000),
-        ("versionPriority", spec.version_priority, 1000),
-    ];
-    for (field, value, most) in priorities {
-        if !(1..=most).contains(&value) {
-            let detail = format!("must be positive and less than {most}");
-            errors.invalid(&SPEC.child(field), value, detail);
+    fn validate(errors: &mut Errors, service: &Self) {
+        let spec = or_default(&service.spec);
+        let (group, version) = (text(&spec.group), text(&spec.version));
+        let name = text(&service.metadata.name);
+        let wanted = format!("{version}.{group}");
+        if name != wanted {
+            let detail = format!("must be `spec.version+\".\"+spec.group`: {wanted:?}");
+            errors.invalid(&Path::root("metadata.name"), name, detail);
         }
+        if !group.is_empty() {
+            errors.invalid_each(&SPEC.child("group"), group, names::dns1123_subdomain(group));
+        }
+        errors.invalid_each(&SPEC.child("version"), version, names::dns1035_label(version));
+        let priorities = [
+            ("groupPriorityMinimum", spec.group_priority_minimum, 20_000),
+            ("versionPriority", spec.version_priority, 1000),
+        ];
+        for (field, value, most) in priorities {
+            if !(1..=most).contains(&value) {
+                let detail = format!("must be positive and less than {most}");
+                errors.invalid(&SPEC.child(field), value, detail);
+            }
+        }
+        backend(errors, &spec);
     }
-    backend(errors, &spec);
 }
 
 fn backend(errors: &mut Errors, spec: &APIServiceSpec) {
@@ -164,6 +153,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::catalogue::Part;
 
     fn with(change: Value) -> APIService {
         let mut object = json!({
@@ -206,7 +196,7 @@ mod tests {
             ),
         ];
         for (change, expected) in cases {
-            let errors = validate(&with(change.clone()));
+            let errors = with(change.clone()).create_errors();
             let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
             assert_eq!(fields, expected, "{change}");
         }
@@ -218,7 +208,7 @@ mod tests {
     fn a_local_group_version_may_name_a_service() {
         let (local, elsewhere) = (with(json!({"service": null})), with(json!({})));
         for (new, old) in [(&elsewhere, &local), (&local, &elsewhere)] {
-            assert_eq!(validate_update(new, old, Part::Main), []);
+            assert_eq!(new.update_errors(old, Part::Main), []);
         }
     }
 

@@ -3,50 +3,37 @@
 
 use k8s_openapi::api::apps::v1::ControllerRevision;
 
-use super::{APPS, META};
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{FieldError, IMMUTABLE, Path, json};
+use super::APPS;
+use crate::catalogue::{Part, Resource, Typed, Validate};
+use crate::field::{Errors, IMMUTABLE, Path, json};
 use crate::meta::split_api_version;
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update};
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "ControllerRevision",
     plural: "controllerrevisions",
     singular: "controllerrevision",
-    behaviour: &Typed::<ControllerRevision> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        printer: &PRINTER,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<ControllerRevision> { printer: &PRINTER, ..Typed::validated() },
     ..APPS
 };
 
-/// Checks a new ControllerRevision.
-fn validate(revision: &ControllerRevision) -> Vec<FieldError> {
-    check_create(&revision.metadata, META, |errors| {
+impl Validate for ControllerRevision {
+    fn validate(errors: &mut Errors, revision: &Self) {
         if revision.data.is_none() {
             errors.required(&Path::root("data"), "data is mandatory");
         }
         errors.non_negative(&Path::root("revision"), revision.revision);
-    })
-}
+    }
 
-/// Checks an update of a ControllerRevision: what it remembers stays.
-fn validate_update(
-    new: &ControllerRevision,
-    old: &ControllerRevision,
-    _part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a ControllerRevision: what it remembers stays.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         if new.data != old.data {
             let data = new.data.as_ref().map(json).unwrap_or_default();
             errors.invalid(&Path::root("data"), data, IMMUTABLE);
         }
         errors.non_negative(&Path::root("revision"), new.revision);
-    })
+    }
 }
 
 static PRINTER: Printer = Printer {
@@ -90,8 +77,6 @@ mod tests {
         let kind = Kind::<ControllerRevision> {
             minimal: json!({"metadata": {"name": "r", "namespace": "n"}, "data": {"a": 1}, "revision": 1}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/data", json!(null), &["data: Required: data is mandatory"]),

@@ -3,15 +3,14 @@
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, RollingUpdateDaemonSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{APPS, META, replica_template, required_selector};
+use super::{APPS, replica_template, required_selector};
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, STATUS, fill, fill_text, json, or_default};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, STATUS, fill, fill_text, json, or_default};
 use crate::kinds::core::pod::defaults;
 use crate::table::template::{templated, with_template};
 use crate::table::{self, Column, Printer};
 use crate::validation::count::{at_most_all, count_or_percent, is_zero};
-use crate::validation::meta::{check_create, check_update};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -24,16 +23,13 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("DaemonSet", "apps", "v1")],
     behaviour: &Typed::<DaemonSet> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..APPS
 };
 
-/// Fills in a DaemonSet.
 fn default(set: &mut DaemonSet) {
     let Some(spec) = &mut set.spec else { return };
     fill(&mut spec.revision_history_limit, 10);
@@ -47,14 +43,12 @@ fn default(set: &mut DaemonSet) {
     defaults::pod_template(&mut spec.template);
 }
 
-/// Checks a new DaemonSet.
-fn validate(set: &DaemonSet) -> Vec<FieldError> {
-    check_create(&set.metadata, META, |errors| spec_rules(errors, &or_default(&set.spec)))
-}
+impl Validate for DaemonSet {
+    fn validate(errors: &mut Errors, set: &Self) {
+        spec_rules(errors, &or_default(&set.spec));
+    }
 
-/// Checks an update of a DaemonSet.
-fn validate_update(new: &DaemonSet, old: &DaemonSet, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
             let status = or_default(&new.status);
             errors.counts(
@@ -74,7 +68,7 @@ fn validate_update(new: &DaemonSet, old: &DaemonSet, part: Part) -> Vec<FieldErr
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         spec_rules(errors, &new);
         errors.immutable(&SPEC.child("selector"), &new.selector, &old.selector);
-    })
+    }
 }
 
 fn spec_rules(errors: &mut Errors, spec: &DaemonSetSpec) {
@@ -154,12 +148,7 @@ mod tests {
 
     #[test]
     fn validation() {
-        let kind = Kind::<DaemonSet> {
-            minimal: minimal(),
-            default,
-            create: validate,
-            update: Some(validate_update),
-        };
+        let kind = Kind::<DaemonSet> { minimal: minimal(), default };
         kind.creates(&[
             ("/spec/template/spec/restartPolicy", json!("OnFailure"), &["spec.template.spec.restartPolicy: NotSupported"]),
             (

@@ -4,15 +4,14 @@
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{APPS, META, ready_of_wanted, replica_template, required_selector};
+use super::{APPS, ready_of_wanted, replica_template, required_selector};
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, STATUS, fill, fill_text, json, or_default};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, STATUS, fill, fill_text, json, or_default};
 use crate::kinds::core::pod::defaults;
 use crate::table::template::{templated, with_template};
 use crate::table::{self, Column, Printer};
 use crate::validation::count::{at_most_all, count_or_percent, is_zero};
-use crate::validation::meta::{check_create, check_update};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -25,17 +24,14 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[SCALE, status("Deployment", "apps", "v1")],
     behaviour: &Typed::<Deployment> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules { status_keeps_labels: true, ..Rules::FULL },
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     scale: Some(&SCALE_PATHS),
     ..APPS
 };
 
-/// Fills in a Deployment.
 fn default(deployment: &mut Deployment) {
     let Some(spec) = &mut deployment.spec else { return };
     fill(&mut spec.replicas, 1);
@@ -51,16 +47,12 @@ fn default(deployment: &mut Deployment) {
     defaults::pod_template(&mut spec.template);
 }
 
-/// Checks a new Deployment.
-fn validate(deployment: &Deployment) -> Vec<FieldError> {
-    check_create(&deployment.metadata, META, |errors| {
-        spec_rules(errors, &or_default(&deployment.spec))
-    })
-}
+impl Validate for Deployment {
+    fn validate(errors: &mut Errors, deployment: &Self) {
+        spec_rules(errors, &or_default(&deployment.spec));
+    }
 
-/// Checks an update of a Deployment.
-fn validate_update(new: &Deployment, old: &Deployment, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
             let status = or_default(&new.status);
             errors.counts(
@@ -79,7 +71,7 @@ fn validate_update(new: &Deployment, old: &Deployment, part: Part) -> Vec<FieldE
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         spec_rules(errors, &new);
         errors.immutable(&SPEC.child("selector"), &new.selector, &old.selector);
-    })
+    }
 }
 
 fn spec_rules(errors: &mut Errors, spec: &DeploymentSpec) {
@@ -204,12 +196,7 @@ mod tests {
 
     #[test]
     fn validation() {
-        let kind = Kind::<Deployment> {
-            minimal: minimal(),
-            default,
-            create: validate,
-            update: Some(validate_update),
-        };
+        let kind = Kind::<Deployment> { minimal: minimal(), default };
         let mismatch =
             "spec.template.metadata.labels: Invalid: `selector` does not match template `labels`";
         kind.creates(&[

@@ -18,7 +18,6 @@ use crate::field::{Errors, Path, SPEC, STATUS, json, list, text};
 use crate::kinds::core::pod::spec;
 use crate::table;
 use crate::validation::meta::{label_selector, selector_is_empty, selector_matches};
-use crate::validation::{MetaRules, names};
 
 /// Fields that all entries of the group share.
 const APPS: Resource = Resource { group: "apps", ..Resource::BASE };
@@ -30,8 +29,6 @@ pub(crate) const ENTRIES: &[Resource] = &[
     replica_set::ENTRY,
     stateful_set::ENTRY,
 ];
-
-pub(crate) const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
 
 /// Checks the selector of a workload. An empty one is refused, as it would
 /// select every pod of the namespace.

@@ -6,14 +6,13 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::Value;
 
-use super::{APPS, META, replica_status, replica_template, required_selector, wanted};
+use super::{APPS, replica_status, replica_template, required_selector, wanted};
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, SPEC, fill, or_default};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, SPEC, fill, or_default};
 use crate::kinds::core::pod::defaults;
 use crate::table::template::{templated, with_template_and};
 use crate::table::{self, Column, Printer};
-use crate::validation::meta::{check_create, check_update};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -26,18 +25,15 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[SCALE, status("ReplicaSet", "apps", "v1")],
     behaviour: &Typed::<ReplicaSet> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::FULL,
         printer: &PRINTER,
         selectable: &["status.replicas"],
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     scale: Some(&SCALE_PATHS),
     ..APPS
 };
 
-/// Fills in a ReplicaSet.
 fn default(set: &mut ReplicaSet) {
     let Some(spec) = &mut set.spec else { return };
     fill(&mut spec.replicas, 1);
@@ -46,14 +42,12 @@ fn default(set: &mut ReplicaSet) {
     }
 }
 
-/// Checks a new ReplicaSet.
-fn validate(set: &ReplicaSet) -> Vec<FieldError> {
-    check_create(&set.metadata, META, |errors| replica_set_spec(errors, &or_default(&set.spec)))
-}
+impl Validate for ReplicaSet {
+    fn validate(errors: &mut Errors, set: &Self) {
+        replica_set_spec(errors, &or_default(&set.spec));
+    }
 
-/// Checks an update of a ReplicaSet.
-fn validate_update(new: &ReplicaSet, old: &ReplicaSet, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
             let of = or_default(&new.status);
             let parts = [of.fully_labeled_replicas, of.ready_replicas, of.available_replicas];
@@ -63,7 +57,7 @@ fn validate_update(new: &ReplicaSet, old: &ReplicaSet, part: Part) -> Vec<FieldE
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         replica_set_spec(errors, &new);
         errors.immutable(&SPEC.child("selector"), &new.selector, &old.selector);
-    })
+    }
 }
 
 fn replica_set_spec(errors: &mut Errors, spec: &ReplicaSetSpec) {
@@ -133,12 +127,7 @@ mod tests {
 
     #[test]
     fn validation() {
-        let kind = Kind::<ReplicaSet> {
-            minimal: minimal(),
-            default,
-            create: validate,
-            update: Some(validate_update),
-        };
+        let kind = Kind::<ReplicaSet> { minimal: minimal(), default };
         kind.creates(&[
             ("/spec/template", json!(null), &["spec.template: Required"]),
             ("/spec/minReadySeconds", json!(-1), &["spec.minReadySeconds: Invalid"]),

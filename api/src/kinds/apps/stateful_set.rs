@@ -7,14 +7,13 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Volume};
 
 use super::{APPS, ready_of_wanted, replica_status, replica_template, required_selector};
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, fill, fill_text, json, list, or_default, text};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, fill, fill_text, json, list, or_default, text};
 use crate::kinds::core::persistent_volume_claim;
 use crate::kinds::core::pod::defaults;
 use crate::table::template::{CONTAINERS, IMAGES, containers};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::validation::count::{at_most_all, count_or_percent, is_zero};
-use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
 
@@ -28,17 +27,14 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[SCALE, status("StatefulSet", "apps", "v1")],
     behaviour: &Typed::<StatefulSet> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     scale: Some(&SCALE_PATHS),
     ..APPS
 };
 
-/// Fills in a StatefulSet.
 fn default(set: &mut StatefulSet) {
     let Some(spec) = &mut set.spec else { return };
     fill(&mut spec.replicas, 1);
@@ -58,12 +54,11 @@ fn default(set: &mut StatefulSet) {
     defaults::pod_template(&mut spec.template);
 }
 
-/// Names are DNS labels because pods derive their host names from them.
-const META: MetaRules = MetaRules::namespaced(names::label_name);
+impl Validate for StatefulSet {
+    /// Names are DNS labels because pods derive their host names from them.
+    const META: MetaRules = MetaRules::namespaced(names::label_name);
 
-/// Checks a new StatefulSet.
-fn validate(set: &StatefulSet) -> Vec<FieldError> {
-    check_create(&set.metadata, META, |errors| {
+    fn validate(errors: &mut Errors, set: &Self) {
         let spec = or_default(&set.spec);
         spec_rules(errors, &spec);
         let path = SPEC.child("volumeClaimTemplates");
@@ -75,12 +70,9 @@ fn validate(set: &StatefulSet) -> Vec<FieldError> {
                 &path.child("spec"),
             );
         }
-    })
-}
+    }
 
-/// Checks an update of a StatefulSet.
-fn validate_update(new: &StatefulSet, old: &StatefulSet, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
             let status = or_default(&new.status);
             replica_status(
@@ -98,7 +90,7 @@ fn validate_update(new: &StatefulSet, old: &StatefulSet, part: Part) -> Vec<Fiel
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         spec_rules(errors, &new);
         only_mutable_fields(errors, &new, &old);
-    })
+    }
 }
 
 fn only_mutable_fields(errors: &mut Errors, new: &StatefulSetSpec, old: &StatefulSetSpec) {
@@ -266,12 +258,7 @@ mod tests {
 
     #[test]
     fn validation() {
-        let kind = Kind::<StatefulSet> {
-            minimal: minimal(),
-            default,
-            create: validate,
-            update: Some(validate_update),
-        };
+        let kind = Kind::<StatefulSet> { minimal: minimal(), default };
         kind.creates(&[
             ("/metadata/name", json!("a.b"), &["metadata.name: Invalid: a lowercase RFC 1123 label"]),
             ("/spec/podManagementPolicy", json!("x"), &["spec.podManagementPolicy: Invalid: must be 'OrderedReady' or 'Parallel'"]),

@@ -5,16 +5,15 @@ use serde_json::Value;
 
 use super::BATCH;
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, fill, fill_text, json, or_default, text};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, fill, fill_text, json, or_default, text};
 use crate::kinds::batch::job::spec;
 use crate::kinds::core::pod::defaults;
 use crate::table::template::{templated, with_template};
 use crate::table::{self, Column, NONE, Printer};
 use crate::untyped::items;
 use crate::validation::cron::{self, Schedule};
-use crate::validation::meta::{check_create, check_update, template_meta};
-use crate::validation::{MetaRules, names};
+use crate::validation::meta::template_meta;
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -27,11 +26,9 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("CronJob", "batch", "v1")],
     behaviour: &Typed::<CronJob> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..BATCH
 };
@@ -49,30 +46,24 @@ fn default(job: &mut CronJob) {
     }
 }
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
-
 /// Longest name, as names of created Jobs get a suffix of eleven characters.
 const CRON_NAME_MAX: usize = 52;
 
-/// Checks a new CronJob.
-fn validate(job: &CronJob) -> Vec<FieldError> {
-    check_create(&job.metadata, META, |errors| {
+impl Validate for CronJob {
+    fn validate(errors: &mut Errors, job: &Self) {
         let name = text(&job.metadata.name);
         if name.len() > CRON_NAME_MAX {
             let detail = format!("must be no more than {CRON_NAME_MAX} characters");
             errors.invalid(&Path::root("metadata.name"), name, detail);
         }
         cron_job_spec(errors, &or_default(&job.spec));
-    })
-}
+    }
 
-/// Checks an update of a CronJob.
-fn validate_update(new: &CronJob, old: &CronJob, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part != Part::Status {
             cron_job_spec(errors, &or_default(&new.spec));
         }
-    })
+    }
 }
 
 fn cron_job_spec(errors: &mut Errors, spec: &CronJobSpec) {
@@ -193,8 +184,6 @@ mod tests {
                 },
             }),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/metadata/name", json!("x".repeat(53)), &["metadata.name: Invalid: must be no more than 52 characters"]),

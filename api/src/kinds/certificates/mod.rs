@@ -12,14 +12,11 @@ use k8s_openapi::api::certificates::v1::{
 use serde_json::Value;
 
 use crate::catalogue::subresources::{STATUS_VERBS, status, sub};
-use crate::catalogue::{Part, Resource, Rules, Typed};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::conditions;
-use crate::field::{Errors, FieldError, IMMUTABLE, Path, SPEC, json, list, or_default};
+use crate::field::{Errors, IMMUTABLE, Path, SPEC, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
-use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
-
-const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
 /// Shortest lifetime of a certificate that can be requested, in seconds.
 const SHORTEST_SECONDS: i32 = 600;
@@ -38,29 +35,24 @@ const ENTRY: Resource = Resource {
         status("CertificateSigningRequest", "certificates.k8s.io", "v1"),
     ],
     behaviour: &Typed::<CertificateSigningRequest> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules { fixed_spec: true, ..Rules::STATUS },
         printer: &PRINTER,
         selectable: &["spec.signerName"],
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
 
-/// Checks a new CertificateSigningRequest.
-fn validate(request: &CertificateSigningRequest) -> Vec<FieldError> {
-    check_create(&request.metadata, META, |errors| spec_rules(errors, &request.spec))
-}
+impl Validate for CertificateSigningRequest {
+    const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// Checks an update of a CertificateSigningRequest: the spec is immutable, and an
-/// approval or denial is final.
-fn validate_update(
-    new: &CertificateSigningRequest,
-    old: &CertificateSigningRequest,
-    part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate(errors: &mut Errors, request: &Self) {
+        spec_rules(errors, &request.spec);
+    }
+
+    /// Checks an update of a CertificateSigningRequest: the spec is immutable, and an
+    /// approval or denial is final.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if new.spec != old.spec {
             errors.invalid(&SPEC, json(&new.spec), IMMUTABLE);
         }
@@ -72,7 +64,7 @@ fn validate_update(
             let detail = "updates may not modify existing certificate data";
             errors.forbidden(&Path::root("status.certificate"), detail);
         }
-    })
+    }
 }
 
 fn spec_rules(errors: &mut Errors, spec: &CertificateSigningRequestSpec) {

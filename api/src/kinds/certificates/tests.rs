@@ -15,8 +15,6 @@ fn validation() {
             "spec": {"request": request, "signerName": "kubernetes.io/kube-apiserver-client", "usages": ["client auth"]},
         }),
         default: |_| {},
-        create: validate,
-        update: Some(validate_update),
     };
     kind.creates(&[
         (

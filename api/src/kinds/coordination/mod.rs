@@ -2,13 +2,9 @@
 
 use k8s_openapi::api::coordination::v1::Lease;
 
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{Errors, FieldError, Path, or_default};
+use crate::catalogue::{Resource, Typed, Validate};
+use crate::field::{Errors, Path, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::{MetaRules, names};
-
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
 
 pub(crate) const ENTRIES: &[Resource] = &[ENTRY];
 
@@ -19,35 +15,24 @@ const ENTRY: Resource = Resource {
     singular: "lease",
     created_by_update: true,
     needs_version: true,
-    behaviour: &Typed::<Lease> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        printer: &PRINTER,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<Lease> { printer: &PRINTER, ..Typed::validated() },
     ..Resource::BASE
 };
 
-/// Checks a new Lease.
-fn validate(lease: &Lease) -> Vec<FieldError> {
-    check_create(&lease.metadata, META, |errors| lease_spec(errors, lease))
-}
-
-/// Checks an update of a Lease.
-fn validate_update(new: &Lease, old: &Lease, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| lease_spec(errors, new))
-}
-
-fn lease_spec(errors: &mut Errors, lease: &Lease) {
-    let spec = or_default(&lease.spec);
-    let path = Path::root("spec");
-    if let Some(seconds) = spec.lease_duration_seconds
-        && seconds <= 0
-    {
-        errors.invalid(&path.child("leaseDurationSeconds"), seconds, "must be greater than 0");
+impl Validate for Lease {
+    fn validate(errors: &mut Errors, lease: &Self) {
+        let spec = or_default(&lease.spec);
+        let path = Path::root("spec");
+        if let Some(seconds) = spec.lease_duration_seconds
+            && seconds <= 0
+        {
+            errors.invalid(&path.child("leaseDurationSeconds"), seconds, "must be greater than 0");
+        }
+        errors.non_negative(
+            &path.child("leaseTransitions"),
+            spec.lease_transitions.unwrap_or_default(),
+        );
     }
-    errors
-        .non_negative(&path.child("leaseTransitions"), spec.lease_transitions.unwrap_or_default());
 }
 
 static PRINTER: Printer = Printer {
@@ -73,8 +58,6 @@ mod tests {
         let kind = Kind::<Lease> {
             minimal: json!({"metadata": {"name": "n1", "namespace": "kube-node-lease"}, "spec": {"leaseDurationSeconds": 40}}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             (

@@ -3,39 +3,31 @@
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::Value;
 
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{Errors, FieldError, Path};
+use crate::catalogue::{Part, Resource, Typed, Validate};
+use crate::field::{Errors, Path};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::{MetaRules, names};
+use crate::validation::names;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "ConfigMap",
     plural: "configmaps",
     singular: "configmap",
     short_names: &["cm"],
-    behaviour: &Typed::<ConfigMap> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        printer: &PRINTER,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<ConfigMap> { printer: &PRINTER, ..Typed::validated() },
     ..Resource::BASE
 };
 
-pub(super) const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
 /// Limit for all values of an object together.
 pub(super) const MAX_BYTES: usize = 1024 * 1024;
 pub(super) const IMMUTABLE: &str = "field is immutable when `immutable` is set";
 
-/// Checks a new ConfigMap.
-pub(super) fn validate(map: &ConfigMap) -> Vec<FieldError> {
-    check_create(&map.metadata, META, |errors| config_map(errors, map))
-}
+impl Validate for ConfigMap {
+    fn validate(errors: &mut Errors, map: &Self) {
+        config_map(errors, map);
+    }
 
-/// Checks an update of a ConfigMap. Immutable ones cannot change.
-pub(super) fn validate_update(new: &ConfigMap, old: &ConfigMap, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a ConfigMap. Immutable ones cannot change.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         if old.immutable == Some(true) {
             stays_immutable(errors, new.immutable);
             if new.data.iter().flatten().ne(old.data.iter().flatten()) {
@@ -47,7 +39,7 @@ pub(super) fn validate_update(new: &ConfigMap, old: &ConfigMap, _part: Part) -> 
             }
         }
         config_map(errors, new);
-    })
+    }
 }
 
 pub(super) fn stays_immutable(errors: &mut Errors, immutable: Option<bool>) {
@@ -103,8 +95,6 @@ mod tests {
         let kind = Kind::<ConfigMap> {
             minimal: json!({"metadata": {"name": "m", "namespace": "dev"}, "data": {"a": "1"}}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             (

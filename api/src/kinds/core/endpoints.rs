@@ -2,13 +2,12 @@
 
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints};
 
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{Errors, FieldError, Path, fill_text, list, text};
+use crate::catalogue::{Resource, Typed, Validate};
+use crate::field::{Errors, Path, fill_text, list, text};
 use crate::kinds::discovery::reachable_ip;
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::{MetaRules, names};
+use crate::validation::names;
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -21,15 +20,12 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["ep"],
     behaviour: &Typed::<Endpoints> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
 
-/// Fills in an Endpoints object.
 fn default(endpoints: &mut Endpoints) {
     for subset in endpoints.subsets.iter_mut().flatten() {
         for port in subset.ports.iter_mut().flatten() {
@@ -38,16 +34,10 @@ fn default(endpoints: &mut Endpoints) {
     }
 }
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
-
-/// Checks a new Endpoints object.
-fn validate(endpoints: &Endpoints) -> Vec<FieldError> {
-    check_create(&endpoints.metadata, META, |errors| subsets(errors, list(&endpoints.subsets)))
-}
-
-/// Checks an update of an Endpoints object.
-fn validate_update(new: &Endpoints, old: &Endpoints, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| subsets(errors, list(&new.subsets)))
+impl Validate for Endpoints {
+    fn validate(errors: &mut Errors, endpoints: &Self) {
+        subsets(errors, list(&endpoints.subsets));
+    }
 }
 
 fn subsets(errors: &mut Errors, subsets: &[EndpointSubset]) {
@@ -126,6 +116,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::catalogue::Part;
     use crate::kinds::testing::{Kind, row};
 
     #[test]
@@ -136,8 +127,6 @@ mod tests {
                 "subsets": [{"addresses": [{"ip": "10.244.0.5"}], "ports": [{"port": 80}]}],
             }),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/subsets/0/addresses", json!([]), &["subsets[0]: Required: must specify `addresses` or `notReadyAddresses`"]),

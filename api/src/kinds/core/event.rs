@@ -3,12 +3,10 @@
 use k8s_openapi::api::core::v1::Event;
 use serde_json::Value;
 
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{FieldError, text};
+use crate::catalogue::{Part, Resource, Typed, Validate};
+use crate::field::{Errors, text};
 use crate::kinds::events::beside_its_object;
 use crate::table::{self, Column, Printer};
-use crate::validation::meta::check_create;
-use crate::validation::{MetaRules, generic_update, names};
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "Event",
@@ -17,11 +15,9 @@ pub(crate) const ENTRY: Resource = Resource {
     created_by_update: true,
     short_names: &["ev"],
     behaviour: &Typed::<Event> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         printer: &PRINTER,
         selectable: EVENT_FIELDS,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
@@ -41,21 +37,17 @@ const EVENT_FIELDS: &[&str] = &[
     "type",
 ];
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
-
-/// Checks a new Event of the core group. Its namespace is that of the object that
-/// it reports on, or `default` for cluster-scoped objects.
-fn validate(event: &Event) -> Vec<FieldError> {
-    check_create(&event.metadata, META, |errors| {
+impl Validate for Event {
+    /// Checks a new Event of the core group. Its namespace is that of the object that
+    /// it reports on, or `default` for cluster-scoped objects.
+    fn validate(errors: &mut Errors, event: &Self) {
         let home = ["", "default", "kube-system"];
         let about = text(&event.involved_object.namespace);
         beside_its_object(errors, text(&event.metadata.namespace), about, &home);
-    })
-}
+    }
 
-/// Checks an update of an Event of the core group.
-fn validate_update(new: &Event, old: &Event, _part: Part) -> Vec<FieldError> {
-    generic_update(&new.metadata, &old.metadata)
+    /// An update may change any field.
+    fn validate_update(_: &mut Errors, _: &Self, _: &Self, _: Part) {}
 }
 
 static PRINTER: Printer = Printer {
@@ -132,8 +124,6 @@ mod tests {
                 "involvedObject": {"kind": "Pod", "namespace": "dev", "name": "p"},
             }),
             default: |_| {},
-            create: validate,
-            update: None,
         };
         kind.creates(&[
             (

@@ -6,12 +6,11 @@ use std::collections::{BTreeMap, HashSet};
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, or_default};
+use crate::catalogue::{Resource, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, or_default};
 use crate::kinds::core::pod::resources::{self, ResourceList};
 use crate::table::NAME_AND_CREATION;
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::{MetaRules, names};
+use crate::validation::names;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "LimitRange",
@@ -21,15 +20,12 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["limits"],
     behaviour: &Typed::<LimitRange> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         printer: &NAME_AND_CREATION,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
 
-/// Fills in a LimitRange.
 fn default(range: &mut LimitRange) {
     range.spec.iter_mut().flat_map(|spec| &mut spec.limits).for_each(limit_range_item);
 }
@@ -51,29 +47,19 @@ fn limit_range_item(item: &mut LimitRangeItem) {
     add(&mut item.default_request, item.min.clone());
 }
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
-
-/// Checks a new LimitRange.
-fn validate(range: &LimitRange) -> Vec<FieldError> {
-    check_create(&range.metadata, META, |errors| limits(errors, range))
-}
-
-/// Checks an update of a LimitRange.
-fn validate_update(new: &LimitRange, old: &LimitRange, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| limits(errors, new))
-}
-
-fn limits(errors: &mut Errors, range: &LimitRange) {
-    let spec = or_default(&range.spec);
-    let path = SPEC.child("limits");
-    let mut seen = HashSet::new();
-    for (index, item) in spec.limits.iter().enumerate() {
-        let path = path.index(index);
-        let kind = item.type_.as_str();
-        if !seen.insert(kind) {
-            errors.duplicate(&path.child("type"), kind);
+impl Validate for LimitRange {
+    fn validate(errors: &mut Errors, range: &Self) {
+        let spec = or_default(&range.spec);
+        let path = SPEC.child("limits");
+        let mut seen = HashSet::new();
+        for (index, item) in spec.limits.iter().enumerate() {
+            let path = path.index(index);
+            let kind = item.type_.as_str();
+            if !seen.insert(kind) {
+                errors.duplicate(&path.child("type"), kind);
+            }
+            limit_item(errors, item, &path);
         }
-        limit_item(errors, item, &path);
     }
 }
 
@@ -173,8 +159,6 @@ mod tests {
         let kind = Kind::<LimitRange> {
             minimal: json!({"metadata": {"name": "l", "namespace": "dev"}, "spec": {"limits": [{"type": "Container", "max": {"cpu": "2"}, "min": {"cpu": "1"}}]}}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/limits/-", json!({"type": "Container"}), &["spec.limits[1].type: Duplicate"]),

@@ -3,10 +3,10 @@
 use k8s_openapi::api::core::v1::Namespace;
 
 use crate::catalogue::subresources::{status, sub};
-use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, fill, fill_text, list, text};
+use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, fill, fill_text, list, text};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update, finalizers};
+use crate::validation::meta::finalizers;
 use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -22,8 +22,6 @@ pub(crate) const ENTRY: Resource = Resource {
     ],
     behaviour: &Typed::<Namespace> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules {
             initial_status: InitialStatus::Phase("Active"),
             fixed_spec: true,
@@ -31,7 +29,7 @@ pub(crate) const ENTRY: Resource = Resource {
         },
         printer: &PRINTER,
         selectable: &["status.phase"],
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
@@ -53,32 +51,34 @@ fn default(namespace: &mut Namespace) {
     }
 }
 
-const META: MetaRules = MetaRules::cluster(names::label_name);
+impl Validate for Namespace {
+    const META: MetaRules = MetaRules::cluster(names::label_name);
 
-/// Checks a new Namespace.
-fn validate(namespace: &Namespace) -> Vec<FieldError> {
-    check_create(&namespace.metadata, META, |errors| spec_finalizers(errors, namespace))
-}
+    fn validate(errors: &mut Errors, namespace: &Self) {
+        spec_finalizers(errors, namespace);
+    }
 
-/// Checks an update of a Namespace. Its phase has to agree with its deletion
-/// timestamp.
-fn validate_update(new: &Namespace, old: &Namespace, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| match part {
-        Part::Status => {
-            let phase = new.status.as_ref().map(|status| text(&status.phase)).unwrap_or_default();
-            let path = Path::root("status.phase");
-            if new.metadata.deletion_timestamp.is_none() {
-                if phase != "Active" {
-                    let detail = "may only be 'Active' if `deletionTimestamp` is empty";
+    /// Checks an update of a Namespace. Its phase has to agree with its deletion
+    /// timestamp.
+    fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
+        match part {
+            Part::Status => {
+                let phase =
+                    new.status.as_ref().map(|status| text(&status.phase)).unwrap_or_default();
+                let path = Path::root("status.phase");
+                if new.metadata.deletion_timestamp.is_none() {
+                    if phase != "Active" {
+                        let detail = "may only be 'Active' if `deletionTimestamp` is empty";
+                        errors.invalid(&path, phase, detail);
+                    }
+                } else if phase != "Terminating" {
+                    let detail = "may only be 'Terminating' if `deletionTimestamp` is not empty";
                     errors.invalid(&path, phase, detail);
                 }
-            } else if phase != "Terminating" {
-                let detail = "may only be 'Terminating' if `deletionTimestamp` is not empty";
-                errors.invalid(&path, phase, detail);
             }
+            Part::Main | Part::Other(_) => spec_finalizers(errors, new),
         }
-        Part::Main | Part::Other(_) => spec_finalizers(errors, new),
-    })
+    }
 }
 
 fn spec_finalizers(errors: &mut Errors, namespace: &Namespace) {
@@ -121,12 +121,7 @@ mod tests {
 
     #[test]
     fn namespaces() {
-        let kind = Kind::<Namespace> {
-            minimal: json!({"metadata": {"name": "dev"}}),
-            default,
-            create: validate,
-            update: Some(validate_update),
-        };
+        let kind = Kind::<Namespace> { minimal: json!({"metadata": {"name": "dev"}}), default };
         kind.creates(&[
             (
                 "/metadata/name",

@@ -6,13 +6,13 @@ use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
 use serde_json::Value;
 
 use crate::catalogue::subresources::{PROXY_VERBS, status, sub};
-use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, json, list, or_default, text};
+use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, json, list, or_default, text};
 use crate::kinds::core::pod::resources;
 use crate::kinds::core::pod::scheduling::EFFECTS;
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::untyped::items;
-use crate::validation::meta::{self, check_create, check_update};
+use crate::validation::meta;
 use crate::validation::{MetaRules, names};
 use crate::warnings;
 
@@ -29,12 +29,10 @@ pub(crate) const ENTRY: Resource = Resource {
     ],
     behaviour: &Typed::<Node> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules { initial_status: InitialStatus::Given, ..Rules::STATUS },
         printer: &PRINTER,
         selectable: &["spec.unschedulable"],
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
@@ -48,18 +46,50 @@ fn default(node: &mut Node) {
     }
 }
 
-const META: MetaRules = MetaRules::cluster(names::subdomain_name);
+impl Validate for Node {
+    const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// Checks a new Node.
-fn validate(node: &Node) -> Vec<FieldError> {
-    check_create(&node.metadata, META, |errors| node_rules(errors, node))
-}
+    fn validate(errors: &mut Errors, node: &Self) {
+        let path = Path::root("spec");
+        if let Some(spec) = &node.spec {
+            taints(errors, list(&spec.taints), &path.child("taints"));
+            let cidrs = path.child("podCIDRs");
+            for (index, cidr) in list(&spec.pod_cidrs).iter().enumerate() {
+                errors.invalid_each(&cidrs.index(index), cidr, names::cidr(cidr));
+                if index > 1 {
+                    let detail = "may specify no more than one CIDR for each IP family";
+                    errors.invalid(&cidrs, json(list(&spec.pod_cidrs)), detail);
+                }
+            }
+            let (first, mirrored) = (list(&spec.pod_cidrs).first(), text(&spec.pod_cidr));
+            if first.is_some_and(|first| first != mirrored) {
+                errors.invalid(&cidrs, json(list(&spec.pod_cidrs)), "must match `podCIDR`");
+            }
+        }
+        let Some(status) = &node.status else { return };
+        let path = Path::root("status");
+        for (field, amounts) in
+            [("capacity", &status.capacity), ("allocatable", &status.allocatable)]
+        {
+            let path = path.child(field);
+            for (name, quantity) in amounts.iter().flatten() {
+                resources::amount(errors, name, quantity, &path.key(name));
+            }
+        }
+        let addresses = path.child("addresses");
+        let given = list(&status.addresses);
+        let mut seen = HashSet::new();
+        for (index, address) in given.iter().enumerate() {
+            if !seen.insert((&address.type_, &address.address)) {
+                errors.duplicate(&addresses.index(index), json(address));
+            }
+        }
+    }
 
-/// Checks an update of a Node. Its pod CIDRs are immutable once set. One of the other
-/// family may be added, so that a running cluster can become dual-stack.
-fn validate_update(new: &Node, old: &Node, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        node_rules(errors, new);
+    /// Checks an update of a Node. Its pod CIDRs are immutable once set. One of the other
+    /// family may be added, so that a running cluster can become dual-stack.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        Self::validate(errors, new);
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         let path = Path::root("spec");
         let assigned = pod_cidrs(&old);
@@ -74,7 +104,7 @@ fn validate_update(new: &Node, old: &Node, _part: Part) -> Vec<FieldError> {
             let detail = "node updates may not change providerID except from \"\" to valid";
             errors.forbidden(&path.child("providerID"), detail);
         }
-    })
+    }
 }
 
 /// Pod CIDRs of a node, from `podCIDRs` or the older `podCIDR`.
@@ -82,41 +112,6 @@ fn pod_cidrs(spec: &NodeSpec) -> Vec<&str> {
     match list(&spec.pod_cidrs) {
         [] => spec.pod_cidr.iter().map(String::as_str).filter(|cidr| !cidr.is_empty()).collect(),
         cidrs => cidrs.iter().map(String::as_str).collect(),
-    }
-}
-
-fn node_rules(errors: &mut Errors, node: &Node) {
-    let path = Path::root("spec");
-    if let Some(spec) = &node.spec {
-        taints(errors, list(&spec.taints), &path.child("taints"));
-        let cidrs = path.child("podCIDRs");
-        for (index, cidr) in list(&spec.pod_cidrs).iter().enumerate() {
-            errors.invalid_each(&cidrs.index(index), cidr, names::cidr(cidr));
-            if index > 1 {
-                let detail = "may specify no more than one CIDR for each IP family";
-                errors.invalid(&cidrs, json(list(&spec.pod_cidrs)), detail);
-            }
-        }
-        let (first, mirrored) = (list(&spec.pod_cidrs).first(), text(&spec.pod_cidr));
-        if first.is_some_and(|first| first != mirrored) {
-            errors.invalid(&cidrs, json(list(&spec.pod_cidrs)), "must match `podCIDR`");
-        }
-    }
-    let Some(status) = &node.status else { return };
-    let path = Path::root("status");
-    for (field, amounts) in [("capacity", &status.capacity), ("allocatable", &status.allocatable)] {
-        let path = path.child(field);
-        for (name, quantity) in amounts.iter().flatten() {
-            resources::amount(errors, name, quantity, &path.key(name));
-        }
-    }
-    let addresses = path.child("addresses");
-    let given = list(&status.addresses);
-    let mut seen = HashSet::new();
-    for (index, address) in given.iter().enumerate() {
-        if !seen.insert((&address.type_, &address.address)) {
-            errors.duplicate(&addresses.index(index), json(address));
-        }
     }
 }
 
@@ -208,8 +203,6 @@ mod tests {
         let kind = Kind::<Node> {
             minimal: json!({"metadata": {"name": "n1"}, "status": {"capacity": {"cpu": "2", "pods": "110"}}}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             (
@@ -239,7 +232,7 @@ mod tests {
                 let node = json!({"metadata": {"name": "n1"}, "spec": {"podCIDR": cidr}});
                 serde_json::from_value(node).unwrap()
             };
-            validate_update(&node(new), &node("10.0.0.0/24"), Part::Main).len()
+            node(new).update_errors(&node("10.0.0.0/24"), Part::Main).len()
         };
         assert_eq!(update("10.0.0.0/24"), 0);
         assert_eq!(update("10.0.1.0/24"), 1);

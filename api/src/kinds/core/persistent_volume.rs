@@ -4,15 +4,14 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec};
 use serde_json::Value;
 
 use crate::catalogue::subresources::status;
-use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, IMMUTABLE, SPEC, fill, fill_text, json, list, or_default};
+use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, IMMUTABLE, SPEC, fill, fill_text, json, list, or_default};
 use crate::kinds::core::persistent_volume_claim::{
     VOLUME_MODES, access_modes, class_name, phase, short_access_modes, storage_class,
 };
 use crate::kinds::core::pod::resources::{self, ResourceList};
 use crate::kinds::core::pod::{scheduling, volume};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
-use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
 
@@ -27,16 +26,13 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("PersistentVolume", "", "v1")],
     behaviour: &Typed::<PersistentVolume> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::STATUS },
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
 
-/// Fills in a PersistentVolume.
 fn default(volume: &mut PersistentVolume) {
     fill_text(&mut volume.status.get_or_insert_default().phase, "Pending");
     let Some(spec) = &mut volume.spec else { return };
@@ -47,18 +43,15 @@ fn default(volume: &mut PersistentVolume) {
     }
 }
 
-const META: MetaRules = MetaRules::cluster(names::subdomain_name);
+impl Validate for PersistentVolume {
+    const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// Checks a new PersistentVolume.
-fn validate(volume: &PersistentVolume) -> Vec<FieldError> {
-    check_create(&volume.metadata, META, |errors| {
+    fn validate(errors: &mut Errors, volume: &Self) {
         volume_spec(errors, &or_default(&volume.spec));
-    })
-}
+    }
 
-/// Checks an update of a PersistentVolume. Its source is immutable.
-fn validate_update(new: &PersistentVolume, old: &PersistentVolume, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a PersistentVolume. Its source is immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part != Part::Main {
             return;
         }
@@ -72,7 +65,7 @@ fn validate_update(new: &PersistentVolume, old: &PersistentVolume, part: Part) -
         if old.node_affinity.is_some() && new.node_affinity != old.node_affinity {
             errors.invalid(&SPEC.child("nodeAffinity"), json(&new.node_affinity), IMMUTABLE);
         }
-    })
+    }
 }
 
 /// The specification with nothing but its volume source.
@@ -216,8 +209,6 @@ mod tests {
                 "spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/data"}},
             }),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/accessModes", json!([]), &["spec.accessModes: Required"]),

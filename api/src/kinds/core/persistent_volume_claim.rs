@@ -7,14 +7,14 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::Value;
 
 use crate::catalogue::subresources::status;
-use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, fill, fill_text, list, or_default, text};
+use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, fill, fill_text, list, or_default, text};
 use crate::kinds::core::pod::resources::{self, ResourceList};
 use crate::meta::{annotation, is_deleting};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update, label_selector};
-use crate::validation::{MetaRules, names};
+use crate::validation::meta::label_selector;
+use crate::validation::names;
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -27,16 +27,13 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("PersistentVolumeClaim", "", "v1")],
     behaviour: &Typed::<PersistentVolumeClaim> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::STATUS },
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
 
-/// Fills in a PersistentVolumeClaim.
 pub(crate) fn default(claim: &mut PersistentVolumeClaim) {
     fill_text(&mut claim.status.get_or_insert_default().phase, "Pending");
     if let Some(spec) = &mut claim.spec {
@@ -49,26 +46,17 @@ pub(super) fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
     fill(&mut spec.volume_mode, "Filesystem".to_owned());
 }
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
-
 const ACCESS_MODES: [&str; 4] =
     ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 pub(super) const VOLUME_MODES: [&str; 2] = ["Block", "Filesystem"];
 
-/// Checks a new PersistentVolumeClaim.
-fn validate(claim: &PersistentVolumeClaim) -> Vec<FieldError> {
-    check_create(&claim.metadata, META, |errors| {
+impl Validate for PersistentVolumeClaim {
+    fn validate(errors: &mut Errors, claim: &Self) {
         claim_spec(errors, &or_default(&claim.spec), &SPEC);
-    })
-}
+    }
 
-/// Checks an update of a PersistentVolumeClaim. A bound claim can only grow.
-fn validate_update(
-    new: &PersistentVolumeClaim,
-    old: &PersistentVolumeClaim,
-    part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a PersistentVolumeClaim. A bound claim can only grow.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Main {
             let bound =
                 old.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
@@ -77,7 +65,7 @@ fn validate_update(
             claim_stays(errors, &new, &old);
             only_grows(errors, &new, &old, bound);
         }
-    })
+    }
 }
 
 fn claim_stays(
@@ -263,8 +251,6 @@ mod tests {
                 "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
             }),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/accessModes", json!(["x"]), &["spec.accessModes: NotSupported"]),

@@ -4,14 +4,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PodTemplate;
 use serde_json::json;
 
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{FieldError, Path};
+use crate::catalogue::{Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path};
 use crate::kinds::core::pod::defaults::pod_template;
 use crate::kinds::core::pod::spec;
 use crate::table::template::containers;
 use crate::table::{self, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::{MetaRules, names};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -22,40 +20,25 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::template),
     behaviour: &Typed::<PodTemplate> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
 
-/// Fills in a `PodTemplate` object.
 fn default(template: &mut PodTemplate) {
     if let Some(template) = &mut template.template {
         pod_template(template);
     }
 }
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
-
-/// Checks a new PodTemplate.
-fn validate(object: &PodTemplate) -> Vec<FieldError> {
-    check_create(&object.metadata, META, |errors| {
+impl Validate for PodTemplate {
+    fn validate(errors: &mut Errors, object: &Self) {
         if let Some(template) = &object.template {
             spec::validate_template(errors, template, &Path::root("template"));
         }
-    })
-}
-
-/// Checks an update of a PodTemplate.
-fn validate_update(new: &PodTemplate, old: &PodTemplate, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        if let Some(template) = &new.template {
-            spec::validate_template(errors, template, &Path::root("template"));
-        }
-    })
+    }
 }
 
 static PRINTER: Printer = Printer {

@@ -4,13 +4,12 @@ use k8s_openapi::api::core::v1::{ReplicationController, ReplicationControllerSpe
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
-use crate::catalogue::{Part, Resource, Rules, ScalePaths, Typed};
-use crate::field::{Errors, FieldError, SPEC, fill, or_default};
-use crate::kinds::apps::META;
+use crate::catalogue::{Part, Resource, Rules, ScalePaths, Typed, Validate};
+use crate::field::{Errors, SPEC, fill, or_default};
 use crate::kinds::apps::replica_set::{self, required_template, row, status_counts};
 use crate::kinds::core::pod::defaults;
 use crate::table::{self, Printer};
-use crate::validation::meta::{check_create, check_update, selector_is_empty};
+use crate::validation::meta::selector_is_empty;
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -24,12 +23,10 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[SCALE, status("ReplicationController", "", "v1")],
     behaviour: &Typed::<ReplicationController> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::FULL,
         printer: &PRINTER,
         selectable: &["status.replicas"],
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     scale: Some(&ScalePaths { selector: "/spec/selector", ..SCALE_PATHS }),
     ..Resource::BASE
@@ -53,20 +50,12 @@ fn default(controller: &mut ReplicationController) {
     }
 }
 
-/// Checks a new ReplicationController.
-fn validate(controller: &ReplicationController) -> Vec<FieldError> {
-    check_create(&controller.metadata, META, |errors| {
-        replication_controller_spec(errors, &or_default(&controller.spec))
-    })
-}
+impl Validate for ReplicationController {
+    fn validate(errors: &mut Errors, controller: &Self) {
+        replication_controller_spec(errors, &or_default(&controller.spec));
+    }
 
-/// Checks an update of a ReplicationController.
-fn validate_update(
-    new: &ReplicationController,
-    old: &ReplicationController,
-    part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part == Part::Status {
             let of = or_default(&new.status);
             let parts = [of.fully_labeled_replicas, of.ready_replicas, of.available_replicas];
@@ -74,7 +63,7 @@ fn validate_update(
         } else {
             replication_controller_spec(errors, &or_default(&new.spec));
         }
-    })
+    }
 }
 
 fn replication_controller_spec(errors: &mut Errors, spec: &ReplicationControllerSpec) {
@@ -122,8 +111,6 @@ mod tests {
                 }},
             }),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             (

@@ -3,12 +3,11 @@
 use k8s_openapi::api::core::v1::{ResourceQuota, ScopedResourceSelectorRequirement};
 
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, IMMUTABLE, Path, SPEC, json, list, or_default};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, IMMUTABLE, Path, SPEC, json, list, or_default};
 use crate::kinds::core::pod::resources::{self, ResourceList};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::{MetaRules, names};
+use crate::validation::names;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "ResourceQuota",
@@ -18,25 +17,54 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["quota"],
     subresources: &[status("ResourceQuota", "", "v1")],
     behaviour: &Typed::<ResourceQuota> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::STATUS,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
+impl Validate for ResourceQuota {
+    fn validate(errors: &mut Errors, quota: &Self) {
+        const SCOPES: [&str; 7] = [
+            "BestEffort",
+            "CrossNamespacePodAffinity",
+            "NotBestEffort",
+            "NotTerminating",
+            "PriorityClass",
+            "Terminating",
+            "VolumeAttributesClass",
+        ];
+        let spec = or_default(&quota.spec);
+        quota_amounts(errors, spec.hard.as_ref(), &SPEC.child("hard"));
+        let scopes = list(&spec.scopes);
+        let path = SPEC.child("scopes");
+        let limited = || spec.hard.iter().flatten().map(|(resource, _)| resource.as_str());
+        for scope in scopes {
+            if !SCOPES.contains(&scope.as_str()) {
+                errors.invalid(&path, json(scopes), "unsupported scope");
+            }
+            for _ in limited().filter(|resource| !suits(scope, resource)) {
+                errors.invalid(&path, json(scopes), UNSUITED);
+            }
+        }
+        let has = |scope: &str| scopes.iter().any(|given| given == scope);
+        if has("BestEffort") && has("NotBestEffort") || has("Terminating") && has("NotTerminating")
+        {
+            errors.invalid(&path, json(scopes), "conflicting scopes");
+        }
+        let selector = or_default(&spec.scope_selector);
+        let path = SPEC.child("scopeSelector.matchExpressions");
+        for requirement in list(&selector.match_expressions) {
+            scope_requirement(errors, requirement, &SCOPES, &path);
+            for _ in limited().filter(|resource| !suits(&requirement.scope_name, resource)) {
+                errors.invalid(&path, json(&selector), UNSUITED);
+            }
+        }
+    }
 
-/// Checks a new ResourceQuota.
-fn validate(quota: &ResourceQuota) -> Vec<FieldError> {
-    check_create(&quota.metadata, META, |errors| quota_spec(errors, quota))
-}
-
-/// Checks an update of a ResourceQuota. Its scopes are immutable.
-fn validate_update(new: &ResourceQuota, old: &ResourceQuota, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a ResourceQuota. Its scopes are immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
             let status = or_default(&new.status);
             for (field, amounts) in [("status.hard", &status.hard), ("status.used", &status.used)] {
@@ -44,7 +72,7 @@ fn validate_update(new: &ResourceQuota, old: &ResourceQuota, part: Part) -> Vec<
             }
             return;
         }
-        quota_spec(errors, new);
+        Self::validate(errors, new);
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         let sorted = |scopes: &Option<Vec<String>>| {
             let mut scopes = list(scopes).to_vec();
@@ -53,43 +81,6 @@ fn validate_update(new: &ResourceQuota, old: &ResourceQuota, part: Part) -> Vec<
         };
         if sorted(&new.scopes) != sorted(&old.scopes) {
             errors.invalid(&SPEC.child("scopes"), json(&new.scopes), IMMUTABLE);
-        }
-    })
-}
-
-fn quota_spec(errors: &mut Errors, quota: &ResourceQuota) {
-    const SCOPES: [&str; 7] = [
-        "BestEffort",
-        "CrossNamespacePodAffinity",
-        "NotBestEffort",
-        "NotTerminating",
-        "PriorityClass",
-        "Terminating",
-        "VolumeAttributesClass",
-    ];
-    let spec = or_default(&quota.spec);
-    quota_amounts(errors, spec.hard.as_ref(), &SPEC.child("hard"));
-    let scopes = list(&spec.scopes);
-    let path = SPEC.child("scopes");
-    let limited = || spec.hard.iter().flatten().map(|(resource, _)| resource.as_str());
-    for scope in scopes {
-        if !SCOPES.contains(&scope.as_str()) {
-            errors.invalid(&path, json(scopes), "unsupported scope");
-        }
-        for _ in limited().filter(|resource| !suits(scope, resource)) {
-            errors.invalid(&path, json(scopes), UNSUITED);
-        }
-    }
-    let has = |scope: &str| scopes.iter().any(|given| given == scope);
-    if has("BestEffort") && has("NotBestEffort") || has("Terminating") && has("NotTerminating") {
-        errors.invalid(&path, json(scopes), "conflicting scopes");
-    }
-    let selector = or_default(&spec.scope_selector);
-    let path = SPEC.child("scopeSelector.matchExpressions");
-    for requirement in list(&selector.match_expressions) {
-        scope_requirement(errors, requirement, &SCOPES, &path);
-        for _ in limited().filter(|resource| !suits(&requirement.scope_name, resource)) {
-            errors.invalid(&path, json(&selector), UNSUITED);
         }
     }
 }
@@ -214,8 +205,6 @@ mod tests {
         let kind = Kind::<ResourceQuota> {
             minimal: json!({"metadata": {"name": "q", "namespace": "dev"}, "spec": {"hard": {"pods": "10", "requests.cpu": "1500m", "count/jobs.batch": "3"}}}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/hard", json!({"pods": "1.5"}), &["spec.hard[pods]: Invalid: must be an integer"]),

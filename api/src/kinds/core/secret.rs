@@ -6,12 +6,11 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::Value;
 
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{Errors, FieldError, Path, fill_text, text};
+use crate::catalogue::{Part, Resource, Typed, Validate};
+use crate::field::{Errors, Path, fill_text, text};
 use crate::kinds::core::config_map::{IMMUTABLE, MAX_BYTES, keys, stays_immutable};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::{MetaRules, names};
+use crate::validation::names;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "Secret",
@@ -20,11 +19,9 @@ pub(crate) const ENTRY: Resource = Resource {
     encrypted: true,
     behaviour: &Typed::<Secret> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         printer: &PRINTER,
         selectable: &["type"],
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
@@ -38,17 +35,67 @@ fn default(secret: &mut Secret) {
     }
 }
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
+impl Validate for Secret {
+    fn validate(errors: &mut Errors, secret: &Self) {
+        let path = Path::root("data");
+        let none = BTreeMap::new();
+        let data = secret.data.as_ref().unwrap_or(&none);
+        for key in data.keys() {
+            errors.invalid_each(&path.key(key), key, names::config_key(key));
+        }
+        if data.values().map(|value| value.0.len()).sum::<usize>() > MAX_BYTES {
+            errors.too_long(&path, MAX_BYTES);
+        }
+        let require = |errors: &mut Errors, key: &str| {
+            let value = data.get(key);
+            if value.is_none() {
+                errors.required(&path.key(key), "");
+            }
+            value
+        };
+        match text(&secret.type_) {
+            "kubernetes.io/service-account-token" => {
+                let annotations = Path::root("metadata.annotations");
+                let key = "kubernetes.io/service-account.name";
+                let given = secret.metadata.annotations.as_ref();
+                if given.and_then(|given| given.get(key)).is_none_or(String::is_empty) {
+                    errors.required(&annotations.key(key), "");
+                }
+            }
+            "kubernetes.io/dockercfg" => {
+                if let Some(value) = require(errors, ".dockercfg") {
+                    json_value(errors, value, &path.key(".dockercfg"));
+                }
+            }
+            "kubernetes.io/dockerconfigjson" => {
+                if let Some(value) = require(errors, ".dockerconfigjson") {
+                    json_value(errors, value, &path.key(".dockerconfigjson"));
+                }
+            }
+            "kubernetes.io/basic-auth"
+                if !data.contains_key("username") && !data.contains_key("password") =>
+            {
+                for key in ["username", "password"] {
+                    errors.required(&path.key(key), "");
+                }
+            }
+            "kubernetes.io/ssh-auth"
+                if data.get("ssh-privatekey").is_none_or(|key| key.0.is_empty()) =>
+            {
+                errors.required(&path.key("ssh-privatekey"), "");
+            }
+            "kubernetes.io/tls" => {
+                for key in ["tls.crt", "tls.key"] {
+                    require(errors, key);
+                }
+            }
+            _ => {}
+        }
+    }
 
-/// Checks a new Secret.
-fn validate(secret: &Secret) -> Vec<FieldError> {
-    check_create(&secret.metadata, META, |errors| secret_rules(errors, secret))
-}
-
-/// Checks an update of a Secret. Its type cannot change, and an immutable Secret
-/// cannot change at all.
-fn validate_update(new: &Secret, old: &Secret, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a Secret. Its type cannot change, and an immutable Secret
+    /// cannot change at all.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         errors.immutable(&Path::root("type"), &new.type_, &old.type_);
         if old.immutable == Some(true) {
             stays_immutable(errors, new.immutable);
@@ -56,64 +103,7 @@ fn validate_update(new: &Secret, old: &Secret, _part: Part) -> Vec<FieldError> {
                 errors.forbidden(&Path::root("data"), IMMUTABLE);
             }
         }
-        secret_rules(errors, new);
-    })
-}
-
-fn secret_rules(errors: &mut Errors, secret: &Secret) {
-    let path = Path::root("data");
-    let none = BTreeMap::new();
-    let data = secret.data.as_ref().unwrap_or(&none);
-    for key in data.keys() {
-        errors.invalid_each(&path.key(key), key, names::config_key(key));
-    }
-    if data.values().map(|value| value.0.len()).sum::<usize>() > MAX_BYTES {
-        errors.too_long(&path, MAX_BYTES);
-    }
-    let require = |errors: &mut Errors, key: &str| {
-        let value = data.get(key);
-        if value.is_none() {
-            errors.required(&path.key(key), "");
-        }
-        value
-    };
-    match text(&secret.type_) {
-        "kubernetes.io/service-account-token" => {
-            let annotations = Path::root("metadata.annotations");
-            let key = "kubernetes.io/service-account.name";
-            let given = secret.metadata.annotations.as_ref();
-            if given.and_then(|given| given.get(key)).is_none_or(String::is_empty) {
-                errors.required(&annotations.key(key), "");
-            }
-        }
-        "kubernetes.io/dockercfg" => {
-            if let Some(value) = require(errors, ".dockercfg") {
-                json_value(errors, value, &path.key(".dockercfg"));
-            }
-        }
-        "kubernetes.io/dockerconfigjson" => {
-            if let Some(value) = require(errors, ".dockerconfigjson") {
-                json_value(errors, value, &path.key(".dockerconfigjson"));
-            }
-        }
-        "kubernetes.io/basic-auth"
-            if !data.contains_key("username") && !data.contains_key("password") =>
-        {
-            for key in ["username", "password"] {
-                errors.required(&path.key(key), "");
-            }
-        }
-        "kubernetes.io/ssh-auth"
-            if data.get("ssh-privatekey").is_none_or(|key| key.0.is_empty()) =>
-        {
-            errors.required(&path.key("ssh-privatekey"), "");
-        }
-        "kubernetes.io/tls" => {
-            for key in ["tls.crt", "tls.key"] {
-                require(errors, key);
-            }
-        }
-        _ => {}
+        Self::validate(errors, new);
     }
 }
 
@@ -165,8 +155,6 @@ mod tests {
         let kind = Kind::<Secret> {
             minimal: json!({"metadata": {"name": "s", "namespace": "dev"}, "data": {"a": "eA=="}}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/data/a b", json!("eA=="), &["data[a b]: Invalid: a valid config key"]),

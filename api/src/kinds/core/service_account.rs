@@ -3,11 +3,10 @@
 use k8s_openapi::api::core::v1::ServiceAccount;
 
 use crate::catalogue::subresources::sub;
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::FieldError;
+use crate::catalogue::{Resource, Typed, Validate};
+use crate::field::Errors;
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
-use crate::validation::{MetaRules, generic_create, generic_update, names};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -18,25 +17,12 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::service_account),
     short_names: &["sa"],
     subresources: &[sub("token", "TokenRequest", "authentication.k8s.io", "v1", &["create"])],
-    behaviour: &Typed::<ServiceAccount> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        printer: &PRINTER,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<ServiceAccount> { printer: &PRINTER, ..Typed::validated() },
     ..Resource::BASE
 };
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
-
-/// Checks a new ServiceAccount.
-fn validate(account: &ServiceAccount) -> Vec<FieldError> {
-    generic_create(&account.metadata, META)
-}
-
-/// Checks an update of a ServiceAccount.
-fn validate_update(new: &ServiceAccount, old: &ServiceAccount, _part: Part) -> Vec<FieldError> {
-    generic_update(&new.metadata, &old.metadata)
+impl Validate for ServiceAccount {
+    fn validate(_: &mut Errors, _: &Self) {}
 }
 
 static PRINTER: Printer = Printer {
@@ -64,8 +50,6 @@ mod tests {
         let kind = Kind::<ServiceAccount> {
             minimal: json!({"metadata": {"name": "robot", "namespace": "dev"}}),
             default: |_| {},
-            create: validate,
-            update: None,
         };
         kind.creates(&[("/metadata/name", json!("A"), &["metadata.name: Invalid"])]);
     }

@@ -6,15 +6,13 @@ use std::net::IpAddr;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::Value;
 
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, fill, fill_text, json, list, text};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, fill, fill_text, json, list, text};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update, label_key};
-use crate::validation::{MetaRules, names};
+use crate::validation::meta::label_key;
+use crate::validation::names;
 use crate::warnings;
-
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
 
 const MAX_ENDPOINTS: usize = 1000;
 
@@ -32,16 +30,13 @@ const ENTRY: Resource = Resource {
     warn: Some(warnings::endpoint_slice),
     behaviour: &Typed::<EndpointSlice> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
 
-/// Fills in an EndpointSlice.
 fn default(slice: &mut EndpointSlice) {
     for port in slice.ports.iter_mut().flatten() {
         fill(&mut port.name, String::new());
@@ -49,24 +44,19 @@ fn default(slice: &mut EndpointSlice) {
     }
 }
 
-/// Checks a new EndpointSlice.
-fn validate(slice: &EndpointSlice) -> Vec<FieldError> {
-    check_create(&slice.metadata, META, |errors| slice_rules(errors, slice))
-}
+impl Validate for EndpointSlice {
+    fn validate(errors: &mut Errors, slice: &Self) {
+        let kind = slice.address_type.as_str();
+        errors.required_one_of(&Path::root("addressType"), Some(kind), &["FQDN", "IPv4", "IPv6"]);
+        slice_endpoints(errors, slice, kind);
+        slice_ports(errors, slice);
+    }
 
-/// Checks an update of an EndpointSlice: the address type is immutable.
-fn validate_update(new: &EndpointSlice, old: &EndpointSlice, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        slice_rules(errors, new);
+    /// Checks an update of an EndpointSlice: the address type is immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        Self::validate(errors, new);
         errors.immutable(&Path::root("addressType"), &new.address_type, &old.address_type);
-    })
-}
-
-fn slice_rules(errors: &mut Errors, slice: &EndpointSlice) {
-    let kind = slice.address_type.as_str();
-    errors.required_one_of(&Path::root("addressType"), Some(kind), &["FQDN", "IPv4", "IPv6"]);
-    slice_endpoints(errors, slice, kind);
-    slice_ports(errors, slice);
+    }
 }
 
 fn slice_endpoints(errors: &mut Errors, slice: &EndpointSlice, kind: &str) {
@@ -235,8 +225,6 @@ mod tests {
                 "ports": [{"port": 80}],
             }),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/addressType", json!(null), &["addressType: Required"]),

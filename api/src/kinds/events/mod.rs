@@ -3,13 +3,10 @@
 
 use k8s_openapi::api::events::v1::Event;
 
-use crate::catalogue::{Legacy, Part, Resource, Typed};
-use crate::field::{Errors, FieldError, Path, text};
-use crate::validation::meta::{check_create, generic_update};
-use crate::validation::{MetaRules, names};
+use crate::catalogue::{Legacy, Part, Resource, Typed, Validate};
+use crate::field::{Errors, Path, text};
+use crate::validation::names;
 use crate::versions::convert::events;
-
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
 
 /// Maximum length of a note, in characters.
 const NOTE_MAX: usize = 1024;
@@ -48,19 +45,14 @@ const ENTRY: Resource = Resource {
     singular: "event",
     created_by_update: true,
     short_names: &["ev"],
-    behaviour: &Typed::<Event> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        selectable: FIELDS,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<Event> { selectable: FIELDS, ..Typed::validated() },
     legacy: Some(&VIEW),
     ..Resource::BASE
 };
 
-/// Checks a new Event of `events.k8s.io`, which asks for more than the old one.
-fn validate(event: &Event) -> Vec<FieldError> {
-    check_create(&event.metadata, META, |errors| {
+impl Validate for Event {
+    /// Checks a new Event of `events.k8s.io`, which asks for more than the old one.
+    fn validate(errors: &mut Errors, event: &Self) {
         let about = event.regarding.as_ref().map(|object| text(&object.namespace));
         let namespace = text(&event.metadata.namespace);
         let home = ["default", "kube-system"];
@@ -75,12 +67,10 @@ fn validate(event: &Event) -> Vec<FieldError> {
             errors.invalid(&Path::root("message"), note, detail);
         }
         errors.one_of(&Path::root("type"), Some(text(&event.type_)), &["Normal", "Warning"]);
-    })
-}
+    }
 
-/// Checks an update of an Event of `events.k8s.io`.
-fn validate_update(new: &Event, old: &Event, _part: Part) -> Vec<FieldError> {
-    generic_update(&new.metadata, &old.metadata)
+    /// An update may change any field.
+    fn validate_update(_: &mut Errors, _: &Self, _: &Self, _: Part) {}
 }
 
 /// Checks that an event is in the namespace of its object (`about`). Events about
@@ -135,8 +125,6 @@ mod tests {
                 "type": "Normal",
             }),
             default: |_| {},
-            create: validate,
-            update: None,
         };
         kind.creates(&[
             ("/eventTime", json!(null), &["eventTime: Required"]),

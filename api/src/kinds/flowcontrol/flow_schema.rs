@@ -4,13 +4,12 @@ use k8s_openapi::api::flowcontrol::v1::{
     FlowSchema, PolicyRulesWithSubjects, ResourcePolicyRule, Subject,
 };
 
-use super::{EXEMPT, FLOWCONTROL, META};
+use super::{EXEMPT, FLOWCONTROL};
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, fill_nonzero, list, or_default};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, fill_nonzero, list, or_default};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::names;
+use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "FlowSchema",
@@ -21,61 +20,54 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("FlowSchema", "flowcontrol.apiserver.k8s.io", "v1")],
     behaviour: &Typed::<FlowSchema> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..FLOWCONTROL
 };
 
-/// Fills in a FlowSchema.
 fn default(schema: &mut FlowSchema) {
     if let Some(spec) = &mut schema.spec {
         fill_nonzero(&mut spec.matching_precedence, 1000);
     }
 }
 
-/// Checks a new FlowSchema.
-fn validate(schema: &FlowSchema) -> Vec<FieldError> {
-    check_create(&schema.metadata, META, |errors| schema_rules(errors, schema))
-}
+impl Validate for FlowSchema {
+    const META: MetaRules = super::META;
 
-/// Checks an update of a FlowSchema.
-fn validate_update(new: &FlowSchema, old: &FlowSchema, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        if part == Part::Main {
-            schema_rules(errors, new);
+    fn validate(errors: &mut Errors, schema: &Self) {
+        let spec = or_default(&schema.spec);
+        let path = SPEC.child("matchingPrecedence");
+        let precedence = spec.matching_precedence.unwrap_or_default();
+        if !(1..=10_000).contains(&precedence) {
+            errors.invalid(&path, precedence, "must be a value between 1 and 10000");
         }
-    })
-}
+        if precedence == 1 && schema.metadata.name.as_deref() != Some(EXEMPT) {
+            let detail = "only the schema named 'exempt' may have matchingPrecedence 1";
+            errors.invalid(&path, precedence, detail);
+        }
+        let path = SPEC.child("priorityLevelConfiguration.name");
+        let level = spec.priority_level_configuration.name.as_str();
+        if level.is_empty() {
+            errors.required(&path, "must reference a priority level");
+        } else {
+            errors.invalid_each(&path, level, names::dns1123_subdomain(level));
+        }
+        if let Some(method) = &spec.distinguisher_method {
+            let path = SPEC.child("distinguisherMethod.type");
+            errors.one_of(&path, Some(&method.type_), &["ByNamespace", "ByUser"]);
+        }
+        let path = SPEC.child("rules");
+        for (index, rule) in list(&spec.rules).iter().enumerate() {
+            policy_rules(errors, rule, &path.index(index));
+        }
+    }
 
-fn schema_rules(errors: &mut Errors, schema: &FlowSchema) {
-    let spec = or_default(&schema.spec);
-    let path = SPEC.child("matchingPrecedence");
-    let precedence = spec.matching_precedence.unwrap_or_default();
-    if !(1..=10_000).contains(&precedence) {
-        errors.invalid(&path, precedence, "must be a value between 1 and 10000");
-    }
-    if precedence == 1 && schema.metadata.name.as_deref() != Some(EXEMPT) {
-        let detail = "only the schema named 'exempt' may have matchingPrecedence 1";
-        errors.invalid(&path, precedence, detail);
-    }
-    let path = SPEC.child("priorityLevelConfiguration.name");
-    let level = spec.priority_level_configuration.name.as_str();
-    if level.is_empty() {
-        errors.required(&path, "must reference a priority level");
-    } else {
-        errors.invalid_each(&path, level, names::dns1123_subdomain(level));
-    }
-    if let Some(method) = &spec.distinguisher_method {
-        let path = SPEC.child("distinguisherMethod.type");
-        errors.one_of(&path, Some(&method.type_), &["ByNamespace", "ByUser"]);
-    }
-    let path = SPEC.child("rules");
-    for (index, rule) in list(&spec.rules).iter().enumerate() {
-        policy_rules(errors, rule, &path.index(index));
+    fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
+        if part == Part::Main {
+            Self::validate(errors, new);
+        }
     }
 }
 
@@ -196,8 +188,6 @@ mod tests {
                 }],
             }}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             (

@@ -5,12 +5,12 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 use serde_json::Value;
 
-use super::{EXEMPT, FLOWCONTROL, META};
+use super::{EXEMPT, FLOWCONTROL};
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, fill, fill_nonzero, or_default};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, fill, fill_nonzero, or_default};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
-use crate::validation::meta::{check_create, check_update};
+use crate::validation::MetaRules;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "PriorityLevelConfiguration",
@@ -21,16 +21,13 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("PriorityLevelConfiguration", "flowcontrol.apiserver.k8s.io", "v1")],
     behaviour: &Typed::<PriorityLevelConfiguration> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..FLOWCONTROL
 };
 
-/// Fills in a PriorityLevelConfiguration.
 fn default(level: &mut PriorityLevelConfiguration) {
     let Some(spec) = &mut level.spec else { return };
     if spec.type_ == "Exempt" {
@@ -51,51 +48,43 @@ fn default(level: &mut PriorityLevelConfiguration) {
     }
 }
 
-/// Checks a new PriorityLevelConfiguration.
-fn validate(level: &PriorityLevelConfiguration) -> Vec<FieldError> {
-    check_create(&level.metadata, META, |errors| priority_level(errors, level))
-}
+impl Validate for PriorityLevelConfiguration {
+    const META: MetaRules = super::META;
 
-/// Checks an update of a PriorityLevelConfiguration.
-fn validate_update(
-    new: &PriorityLevelConfiguration,
-    old: &PriorityLevelConfiguration,
-    part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        if part == Part::Main {
-            priority_level(errors, new);
+    fn validate(errors: &mut Errors, level: &Self) {
+        let spec = or_default(&level.spec);
+        let kind = spec.type_.as_str();
+        if (level.metadata.name.as_deref() == Some(EXEMPT)) != (kind == "Exempt") {
+            let detail = "type must be 'Exempt' if and only if `name` is 'exempt'";
+            errors.invalid(&SPEC.child("type"), kind, detail);
         }
-    })
-}
-
-fn priority_level(errors: &mut Errors, level: &PriorityLevelConfiguration) {
-    let spec = or_default(&level.spec);
-    let kind = spec.type_.as_str();
-    if (level.metadata.name.as_deref() == Some(EXEMPT)) != (kind == "Exempt") {
-        let detail = "type must be 'Exempt' if and only if `name` is 'exempt'";
-        errors.invalid(&SPEC.child("type"), kind, detail);
-    }
-    match (kind, &spec.limited) {
-        ("Exempt", Some(_)) => {
-            let detail = "must be nil if the type is not Limited";
-            errors.forbidden(&SPEC.child("limited"), detail);
-        }
-        ("Exempt", None) => {}
-        ("Limited", limited) => {
-            if spec.exempt.is_some() {
-                let detail = "must be nil if the type is Limited";
-                errors.forbidden(&SPEC.child("exempt"), detail);
+        match (kind, &spec.limited) {
+            ("Exempt", Some(_)) => {
+                let detail = "must be nil if the type is not Limited";
+                errors.forbidden(&SPEC.child("limited"), detail);
             }
-            match limited {
-                None => {
-                    let detail = "must not be empty when type is Limited";
-                    errors.required(&SPEC.child("limited"), detail);
+            ("Exempt", None) => {}
+            ("Limited", limited) => {
+                if spec.exempt.is_some() {
+                    let detail = "must be nil if the type is Limited";
+                    errors.forbidden(&SPEC.child("exempt"), detail);
                 }
-                Some(limited) => limits(errors, limited, &SPEC.child("limited")),
+                match limited {
+                    None => {
+                        let detail = "must not be empty when type is Limited";
+                        errors.required(&SPEC.child("limited"), detail);
+                    }
+                    Some(limited) => limits(errors, limited, &SPEC.child("limited")),
+                }
             }
+            _ => errors.not_supported(&SPEC.child("type"), kind, &["Exempt", "Limited"]),
         }
-        _ => errors.not_supported(&SPEC.child("type"), kind, &["Exempt", "Limited"]),
+    }
+
+    fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
+        if part == Part::Main {
+            Self::validate(errors, new);
+        }
     }
 }
 
@@ -191,8 +180,6 @@ mod tests {
                 "type": "Limited", "limited": {"limitResponse": {"type": "Queue", "queuing": {}}},
             }}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/limited", json!(null), &["spec.limited: Required: must not be empty when type is Limited"]),

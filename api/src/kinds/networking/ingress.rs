@@ -2,13 +2,12 @@
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressSpec};
 
-use super::{META, NETWORKING};
+use super::NETWORKING;
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, json, list, or_default, text};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update};
 use crate::validation::names;
 use crate::warnings;
 
@@ -19,19 +18,12 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::ingress),
     short_names: &["ing"],
     subresources: &[status("Ingress", "networking.k8s.io", "v1")],
-    behaviour: &Typed::<Ingress> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        rules: Rules::FULL,
-        printer: &PRINTER,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<Ingress> { rules: Rules::FULL, printer: &PRINTER, ..Typed::validated() },
     ..NETWORKING
 };
 
-/// Checks a new Ingress.
-fn validate(ingress: &Ingress) -> Vec<FieldError> {
-    check_create(&ingress.metadata, META, |errors| {
+impl Validate for Ingress {
+    fn validate(errors: &mut Errors, ingress: &Self) {
         let spec = or_default(&ingress.spec);
         ingress_spec(errors, &spec);
         let annotation = "kubernetes.io/ingress.class";
@@ -42,16 +34,13 @@ fn validate(ingress: &Ingress) -> Vec<FieldError> {
             let detail = "can not be set when the class field is also set";
             errors.invalid(&path.child(annotation), value.as_str(), detail);
         }
-    })
-}
+    }
 
-/// Checks an update of an Ingress.
-fn validate_update(new: &Ingress, old: &Ingress, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part != Part::Status {
             ingress_spec(errors, &or_default(&new.spec));
         }
-    })
+    }
 }
 
 fn ingress_spec(errors: &mut Errors, spec: &IngressSpec) {
@@ -233,8 +222,6 @@ mod tests {
                 ]}}]},
             }),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         let paths = "/spec/rules/0/http/paths/0";
         kind.creates(&[

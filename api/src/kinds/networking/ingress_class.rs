@@ -3,12 +3,11 @@
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::Value;
 
-use super::{CLUSTER_META, NETWORKING};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, SPEC, fill_text, or_default, text};
+use super::NETWORKING;
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, SPEC, fill_text, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::names;
+use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "IngressClass",
@@ -17,63 +16,57 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     behaviour: &Typed::<IngressClass> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..NETWORKING
 };
 
-/// Fills in an IngressClass.
 fn default(class: &mut IngressClass) {
     if let Some(parameters) = class.spec.as_mut().and_then(|spec| spec.parameters.as_mut()) {
         fill_text(&mut parameters.scope, "Cluster");
     }
 }
 
-/// Checks a new IngressClass.
-fn validate(class: &IngressClass) -> Vec<FieldError> {
-    check_create(&class.metadata, CLUSTER_META, |errors| class_rules(errors, class))
-}
+impl Validate for IngressClass {
+    const META: MetaRules = super::CLUSTER_META;
 
-/// Checks an update of an IngressClass: the controller is immutable.
-fn validate_update(new: &IngressClass, old: &IngressClass, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        class_rules(errors, new);
+    fn validate(errors: &mut Errors, class: &Self) {
+        let spec = or_default(&class.spec);
+        let controller = text(&spec.controller);
+        let path = SPEC.child("controller");
+        if controller.len() > 250 {
+            errors.too_long(&path, 250);
+        }
+        errors.invalid_each(&path, controller, names::domain_prefixed(controller));
+        let Some(parameters) = &spec.parameters else { return };
+        let path = SPEC.child("parameters");
+        for (field, value) in [("kind", &parameters.kind), ("name", &parameters.name)] {
+            if value.is_empty() {
+                errors.required(&path.child(field), "");
+            }
+        }
+        let scope = parameters.scope.as_deref();
+        errors.required_one_of(&path.child("scope"), scope, &["Cluster", "Namespace"]);
+        let namespace = text(&parameters.namespace);
+        let path = path.child("namespace");
+        match (scope, namespace.is_empty()) {
+            (Some("Namespace"), true) => {
+                errors.required(&path, "`parameters.scope` is set to 'Namespace'");
+            }
+            (Some("Cluster"), false) => {
+                errors.forbidden(&path, "`parameters.scope` is set to 'Cluster'");
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks an update of an IngressClass: the controller is immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        Self::validate(errors, new);
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         errors.immutable(&SPEC.child("controller"), &new.controller, &old.controller);
-    })
-}
-
-fn class_rules(errors: &mut Errors, class: &IngressClass) {
-    let spec = or_default(&class.spec);
-    let controller = text(&spec.controller);
-    let path = SPEC.child("controller");
-    if controller.len() > 250 {
-        errors.too_long(&path, 250);
-    }
-    errors.invalid_each(&path, controller, names::domain_prefixed(controller));
-    let Some(parameters) = &spec.parameters else { return };
-    let path = SPEC.child("parameters");
-    for (field, value) in [("kind", &parameters.kind), ("name", &parameters.name)] {
-        if value.is_empty() {
-            errors.required(&path.child(field), "");
-        }
-    }
-    let scope = parameters.scope.as_deref();
-    errors.required_one_of(&path.child("scope"), scope, &["Cluster", "Namespace"]);
-    let namespace = text(&parameters.namespace);
-    let path = path.child("namespace");
-    match (scope, namespace.is_empty()) {
-        (Some("Namespace"), true) => {
-            errors.required(&path, "`parameters.scope` is set to 'Namespace'");
-        }
-        (Some("Cluster"), false) => {
-            errors.forbidden(&path, "`parameters.scope` is set to 'Cluster'");
-        }
-        _ => {}
     }
 }
 
@@ -118,8 +111,6 @@ mod tests {
         let kind = Kind::<IngressClass> {
             minimal: json!({"metadata": {"name": "nginx"}, "spec": {"controller": "k8s.io/nginx"}}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             (

@@ -3,10 +3,9 @@
 use k8s_openapi::api::networking::v1::IPAddress;
 
 use super::NETWORKING;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{FieldError, SPEC, or_default};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, SPEC, or_default};
 use crate::table::{self, Column, NAME, NONE, Printer};
-use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -17,19 +16,19 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["ip"],
     namespaced: false,
     behaviour: &Typed::<IPAddress> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::GENERATION,
         printer: &PRINTER,
         selectable: &["spec.parentRef.group", "spec.parentRef.resource"],
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..NETWORKING
 };
 
-/// Checks a new IPAddress, whose name is the address.
-fn validate(address: &IPAddress) -> Vec<FieldError> {
-    check_create(&address.metadata, MetaRules::cluster(|name, _| names::ip(name)), |errors| {
+impl Validate for IPAddress {
+    const META: MetaRules = MetaRules::cluster(|name, _| names::ip(name));
+
+    /// Checks a new IPAddress, whose name is the address.
+    fn validate(errors: &mut Errors, address: &Self) {
         let path = SPEC.child("parentRef");
         let spec = or_default(&address.spec);
         for (field, value) in
@@ -39,15 +38,13 @@ fn validate(address: &IPAddress) -> Vec<FieldError> {
                 errors.required(&path.child(field), "");
             }
         }
-    })
-}
+    }
 
-/// Checks an update of an IPAddress: the owner is immutable.
-fn validate_update(new: &IPAddress, old: &IPAddress, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of an IPAddress: the owner is immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         errors.immutable(&SPEC.child("parentRef"), &new.parent_ref, &old.parent_ref);
-    })
+    }
 }
 
 static PRINTER: Printer = Printer {

@@ -11,7 +11,6 @@ use k8s_openapi::api::networking::v1 as k;
 use crate::catalogue::{Resource, Typed};
 use crate::validation::{MetaRules, names};
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
 const CLUSTER_META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
 /// Fields that all entries of the group share.

@@ -5,11 +5,11 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{META, NETWORKING};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, fill_text, json, list, or_default};
+use super::NETWORKING;
+use crate::catalogue::{Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, fill_text, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update, label_selector};
+use crate::validation::meta::label_selector;
 use crate::validation::names;
 use crate::warnings;
 
@@ -25,11 +25,9 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["netpol"],
     behaviour: &Typed::<NetworkPolicy> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..NETWORKING
 };
@@ -53,16 +51,10 @@ fn default(policy: &mut NetworkPolicy) {
     }
 }
 
-/// Checks a new NetworkPolicy.
-fn validate(policy: &NetworkPolicy) -> Vec<FieldError> {
-    check_create(&policy.metadata, META, |errors| policy_rules(errors, &or_default(&policy.spec)))
-}
-
-/// Checks an update of a NetworkPolicy.
-fn validate_update(new: &NetworkPolicy, old: &NetworkPolicy, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        policy_rules(errors, &or_default(&new.spec))
-    })
+impl Validate for NetworkPolicy {
+    fn validate(errors: &mut Errors, policy: &Self) {
+        policy_rules(errors, &or_default(&policy.spec));
+    }
 }
 
 fn policy_rules(errors: &mut Errors, spec: &NetworkPolicySpec) {
@@ -227,8 +219,6 @@ mod tests {
                 }]},
             }),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/ingress/0/from", json!([{}]), &["spec.ingress[0].from[0]: Required: must specify a peer"]),

@@ -6,11 +6,10 @@ use serde_json::Value;
 
 use super::NETWORKING;
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, SPEC, json, list, or_default};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, SPEC, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
 
 /// Name of the range in the server's configuration, the only one in use.
@@ -24,12 +23,10 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     subresources: &[status("ServiceCIDR", "networking.k8s.io", "v1")],
     behaviour: &Typed::<ServiceCIDR> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         prepare: Some(prepare),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..NETWORKING
 };
@@ -50,17 +47,17 @@ fn prepare(range: &mut ServiceCIDR) {
     }
 }
 
-/// Checks a new ServiceCIDR: one range of addresses, or one of each family.
-fn validate(cidr: &ServiceCIDR) -> Vec<FieldError> {
-    check_create(&cidr.metadata, MetaRules::cluster(names::subdomain_name), |errors| {
-        service_ranges(errors, &or_default(&cidr.spec))
-    })
-}
+impl Validate for ServiceCIDR {
+    const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// Checks an update of a ServiceCIDR: ranges are immutable, except that a second
-/// one may be added.
-fn validate_update(new: &ServiceCIDR, old: &ServiceCIDR, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks a new ServiceCIDR: one range of addresses, or one of each family.
+    fn validate(errors: &mut Errors, cidr: &Self) {
+        service_ranges(errors, &or_default(&cidr.spec));
+    }
+
+    /// Checks an update of a ServiceCIDR: ranges are immutable, except that a second
+    /// one may be added.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part != Part::Main {
             return;
         }
@@ -70,7 +67,7 @@ fn validate_update(new: &ServiceCIDR, old: &ServiceCIDR, part: Part) -> Vec<Fiel
         if !grown {
             errors.immutable(&SPEC.child("cidrs"), &new.cidrs, &old.cidrs);
         }
-    })
+    }
 }
 
 fn service_ranges(errors: &mut Errors, spec: &ServiceCIDRSpec) {
@@ -114,8 +111,6 @@ mod tests {
         let kind = Kind::<ServiceCIDR> {
             minimal: json!({"metadata": {"name": "c"}, "spec": {"cidrs": ["10.0.0.0/16"]}}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/cidrs", json!([]), &["spec.cidrs: Required: at least one CIDR required"]),

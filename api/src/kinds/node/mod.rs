@@ -2,15 +2,13 @@
 
 use k8s_openapi::api::node::v1::RuntimeClass;
 
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{Errors, FieldError, Path, list};
+use crate::catalogue::{Part, Resource, Typed, Validate};
+use crate::field::{Errors, Path, list};
 use crate::kinds::core::pod::{resources, scheduling};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update, labels};
+use crate::validation::meta::labels;
 use crate::validation::{MetaRules, names};
 use crate::warnings;
-
-const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
 pub(crate) const ENTRIES: &[Resource] = &[ENTRY];
 
@@ -22,39 +20,32 @@ const ENTRY: Resource = Resource {
     created_by_update: true,
     warn: Some(warnings::runtime_class),
     namespaced: false,
-    behaviour: &Typed::<RuntimeClass> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        printer: &PRINTER,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<RuntimeClass> { printer: &PRINTER, ..Typed::validated() },
     ..Resource::BASE
 };
 
-/// Checks a new RuntimeClass.
-fn validate(class: &RuntimeClass) -> Vec<FieldError> {
-    check_create(&class.metadata, META, |errors| class_rules(errors, class))
-}
+impl Validate for RuntimeClass {
+    const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// Checks an update of a RuntimeClass: the handler is immutable.
-fn validate_update(new: &RuntimeClass, old: &RuntimeClass, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        class_rules(errors, new);
-        errors.immutable(&Path::root("handler"), &new.handler, &old.handler);
-    })
-}
-
-fn class_rules(errors: &mut Errors, class: &RuntimeClass) {
-    let messages = names::dns1123_label(&class.handler);
-    errors.invalid_each(&Path::root("handler"), &class.handler, messages);
-    if let Some(overhead) = class.overhead.as_ref().and_then(|overhead| overhead.pod_fixed.as_ref())
-    {
-        resources::overhead(errors, overhead, &Path::root("overhead.podFixed"));
+    fn validate(errors: &mut Errors, class: &Self) {
+        let messages = names::dns1123_label(&class.handler);
+        errors.invalid_each(&Path::root("handler"), &class.handler, messages);
+        if let Some(overhead) =
+            class.overhead.as_ref().and_then(|overhead| overhead.pod_fixed.as_ref())
+        {
+            resources::overhead(errors, overhead, &Path::root("overhead.podFixed"));
+        }
+        if let Some(rules) = &class.scheduling {
+            let path = Path::root("scheduling");
+            labels(errors, rules.node_selector.as_ref(), &path.child("nodeSelector"));
+            scheduling::tolerations(errors, list(&rules.tolerations), &path.child("tolerations"));
+        }
     }
-    if let Some(rules) = &class.scheduling {
-        let path = Path::root("scheduling");
-        labels(errors, rules.node_selector.as_ref(), &path.child("nodeSelector"));
-        scheduling::tolerations(errors, list(&rules.tolerations), &path.child("tolerations"));
+
+    /// Checks an update of a RuntimeClass: the handler is immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        Self::validate(errors, new);
+        errors.immutable(&Path::root("handler"), &new.handler, &old.handler);
     }
 }
 
@@ -77,8 +68,6 @@ mod tests {
         let kind = Kind::<RuntimeClass> {
             minimal: json!({"metadata": {"name": "runc"}, "handler": "runc"}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/handler", json!("A"), &["handler: Invalid"]),

@@ -4,12 +4,11 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec}
 use serde_json::Value;
 
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, json, or_default};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, json, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::validation::count::count_or_percent;
-use crate::validation::meta::{check_create, check_update, label_selector};
-use crate::validation::{MetaRules, names};
+use crate::validation::meta::label_selector;
 
 pub(crate) const ENTRY: Resource = Resource {
     group: "policy",
@@ -19,31 +18,19 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["pdb"],
     subresources: &[status("PodDisruptionBudget", "policy", "v1")],
     behaviour: &Typed::<PodDisruptionBudget> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
+impl Validate for PodDisruptionBudget {
+    fn validate(errors: &mut Errors, budget: &Self) {
+        disruption_budget(errors, &or_default(&budget.spec));
+    }
 
-/// Checks a new PodDisruptionBudget.
-fn validate(budget: &PodDisruptionBudget) -> Vec<FieldError> {
-    check_create(&budget.metadata, META, |errors| {
-        disruption_budget(errors, &or_default(&budget.spec))
-    })
-}
-
-/// Checks an update of a PodDisruptionBudget.
-fn validate_update(
-    new: &PodDisruptionBudget,
-    old: &PodDisruptionBudget,
-    part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part == Part::Status {
             let status = or_default(&new.status);
             errors.counts(
@@ -58,7 +45,7 @@ fn validate_update(
         } else {
             disruption_budget(errors, &or_default(&new.spec));
         }
-    })
+    }
 }
 
 fn disruption_budget(errors: &mut Errors, spec: &PodDisruptionBudgetSpec) {
@@ -117,8 +104,6 @@ mod tests {
         let kind = Kind::<PodDisruptionBudget> {
             minimal: json!({"metadata": {"name": "b", "namespace": "dev"}, "spec": {"minAvailable": 1, "selector": {}}}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             (

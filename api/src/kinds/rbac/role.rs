@@ -2,34 +2,27 @@
 
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role};
 
-use super::{META, RBAC};
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{Errors, FieldError, Path, json, list};
+use super::RBAC;
+use crate::catalogue::{Resource, Typed, Validate};
+use crate::field::{Errors, Path, json, list};
 use crate::table;
-use crate::validation::meta::{check_create, check_update};
+use crate::validation::MetaRules;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "Role",
     plural: "roles",
     singular: "role",
     created_by_update: true,
-    behaviour: &Typed::<Role> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        printer: &table::NAME_AND_CREATION,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<Role> { printer: &table::NAME_AND_CREATION, ..Typed::validated() },
     ..RBAC
 };
 
-/// Checks a new Role.
-fn validate(role: &Role) -> Vec<FieldError> {
-    check_create(&role.metadata, META, |errors| rules(errors, list(&role.rules), true))
-}
+impl Validate for Role {
+    const META: MetaRules = super::META;
 
-/// Checks an update of a Role.
-fn validate_update(new: &Role, old: &Role, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| rules(errors, list(&new.rules), true))
+    fn validate(errors: &mut Errors, role: &Self) {
+        rules(errors, list(&role.rules), true);
+    }
 }
 
 pub(super) fn rules(errors: &mut Errors, rules: &[PolicyRule], namespaced: bool) {
@@ -81,8 +74,6 @@ mod tests {
                 "rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}],
             }),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/metadata/name", json!("a/b"), &["metadata.name: Invalid: may not contain '/'"]),

@@ -2,13 +2,12 @@
 
 use k8s_openapi::api::rbac::v1::{RoleBinding, RoleRef, Subject};
 
-use super::{GROUP, META, RBAC};
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{Errors, FieldError, Path, fill_text, json, list, text};
+use super::{GROUP, RBAC};
+use crate::catalogue::{Part, Resource, Typed, Validate};
+use crate::field::{Errors, Path, fill_text, json, list, text};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::names;
+use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "RoleBinding",
@@ -17,15 +16,12 @@ pub(crate) const ENTRY: Resource = Resource {
     created_by_update: true,
     behaviour: &Typed::<RoleBinding> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..RBAC
 };
 
-/// Fills in a RoleBinding.
 fn default(binding: &mut RoleBinding) {
     binding_parts(&mut binding.role_ref, &mut binding.subjects);
 }
@@ -43,21 +39,19 @@ pub(super) fn binding_parts(role: &mut RoleRef, subjects: &mut Option<Vec<Subjec
     }
 }
 
-/// Checks a new RoleBinding.
-fn validate(binding: &RoleBinding) -> Vec<FieldError> {
-    check_create(&binding.metadata, META, |errors| {
+impl Validate for RoleBinding {
+    const META: MetaRules = super::META;
+
+    fn validate(errors: &mut Errors, binding: &Self) {
         role_ref(errors, &binding.role_ref, &["ClusterRole", "Role"]);
         subjects(errors, list(&binding.subjects), true);
-    })
-}
+    }
 
-/// Checks an update of a RoleBinding: the role is immutable, subjects may change.
-fn validate_update(new: &RoleBinding, old: &RoleBinding, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        role_ref(errors, &new.role_ref, &["ClusterRole", "Role"]);
-        subjects(errors, list(&new.subjects), true);
+    /// Checks an update of a RoleBinding: the role is immutable, subjects may change.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        Self::validate(errors, new);
         same_role(errors, &new.role_ref, &old.role_ref);
-    })
+    }
 }
 
 pub(super) fn role_ref(errors: &mut Errors, role: &RoleRef, kinds: &[&str]) {
@@ -171,8 +165,6 @@ mod tests {
                 "subjects": [{"kind": "User", "name": "u"}],
             }),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/roleRef/name", json!(""), &["roleRef.name: Required"]),

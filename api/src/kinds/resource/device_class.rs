@@ -2,10 +2,10 @@
 
 use k8s_openapi::api::resource::v1::DeviceClass;
 
-use super::{CLUSTER_META, RESOURCE, selectors};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{FieldError, SPEC, list};
-use crate::validation::meta::{check_create, check_update};
+use super::{RESOURCE, selectors};
+use crate::catalogue::{Resource, Rules, Typed, Validate};
+use crate::field::{Errors, SPEC, list};
+use crate::validation::MetaRules;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "DeviceClass",
@@ -13,27 +13,16 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "deviceclass",
     inert: true,
     namespaced: false,
-    behaviour: &Typed::<DeviceClass> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        rules: Rules::GENERATION,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<DeviceClass> { rules: Rules::GENERATION, ..Typed::validated() },
     ..RESOURCE
 };
 
-/// Checks a new DeviceClass.
-fn validate(class: &DeviceClass) -> Vec<FieldError> {
-    check_create(&class.metadata, CLUSTER_META, |errors| {
-        selectors(errors, list(&class.spec.selectors), &SPEC)
-    })
-}
+impl Validate for DeviceClass {
+    const META: MetaRules = super::CLUSTER_META;
 
-/// Checks an update of a DeviceClass.
-fn validate_update(new: &DeviceClass, old: &DeviceClass, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        selectors(errors, list(&new.spec.selectors), &SPEC)
-    })
+    fn validate(errors: &mut Errors, class: &Self) {
+        selectors(errors, list(&class.spec.selectors), &SPEC);
+    }
 }
 
 #[cfg(test)]
@@ -48,8 +37,6 @@ mod tests {
         let kind = Kind::<DeviceClass> {
             minimal: json!({"metadata": {"name": "c"}, "spec": {"selectors": [{"cel": {"expression": "true"}}]}}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/selectors/0", json!({}), &["spec.selectors[0].cel: Required"]),

@@ -16,7 +16,6 @@ use crate::expressions;
 use crate::field::{Errors, Path};
 use crate::validation::{MetaRules, names};
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
 const CLUSTER_META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
 /// Fields that all entries of the group share.

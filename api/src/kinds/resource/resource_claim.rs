@@ -4,13 +4,12 @@ use std::collections::HashSet;
 
 use k8s_openapi::api::resource::v1::{DeviceClaim, DeviceRequest, ResourceClaim};
 
-use super::{META, RESOURCE, device_name, selectors};
+use super::{RESOURCE, device_name, selectors};
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, fill_text, json, list, or_default};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, fill_text, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update};
 use crate::validation::names;
 
 /// Maximum number of requests in a claim.
@@ -27,16 +26,13 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("ResourceClaim", "resource.k8s.io", "v1")],
     behaviour: &Typed::<ResourceClaim> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::STATUS,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..RESOURCE
 };
 
-/// Fills in a ResourceClaim.
 fn default(claim: &mut ResourceClaim) {
     if let Some(devices) = &mut claim.spec.devices {
         default_devices(devices);
@@ -62,16 +58,13 @@ fn one(mode: &mut Option<String>, count: &mut Option<i64>) {
     }
 }
 
-/// Checks a new ResourceClaim.
-fn validate(claim: &ResourceClaim) -> Vec<FieldError> {
-    check_create(&claim.metadata, META, |errors| {
-        device_claim(errors, &or_default(&claim.spec.devices), &SPEC.child("devices"))
-    })
-}
+impl Validate for ResourceClaim {
+    fn validate(errors: &mut Errors, claim: &Self) {
+        device_claim(errors, &or_default(&claim.spec.devices), &SPEC.child("devices"));
+    }
 
-/// Checks an update of a ResourceClaim: the spec is immutable.
-fn validate_update(new: &ResourceClaim, old: &ResourceClaim, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a ResourceClaim: the spec is immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Main {
             errors.immutable(&SPEC, &new.spec, &old.spec);
             return;
@@ -95,7 +88,7 @@ fn validate_update(new: &ResourceClaim, old: &ResourceClaim, part: Part) -> Vec<
             let path = Path::root("status.allocation");
             errors.immutable(&path, &status.allocation, &before.allocation);
         }
-    })
+    }
 }
 
 pub(super) fn device_claim(errors: &mut Errors, claim: &DeviceClaim, path: &Path<'_>) {
@@ -193,8 +186,6 @@ mod tests {
                 {"name": "one", "exactly": {"deviceClassName": "c"}},
             ]}}}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         let request = "spec.devices.requests[0]";
         kind.creates(&[

@@ -4,13 +4,12 @@ use std::collections::HashSet;
 
 use k8s_openapi::api::resource::v1::ResourceSlice;
 
-use super::{CLUSTER_META, RESOURCE, device_name};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, SPEC, list, text};
+use super::{RESOURCE, device_name};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, SPEC, list, text};
 use crate::kinds::core::pod::scheduling;
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::names;
+use crate::validation::{MetaRules, names};
 
 /// Maximum number of devices in a slice.
 const MAX_DEVICES: usize = 128;
@@ -22,71 +21,66 @@ pub(crate) const ENTRY: Resource = Resource {
     inert: true,
     namespaced: false,
     behaviour: &Typed::<ResourceSlice> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::GENERATION,
         printer: &PRINTER,
         selectable: &["spec.driver", "spec.nodeName"],
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..RESOURCE
 };
 
-/// Checks a new ResourceSlice.
-fn validate(slice: &ResourceSlice) -> Vec<FieldError> {
-    check_create(&slice.metadata, CLUSTER_META, |errors| slice_rules(errors, slice))
-}
+impl Validate for ResourceSlice {
+    const META: MetaRules = super::CLUSTER_META;
 
-/// Checks an update of a ResourceSlice: driver, node and pool are immutable.
-fn validate_update(new: &ResourceSlice, old: &ResourceSlice, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        slice_rules(errors, new);
+    fn validate(errors: &mut Errors, slice: &Self) {
+        let spec = &slice.spec;
+        let path = SPEC.child("driver");
+        if spec.driver.is_empty() {
+            errors.required(&path, "");
+        } else {
+            let messages = names::dns1123_subdomain(&spec.driver.to_lowercase());
+            errors.invalid_each(&path, &spec.driver, messages);
+        }
+        let pool = SPEC.child("pool");
+        if spec.pool.name.is_empty() {
+            errors.required(&pool.child("name"), "");
+        }
+        if spec.pool.resource_slice_count <= 0 {
+            let (path, given) = (pool.child("resourceSliceCount"), spec.pool.resource_slice_count);
+            errors.invalid(&path, given, "must be greater than zero");
+        }
+        errors.non_negative(&pool.child("generation"), spec.pool.generation);
+        let placed = [
+            !text(&spec.node_name).is_empty(),
+            spec.node_selector.is_some(),
+            spec.all_nodes == Some(true),
+            spec.per_device_node_selection == Some(true),
+        ];
+        if placed.into_iter().filter(|set| *set).count() != 1 {
+            let detail = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
+                      `perDeviceNodeSelection` is required";
+            errors.required(&SPEC, detail);
+        }
+        if let Some(selector) = &spec.node_selector {
+            scheduling::node_selector(errors, selector, &SPEC.child("nodeSelector"));
+        }
+        let (devices, path) = (list(&spec.devices), SPEC.child("devices"));
+        if devices.len() > MAX_DEVICES {
+            errors.too_many(&path, devices.len(), MAX_DEVICES);
+        }
+        let mut seen = HashSet::new();
+        for (index, device) in devices.iter().enumerate() {
+            device_name(errors, &device.name, &mut seen, &path.index(index).child("name"));
+        }
+    }
+
+    /// Checks an update of a ResourceSlice: driver, node and pool are immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        Self::validate(errors, new);
         let (new, old) = (&new.spec, &old.spec);
         errors.immutable(&SPEC.child("driver"), &new.driver, &old.driver);
         errors.immutable(&SPEC.child("nodeName"), &new.node_name, &old.node_name);
         errors.immutable(&SPEC.child("pool.name"), &new.pool.name, &old.pool.name);
-    })
-}
-
-fn slice_rules(errors: &mut Errors, slice: &ResourceSlice) {
-    let spec = &slice.spec;
-    let path = SPEC.child("driver");
-    if spec.driver.is_empty() {
-        errors.required(&path, "");
-    } else {
-        let messages = names::dns1123_subdomain(&spec.driver.to_lowercase());
-        errors.invalid_each(&path, &spec.driver, messages);
-    }
-    let pool = SPEC.child("pool");
-    if spec.pool.name.is_empty() {
-        errors.required(&pool.child("name"), "");
-    }
-    if spec.pool.resource_slice_count <= 0 {
-        let (path, given) = (pool.child("resourceSliceCount"), spec.pool.resource_slice_count);
-        errors.invalid(&path, given, "must be greater than zero");
-    }
-    errors.non_negative(&pool.child("generation"), spec.pool.generation);
-    let placed = [
-        !text(&spec.node_name).is_empty(),
-        spec.node_selector.is_some(),
-        spec.all_nodes == Some(true),
-        spec.per_device_node_selection == Some(true),
-    ];
-    if placed.into_iter().filter(|set| *set).count() != 1 {
-        let detail = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
-                      `perDeviceNodeSelection` is required";
-        errors.required(&SPEC, detail);
-    }
-    if let Some(selector) = &spec.node_selector {
-        scheduling::node_selector(errors, selector, &SPEC.child("nodeSelector"));
-    }
-    let (devices, path) = (list(&spec.devices), SPEC.child("devices"));
-    if devices.len() > MAX_DEVICES {
-        errors.too_many(&path, devices.len(), MAX_DEVICES);
-    }
-    let mut seen = HashSet::new();
-    for (index, device) in devices.iter().enumerate() {
-        device_name(errors, &device.name, &mut seen, &path.index(index).child("name"));
     }
 }
 
@@ -126,8 +120,6 @@ mod tests {
                 "devices": [{"name": "d"}],
             }}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/driver", json!(""), &["spec.driver: Required"]),

@@ -2,10 +2,9 @@
 
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, fill};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, fill};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -17,28 +16,24 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     behaviour: &Typed::<PriorityClass> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
 
-/// Fills in a PriorityClass.
 fn default(class: &mut PriorityClass) {
     fill(&mut class.preemption_policy, "PreemptLowerPriority".to_owned());
 }
 
-const META: MetaRules = MetaRules::cluster(names::subdomain_name);
-
 /// Highest priority outside the system's own classes.
 const HIGHEST_USER_PRIORITY: i32 = 1_000_000_000;
 
-/// Checks a new PriorityClass.
-fn validate(class: &PriorityClass) -> Vec<FieldError> {
-    check_create(&class.metadata, META, |errors| {
+impl Validate for PriorityClass {
+    const META: MetaRules = MetaRules::cluster(names::subdomain_name);
+
+    fn validate(errors: &mut Errors, class: &Self) {
         let name = class.metadata.name.as_deref().unwrap_or_default();
         let system = match name {
             "system-cluster-critical" => Some(2_000_000_000),
@@ -59,24 +54,22 @@ fn validate(class: &PriorityClass) -> Vec<FieldError> {
             errors.forbidden(&Path::root("value"), detail);
         }
         preemption_policy(errors, class);
-    })
+    }
+
+    /// Checks an update of a PriorityClass. Pods copy its value, so it is immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        if new.value != old.value {
+            errors.forbidden(&Path::root("value"), "may not be changed in an update.");
+        }
+        let (new, old) = (&new.preemption_policy, &old.preemption_policy);
+        errors.immutable(&Path::root("preemptionPolicy"), new, old);
+    }
 }
 
 fn preemption_policy(errors: &mut Errors, class: &PriorityClass) {
     let path = Path::root("preemptionPolicy");
     let supported = ["Never", "PreemptLowerPriority"];
     errors.one_of(&path, class.preemption_policy.as_deref(), &supported);
-}
-
-/// Checks an update of a PriorityClass. Pods copy its value, so it is immutable.
-fn validate_update(new: &PriorityClass, old: &PriorityClass, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        if new.value != old.value {
-            errors.forbidden(&Path::root("value"), "may not be changed in an update.");
-        }
-        let (new, old) = (&new.preemption_policy, &old.preemption_policy);
-        errors.immutable(&Path::root("preemptionPolicy"), new, old);
-    })
 }
 
 static PRINTER: Printer = Printer {
@@ -110,8 +103,6 @@ mod tests {
         let kind = Kind::<PriorityClass> {
             minimal: json!({"metadata": {"name": "high"}, "value": 1000}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             (

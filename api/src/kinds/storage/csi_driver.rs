@@ -3,12 +3,12 @@
 use k8s_openapi::api::storage::v1::CSIDriver;
 use serde_json::Value;
 
-use super::{META, STORAGE};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{FieldError, SPEC, fill, list};
+use super::STORAGE;
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, SPEC, fill, list};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer, UNSET};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update};
+use crate::validation::MetaRules;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "CSIDriver",
@@ -17,17 +17,14 @@ pub(crate) const ENTRY: Resource = Resource {
     inert: true,
     namespaced: false,
     behaviour: &Typed::<CSIDriver> {
-        validate_update: Some(validate_update),
         default: Some(default),
-        validate: Some(validate),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..STORAGE
 };
 
-/// Fills in a CSIDriver.
 fn default(driver: &mut CSIDriver) {
     let spec = &mut driver.spec;
     fill(&mut spec.attach_required, true);
@@ -41,9 +38,10 @@ fn default(driver: &mut CSIDriver) {
     }
 }
 
-/// Checks a new CSIDriver.
-fn validate(driver: &CSIDriver) -> Vec<FieldError> {
-    check_create(&driver.metadata, META, |errors| {
+impl Validate for CSIDriver {
+    const META: MetaRules = super::META;
+
+    fn validate(errors: &mut Errors, driver: &Self) {
         errors.one_of(
             &SPEC.child("fsGroupPolicy"),
             driver.spec.fs_group_policy.as_deref(),
@@ -53,17 +51,15 @@ fn validate(driver: &CSIDriver) -> Vec<FieldError> {
             let path = SPEC.child("volumeLifecycleModes");
             errors.one_of(&path, Some(mode), &["Ephemeral", "Persistent"]);
         }
-    })
-}
+    }
 
-/// Checks an update of a CSIDriver: properties of attached volumes are immutable.
-fn validate_update(new: &CSIDriver, old: &CSIDriver, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a CSIDriver: properties of attached volumes are immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         let (new, old) = (&new.spec, &old.spec);
         errors.immutable(&SPEC.child("attachRequired"), &new.attach_required, &old.attach_required);
         let path = SPEC.child("volumeLifecycleModes");
         errors.immutable(&path, &new.volume_lifecycle_modes, &old.volume_lifecycle_modes);
-    })
+    }
 }
 
 static PRINTER: Printer = Printer {

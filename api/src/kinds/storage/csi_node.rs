@@ -4,14 +4,13 @@ use std::collections::{HashMap, HashSet};
 
 use k8s_openapi::api::storage::v1::CSINode;
 
-use super::{META, STORAGE};
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{Errors, FieldError, SPEC, list};
+use super::STORAGE;
+use crate::catalogue::{Part, Resource, Typed, Validate};
+use crate::field::{Errors, SPEC, list};
 use crate::kinds::core::pod::volume;
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::names;
+use crate::validation::{MetaRules, names};
 
 /// Maximum length of a driver's id for the node, in bytes.
 const MAX_NODE_ID: usize = 256;
@@ -22,24 +21,20 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "csinode",
     inert: true,
     namespaced: false,
-    behaviour: &Typed::<CSINode> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        printer: &PRINTER,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<CSINode> { printer: &PRINTER, ..Typed::validated() },
     ..STORAGE
 };
 
-/// Checks a new CSINode.
-fn validate(node: &CSINode) -> Vec<FieldError> {
-    check_create(&node.metadata, META, |errors| node_drivers(errors, node))
-}
+impl Validate for CSINode {
+    const META: MetaRules = super::META;
 
-/// Checks an update of a CSINode: drivers may be added and removed, but node id
-/// and topology of a driver are immutable.
-fn validate_update(new: &CSINode, old: &CSINode, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate(errors: &mut Errors, node: &Self) {
+        node_drivers(errors, node);
+    }
+
+    /// Checks an update of a CSINode: drivers may be added and removed, but node id
+    /// and topology of a driver are immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         let path = SPEC.child("drivers");
         let known: HashMap<&str, _> =
             old.spec.drivers.iter().map(|driver| (driver.name.as_str(), driver)).collect();
@@ -52,7 +47,7 @@ fn validate_update(new: &CSINode, old: &CSINode, _part: Part) -> Vec<FieldError>
             }
         }
         node_drivers(errors, new);
-    })
+    }
 }
 
 fn node_drivers(errors: &mut Errors, node: &CSINode) {
@@ -106,8 +101,6 @@ mod tests {
         let kind = Kind::<CSINode> {
             minimal: json!({"metadata": {"name": "n"}, "spec": {"drivers": [{"name": "d", "nodeID": "i"}]}}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/drivers/0/nodeID", json!(""), &["spec.drivers[0].nodeID: Required"]),

@@ -4,15 +4,13 @@
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
 
 use super::STORAGE;
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{Errors, FieldError, Path};
+use crate::catalogue::{Part, Resource, Typed, Validate};
+use crate::field::{Errors, Path};
 use crate::kinds::core::pod::resources;
 use crate::table::{self, Column, NAME, Printer, UNSET};
-use crate::validation::meta::{check_create, check_update, label_selector};
-use crate::validation::{MetaRules, names};
+use crate::validation::meta::label_selector;
+use crate::validation::names;
 use crate::warnings;
-
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "CSIStorageCapacity",
@@ -21,18 +19,12 @@ pub(crate) const ENTRY: Resource = Resource {
     returns_deleted: false,
     inert: true,
     warn: Some(warnings::csi_storage_capacity),
-    behaviour: &Typed::<CSIStorageCapacity> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        printer: &PRINTER,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<CSIStorageCapacity> { printer: &PRINTER, ..Typed::validated() },
     ..STORAGE
 };
 
-/// Checks a new CSIStorageCapacity.
-fn validate(capacity: &CSIStorageCapacity) -> Vec<FieldError> {
-    check_create(&capacity.metadata, META, |errors| {
+impl Validate for CSIStorageCapacity {
+    fn validate(errors: &mut Errors, capacity: &Self) {
         let (class, path) = (capacity.storage_class_name.as_str(), Path::root("storageClassName"));
         if class.is_empty() {
             errors.required(&path, "");
@@ -41,21 +33,15 @@ fn validate(capacity: &CSIStorageCapacity) -> Vec<FieldError> {
         }
         label_selector(errors, capacity.node_topology.as_ref(), &Path::root("nodeTopology"));
         sizes(errors, capacity);
-    })
-}
+    }
 
-/// Checks an update of a CSIStorageCapacity: only the sizes may change.
-fn validate_update(
-    new: &CSIStorageCapacity,
-    old: &CSIStorageCapacity,
-    _part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a CSIStorageCapacity: only the sizes may change.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         sizes(errors, new);
         errors.immutable(&Path::root("nodeTopology"), &new.node_topology, &old.node_topology);
         let (new, old) = (&new.storage_class_name, &old.storage_class_name);
         errors.immutable(&Path::root("storageClassName"), new, old);
-    })
+    }
 }
 
 fn sizes(errors: &mut Errors, capacity: &CSIStorageCapacity) {
@@ -95,8 +81,6 @@ mod tests {
         let kind = Kind::<CSIStorageCapacity> {
             minimal: json!({"metadata": {"name": "c", "namespace": "n"}, "storageClassName": "s", "capacity": "1Gi"}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/storageClassName", json!(""), &["storageClassName: Required"]),

@@ -2,12 +2,11 @@
 
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use super::{META, STORAGE};
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{FieldError, Path, fill};
+use super::STORAGE;
+use crate::catalogue::{Part, Resource, Typed, Validate};
+use crate::field::{Errors, Path, fill};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::names;
+use crate::validation::{MetaRules, names};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -19,23 +18,21 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     behaviour: &Typed::<StorageClass> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..STORAGE
 };
 
-/// Fills in a StorageClass.
 fn default(class: &mut StorageClass) {
     fill(&mut class.reclaim_policy, "Delete".to_owned());
     fill(&mut class.volume_binding_mode, "Immediate".to_owned());
 }
 
-/// Checks a new StorageClass.
-fn validate(class: &StorageClass) -> Vec<FieldError> {
-    check_create(&class.metadata, META, |errors| {
+impl Validate for StorageClass {
+    const META: MetaRules = super::META;
+
+    fn validate(errors: &mut Errors, class: &Self) {
         let path = Path::root("provisioner");
         if class.provisioner.is_empty() {
             errors.required(&path, "");
@@ -56,12 +53,10 @@ fn validate(class: &StorageClass) -> Vec<FieldError> {
                 errors.invalid(&Path::root("parameters"), key.as_str(), "field can not be empty.");
             }
         }
-    })
-}
+    }
 
-/// Checks an update of a StorageClass: settings of existing volumes are immutable.
-fn validate_update(new: &StorageClass, old: &StorageClass, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a StorageClass: settings of existing volumes are immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         if new.parameters != old.parameters {
             errors.forbidden(&Path::root("parameters"), "updates to parameters are forbidden.");
         }
@@ -74,7 +69,7 @@ fn validate_update(new: &StorageClass, old: &StorageClass, _part: Part) -> Vec<F
         }
         let (new, old) = (&new.volume_binding_mode, &old.volume_binding_mode);
         errors.immutable(&Path::root("volumeBindingMode"), new, old);
-    })
+    }
 }
 
 static PRINTER: Printer = Printer {
@@ -118,8 +113,6 @@ mod tests {
         let kind = Kind::<StorageClass> {
             minimal: json!({"metadata": {"name": "fast"}, "provisioner": "skiff.dev/local"}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/provisioner", json!(""), &["provisioner: Required"]),

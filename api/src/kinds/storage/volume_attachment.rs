@@ -2,13 +2,13 @@
 
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 
-use super::{META, STORAGE};
+use super::STORAGE;
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{FieldError, SPEC, text};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, SPEC, text};
 use crate::kinds::core::pod::volume;
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update};
+use crate::validation::MetaRules;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "VolumeAttachment",
@@ -19,11 +19,9 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("VolumeAttachment", "storage.k8s.io", "v1")],
     behaviour: &Typed::<VolumeAttachment> {
         prepare: Some(prepare),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::STATUS,
         printer: &PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..STORAGE
 };
@@ -33,9 +31,10 @@ fn prepare(attachment: &mut VolumeAttachment) {
     attachment.status.get_or_insert_default();
 }
 
-/// Checks a new VolumeAttachment.
-fn validate(attachment: &VolumeAttachment) -> Vec<FieldError> {
-    check_create(&attachment.metadata, META, |errors| {
+impl Validate for VolumeAttachment {
+    const META: MetaRules = super::META;
+
+    fn validate(errors: &mut Errors, attachment: &Self) {
         let spec = &attachment.spec;
         volume::csi_driver(errors, &spec.attacher, &SPEC.child("attacher"));
         if spec.node_name.is_empty() {
@@ -54,14 +53,12 @@ fn validate(attachment: &VolumeAttachment) -> Vec<FieldError> {
             ),
             _ => {}
         }
-    })
-}
+    }
 
-/// Checks an update of a VolumeAttachment: the spec is immutable.
-fn validate_update(new: &VolumeAttachment, old: &VolumeAttachment, _part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
-        errors.immutable(&SPEC, &new.spec, &old.spec)
-    })
+    /// Checks an update of a VolumeAttachment: the spec is immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        errors.immutable(&SPEC, &new.spec, &old.spec);
+    }
 }
 
 static PRINTER: Printer = Printer {
@@ -100,8 +97,6 @@ mod tests {
                 "attacher": "example.com", "nodeName": "n", "source": {"persistentVolumeName": "v"},
             }}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/attacher", json!(""), &["spec.attacher: Required"]),

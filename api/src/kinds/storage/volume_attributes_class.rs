@@ -3,12 +3,11 @@
 
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 
-use super::{META, STORAGE};
-use crate::catalogue::{Part, Resource, Typed};
-use crate::field::{FieldError, Path};
+use super::STORAGE;
+use crate::catalogue::{Part, Resource, Typed, Validate};
+use crate::field::{Errors, Path};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::names;
+use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "VolumeAttributesClass",
@@ -17,18 +16,14 @@ pub(crate) const ENTRY: Resource = Resource {
     inert: true,
     short_names: &["vac"],
     namespaced: false,
-    behaviour: &Typed::<VolumeAttributesClass> {
-        validate: Some(validate),
-        validate_update: Some(validate_update),
-        printer: &PRINTER,
-        ..Typed::PLAIN
-    },
+    behaviour: &Typed::<VolumeAttributesClass> { printer: &PRINTER, ..Typed::validated() },
     ..STORAGE
 };
 
-/// Checks a new VolumeAttributesClass.
-fn validate(class: &VolumeAttributesClass) -> Vec<FieldError> {
-    check_create(&class.metadata, META, |errors| {
+impl Validate for VolumeAttributesClass {
+    const META: MetaRules = super::META;
+
+    fn validate(errors: &mut Errors, class: &Self) {
         let path = Path::root("driverName");
         if class.driver_name.is_empty() {
             errors.required(&path, "");
@@ -43,19 +38,13 @@ fn validate(class: &VolumeAttributesClass) -> Vec<FieldError> {
         if class.parameters.iter().flatten().any(|(key, _)| key.is_empty()) {
             errors.invalid(&path, "", "field can not be empty.");
         }
-    })
-}
+    }
 
-/// Checks an update of a VolumeAttributesClass: all fields are immutable.
-fn validate_update(
-    new: &VolumeAttributesClass,
-    old: &VolumeAttributesClass,
-    _part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a VolumeAttributesClass: all fields are immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         errors.immutable(&Path::root("driverName"), &new.driver_name, &old.driver_name);
         errors.immutable(&Path::root("parameters"), &new.parameters, &old.parameters);
-    })
+    }
 }
 
 static PRINTER: Printer = Printer {
@@ -77,8 +66,6 @@ mod tests {
         let kind = Kind::<VolumeAttributesClass> {
             minimal: json!({"metadata": {"name": "a"}, "driverName": "example.com", "parameters": {"a": "b"}}),
             default: |_| {},
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/driverName", json!(""), &["driverName: Required"]),

@@ -11,11 +11,10 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Legacy, Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, fill, list, or_default};
+use crate::catalogue::{Legacy, Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, fill, list, or_default};
 use crate::kinds::core::pod::resources;
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::{MetaRules, names};
+use crate::validation::names;
 use crate::versions::convert::hpa;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -29,11 +28,9 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("HorizontalPodAutoscaler", "autoscaling", "v2")],
     behaviour: &Typed::<v2::HorizontalPodAutoscaler> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::STATUS,
         printer: &columns::PRINTER,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
@@ -103,20 +100,12 @@ fn scale_down(rules: &mut HPAScalingRules) {
     fill(&mut rules.policies, vec![policy("Percent", 100)]);
 }
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
+impl Validate for HorizontalPodAutoscaler {
+    fn validate(errors: &mut Errors, autoscaler: &Self) {
+        spec(errors, &or_default(&autoscaler.spec));
+    }
 
-/// Checks a new HorizontalPodAutoscaler.
-fn validate(autoscaler: &HorizontalPodAutoscaler) -> Vec<FieldError> {
-    check_create(&autoscaler.metadata, META, |errors| spec(errors, &or_default(&autoscaler.spec)))
-}
-
-/// Checks an update of a HorizontalPodAutoscaler.
-fn validate_update(
-    new: &HorizontalPodAutoscaler,
-    old: &HorizontalPodAutoscaler,
-    part: Part,
-) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part == Part::Status {
             let status = or_default(&new.status);
             let path = Path::root("status");
@@ -125,7 +114,7 @@ fn validate_update(
         } else {
             spec(errors, &or_default(&new.spec));
         }
-    })
+    }
 }
 
 fn spec(errors: &mut Errors, spec: &HorizontalPodAutoscalerSpec) {
@@ -352,8 +341,6 @@ mod tests {
         let kind = Kind::<HorizontalPodAutoscaler> {
             minimal: json!({"metadata": {"name": "h", "namespace": "dev"}, "spec": {"maxReplicas": 5, "scaleTargetRef": {"kind": "Deployment", "name": "web"}}}),
             default,
-            create: validate,
-            update: Some(validate_update),
         };
         kind.creates(&[
             ("/spec/maxReplicas", json!(0), &["spec.maxReplicas: Invalid: must be greater than 0", "spec.maxReplicas: Invalid: must be greater than or equal to `minReplicas`"]),

@@ -11,19 +11,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::Value;
 
 use super::BATCH;
-use crate::catalogue::subresources;
 use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{
-    Errors, FieldError, IMMUTABLE, Path, SPEC, fill, fill_text, json, or_default, text,
-};
+use crate::catalogue::{Validate, subresources};
+use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, fill_text, json, or_default, text};
 use crate::kinds::core::pod::defaults;
 use crate::meta::{is_deleting, parse_time};
 use crate::table::template::{templated, with_template};
 use crate::table::{self, Column, Printer};
-use crate::validation::meta::{
-    check_create, check_update, label_selector, selector_is_empty, selector_matches,
-};
-use crate::validation::{MetaRules, names};
+use crate::validation::meta::{label_selector, selector_is_empty, selector_matches};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -36,18 +31,15 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[subresources::status("Job", "batch", "v1")],
     behaviour: &Typed::<Job> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         prepare: Some(prepare),
         rules: Rules::FULL,
         printer: &PRINTER,
         selectable: &["status.successful"],
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..BATCH
 };
 
-/// Fills in a Job.
 fn default(job: &mut Job) {
     let Some(spec) = &mut job.spec else { return };
     // A job without both runs one pod; one with a parallelism only is a work
@@ -106,11 +98,8 @@ fn prepare(job: &mut Job) {
     }
 }
 
-const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
-
-/// Checks a new Job.
-fn validate(job: &Job) -> Vec<FieldError> {
-    check_create(&job.metadata, META, |errors| {
+impl Validate for Job {
+    fn validate(errors: &mut Errors, job: &Self) {
         let spec = or_default(&job.spec);
         spec::validate(errors, &spec, &SPEC);
         selector(errors, &spec);
@@ -127,13 +116,11 @@ fn validate(job: &Job) -> Vec<FieldError> {
                 errors.invalid(&name, text(&job.metadata.name), detail);
             }
         }
-    })
-}
+    }
 
-/// Checks an update of a Job. The fields by which its pods are counted are
-/// immutable.
-fn validate_update(new: &Job, old: &Job, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a Job. The fields by which its pods are counted are
+    /// immutable.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
             return status::validate_update(errors, new, old);
         }
@@ -162,7 +149,7 @@ fn validate_update(new: &Job, old: &Job, part: Part) -> Vec<FieldError> {
         errors.immutable(&path, &new.backoff_limit_per_index, &old.backoff_limit_per_index);
         errors.immutable(&SPEC.child("managedBy"), &new.managed_by, &old.managed_by);
         errors.immutable(&SPEC.child("successPolicy"), &new.success_policy, &old.success_policy);
-    })
+    }
 }
 
 /// Whether two templates differ only in scheduling fields, which can change until

@@ -53,8 +53,6 @@ fn job() -> Kind<Job> {
             default(job);
             prepare(job);
         },
-        create: validate,
-        update: Some(validate_update),
     }
 }
 

@@ -23,10 +23,8 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodSpec, Resource
 use serde_json::Value;
 
 use crate::catalogue::subresources::{PROXY_VERBS, STATUS_VERBS, STREAM_VERBS, status, sub};
-use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, fill, fill_nonzero, json, list, text};
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::{MetaRules, names};
+use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, fill, fill_nonzero, json, list, text};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -51,13 +49,11 @@ pub(crate) const ENTRY: Resource = Resource {
     ],
     behaviour: &Typed::<Pod> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         status: Some(initial_status),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::FULL },
         printer: &columns::PRINTER,
         selectable: POD_FIELDS,
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
@@ -94,7 +90,6 @@ fn initial_status(pod: Pod) -> Value {
     json(&status)
 }
 
-/// Fills in a Pod.
 fn default(pod: &mut Pod) {
     let Some(spec) = &mut pod.spec else { return };
     defaults::pod_spec(spec);
@@ -131,13 +126,10 @@ fn host_ports(container: &mut Container) {
     }
 }
 
-pub(super) const META: MetaRules = MetaRules::namespaced(names::subdomain_name);
-
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
-/// Checks a new Pod.
-fn validate(pod: &Pod) -> Vec<FieldError> {
-    check_create(&pod.metadata, META, |errors| {
+impl Validate for Pod {
+    fn validate(errors: &mut Errors, pod: &Self) {
         let none = PodSpec::default();
         let spec = pod.spec.as_ref().unwrap_or(&none);
         mirror_annotation(errors, pod, spec);
@@ -154,12 +146,10 @@ fn validate(pod: &Pod) -> Vec<FieldError> {
             let detail = "cannot be set until all schedulingGates have been cleared";
             errors.forbidden(&path.child("nodeName"), detail);
         }
-    })
-}
+    }
 
-/// Checks an update of a Pod or of the part that a subresource edits.
-fn validate_update(new: &Pod, old: &Pod, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a Pod or of the part that a subresource edits.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         let none = PodSpec::default();
         let new_spec = new.spec.as_ref().unwrap_or(&none);
         let old_spec = old.spec.as_ref().unwrap_or(&none);
@@ -172,7 +162,7 @@ fn validate_update(new: &Pod, old: &Pod, part: Part) -> Vec<FieldError> {
             Part::Other(_) => {}
             Part::Main => update::main(errors, new_spec, old_spec),
         }
-    })
+    }
 }
 
 fn mirror_annotation(errors: &mut Errors, pod: &Pod, spec: &PodSpec) {

@@ -9,11 +9,10 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
 use crate::catalogue::subresources::{PROXY_VERBS, status, sub};
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::field::{Errors, FieldError, Path, SPEC, fill, fill_text, json, list, or_default, text};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, fill, fill_text, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::untyped::items;
-use crate::validation::meta::{check_create, check_update};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
 
@@ -32,12 +31,10 @@ pub(crate) const ENTRY: Resource = Resource {
     ],
     behaviour: &Typed::<Service> {
         default: Some(default),
-        validate: Some(validate),
-        validate_update: Some(validate_update),
         rules: Rules::STATUS,
         printer: &PRINTER,
         selectable: &["spec.clusterIP", "spec.type"],
-        ..Typed::PLAIN
+        ..Typed::validated()
     },
     ..Resource::BASE
 };
@@ -45,7 +42,6 @@ pub(crate) const ENTRY: Resource = Resource {
 /// Default time-out of session affinity: three hours.
 const AFFINITY_SECONDS: i32 = 10_800;
 
-/// Fills in a Service.
 fn default(service: &mut Service) {
     let Some(spec) = &mut service.spec else { return };
     fill_text(&mut spec.type_, "ClusterIP");
@@ -111,19 +107,16 @@ fn default_addresses(spec: &mut ServiceSpec) {
     fill_text(&mut spec.ip_family_policy, if both { "RequireDualStack" } else { "SingleStack" });
 }
 
-const META: MetaRules = MetaRules::namespaced(names::service_name);
+impl Validate for Service {
+    const META: MetaRules = MetaRules::namespaced(names::service_name);
 
-/// Checks a new Service.
-fn validate(service: &Service) -> Vec<FieldError> {
-    check_create(&service.metadata, META, |errors| {
-        spec::validate(errors, &or_default(&service.spec))
-    })
-}
+    fn validate(errors: &mut Errors, service: &Self) {
+        spec::validate(errors, &or_default(&service.spec));
+    }
 
-/// Checks an update of a Service. Its address is immutable, except when the type
-/// changes from or to `ExternalName`, which has no address.
-fn validate_update(new: &Service, old: &Service, part: Part) -> Vec<FieldError> {
-    check_update(&new.metadata, &old.metadata, |errors| {
+    /// Checks an update of a Service. Its address is immutable, except when the type
+    /// changes from or to `ExternalName`, which has no address.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
             status_rules(errors, new);
             return;
@@ -154,7 +147,7 @@ fn validate_update(new: &Service, old: &Service, part: Part) -> Vec<FieldError> 
             }
         }
         spec::validate(errors, &new);
-    })
+    }
 }
 
 const IMMUTABLE_IP: &str = "may not change once set";

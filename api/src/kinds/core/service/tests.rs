@@ -51,8 +51,6 @@ fn service() -> Kind<Service> {
             "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]},
         }),
         default,
-        create: validate,
-        update: Some(validate_update),
     }
 }
 

@@ -26,8 +26,6 @@ pub(super) const POD: fn() -> Kind<Pod> = || Kind {
         },
     }),
     default: pod::default,
-    create: pod::validate,
-    update: Some(pod::validate_update),
 };
 
 #[test]
