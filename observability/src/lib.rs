@@ -11,6 +11,7 @@
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 pub mod kind;
+mod marks;
 pub mod object;
 
 pub mod cluster;

@@ -11,8 +11,8 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use skiff_api::conditions;
 
-use crate::cluster::Marks;
 use crate::kind::Kind;
+use crate::marks::Marks;
 
 /// Declares parts of objects. Fields have their names in the API and may be absent.
 macro_rules! parts {

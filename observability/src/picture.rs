@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
 use crate::object::{Object, items};
-use crate::trace::State;
+use crate::trace::{State, pod_status};
 use crate::traffic::{self, Flows, Reports};
 
 /// One object in the picture.
@@ -129,27 +129,5 @@ fn route_state(route: &Object) -> State {
         State::Waiting
     } else {
         State::Done
-    }
-}
-
-/// The state of a pod, with one word for it.
-pub(crate) fn pod_status(pod: &Object) -> (State, &str) {
-    let trouble = pod.container_statuses().find_map(|one| {
-        let crashed = one.state.terminated.as_ref().filter(|ended| ended.exit_code != 0);
-        let reason = one.state.waiting.as_ref().or(crashed)?.reason.as_str();
-        (!matches!(reason, "ContainerCreating" | "PodInitializing")).then_some(reason)
-    });
-    let refused = pod.condition("PodScheduled").filter(|condition| condition.status == "False");
-    match (
-        pod.status.phase.as_str(),
-        trouble.or(refused.map(|condition| condition.reason.as_str())),
-    ) {
-        _ if pod.is_deleting() => (State::Waiting, "Terminating"),
-        ("Succeeded", _) => (State::Done, "Completed"),
-        (_, Some(reason)) => (State::Failed, reason),
-        ("Failed", _) => (State::Failed, "Failed"),
-        _ if pod.is("Ready") => (State::Done, "Running"),
-        ("Running", _) => (State::Warning, "Not ready"),
-        _ => (State::Waiting, "Pending"),
     }
 }

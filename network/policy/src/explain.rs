@@ -2,9 +2,10 @@
 
 use std::net::IpAddr;
 
+use crate::name::Name;
 use crate::pod::Pod;
 use crate::policy::{Direction, Peers, Policy, Port, Protocol, Rule};
-use crate::view::{Name, View};
+use crate::view::View;
 
 /// A connection, seen from one of its pods, after the translation of Service addresses.
 #[derive(Debug, Clone, Copy)]

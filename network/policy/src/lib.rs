@@ -30,6 +30,7 @@ mod gate;
 mod counters;
 mod explain;
 
+mod name;
 mod ranges;
 mod selector;
 mod watch;
@@ -37,12 +38,13 @@ mod watch;
 pub use counters::{Counters, counters};
 pub use explain::{Connection, Verdict};
 pub use gate::{Gate, GateError};
+pub use name::Name;
 pub use pod::Pod;
 pub use policy::{Direction, Protocol};
 pub use rules::{Node, denied_counter, rule_counter};
 pub use run::start;
 pub use table::{Table, teardown};
-pub use view::{Kind, Name, View};
+pub use view::{Kind, View};
 
 use serde_json::Value;
 

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
+use crate::name::Name;
 use crate::policy::Protocol;
 use crate::selector::Labels;
-use crate::view::Name;
 use crate::{items, port_number, text};
 
 /// A pod in the pod network.

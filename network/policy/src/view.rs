@@ -7,34 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+use crate::name::Name;
 use crate::pod::Pod;
 use crate::policy::{Group, Namespaces, Policy};
 use crate::selector::Labels;
-use crate::text;
 
 /// Most changes that are recorded one by one. Beyond it, everything is planned again.
 const RECORDED: usize = 256;
-
-/// Namespace and name of an object.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Name {
-    pub(crate) namespace: Box<str>,
-    pub(crate) name: Box<str>,
-}
-
-impl Name {
-    /// The name in an object's metadata.
-    pub fn of(object: &Value) -> Self {
-        let field = |name: &str| text(&object["metadata"][name]).into();
-        Self { namespace: field("namespace"), name: field("name") }
-    }
-}
-
-impl std::fmt::Display for Name {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.namespace, self.name)
-    }
-}
 
 /// The kinds in a view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,8 +11,9 @@ use serde_json::Value;
 use skiff_client::{Api, Change, Delays, Reflector, watch_with};
 use tracing::warn;
 
+use crate::name::Name;
 use crate::revision;
-use crate::view::{Kind, Name, View};
+use crate::view::{Kind, View};
 
 /// Most events in one transaction.
 const BATCH: usize = 4096;

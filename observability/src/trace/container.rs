@@ -4,7 +4,7 @@
 //! output of probe commands stay out.
 
 use super::{Stage, State, Step, advice, count};
-use crate::cluster::Milestone;
+use crate::marks::Milestone;
 use crate::object::{Container, ContainerStatus, Object, Probe, StateDetails};
 
 /// `must_end` is true for init containers other than sidecars.

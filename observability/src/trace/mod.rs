@@ -24,7 +24,6 @@ use skiff_api::scheduling::Explanation;
 use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
 use crate::object::Object;
-use crate::picture::pod_status;
 use crate::traffic::{Reports, Revisions};
 
 pub use step::{Stage, State, Step, Trace};
@@ -242,3 +241,25 @@ fn count(number: impl ToString, noun: &str) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests;
+
+/// The state of a pod, with one word for it.
+pub(crate) fn pod_status(pod: &Object) -> (State, &str) {
+    let trouble = pod.container_statuses().find_map(|one| {
+        let crashed = one.state.terminated.as_ref().filter(|ended| ended.exit_code != 0);
+        let reason = one.state.waiting.as_ref().or(crashed)?.reason.as_str();
+        (!matches!(reason, "ContainerCreating" | "PodInitializing")).then_some(reason)
+    });
+    let refused = pod.condition("PodScheduled").filter(|condition| condition.status == "False");
+    match (
+        pod.status.phase.as_str(),
+        trouble.or(refused.map(|condition| condition.reason.as_str())),
+    ) {
+        _ if pod.is_deleting() => (State::Waiting, "Terminating"),
+        ("Succeeded", _) => (State::Done, "Completed"),
+        (_, Some(reason)) => (State::Failed, reason),
+        ("Failed", _) => (State::Failed, "Failed"),
+        _ if pod.is("Ready") => (State::Done, "Running"),
+        ("Running", _) => (State::Warning, "Not ready"),
+        _ => (State::Waiting, "Pending"),
+    }
+}

@@ -3,8 +3,8 @@
 use skiff_api::scheduling::{Explanation, Verdict};
 
 use super::{Scope, Stage, State, Step, advice, container, workload};
-use crate::cluster::Milestone;
 use crate::kind::Kind;
+use crate::marks::Milestone;
 use crate::object::Object;
 
 /// Greatest number of containers of a pod that get steps.

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::{Scope, Stage, Step, advice, count, workload};
-use crate::cluster::{Cluster, Milestone};
+use crate::cluster::Cluster;
 use crate::kind::Kind;
+use crate::marks::Milestone;
 use crate::object::Object;
 use crate::traffic::{self, Flows, Report, Reports, Revisions, Rules};
 

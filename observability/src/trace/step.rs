@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::Mark;
+use crate::marks::Mark;
 use crate::object::Object;
 
 /// Greatest number of characters in a message or an advice.

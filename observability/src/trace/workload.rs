@@ -1,8 +1,8 @@
 //! Steps of requests and controllers.
 
 use super::{Scope, Stage, Step, advice, count};
-use crate::cluster::{Change, Mark};
 use crate::kind::Kind;
+use crate::marks::{Change, Mark};
 use crate::object::Object;
 
 pub(super) fn steps(scope: &Scope<'_>) -> Vec<Step> {

@@ -36,9 +36,10 @@ use skiff_hostnet::local::loopback;
 use skiff_ip::Family;
 
 use crate::explain::{Connection, Verdict};
+use crate::name::Name;
 use crate::pod::Pod;
 use crate::policy::{Direction, Group, Peers, Policy, Port, Protocol, Rule};
-use crate::view::{Name, View};
+use crate::view::View;
 pub(crate) use groups::{Groups, Sets};
 
 pub(crate) const TABLE: &str = "inet skiff-policy";

@@ -1,0 +1,26 @@
+//! The names of objects.
+
+use serde_json::Value;
+
+use crate::text;
+
+/// Namespace and name of an object.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Name {
+    pub(crate) namespace: Box<str>,
+    pub(crate) name: Box<str>,
+}
+
+impl Name {
+    /// The name in an object's metadata.
+    pub fn of(object: &Value) -> Self {
+        let field = |name: &str| text(&object["metadata"][name]).into();
+        Self { namespace: field("namespace"), name: field("name") }
+    }
+}
+
+impl std::fmt::Display for Name {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}

@@ -1,0 +1,52 @@
+//! The writes at which an object changed or reached a milestone.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+
+/// One write to the store.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Mark {
+    /// Its revision.
+    pub revision: u64,
+    /// Its time on the master's clock, if that is still known.
+    pub time: Option<Timestamp>,
+    /// Program and id of its request, if this master served it.
+    pub request: Option<(String, String)>,
+}
+
+/// A state that an object reaches.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Milestone {
+    Scheduled,
+    /// The container of this name has started, with its restart count.
+    Started(String, i64),
+    Ready,
+    /// The slice has the pod with this UID as a ready endpoint.
+    Endpoint(String),
+}
+
+/// A change of an object's spec.
+pub(crate) struct Change {
+    pub(crate) mark: Mark,
+    /// The new number of replicas, if it changed.
+    pub(crate) scaled_to: Option<i64>,
+}
+
+/// The history of one object.
+#[derive(Default)]
+pub(crate) struct Marks {
+    pub(crate) created: Mark,
+    pub(crate) modified: Mark,
+    pub(crate) changes: Vec<Change>,
+    /// The last write that changed the ready endpoints of a slice.
+    pub(crate) rerouted: Mark,
+    /// Milestones that hold now. `None`: reached before the first known version.
+    pub(crate) reached: BTreeMap<Milestone, Option<Mark>>,
+}
+
+impl Marks {
+    pub(crate) fn of(&self, milestone: &Milestone) -> Option<&Mark> {
+        self.reached.get(milestone)?.as_ref()
+    }
+}
