@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::Namespace;
+use crate::support::{dump, plug_pod};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::channel::mpsc;
@@ -21,6 +21,7 @@ use kube::client::Body;
 use serde_json::{Value, json};
 use skiff_proxy::Config;
 use skiff_test_needs::{ROOT, skipped};
+use skiff_test_netns::Namespace;
 use tokio_util::sync::CancellationToken;
 
 type Frames = mpsc::UnboundedSender<Result<http_body::Frame<Bytes>, Infallible>>;
@@ -179,11 +180,11 @@ fn watch_events_reach_rules_and_dns() {
     let (node, outside) = (Namespace::new(), Namespace::new());
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.20/24"));
     node.exec("sysctl -q -w net.ipv4.ip_forward=1");
-    let one = node.plug_pod(1, [10, 244, 1, 1].into());
-    let two = node.plug_pod(2, [10, 244, 1, 2].into());
+    let one = plug_pod(&node, 1, [10, 244, 1, 1].into());
+    let two = plug_pod(&node, 2, [10, 244, 1, 2].into());
     one.serve("one", 8080);
     two.serve("two", 8080);
-    let before = node.dump();
+    let before = dump(&node);
 
     let api =
         Api { services: vec![web()], slices: vec![web_slice(1, "10.244.1.1")], ..Api::default() };
@@ -264,7 +265,7 @@ fn watch_events_reach_rules_and_dns() {
     assert_eq!(node.call("10.96.0.7:80").unwrap().split(' ').next(), Some("two"), "goes on");
     let data_dir = dir.path().to_owned();
     node.block_on(move || async move { skiff_proxy::teardown(&data_dir).await.unwrap() });
-    assert_eq!(node.dump(), before);
+    assert_eq!(dump(&node), before);
 }
 
 #[test]

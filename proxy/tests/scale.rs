@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::RwLock;
 use std::time::{Duration, Instant};
 
-use crate::support::{Namespace, base, context};
+use crate::support::{base, context};
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
 use skiff_test_needs::{ROOT, skipped};
+use skiff_test_netns::Namespace;
 
 const SERVICES: u32 = 10_000;
 const CHANGES: u32 = 200;

@@ -8,11 +8,12 @@ use std::path::Path;
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
-use crate::support::{Namespace, ask, base, context, echo};
+use crate::support::{base, context, dump, plug_pod};
 use skiff_proxy::host;
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
 use skiff_test_needs::{ROOT, skipped};
+use skiff_test_netns::{Namespace, ask, echo};
 use tokio::sync::Mutex;
 
 const VIP: &str = "10.96.0.7:80";
@@ -35,8 +36,8 @@ impl Scene {
         node.exec("sysctl -q -w net.ipv4.ip_forward=1");
         // Another host routes the service range to the node.
         neighbour.ip("route add 10.96.0.0/16 via 192.0.2.10");
-        let one = node.plug_pod(1, [10, 244, 1, 1].into());
-        let two = node.plug_pod(2, [10, 244, 1, 2].into());
+        let one = plug_pod(&node, 1, [10, 244, 1, 1].into());
+        let two = plug_pod(&node, 2, [10, 244, 1, 2].into());
         one.serve("one", 8080);
         two.serve("two", 8080);
         let rules = Rules::new(base(), context());
@@ -335,7 +336,7 @@ fn teardown_restores_the_host() {
         .node
         .block_on(|| async { skiff_proxy::teardown(Path::new("/nonexistent")).await.unwrap() });
     scene.node.exec("nft add table ip somebody-else");
-    let before = scene.node.dump();
+    let before = dump(&scene.node);
     scene.node.block_on(|| async {
         host::open_loopback().unwrap();
         host::ensure_routes(base().service_cidr, IpAddr::V4(NODE).into()).await.unwrap();
@@ -343,12 +344,12 @@ fn teardown_restores_the_host() {
     *scene.rules.blocking_lock() = Rules::new(base(), context());
     let sticky = Service { affinity_seconds: Some(60), ..service() };
     scene.put(&sticky, &[pod(1), pod(2)]);
-    assert_ne!(scene.node.dump(), before);
+    assert_ne!(dump(&scene.node), before);
     for _ in 0..2 {
         scene
             .node
             .block_on(|| async { skiff_proxy::teardown(Path::new("/nonexistent")).await.unwrap() });
-        assert_eq!(scene.node.dump(), before);
+        assert_eq!(dump(&scene.node), before);
     }
 }
 

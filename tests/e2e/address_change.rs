@@ -1,59 +1,30 @@
 //! Address change of a machine with a running cluster, as when a laptop changes
 //! networks.
 
-use std::process::Command;
 use std::time::Duration;
 
-use skiff_tests::{Cluster, eventually, run, step};
+use skiff_test_netns::Namespace;
+use skiff_tests::{Cluster, eventually, step};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const FIRST: &str = "172.30.9.1";
 const SECOND: &str = "172.30.10.1";
 
-/// A network namespace with one network interface, deleted on drop.
-struct Machine {
-    namespace: String,
-}
-
-impl Machine {
-    fn new() -> Self {
-        let machine = Self { namespace: format!("skiff-moved-{}", std::process::id()) };
-        machine.host(&["netns", "add", &machine.namespace]);
-        machine.ip(&["link", "set", "lo", "up"]);
-        machine.ip(&["link", "add", "card", "type", "veth", "peer", "name", "socket"]);
-        machine.ip(&["link", "set", "socket", "up"]);
-        machine.ip(&["link", "set", "card", "up"]);
-        machine.ip(&["address", "add", &format!("{FIRST}/24"), "dev", "card"]);
-        machine.ip(&["route", "add", "default", "dev", "card"]);
-        machine
-    }
-
-    fn host(&self, arguments: &[&str]) {
-        let mut command = Command::new("ip");
-        command.args(arguments);
-        run(command, None).ok();
-    }
-
-    fn ip(&self, arguments: &[&str]) {
-        self.host(&[&["-n", &self.namespace], arguments].concat());
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        let mut delete = Command::new("ip");
-        delete.args(["netns", "delete", &self.namespace]);
-        let output = run(delete, None);
-        if output.code != 0 {
-            eprintln!("clean-up failed: {}", output.stderr);
-        }
-    }
+/// A network namespace with one network interface.
+fn machine() -> Namespace {
+    let machine = Namespace::new();
+    machine.ip("link add card type veth peer name socket");
+    machine.ip("link set socket up");
+    machine.ip("link set card up");
+    machine.ip(&format!("address add {FIRST}/24 dev card"));
+    machine.ip("route add default dev card");
+    machine
 }
 
 #[test]
 fn pods_survive_an_address_change() {
-    let machine = Machine::new();
-    let cluster = Cluster::up_in(&machine.namespace);
+    let machine = machine();
+    let cluster = Cluster::up_in(&machine.name);
     let ask = |path: &str, object: &[&str]| {
         let mut line = vec!["get"];
         line.extend(object);
@@ -74,8 +45,8 @@ fn pods_survive_an_address_change() {
     let process = cluster.pid();
 
     step("the node reports the new address");
-    machine.ip(&["address", "add", &format!("{SECOND}/24"), "dev", "card"]);
-    machine.ip(&["address", "delete", &format!("{FIRST}/24"), "dev", "card"]);
+    machine.ip(&format!("address add {SECOND}/24 dev card"));
+    machine.ip(&format!("address delete {FIRST}/24 dev card"));
     eventually("the node's new address", LIMIT, || {
         match ask(address, &["node", "solo"])?.as_str() {
             SECOND => Ok(()),

@@ -28,17 +28,13 @@ metadata: {name: map}
 data: {a: "1", b: "1"}
 "#;
 
-fn kubectl(lab: &Lab, line: &str) -> Output {
-    lab.kubectl(&line.split(' ').collect::<Vec<_>>())
-}
-
 fn kubectl_with(lab: &Lab, line: &str, input: &str) -> Output {
     lab.kubectl_with(&line.split(' ').collect::<Vec<_>>(), input)
 }
 
 /// `MANAGER OPERATION` of every manager of an object, sorted.
 fn managers(lab: &Lab, object: &str) -> Vec<String> {
-    let shown = kubectl(lab, &format!("get {object} -o json --show-managed-fields")).ok();
+    let shown = lab.kubectl_line(&format!("get {object} -o json --show-managed-fields")).ok();
     let object: Value = serde_json::from_str(&shown).unwrap();
     let list = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
     let text = |entry: &Value, key: &str| entry[key].as_str().unwrap_or_default().to_owned();
@@ -51,7 +47,7 @@ fn managers(lab: &Lab, object: &str) -> Vec<String> {
 }
 
 fn data(lab: &Lab) -> String {
-    kubectl(lab, "get configmap map -o jsonpath={.data}").ok()
+    lab.kubectl_line("get configmap map -o jsonpath={.data}").ok()
 }
 
 #[test]
@@ -62,13 +58,13 @@ fn kubectl_server_side_apply() {
     let applied = |line: &str| kubectl_with(&lab, line, WEB);
     let on_server = "apply --server-side -f -";
     assert_eq!(applied(on_server).ok(), "deployment.apps/web serverside-applied");
-    let version = || kubectl(&lab, "get configmap map -o jsonpath={.metadata.resourceVersion}");
+    let version = || lab.kubectl_line("get configmap map -o jsonpath={.metadata.resourceVersion}");
     assert!(managers(&lab, "deployment/web").contains(&"kubectl Apply".to_owned()));
 
     step("fields of another manager conflict, unless forced");
-    kubectl(&lab, "patch deployment web --field-manager=other --type=merge -p={\"spec\":{\"paused\":true,\"replicas\":1}}").ok();
-    kubectl(&lab, "scale deployment web --replicas=0").ok();
-    kubectl(&lab, "patch deployment web --field-manager=other --type=merge -p={\"spec\":{\"revisionHistoryLimit\":3}}").ok();
+    lab.kubectl_line("patch deployment web --field-manager=other --type=merge -p={\"spec\":{\"paused\":true,\"replicas\":1}}").ok();
+    lab.kubectl_line("scale deployment web --replicas=0").ok();
+    lab.kubectl_line("patch deployment web --field-manager=other --type=merge -p={\"spec\":{\"revisionHistoryLimit\":3}}").ok();
     let wanted = WEB.replace("replicas: 0", "replicas: 0\n  revisionHistoryLimit: 4");
     let refused = kubectl_with(&lab, on_server, &wanted).refused();
     let conflict = "Apply failed with 1 conflict: conflict with \"other\" using apps/v1: .spec.revisionHistoryLimit";
@@ -88,12 +84,14 @@ fn kubectl_server_side_apply() {
     assert_eq!(kubectl_with(&lab, "diff --server-side -f -", &wanted).code, 0);
     let dry = kubectl_with(&lab, "apply --server-side --dry-run=server -f -", &other).ok();
     assert_eq!(dry, "deployment.apps/web serverside-applied (server dry run)");
-    let limit = kubectl(&lab, "get deployment web -o jsonpath={.spec.revisionHistoryLimit}").ok();
+    let limit =
+        lab.kubectl_line("get deployment web -o jsonpath={.spec.revisionHistoryLimit}").ok();
     assert_eq!(limit, "4");
 
     step("a dropped field gets its default");
     applied(on_server).ok();
-    let limit = kubectl(&lab, "get deployment web -o jsonpath={.spec.revisionHistoryLimit}").ok();
+    let limit =
+        lab.kubectl_line("get deployment web -o jsonpath={.spec.revisionHistoryLimit}").ok();
     assert_eq!(limit, "10");
     let unknown = kubectl_with(&lab, on_server, &WEB.replace("replicas", "replicass")).refused();
     assert!(unknown.contains(".spec.replicass: field not declared in schema"), "{unknown}");
@@ -114,10 +112,11 @@ fn kubectl_server_side_apply() {
     assert_eq!(data(&lab), r#"{"a":"1","b":"1"}"#);
 
     step("fields without a manager belong to before-first-apply");
-    kubectl(&lab, "patch configmap map --type=merge -p={\"metadata\":{\"managedFields\":[{}]}}")
+    lab.kubectl_line("patch configmap map --type=merge -p={\"metadata\":{\"managedFields\":[{}]}}")
         .ok();
     assert_eq!(managers(&lab, "configmap/map"), Vec::<String>::new());
-    kubectl(&lab, "annotate configmap map kubectl.kubernetes.io/last-applied-configuration-").ok();
+    lab.kubectl_line("annotate configmap map kubectl.kubernetes.io/last-applied-configuration-")
+        .ok();
     let refused = kubectl_with(&lab, on_server, &changed).refused();
     assert!(
         refused.contains("conflict with \"before-first-apply\" using v1: .data.a"),

@@ -17,7 +17,7 @@ fn restore(file: &Path, data_dir: &Path) -> Output {
 fn backup_and_restore() {
     let before = Footprint::take();
     let lab = Lab::up(1);
-    let kubectl = |words: &str| lab.kubectl(&words.split(' ').collect::<Vec<_>>());
+    let kubectl = |words: &str| lab.kubectl_line(words);
     let revision = || -> u64 {
         let list: serde_json::Value =
             serde_json::from_str(&kubectl("get --raw /api/v1/configmaps").ok()).unwrap();

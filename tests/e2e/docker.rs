@@ -26,11 +26,6 @@ fn container(name: &str, image: &str, policy: &str, script: &str) -> Value {
     json!({"name": name, "image": image, "imagePullPolicy": policy, "command": ["sh", "-c", script]})
 }
 
-fn apply(lab: &Dockers, objects: &[Value]) {
-    let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
-    lab.kubectl_with(&["apply", "-f", "-"], &list.to_string()).ok();
-}
-
 fn get(lab: &Dockers, kind: &str, name: &str) -> Result<Value, String> {
     let said = lab.kubectl(&["get", kind, name, "-o", "json"]).result()?;
     serde_json::from_str(&said).map_err(|error| error.to_string())
@@ -111,7 +106,7 @@ fn make_image(docker: &Dockerd, name: &str, file: Option<&Path>) {
 fn images_come_from_other_nodes() {
     let mut lab = LAB.get();
     make_image(lab.docker(1), "fetched:1", None);
-    apply(&lab, &[pod("fetched", "node-2", "fetched:1", "IfNotPresent")]);
+    lab.apply(&[pod("fetched", "node-2", "fetched:1", "IfNotPresent")]);
     wait(&lab, "pod", "fetched", is_ready);
     let told = events(&lab, "fetched");
     assert!(told.contains("pulled image \"fetched:1\" from node node-1"), "{told}");
@@ -140,7 +135,7 @@ fn pull_policies() {
         .iter()
         .map(|(name, [image, policy], ..)| pod(name, "node-2", image, policy))
         .collect();
-    apply(&lab, &pods);
+    lab.apply(&pods);
     wait(&lab, "pod", "here", is_ready);
     for (name, _, reason, message) in &cases[1..] {
         wait(&lab, "pod", name, |pod| waits(pod, reason) || waits(pod, "ImagePullBackOff"));
@@ -183,7 +178,7 @@ fn interrupted_image_transfers_are_repeated() {
     make_image(lab.docker(1), "heavy:1", Some(blob.path()));
     let holder = agent(&lab, "node-1");
     let before = sent(holder);
-    apply(&lab, &[pod("heavy", "node-2", "heavy:1", "IfNotPresent")]);
+    lab.apply(&[pod("heavy", "node-2", "heavy:1", "IfNotPresent")]);
     let deadline = Instant::now() + LIMIT;
     while sent(holder) < before + 20 * MIB {
         assert!(Instant::now() < deadline, "no image on its way");
@@ -236,7 +231,7 @@ fn web(node: &str) -> [Value; 2] {
 
 /// Starts a web server on both nodes, unless an earlier test has.
 fn start_webs(lab: &Dockers) {
-    apply(lab, &NODES.map(web).concat());
+    lab.apply(&NODES.map(web).concat());
     for node in NODES {
         wait(lab, "pod", &format!("web-{node}"), is_ready);
         wait_until_reached(lab, node);
@@ -295,13 +290,13 @@ fn docker_stops_and_returns() {
         ]);
         made
     });
-    apply(&lab, &once);
+    lab.apply(&once);
     let job = json!({
         "apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "job"},
         "spec": {"template": {"spec": {"nodeName": "node-2", "restartPolicy": "Never",
             "containers": [container("c", BUSYBOX, "Never", "true")]}}},
     });
-    apply(&lab, &[job]);
+    lab.apply(&[job]);
     wait(&lab, "job", "job", |job| condition(job, "Complete")["status"] == "True");
     for node in NODES {
         wait(&lab, "pod", &format!("once-{node}"), |pod| {
@@ -363,7 +358,7 @@ fn suspended_docker_delays_only_new_pods() {
     let before = restarts(&lab, "node-2");
     lab.kubectl(&["delete", "events", "--all"]).ok();
     lab.docker(2).pause();
-    apply(&lab, &[pod("late", "node-2", BUSYBOX, "Never")]);
+    lab.apply(&[pod("late", "node-2", BUSYBOX, "Never")]);
     wait(&lab, "pod", "late", |pod| waits(pod, "ContainerCreating"));
     // Long enough for three failures of the exec probe.
     eventually("probes without a result", LIMIT, || {
@@ -396,7 +391,7 @@ fn killed_agent_starts_each_pod_once() {
     let mut lab = LAB.get();
     let names: Vec<String> = (0..10).map(|number| format!("ten-{number}")).collect();
     let ten: Vec<Value> = names.iter().map(|name| pod(name, "node-2", BUSYBOX, "Never")).collect();
-    apply(&lab, &ten);
+    lab.apply(&ten);
     eventually("some of them", LIMIT, || {
         let all = lab.docker(2).containers("{{.Names}}");
         if all.iter().any(|name| name.contains("_ten-")) { Ok(()) } else { Err("none".to_owned()) }

@@ -1,13 +1,12 @@
 //! `skiff server --store etcd://…`: the same API server on Debian's etcd.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skiff_tests::{Output, eventually, kubectl_in, read_back, run, skiff, step};
+use skiff_tests::{Output, eventually, free_port, kubectl_in, read_back, run, skiff, step};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -31,10 +30,6 @@ impl Drop for Running {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
-}
-
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
 fn etcd(dir: &Path, port: u16) -> Command {

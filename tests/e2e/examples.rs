@@ -73,7 +73,7 @@ fn every_directory_has_a_test() {
 /// The output of a `kubectl` command, its words separated by spaces.
 #[track_caller]
 fn kubectl(lab: &Lab, line: &str) -> String {
-    lab.kubectl(&line.split(' ').collect::<Vec<_>>()).ok()
+    lab.kubectl_line(line).ok()
 }
 
 #[track_caller]

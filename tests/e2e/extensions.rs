@@ -7,7 +7,7 @@ use skiff_tests::{Lab, Namespace, deploy_extension, helm};
 fn a_pod_extends_the_api() {
     let lab = Lab::up(1);
     deploy_extension(&lab.kubeconfig());
-    let kubectl = |line: &str| lab.kubectl(&line.split(' ').collect::<Vec<_>>());
+    let kubectl = |line: &str| lab.kubectl_line(line);
 
     kubectl("create configmap plain --from-literal k=v").ok();
     let labels = kubectl("get configmap plain -o jsonpath={.metadata.labels}").ok();

@@ -91,11 +91,7 @@ fn failover_loses_no_acknowledged_write() {
 
     step("the old leader returns");
     lab.lab(&["start", &first]).ok();
-    eventually("all masters", LIMIT, || {
-        let machines = lab.machines();
-        let ready = machines.iter().all(|machine| machine["ready"] == true);
-        if ready { Ok(()) } else { Err(format!("{machines:?}")) }
-    });
+    lab.wait_for_machines(LIMIT);
     stop.store(true, Ordering::Relaxed);
     let acknowledged = writer.join().unwrap();
     assert!(acknowledged.len() > 5);

@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use skiff_tests::{Lab, eventually, need_root, repository, run, skiffctl, step};
+use skiff_tests::{Lab, docker, eventually, need_root, repository, run, skiffctl, step};
 
 const LIMIT: Duration = Duration::from_secs(180);
 const NGINX: &str = "nginx.ingress.kubernetes.io";
@@ -138,9 +138,7 @@ fn a_killed_gateway_comes_back(lab: &Lab) {
     };
     std::thread::scope(|scope| {
         let loads = ["172.29.1.1", "172.29.1.2"].map(|node| scope.spawn(move || load(node)));
-        let mut kill = Command::new("docker");
-        kill.args(["kill", container.trim_start_matches("docker://")]);
-        run(kill, None).ok();
+        docker(&["kill", container.trim_start_matches("docker://")]).ok();
         let [_, survivor] = loads.map(|load| load.join().expect("curl has run"));
         assert_eq!(survivor.ok().matches("shop v1").count(), 1000);
     });

@@ -18,11 +18,6 @@ fn pod(name: &str, image: &str, policy: &str, more: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
 }
 
-fn apply(lab: &Dockers, objects: &[Value]) {
-    let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
-    lab.kubectl_with(&["apply", "-f", "-"], &list.to_string()).ok();
-}
-
 /// The status of a pod's container, once `accept` takes it.
 fn wait(lab: &Dockers, name: &str, accept: impl Fn(&Value) -> bool) -> Value {
     eventually(name, LIMIT, || {
@@ -88,7 +83,7 @@ static PRIVATE: Shared<Private> = Shared::new(|| {
     let registry = Registry::start(docker);
     let digest = registry.push(docker, BUSYBOX, IMAGE);
     let exact = format!("{}/team/tool@{digest}", Registry::HOST);
-    apply(&lab, &[secret("right", Registry::PASSWORD), secret("wrong", "close sesame")]);
+    lab.apply(&[secret("right", Registry::PASSWORD), secret("wrong", "close sesame")]);
     Private { registry: Some(registry), lab, id, exact }
 });
 
@@ -101,7 +96,7 @@ impl Private {
             // Docker must not know the image under a name without a password. This comes
             // before the pull: the agent remembers an image, with its names, for a second.
             forget(self.lab.docker(1), BUSYBOX);
-            apply(&self.lab, &[pod("puller", IMAGE, "Always", with("right"))]);
+            self.lab.apply(&[pod("puller", IMAGE, "Always", with("right"))]);
             wait(&self.lab, "puller", runs);
         } else {
             let docker = self.lab.docker(1);
@@ -144,14 +139,11 @@ fn pulls_without_the_password_fail_with_a_reason() {
         if has_containerd_store(&mut private.lab) { "401 Unauthorized" } else { "unauthorized" };
     let lab = &private.lab;
     let none = format!("{}/team/none:1", Registry::HOST);
-    apply(
-        lab,
-        &[
-            pod("without", IMAGE, "IfNotPresent", json!({})),
-            pod("mistaken", IMAGE, "IfNotPresent", with("wrong")),
-            pod("nameless", &none, "IfNotPresent", with("right")),
-        ],
-    );
+    lab.apply(&[
+        pod("without", IMAGE, "IfNotPresent", json!({})),
+        pod("mistaken", IMAGE, "IfNotPresent", with("wrong")),
+        pod("nameless", &none, "IfNotPresent", with("right")),
+    ]);
     refused(lab, "without", "no basic auth credentials");
     refused(lab, "mistaken", wrong);
     refused(lab, "nameless", "not found");
@@ -172,22 +164,19 @@ fn pulls_take_secrets_of_pods_and_service_accounts() {
         "imagePullSecrets": [{"name": "right"}],
     });
     let puller = json!({"serviceAccountName": "puller"});
-    apply(lab, &[account, pod("own", IMAGE, "IfNotPresent", with("right"))]);
+    lab.apply(&[account, pod("own", IMAGE, "IfNotPresent", with("right"))]);
     let mut mounting = pod("mounting", BUSYBOX, "Never", with("right"));
     mounting["spec"]["volumes"] =
         json!([{"name": "v", "image": {"reference": IMAGE, "pullPolicy": "Always"}}]);
     mounting["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
     let own = wait(lab, "own", runs);
     assert_eq!(own["imageID"], **exact, "a pulled image is reported by its digest");
-    apply(
-        lab,
-        &[
-            pod("account", IMAGE, "Always", puller),
-            pod("exact", exact, "Always", with("right")),
-            mounting,
-            pod("asked", IMAGE, "Always", json!({})),
-        ],
-    );
+    lab.apply(&[
+        pod("account", IMAGE, "Always", puller),
+        pod("exact", exact, "Always", with("right")),
+        mounting,
+        pod("asked", IMAGE, "Always", json!({})),
+    ]);
     for name in ["account", "exact"] {
         assert_eq!(wait(lab, name, runs)["imageID"], **exact, "{name}");
     }
@@ -203,16 +192,13 @@ fn images_on_the_node_need_the_password() {
     let mut private = PRIVATE.get();
     private.begin(true);
     let Private { lab, exact, id, .. } = &*private;
-    apply(
-        lab,
-        &[
-            secret("again", Registry::PASSWORD),
-            pod("present", IMAGE, "IfNotPresent", json!({})),
-            pod("by-id", id, "Never", json!({})),
-            pod("never", exact, "Never", with("wrong")),
-            pod("again", exact, "Never", with("again")),
-        ],
-    );
+    lab.apply(&[
+        secret("again", Registry::PASSWORD),
+        pod("present", IMAGE, "IfNotPresent", json!({})),
+        pod("by-id", id, "Never", json!({})),
+        pod("never", exact, "Never", with("wrong")),
+        pod("again", exact, "Never", with("again")),
+    ]);
     refused(lab, "present", "no basic auth credentials");
     for name in ["by-id", "never"] {
         let waits = wait(lab, name, |status| status["state"]["waiting"]["message"].is_string());
@@ -230,13 +216,10 @@ fn without_the_registry_only_images_on_the_node_start() {
     private.begin(true);
     private.registry = None;
     let Private { lab, exact, .. } = &*private;
-    apply(
-        lab,
-        &[
-            pod("kept", exact, "IfNotPresent", with("right")),
-            pod("away", IMAGE, "Always", with("right")),
-        ],
-    );
+    lab.apply(&[
+        pod("kept", exact, "IfNotPresent", with("right")),
+        pod("away", IMAGE, "Always", with("right")),
+    ]);
     wait(lab, "kept", runs);
     refused(lab, "away", "connection refused");
     drop(private);
@@ -248,7 +231,7 @@ fn without_the_registry_only_images_on_the_node_start() {
 fn images_from_no_registry_are_reported_by_their_id() {
     let mut private = PRIVATE.get();
     private.begin(false);
-    apply(&private.lab, &[pod("local", BUSYBOX, "IfNotPresent", json!({}))]);
+    private.lab.apply(&[pod("local", BUSYBOX, "IfNotPresent", json!({}))]);
     let name = if has_containerd_store(&mut private.lab) {
         "docker.io/skiff-example/busybox@"
     } else {
@@ -307,10 +290,10 @@ fn image_garbage_collection() {
     assert_eq!(left(&mut lab), ["theirs", "first", "second", "third", "used"]);
 
     step("use two images, and stop using one");
-    apply(
-        &lab,
-        &[pod("uses", "used:1", "Never", json!({})), pod("used", "first:1", "Never", json!({}))],
-    );
+    lab.apply(&[
+        pod("uses", "used:1", "Never", json!({})),
+        pod("used", "first:1", "Never", json!({})),
+    ]);
     for name in ["uses", "used"] {
         wait(&lab, name, runs);
     }

@@ -53,7 +53,7 @@ fn pod_of_web(namespace: &Namespace<'_>) -> String {
 #[test]
 fn kubectl_version_and_api_resources() {
     let lab = LAB.get();
-    let kubectl = |line: &str| lab.kubectl(&line.split(' ').collect::<Vec<_>>());
+    let kubectl = |line: &str| lab.kubectl_line(line);
     let version: Value = serde_json::from_str(&kubectl("version -o json").ok()).unwrap();
     assert_eq!(version["serverVersion"]["minor"], "35");
     assert!(kubectl("cluster-info").ok().contains("is running at"));

@@ -261,7 +261,7 @@ fn bad_arguments_of_lab_are_refused() {
 #[test]
 fn an_exported_lab_applies_to_another_cluster() {
     let lab = Lab::up(1);
-    let kubectl = |line: &str| lab.kubectl(&line.split(' ').collect::<Vec<_>>()).ok();
+    let kubectl = |line: &str| lab.kubectl_line(line).ok();
     kubectl("label node node-1 disk=ssd");
     kubectl("apply -f ../examples/helm/crds -f ../examples/statefulset");
     let note = "apiVersion: example.com/v1\nkind: Note\nmetadata: {name: one}\ntext: \"yes\"";
@@ -292,7 +292,7 @@ fn an_exported_lab_applies_to_another_cluster() {
 fn a_deleted_node_keeps_its_pod_range_unless_another_has_it() {
     LAB.remove();
     let lab = Lab::up(1);
-    let kubectl = |words: &str| lab.kubectl(&words.split(' ').collect::<Vec<_>>());
+    let kubectl = |words: &str| lab.kubectl_line(words);
     let create = |name: &str, range: &str| {
         let node = serde_json::json!({"apiVersion": "v1", "kind": "Node",
             "metadata": {"name": name}, "spec": {"podCIDR": range}});

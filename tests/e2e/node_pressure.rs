@@ -56,7 +56,7 @@ fn disk_pressure_evicts_the_pod_furthest_above_its_request() {
     lab.set("SKIFF_EVICTION_HARD", LEFT);
     lab.set("SKIFF_EVICTION_PRESSURE_TRANSITION_PERIOD", "10s");
     lab.begin(1, 1);
-    let kubectl = |line: &str| lab.kubectl(&line.split(' ').collect::<Vec<_>>());
+    let kubectl = |line: &str| lab.kubectl_line(line);
     let get = |what: &str, path: &str| kubectl(&format!("get {what} -o jsonpath={{{path}}}")).ok();
     let pressure = || get("node node-1", ".status.conditions[?(@.type=='DiskPressure')].status");
     let taints = || get("node node-1", ".spec.taints[*].key");

@@ -86,7 +86,7 @@ fn mistakes() -> Vec<Mistake> {
 #[test]
 fn errors_in_pods_are_reported_and_affect_no_other_pod() {
     let lab = Lab::up(1);
-    let kubectl = |line: &str| lab.kubectl(&line.split(' ').collect::<Vec<_>>());
+    let kubectl = |line: &str| lab.kubectl_line(line);
     let get = |what: &str, path: &str| kubectl(&format!("get {what} -o jsonpath={{{path}}}")).ok();
     let pod = |name: &str, spec: &Value| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
     let script = |script: &str| {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use skiff_tests::{Lab, Output, Shared, eventually, run, step};
+use skiff_tests::{Lab, Shared, docker, eventually, run, step};
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
@@ -57,20 +57,15 @@ spec:
 /// Ensures that the pod `web` is ready. It serves several tests, since its host ports
 /// can be taken only once.
 fn web(lab: &Lab) {
-    if kubectl(lab, "get pod web --ignore-not-found -o name").ok().is_empty() {
+    if lab.kubectl_line("get pod web --ignore-not-found -o name").ok().is_empty() {
         lab.kubectl_with(&["apply", "-f", "-"], WEB).ok();
     }
-    kubectl(lab, "wait --for=condition=Ready pod/web --timeout=60s").ok();
-}
-
-/// Runs `kubectl`, its words separated by spaces.
-fn kubectl(lab: &Lab, line: &str) -> Output {
-    lab.kubectl(&line.split(' ').collect::<Vec<_>>())
+    lab.kubectl_line("wait --for=condition=Ready pod/web --timeout=60s").ok();
 }
 
 /// A field of the status of the pod `web`.
 fn status(lab: &Lab, path: &str) -> String {
-    kubectl(lab, &format!("get pod web -o jsonpath={{.status.{path}}}")).ok()
+    lab.kubectl_line(&format!("get pod web -o jsonpath={{.status.{path}}}")).ok()
 }
 
 /// The output of a shell command in the pod `web`.
@@ -99,7 +94,7 @@ fn host_ports_lead_to_the_pod_until_it_is_deleted() {
     let own = format!("printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 5 {node} 8080 | tail -n 1");
     assert_eq!(shell(&lab, &own), "served", "from the pod to itself");
 
-    kubectl(&lab, "delete pod web").ok();
+    lab.kubectl_line("delete pod web").ok();
     assert_eq!(fetch(&lab, "node-1", &node, 8080), None);
     let rules = lab.exec("node-1", &["nft", "list", "chain", "ip", "skiff-network", "host-ports"]);
     assert!(!rules.ok().contains("dnat"), "no rule is left");
@@ -111,7 +106,7 @@ fn api_proxy_reaches_pods() {
     web(&lab);
     // The API server's machine has no route into the pod network.
     let proxy = "/api/v1/namespaces/default/pods/http:web:80/proxy";
-    let get = |path: &str| kubectl(&lab, &format!("get --raw {path}"));
+    let get = |path: &str| lab.kubectl_line(&format!("get --raw {path}"));
     assert_eq!(get(&format!("{proxy}/index.html")).ok(), "served");
     assert_eq!(get(proxy).ok(), "served", "after a redirect");
     assert!(get(&format!("{}/", proxy.replace("80", "81"))).refused().contains("refused"));
@@ -135,7 +130,7 @@ fn an_ephemeral_container_sees_the_processes_of_its_target() {
     until("the added container ended", || {
         status(&lab, "ephemeralContainerStatuses[0].state.terminated.exitCode") == "0"
     });
-    assert!(kubectl(&lab, "logs web -c look").ok().contains("httpd -f -p 80"));
+    assert!(lab.kubectl_line("logs web -c look").ok().contains("httpd -f -p 80"));
 }
 
 #[test]
@@ -174,8 +169,8 @@ fn a_restarted_agent_adopts_running_pods() {
     lab.lab(&["kill", "node-1"]).ok();
     assert_eq!(fetch(&lab, "node-2", &node, 8080), served, "while no agent runs");
     lab.lab(&["start", "node-1"]).ok();
-    kubectl(&lab, "wait --for=condition=Ready pod/web node/node-1 --timeout=60s").ok();
-    eventually("the new agent", Duration::from_secs(60), || kubectl(&lab, "logs web").result());
+    lab.kubectl_line("wait --for=condition=Ready pod/web node/node-1 --timeout=60s").ok();
+    eventually("the new agent", Duration::from_secs(60), || lab.kubectl_line("logs web").result());
     assert_eq!(fetch(&lab, "node-2", &node, 8080), served);
     assert_eq!(status(&lab, "containerStatuses[*].containerID"), before);
     assert_eq!(status(&lab, "containerStatuses[0].restartCount"), "0");
@@ -186,7 +181,7 @@ fn forbidden_sysctls_are_rejected() {
     let lab = LAB.get();
     lab.kubectl_with(&["apply", "-f", "-"], REFUSED).ok();
     until("the rejection", || {
-        kubectl(&lab, "get pod refused -o jsonpath={.status.phase}/{.status.reason}").ok()
+        lab.kubectl_line("get pod refused -o jsonpath={.status.phase}/{.status.reason}").ok()
             == "Failed/SysctlForbidden"
     });
 }
@@ -252,9 +247,9 @@ fn resident(pid: u64) -> u64 {
 
 /// Size of a container's log and of its rotated files in bytes.
 fn log_bytes(container: &str) -> u64 {
-    let mut command = std::process::Command::new("docker");
-    command.args(["inspect", "-f", "{{.LogPath}}", container.trim_start_matches("docker://")]);
-    let log = std::path::PathBuf::from(run(command, None).ok());
+    let inspected =
+        docker(&["inspect", "-f", "{{.LogPath}}", container.trim_start_matches("docker://")]);
+    let log = std::path::PathBuf::from(inspected.ok());
     let name = log.file_name().unwrap().to_str().unwrap();
     let files = std::fs::read_dir(log.parent().unwrap()).unwrap().map(Result::unwrap);
     let logs = files.filter(|file| file.file_name().to_str().unwrap().starts_with(name));
@@ -265,7 +260,7 @@ fn log_bytes(container: &str) -> u64 {
 fn pods_that_exceed_their_limits_do_not_affect_others() {
     LAB.remove();
     let lab = Lab::up(1);
-    let kubectl = |line: &str| lab.kubectl(&line.split(' ').collect::<Vec<_>>());
+    let kubectl = |line: &str| lab.kubectl_line(line);
     let field = |pod: &str, path: &str| {
         kubectl(&format!("get pod {pod} -o jsonpath={{.status.{path}}}")).ok()
     };
@@ -304,9 +299,7 @@ fn pods_that_exceed_their_limits_do_not_affect_others() {
     assert_eq!(field("hoarder", target), "TerminationByKubelet");
     let uid = kubectl("get pod hoarder -o jsonpath={.metadata.uid}").ok();
     until("its containers are gone", || {
-        let mut left = std::process::Command::new("docker");
-        left.args(["ps", "-aq", "--filter", &format!("label=skiff.pod.uid={uid}")]);
-        run(left, None).ok().is_empty()
+        docker(&["ps", "-aq", "--filter", &format!("label=skiff.pod.uid={uid}")]).ok().is_empty()
     });
     assert!(kubectl("get events").ok().contains("Evicted"));
 
@@ -349,7 +342,7 @@ fn pod_limits_apply_to_the_sum_of_its_containers() {
     let mut lab = Lab::planned();
     lab.set("SKIFF_POD_MAX_PIDS", "30");
     lab.begin(1, 1);
-    let kubectl = |line: &str| lab.kubectl(&line.split(' ').collect::<Vec<_>>());
+    let kubectl = |line: &str| lab.kubectl_line(line);
     let get = |pod: &str, path: &str| kubectl(&format!("get pod {pod} -o jsonpath={path}")).ok();
     let forks = "i=0; while [ $i -lt 20 ]; do sleep 3600 & i=$((i+1)); done; echo all; wait";
     let takes = "exec python3 -c 'import time; x = bytearray(50 << 20); print(\"all\", flush=True); time.sleep(3600)'";

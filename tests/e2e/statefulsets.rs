@@ -11,7 +11,7 @@ static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
 #[track_caller]
 fn kubectl(lab: &Lab, line: &str) -> String {
-    lab.kubectl(&line.split(' ').collect::<Vec<_>>()).ok()
+    lab.kubectl_line(line).ok()
 }
 
 /// Runs `redis-cli` in a pod until it says this.
@@ -19,7 +19,7 @@ fn kubectl(lab: &Lab, line: &str) -> String {
 fn redis(lab: &Lab, pod: &str, command: &str, expected: &str) {
     eventually(command, LIMIT, || {
         let line = format!("exec {pod} -- redis-cli {command}");
-        let said = lab.kubectl(&line.split(' ').collect::<Vec<_>>()).result()?;
+        let said = lab.kubectl_line(&line).result()?;
         if said.trim() == expected { Ok(()) } else { Err(said) }
     });
 }

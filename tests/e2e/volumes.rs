@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use skiff_tests::{Lab, Namespace, Output, Shared, run, skiffctl};
+use skiff_tests::{Lab, Namespace, Shared, docker, run, skiffctl};
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
@@ -35,12 +35,6 @@ fn ready(namespace: &Namespace<'_>, pod: &str) {
 
 fn field(namespace: &Namespace<'_>, object: &str, path: &str) -> String {
     namespace.run(&["get", object, "-o", &format!("jsonpath={{{path}}}")]).ok()
-}
-
-fn docker(arguments: &[&str]) -> Output {
-    let mut command = Command::new("docker");
-    command.args(arguments);
-    run(command, None)
 }
 
 #[test]

@@ -1,18 +1,17 @@
 //! Clusters for tests: one machine, or a lab.
 
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::read_back::note_started;
-use crate::{Output, eventually, kubectl_in, read_back, run, skiff};
+use crate::{Output, eventually, kubectl_in, read_back, run, skiff, words};
 
 /// Time-out for the start of `skiff up` on a busy machine. `bench/` measures the usual
 /// time.
@@ -46,10 +45,7 @@ impl Cluster {
         crate::need_root();
         let dir =
             tempfile::Builder::new().prefix("skiff-e2e-").tempdir().expect("a temporary directory");
-        let port = TcpListener::bind("127.0.0.1:0")
-            .and_then(|listener| listener.local_addr())
-            .expect("a free port")
-            .port();
+        let port = crate::free_port();
         let ready_line = String::new();
         let mut cluster = Self { dir, namespace, port, process: None, variables, ready_line };
         cluster.start();
@@ -292,6 +288,28 @@ impl Lab {
         run(kubectl_in(&self.kubeconfig(), arguments), Some(input))
     }
 
+    /// Runs `kubectl` on the host, its words separated by spaces.
+    pub fn kubectl_line(&self, line: &str) -> Output {
+        self.kubectl(&words(line))
+    }
+
+    /// Creates or updates objects.
+    #[track_caller]
+    pub fn apply(&self, objects: &[Value]) {
+        let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
+        self.kubectl_with(&["apply", "-f", "-"], &list.to_string()).ok();
+    }
+
+    /// Waits until all machines are ready.
+    #[track_caller]
+    pub fn wait_for_machines(&self, limit: Duration) {
+        eventually("all machines", limit, || {
+            let machines = self.machines();
+            let ready = machines.iter().all(|machine| machine["ready"] == true);
+            if ready { Ok(()) } else { Err(format!("{machines:?}")) }
+        });
+    }
+
     /// Waits until a `kubectl` command prints what `accept` accepts.
     #[track_caller]
     pub fn wait(
@@ -321,10 +339,9 @@ impl Lab {
 
 /// Objects and events of a cluster, for the output of a failed test.
 fn describe(kubeconfig: &Path) -> String {
-    let ask = |words: &str| {
-        let words: Vec<&str> = words.split(' ').collect();
-        let said = run(kubectl_in(kubeconfig, &words), None);
-        format!("== kubectl {}\n{}{}\n", words.join(" "), said.stdout, said.stderr)
+    let ask = |line: &str| {
+        let said = run(kubectl_in(kubeconfig, &words(line)), None);
+        format!("== kubectl {line}\n{}{}\n", said.stdout, said.stderr)
     };
     [
         "get nodes,pods,deployments,replicasets -A -o wide --request-timeout=5s",

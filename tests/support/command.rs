@@ -81,6 +81,18 @@ pub fn run(mut command: Command, input: Option<&str>) -> Output {
     }
 }
 
+/// Runs the machine's `docker`.
+pub fn docker(arguments: &[&str]) -> Output {
+    let mut command = Command::new("docker");
+    command.args(arguments);
+    run(command, None)
+}
+
+/// The words of a command line without quotes.
+pub fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
 /// Path of a release binary, or of one in the directory `TEST_BINARIES`
 /// (`target/debug`).
 fn binary(name: &str) -> PathBuf {

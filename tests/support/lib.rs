@@ -25,7 +25,7 @@ mod shared;
 pub use browser::{Background, Browser, dashboard};
 pub use client::client_of;
 pub use cluster::{Cluster, Lab};
-pub use command::{Kubectl, Output, kubectl_in, run, skiff, skiffctl};
+pub use command::{Kubectl, Output, docker, kubectl_in, run, skiff, skiffctl, words};
 pub use disk::SmallDisk;
 pub use dockerd::{Dockerd, Dockers};
 pub use extension::deploy_extension;
@@ -67,6 +67,12 @@ pub fn eventually<T>(
             Err(_) => std::thread::sleep(Duration::from_millis(50)),
         }
     }
+}
+
+/// A TCP port of the loopback that is free now.
+pub fn free_port() -> u16 {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0");
+    listener.and_then(|listener| listener.local_addr()).expect("a free port").port()
 }
 
 /// Prints the name of a step, so that the output of a failed test shows its progress.

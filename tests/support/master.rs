@@ -1,7 +1,6 @@
 //! A single API server for tests that need no node, no network namespace and no root.
 
 use std::io::{BufRead as _, BufReader};
-use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
@@ -28,10 +27,7 @@ impl Master {
     /// Starts a server for another client than the machine's `kubectl`.
     pub fn up_for(client: Kubectl) -> Self {
         let dir = tempfile::Builder::new().prefix("skiff-api-").tempdir().expect("a directory");
-        let port = TcpListener::bind("127.0.0.1:0")
-            .and_then(|listener| listener.local_addr())
-            .expect("a free port")
-            .port();
+        let port = crate::free_port();
         let log = std::fs::File::create(dir.path().join("skiff.log")).expect("the log");
         let mut command =
             skiff(&["server", "--node-ip", "127.0.0.1", "--api-port", &port.to_string()]);

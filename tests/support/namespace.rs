@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use crate::{Lab, Output, eventually, kubectl_in, read_back, run, skiffctl};
+use crate::{Lab, Output, eventually, kubectl_in, read_back, run, skiffctl, words};
 
 /// Time-out for what a test waits for.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -49,33 +49,29 @@ impl<'a> Namespace<'a> {
 
     /// Runs `kubectl`, its words separated by spaces.
     pub fn kubectl(&self, line: &str) -> Output {
-        self.run(&split(line))
+        self.run(&words(line))
     }
 
     /// Runs `kubectl` with `input` on its standard input.
     pub fn kubectl_with(&self, line: &str, input: &str) -> Output {
-        run(self.command(&split(line)), Some(input))
+        run(self.command(&words(line)), Some(input))
     }
 
     /// Runs `skiffctl`, its words separated by spaces.
     pub fn skiffctl(&self, line: &str) -> Output {
-        run(skiffctl(&self.lab.kubeconfig(), &self.scoped(&split(line))), None)
+        run(skiffctl(&self.lab.kubeconfig(), &self.scoped(&words(line))), None)
     }
 
     /// Runs `skiffctl` with `input` on its standard input.
     pub fn skiffctl_with(&self, line: &str, input: &str) -> Output {
-        run(skiffctl(&self.lab.kubeconfig(), &self.scoped(&split(line))), Some(input))
+        run(skiffctl(&self.lab.kubeconfig(), &self.scoped(&words(line))), Some(input))
     }
 
     /// Waits until a `kubectl` command prints what `accept` accepts.
     #[track_caller]
     pub fn wait(&self, what: &str, line: &str, accept: impl Fn(&str) -> bool) -> String {
-        self.lab.wait(what, LIMIT, &self.scoped(&split(line)), accept)
+        self.lab.wait(what, LIMIT, &self.scoped(&words(line)), accept)
     }
-}
-
-fn split(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
 }
 
 impl Drop for Namespace<'_> {

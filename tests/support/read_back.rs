@@ -10,8 +10,7 @@ use kube::core::{ApiResource, DynamicObject, Request};
 use kube::discovery::{Discovery, verbs};
 use kube::{Client, Config, Resource as _};
 use serde_json::Value;
-
-use crate::Sandbox;
+use skiff_test_netns::run_in;
 
 /// Time for a cluster to answer after the faults of a test.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -54,8 +53,8 @@ pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), Strin
     };
     match namespace {
         Some(name) => {
-            let network = Sandbox::at(format!("/run/netns/{name}"), Vec::new());
-            network.map_err(|error| format!("network namespace {name}: {error}"))?.run(read)
+            let network = std::fs::File::open(format!("/run/netns/{name}"));
+            run_in(&network.map_err(|error| format!("network namespace {name}: {error}"))?, read)
         }
         // The test may have a runtime of its own on this thread.
         None => std::thread::scope(|scope| scope.spawn(read).join().expect("the reading ends")),

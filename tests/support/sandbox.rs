@@ -2,11 +2,10 @@
 
 use std::fs::File;
 use std::net::IpAddr;
-use std::process::Command;
 
-use nix::sched::{CloneFlags, setns};
+use skiff_test_netns::run_in;
 
-use crate::{Lab, run};
+use crate::{Lab, docker, words};
 
 /// The network of a running pod in the namespace `default`.
 pub struct Sandbox {
@@ -22,11 +21,7 @@ impl Sandbox {
         let query = "jsonpath={.metadata.uid} {.status.podIPs[*].ip}";
         let said = lab.kubectl(&["get", "pod", pod, "-o", query]).ok();
         let (uid, addresses) = said.split_once(' ').expect("the pod has an address");
-        let docker = |line: String| {
-            let mut command = Command::new("docker");
-            command.args(line.split(' '));
-            run(command, None).ok()
-        };
+        let docker = |line: String| docker(&words(&line)).ok();
         let id =
             docker(format!("ps -q -f label=skiff.pod.uid={uid} -f label=skiff.container=/sandbox"));
         let pid = docker(format!("inspect -f {{{{.State.Pid}}}} {id}"));
@@ -43,10 +38,6 @@ impl Sandbox {
 
     /// Runs `work` on a thread in the pod's network. Sockets that it returns stay there.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let inside = || {
-            setns(&self.namespace, CloneFlags::CLONE_NEWNET).expect("the namespace is entered");
-            work()
-        };
-        std::thread::scope(|scope| scope.spawn(inside).join().expect("the work ends"))
+        run_in(&self.namespace, work)
     }
 }

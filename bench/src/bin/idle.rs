@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use clap::Parser;
 use skiff_bench::process;
 use skiff_bench::report::megabytes;
-use skiff_tests::{Lab, eventually};
+use skiff_tests::Lab;
 
 /// Time-out until all parts of a lab are ready.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -36,11 +36,7 @@ struct Watched {
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let lab = Lab::up_with(args.masters, args.nodes);
-    eventually("all machines", LIMIT, || {
-        let machines = lab.machines();
-        let ready = machines.iter().all(|machine| machine["ready"] == true);
-        if ready { Ok(()) } else { Err(format!("{machines:?}")) }
-    });
+    lab.wait_for_machines(LIMIT);
     // Waits for start-up work to finish, such as the renewal of new leases.
     std::thread::sleep(Duration::from_secs(15));
     let mut watched = Vec::new();

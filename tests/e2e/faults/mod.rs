@@ -71,11 +71,7 @@ fn prepare(lab: &Lab) -> u64 {
 
 /// Waits until all masters serve.
 fn all_serve(lab: &Lab) {
-    eventually("all masters", LIMIT, || {
-        let machines = lab.machines();
-        let ready = machines.iter().all(|machine| machine["ready"] == true);
-        if ready { Ok(()) } else { Err(format!("{machines:?}")) }
-    });
+    lab.wait_for_machines(LIMIT);
 }
 
 #[test]

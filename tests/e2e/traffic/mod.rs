@@ -7,7 +7,7 @@ mod policies;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use skiff_tests::{Lab, Output, run};
+use skiff_tests::{Lab, Output, run, words};
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// A command that serves the pod's name on port 8080.
@@ -18,10 +18,6 @@ fn dual_stack_lab(nodes: u32) -> Lab {
     lab.set("SKIFF_CLUSTER_CIDR", "10.244.0.0/16,fd00:10:244::/56");
     lab.begin(1, nodes);
     lab
-}
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
 }
 
 fn skiffctl(lab: &Lab, line: &str) -> Output {

@@ -196,5 +196,5 @@ fn shell(lab: &Lab, pod: &str, script: &str) -> String {
 
 #[track_caller]
 fn kubectl(lab: &Lab, line: &str) -> String {
-    lab.kubectl(&line.split(' ').collect::<Vec<_>>()).ok()
+    lab.kubectl_line(line).ok()
 }

@@ -1,11 +1,11 @@
-//! Network namespaces, sandboxes and a running pod network for the tests.
+//! Sandboxes, a server and its client, and a running pod network for the tests.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
-use nix::sched::{CloneFlags, setns};
 use skiff_client::{Key, Reflector};
+use skiff_test_netns::Namespace;
 use tokio_util::sync::CancellationToken;
 
 use crate::nodes::NodeView;
@@ -23,106 +23,38 @@ use crate::*;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// A network namespace, removed on drop.
-pub(super) struct Namespace {
-    pub(super) name: String,
+/// Answers every TCP connection with the client's address.
+pub(super) fn serve(namespace: &Namespace, ip: IpAddr) {
+    let listener = namespace.enter(move || TcpListener::bind((ip, 8080)).unwrap());
+    thread::spawn(move || {
+        for stream in listener.incoming() {
+            let mut stream = stream.unwrap();
+            let caller = stream.peer_addr().unwrap().ip();
+            write!(stream, "{caller}").unwrap();
+        }
+    });
 }
 
-impl Namespace {
-    pub(super) fn new() -> Self {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("skifft-{}-{number}", std::process::id());
-        run("ip", &["netns", "add", &name]);
-        let namespace = Self { name };
-        namespace.ip("link set lo up");
-        namespace
-    }
-
-    /// Runs `ip ARGS` in this namespace.
-    pub(super) fn ip(&self, args: &str) -> String {
-        let args: Vec<_> = ["-n", &self.name].into_iter().chain(args.split(' ')).collect();
-        run("ip", &args)
-    }
-
-    /// Runs a command line in this namespace.
-    pub(super) fn exec(&self, line: &str) -> String {
-        let args = ["netns", "exec", &self.name].into_iter();
-        run("ip", &args.chain(line.split(' ')).collect::<Vec<_>>())
-    }
-
-    pub(super) fn nft(&self, script: &str) {
-        let mut nft = Command::new("ip")
-            .args(["netns", "exec", &self.name, "nft", "-f", "-"])
-            .stdin(Stdio::piped())
-            .spawn()
-            .unwrap();
-        nft.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
-        assert!(nft.wait().unwrap().success(), "{script}");
-    }
-
-    /// Runs `work` on a thread in this namespace.
-    pub(super) fn enter<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let path = format!("/run/netns/{}", self.name);
-        let thread = thread::spawn(move || {
-            setns(File::open(path).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
-            work()
-        });
-        thread.join().unwrap()
-    }
-
-    /// Runs a future in this namespace, as the agent on a node.
-    pub(super) fn block_on<T, F>(&self, make: impl FnOnce() -> F + Send + 'static) -> T
-    where
-        T: Send + 'static,
-        F: Future<Output = T>,
-    {
-        self.enter(move || {
-            let runtime =
-                tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(make())
-        })
-    }
-
-    /// Answers every TCP connection with the client's address.
-    pub(super) fn serve(&self, ip: IpAddr) {
-        let listener = self.enter(move || TcpListener::bind((ip, 8080)).unwrap());
-        thread::spawn(move || {
-            for stream in listener.incoming() {
-                let mut stream = stream.unwrap();
-                let caller = stream.peer_addr().unwrap().ip();
-                write!(stream, "{caller}").unwrap();
-            }
-        });
-    }
-
-    /// Connects from this namespace and returns the server's answer or the error.
-    pub(super) fn call(&self, ip: IpAddr) -> Result<String, std::io::ErrorKind> {
-        self.enter(move || {
-            let address = SocketAddr::new(ip, 8080);
-            let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(3))
-                .map_err(|err| err.kind())?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).map_err(|err| err.kind())?;
-            Ok(answer)
-        })
-    }
-
-    /// All host state that teardown must restore.
-    pub(super) fn dump(&self) -> String {
-        let lines =
-            ["ip address", "ip route", "ip neighbour show nud permanent", "nft list ruleset"];
-        let mut dump: String = lines.iter().map(|line| self.exec(line)).collect();
-        dump += &self.exec("sysctl net.ipv4.ip_forward net.ipv4.conf.all.rp_filter");
-        // Lifetimes and IPv6's duplicate detection change by themselves.
-        let still = |line: &&str| !line.contains("valid_lft") && !line.contains("inet6");
-        dump.lines().filter(still).collect::<Vec<_>>().join("\n")
-    }
+/// Connects from a namespace and returns the server's answer or the error.
+pub(super) fn call(namespace: &Namespace, ip: IpAddr) -> Result<String, std::io::ErrorKind> {
+    namespace.enter(move || {
+        let address = SocketAddr::new(ip, 8080);
+        let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(3))
+            .map_err(|err| err.kind())?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).map_err(|err| err.kind())?;
+        Ok(answer)
+    })
 }
 
-impl Drop for Namespace {
-    fn drop(&mut self) {
-        run("ip", &["netns", "delete", &self.name]);
-    }
+/// All host state that teardown must restore.
+pub(super) fn dump(namespace: &Namespace) -> String {
+    let lines = ["ip address", "ip route", "ip neighbour show nud permanent", "nft list ruleset"];
+    let mut dump: String = lines.iter().map(|line| namespace.exec(line)).collect();
+    dump += &namespace.exec("sysctl net.ipv4.ip_forward net.ipv4.conf.all.rp_filter");
+    // Lifetimes and IPv6's duplicate detection change by themselves.
+    let still = |line: &&str| !line.contains("valid_lft") && !line.contains("inet6");
+    dump.lines().filter(still).collect::<Vec<_>>().join("\n")
 }
 
 /// A pod's sandbox: a process in its own network namespace.
@@ -160,12 +92,6 @@ impl Drop for Sandbox {
     }
 }
 
-pub(super) fn run(program: &str, args: &[&str]) -> String {
-    let output = Command::new(program).args(args).output().unwrap();
-    assert!(output.status.success(), "{program} {args:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
 pub(super) fn config(node_ip: [u8; 4], pod_cidr: &str) -> Config {
     Config {
         node_ips: IpAddr::from(node_ip).into(),
@@ -180,15 +106,6 @@ pub(super) fn data_dir() -> PathBuf {
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tmp/network");
     dir.join(format!("{}-{number}", std::process::id()))
-}
-
-/// A veth pair between two namespaces, each end with its address.
-pub(super) fn join(a: &Namespace, a_end: (&str, &str), b: &Namespace, b_end: (&str, &str)) {
-    a.ip(&format!("link add {} type veth peer name {} netns {}", a_end.0, b_end.0, b.name));
-    for (namespace, (name, address)) in [(a, a_end), (b, b_end)] {
-        namespace.ip(&format!("address add {address} dev {name}"));
-        namespace.ip(&format!("link set {name} up"));
-    }
 }
 
 pub(super) fn node_object(name: &str, config: &Config) -> Node {
@@ -253,7 +170,7 @@ impl Drop for Kept {
 pub(super) fn comes_back(node: &Namespace, before: &str, what: &str) {
     let removed = Instant::now();
     loop {
-        let now = node.dump();
+        let now = dump(node);
         if now == before {
             break println!("{what}: back after {:?}", removed.elapsed());
         }

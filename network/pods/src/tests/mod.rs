@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use self::harness::*;
 use skiff_test_needs::{ROOT, skipped};
+use skiff_test_netns::Namespace;
 
 use super::*;
 
@@ -22,7 +23,7 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
         return;
     }
     let (node, outside) = (Namespace::new(), Namespace::new());
-    join(&node, ("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
+    node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
     // The rules of a Docker host, abridged.
     node.nft(
         "table ip filter {
@@ -35,8 +36,8 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     );
     node.ip("route add default via 192.0.2.1");
     node.exec("sysctl -q -w net.ipv4.ip_forward=0 net.ipv4.conf.all.rp_filter=1");
-    node.call(IpAddr::from([192, 0, 2, 1])).unwrap_err();
-    let before = node.dump();
+    call(&node, IpAddr::from([192, 0, 2, 1])).unwrap_err();
+    let before = dump(&node);
 
     let (a, b) = (Sandbox::start(), Sandbox::start());
     let (a_pid, b_pid) = (a.pid(), b.pid());
@@ -56,15 +57,15 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     assert_eq!(a_ip, IpAddr::from([10, 244, 1, 1]));
     assert_ne!(a_ip, b_ip);
 
-    b.namespace.serve(b_ip);
-    outside.serve(IpAddr::from([192, 0, 2, 1]));
-    let from = |namespace: &Namespace, to| namespace.call(to).unwrap();
+    serve(&b.namespace, b_ip);
+    serve(&outside, IpAddr::from([192, 0, 2, 1]));
+    let from = |namespace: &Namespace, to| call(namespace, to).unwrap();
     assert_eq!(from(&a.namespace, b_ip), a_ip.to_string(), "pod to pod");
     assert_eq!(from(&node, b_ip), "192.0.2.10", "node to pod");
     assert_eq!(from(&a.namespace, [192, 0, 2, 1].into()), "192.0.2.10", "pod to outside");
     let gone = Instant::now();
-    node.call([10, 244, 9, 9].into()).unwrap_err();
-    a.namespace.call([10, 244, 9, 9].into()).unwrap_err();
+    call(&node, [10, 244, 9, 9].into()).unwrap_err();
+    call(&a.namespace, [10, 244, 9, 9].into()).unwrap_err();
     assert!(gone.elapsed() < Duration::from_secs(1), "no pod there: told at once");
 
     // A restarted agent adopts both pods, even if all routes were removed meanwhile; a
@@ -82,11 +83,11 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     });
     assert_eq!(a2_ip, a_ip);
     assert!(a.namespace.ip("link").lines().all(|line| !line.contains("eth0")));
-    a2.namespace.serve(a_ip);
+    serve(&a2.namespace, a_ip);
     assert_eq!(from(&node, a_ip), "192.0.2.10");
 
     node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
-    assert_eq!(node.dump(), before);
+    assert_eq!(dump(&node), before);
     node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
 }
 
@@ -96,7 +97,7 @@ fn veth_pairs_are_deleted_in_batches() {
         return;
     }
     let (node, outside) = (Namespace::new(), Namespace::new());
-    join(&node, ("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
+    node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
     let sandboxes: Vec<Sandbox> = (0..12).map(|_| Sandbox::start()).collect();
     let pids: Vec<u32> = sandboxes.iter().map(Sandbox::pid).collect();
     let pairs = || {
@@ -131,7 +132,7 @@ fn host_ports_lead_to_their_pods() {
         return;
     }
     let (node, outside) = (Namespace::new(), Namespace::new());
-    join(&node, ("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
+    node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
     let (a, b) = (Sandbox::start(), Sandbox::start());
     let (a_pid, b_pid) = (a.pid(), b.pid());
     let own = || config([192, 0, 2, 10], "10.244.1.0/24");
@@ -148,12 +149,12 @@ fn host_ports_lead_to_their_pods() {
         let a_ip = network.attach("a", a_pid, &[a_port]).await.unwrap().primary();
         (a_ip, network.attach("b", b_pid, &[]).await.unwrap().primary())
     });
-    a.namespace.serve(a_ip);
+    serve(&a.namespace, a_ip);
     let at = IpAddr::from([192, 0, 2, 10]);
-    assert_eq!(outside.call(at).unwrap(), "192.0.2.1", "the caller's own address arrives");
-    assert_eq!(node.call(at).unwrap(), "192.0.2.10");
-    assert_eq!(b.namespace.call(at).unwrap(), b_ip.to_string(), "from another pod");
-    outside.call([192, 0, 2, 11].into()).unwrap_err();
+    assert_eq!(call(&outside, at).unwrap(), "192.0.2.1", "the caller's own address arrives");
+    assert_eq!(call(&node, at).unwrap(), "192.0.2.10");
+    assert_eq!(call(&b.namespace, at).unwrap(), b_ip.to_string(), "from another pod");
+    call(&outside, [192, 0, 2, 11].into()).unwrap_err();
 
     // A restarted agent keeps the ports of existing pods; a port on one address takes
     // precedence over the same port on all, and a pod's ports are removed with it.
@@ -164,12 +165,12 @@ fn host_ports_lead_to_their_pods() {
         (kept, network.stacks[0].table.lock().await.forwards.len())
     });
     assert_eq!((kept, now), (1, 2));
-    outside.call(at).expect_err("b has the port and does not listen");
+    call(&outside, at).expect_err("b has the port and does not listen");
     node.block_on(move || async move {
         let network = PodNetwork::open(own()).await.unwrap();
         network.detach("b").await.unwrap();
     });
-    assert_eq!(outside.call(at).unwrap(), "192.0.2.1");
+    assert_eq!(call(&outside, at).unwrap(), "192.0.2.1");
     node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
     assert!(!node.exec("nft list ruleset").contains("host-ports"));
 }
@@ -180,18 +181,18 @@ fn nodes_on_one_switch_route_directly() {
         return;
     }
     let (one, two) = (Namespace::new(), Namespace::new());
-    join(&one, ("eth0", "192.0.2.11/24"), &two, ("eth0", "192.0.2.12/24"));
+    one.join(("eth0", "192.0.2.11/24"), &two, ("eth0", "192.0.2.12/24"));
     let configs =
         [config([192, 0, 2, 11], "10.244.1.0/24"), config([192, 0, 2, 12], "10.244.2.0/24")];
     let (a, b) = (Sandbox::start(), Sandbox::start());
     let a_ip = bring_up(&one, &configs[0], &configs, &a);
     let b_ip = bring_up(&two, &configs[1], &configs, &b);
-    b.namespace.serve(b_ip);
-    two.serve([192, 0, 2, 12].into());
-    assert_eq!(a.namespace.call(b_ip).unwrap(), a_ip.to_string(), "pod to pod");
-    assert_eq!(one.call(b_ip).unwrap(), "192.0.2.11", "node to pod");
+    serve(&b.namespace, b_ip);
+    serve(&two, [192, 0, 2, 12].into());
+    assert_eq!(call(&a.namespace, b_ip).unwrap(), a_ip.to_string(), "pod to pod");
+    assert_eq!(call(&one, b_ip).unwrap(), "192.0.2.11", "node to pod");
     let node_two = [192, 0, 2, 12].into();
-    assert_eq!(a.namespace.call(node_two).unwrap(), a_ip.to_string(), "pod to node, unmasked");
+    assert_eq!(call(&a.namespace, node_two).unwrap(), a_ip.to_string(), "pod to node, unmasked");
 }
 
 #[test]
@@ -200,27 +201,27 @@ fn nodes_behind_a_router_use_the_tunnel() {
         return;
     }
     let (one, router, two) = (Namespace::new(), Namespace::new(), Namespace::new());
-    join(&one, ("eth0", "192.0.2.11/24"), &router, ("left", "192.0.2.1/24"));
-    join(&two, ("eth0", "198.51.100.12/24"), &router, ("right", "198.51.100.1/24"));
+    one.join(("eth0", "192.0.2.11/24"), &router, ("left", "192.0.2.1/24"));
+    two.join(("eth0", "198.51.100.12/24"), &router, ("right", "198.51.100.1/24"));
     router.exec("sysctl -q -w net.ipv4.ip_forward=1");
     one.ip("route add default via 192.0.2.1");
     two.ip("route add default via 198.51.100.1");
     for node in [&one, &two] {
         node.exec("sysctl -q -w net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.default.rp_filter=1");
     }
-    let before = one.dump();
+    let before = dump(&one);
     let configs =
         [config([192, 0, 2, 11], "10.244.1.0/24"), config([198, 51, 100, 12], "10.244.2.0/24")];
     let (a, b) = (Sandbox::start(), Sandbox::start());
     let a_ip = bring_up(&one, &configs[0], &configs, &a);
     let b_ip = bring_up(&two, &configs[1], &configs, &b);
-    b.namespace.serve(b_ip);
-    assert_eq!(a.namespace.call(b_ip).unwrap(), a_ip.to_string(), "pod to pod");
-    assert_eq!(one.call(b_ip).unwrap(), "10.244.1.0", "node to pod, with the tunnel's address");
+    serve(&b.namespace, b_ip);
+    assert_eq!(call(&a.namespace, b_ip).unwrap(), a_ip.to_string(), "pod to pod");
+    assert_eq!(call(&one, b_ip).unwrap(), "10.244.1.0", "node to pod, with the tunnel's address");
     assert!(one.ip("link").contains("skiffvx0"));
 
     one.block_on(|| async { teardown(&data_dir()).await.unwrap() });
-    assert_eq!(one.dump(), before);
+    assert_eq!(dump(&one), before);
 }
 
 #[test]
@@ -243,23 +244,23 @@ fn removed_routes_and_rules_are_restored() {
     }
     let (one, two, outside) =
         (Arc::new(Namespace::new()), Arc::new(Namespace::new()), Namespace::new());
-    join(&one, ("eth0", "192.0.2.11/24"), &two, ("eth0", "192.0.2.12/24"));
-    join(&one, ("uplink", "198.51.100.11/24"), &outside, ("eth0", "198.51.100.1/24"));
+    one.join(("eth0", "192.0.2.11/24"), &two, ("eth0", "192.0.2.12/24"));
+    one.join(("uplink", "198.51.100.11/24"), &outside, ("eth0", "198.51.100.1/24"));
     one.ip("route add default via 198.51.100.1");
     let configs =
         [config([192, 0, 2, 11], "10.244.1.0/24"), config([192, 0, 2, 12], "10.244.2.0/24")];
     let (a, b) = (Sandbox::start(), Sandbox::start());
     let near = Kept::start(&one, &configs[0], &configs, &a);
     let far = Kept::start(&two, &configs[1], &configs, &b);
-    b.namespace.serve(far.pod);
+    serve(&b.namespace, far.pod);
     let reached = |what: &str| {
         let removed = Instant::now();
-        while a.namespace.call(far.pod) != Ok(near.pod.to_string()) {
+        while call(&a.namespace, far.pod) != Ok(near.pod.to_string()) {
             assert!(removed.elapsed() < Duration::from_secs(5), "{what}: pods are cut off");
         }
     };
     reached("at first");
-    let before = one.dump();
+    let before = dump(&one);
 
     let pair = VethPair::of("pod").name;
     let removals = [
@@ -303,8 +304,8 @@ fn a_changed_tunnel_is_repaired() {
     }
     let (one, router, two) =
         (Arc::new(Namespace::new()), Namespace::new(), Arc::new(Namespace::new()));
-    join(&one, ("eth0", "192.0.2.11/24"), &router, ("left", "192.0.2.1/24"));
-    join(&two, ("eth0", "198.51.100.12/24"), &router, ("right", "198.51.100.1/24"));
+    one.join(("eth0", "192.0.2.11/24"), &router, ("left", "192.0.2.1/24"));
+    two.join(("eth0", "198.51.100.12/24"), &router, ("right", "198.51.100.1/24"));
     router.exec("sysctl -q -w net.ipv4.ip_forward=1");
     one.ip("route add default via 192.0.2.1");
     two.ip("route add default via 198.51.100.1");
@@ -313,7 +314,7 @@ fn a_changed_tunnel_is_repaired() {
     let (a, b) = (Sandbox::start(), Sandbox::start());
     let near = Kept::start(&one, &configs[0], &configs, &a);
     let far = Kept::start(&two, &configs[1], &configs, &b);
-    b.namespace.serve(far.pod);
+    serve(&b.namespace, far.pod);
     let removals =
         ["link show", "link set skiffvx0 down", "address flush dev skiffvx0", "link del skiffvx0"];
     for removal in removals {
@@ -322,7 +323,7 @@ fn a_changed_tunnel_is_repaired() {
         if removal != "link show" {
             one.ip(removal);
         }
-        while a.namespace.call(far.pod) != Ok(near.pod.to_string()) {
+        while call(&a.namespace, far.pod) != Ok(near.pod.to_string()) {
             assert!(removed.elapsed() < Duration::from_secs(8), "{removal}: pods are cut off");
         }
         println!("{removal}: back after {:?}", removed.elapsed());
@@ -335,7 +336,7 @@ fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
         return;
     }
     let (node, outside) = (Arc::new(Namespace::new()), Namespace::new());
-    join(&node, ("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
+    node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
     // As the proxy translates cluster DNS.
     node.nft(
         "table ip services {
@@ -349,9 +350,9 @@ fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
     let a = Sandbox::start();
     let own = config([192, 0, 2, 10], "10.244.1.0/24");
     let kept = Kept::start(&node, &own, std::slice::from_ref(&own), &a);
-    node.serve([0, 0, 0, 0].into());
+    serve(&node, [0, 0, 0, 0].into());
     let service = IpAddr::from([10, 96, 0, 10]);
-    assert_eq!(a.namespace.call(service).unwrap(), kept.pod.to_string());
+    assert_eq!(call(&a.namespace, service).unwrap(), kept.pod.to_string());
 
     // The effect of `ufw enable`.
     for rule in [
@@ -363,12 +364,12 @@ fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
         node.exec(&format!("iptables {rule}"));
     }
     let enabled = Instant::now();
-    while a.namespace.call(service).is_err() {
+    while call(&a.namespace, service).is_err() {
         assert!(enabled.elapsed() < Duration::from_secs(8), "{}", node.exec("iptables -S"));
     }
     println!("open after {:?}", enabled.elapsed());
-    a.namespace.call([192, 0, 2, 10].into()).expect_err("the host's own ports stay closed");
-    outside.call([192, 0, 2, 10].into()).expect_err("to others as well");
+    call(&a.namespace, [192, 0, 2, 10].into()).expect_err("the host's own ports stay closed");
+    call(&outside, [192, 0, 2, 10].into()).expect_err("to others as well");
     assert!(
         node.exec("iptables -S").contains("-A INPUT -d 127.0.0.0/8 -i skiff+"),
         "it can be read"
@@ -385,7 +386,7 @@ fn udp_clients_of_a_host_port_reach_the_next_pod() {
         return;
     }
     let (node, outside) = (Namespace::new(), Namespace::new());
-    join(&node, ("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
+    node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
     let client = outside.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
     client.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
     client.connect("192.0.2.10:8080").unwrap();

@@ -1,0 +1,187 @@
+//! Temporary network namespaces for tests, with small servers and clients.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+use std::fs::File;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use nix::sched::{CloneFlags, setns};
+
+static NEXT: AtomicU32 = AtomicU32::new(0);
+
+/// Time-out of clients.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// A network namespace, removed on drop.
+pub struct Namespace {
+    /// Its name for `ip netns`, which begins with `skifft-`.
+    pub name: String,
+}
+
+impl Namespace {
+    /// Creates a namespace with its loopback up.
+    #[expect(clippy::new_without_default, reason = "it changes the machine")]
+    pub fn new() -> Self {
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        let name = format!("skifft-{}-{number}", std::process::id());
+        run("ip", &["netns", "add", &name]);
+        let namespace = Self { name };
+        namespace.ip("link set lo up");
+        namespace
+    }
+
+    /// Runs `ip ARGS` in this namespace.
+    pub fn ip(&self, args: &str) -> String {
+        let args: Vec<_> = ["-n", &self.name].into_iter().chain(args.split(' ')).collect();
+        run("ip", &args)
+    }
+
+    /// Runs a command line in this namespace.
+    pub fn exec(&self, line: &str) -> String {
+        let args = ["netns", "exec", &self.name].into_iter();
+        run("ip", &args.chain(line.split(' ')).collect::<Vec<_>>())
+    }
+
+    /// Loads an nftables script.
+    pub fn nft(&self, script: &str) {
+        let mut nft = Command::new("ip")
+            .args(["netns", "exec", &self.name, "nft", "-f", "-"])
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap();
+        nft.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
+        assert!(nft.wait().unwrap().success(), "{script}");
+    }
+
+    /// Joins two namespaces by a veth pair; each end has a name and an address.
+    pub fn join(&self, end: (&str, &str), other: &Namespace, other_end: (&str, &str)) {
+        self.ip(&format!(
+            "link add {} type veth peer name {} netns {}",
+            end.0, other_end.0, other.name
+        ));
+        for (namespace, (name, address)) in [(self, end), (other, other_end)] {
+            if !address.is_empty() {
+                namespace.ip(&format!("address add {address} dev {name}"));
+            }
+            namespace.ip(&format!("link set {name} up"));
+        }
+    }
+
+    /// Runs `work` on a thread in this namespace.
+    pub fn enter<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        run_in(&File::open(format!("/run/netns/{}", self.name)).unwrap(), work)
+    }
+
+    /// Runs a future in this namespace, as the agent on a node.
+    pub fn block_on<T, F>(&self, make: impl FnOnce() -> F + Send + 'static) -> T
+    where
+        T: Send + 'static,
+        F: Future<Output = T>,
+    {
+        self.enter(move || {
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(make())
+        })
+    }
+
+    /// Serves `port` over TCP and UDP. Sends `NAME CLIENT`, then echoes.
+    pub fn serve(&self, name: &'static str, port: u16) {
+        let bind = move || {
+            let any = (Ipv4Addr::UNSPECIFIED, port);
+            (TcpListener::bind(any).unwrap(), UdpSocket::bind(any).unwrap())
+        };
+        let (tcp, udp) = self.enter(bind);
+        thread::spawn(move || {
+            for stream in tcp.incoming() {
+                let mut stream = stream.unwrap();
+                let caller = stream.peer_addr().unwrap().ip();
+                writeln!(stream, "{name} {caller}").unwrap();
+                thread::spawn(move || std::io::copy(&mut stream.try_clone().unwrap(), &mut stream));
+            }
+        });
+        thread::spawn(move || {
+            let mut buffer = [0; 512];
+            loop {
+                let (_, caller) = udp.recv_from(&mut buffer).unwrap();
+                udp.send_to(format!("{name} {}\n", caller.ip()).as_bytes(), caller).unwrap();
+            }
+        });
+    }
+
+    /// Opens a TCP connection from this namespace. Returns the greeting with it.
+    pub fn connect(&self, to: &str) -> Result<(String, TcpStream), ErrorKind> {
+        let to: SocketAddr = to.parse().unwrap();
+        self.enter(move || {
+            let mut stream = TcpStream::connect_timeout(&to, PATIENCE).map_err(|err| err.kind())?;
+            stream.set_read_timeout(Some(PATIENCE)).unwrap();
+            let greeting = read_line(&mut stream).map_err(|err| err.kind())?;
+            Ok((greeting, stream))
+        })
+    }
+
+    /// The greeting of a TCP server.
+    pub fn call(&self, to: &str) -> Result<String, ErrorKind> {
+        self.connect(to).map(|(greeting, _)| greeting)
+    }
+
+    /// A UDP client in this namespace, bound to one port.
+    pub fn udp_client(&self) -> UdpSocket {
+        self.enter(|| {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+            socket.set_read_timeout(Some(PATIENCE)).unwrap();
+            socket
+        })
+    }
+}
+
+impl Drop for Namespace {
+    fn drop(&mut self) {
+        run("ip", &["netns", "delete", &self.name]);
+    }
+}
+
+/// Runs `work` on a thread in the namespace of this file. Sockets that it returns stay there.
+pub fn run_in<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> T {
+    let inside = || {
+        setns(namespace, CloneFlags::CLONE_NEWNET).expect("the namespace is entered");
+        work()
+    };
+    thread::scope(|scope| scope.spawn(inside).join().expect("the work ends"))
+}
+
+/// Sends a datagram. Returns the answer or the error.
+pub fn ask(socket: &UdpSocket, to: &str) -> Result<String, ErrorKind> {
+    let to: SocketAddrV4 = to.parse().unwrap();
+    socket.connect(to).map_err(|err| err.kind())?;
+    socket.send(b"hello").map_err(|err| err.kind())?;
+    let mut buffer = [0; 512];
+    let length = socket.recv(&mut buffer).map_err(|err| err.kind())?;
+    Ok(String::from_utf8_lossy(&buffer[..length]).trim().to_owned())
+}
+
+/// Sends a line over an open connection. Returns the echo.
+pub fn echo(stream: &mut TcpStream, line: &str) -> String {
+    writeln!(stream, "{line}").unwrap();
+    read_line(stream).unwrap()
+}
+
+fn read_line(stream: &mut TcpStream) -> std::io::Result<String> {
+    let mut line = Vec::new();
+    let mut byte = [0];
+    while stream.read(&mut byte)? == 1 && byte[0] != b'\n' {
+        line.push(byte[0]);
+    }
+    Ok(String::from_utf8_lossy(&line).into_owned())
+}
+
+fn run(program: &str, args: &[&str]) -> String {
+    let output = Command::new(program).args(args).output().unwrap();
+    assert!(output.status.success(), "{program} {args:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
