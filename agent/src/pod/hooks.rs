@@ -33,16 +33,18 @@ pub async fn run(
     }
     if let Some(get) = &hook.http_get {
         let request = http::Request::of(get, host, container, http::Purpose::Hook)?;
-        return match http::get(&request, HTTP_TIMEOUT).await {
+        return match http::fetch(&request, HTTP_TIMEOUT).await {
             Ok(_) => Ok(None),
-            Err(error) if http::is_plain_answer(&error) => {
+            Err(error) if matches!(error.cause, http::Cause::PlainAnswer) => {
                 let to = request.authority();
-                http::get(&request.in_plain(), HTTP_TIMEOUT).await.map_err(|_| error)?;
+                http::fetch(&request.in_plain(), HTTP_TIMEOUT)
+                    .await
+                    .map_err(|_| error.to_string())?;
                 Ok(Some(format!(
                     "request to HTTPS lifecycle hook {to} got HTTP response, retry with HTTP succeeded"
                 )))
             }
-            Err(error) => Err(error),
+            Err(error) => Err(error.to_string()),
         };
     }
     if let Some(sleep) = &hook.sleep {

@@ -125,7 +125,7 @@ impl Check {
     }
 
     async fn get(&self, request: &http::Request) -> Result<Option<String>, String> {
-        let answer = http::get(request, self.timeout).await?;
+        let answer = http::fetch(request, self.timeout).await.map_err(|error| error.to_string())?;
         match answer.status {
             // A redirect to another host is not followed.
             300..400 => {

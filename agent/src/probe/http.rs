@@ -13,6 +13,8 @@ use skiff_api::pod::port_number;
 use skiff_http::{HandshakeFailure, Stream};
 use tokio::net::TcpStream;
 
+pub use crate::compat::probe_http::{get, is_plain_answer};
+
 /// Bytes of a response body that are read.
 pub(super) const BODY_BYTES: usize = 10 * 1024;
 
@@ -54,6 +56,26 @@ pub struct Answer {
     pub body: String,
     /// The target of a redirect.
     location: Option<String>,
+}
+
+/// A request that got no response.
+#[derive(Debug, thiserror::Error)]
+#[error("Get {url:?}: {cause}")]
+pub(crate) struct GetError {
+    url: String,
+    pub(crate) cause: Cause,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Cause {
+    #[error("http: server gave HTTP response to HTTPS client")]
+    PlainAnswer,
+    #[error("stopped after {MAX_REDIRECTS} redirects")]
+    Redirects,
+    #[error("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
+    Timeout,
+    #[error("{0}")]
+    Other(String),
 }
 
 /// `HOST:PORT`, with brackets around an IPv6 address.
@@ -144,13 +166,13 @@ impl Request {
 const MAX_REDIRECTS: usize = 10;
 
 /// Sends the request, follows redirects and reads the response, all within `timeout`.
-pub async fn get(request: &Request, timeout: Duration) -> Result<Answer, String> {
+pub(crate) async fn fetch(request: &Request, timeout: Duration) -> Result<Answer, GetError> {
     let first = request.url();
     let mut request = request.clone();
     let exchange = async {
         for _ in 0..MAX_REDIRECTS {
             let answer = get_once(&request).await;
-            let answer = answer.map_err(|error| format!("Get {:?}: {error}", request.url()))?;
+            let answer = answer.map_err(|cause| GetError { url: request.url(), cause })?;
             let next = answer.location.as_deref().and_then(|at| request.redirected(at));
             match next {
                 Some(next) if matches!(answer.status, 301 | 302 | 303 | 307 | 308) => {
@@ -159,44 +181,34 @@ pub async fn get(request: &Request, timeout: Duration) -> Result<Answer, String>
                 _ => return Ok(answer),
             }
         }
-        Err(format!("Get {:?}: stopped after {MAX_REDIRECTS} redirects", request.url()))
+        Err(GetError { url: request.url(), cause: Cause::Redirects })
     };
     match tokio::time::timeout(timeout, exchange).await {
         Ok(answer) => answer,
-        Err(_) => Err(format!(
-            "Get {first:?}: context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
-        )),
+        Err(_) => Err(GetError { url: first, cause: Cause::Timeout }),
     }
 }
 
-async fn get_once(request: &Request) -> Result<Answer, String> {
+async fn get_once(request: &Request) -> Result<Answer, Cause> {
     let stream = TcpStream::connect((request.to.as_str(), request.port))
         .await
-        .map_err(|error| dial_error(&request.authority(), &error))?;
+        .map_err(|error| Cause::Other(dial_error(&request.authority(), &error)))?;
     if request.tls {
-        let name = skiff_http::server_name(&request.to).map_err(|error| error.to_string())?;
+        let name = skiff_http::server_name(&request.to)
+            .map_err(|error| Cause::Other(error.to_string()))?;
         let stream = skiff_http::connect_tls(skiff_http::unchecked(), name, stream)
             .await
             .map_err(|error| tls_error(&error))?;
-        send(request, stream).await
+        send(request, stream).await.map_err(Cause::Other)
     } else {
-        send(request, stream).await
+        send(request, stream).await.map_err(Cause::Other)
     }
 }
 
-/// Error message for a plain HTTP response to a TLS request.
-const PLAIN_ANSWER: &str = "http: server gave HTTP response to HTTPS client";
-
-/// Whether a request over TLS failed because the server speaks plain HTTP.
-pub fn is_plain_answer(error: &str) -> bool {
-    error.ends_with(PLAIN_ANSWER)
-}
-
-/// The message for a failed TLS handshake.
-fn tls_error(error: &std::io::Error) -> String {
+fn tls_error(error: &std::io::Error) -> Cause {
     match HandshakeFailure::of(error) {
-        HandshakeFailure::NotTls => PLAIN_ANSWER.to_owned(),
-        _ => error.to_string(),
+        HandshakeFailure::NotTls => Cause::PlainAnswer,
+        _ => Cause::Other(error.to_string()),
     }
 }
 
@@ -271,7 +283,7 @@ mod tests {
             let container: Container = serde_json::from_value(container).unwrap();
             let host = Some(IpAddr::from([127, 0, 0, 1]));
             let request = Request::of(&action, host, &container, Purpose::Probe).unwrap();
-            let answer = get(&request, Duration::from_secs(5)).await.unwrap();
+            let answer = fetch(&request, Duration::from_secs(5)).await.unwrap();
             assert_eq!(answer.status, expected);
             let seen = server.await.unwrap().to_lowercase();
             assert!(
@@ -316,16 +328,17 @@ mod tests {
         ];
         for (name, answers, expected) in cases {
             let port = serve(answers).await;
-            let answer = get(&request("/a", port), Duration::from_secs(5)).await.unwrap();
+            let answer = fetch(&request("/a", port), Duration::from_secs(5)).await.unwrap();
             assert_eq!(answer.status, expected, "{name}");
         }
         let elsewhere = "HTTP/1.1 302 Found\r\nlocation: http://other.example/\r\n\
                          content-length: 5\r\n\r\nFound";
         let port = serve(vec![elsewhere.to_owned()]).await;
-        let answer = get(&request("/a", port), Duration::from_secs(5)).await.unwrap();
+        let answer = fetch(&request("/a", port), Duration::from_secs(5)).await.unwrap();
         assert_eq!(answer.body, "Found", "what the warning shows");
         let port = serve(vec![to("/a"); 10]).await;
-        let error = get(&request("/a", port), Duration::from_secs(5)).await.unwrap_err();
+        let error =
+            fetch(&request("/a", port), Duration::from_secs(5)).await.unwrap_err().to_string();
         assert!(error.ends_with("stopped after 10 redirects"), "{error}");
     }
 
@@ -341,7 +354,10 @@ mod tests {
             (waits, "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"),
         ];
         for (port, expected) in cases {
-            let error = get(&request("/x", port), Duration::from_millis(300)).await.unwrap_err();
+            let error = fetch(&request("/x", port), Duration::from_millis(300))
+                .await
+                .unwrap_err()
+                .to_string();
             let expected = expected.replace("PORT", &port.to_string());
             assert_eq!(error, format!("Get \"http://127.0.0.1:{port}/x\": {expected}"));
         }

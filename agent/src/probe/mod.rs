@@ -373,6 +373,7 @@ mod tests {
 
     use super::*;
     use crate::pod::fake_api::FakeApi;
+    use crate::pod::testing::typed;
     use crate::runtime::ContainerSpec;
     use crate::runtime::fake::FakeRuntime;
 
@@ -398,10 +399,9 @@ mod tests {
         let (probes, task) = Probes::new(runtime.clone(), recorder, report, cancel.clone());
         let task = tokio::spawn(task);
         let probe = |command: &str| json!({"exec": {"command": [command]}, "periodSeconds": 1, "failureThreshold": 1});
-        let container: Container = serde_json::from_value(json!({
+        let container: Container = typed(json!({
             "name": "c", "readinessProbe": probe("ready"), "livenessProbe": probe("live"),
-        }))
-        .unwrap();
+        }));
         let known = initial_health(&container, None);
         let about = About::default();
         probes
@@ -443,9 +443,8 @@ mod tests {
         let (probes, task) =
             Probes::new(runtime.clone(), Recorder::silent(), report, cancel.clone());
         let task = tokio::spawn(task);
-        let container: Container = serde_json::from_value(json!({"name": "c", "readinessProbe":
-            {"exec": {"command": ["ask"]}, "periodSeconds": 10, "failureThreshold": 2}}))
-        .unwrap();
+        let container: Container = typed(json!({"name": "c", "readinessProbe":
+            {"exec": {"command": ["ask"]}, "periodSeconds": 10, "failureThreshold": 2}}));
         let known = initial_health(&container, None);
         let about = About::default();
         let age = Duration::ZERO;
@@ -474,10 +473,9 @@ mod tests {
             Probes::new(runtime.clone(), Recorder::silent(), report, cancel.clone());
         let task = tokio::spawn(task);
         // The program hangs, so each probe runs into its time-out.
-        let container: Container = serde_json::from_value(json!({"name": "c", "livenessProbe":
+        let container: Container = typed(json!({"name": "c", "livenessProbe":
             {"exec": {"command": ["sleep"]}, "initialDelaySeconds": 60, "periodSeconds": 5,
-             "timeoutSeconds": 5, "failureThreshold": 3}}))
-        .unwrap();
+             "timeoutSeconds": 5, "failureThreshold": 3}}));
         let known = initial_health(&container, None);
         let (about, age) = (About::default(), Duration::from_secs(50));
         let since = Instant::now();
