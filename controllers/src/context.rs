@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{
     ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
 };
@@ -19,14 +20,20 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::Client;
+use kube::api::PostParams;
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher;
+use kube::{Client, Resource};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use skiff_client::Api;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::cache::{Cache, Shape};
+use crate::error::{Doing, Error};
 use crate::events::Recorder;
+use crate::meta::Key;
 use crate::{Config, indexes, pods};
 
 /// The shared parts. Clones share them.
@@ -39,6 +46,25 @@ pub(crate) struct Context {
     pub(crate) events: Recorder,
     /// The configuration that `run` got.
     pub(crate) config: Arc<Config>,
+}
+
+impl Context {
+    /// Writes the status of `update`, the object at `key`. Errors call it `noun`.
+    pub(crate) async fn write_status<K>(
+        &self,
+        noun: &str,
+        key: &Key,
+        update: &K,
+    ) -> Result<K, Error>
+    where
+        K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+            + Serialize
+            + DeserializeOwned,
+    {
+        let api: Api<K> = Api::namespaced(self.client.clone(), &key.namespace);
+        let updated = api.replace_status(&key.name, &PostParams::default(), update).await;
+        updated.doing(|| format!("update status of {noun} {key}"))
+    }
 }
 
 /// Declares [`Caches`] from lines of the form

@@ -85,7 +85,6 @@ fn created<K: Resource>(object: &K) -> Option<Timestamp> {
     object.meta().creation_timestamp.as_ref().map(|time| time.0)
 }
 
-/// The expiry controller of one kind.
 pub(crate) struct Expiry<K> {
     context: Context,
     objects: Cache<K>,
@@ -139,10 +138,7 @@ mod tests {
 
     use super::*;
     use crate::testing;
-
-    fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).unwrap()
-    }
+    use crate::testing::at;
 
     #[test]
     fn bootstrap_tokens_expire_at_their_expiration() {

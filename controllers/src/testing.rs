@@ -67,6 +67,11 @@ pub(crate) async fn settle<C: Controller>(controller: &C, key: &C::Key) -> u64 {
     begun.elapsed().as_secs()
 }
 
+/// The time `second` seconds after 1970.
+pub(crate) fn at(second: i64) -> Timestamp {
+    Timestamp::from_second(second).unwrap()
+}
+
 /// The node of [`ready_pod`].
 pub(crate) fn node(taints: Vec<Taint>) -> Node {
     Node {
@@ -83,7 +88,7 @@ pub(crate) fn meta(name: &str) -> ObjectMeta {
         namespace: Some("default".into()),
         uid: Some(format!("uid-{name}")),
         resource_version: Some("1".into()),
-        creation_timestamp: Some(meta::time(Timestamp::from_second(0).unwrap())),
+        creation_timestamp: Some(meta::time(at(0))),
         ..ObjectMeta::default()
     }
 }
@@ -143,4 +148,10 @@ pub(crate) fn template(image: &str) -> PodTemplateSpec {
             ..PodSpec::default()
         }),
     }
+}
+
+/// An object or a part of one, from its JSON.
+#[track_caller]
+pub(crate) fn typed<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
+    serde_json::from_value(value).unwrap()
 }

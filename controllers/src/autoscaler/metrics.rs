@@ -251,6 +251,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn usage_of_pods_and_containers() {
@@ -311,12 +312,11 @@ mod tests {
                 "describedObject": described, "target": { "type": "Value" } } })
         };
         let external = |name: &str| json!({ "type": "External", "external": { "metric": { "name": name }, "target": { "type": "Value" } } });
-        let specs: Vec<MetricSpec> = serde_json::from_value(json!([
+        let specs: Vec<MetricSpec> = typed(json!([
             { "type": "Pods", "pods": { "target": { "type": "AverageValue" },
                 "metric": { "name": "hits", "selector": { "matchLabels": { "path": "a" } } } } },
             metrics("Service"), metrics("Namespace"), external("queue"), external("none"),
-        ]))
-        .unwrap();
+        ]));
         let measured = source.measure(&specs).await;
         let at = "2026-01-01T00:00:00Z".parse().unwrap();
         let reading = Reading { value: 1500, at, window: Duration::from_secs(30) };

@@ -23,17 +23,15 @@ use std::time::Duration;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec};
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::PostParams;
 use skiff_api::selector::LabelSelector;
 use skiff_api::shape::equal;
-use skiff_client::Api;
 use tokio::time::Instant;
 
 use self::behavior::History;
 use self::metrics::Source;
 use self::plan::{Need, Now, Plan, need, replicas_of};
 use crate::context::Context;
-use crate::error::{Doing, Error};
+use crate::error::Error;
 use crate::events::Notice;
 use crate::events::Severity::Normal;
 use crate::meta::{self, Key};
@@ -221,10 +219,7 @@ impl Controller for Autoscalers {
         if !autoscaler.status.as_ref().is_some_and(|status| equal(status, &plan.status)) {
             let update =
                 HorizontalPodAutoscaler { status: Some(plan.status), ..(*autoscaler).clone() };
-            let api: Api<HorizontalPodAutoscaler> =
-                Api::namespaced(self.context.client.clone(), &key.namespace);
-            let updated = api.replace_status(&key.name, &PostParams::default(), &update).await;
-            updated.doing(|| format!("update status of autoscaler {key}"))?;
+            self.context.write_status("autoscaler", key, &update).await?;
         }
         Ok(Next::After(next))
     }

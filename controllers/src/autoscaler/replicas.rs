@@ -273,22 +273,18 @@ mod tests {
 
     use super::*;
     use crate::testing;
+    use crate::testing::{at, typed};
 
     const TOLERANCE: Tolerance = Tolerance { down: 0.1, up: 0.1 };
-
-    fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).unwrap()
-    }
 
     /// A pod that requests 100m of CPU and has been ready since second 0.
     fn ready(name: &str) -> Pod {
         let mut pod = testing::ready_pod(name, at(0));
         pod.status.as_mut().unwrap().start_time = Some(meta::time(at(0)));
-        pod.spec = serde_json::from_value(json!({ "containers": [
+        pod.spec = typed(json!({ "containers": [
             { "name": "web", "resources": { "requests": { "cpu": "60m" } } },
             { "name": "log", "resources": { "requests": { "cpu": "40m" } } },
-        ] }))
-        .unwrap();
+        ] }));
         pod
     }
 
@@ -404,8 +400,7 @@ mod tests {
         );
         assert_eq!(refused("cpu", Some("x")), "container x not found in Pod web-0");
         let mut whole = ready("web-0");
-        whole.spec.as_mut().unwrap().resources =
-            serde_json::from_value(json!({ "requests": { "cpu": "1" } })).unwrap();
+        whole.spec.as_mut().unwrap().resources = typed(json!({ "requests": { "cpu": "1" } }));
         assert_eq!(requests(&[Arc::new(whole)], "cpu", None).unwrap()["web-0"], 1000);
     }
 }

@@ -164,9 +164,7 @@ impl CronJobs {
             return Ok(());
         }
         let update = CronJob { status: Some(status), ..cron.clone() };
-        let api: Api<CronJob> = Api::namespaced(self.context.client.clone(), &key.namespace);
-        let updated = api.replace_status(&key.name, &PostParams::default(), &update).await;
-        let updated = updated.doing(|| format!("update status of cronjob {key}"))?;
+        let updated = self.context.write_status("cronjob", key, &update).await?;
         self.own.wrote(key, &updated.metadata);
         Ok(())
     }

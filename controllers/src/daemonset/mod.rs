@@ -16,10 +16,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::PostParams;
 use skiff_api::node::taints;
 use skiff_api::shape::equal;
-use skiff_client::Api;
 use tokio::time::Instant;
 
 use self::placement::{Wanted, pin, target, wanted};
@@ -27,7 +25,7 @@ use self::update::{Nodes, Outdated, Successor, plan_update, surges};
 use crate::backoff::Failures;
 use crate::claim::{apply_claim, plan_claim};
 use crate::context::Context;
-use crate::error::{Doing, Error};
+use crate::error::Error;
 use crate::expectations::Expectations;
 use crate::meta::{self, Key};
 use crate::pod_control::PodControl;
@@ -108,9 +106,7 @@ impl DaemonSets {
             return Ok(());
         }
         let update = DaemonSet { status: Some(desired), ..set.clone() };
-        let api: Api<DaemonSet> = Api::namespaced(self.context.client.clone(), &key.namespace);
-        let updated = api.replace_status(&key.name, &PostParams::default(), &update).await;
-        let updated = updated.doing(|| format!("update status of daemon set {key}"))?;
+        let updated = self.context.write_status("daemon set", key, &update).await?;
         self.own.wrote(key, &updated.metadata);
         Ok(())
     }

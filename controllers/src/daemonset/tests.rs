@@ -6,10 +6,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::*;
 use crate::testing;
-
-fn at(second: i64) -> Timestamp {
-    Timestamp::from_second(second).unwrap()
-}
+use crate::testing::at;
 
 fn set(max_unavailable: i32) -> DaemonSet {
     DaemonSet {

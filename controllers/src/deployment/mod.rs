@@ -99,9 +99,7 @@ impl Deployments {
         let (desired, next) = plan_status(deployment, sets, outcome, meta::now());
         if !deployment.status.as_ref().is_some_and(|status| equal(status, &desired)) {
             let update = Deployment { status: Some(desired), ..deployment.clone() };
-            let updated =
-                self.api(key).replace_status(&key.name, &PostParams::default(), &update).await;
-            let updated = updated.doing(|| format!("update status of deployment {key}"))?;
+            let updated = self.context.write_status("deployment", key, &update).await?;
             self.own.wrote(key, &updated.metadata);
         }
         Ok(next.into())

@@ -254,10 +254,7 @@ fn nonzero(count: i32) -> Option<i32> {
 mod tests {
     use super::*;
     use crate::deployment::fixtures::{deployment, set};
-
-    fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).unwrap()
-    }
+    use crate::testing::at;
 
     fn progressing(status: &DeploymentStatus) -> (&str, &str) {
         let conditions = status.conditions.as_ref().unwrap();

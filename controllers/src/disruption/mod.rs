@@ -20,16 +20,14 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use kube::api::PostParams;
 use kube::core::SelectorExt;
 use skiff_api::conditions;
 use skiff_api::shape::equal;
-use skiff_client::Api;
 
 use self::replicas::wanted_pods;
 use crate::context::Context;
 use crate::deployment::{Rounding, scaled};
-use crate::error::{Doing, Error};
+use crate::error::Error;
 use crate::events::Severity::Warning;
 use crate::expectations::Expectations;
 use crate::meta::{self, Key};
@@ -99,10 +97,7 @@ impl Controller for Disruptions {
         };
         if !budget.status.as_ref().is_some_and(|status| equal(status, &desired)) {
             let update = PodDisruptionBudget { status: Some(desired), ..(*budget).clone() };
-            let api: Api<PodDisruptionBudget> =
-                Api::namespaced(self.context.client.clone(), &key.namespace);
-            let updated = api.replace_status(&key.name, &PostParams::default(), &update).await;
-            let updated = updated.doing(|| format!("update status of disruption budget {key}"))?;
+            let updated = self.context.write_status("disruption budget", key, &update).await?;
             self.own.wrote(key, &updated.metadata);
             if let Err(error) = &wanted {
                 let (regarding, reason) =
@@ -240,10 +235,7 @@ mod tests {
 
     use super::*;
     use crate::testing;
-
-    fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).unwrap()
-    }
+    use crate::testing::at;
 
     fn budget(minimum: Option<IntOrString>, maximum: Option<IntOrString>) -> PodDisruptionBudget {
         let spec = PodDisruptionBudgetSpec {

@@ -24,7 +24,7 @@ use futures::future::join_all;
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::{EnvVar, Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::json;
 use skiff_api::job;
 use skiff_api::shape::equal;
@@ -96,9 +96,7 @@ impl Jobs {
 
     async fn write_status(&self, key: &Key, job: &Job, desired: JobStatus) -> Result<(), Error> {
         let update = Job { status: Some(desired), ..job.clone() };
-        let api: Api<Job> = Api::namespaced(self.context.client.clone(), &key.namespace);
-        let updated = api.replace_status(&key.name, &PostParams::default(), &update).await;
-        let updated = updated.doing(|| format!("update status of job {key}"))?;
+        let updated = self.context.write_status("job", key, &update).await?;
         self.own.wrote(key, &updated.metadata);
         self.record_changes(job, &updated);
         Ok(())

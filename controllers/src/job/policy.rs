@@ -113,15 +113,15 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::testing::typed;
 
     fn spec(rules: Value) -> JobSpec {
-        serde_json::from_value(json!({ "podFailurePolicy": { "rules": rules },
+        typed(json!({ "podFailurePolicy": { "rules": rules },
             "template": {} }))
-        .unwrap()
     }
 
     fn failed(code: i32, condition: &str) -> Pod {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": { "namespace": "a", "name": "sum-x" },
             "status": {
                 "phase": "Failed",
@@ -134,7 +134,6 @@ mod tests {
                 ],
             },
         }))
-        .unwrap()
     }
 
     #[test]
@@ -171,7 +170,7 @@ mod tests {
     #[test]
     fn a_success_rule_matches_indexes_and_their_number() {
         let met = |rule: Value, succeeded: &str| {
-            let policy: SuccessPolicy = serde_json::from_value(json!({ "rules": [rule] })).unwrap();
+            let policy: SuccessPolicy = typed(json!({ "rules": [rule] }));
             is_enough(Some(&policy), 10, &Indexes::parse(succeeded, 10)).is_some()
         };
         let cases = [

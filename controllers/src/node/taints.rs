@@ -137,10 +137,7 @@ mod tests {
 
     use super::*;
     use crate::testing;
-
-    fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).unwrap()
-    }
+    use crate::testing::at;
 
     fn node(conditions: &[(&str, &str)], taints: &[(&str, &str)]) -> Node {
         let conditions = conditions.iter().map(|(type_, status)| NodeCondition {

@@ -19,8 +19,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::PostParams;
-use skiff_client::Api;
 
 pub(crate) use self::kind::Replicated;
 use self::kind::{Counts, Failure};
@@ -28,7 +26,7 @@ use self::rank::plan_victims;
 use crate::cache::Cache;
 use crate::claim::{apply_claim, plan_claim};
 use crate::context::Context;
-use crate::error::{Doing, Error, chain};
+use crate::error::{Error, chain};
 use crate::expectations::Expectations;
 use crate::meta::{self, Key};
 use crate::pod_control::{BURST, PodControl};
@@ -92,10 +90,8 @@ impl<O: Replicated> ReplicaSets<O> {
         });
         let (desired, next) = plan_status(set, pods, failure, now);
         if desired != set.status() {
-            let api: Api<O> = Api::namespaced(self.context.client.clone(), &key.namespace);
             let update = set.with_status(&desired);
-            let updated = api.replace_status(&key.name, &PostParams::default(), &update).await;
-            let updated = updated.doing(|| format!("update status of {} {key}", O::kind(&())))?;
+            let updated = self.context.write_status(&O::kind(&()), key, &update).await?;
             // Pods change faster than this write comes back. A pass before that
             // would only run into a conflict.
             self.own.wrote(key, updated.meta());
@@ -259,10 +255,7 @@ mod tests {
 
     use super::*;
     use crate::testing;
-
-    fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).unwrap()
-    }
+    use crate::testing::at;
 
     fn deleting(mut pod: Pod) -> Arc<Pod> {
         pod.metadata.deletion_timestamp = Some(meta::time(at(1)));

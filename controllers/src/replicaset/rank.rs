@@ -109,12 +109,9 @@ mod tests {
 
     use super::*;
     use crate::testing;
+    use crate::testing::at;
 
     const NOW: i64 = 100_000;
-
-    fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).unwrap()
-    }
 
     fn ready(name: &str) -> Pod {
         testing::ready_pod(name, at(NOW - 5_000))

@@ -145,9 +145,7 @@ impl StatefulSets {
             return Ok(());
         }
         let update = StatefulSet { status: Some(desired), ..set.clone() };
-        let api: Api<StatefulSet> = Api::namespaced(self.context.client.clone(), &key.namespace);
-        let updated = api.replace_status(&key.name, &PostParams::default(), &update).await;
-        let updated = updated.doing(|| format!("update status of stateful set {key}"))?;
+        let updated = self.context.write_status("stateful set", key, &update).await?;
         self.own.wrote(key, &updated.metadata);
         Ok(())
     }

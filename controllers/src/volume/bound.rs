@@ -84,19 +84,19 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::testing::typed;
 
     fn volume(policy: &str, maker: Option<&str>, reference: Value) -> PersistentVolume {
         let annotations = maker.map(|maker| json!({PROVISIONED_BY: maker}));
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": "v", "annotations": annotations},
             "spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": reference},
         }))
-        .unwrap()
     }
 
     fn claim(uid: &str, volume: &str) -> Option<PersistentVolumeClaim> {
         let claim = json!({"metadata": {"name": "data", "namespace": "a", "uid": uid}, "spec": {"volumeName": volume}});
-        serde_json::from_value(claim).unwrap()
+        typed(claim)
     }
 
     #[test]

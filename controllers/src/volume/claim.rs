@@ -87,7 +87,6 @@ fn plan_bound(
     }
 }
 
-/// Plans for a claim that names a volume.
 fn plan_named(claim: &PersistentVolumeClaim, name: &str, volume: &PersistentVolume) -> Plan {
     let wait = |reason, message| Plan::Wait(note(Severity::Warning, reason, message));
     let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
@@ -153,6 +152,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::testing::typed;
 
     fn claim(spec: Value, annotations: Value) -> PersistentVolumeClaim {
         let mut object = json!({
@@ -163,24 +163,22 @@ mod tests {
         for (key, value) in spec.as_object().unwrap() {
             object["spec"][key] = value.clone();
         }
-        serde_json::from_value(object).unwrap()
+        typed(object)
     }
 
     fn volume(name: &str, class: &str, reference: Value) -> PersistentVolume {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": name},
             "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": class, "claimRef": reference,
                      "capacity": {"storage": "1Gi"}, "local": {"path": "/x"}},
             "status": {"phase": "Available"},
         }))
-        .unwrap()
     }
 
     fn class(provisioner: &str, mode: &str) -> StorageClass {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": "fast"}, "provisioner": provisioner, "volumeBindingMode": mode,
         }))
-        .unwrap()
     }
 
     #[test]

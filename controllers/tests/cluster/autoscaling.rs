@@ -8,7 +8,7 @@ use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 
 use crate::workloads::deployment;
-use crate::{Cluster, eventually, hollow};
+use crate::{Cluster, eventually, hollow, typed};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_autoscaler_keeps_its_target_within_bounds() {
@@ -18,12 +18,11 @@ async fn an_autoscaler_keeps_its_target_within_bounds() {
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     let autoscalers: Api<HorizontalPodAutoscaler> = Api::namespaced(client.clone(), "default");
     deployments.create(&PostParams::default(), &deployment("web", 1, "web:1")).await.unwrap();
-    let autoscaler: HorizontalPodAutoscaler = serde_json::from_value(json!({
+    let autoscaler: HorizontalPodAutoscaler = typed(json!({
         "metadata": { "name": "web" },
         "spec": { "minReplicas": 2, "maxReplicas": 4,
             "scaleTargetRef": { "apiVersion": "apps/v1", "kind": "Deployment", "name": "web" } },
-    }))
-    .unwrap();
+    }));
     autoscalers.create(&PostParams::default(), &autoscaler).await.unwrap();
     let replicas = async |expected| {
         eventually(&format!("{expected} replicas"), || async {

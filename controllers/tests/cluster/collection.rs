@@ -7,7 +7,7 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 
 use crate::workloads::deployment;
-use crate::{Cluster, eventually, hollow};
+use crate::{Cluster, eventually, hollow, typed};
 
 async fn settled(client: &Client, namespace: &str, pods: usize) {
     let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
@@ -111,18 +111,15 @@ async fn a_namespace_is_deleted_after_its_content() {
     let client = &cluster.client;
     let (_, nodes) = hollow::start(client).await;
     let namespaces: Api<Namespace> = Api::all(client.clone());
-    let shop: Namespace = serde_json::from_value(
-        json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "shop" } }),
-    )
-    .unwrap();
+    let shop: Namespace =
+        typed(json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "shop" } }));
     namespaces.create(&PostParams::default(), &shop).await.unwrap();
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "shop");
     deployments.create(&PostParams::default(), &deployment("web", 3, "web:1")).await.unwrap();
     settled(client, "shop", 3).await;
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "shop");
-    let held: ConfigMap = serde_json::from_value(json!({ "apiVersion": "v1", "kind": "ConfigMap",
-        "metadata": { "name": "held", "finalizers": ["example.com/hold"] } }))
-    .unwrap();
+    let held: ConfigMap = typed(json!({ "apiVersion": "v1", "kind": "ConfigMap",
+        "metadata": { "name": "held", "finalizers": ["example.com/hold"] } }));
     maps.create(&PostParams::default(), &held).await.unwrap();
 
     namespaces.delete("shop", &DeleteParams::default()).await.unwrap();

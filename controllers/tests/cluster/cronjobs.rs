@@ -6,14 +6,14 @@ use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
-use crate::{Cluster, eventually};
+use crate::{Cluster, eventually, typed};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_run_starts_once_though_the_leader_dies_before_it_is_recorded() {
     let mut cluster = Cluster::start().await;
     let crons: Api<CronJob> = Api::namespaced(cluster.client.clone(), "default");
     let jobs: Api<Job> = Api::namespaced(cluster.client.clone(), "default");
-    let cron: CronJob = serde_json::from_value(json!({
+    let cron: CronJob = typed(json!({
         "metadata": { "name": "new-year" },
         "spec": {
             "schedule": "@yearly", "suspend": true, "successfulJobsHistoryLimit": 0,
@@ -23,8 +23,7 @@ async fn a_run_starts_once_though_the_leader_dies_before_it_is_recorded() {
                 "template": { "spec": { "restartPolicy": "Never", "containers": [{ "name": "main", "image": "x" }] } },
             } },
         },
-    }))
-    .unwrap();
+    }));
     crons.create(&PostParams::default(), &cron).await.unwrap();
     let patch = |patch| Patch::Merge(patch);
     let long_ago =

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::preemption::{self, add_class, add_pod, node_of, spec};
 use crate::statefulsets::{image, patch, set, settled};
-use crate::{Cluster, eventually, hollow};
+use crate::{Cluster, eventually, hollow, typed};
 
 const WATCH_LIFETIME: Duration = Duration::from_millis(1500);
 
@@ -84,7 +84,7 @@ async fn a_job_counts_each_pod_once_over_a_change_of_leader() {
     let jobs: Api<Job> = Api::default_namespaced(cluster.client.clone());
     let job = json!({"metadata": {"name": "sum"},
         "spec": {"completions": 6, "parallelism": 2, "template": template()}});
-    jobs.create(&PostParams::default(), &serde_json::from_value(job).unwrap()).await.unwrap();
+    jobs.create(&PostParams::default(), &typed(job)).await.unwrap();
     let created = || sight.created.load(Ordering::Relaxed);
     eventually("half of the pods", || async { (created() >= 3).then_some(()) }).await;
     cluster.change_leader().await;
@@ -105,7 +105,7 @@ async fn a_cron_job_runs_once() {
     let crons: Api<CronJob> = Api::default_namespaced(cluster.client.clone());
     let cron = json!({"metadata": {"name": "yearly"},
         "spec": {"schedule": "@yearly", "jobTemplate": {"spec": {"template": template()}}}});
-    crons.create(&PostParams::default(), &serde_json::from_value(cron).unwrap()).await.unwrap();
+    crons.create(&PostParams::default(), &typed(cron)).await.unwrap();
     let overdue = Patch::Merge(json!({"status": {"lastScheduleTime": "2020-01-01T00:00:00Z"}}));
     crons.patch_status("yearly", &PatchParams::default(), &overdue).await.unwrap();
     eventually("the run's success", || async {

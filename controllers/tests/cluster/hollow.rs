@@ -13,6 +13,8 @@ use serde_json::json;
 use skiff_api::{node, pod};
 use tokio::task::JoinHandle;
 
+use crate::typed;
+
 /// Observations and settings of the hollow nodes.
 #[derive(Default)]
 pub(crate) struct Sight {
@@ -51,10 +53,8 @@ pub(crate) async fn start(client: &Client) -> (Arc<Sight>, JoinHandle<()>) {
 /// Registers a node that reports itself as ready.
 pub(crate) async fn join(client: &Client, name: &str) {
     let api: Api<Node> = Api::all(client.clone());
-    let node: Node = serde_json::from_value(
-        json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": name } }),
-    )
-    .unwrap();
+    let node: Node =
+        typed(json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": name } }));
     api.create(&PostParams::default(), &node).await.unwrap();
     beat(client, name).await;
 }

@@ -12,7 +12,7 @@ use skiff_api::{node, pod};
 use tokio_util::sync::CancellationToken;
 
 use crate::workloads::deployment;
-use crate::{Cluster, eventually, preemption, statefulsets};
+use crate::{Cluster, eventually, preemption, statefulsets, typed};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hollow_nodes_run_pods() {
@@ -45,13 +45,12 @@ async fn hollow_nodes_run_pods() {
         running.iter().filter_map(|pod| pod.status.as_ref()?.pod_ip.clone()).collect();
     assert_eq!(addresses.len(), 60, "each has its own address");
 
-    let job: Job = serde_json::from_value(json!({
+    let job: Job = typed(json!({
         "apiVersion": "batch/v1", "kind": "Job", "metadata": { "name": "work" },
         "spec": { "completions": 3, "template": { "spec": {
             "restartPolicy": "Never", "containers": [{ "name": "c", "image": "any" }],
         } } },
-    }))
-    .unwrap();
+    }));
     let jobs: Api<Job> = Api::namespaced(client.clone(), "default");
     jobs.create(&PostParams::default(), &job).await.unwrap();
     eventually("the job is done", || async {
@@ -70,7 +69,7 @@ async fn hollow_nodes_run_pods() {
     // Claims are bound, and their volumes deleted without an agent that could answer.
     let mut db = statefulsets::set("db", 2);
     db.spec.as_mut().unwrap().persistent_volume_claim_retention_policy =
-        serde_json::from_value(json!({ "whenDeleted": "Delete" })).unwrap();
+        typed(json!({ "whenDeleted": "Delete" }));
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), "default");
     sets.create(&PostParams::default(), &db).await.unwrap();
     statefulsets::settled(&client, "db", 2).await;

@@ -10,7 +10,7 @@ use serde_json::json;
 use skiff_api::node::condition;
 
 use crate::workloads::deployment;
-use crate::{Cluster, eventually, hollow};
+use crate::{Cluster, eventually, hollow, typed};
 
 fn ready(node: &Node) -> Option<&str> {
     condition(node, "Ready").map(|ready| ready.status.as_str())
@@ -52,11 +52,10 @@ async fn pods_of_an_unreachable_node_are_replaced() {
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     let mut web = deployment("web", 2, "web:1");
     let spec = web.spec.as_mut().unwrap().template.spec.as_mut().unwrap();
-    spec.tolerations = serde_json::from_value(json!([
+    spec.tolerations = typed(json!([
         { "key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 1 },
         { "key": "node.kubernetes.io/not-ready", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 1 },
-    ]))
-    .unwrap();
+    ]));
     hollow::beat(client, "node-1").await;
     deployments.create(&PostParams::default(), &web).await.unwrap();
 

@@ -15,7 +15,7 @@ use skiff_api::scheduling::{Explanation, Verdict};
 use skiff_apiserver::user::UserInfo;
 use tokio::task::JoinHandle;
 
-use crate::{Cluster, eventually, hollow};
+use crate::{Cluster, eventually, hollow, typed};
 
 /// A resource that only these tests request.
 const ROOM: &str = "example.com/room";
@@ -57,7 +57,7 @@ pub(crate) async fn start(cluster: &Cluster, room: &str) -> [JoinHandle<()>; 2] 
 pub(crate) async fn add_class(client: &Client, name: &str, value: i32) -> PriorityClass {
     let api: Api<PriorityClass> = Api::all(client.clone());
     let class = json!({ "metadata": { "name": name }, "value": value });
-    api.create(&PostParams::default(), &serde_json::from_value(class).unwrap()).await.unwrap()
+    api.create(&PostParams::default(), &typed(class)).await.unwrap()
 }
 
 pub(crate) fn spec(class: &str, room: &str) -> Value {
@@ -70,7 +70,7 @@ pub(crate) fn spec(class: &str, room: &str) -> Value {
 
 pub(crate) async fn add_pod(api: &Api<Pod>, name: &str, spec: Value, finalizers: &[&str]) {
     let pod = json!({ "metadata": { "name": name, "finalizers": finalizers }, "spec": spec });
-    api.create(&PostParams::default(), &serde_json::from_value(pod).unwrap()).await.unwrap();
+    api.create(&PostParams::default(), &typed(pod)).await.unwrap();
 }
 
 pub(crate) async fn node_of(api: &Api<Pod>, name: &str) -> String {
@@ -193,7 +193,7 @@ async fn replacements_of_victims_do_not_take_the_room_back() {
         let set = json!({ "metadata": { "name": name }, "spec": {
             "replicas": 1, "selector": { "matchLabels": { "name": name } },
             "template": { "metadata": { "labels": { "name": name } }, "spec": here(&name, room) } } });
-        sets.create(&PostParams::default(), &serde_json::from_value(set).unwrap()).await.unwrap();
+        sets.create(&PostParams::default(), &typed(set)).await.unwrap();
         eventually(&format!("the pod of {name}"), || async {
             let status = sets.get(&name).await.unwrap().status.unwrap_or_default();
             (status.ready_replicas == Some(1)).then_some(())

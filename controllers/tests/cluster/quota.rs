@@ -5,7 +5,7 @@ use kube::Api;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 
-use crate::{Cluster, eventually};
+use crate::{Cluster, eventually, typed};
 
 async fn used(api: &Api<ResourceQuota>, expected: Value) {
     eventually(&format!("usage {expected}"), || async {
@@ -21,11 +21,10 @@ async fn the_status_of_a_quota_follows_creations_and_deletions() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
     let quotas: Api<ResourceQuota> = Api::namespaced(client.clone(), "default");
-    let quota: ResourceQuota = serde_json::from_value(json!({
+    let quota: ResourceQuota = typed(json!({
         "metadata": { "name": "q" },
         "spec": { "hard": { "pods": "3", "requests.cpu": "1", "configmaps": "5", "count/leases.coordination.k8s.io": "1", "count/things.example.com": "1" } },
-    }))
-    .unwrap();
+    }));
     quotas.create(&PostParams::default(), &quota).await.unwrap();
     // `kube-root-ca.crt` is there already or comes.
     let usage = |pods: &str, cpu: &str, maps: &str| json!({ "pods": pods, "requests.cpu": cpu, "configmaps": maps, "count/leases.coordination.k8s.io": "0" });
@@ -33,15 +32,14 @@ async fn the_status_of_a_quota_follows_creations_and_deletions() {
 
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
     for name in ["a", "b"] {
-        let pod: Pod = serde_json::from_value(json!({
+        let pod: Pod = typed(json!({
             "metadata": { "name": name },
             "spec": { "containers": [{ "name": "c", "image": "x", "resources": { "requests": { "cpu": "200m" } } }] },
-        }))
-        .unwrap();
+        }));
         pods.create(&PostParams::default(), &pod).await.unwrap();
     }
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "default");
-    let map: ConfigMap = serde_json::from_value(json!({ "metadata": { "name": "m" } })).unwrap();
+    let map: ConfigMap = typed(json!({ "metadata": { "name": "m" } }));
     maps.create(&PostParams::default(), &map).await.unwrap();
     used(&quotas, usage("2", "400m", "2")).await;
 

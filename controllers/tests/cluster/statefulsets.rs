@@ -9,12 +9,12 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 
-use crate::{Cluster, eventually, hollow};
+use crate::{Cluster, eventually, hollow, typed};
 
 const REVISION: &str = "controller-revision-hash";
 
 pub(crate) fn set(name: &str, replicas: i32) -> StatefulSet {
-    serde_json::from_value(json!({
+    typed(json!({
         "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": name },
         "spec": {
             "replicas": replicas,
@@ -30,7 +30,6 @@ pub(crate) fn set(name: &str, replicas: i32) -> StatefulSet {
             }],
         },
     }))
-    .unwrap()
 }
 
 pub(crate) async fn patch(client: &Client, name: &str, patch: Value) {

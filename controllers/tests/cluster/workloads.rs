@@ -11,10 +11,11 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 
-use crate::{Cluster, eventually, hollow};
+use crate::statefulsets::image;
+use crate::{Cluster, eventually, hollow, typed};
 
 pub(crate) fn deployment(name: &str, replicas: i32, image: &str) -> Deployment {
-    serde_json::from_value(json!({
+    typed(json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": name },
         "spec": {
             "replicas": replicas,
@@ -26,7 +27,6 @@ pub(crate) fn deployment(name: &str, replicas: i32, image: &str) -> Deployment {
             },
         },
     }))
-    .unwrap()
 }
 
 async fn rolled_out(client: &Client, name: &str) -> Deployment {
@@ -52,10 +52,6 @@ async fn rolled_out(client: &Client, name: &str) -> Deployment {
 async fn patch(client: &Client, name: &str, patch: Value) {
     let api: Api<Deployment> = Api::namespaced(client.clone(), "default");
     api.patch(name, &PatchParams::default(), &Patch::Strategic(&patch)).await.unwrap();
-}
-
-fn image(image: &str) -> Value {
-    json!({ "spec": { "template": { "spec": { "containers": [{ "name": "main", "image": image }] } } } })
 }
 
 fn progressing(deployment: &Deployment) -> String {
@@ -173,11 +169,10 @@ async fn endpoints_follow_the_pods() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
     let (_, nodes) = hollow::start(client).await;
-    let service: Service = serde_json::from_value(json!({
+    let service: Service = typed(json!({
         "apiVersion": "v1", "kind": "Service", "metadata": { "name": "web", "labels": { "team": "shop" } },
         "spec": { "selector": { "app": "web" }, "ports": [{ "port": 80, "targetPort": "http" }] },
-    }))
-    .unwrap();
+    }));
     let services: Api<Service> = Api::namespaced(client.clone(), "default");
     services.create(&PostParams::default(), &service).await.unwrap();
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
@@ -236,13 +231,13 @@ async fn hand_made_endpoints_become_slices() {
     let client = &cluster.client;
     let services: Api<Service> = Api::namespaced(client.clone(), "default");
     let service = json!({ "metadata": { "name": "db" }, "spec": { "ports": [{ "port": 5432 }] } });
-    let service = serde_json::from_value(service).unwrap();
+    let service = typed(service);
     services.create(&PostParams::default(), &service).await.unwrap();
     let endpoints: Api<Endpoints> = Api::namespaced(client.clone(), "default");
     let outside = |ip: &str| json!({ "subsets": [{ "addresses": [{ "ip": ip }], "ports": [{ "port": 5432 }] }] });
     let mut written = outside("192.0.2.7");
     written["metadata"] = json!({ "name": "db" });
-    let written = serde_json::from_value(written).unwrap();
+    let written = typed(written);
     endpoints.create(&PostParams::default(), &written).await.unwrap();
 
     let slices: Api<EndpointSlice> = Api::namespaced(client.clone(), "default");
@@ -304,7 +299,7 @@ async fn a_daemon_runs_on_every_node_and_is_updated() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
     let (sight, nodes) = hollow::start(client).await;
-    let set: DaemonSet = serde_json::from_value(json!({
+    let set: DaemonSet = typed(json!({
         "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": { "name": "log" },
         "spec": {
             "selector": { "matchLabels": { "app": "log" } },
@@ -313,8 +308,7 @@ async fn a_daemon_runs_on_every_node_and_is_updated() {
                 "spec": { "containers": [{ "name": "main", "image": "log:1" }] },
             },
         },
-    }))
-    .unwrap();
+    }));
     let sets: Api<DaemonSet> = Api::namespaced(client.clone(), "default");
     sets.create(&PostParams::default(), &set).await.unwrap();
     let settled = |updated: i64| {
@@ -372,14 +366,13 @@ async fn a_job_counts_each_pod_once() {
     let client = &cluster.client;
     let (sight, nodes) = hollow::start(client).await;
     sight.ending.store(true, Ordering::Relaxed);
-    let job: Job = serde_json::from_value(json!({
+    let job: Job = typed(json!({
         "apiVersion": "batch/v1", "kind": "Job", "metadata": { "name": "sum" },
         "spec": {
             "completions": 5, "parallelism": 2, "ttlSecondsAfterFinished": 3,
             "template": { "spec": { "restartPolicy": "Never", "containers": [{ "name": "main", "image": "sum:1" }] } },
         },
-    }))
-    .unwrap();
+    }));
     let jobs: Api<Job> = Api::namespaced(client.clone(), "default");
     jobs.create(&PostParams::default(), &job).await.unwrap();
     let status = eventually("the job's end", || async {
@@ -410,13 +403,12 @@ async fn pods_of_a_deleted_job_are_deleted_or_orphaned() {
     let jobs: Api<Job> = Api::namespaced(client.clone(), "default");
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
     let running = async |name: &str| {
-        let job: Job = serde_json::from_value(json!({
+        let job: Job = typed(json!({
             "apiVersion": "batch/v1", "kind": "Job", "metadata": { "name": name },
             "spec": { "completions": 2, "parallelism": 2, "template": {
                 "spec": { "restartPolicy": "Never", "containers": [{ "name": "main", "image": "sum:1" }] },
             }},
-        }))
-        .unwrap();
+        }));
         jobs.create(&PostParams::default(), &job).await.unwrap();
         eventually("two running pods", || async {
             let status = jobs.get(name).await.unwrap().status?;

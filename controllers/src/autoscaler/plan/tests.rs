@@ -5,25 +5,17 @@ use serde_json::{Value, json};
 use super::*;
 use crate::autoscaler::replicas::{Reading, Readings};
 use crate::testing;
-
-fn at(second: i64) -> Timestamp {
-    Timestamp::from_second(second).unwrap()
-}
+use crate::testing::{at, typed};
 
 fn autoscaler(metrics: Value) -> HorizontalPodAutoscaler {
     let spec = json!({ "minReplicas": 1, "maxReplicas": 10, "metrics": metrics,
         "scaleTargetRef": { "apiVersion": "apps/v1", "kind": "Deployment", "name": "web" } });
-    HorizontalPodAutoscaler {
-        metadata: testing::meta("web"),
-        spec: serde_json::from_value(spec).unwrap(),
-        status: None,
-    }
+    HorizontalPodAutoscaler { metadata: testing::meta("web"), spec: typed(spec), status: None }
 }
 
 fn scale(replicas: i32) -> Scale {
-    serde_json::from_value(json!({ "spec": { "replicas": replicas },
+    typed(json!({ "spec": { "replicas": replicas },
         "status": { "replicas": replicas, "selector": "app=web" } }))
-    .unwrap()
 }
 
 /// Two ready pods that request 100m of CPU.
@@ -31,9 +23,8 @@ fn pods() -> Vec<Arc<Pod>> {
     let pod = |name| {
         let mut pod = testing::ready_pod(name, at(0));
         pod.status.as_mut().unwrap().start_time = Some(meta::time(at(0)));
-        pod.spec = serde_json::from_value(json!({ "containers": [
-            { "name": "web", "resources": { "requests": { "cpu": "100m" } } }] }))
-        .unwrap();
+        pod.spec = typed(json!({ "containers": [
+            { "name": "web", "resources": { "requests": { "cpu": "100m" } } }] }));
         Arc::new(pod)
     };
     vec![pod("web-0"), pod("web-1")]

@@ -8,13 +8,10 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::testing;
+use crate::testing::{at, typed};
 
 /// 2026-03-28 00:00, the day before clocks change in Berlin.
 const START: i64 = 1_774_656_000;
-
-fn at(second: i64) -> Timestamp {
-    Timestamp::from_second(second).unwrap()
-}
 
 struct World {
     cron: CronJob,
@@ -35,7 +32,7 @@ impl World {
         }
         let mut metadata = testing::meta("tick");
         metadata.creation_timestamp = Some(meta::time(at(START)));
-        let cron = CronJob { metadata, spec: serde_json::from_value(with).unwrap(), status: None };
+        let cron = CronJob { metadata, spec: typed(with), status: None };
         let (jobs, started, reasons) = (Vec::new(), BTreeSet::new(), Vec::new());
         Self { cron, jobs, now: START, started, reasons, made: 0 }
     }
@@ -96,11 +93,10 @@ impl World {
     fn end(&mut self, nth: usize, condition: &str) {
         let now = at(self.now).to_string();
         if let Some(job) = self.jobs.iter_mut().filter(|job| job::end_of(job).is_none()).nth(nth) {
-            job.status = serde_json::from_value(json!({
+            job.status = typed(json!({
                 "startTime": now, "completionTime": (condition == "Complete").then_some(&now),
                 "conditions": [{ "type": condition, "status": "True" }],
-            }))
-            .unwrap();
+            }));
         }
     }
 

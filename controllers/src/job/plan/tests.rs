@@ -10,10 +10,7 @@ use super::*;
 use crate::job::{TRACKING, new_pod};
 use crate::meta::Key;
 use crate::testing;
-
-fn at(second: i64) -> Timestamp {
-    Timestamp::from_second(second).unwrap()
-}
+use crate::testing::{at, typed};
 
 fn arcs(pods: Vec<Pod>) -> Vec<Arc<Pod>> {
     pods.into_iter().map(Arc::new).collect()
@@ -32,7 +29,7 @@ fn job(spec: Value) -> Job {
     for (name, value) in spec.as_object().unwrap() {
         with[name] = value.clone();
     }
-    let spec = Some(serde_json::from_value(with).unwrap());
+    let spec = Some(typed(with));
     Job { metadata: testing::meta("sum"), spec, ..Job::default() }
 }
 
@@ -99,7 +96,7 @@ impl World {
                 ..testing::meta(&name)
             };
             pod.spec.as_mut().unwrap().node_name = Some("node-1".into());
-            pod.status = serde_json::from_value(json!({ "phase": "Running" })).unwrap();
+            pod.status = typed(json!({ "phase": "Running" }));
             self.pods.push(pod);
         }
     }
@@ -116,13 +113,12 @@ impl World {
             .find(|pod| pods::is_active(pod) && (index.is_none() || index_of(pod) == index))
             .unwrap();
         let finished = at(self.now).to_string();
-        pod.status = serde_json::from_value(json!({
+        pod.status = typed(json!({
             "phase": if code == 0 { "Succeeded" } else { "Failed" },
             "containerStatuses": [{ "name": "main", "image": "", "imageID": "", "ready": false,
                 "restartCount": 0,
                 "state": { "terminated": { "exitCode": code, "finishedAt": finished } } }],
-        }))
-        .unwrap();
+        }));
         self.settle();
         self.now += 700;
         self.settle();
@@ -247,10 +243,10 @@ fn restarts_in_place_count_as_failures() {
         json!({ "phase": "Running", "containerStatuses": [{ "name": "main", "image": "",
             "imageID": "", "ready": false, "restartCount": times }] })
     };
-    world.pods[0].status = serde_json::from_value(restarted(2)).unwrap();
+    world.pods[0].status = typed(restarted(2));
     world.settle();
     assert_eq!(world.end_of(), None);
-    world.pods[0].status = serde_json::from_value(restarted(3)).unwrap();
+    world.pods[0].status = typed(restarted(3));
     world.settle();
     assert_eq!(world.end_of(), Some(("Failed", "BackoffLimitExceeded")));
 }

@@ -2,7 +2,6 @@
 
 mod model;
 
-use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{
     RollingUpdateStatefulSetStrategy, StatefulSetOrdinals,
     StatefulSetPersistentVolumeClaimRetentionPolicy, StatefulSetUpdateStrategy,
@@ -14,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::*;
 use crate::revisions::REVISION_LABEL;
 use crate::testing;
+use crate::testing::at;
 
 /// The set `web` with the label `app=web`.
 pub(super) fn set(replicas: i32) -> StatefulSet {
@@ -41,10 +41,6 @@ pub(super) fn claim_template(name: &str) -> PersistentVolumeClaim {
         spec: Some(PersistentVolumeClaimSpec::default()),
         status: None,
     }
-}
-
-fn at(second: i64) -> Timestamp {
-    Timestamp::from_second(second).unwrap()
 }
 
 /// A pod of `web`: its ordinal, its revision, and its state.
