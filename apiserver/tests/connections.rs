@@ -1,14 +1,12 @@
 //! Time-outs of connections with stalled clients.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{DEADLINE, Server, start_with};
-use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject as _};
+use crate::common::{DEADLINE, Server, https, start_with};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_rustls::client::TlsStream;
 
 const SHORT: Duration = Duration::from_millis(300);
 
@@ -22,22 +20,7 @@ async fn with_short_timeouts() -> Server {
 
 /// A connection of an anonymous client.
 async fn connect(server: &Server) -> TlsStream<TcpStream> {
-    try_connect(server).await.unwrap()
-}
-
-async fn try_connect(server: &Server) -> std::io::Result<TlsStream<TcpStream>> {
-    let mut roots = rustls::RootCertStore::empty();
-    let ca = server.server.pki().ca_pem();
-    roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    let socket = TcpStream::connect(server.server.local_addr()).await?;
-    let name = ServerName::try_from("127.0.0.1").unwrap();
-    TlsConnector::from(Arc::new(config)).connect(name, socket).await
+    https::connect(server, None).await.unwrap()
 }
 
 /// Whether the server answers other clients. It retries, because on a busy machine a request
@@ -48,7 +31,7 @@ async fn serves(server: &Server) -> bool {
 }
 
 async fn asks(server: &Server) -> std::io::Result<bool> {
-    let mut stream = try_connect(server).await?;
+    let mut stream = https::connect(server, None).await?;
     stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await?;
     let mut answer = String::new();
     // The server may close without TLS's `close_notify`.

@@ -242,14 +242,14 @@ fn time(at: jiff::Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn a_refusal_has_the_generation_and_the_first_transition_time() {
-        let pod: Pod = serde_json::from_value(json!({
+        let pod: Pod = typed(json!({
             "metadata": {"uid": "u", "namespace": "n", "name": "p", "generation": 3},
             "spec": {"containers": []},
-        }))
-        .unwrap();
+        }));
         let patch = |report| {
             let pod = PodInfo::of(&pod).unwrap();
             let (message, report) = ("no room".to_owned(), Some(report));
@@ -264,8 +264,7 @@ mod tests {
         assert_eq!(again.get("lastTransitionTime"), None, "the first transition time stays");
         assert!(!is_refused(&pod));
         let mut refused = pod.clone();
-        refused.status =
-            Some(serde_json::from_value(json!({"conditions": [first.clone()]})).unwrap());
+        refused.status = Some(typed(json!({"conditions": [first.clone()]})));
         assert!(is_refused(&refused));
     }
 }

@@ -96,16 +96,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::{labelled, pod};
+    use crate::testing::{labelled, pod, typed};
 
     fn budget(selector: serde_json::Value, allowed: i32) -> PodDisruptionBudget {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": "b", "namespace": "default"},
             "spec": {"selector": selector},
             "status": {"disruptionsAllowed": allowed, "currentHealthy": 1, "desiredHealthy": 1,
                 "expectedPods": 1, "disruptedPods": {"gone": "2026-01-01T00:00:00Z"}},
         }))
-        .unwrap()
     }
 
     #[test]

@@ -185,6 +185,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn init_containers_and_containers_do_not_add_up() {
@@ -213,9 +214,7 @@ mod tests {
             ),
         ];
         for (name, inits, containers, expected) in cases {
-            let spec: PodSpec =
-                serde_json::from_value(json!({"initContainers": inits, "containers": containers}))
-                    .unwrap();
+            let spec: PodSpec = typed(json!({"initContainers": inits, "containers": containers}));
             assert_eq!(Resources::requested_by(&spec, None).cpu_milli, expected, "{name}");
         }
     }
@@ -256,8 +255,8 @@ mod tests {
         for (name, asked, status, expected) in cases {
             let spec =
                 json!({"containers": [{"name": "a", "resources": {"requests": {"cpu": asked}}}]});
-            let spec: PodSpec = serde_json::from_value(spec).unwrap();
-            let status: PodStatus = serde_json::from_value(status).unwrap();
+            let spec: PodSpec = typed(spec);
+            let status: PodStatus = typed(status);
             let wants = Resources::requested_by(&spec, Some(&status));
             assert_eq!(wants.cpu_milli, expected, "{name}");
         }
@@ -275,12 +274,11 @@ mod tests {
 
     #[test]
     fn pod_level_requests_take_precedence() {
-        let spec: PodSpec = serde_json::from_value(json!({
+        let spec: PodSpec = typed(json!({
             "overhead": {"cpu": "10m"},
             "resources": {"requests": {"cpu": "2", "hugepages-2Mi": "4Mi"}},
             "containers": [{"name": "a", "resources": {"requests": {"cpu": "1", "memory": "1Mi"}}}]
-        }))
-        .unwrap();
+        }));
         let wants = Resources::requested_by(&spec, None);
         let amounts = (wants.cpu_milli, wants.memory_bytes, wants.extended["hugepages-2Mi"]);
         assert_eq!(amounts, (2010, 1 << 20, 4 << 20));
@@ -288,11 +286,10 @@ mod tests {
 
     #[test]
     fn overhead_and_extended_resources_count() {
-        let spec: PodSpec = serde_json::from_value(json!({
+        let spec: PodSpec = typed(json!({
             "overhead": {"memory": "1Mi"},
             "containers": [{"name": "a", "resources": {"requests": {"memory": "1Mi", "example.com/gpu": "2"}}}]
-        }))
-        .unwrap();
+        }));
         let wants = Resources::requested_by(&spec, None);
         assert_eq!((wants.memory_bytes, wants.extended["example.com/gpu"]), (2 << 20, 2));
     }

@@ -17,10 +17,9 @@ pub(crate) fn labelled(name: &str, labels: Value, mut spec: Value) -> PodInfo {
     if spec.get("containers").is_none() {
         spec["containers"] = json!([{"name": "c"}]);
     }
-    let pod: Pod = serde_json::from_value(json!({
+    let pod: Pod = typed(json!({
         "metadata": {"name": name, "namespace": "default", "uid": name, "labels": labels}, "spec": spec
-    }))
-    .unwrap();
+    }));
     PodInfo::of(&pod).unwrap()
 }
 
@@ -31,7 +30,7 @@ pub(crate) fn node(name: &str, patch: Value) -> Node {
         "status": {"allocatable": {"cpu": "4", "memory": "8Gi", "pods": "110"}}
     });
     json_merge(&mut node, &patch);
-    serde_json::from_value(node).unwrap()
+    typed(node)
 }
 
 fn json_merge(target: &mut Value, patch: &Value) {
@@ -66,4 +65,10 @@ pub(crate) fn cpu(amount: &str) -> Value {
 /// A patch that puts a node into a zone.
 pub(crate) fn zone(name: &str) -> Value {
     json!({"metadata": {"labels": {"topology.kubernetes.io/zone": name}}})
+}
+
+/// An object or a part of one, from its JSON.
+#[track_caller]
+pub(crate) fn typed<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
+    serde_json::from_value(value).unwrap()
 }

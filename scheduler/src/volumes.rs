@@ -311,7 +311,7 @@ mod tests {
     use super::*;
     use crate::cluster::Cluster;
     use crate::place::place;
-    use crate::testing::{node, pod};
+    use crate::testing::{node, pod, typed};
 
     fn cluster(objects: Vec<Value>) -> Cluster {
         let mut cluster = Cluster::default();
@@ -322,13 +322,9 @@ mod tests {
             object["metadata"]["namespace"] = json!("default");
             let volumes = cluster.volumes_mut();
             match object["kind"].as_str() {
-                Some("PersistentVolumeClaim") => {
-                    volumes.upsert_claim(serde_json::from_value(object).unwrap())
-                }
-                Some("StorageClass") => {
-                    volumes.upsert_class(serde_json::from_value(object).unwrap())
-                }
-                _ => volumes.upsert_volume(serde_json::from_value(object).unwrap()),
+                Some("PersistentVolumeClaim") => volumes.upsert_claim(typed(object)),
+                Some("StorageClass") => volumes.upsert_class(typed(object)),
+                _ => volumes.upsert_volume(typed(object)),
             }
         }
         cluster
@@ -436,7 +432,7 @@ mod tests {
         let mut second = user("second");
         assert_eq!(place(&second, &cluster), Ok("b".into()), "shares the claim");
         let spec = json!({"containers": [], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "other"}}]});
-        second.spec = Arc::new(serde_json::from_value(spec).unwrap());
+        second.spec = Arc::new(typed(spec));
         assert!(place(&second, &cluster).is_err(), "the volume is assumed");
         cluster.volumes_mut().forget_assumed(choices.iter().map(Choice::claim));
         assert_eq!(place(&second, &cluster), Ok("b".into()));
@@ -453,7 +449,7 @@ mod tests {
         assert!(cluster.volumes().has_assumed(&pod));
         let mut back = claim("data", "later", Value::Null, "");
         back["metadata"]["namespace"] = json!("default");
-        cluster.volumes_mut().upsert_claim(serde_json::from_value(back).unwrap());
+        cluster.volumes_mut().upsert_claim(typed(back));
         assert!(!cluster.volumes().has_assumed(&pod));
         assert_eq!(place(&pod, &cluster), Ok("a".into()));
     }

@@ -199,7 +199,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::pod::testing::at;
+    use crate::pod::testing::{at, typed};
     use crate::runtime::State;
 
     fn gpus(ids: &[&str]) -> Devices {
@@ -236,7 +236,7 @@ mod tests {
             false => State::Created,
         };
         let mut found = crate::pod::testing::container(name, 0, state);
-        found.labels = serde_json::from_value(labels).unwrap();
+        found.labels = typed(labels);
         found
     }
 

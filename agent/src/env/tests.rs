@@ -3,26 +3,24 @@
 use serde_json::json;
 
 use super::*;
+use crate::pod::testing::typed;
 
 fn pod(container: serde_json::Value) -> (Pod, Container) {
-    let pod: Pod = serde_json::from_value(json!({
+    let pod: Pod = typed(json!({
         "metadata": {"name": "p", "namespace": "ns", "uid": "u", "labels": {"app": "web"}},
         "spec": {"nodeName": "n1", "containers": [container]},
-    }))
-    .unwrap();
+    }));
     let container = spec(&pod).containers[0].clone();
     (pod, container)
 }
 
 fn sources() -> Sources {
-    let map: ConfigMap =
-        serde_json::from_value(json!({"data": {"color": "red", "size": "7"}})).unwrap();
-    let secret: Secret = serde_json::from_value(json!({"data": {"token": "aHVzaA=="}})).unwrap();
-    let service: Service = serde_json::from_value(json!({
+    let map: ConfigMap = typed(json!({"data": {"color": "red", "size": "7"}}));
+    let secret: Secret = typed(json!({"data": {"token": "aHVzaA=="}}));
+    let service: Service = typed(json!({
         "metadata": {"name": "my-db", "namespace": "ns"},
         "spec": {"clusterIP": "10.96.0.7", "ports": [{"name": "sql", "port": 5432, "protocol": "TCP"}]},
-    }))
-    .unwrap();
+    }));
     Sources {
         config_maps: [("conf".to_owned(), Some(Arc::new(map))), ("none".to_owned(), None)].into(),
         secrets: [("creds".to_owned(), Some(Arc::new(secret)))].into(),

@@ -135,7 +135,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pod::testing::{at, pod};
+    use crate::pod::testing::{at, pod, typed};
 
     fn bound() -> Pod {
         let init = json!([
@@ -183,7 +183,7 @@ mod tests {
     fn the_pod_of_a_job_succeeds() {
         let mut pod = bound();
         let owner = json!([{"apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "j"}]);
-        pod.metadata.owner_references = serde_json::from_value(owner).unwrap();
+        pod.metadata.owner_references = typed(owner);
         pod.spec.as_mut().unwrap().restart_policy = Some("Never".into());
         let running = reported(&pod, plan(&pod, None, at(5)));
         let done = reported(&running, plan(&running, None, at(6)));

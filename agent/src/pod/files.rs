@@ -198,12 +198,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::pod::testing::typed;
 
     fn pod(spec: serde_json::Value) -> Pod {
-        serde_json::from_value(
-            json!({"metadata": {"name": "web-0", "namespace": "shop"}, "spec": spec}),
-        )
-        .unwrap()
+        typed(json!({"metadata": {"name": "web-0", "namespace": "shop"}, "spec": spec}))
     }
 
     #[test]

@@ -271,14 +271,14 @@ mod tests {
 
     use super::super::testing::pod;
     use super::*;
+    use crate::pod::testing::typed;
 
     #[test]
     fn deletions_are_acknowledged_with_the_next_status_or_after_a_delay() {
         let status = |generation: i64, ready: &str| -> PodStatus {
-            serde_json::from_value(json!({"phase": "Running", "observedGeneration": generation,
+            typed(json!({"phase": "Running", "observedGeneration": generation,
                 "conditions": [{"type": "Ready", "status": ready, "observedGeneration": generation},
                     {"type": "example.com/gate", "status": "True"}]}))
-            .unwrap()
         };
         let (since, known) = (Timestamp::UNIX_EPOCH, status(1, "True"));
         let held = |new: &PodStatus, since, now| held_until(Some(&known), new, since, now);
@@ -293,9 +293,8 @@ mod tests {
     #[test]
     fn only_later_changes_are_overwritten() {
         let status = |phase: &str, ready: &str| -> PodStatus {
-            serde_json::from_value(json!({"phase": phase, "conditions": [
+            typed(json!({"phase": phase, "conditions": [
                 {"type": "Ready", "status": ready}, {"type": "example.com/gate", "status": ready}]}))
-            .unwrap()
         };
         let ours = Reported { status: status("Running", "True"), revision: Some(Revision(7)) };
         let cases = [

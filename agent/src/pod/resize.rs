@@ -199,6 +199,7 @@ mod tests {
 
     use super::super::testing::{at, container, pod};
     use super::*;
+    use crate::pod::testing::typed;
     use crate::runtime::State;
 
     fn with(resources: Value) -> Pod {
@@ -207,9 +208,8 @@ mod tests {
 
     fn given(resources: Value) -> PodStatus {
         let allocated = resources["requests"].clone();
-        serde_json::from_value(json!({"containerStatuses": [{"name": "a", "image": "", "imageID": "",
+        typed(json!({"containerStatuses": [{"name": "a", "image": "", "imageID": "",
             "ready": true, "restartCount": 0, "resources": resources, "allocatedResources": allocated}]}))
-        .unwrap()
     }
 
     #[test]
@@ -309,7 +309,7 @@ mod tests {
             let condition = json!([{"type": "PodResizePending", "status": "True",
                 "reason": "Deferred", "lastTransitionTime": at(since).to_string()}]);
             let status = given(json!({"requests": {"cpu": "1"}}));
-            let conditions = serde_json::from_value(condition).unwrap();
+            let conditions = typed(condition);
             pod.status = Some(PodStatus { conditions, ..status });
             pod
         };
@@ -330,7 +330,7 @@ mod tests {
         assert_eq!(used.get("cpu"), Some(&3000), "one that has begun already");
         let guaranteed = |mut pod: Pod| {
             let all = json!({"cpu": "3", "memory": "1Mi"});
-            let all = serde_json::from_value(json!({"requests": all, "limits": all})).unwrap();
+            let all = typed(json!({"requests": all, "limits": all}));
             pod.spec.as_mut().unwrap().containers[0].resources = Some(all);
             pod
         };

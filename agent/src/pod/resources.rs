@@ -141,10 +141,11 @@ mod tests {
     use skiff_api::pod::memory_limit;
 
     use super::*;
+    use crate::pod::testing::typed;
 
     #[test]
     fn requests_and_limits_become_weights_and_quotas() {
-        let of = |value| limits(&PodSpec::default(), Some(&serde_json::from_value(value).unwrap()));
+        let of = |value| limits(&PodSpec::default(), Some(&typed(value)));
         let cases = [
             (json!({}), Limits { cpu_shares: Some(2), ..Limits::default() }),
             (
@@ -173,7 +174,7 @@ mod tests {
 
     #[test]
     fn only_pod_level_limits_need_a_cgroup() {
-        let pod = |spec| -> Pod { serde_json::from_value(json!({"spec": spec})).unwrap() };
+        let pod = |spec| -> Pod { typed(json!({"spec": spec})) };
         let own = json!([{"name": "a", "resources": {"requests": {"cpu": "1"},
             "limits": {"cpu": "1", "memory": "1Gi"}}}]);
         let pod_limits = |pod: &Pod, pids| pod_limits(pod, pids, &BTreeMap::new());
@@ -196,7 +197,7 @@ mod tests {
             ("hugepages-1Gi".into(), quantity("0")),
         ]);
         let asks = |amount: &str| json!({"requests": {"hugepages-2Mi": amount}});
-        let pod = |spec| -> Pod { serde_json::from_value(json!({"spec": spec})).unwrap() };
+        let pod = |spec| -> Pod { typed(json!({"spec": spec})) };
         let own = json!([{"name": "a", "resources": asks("4Mi")}, {"name": "b", "resources": asks("2Mi")}]);
         let pages = |spec, node| pod_limits(&pod(spec), None, node).map(|limits| limits.huge_pages);
         let two = |bytes: i64| Some(BTreeMap::from([(2 << 20, bytes)]));
@@ -207,7 +208,7 @@ mod tests {
 
     #[test]
     fn pod_level_resources_take_precedence() {
-        let pod: Pod = serde_json::from_value(json!({"spec": {
+        let pod: Pod = typed(json!({"spec": {
             "overhead": {"cpu": "10m"},
             "resources": {"requests": {"cpu": "2"}, "limits": {"cpu": "3", "memory": "64Mi"}},
             "containers": [
@@ -216,8 +217,7 @@ mod tests {
                 {"name": "b"},
                 {"name": "c"},
             ],
-        }}))
-        .unwrap();
+        }}));
         let asked = BTreeMap::from([("cpu".into(), 2010), ("memory".into(), 1000 * (8 << 20))]);
         assert_eq!(requests(&pod, None), asked);
         assert_eq!(memory_limit(&pod), Some(64 << 20));

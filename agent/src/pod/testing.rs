@@ -17,10 +17,7 @@ pub(crate) fn at(second: i64) -> Timestamp {
 
 /// A pod with this spec: `p` in `ns` with UID `u`.
 pub(crate) fn pod(spec: Value) -> Pod {
-    serde_json::from_value(
-        json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": spec}),
-    )
-    .unwrap()
+    typed(json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": spec}))
 }
 
 /// A container `NAME-ATTEMPT` in the first sandbox, created from a spec with only a
@@ -69,4 +66,10 @@ pub(crate) fn sandbox(attempt: u32, alive: bool) -> Container {
     let mut found = container(labels::SANDBOX, attempt, state);
     found.labels.insert(labels::SANDBOX_ATTEMPT.into(), attempt.to_string());
     found
+}
+
+/// An object or a part of one, from its JSON.
+#[track_caller]
+pub(crate) fn typed<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
+    serde_json::from_value(value).unwrap()
 }

@@ -40,18 +40,18 @@ mod tests {
 
     use super::*;
     use crate::config::grace_periods::Rank;
+    use crate::pod::testing::typed;
 
     const fn seconds(count: u64) -> Duration {
         Duration::from_secs(count)
     }
 
     fn pod(name: &str, priority: Option<i32>, phase: &str) -> Pod {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": name},
             "spec": {"containers": [], "priority": priority},
             "status": {"phase": phase},
         }))
-        .unwrap()
     }
 
     /// Each turn as seconds and pod names.

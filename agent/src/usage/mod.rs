@@ -334,10 +334,7 @@ fn resources(reading: &Reading) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).unwrap()
-    }
+    use crate::pod::testing::at;
 
     fn container(name: &str, started: i64, read: i64, cpu_nanos: u64) -> ContainerUse {
         ContainerUse {

@@ -252,6 +252,7 @@ mod tests {
     use super::super::{NoImage, Token};
     use super::*;
 
+    use crate::pod::testing::typed;
     use crate::runtime::Tar;
 
     struct Api;
@@ -260,11 +261,10 @@ mod tests {
     impl Lookup for Api {
         async fn config_map(&self, name: &str) -> Result<Option<Arc<ConfigMap>>, String> {
             let map = json!({"data": {"a": "1", "b": "2"}, "binaryData": {"c": "AA=="}});
-            Ok((name == "conf").then(|| Arc::new(serde_json::from_value(map).unwrap())))
+            Ok((name == "conf").then(|| Arc::new(typed(map))))
         }
         async fn secret(&self, name: &str) -> Result<Option<Arc<Secret>>, String> {
-            Ok((name == "creds")
-                .then(|| Arc::new(serde_json::from_value(json!({"data": {"k": "dg=="}})).unwrap())))
+            Ok((name == "creds").then(|| Arc::new(typed(json!({"data": {"k": "dg=="}})))))
         }
         async fn token(&self, _: &ServiceAccountTokenProjection) -> Result<Token, String> {
             Ok(Token { token: "tok".into(), renew_at: Timestamp::UNIX_EPOCH })
@@ -279,10 +279,9 @@ mod tests {
 
     #[tokio::test]
     async fn files_are_collected_from_all_sources() {
-        let pod: Pod = serde_json::from_value(json!({
+        let pod: Pod = typed(json!({
             "metadata": {"name": "p", "namespace": "ns", "labels": {"app": "web"}}, "spec": {"containers": []}
-        }))
-        .unwrap();
+        }));
         let cases = [
             (
                 json!({"configMap": {"name": "conf"}}),
@@ -309,7 +308,7 @@ mod tests {
         ];
         for (mut volume, expected) in cases {
             volume["name"] = json!("v");
-            let volume: Volume = serde_json::from_value(volume).unwrap();
+            let volume: Volume = typed(volume);
             let found = gather(&pod, &volume, &Sources::default(), &Api).await;
             let found = found.map(|payload| {
                 let files = payload.unwrap().files.into_iter();
@@ -337,17 +336,15 @@ mod tests {
             (json!({"fsGroup": 9, "runAsUser": 7}), json!({}), (0o600, Some(7))),
         ];
         for (common, own, expected) in cases {
-            let pod: Pod = serde_json::from_value(json!({"spec": {
+            let pod: Pod = typed(json!({"spec": {
                 "securityContext": common, "containers": [{"name": "c", "securityContext": own}]
-            }}))
-            .unwrap();
+            }}));
             let file = token_file(&pod, "t".into(), 0o644);
             assert_eq!((file.mode, file.user), expected, "{common}, {own}");
         }
-        let two: Pod = serde_json::from_value(json!({"spec": {"containers": [
+        let two: Pod = typed(json!({"spec": {"containers": [
             {"name": "a", "securityContext": {"runAsUser": 7}}, {"name": "b"}
-        ]}}))
-        .unwrap();
+        ]}}));
         assert_eq!(only_user(&two), None, "another container runs as somebody else");
     }
 }

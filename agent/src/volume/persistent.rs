@@ -145,11 +145,12 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::pod::testing::typed;
 
     fn volume(name: &str, maker: Option<&str>, spec: Value) -> PersistentVolume {
         let annotations = maker.map(|maker| json!({PROVISIONED_BY: maker}));
         let volume = json!({"metadata": {"name": name, "annotations": annotations}, "spec": spec});
-        serde_json::from_value(volume).unwrap()
+        typed(volume)
     }
 
     #[test]
@@ -186,15 +187,12 @@ mod tests {
 
     #[test]
     fn claims_and_volumes_must_refer_to_each_other() {
-        let pod: Pod = serde_json::from_value(
-            json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}}),
-        )
-        .unwrap();
+        let pod: Pod = typed(json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}}));
         let claim = |owner: &str| -> PersistentVolumeClaim {
             let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": owner, "controller": true});
             let meta =
                 json!({"name": "p-v", "namespace": "ns", "uid": "c", "ownerReferences": [owner]});
-            serde_json::from_value(json!({"metadata": meta})).unwrap()
+            typed(json!({"metadata": meta}))
         };
         assert_eq!(refused_claim(&claim("u"), &pod, true), None);
         assert_eq!(refused_claim(&claim("other"), &pod, false), None, "it was named");

@@ -7,17 +7,15 @@ mod queries;
 mod slow_peers;
 mod upgrades;
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::common::{DEADLINE, Server};
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _};
+use crate::common::{DEADLINE, Server, https};
 use serde_json::Value;
 use skiff_apiserver::pki::Leaf;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_rustls::client::TlsStream;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -29,23 +27,9 @@ const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// A connection of an administrator.
 async fn connect(server: &Server) -> TlsStream<TcpStream> {
-    let pki = server.server.pki();
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(pki.ca_pem().as_bytes()).unwrap()).unwrap();
     let leaf = Leaf::client("admin", &["system:masters"]);
-    let issued = pki.ca().issue(&leaf, jiff::Timestamp::now()).unwrap();
-    let chain = vec![CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap()];
-    let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_root_certificates(roots)
-        .with_client_auth_cert(chain, key)
-        .unwrap();
-    let socket = TcpStream::connect(server.server.local_addr()).await.unwrap();
-    let name = ServerName::try_from("127.0.0.1").unwrap();
-    TlsConnector::from(Arc::new(config)).connect(name, socket).await.unwrap()
+    let issued = server.server.pki().ca().issue(&leaf, jiff::Timestamp::now()).unwrap();
+    https::connect(server, Some(&issued)).await.unwrap()
 }
 
 /// Sends raw bytes, and reads until the server closes the connection.

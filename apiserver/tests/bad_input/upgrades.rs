@@ -4,16 +4,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use serde_json::json;
 use skiff_apiserver::pki::Leaf;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
 
 use super::{PODS, exchange, parse, refused, serves};
-use crate::common::{Server, pod, start};
+use crate::common::{Server, https, pod, start};
 
 /// A fake agent of the node `n1`, which has a pod. It gives every connection the same response
 /// and records what it receives.
@@ -24,16 +22,7 @@ async fn agent(
     let pki = server.server.pki();
     let leaf = Leaf::server("n1", vec!["n1".to_owned()], Vec::new());
     let issued = pki.ca().issue(&leaf, jiff::Timestamp::now()).unwrap();
-    let chain = vec![CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap()];
-    let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(chain, key)
-        .unwrap();
-    let tls = TlsAcceptor::from(Arc::new(config));
+    let tls = https::acceptor(&issued, None);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     let seen = Arc::new(std::sync::Mutex::new(Vec::new()));

@@ -17,10 +17,12 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use rustls::server::WebPkiClientVerifier;
+use rustls::sign::SingleCertAndKey;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 use skiff_apiserver::pki::{CertificateAuthority, Issued, Leaf};
+use skiff_http::{TlsStream, Trust};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -52,7 +54,7 @@ fn authority() -> CertificateAuthority {
 }
 
 /// TLS with a certificate. Clients may show one of `clients`.
-fn acceptor(issued: &Issued, clients: Option<&str>) -> TlsAcceptor {
+pub fn acceptor(issued: &Issued, clients: Option<&str>) -> TlsAcceptor {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = vec![CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
@@ -69,6 +71,22 @@ fn acceptor(issued: &Issued, clients: Option<&str>) -> TlsAcceptor {
         }
     };
     TlsAcceptor::from(Arc::new(builder.with_single_cert(chain, key).unwrap()))
+}
+
+/// A TLS connection to the API server, anonymous unless it presents `issued`.
+pub async fn connect(
+    server: &Server,
+    issued: Option<&Issued>,
+) -> std::io::Result<TlsStream<TcpStream>> {
+    let roots = skiff_http::read_roots(server.server.pki().ca_pem().as_bytes()).unwrap();
+    let identity = issued.map(|issued| {
+        let (chain, key) = (issued.certificate_pem.as_bytes(), issued.key_pem.as_bytes());
+        Arc::new(SingleCertAndKey::from(skiff_http::read_identity(chain, key).unwrap())) as _
+    });
+    let config = skiff_http::client_config(Trust::Roots(Arc::new(roots)), identity, &[]);
+    let socket = TcpStream::connect(server.server.local_addr()).await?;
+    let name = skiff_http::server_name("127.0.0.1").unwrap();
+    skiff_http::connect_tls(Arc::new(config), name, socket).await
 }
 
 /// Starts a server for the names `hook.default.svc` and `localhost`.

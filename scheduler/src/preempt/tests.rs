@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::*;
 use crate::place::place;
-use crate::testing::{cluster, cpu, labelled, pod, zone};
+use crate::testing::{cluster, cpu, labelled, pod, typed, zone};
 
 /// A pod with a number of cores, a priority and an age.
 fn runs(name: &str, cores: i64, priority: i32, started: i64) -> PodInfo {
@@ -16,12 +16,11 @@ fn runs(name: &str, cores: i64, priority: i32, started: i64) -> PodInfo {
 }
 
 fn budget(app: &str, allowed: i32) -> PodDisruptionBudget {
-    serde_json::from_value(json!({
+    typed(json!({
         "metadata": {"name": app, "namespace": "default"},
         "spec": {"selector": {"matchLabels": {"app": app}}},
         "status": {"disruptionsAllowed": allowed, "currentHealthy": 1, "desiredHealthy": 1, "expectedPods": 1},
     }))
-    .unwrap()
 }
 
 /// The node and the names of the victims.

@@ -6,7 +6,7 @@ use kube::client::Body;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::testing::node;
+use crate::testing::{node, typed};
 
 /// Creates a scheduler for an empty cluster.
 fn scheduler() -> Scheduler {
@@ -42,7 +42,7 @@ fn pending(name: &str, owner: Option<&str>, mut spec: Value) -> Value {
 
 impl Scheduler {
     fn see(&mut self, pod: Value) {
-        let pod = serde_json::from_value(pod).unwrap();
+        let pod = typed(pod);
         self.handle(Update::Pod(Box::new(Change::Put(pod))));
     }
 
@@ -57,7 +57,7 @@ impl Scheduler {
     }
 
     fn see_end(&mut self, name: &str) {
-        let pod = serde_json::from_value(pending(name, None, json!({}))).unwrap();
+        let pod = typed(pending(name, None, json!({})));
         self.handle(Update::Pod(Box::new(Change::Delete(pod))));
     }
 

@@ -3,13 +3,11 @@
 use serde_json::json;
 
 use super::*;
+use crate::pod::testing::typed;
 use crate::runtime::DeviceRequest;
 
 fn pod(spec: serde_json::Value) -> Pod {
-    serde_json::from_value(
-        json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": spec}),
-    )
-    .unwrap()
+    typed(json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": spec}))
 }
 
 /// The variable `A`, and those in the spec.

@@ -53,9 +53,7 @@ async fn the_process_limit_applies_to_the_pod() {
     node.apply("p", one());
     node.until("Ready", ready).await;
     assert_eq!(node.cgroups.limits("uid-p").and_then(|limits| limits.pids), Some(40));
-    let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
-        kube::Api::namespaced(node.api.client(), "ns");
-    pods.delete("p", &Default::default()).await.unwrap();
+    node.delete("p").await;
     node.until_empty().await;
     node.until_no_cgroup().await;
     node.stop().await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{POD, TestNode, hollow, one, ready};
+use super::{POD, TestNode, condition, hollow, one, ready};
 use crate::runtime::fake::FakeRuntime;
 
 /// Changes the pod's object as a user would.
@@ -13,11 +13,6 @@ fn edit(node: &TestNode<FakeRuntime>, change: impl FnOnce(&mut Value)) {
     change(&mut pod);
     pod["metadata"]["generation"] = json!(pod["metadata"]["generation"].as_i64().unwrap() + 1);
     node.api.put(POD, pod);
-}
-
-fn condition<'a>(pod: &'a Value, kind: &str) -> &'a Value {
-    let mut all = pod["status"]["conditions"].as_array().into_iter().flatten();
-    all.find(|condition| condition["type"] == kind).unwrap_or(&Value::Null)
 }
 
 #[tokio::test]

@@ -103,10 +103,8 @@ async fn all_is_well_again(mut node: TestNode<Docker>) {
     let found = node.containers().await;
     assert_eq!(found.len(), 4, "nothing was made twice: {found:?}");
     assert!(found.iter().all(crate::runtime::Container::is_running));
-    let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
-        kube::Api::namespaced(node.api.client(), "ns");
     for name in ["p", "other"] {
-        pods.delete(name, &Default::default()).await.unwrap();
+        node.delete(name).await;
     }
     node.until_empty().await;
     node.stop().await;

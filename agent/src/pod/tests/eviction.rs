@@ -14,11 +14,6 @@ fn set_short(node: &TestNode<FakeRuntime>, short: bool) {
     node.pressures.send_replace(Pressures { memory: short, urgent, ..Pressures::default() });
 }
 
-fn condition<'a>(pod: &'a Value, kind: &str) -> &'a Value {
-    let all = pod["status"]["conditions"].as_array().unwrap();
-    all.iter().find(|one| one["type"] == kind).unwrap_or(&Value::Null)
-}
-
 #[tokio::test]
 async fn the_pod_that_exceeds_its_request_most_is_evicted() {
     let mut node = hollow().await;
@@ -69,9 +64,7 @@ async fn the_pod_that_exceeds_its_request_most_is_evicted() {
     set_short(&node, false);
     node.stop().await;
     node.start();
-    let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
-        kube::Api::namespaced(node.api.client(), "ns");
-    pods.delete("p", &Default::default()).await.unwrap();
+    node.delete("p").await;
     node.until("deletion", Value::is_null).await;
     node.stop().await;
 }

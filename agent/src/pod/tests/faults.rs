@@ -126,9 +126,7 @@ async fn ready_pods_keep_serving_briefly_after_deletion() {
     pod["metadata"]["labels"] = json!({"app": "x"});
     node.api.put(POD, pod);
     let asked = tokio::time::Instant::now();
-    let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
-        kube::Api::namespaced(node.api.client(), "ns");
-    pods.delete("p", &Default::default()).await.unwrap();
+    node.delete("p").await;
     node.until("deletion", Value::is_null).await;
     let settle = Duration::try_from(crate::pod::plan::SETTLE).unwrap();
     assert!(asked.elapsed() >= settle, "{:?}", asked.elapsed());
@@ -163,9 +161,7 @@ async fn containers_created_during_a_deletion_are_removed() {
     while called("create ") < 2 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
-        kube::Api::namespaced(node.api.client(), "ns");
-    pods.delete("p", &Default::default()).await.unwrap();
+    node.delete("p").await;
     node.until("deletion", Value::is_null).await;
     node.until_empty().await;
     assert_eq!(called("remove "), 2, "the sandbox and the container: {:?}", node.runtime.calls());
@@ -183,9 +179,7 @@ async fn sidecars_drain_while_the_application_stops() {
     node.until("Ready", ready).await;
     let (app, sidecar) = (node.app("a").await.id, node.app("s").await.id);
     node.runtime.slow_stops(Duration::from_millis(300));
-    let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
-        kube::Api::namespaced(node.api.client(), "ns");
-    pods.delete("p", &Default::default()).await.unwrap();
+    node.delete("p").await;
     let at = |call: String| node.runtime.calls().iter().position(|known| *known == call);
     while at(format!("exec {sidecar}")).is_none() {
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -233,9 +227,7 @@ async fn the_final_status_is_reported_before_the_clean_up() {
     // The finalizer waits for the final status, as a Job does.
     pod["metadata"]["finalizers"] = json!(["batch.kubernetes.io/job-tracking"]);
     node.api.put(POD, pod);
-    let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
-        kube::Api::namespaced(node.api.client(), "ns");
-    pods.delete("p", &Default::default()).await.unwrap();
+    node.delete("p").await;
     node.until_empty().await;
     let told = node.api.get(POD).unwrap();
     let state = &told["status"]["containerStatuses"][0]["state"];

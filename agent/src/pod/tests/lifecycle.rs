@@ -20,9 +20,7 @@ async fn a_pod_starts_and_is_deleted() {
     let hosts = std::fs::read_to_string(node.config().pod_dir("uid-p").join("etc-hosts")).unwrap();
     assert!(hosts.contains("10.244.0.9\tp"), "{hosts}");
 
-    let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
-        kube::Api::namespaced(node.api.client(), "ns");
-    pods.delete("p", &Default::default()).await.unwrap();
+    node.delete("p").await;
     node.until("deletion", Value::is_null).await;
     node.until_empty().await;
     assert!(!node.config().pod_dir("uid-p").exists(), "its files are gone");
@@ -289,10 +287,8 @@ async fn pods_run_on_docker_and_restart_after_a_kill() {
     let status = node.api.get(&path).unwrap()["status"]["containerStatuses"][0].clone();
     assert_eq!(status["lastState"]["terminated"]["exitCode"], 137, "{status:#}");
 
-    let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
-        kube::Api::namespaced(node.api.client(), "ns");
     for index in 0..PODS {
-        pods.delete(&format!("p{index}"), &Default::default()).await.unwrap();
+        node.delete(&format!("p{index}")).await;
     }
     node.until_empty().await;
     node.stop().await;

@@ -237,6 +237,12 @@ impl<R: Runtime> TestNode<R> {
         self.api.put(&format!("/api/v1/namespaces/ns/pods/{name}"), pod);
     }
 
+    async fn delete(&self, name: &str) {
+        let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
+            kube::Api::namespaced(self.api.client(), "ns");
+        pods.delete(name, &Default::default()).await.unwrap();
+    }
+
     /// Waits until the pod's object satisfies `wanted`.
     async fn until(&self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         self.until_at(POD, what, wanted).await
@@ -314,6 +320,11 @@ async fn hollow() -> TestNode<FakeRuntime> {
 
 fn one() -> Value {
     json!({"containers": [{"name": "a", "image": "img:1"}]})
+}
+
+fn condition<'a>(pod: &'a Value, kind: &str) -> &'a Value {
+    let mut all = pod["status"]["conditions"].as_array().into_iter().flatten();
+    all.find(|condition| condition["type"] == kind).unwrap_or(&Value::Null)
 }
 
 fn ready(pod: &Value) -> bool {

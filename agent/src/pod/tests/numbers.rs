@@ -55,9 +55,7 @@ async fn live(node: &mut TestNode<FakeRuntime>, path: &str, value: &Value) {
     for app in found.iter().filter(|one| one.label(labels::CONTAINER) == "a") {
         node.runtime.exit(&app.id, 1);
     }
-    let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
-        kube::Api::namespaced(node.api.client(), "ns");
-    pods.delete("p", &Default::default()).await.unwrap();
+    node.delete("p").await;
     node.until(&format!("deletion, {what}"), Value::is_null).await;
     node.until_empty().await;
     let (_, tasks) = node.agent.as_mut().unwrap();

@@ -1,6 +1,7 @@
 //! Tests of plans for ending pods.
 
 use super::*;
+use crate::pod::testing::typed;
 
 #[test]
 fn the_active_deadline_ends_the_pod() {
@@ -9,8 +10,7 @@ fn the_active_deadline_ends_the_pod() {
     let cases = [(950, vec![], Some(1010)), (940, vec!["stop a 30s"], None)];
     for (start, expected, deadline) in cases {
         let mut pod = pod(spec());
-        pod.status =
-            Some(serde_json::from_value(json!({"startTime": at(start).to_string()})).unwrap());
+        pod.status = Some(typed(json!({"startTime": at(start).to_string()})));
         let plan = plan_pod(&pod, false, &running(), at(1000));
         assert_eq!(short(&plan), expected, "started at {start}");
         assert_eq!(plan.deadline, deadline.map(at));
@@ -101,9 +101,7 @@ fn ready_pods_keep_serving_briefly_after_deletion() {
         pod.metadata.deletion_timestamp =
             Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(1020)));
         pod.metadata.deletion_grace_period_seconds = Some(grace);
-        pod.status =
-            serde_json::from_value(json!({"conditions": [{"type": "Ready", "status": ready}]}))
-                .unwrap();
+        pod.status = typed(json!({"conditions": [{"type": "Ready", "status": ready}]}));
         let plan = plan_pod(&pod, gone, &observed, at(1000));
         assert_eq!(short(&plan), expected, "{name}");
         assert_eq!(plan.deadline, deadline, "{name}: deadline");
@@ -148,7 +146,7 @@ fn evicted_pods_are_removed_after_their_status_is_reported() {
     let failed = |reason: &str| {
         let mut pod = pod(spec());
         let status = json!({"phase": "Failed", "reason": reason});
-        pod.status = serde_json::from_value(status).unwrap();
+        pod.status = typed(status);
         pod
     };
     let plan = |pod: &Pod, observed: &Observed| short(&plan_pod(pod, false, observed, at(1000)));

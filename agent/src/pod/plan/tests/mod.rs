@@ -6,10 +6,9 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::pod::model::Work;
-use crate::pod::testing::{at, container, pod, sandbox};
+use crate::pod::testing::{at, container, pod, sandbox, typed};
 use crate::probe::{Health, KillRequest};
 
-/// The observed state for a list of containers.
 fn observed(containers: Vec<crate::runtime::Container>) -> Observed {
     let mut observed = Observed::new(containers);
     if observed.live_sandbox().is_some() {
@@ -439,7 +438,7 @@ fn removed_containers_still_count_as_restarts() {
     let waits = json!({"waiting": {"reason": "CrashLoopBackOff"}});
     let known = json!({"name": "a", "image": "", "imageID": "", "ready": false, "restartCount": 4,
         "state": waits, "lastState": ended});
-    pod.status = serde_json::from_value(json!({"containerStatuses": [known]})).unwrap();
+    pod.status = typed(json!({"containerStatuses": [known]}));
     let found = observed(vec![sandbox(0, true)]);
     assert_eq!(short(&plan_pod(&pod, false, &found, at(1000))), ["start a 5 0"]);
 }
