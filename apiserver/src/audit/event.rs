@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
+use skiff_api::meta::rfc3339_micro;
 use skiff_api::untyped::Place as _;
 
 use super::policy::Stage;
@@ -18,7 +19,6 @@ pub(super) struct Event {
     pub(super) uri: String,
     pub(super) info: RequestInfo,
     pub(super) user: UserInfo,
-    /// The impersonated user.
     pub(super) impersonated: Option<UserInfo>,
     pub(super) source: Option<IpAddr>,
     pub(super) user_agent: String,
@@ -67,8 +67,8 @@ impl Event {
             "requestURI": self.uri,
             "verb": self.info.verb,
             "user": user(&self.user),
-            "requestReceivedTimestamp": micros(self.received),
-            "stageTimestamp": micros(now),
+            "requestReceivedTimestamp": rfc3339_micro(self.received),
+            "stageTimestamp": rfc3339_micro(now),
         });
         let mut put = |key: &str, value: Option<Value>| {
             if let Some(value) = value {
@@ -143,10 +143,6 @@ fn user(user: &UserInfo) -> Value {
     put("groups", (!user.groups.is_empty()).then(|| json!(user.groups)));
     put("extra", (!user.extra.is_empty()).then(|| json!(user.extra)));
     Value::Object(object)
-}
-
-fn micros(at: Timestamp) -> String {
-    at.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()
 }
 
 #[cfg(test)]

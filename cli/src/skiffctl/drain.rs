@@ -11,6 +11,7 @@ use clap::Args;
 use http::Method;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use skiff_api::pod::is_terminal_phase;
 
 use super::args::DryRun;
 use super::connect::{Session, warn};
@@ -147,7 +148,7 @@ fn plan<'a>(pods: &'a [Value], args: &DrainArgs) -> anyhow::Result<Plan<'a>> {
     for pod in pods {
         let owners = pod["metadata"]["ownerReferences"].as_array().into_iter().flatten();
         let controller = owners.into_iter().find(|owner| owner["controller"] == true);
-        let ended = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
+        let ended = pod["status"]["phase"].as_str().is_some_and(is_terminal_phase);
         let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
         let has_data = volumes.into_iter().any(|volume| volume["emptyDir"].is_object());
         if !pod["metadata"]["annotations"][MIRROR].is_null() {

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
+use skiff_api::pod::is_terminal_phase;
 
 use super::connect::Session;
 use super::streams;
@@ -42,7 +43,7 @@ pub(super) struct ExecArgs {
 pub(super) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<ExitCode> {
     let pod = target::pod(session, &args.target, Purpose::Stream).await?;
     let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
-    if let Some(phase @ ("Succeeded" | "Failed")) = pod["status"]["phase"].as_str() {
+    if let Some(phase) = pod["status"]["phase"].as_str().filter(|phase| is_terminal_phase(phase)) {
         bail!("cannot exec into a container in a completed pod; current phase is {phase}");
     }
     let container = streams::container(&pod, args.container.as_deref(), args.quiet)?;

@@ -9,7 +9,8 @@
 use serde_json::{Value, json};
 
 use super::metrics::{self, Number};
-use super::{annotate, annotation, part, remove_annotation, rename};
+use super::{annotate, part, remove_annotation, rename};
+use crate::meta::annotation;
 
 /// A field that an old version keeps in an annotation.
 struct Carried {

@@ -63,11 +63,6 @@ fn annotate(object: &mut Value, key: &str, text: String) {
     }
 }
 
-/// Value of an annotation.
-fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
-    object.get("metadata")?.get("annotations")?.get(key)?.as_str()
-}
-
 /// Removes an annotation, and the map if it was the last one.
 fn remove_annotation(object: &mut Value, key: &str) {
     let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };

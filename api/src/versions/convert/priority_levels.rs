@@ -4,7 +4,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{annotate, annotation, remove_annotation, rename};
+use super::{annotate, remove_annotation, rename};
+use crate::meta::annotation;
 
 /// Annotation for explicit zero shares in v1beta3.
 const ZERO_IS_MEANT: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";

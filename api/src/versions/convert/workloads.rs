@@ -3,7 +3,8 @@
 
 use serde_json::{Value, json};
 
-use super::{annotate, annotation, remove_annotation};
+use super::{annotate, remove_annotation};
+use crate::meta::annotation;
 
 /// Fields that have no place in `apps/v1`, and the annotations that keep them:
 /// the revision that a client wants a deployment rolled back to, and how often
