@@ -42,7 +42,7 @@ pub(crate) struct Tree {
     pub(crate) duplicates: Vec<Error>,
 }
 
-/// Whose rules make the keys of an object.
+/// The rules by which the keys of an object are read.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) enum Keys {
     #[default]
