@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
-use serde_json::json;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use skiff_api::catalogue;
 use skiff_api::pod::{CONFIG_MIRROR, CONFIG_SOURCE, uid};
@@ -92,8 +92,30 @@ impl ManifestDir {
 
 /// Parses a manifest in YAML or JSON as a pod of `node`.
 fn parse(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, String> {
-    let pod = skiff_yaml::decode(bytes).and_then(|text| skiff_yaml::read(&text));
-    let mut pod = pod.map_err(|error| error.to_string())?;
+    let text = skiff_yaml::decode(bytes).map_err(|error| error.to_string())?;
+    let hash = hash(bytes, file, node);
+    let pod_of = |read: Result<Value, skiff_yaml::Error>| {
+        complete(read.map_err(|error| error.to_string())?, node, &hash)
+    };
+    pod_of(skiff_yaml::read(&text)).or_else(|error| {
+        // Released versions run such a pod, and an upgrade must not end it.
+        let Ok(pod) = pod_of(skiff_yaml::read_as_1_2(&text)) else { return Err(error) };
+        warn!(file = %file.display(), error, "static pod read as YAML 1.2; put text such as yes or 0440 in quotes");
+        Ok(pod)
+    })
+}
+
+fn hash(bytes: &[u8], file: &Path, node: &str) -> String {
+    let mut sum = Sha256::new();
+    for part in [node.as_bytes(), file.as_os_str().as_encoded_bytes(), bytes] {
+        sum.update(part);
+        sum.update([0]);
+    }
+    sum.finalize().iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Names, defaults and validates a manifest's pod.
+fn complete(mut pod: Value, node: &str, hash: &str) -> Result<Pod, String> {
     if (pod["apiVersion"].as_str(), pod["kind"].as_str()) != (Some("v1"), Some("Pod")) {
         return Err("it is not a Pod of v1".to_owned());
     }
@@ -102,13 +124,6 @@ fn parse(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, String> {
     if let Some(field) = unknown.first() {
         return Err(format!("unknown field {field:?}"));
     }
-    let mut hash = Sha256::new();
-    for part in [node.as_bytes(), file.as_os_str().as_encoded_bytes(), bytes] {
-        hash.update(part);
-        hash.update([0]);
-    }
-    let hash: String =
-        hash.finalize().iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")).collect();
     let name = pod["metadata"]["name"].as_str().ok_or("it has no name")?;
     pod["metadata"]["name"] = json!(format!("{name}-{node}"));
     if !pod["metadata"]["namespace"].is_string() {
@@ -189,6 +204,17 @@ spec: {containers: [{name: a, image: 'img:1'}]}
         assert_eq!(spec["volumes"][0]["downwardAPI"]["defaultMode"], 0o440);
         assert_eq!(spec["hostNetwork"], true);
         assert_eq!(spec["securityContext"]["runAsUser"], 5);
+    }
+
+    #[test]
+    fn a_manifest_that_a_released_version_ran_still_runs() {
+        let args = ["yes", "N", "off", "0440", "-007", "089", "1_000", "1_0.5", "0XF"];
+        let fields = format!(
+            "args: [{}], tty: true, securityContext: {{runAsUser: 0}}, image",
+            args.join(", ")
+        );
+        let pod = parse(MANIFEST.replace("image", &fields).as_bytes(), Path::new("/f"), "n1");
+        assert_eq!(json!(pod.unwrap().spec)["containers"][0]["args"], json!(args));
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub use encoding::decode;
 pub use error::Error;
 pub use node::{Content, Node};
 pub use scalar::Scalar;
-use tree::{Keys, Size, Tree};
+use tree::{Dialect, Size, Tree};
 pub use write::write;
 
 /// Greatest size of a document from a client, with aliases expanded. It may have as much text
@@ -54,18 +54,23 @@ pub fn read(text: &str) -> Result<Value, Error> {
     Tree::parse(text, Size::for_file(text))?.only()?.to_value()
 }
 
+/// Reads one document in which `yes`, `0440` and `1_000` are text, as released versions of Skiff do.
+pub fn read_as_1_2(text: &str) -> Result<Value, Error> {
+    Tree::parse_with(text, Size::for_file(text), Dialect::Yaml12)?.only()?.to_value()
+}
+
 /// Reads all documents in YAML or JSON, as `kubectl -f` does. Empty ones are left out.
 pub fn read_all(text: &str) -> Result<Vec<Value>, Error> {
-    documents(text, Keys::Kubernetes)
+    documents(text, Dialect::Kubernetes)
 }
 
 /// Reads the resources or patches of a kustomization. Unlike in [`read_all`], a key stays as it
 /// is written, and a merge overrides none.
 pub fn read_all_as_kustomize(text: &str) -> Result<Vec<Value>, Error> {
-    documents(text, Keys::Kustomize)
+    documents(text, Dialect::Kustomize)
 }
 
-fn documents(text: &str, keys: Keys) -> Result<Vec<Value>, Error> {
+fn documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
     if is_like_json(text)
         && let Ok(values) = serde_json::Deserializer::from_str(text).into_iter().collect()
     {
@@ -77,7 +82,7 @@ fn documents(text: &str, keys: Keys) -> Result<Vec<Value>, Error> {
     if !text.ends_with('\n') {
         text.push('\n');
     }
-    let tree = Tree::parse_with(&text, Size::for_file(&text), keys)?;
+    let tree = Tree::parse_with(&text, Size::for_file(&text), dialect)?;
     tree.documents.iter().filter(|node| !node.is_null()).map(|node| node.to_value()).collect()
 }
 

@@ -75,6 +75,20 @@ impl Scalar {
     }
 }
 
+/// Whether a scalar without quotes is text in YAML 1.2. Digits after a leading zero count as text.
+pub(crate) fn is_text_in_1_2(text: &str) -> bool {
+    match Scalar::of(text) {
+        Scalar::Null => false,
+        Scalar::Bool(value) => !text.eq_ignore_ascii_case(&value.to_string()),
+        Scalar::Int(_) | Scalar::Float(_) => match text.trim_start_matches(['+', '-']).as_bytes() {
+            [b'0', b'X' | b'O' | b'B', ..] => true,
+            [b'0', rest @ ..] if rest.iter().all(u8::is_ascii_digit) => !rest.is_empty(),
+            _ => text.contains('_'),
+        },
+        Scalar::Text => true,
+    }
+}
+
 /// A float in JSON. Go writes a whole one without a fraction, so `replicas: 1.0` is valid.
 pub(crate) fn json_number(float: f64) -> Option<Number> {
     let whole = (float.abs() < 1e21).then(|| float.to_string().parse().ok()).flatten();

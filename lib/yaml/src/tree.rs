@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
 use crate::events::{self, Event, Kind};
-use crate::scalar::STANDARD_TAG;
+use crate::scalar::{STANDARD_TAG, is_text_in_1_2};
 use crate::{Content, Error, Node, Scalar, mask};
 
 /// Greatest depth, with aliases expanded.
@@ -42,22 +42,24 @@ pub(crate) struct Tree {
     pub(crate) duplicates: Vec<Error>,
 }
 
-/// The rules by which the keys of an object are read.
+/// The rules by which keys and scalars are read.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) enum Keys {
+pub(crate) enum Dialect {
     #[default]
     Kubernetes,
     /// A key stays as it is written, and a merge overrides none.
     Kustomize,
+    /// Words and numbers that only YAML 1.1 knows are text.
+    Yaml12,
 }
 
 impl Tree {
     pub(crate) fn parse(text: &str, limit: Size) -> Result<Self, Error> {
-        Self::parse_with(text, limit, Keys::Kubernetes)
+        Self::parse_with(text, limit, Dialect::Kubernetes)
     }
 
-    pub(crate) fn parse_with(text: &str, limit: Size, keys: Keys) -> Result<Self, Error> {
-        let builder = |is_masked| Builder { limit, keys, is_masked, ..Builder::default() };
+    pub(crate) fn parse_with(text: &str, limit: Size, dialect: Dialect) -> Result<Self, Error> {
+        let builder = |is_masked| Builder { limit, dialect, is_masked, ..Builder::default() };
         Self::build(text, builder(false)).or_else(|error| {
             let may_help =
                 matches!(&*error.why, "found unexpected ':'" | "found unknown escape character");
@@ -123,7 +125,7 @@ struct Builder {
     anchored: Vec<Option<Built>>,
     size: Size,
     limit: Size,
-    keys: Keys,
+    dialect: Dialect,
     is_masked: bool,
 }
 
@@ -163,6 +165,9 @@ impl Builder {
                 let scalar = match tag {
                     Some(tag) => {
                         Scalar::tagged(&mut text, &tag).map_err(|why| Error::new(line, why))?
+                    }
+                    None if self.dialect == Dialect::Yaml12 && is_text_in_1_2(&text) => {
+                        Scalar::Text
                     }
                     None if plain => Scalar::of(&text),
                     None => Scalar::Text,
@@ -238,7 +243,7 @@ impl Builder {
     /// the keys before it, unlike in the specification.
     fn entries(&mut self, children: &[Child]) -> Result<Vec<(String, Rc<Node>)>, Error> {
         let (mut entries, mut lines) = (Vec::new(), Vec::new());
-        let as_kustomize = self.keys == Keys::Kustomize;
+        let as_kustomize = self.dialect == Dialect::Kustomize;
         let mut pairs: Vec<&[Child; 2]> = children.as_chunks().0.iter().collect();
         if as_kustomize {
             pairs.sort_by_key(|[key, _]| !key.is_merge_key);
