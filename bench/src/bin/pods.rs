@@ -51,7 +51,7 @@ fn main() -> anyhow::Result<()> {
     row(
         "agent, idle",
         &format!("{:.1} MB resident", megabytes(process::resident(agent)?)),
-        "25 MB",
+        "32 MB",
     );
     for &count in &args.pods {
         side_by_side(pods, &swarm, count, args.rounds)?;

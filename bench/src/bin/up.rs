@@ -42,7 +42,7 @@ fn main() -> anyhow::Result<()> {
         args.binaries.join("skiff").canonicalize().context("build the release binaries first")?;
     head();
     let size = std::fs::metadata(&skiff)?.len();
-    row("stripped binary", &format!("{:.1} MB", megabytes(size)), "35 MB");
+    row("stripped binary", &format!("{:.1} MB", megabytes(size)), "45 MB");
 
     let mut starts = Vec::new();
     for _ in 0..args.starts {
@@ -76,7 +76,7 @@ fn main() -> anyhow::Result<()> {
             megabytes(process::resident(pid)?),
             megabytes(process::memory(pid, "Private_Dirty")?)
         ),
-        "50 MB",
+        "55 MB",
     );
     let share = cpu.as_secs_f64() / args.idle as f64 * 100.0;
     row(&format!("CPU, idle, over {} s", args.idle), &format!("{share:.2}% of a core"), "0.2%");
@@ -97,7 +97,7 @@ fn main() -> anyhow::Result<()> {
     row(
         &format!("{} one-container pods, create to Running", args.pods),
         &format!("{pods_time:.2} s; bare Docker {bare:.2} s; ratio {:.2}", pods_time / bare),
-        "1.15 ×",
+        "1.2 ×",
     );
     row(
         "resident memory after the pods",

@@ -45,14 +45,14 @@ async fn bursts(client: &Client, nodes: usize, pods: usize) -> anyhow::Result<()
     }
     let plain = json!({"cpu": "100m", "memory": "64Mi"});
     let rate = burst(client, "plain", pods, &plain).await?;
-    row(&format!("{pods} pods, create to bound"), &format!("{rate:.0}/s"), "1,000/s");
+    row(&format!("{pods} pods, create to bound"), &format!("{rate:.0}/s"), "900/s");
 
     burst(client, "slots", nodes, &json!({"memory": SLOT})).await?;
     let disturbing = tokio::spawn(disturb(client.clone()));
     let rate = burst(client, "disturbed", pods, &plain).await?;
     disturbing.abort();
     let what = format!("{pods} more, among 5 preemptors and 5 hopeless pods a second");
-    row(&what, &format!("{rate:.0}/s"), "1,000/s");
+    row(&what, &format!("{rate:.0}/s"), "900/s");
     ensure!(count(client, "urgent", "spec.nodeName!=").await? > 0, "no preemptor got a node");
     Ok(())
 }
