@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use serde_json::Value;
 use skiff_api::custom::Kind;
-use skiff_store::{Compare, Draft, Key, Snapshot, StoreError, Txn, Write};
+use skiff_store::{Compare, Key, Snapshot, StoreError, Txn, Write};
 
 use super::create::{custom_kind, generated_name};
 use super::{Call, Registry, convert, key, written};
@@ -35,12 +35,10 @@ impl Registry {
         let _lock = self.admission.quota_locks.lock(&self.store.snapshot(), attributes).await;
         let (mut names, mut allocations) = (1, 1);
         loop {
-            let obstacle;
-            (obstacle, object) =
-                match self.try_create(call, attributes, object, kind.as_ref()).await? {
-                    Attempt::Created(bytes) => return Ok(bytes),
-                    Attempt::Blocked(obstacle, object) => (obstacle, object),
-                };
+            let obstacle = match self.try_create(call, attributes, &object, kind.as_ref()).await? {
+                Attempt::Created(bytes) => return Ok(bytes),
+                Attempt::Blocked(obstacle) => obstacle,
+            };
             match (obstacle, &name_base) {
                 (Obstacle::NameTaken, Some(base)) if names < NAME_ATTEMPTS => {
                     names += 1;
@@ -72,19 +70,19 @@ impl Registry {
         &self,
         call: &Call,
         attributes: &Attributes<'_>,
-        object: Value,
+        object: &Value,
         kind: Option<&Kind>,
     ) -> Result<Attempt, ApiError> {
         // Conditions: the namespace exists, the name is free, the definition is the same.
-        let keys = Keys::of(call, &object, kind);
+        let keys = Keys::of(call, object, kind);
         let mut txn = Txn::default();
         txn.compares.extend(keys.namespace.clone().map(Compare::Present));
         txn.compares.push(Compare::Absent(keys.own.clone()));
         txn.compares.extend(kind.map(convert::unchanged));
 
         // Allocate: a Service takes addresses and ports.
-        let service = self.allocate(call, &object, &mut txn).await?;
-        let complete = service.as_ref().unwrap_or(&object);
+        let service = self.allocate(call, object, &mut txn).await?;
+        let complete = service.as_ref().unwrap_or(object);
 
         // Quota comes last, so that it only counts objects that pass all other checks.
         self.plan_or_catch_up(|state| resource_quota::plan(state, attributes, complete))
@@ -93,20 +91,17 @@ impl Registry {
 
         if call.options.dry_run {
             return Ok(match keys.obstacle_in(&self.latest().await?) {
-                Some(obstacle) => Attempt::Blocked(obstacle, object),
+                Some(obstacle) => Attempt::Blocked(obstacle),
                 None => Attempt::Created(object::encode(call.stored, complete, "")?.0),
             });
         }
 
         // Write: the object comes first, so that its entry is the first result.
         let draft = call.converter.draft(complete).await?;
-        let spare = Spare::new(object, &draft, kind.is_none() && service.is_none());
         txn.writes.insert(0, Write::Put(keys.own.clone(), draft));
         match self.commit(call, txn).await {
             Ok(committed) => Ok(Attempt::Created(written(&committed)?)),
-            Err(StoreError::Conflict { key, .. }) => {
-                Ok(Attempt::Blocked(keys.obstacle_at(&key), spare.into_object(call)?))
-            }
+            Err(StoreError::Conflict { key, .. }) => Ok(Attempt::Blocked(keys.obstacle_at(&key))),
             Err(other) => Err(other.into()),
         }
     }
@@ -172,8 +167,8 @@ impl Registry {
 enum Attempt {
     /// The object is created, with these stored bytes.
     Created(Bytes),
-    /// A condition failed. The object is back for another attempt.
-    Blocked(Obstacle, Value),
+    /// A condition failed.
+    Blocked(Obstacle),
 }
 
 enum Obstacle {
@@ -218,30 +213,5 @@ impl Keys {
             return Some(Obstacle::NoNamespace);
         }
         state.get(&self.own).map(|_| Obstacle::NameTaken)
-    }
-}
-
-/// An object that is kept for another attempt while its commit is under way. Hundreds of
-/// requests may wait for one commit, and their trees would fill the CPU's caches. So an
-/// object that is stored as given waits as text.
-enum Spare {
-    Text(Bytes),
-    Tree(Value),
-}
-
-impl Spare {
-    fn new(object: Value, draft: &Draft, is_stored_as_given: bool) -> Self {
-        if is_stored_as_given { Self::Text(draft.bytes.clone()) } else { Self::Tree(object) }
-    }
-
-    fn into_object(self, call: &Call) -> Result<Value, ApiError> {
-        match self {
-            Self::Tree(object) => Ok(object),
-            Self::Text(text) => {
-                let mut object = object::decode(&text)?;
-                object::canonicalize(call.stored, &mut object);
-                Ok(object)
-            }
-        }
     }
 }

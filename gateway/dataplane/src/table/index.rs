@@ -21,9 +21,6 @@ use crate::message;
 #[derive(Default)]
 pub struct Routes {
     entries: Vec<Entry>,
-    /// For each range of hashes, the position of its first entry. A binary search would
-    /// miss the CPU's cache in most of its steps.
-    starts: Vec<u32>,
     /// The host pattern and the path of all entries, end to end.
     text: String,
     /// Bounds the work for a long path.
@@ -85,10 +82,6 @@ impl Routes {
         index.text.shrink_to_fit();
         let rank = |entry: &Entry| Reverse(precedence(entry.matched()));
         index.entries.sort_by(|a, b| a.hash.cmp(&b.hash).then_with(|| rank(a).cmp(&rank(b))));
-        index.starts = Vec::with_capacity(index.entries.len());
-        for (position, entry) in (0..).zip(&index.entries) {
-            index.starts.resize(index.range_of(entry.hash) + 1, position);
-        }
         index
     }
 
@@ -143,21 +136,14 @@ impl Routes {
     fn candidates(&self, host: &str, key: Key<'_>) -> impl Iterator<Item = &Entry> {
         let (kind, path) = key;
         let hash = self.hasher.hash_one((host, key));
-        let start = self.starts.get(self.range_of(hash));
-        let rest = start.map_or(&[][..], |&start| &self.entries[start as usize..]);
-        rest.iter()
-            .skip_while(move |entry| entry.hash < hash)
-            .take_while(move |entry| entry.hash == hash)
-            .filter(move |entry| {
+        let start = self.entries.partition_point(|entry| entry.hash < hash);
+        self.entries[start..].iter().take_while(move |entry| entry.hash == hash).filter(
+            move |entry| {
                 let (own_host, rest) =
                     self.text[entry.start as usize..].split_at(entry.host_bytes.into());
                 entry.kind == kind && own_host == host && &rest[..entry.path_bytes as usize] == path
-            })
-    }
-
-    /// Divides the hashes into as many equal ranges as there are entries.
-    fn range_of(&self, hash: u64) -> usize {
-        (u128::from(hash).wrapping_mul(self.entries.len() as u128) >> 64) as usize
+            },
+        )
     }
 }
 
