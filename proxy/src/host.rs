@@ -148,7 +148,7 @@ pub async fn keep_routes(
                 due = Some(due.map_or(next, |at| at.min(next)));
                 continue;
             }
-            () = sleep_until(due) => due = None,
+            () = skiff_clock::sleep_until(due) => due = None,
         }
         let mut repaired = false;
         for range in service_cidr.iter() {
@@ -246,11 +246,4 @@ async fn noted(file: &Path) -> anyhow::Result<Option<Vec<Setting>>> {
 
 fn former_file(data_dir: &Path) -> PathBuf {
     data_dir.join("network").join("proxy-former-settings")
-}
-
-pub(crate) async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
-    }
 }

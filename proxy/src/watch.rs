@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::health::HealthChecks;
-use crate::host::{self, QUIET, sleep_until};
+use crate::host::{self, QUIET};
 use crate::rules::TABLE;
 use crate::sync::Rules;
 use crate::view::{ObjectName, View, read_service, read_slice};
@@ -197,7 +197,7 @@ pub(crate) async fn run(
                 let now = Instant::now();
                 not_before = not_before.max(Some(pace.next(now).max(skiff_clock::after(now, QUIET))));
             }
-            () = sleep_until(not_before) => not_before = None,
+            () = skiff_clock::sleep_until(not_before) => not_before = None,
         }
         let wanted = intake.is_complete()
             && (!intake.dirty.is_empty() || tables.iter().any(Rules::is_stale));

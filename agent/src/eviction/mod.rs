@@ -96,12 +96,6 @@ impl Evictor {
     ) {
         let mut due: Option<Instant> = None;
         loop {
-            let measure = async {
-                match due {
-                    Some(at) => tokio::time::sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
                 () = cancel.cancelled() => return,
                 Ok(()) = pressures.changed() => {
@@ -113,7 +107,7 @@ impl Evictor {
                 () = self.workers.limited_pod_changed() => {
                     due.get_or_insert(after(Instant::now(), PERIOD));
                 }
-                () = measure => {
+                () = skiff_clock::sleep_until(due) => {
                     let begun = Instant::now();
                     let again = self.check_limits().await.unwrap_or_else(|error| {
                         warn!(%error, "cannot check disk limits of pods");

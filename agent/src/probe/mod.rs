@@ -171,12 +171,6 @@ impl Task {
     async fn run(mut self, mut commands_rx: mpsc::Receiver<Command>, cancel: CancellationToken) {
         loop {
             let next = self.due.peek().map(|Reverse((at, ..))| *at);
-            let sleep = async {
-                match next {
-                    Some(at) => tokio::time::sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
                 () = cancel.cancelled() => return,
                 command = commands_rx.recv() => match command {
@@ -196,7 +190,7 @@ impl Task {
                         self.take(asked);
                     }
                 }
-                () = sleep => self.start_due(),
+                () = skiff_clock::sleep_until(next) => self.start_due(),
             }
         }
     }

@@ -13,7 +13,7 @@ use skiff_client::{Delays, Reflector, watch_optional};
 use skiff_gateway::server::{Options, Proxy};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use crate::kind::{Key, Kind};
@@ -112,10 +112,10 @@ pub async fn run(
                 }
                 state.apply_changes();
             }
-            () = sleep_until(held_until.unwrap_or_else(Instant::now)), if held_until.is_some() => {
+            () = skiff_clock::sleep_until(held_until) => {
                 state.apply_changes();
             }
-            () = sleep_until(state.rebind_at.unwrap_or_else(Instant::now)), if state.rebind_at.is_some() && held_until.is_none() => {
+            () = skiff_clock::sleep_until(state.rebind_at), if held_until.is_none() => {
                 state.apply_table();
                 state.queue_frontends();
             }

@@ -1,4 +1,4 @@
-//! Arithmetic on times that cannot panic, and a notification when the clock is set.
+//! Arithmetic on times that cannot panic, deadlines, and a notification when the clock is set.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -7,3 +7,11 @@ mod watch;
 
 pub use arithmetic::{after, earlier, elapsed, later, left, signed};
 pub use watch::ClockWatch;
+
+/// Sleeps until a deadline, or forever if there is none.
+pub async fn sleep_until(deadline: Option<tokio::time::Instant>) {
+    match deadline {
+        Some(at) => tokio::time::sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}

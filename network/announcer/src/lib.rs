@@ -52,11 +52,3 @@ pub async fn run(
         ended = speaker::run(duties_rx) => ended.context("cannot follow the node's interfaces"),
     }
 }
-
-/// Sleeps until `at`, or forever.
-async fn sleep_until(at: Option<tokio::time::Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
-    }
-}

@@ -13,7 +13,6 @@ use tracing::{debug, info};
 
 use crate::election::{Election, Output};
 use crate::packets::{self, ETHERTYPE_ARP, ETHERTYPE_HEARTBEAT, Mac};
-use crate::sleep_until;
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
@@ -71,7 +70,7 @@ impl Link {
             read = self.heartbeats.recv(&mut heartbeat) => {
                 read.and_then(|length| self.take_heartbeat(&heartbeat[..length]))
             }
-            () = sleep_until(self.election.deadline()) => self.tick(),
+            () = skiff_clock::sleep_until(self.election.deadline()) => self.tick(),
             read = self.arp.recv(&mut arp) => {
                 read.and_then(|length| self.take_arp(&arp[..length]))
             }

@@ -20,7 +20,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use crate::sleep_until;
 use crate::view::Duties;
 
 /// Most ports on one node. Each takes a file descriptor and room in the annotation.
@@ -36,7 +35,7 @@ pub(crate) async fn keep(node_name: &str, client: Client, mut duties_rx: watch::
     loop {
         tokio::select! {
             Ok(()) = duties_rx.changed() => {}
-            () = sleep_until(retry) => {}
+            () = skiff_clock::sleep_until(retry) => {}
         }
         let duties = duties_rx.borrow_and_update().clone();
         let report = reservations.ensure(&duties.frontends);

@@ -157,7 +157,7 @@ impl PodNetwork {
                         firewall.notice();
                     }
                 }
-                () = sleep_until(next) => {}
+                () = skiff_clock::sleep_until(next) => {}
             }
             if nodes_changed {
                 let synced = self.sync_routes(&view, &mut laid).await;
@@ -318,12 +318,5 @@ impl PodNetwork {
             Some((uid.clone(), namespace.reopen()?, self.held(&pair.key)?))
         });
         deleted.collect()
-    }
-}
-
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
     }
 }

@@ -237,12 +237,6 @@ impl Scheduler {
         loop {
             let next_due = self.decide().await;
             metrics::pending(self.queue.lengths());
-            let due = async {
-                match next_due {
-                    Some(due) => tokio::time::sleep_until(due.into()).await,
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
                 received = updates_rx.recv_many(&mut batch, EVENT_QUEUE) => {
                     if received == 0 {
@@ -252,7 +246,7 @@ impl Scheduler {
                         self.handle(update);
                     }
                 }
-                () = due => {}
+                () = skiff_clock::sleep_until(next_due.map(Into::into)) => {}
                 Some(finished) = self.writes.join_next(), if !self.writes.is_empty() => {
                     if let Err(error) = finished {
                         warn!(error = chain(&error), "a write of the scheduler panicked");
