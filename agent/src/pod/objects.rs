@@ -42,7 +42,7 @@ impl Objects {
     ) -> (Self, impl Future<Output = ()> + Send) {
         let (services_tx, services_rx) = watch::channel(Cache::default());
         let any = watcher::Config::default().any_semantic();
-        let mut services = Reflector::new(Api::all(client.clone()), any).keyed(Key::of_object);
+        let mut services = Reflector::new(Api::all(client.clone()), any);
         let task = async move {
             while let Some(change) = cancel.run_until_cancelled(services.next()).await {
                 services_tx

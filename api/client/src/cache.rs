@@ -31,7 +31,7 @@ impl<V: PartialEq> Cache<V> {
     /// end of a list, but not during it.
     pub fn apply<K: Resource>(
         &mut self,
-        change: Change<K, Key>,
+        change: Change<K>,
         project: impl FnOnce(K) -> Option<V>,
     ) -> bool {
         let (key, new) = match change {
@@ -115,14 +115,14 @@ mod tests {
 
     use super::*;
 
-    fn put(name: &str) -> Change<Node, Key> {
+    fn put(name: &str) -> Change<Node> {
         let metadata = ObjectMeta { name: Some(name.into()), ..ObjectMeta::default() };
         Change::Put(Node { metadata, ..Node::default() })
     }
 
     #[test]
     fn a_part_of_a_list_is_not_shown() {
-        let listed = || Change::Listed([Key::new("", "a"), Key::new("", "z")].into());
+        let listed = || Change::Listed([].into());
         let mut cache = Cache::default();
         // An endpoint moves from `a` to `z`. Readers must see it all the time.
         let steps = [

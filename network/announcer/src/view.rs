@@ -30,7 +30,7 @@ pub(crate) async fn follow(node_name: &str, client: Client, duties_tx: watch::Se
     let mut service_watch = follow_all::<Service>(&client, "spec.type=LoadBalancer");
     let mut node_watch = follow_all::<Node>(&client, &format!("metadata.name={node_name}"));
     let (mut services, mut nodes) = (Cache::default(), Cache::default());
-    let mut slices: Option<(Reflector<EndpointSlice, Key>, Cache<Key>)> = None;
+    let mut slices: Option<(Reflector<EndpointSlice>, Cache<Key>)> = None;
     loop {
         let endpoints = async {
             let (watch, cache) = slices.as_mut()?;
@@ -92,9 +92,9 @@ fn served_here(slice: &EndpointSlice, node: &str) -> Option<Key> {
     Some(Key::new(&slice.namespace().unwrap_or_default(), service))
 }
 
-fn follow_all<K>(client: &Client, fields: &str) -> Reflector<K, Key>
+fn follow_all<K>(client: &Client, fields: &str) -> Reflector<K>
 where
     K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
 {
-    Reflector::new(Api::all(client.clone()), Config::default().fields(fields)).keyed(Key::of_object)
+    Reflector::new(Api::all(client.clone()), Config::default().fields(fields))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
-use skiff_client::{Cache, Change, Key};
+use skiff_client::{Cache, Change};
 use skiff_ip::{Family, Ips};
 
 use super::routes::{Peer, internal_ips};
@@ -24,7 +24,7 @@ pub(super) struct NodeView(Cache<Seen>);
 impl NodeView {
     /// Applies a change. Returns whether routes may change, which status heartbeats, by
     /// far the most frequent events, do not cause.
-    pub(super) fn observe(&mut self, change: Change<Node, Key>) -> bool {
+    pub(super) fn observe(&mut self, change: Change<Node>) -> bool {
         self.0.apply(change, |node| Some(Seen { peer: Peer::of(&node), ips: internal_ips(&node) }))
     }
 
@@ -65,7 +65,7 @@ mod tests {
         let cases = [
             ("starts", Change::Listing, false, 0),
             ("lists one", Change::Put(node("a", cidr, 1)), false, 0),
-            ("ends the list", Change::Listed([Key::new("", "a")].into()), true, 1),
+            ("ends the list", Change::Listed([].into()), true, 1),
             ("heartbeat", Change::Put(node("a", cidr, 2)), false, 1),
             ("joins", Change::Put(node("b", None, 3)), true, 1),
             ("is given its network", Change::Put(node("b", Some("10.244.2.0/24"), 4)), true, 2),

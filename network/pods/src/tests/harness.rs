@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
-use skiff_client::{Key, Reflector};
+use skiff_client::Reflector;
 use skiff_test_netns::Namespace;
 use tokio_util::sync::CancellationToken;
 
@@ -189,7 +189,7 @@ pub(super) fn bring_up(
     let (own, configs, pid) = (own.clone(), configs.to_vec(), sandbox.pid());
     node.block_on(move || async move {
         let network = PodNetwork::open(own).await.unwrap();
-        let (mut view, mut nodes) = (NodeView::default(), list_of(&configs).keyed(Key::of_object));
+        let (mut view, mut nodes) = (NodeView::default(), list_of(&configs));
         while !view.observe(nodes.next().await) {}
         network.sync_routes(&view, &mut BTreeMap::new()).await.unwrap();
         network.attach("pod", pid, &[]).await.unwrap().primary()
