@@ -1,7 +1,7 @@
 //! Checks before the first change. Each error explains how to fix it.
 
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
@@ -18,7 +18,7 @@ use skiff_files::data_dir::LOCK_FILE;
 
 use super::args::NodeArgs;
 
-/// Time-out for Docker's answer to a ping.
+/// Time-out for Docker's answer.
 const DOCKER_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Requires root, for interfaces, rules and containers.
@@ -38,19 +38,19 @@ pub(super) fn need_nft() -> anyhow::Result<()> {
     bail!("the program nft is missing; install it with `apt-get install nftables`")
 }
 
+/// Docker's whole response to a GET.
+pub(super) fn ask_docker(socket: &Path, path: &str) -> std::io::Result<String> {
+    let mut stream = UnixStream::connect(socket)?;
+    stream.set_read_timeout(Some(DOCKER_PATIENCE))?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n").as_bytes())?;
+    std::io::read_to_string(stream)
+}
+
 /// Requires a running Docker.
 pub(super) fn need_docker(socket: &Path) -> anyhow::Result<()> {
-    let ping = || -> std::io::Result<String> {
-        let mut stream = UnixStream::connect(socket)?;
-        stream.set_read_timeout(Some(DOCKER_PATIENCE))?;
-        stream.write_all(b"GET /_ping HTTP/1.0\r\nHost: docker\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
-    };
     let start =
         "start Docker (`systemctl start docker`), or install it with `apt-get install docker.io`";
-    match ping() {
+    match ask_docker(socket, "/_ping") {
         Ok(answer) if answer.starts_with("HTTP/1.") && answer.contains(" 200 ") => Ok(()),
         Ok(answer) => {
             bail!(

@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde_json::Value;
+use skiff_api::conditions;
 
 use super::connect::Session;
 use super::output::columns;
@@ -82,10 +83,7 @@ pub(super) async fn run(session: &Session, args: ServiceArgs) -> anyhow::Result<
 /// Addresses of a ready node, through which node ports are reachable; external ones first.
 async fn node_addresses(session: &Session) -> Option<Vec<String>> {
     let nodes = target::items(session.get("/api/v1/nodes").await.ok()?);
-    let ready = |node: &&Value| {
-        let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-        conditions.any(|one| one["type"] == "Ready" && one["status"] == "True")
-    };
+    let ready = |node: &&Value| conditions::is_true(conditions::of(&node["status"]), "Ready");
     let node = nodes.iter().find(ready).or(nodes.first())?;
     let addresses = node["status"]["addresses"].as_array()?;
     let of = |kind: &'static str| addresses.iter().filter(move |address| address["type"] == kind);

@@ -4,6 +4,7 @@
 use anyhow::{Context, bail};
 use jiff::Timestamp;
 use serde_json::Value;
+use skiff_api::conditions;
 
 use super::connect::Session;
 use super::discover::{Kind, encode};
@@ -206,11 +207,8 @@ fn rank(pod: &Value, purpose: Purpose) -> impl Ord + use<> {
         Some("Pending") => 2,
         _ => 1,
     };
-    let conditions = pod["status"]["conditions"].as_array();
-    let ready = conditions
-        .into_iter()
-        .flatten()
-        .find(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+    let ready = conditions::find(conditions::of(&pod["status"]), "Ready");
+    let ready = ready.filter(|ready| ready["status"] == "True");
     let time = |value: &Value| value.as_str().and_then(|time| time.parse::<Timestamp>().ok());
     let ready_since = ready.and_then(|condition| time(&condition["lastTransitionTime"]));
     let restarts = pod["status"]["containerStatuses"].as_array().into_iter().flatten();

@@ -1,11 +1,8 @@
 //! Reads the state of this machine. Changes nothing.
 
-use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use ipnet::IpNet;
 use nix::libc;
@@ -16,9 +13,6 @@ use super::super::args::CheckArgs;
 use super::super::ranges::Ranges;
 use super::super::{node_name, preflight};
 use super::machine::{Machine, closed_chains};
-
-/// Time-out for Docker's answer.
-const DOCKER_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Kernel modules for rules, pods and networks between nodes.
 const MODULES: [&str; 3] = ["nf_tables", "veth", "vxlan"];
@@ -106,15 +100,7 @@ fn missing_modules(release: &str) -> Vec<&'static str> {
 
 fn docker_version(socket: &Path) -> Result<String, String> {
     preflight::need_docker(socket).map_err(|error| error.to_string())?;
-    let ask = || -> std::io::Result<String> {
-        let mut stream = UnixStream::connect(socket)?;
-        stream.set_read_timeout(Some(DOCKER_PATIENCE))?;
-        stream.write_all(b"GET /version HTTP/1.0\r\nHost: docker\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
-    };
-    let answer = ask().map_err(|error| error.to_string())?;
+    let answer = preflight::ask_docker(socket, "/version").map_err(|error| error.to_string())?;
     let body = answer.split_once("\r\n\r\n").map(|(_, body)| body).unwrap_or_default();
     let version: Value = serde_json::from_str(body).unwrap_or_default();
     Ok(version["Version"].as_str().unwrap_or("unknown").to_owned())

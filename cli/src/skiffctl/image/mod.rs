@@ -21,6 +21,7 @@ use futures::StreamExt;
 use http::{Method, Request};
 use kube::client::Body;
 use serde_json::Value;
+use skiff_api::conditions;
 
 use super::connect::Session;
 use super::discover::encode;
@@ -101,10 +102,7 @@ fn plan_nodes(nodes: &[Value], wanted: &[String]) -> anyhow::Result<(Vec<String>
             bail!("there is no node {wanted}");
         }
     }
-    let is_ready = |node: &&Value| {
-        let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-        conditions.any(|one| one["type"] == "Ready" && one["status"] == "True")
-    };
+    let is_ready = |node: &&Value| conditions::is_true(conditions::of(&node["status"]), "Ready");
     let (ready, silent): (Vec<&Value>, Vec<&Value>) = nodes
         .iter()
         .filter(|node| wanted.is_empty() || wanted.contains(&name(node)))
