@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use http::StatusCode;
 use serde_json::{Value, json};
-use skiff_api::catalogue::{FieldValidation, Part, ScalePaths};
+use skiff_api::catalogue::{Part, ScalePaths};
 use skiff_api::managed::{self as rules, FieldTypes, KUBECTL, Managers};
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
@@ -229,12 +229,8 @@ fn read(call: &Call, bytes: &Bytes, warnings: &mut Vec<String>) -> Result<Value,
         return Err(refuse("the configuration is not an object"));
     }
     let validation = call.options.field_validation.0;
-    let problems = match validation {
-        FieldValidation::Ignore => Vec::new(),
-        // Unknown fields are always refused, so only duplicates are left to report.
-        FieldValidation::Warn | FieldValidation::Strict => source.problems(&[]),
-    };
-    body::check_problems(validation, problems, warnings)
+    // Unknown fields are always refused, so only duplicates are left to report.
+    body::check_problems(validation, || source.problems(&[]), warnings)
         .map_err(|why| ApiError::bad_request(format!("error strict decoding YAML: {why}")))?;
     Ok(value)
 }

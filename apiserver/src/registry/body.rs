@@ -69,28 +69,31 @@ pub(crate) fn media_type(headers: &HeaderMap) -> String {
     value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
 }
 
+/// Duplicate and unknown fields of a body, with upstream's wording and order.
+pub(crate) struct Problems {
+    pub(super) of_yaml: Vec<String>,
+    pub(super) of_fields: Vec<String>,
+}
+
 /// Applies `fieldValidation` to problems of a body: ignores them, adds warnings, or
 /// returns the text of an error.
 pub(super) fn check_problems(
     validation: FieldValidation,
-    problems: Vec<String>,
+    find: impl FnOnce() -> Problems,
     warnings: &mut Vec<String>,
 ) -> Result<(), String> {
-    match validation {
-        FieldValidation::Ignore => {}
-        FieldValidation::Warn => warnings.extend(problems),
-        FieldValidation::Strict if problems.is_empty() => {}
-        FieldValidation::Strict => {
-            // Problems from the YAML parser come first, one per line, as upstream.
-            let (of_text, of_fields): (Vec<_>, Vec<_>) =
-                problems.into_iter().partition(|problem| problem.starts_with("line "));
-            let of_text = (!of_text.is_empty())
-                .then(|| format!("yaml: unmarshal errors:\n  {}", of_text.join("\n  ")));
-            let all: Vec<String> = of_text.into_iter().chain(of_fields).collect();
-            return Err(all.join(", "));
-        }
+    if validation == FieldValidation::Ignore {
+        return Ok(());
     }
-    Ok(())
+    let Problems { of_yaml, of_fields: mut all } = find();
+    if validation == FieldValidation::Warn {
+        warnings.extend(of_yaml.into_iter().chain(all));
+        return Ok(());
+    }
+    if !of_yaml.is_empty() {
+        all.insert(0, format!("yaml: unmarshal errors:\n  {}", of_yaml.join("\n  ")));
+    }
+    if all.is_empty() { Ok(()) } else { Err(all.join(", ")) }
 }
 
 /// A parsed body, and its source for problems with its fields.
@@ -110,15 +113,15 @@ pub(crate) enum Source<'a> {
 }
 
 impl Source<'_> {
-    /// Messages about duplicate fields and the `unknown` ones, with upstream's wording
-    /// and order.
-    pub(crate) fn problems(&self, unknown: &[String]) -> Vec<String> {
+    /// The duplicate fields, and the `unknown` ones.
+    pub(crate) fn problems(&self, unknown: &[String]) -> Problems {
         let unknown_fields = unknown.iter().map(|path| unknown_field(path));
-        match self {
-            Self::Json(bytes) => field_problems(bytes, unknown),
-            Self::Yaml(duplicates) => duplicates.iter().cloned().chain(unknown_fields).collect(),
-            Self::Protobuf => unknown_fields.collect(),
-        }
+        let (of_yaml, of_fields) = match self {
+            Self::Json(bytes) => (Vec::new(), field_problems(bytes, unknown)),
+            Self::Yaml(duplicates) => (duplicates.clone(), unknown_fields.collect()),
+            Self::Protobuf => (Vec::new(), unknown_fields.collect()),
+        };
+        Problems { of_yaml, of_fields }
     }
 }
 
@@ -185,10 +188,12 @@ mod tests {
         let parsed = parse(&with_type("application/yaml; charset=utf-8"), yaml).unwrap();
         assert_eq!(parsed.value, json!({"a": 1, "b": ["x", true], "3": "z"}));
         let twice = parse(&with_type("application/json"), br#"{"a":1,"a":2}"#).unwrap();
-        assert_eq!(twice.source.problems(&[]), [r#"duplicate field "a""#]);
+        assert_eq!(twice.source.problems(&[]).of_fields, [r#"duplicate field "a""#]);
         let twice = parse(&with_type("application/yaml"), b"{a: 1, a: 2, x: 1}").unwrap();
-        let problems = twice.source.problems(&["x".to_owned()]);
-        assert_eq!(problems, [r#"line 1: key "a" already set in map"#, r#"unknown field "x""#]);
+        let problems = || twice.source.problems(&["x".to_owned()]);
+        let mut warnings = Vec::new();
+        check_problems(FieldValidation::Warn, problems, &mut warnings).unwrap();
+        assert_eq!(warnings, [r#"line 1: key "a" already set in map"#, r#"unknown field "x""#]);
         let refused =
             check_problems(FieldValidation::Strict, problems, &mut Vec::new()).unwrap_err();
         let expected =

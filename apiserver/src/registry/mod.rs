@@ -38,7 +38,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
 use serde_json::Value;
-use skiff_api::catalogue::{FieldError, FieldValidation, Resource};
+use skiff_api::catalogue::{FieldError, Resource};
 use skiff_store::{Snapshot, Store};
 use tokio_util::sync::CancellationToken;
 
@@ -266,13 +266,9 @@ impl Registry {
             .decode(&mut object)
             .map_err(|why| cannot_be_handled(call.resource, &why))?;
         managed::put(&mut object, list);
-        let problems = match validation {
-            FieldValidation::Ignore => Vec::new(),
-            FieldValidation::Warn | FieldValidation::Strict => source.problems(&unknown),
-        };
-        body::check_problems(validation, problems, warnings).map_err(|why| {
-            cannot_be_handled(call.resource, &format!("strict decoding error: {why}"))
-        })?;
+        body::check_problems(validation, || source.problems(&unknown), warnings).map_err(
+            |why| cannot_be_handled(call.resource, &format!("strict decoding error: {why}")),
+        )?;
         Ok(object)
     }
 

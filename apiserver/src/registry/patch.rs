@@ -83,7 +83,8 @@ fn decode(
     };
     let unknown = call.resource.decode(new).map_err(|why| invalid_patch(&patched, &why))?;
     let unknown = unknown.iter().map(|path| unknown_field(path));
-    body::check_problems(validation, repeated.iter().cloned().chain(unknown).collect(), warnings)
+    let of_fields = repeated.iter().cloned().chain(unknown).collect();
+    body::check_problems(validation, || body::Problems { of_yaml: Vec::new(), of_fields }, warnings)
         .map_err(|why| invalid_patch(&patched, &format!("strict decoding error: {why}")))
 }
 
