@@ -79,6 +79,7 @@ async fn run_on(
     let _stop = cancel.clone().drop_guard();
     let mut tasks = JoinSet::new();
 
+    // Register the node, and report its status.
     let metrics = Metrics::new().context("cannot set up metrics")?;
     let (recorder, events) =
         Recorder::new(client.clone(), config.node_name.clone(), cancel.clone());
@@ -104,6 +105,7 @@ async fn run_on(
     let api_back = Arc::new(Notify::new());
     let reporting = node.clone().run(registered, health, api_back.clone(), cancel.clone());
     tasks.spawn(named("node", reporting));
+    // Start the parts that need no pod network.
     let pressures = node.pressures();
     let (ips, memory_bytes) = (node.ips.clone(), node.memory_bytes());
     let workers = Arc::new(PodWorkers::default());
@@ -138,6 +140,7 @@ async fn run_on(
     let (probes, probing) = Probes::new(runtime.clone(), recorder.clone(), report, cancel.clone());
     tasks.spawn(named("probes", probing));
 
+    // Wait for Docker and the node's pod range, then set up routes and policies.
     let (image, pod_cidr) = tokio::join!(
         sandbox_image_ready(runtime.as_ref(), &runtime_tx, &cancel),
         node.pod_cidr(&cancel)
@@ -165,6 +168,7 @@ async fn run_on(
     let (policies, enforcing) = skiff_policy::start(protected, client.clone(), cancel.clone());
     tasks.spawn(named("network policies", enforcing));
 
+    // Run pods.
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let engine = daemon::process(&config.docker_socket);
     let cgroups = HostCgroups::new(runtime.clone(), &config.docker_socket, &config.instance);

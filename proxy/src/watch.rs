@@ -176,7 +176,7 @@ pub(crate) async fn run(
         if intake.dirty.is_empty() && not_before.is_none() && *ready.borrow() {
             passes::applied(intake.newest);
         }
-        // Every arm is cancel-safe. A pass, once begun, finishes.
+        // Wait for changed Services, a damaged table or a retry. Every arm is cancel-safe.
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
             () = intake.take_batch() => {
@@ -204,6 +204,7 @@ pub(crate) async fn run(
         if not_before.is_some() || !(wanted || removed) {
             continue;
         }
+        // Apply the changes. A pass, once begun, finishes.
         let started = Instant::now();
         let dirty = intake.is_complete().then(|| std::mem::take(&mut intake.dirty));
         // Concurrently, so that one family does not wait for the other's `nft` to exit.
@@ -212,6 +213,7 @@ pub(crate) async fn run(
             join_all(passes.collect::<Vec<_>>()).await.into_iter().collect();
         // After the rules, so that a load balancer sends no packet before they exist.
         health.update(&view.read().unwrap_or_else(PoisonError::into_inner), dirty.iter().flatten());
+        // Back off after a failure; otherwise report the repair and the start.
         if let Err(err) = applied {
             warn!(error = chain(&err), "cannot apply the rules, will load them all again");
             passes::failed();

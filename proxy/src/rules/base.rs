@@ -69,8 +69,8 @@ use nix::libc::{IPPROTO_ICMP, IPPROTO_ICMPV6};
 use serde_json::json;
 use skiff_hostnet::local;
 use skiff_hostnet::nft::expr::{
-    ct_ip, dnat, fib, goto, has_ports, ip, jump, masquerade, matches, meta, prefix, translated,
-    verdict,
+    comes_from, ct_ip, dnat, fib, goto, has_ports, ip, jump, masquerade, matches, meta, prefix,
+    translated, verdict,
 };
 use skiff_ip::Family;
 
@@ -114,75 +114,27 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
     let has_dns = Family::of(config.cluster_dns) == family;
     let mut fragment = Fragment::default();
     let hook = |kind, hook, priority| Some(Hook { kind, hook, priority });
-    let mut add = |name: &str, hook: Option<Hook>, rules: Vec<Rule>| {
-        fragment.chains.insert(name.to_owned(), Chain { hook, rules });
-    };
-    let loopback = prefix(local::loopback(family));
-    let service_cidr = || prefix(config.service_cidr);
-
-    add("prerouting", hook("nat", "prerouting", -100), vec![vec![jump("dispatch")].into()]);
-    add("output", hook("nat", "output", -100), vec![vec![jump("dispatch")].into()]);
-    add("dispatch", None, dispatch_rules(family));
-    add(
-        "check-source",
-        None,
-        vec![vec![vmap(family, Scope::Address, MapName::SourceRanges)].into()],
-    );
-    add("dns", None, if has_dns { dns_rules(config.dns_server) } else { Vec::new() });
-    add("hairpin", hook("filter", "prerouting", -99), hairpin_rules());
-    add(
-        "postrouting",
-        hook("nat", "postrouting", 100),
-        vec![
-            vec![translated(), marked(), masquerade()].into(),
-            vec![
-                translated(),
-                matches(ip(family, "saddr"), "==", loopback.clone()),
-                matches(meta("oifname"), "!=", "lo"),
-                masquerade(),
-            ]
-            .into(),
-            vec![
-                translated(),
-                matches(ct_ip("original", family, "daddr"), "==", service_cidr()),
-                matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr)),
-                matches(fib(&["saddr"], "type"), "!=", "local"),
-                masquerade(),
-            ]
-            .into(),
-        ],
-    );
-    add("forward", hook("filter", "forward", 0), vec![vec![jump("refuse")].into()]);
-    let dns_error = vec![
-        matches(meta("l4proto"), "==", family.pick(IPPROTO_ICMP, IPPROTO_ICMPV6)),
-        matches(ct_ip("original", family, "daddr"), "==", config.cluster_dns.to_string()),
-        verdict("drop"),
+    let only = |statement| vec![Rule::from(vec![statement])];
+    let chains = [
+        // Translate the destination.
+        ("prerouting", hook("nat", "prerouting", -100), only(jump("dispatch"))),
+        ("output", hook("nat", "output", -100), only(jump("dispatch"))),
+        ("dispatch", None, dispatch_rules(family)),
+        ("check-source", None, only(vmap(family, Scope::Address, MapName::SourceRanges))),
+        ("dns", None, if has_dns { dns_rules(config.dns_server) } else { Vec::new() }),
+        // Translate the source, where the reply would take another way.
+        ("hairpin", hook("filter", "prerouting", -99), hairpin_rules()),
+        ("postrouting", hook("nat", "postrouting", 100), masquerade_rules(family, config)),
+        // Refuse what leads to no endpoint.
+        ("forward", hook("filter", "forward", 0), only(jump("refuse"))),
+        ("output-filter", hook("filter", "output", 0), output_rules(family, config.cluster_dns)),
+        ("refuse", None, refuse_rules(family, config.service_cidr)),
+        ("reject", None, reject_rules(family)),
+        // Protect the host's loopback, and remember its settings.
+        ("loopback-guard", hook("filter", "prerouting", -300), guard_rules(family)),
+        ("saved", None, config.saved.iter().cloned().map(Rule::note).collect()),
     ];
-    let output = has_dns.then_some(dns_error).into_iter().chain([vec![jump("refuse")]]);
-    add("output-filter", hook("filter", "output", 0), output.map(Rule::from).collect());
-    add(
-        "refuse",
-        None,
-        vec![
-            vec![matches(ip(family, "daddr"), "==", service_cidr()), goto("reject")].into(),
-            vec![matches(frontend(family, Scope::Address), "==", "@refused"), goto("reject")]
-                .into(),
-        ],
-    );
-    add("reject", None, reject_rules(family));
-    add(
-        "loopback-guard",
-        hook("filter", "prerouting", -300),
-        vec![
-            vec![
-                matches(meta("iifname"), "!=", "lo"),
-                matches(ip(family, "daddr"), "==", loopback),
-                verdict("drop"),
-            ]
-            .into(),
-        ],
-    );
-    add("saved", None, config.saved.iter().cloned().map(Rule::note).collect());
+    fragment.chains.extend(chains.map(|(name, hook, rules)| (name.into(), Chain { hook, rules })));
 
     for scope in [Scope::Address, Scope::NodePort] {
         let name = MapName::Frontends(scope).to_string();
@@ -203,6 +155,37 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
         }
     }
     fragment
+}
+
+fn masquerade_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
+    let from_loopback = [comes_from(local::loopback(family)), matches(meta("oifname"), "!=", "lo")];
+    let from_outside = [
+        matches(ct_ip("original", family, "daddr"), "==", prefix(config.service_cidr)),
+        matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr)),
+        matches(fib(&["saddr"], "type"), "!=", "local"),
+    ];
+    let rule = |tests: &[_]| [&[translated()], tests, &[masquerade()]].concat().into();
+    vec![rule(&[marked()]), rule(&from_loopback), rule(&from_outside)]
+}
+
+fn output_rules(family: Family, cluster_dns: IpAddr) -> Vec<Rule> {
+    let dns_error = (Family::of(cluster_dns) == family).then_some(vec![
+        matches(meta("l4proto"), "==", family.pick(IPPROTO_ICMP, IPPROTO_ICMPV6)),
+        matches(ct_ip("original", family, "daddr"), "==", cluster_dns.to_string()),
+        verdict("drop"),
+    ]);
+    dns_error.into_iter().chain([vec![jump("refuse")]]).map(Rule::from).collect()
+}
+
+fn refuse_rules(family: Family, service_cidr: IpNet) -> Vec<Rule> {
+    let untranslated = matches(ip(family, "daddr"), "==", prefix(service_cidr));
+    let refused = matches(frontend(family, Scope::Address), "==", "@refused");
+    [untranslated, refused].map(|test| vec![test, goto("reject")].into()).into()
+}
+
+fn guard_rules(family: Family) -> Vec<Rule> {
+    let to_loopback = matches(ip(family, "daddr"), "==", prefix(local::loopback(family)));
+    vec![vec![matches(meta("iifname"), "!=", "lo"), to_loopback, verdict("drop")].into()]
 }
 
 fn dispatch_rules(family: Family) -> Vec<Rule> {

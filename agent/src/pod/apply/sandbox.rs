@@ -32,67 +32,74 @@ pub async fn set_up(
     if spec(pod).host_users == Some(false) {
         // Docker maps users either for all of its containers or for none.
         let message = "the container runtime cannot give a pod a user namespace (hostUsers: false)";
-        return Err(Failed::new("FailedCreatePodSandBox", message));
+        return Err(no_sandbox(message));
     }
+    // Volumes. If no container is running, the next ones get new files.
     if !old.as_ref().is_some_and(Attempt::is_running) {
-        // No container is running, so the next ones get new files.
-        let gone = files_gone(ctx, pod).await;
-        gone.map_err(|error| Failed::new("FailedCreatePodSandBox", error))?;
+        files_gone(ctx, pod).await.map_err(no_sandbox)?;
     }
     let volumes = prepare_volumes(ctx, pod, &[], &work.tokens, known).await?;
+    // Sandbox: the container that holds the pod's namespaces.
     let sandbox = match old {
-        // Only the network is missing.
         Some(old) if old.is_running() => old.container,
-        old => {
-            let parent = cgroup::parent(ctx, pod).await;
-            let parent = parent.map_err(|error| Failed::new("FailedCreatePodContainer", error))?;
-            let netns = ctx.netns.as_deref();
-            let hostname = files::sandbox_hostname(pod, &ctx.config.cluster_domain)
-                .map_err(|error| Failed::new("FailedCreatePodSandBox", error))?;
-            let owner = ctx.owner(pod);
-            let spec = container::sandbox(&owner, attempt, &ctx.sandbox_image, netns, hostname);
-            let spec = ContainerSpec { cgroup_parent: parent, ..with_devices(ctx, pod, spec) };
-            let handler = match &old {
-                // The handler cannot change, and the API may be unavailable.
-                Some(old) => old.container.label(labels::HANDLER).to_owned(),
-                None => runtime_handler(ctx, pod).await?,
-            };
-            let spec = spec.with_handler(&handler);
-            let permit = ctx.starts.acquire().await;
-            let started = start_sandbox(ctx, &spec, work).await;
-            drop(permit);
-            let started = started.map_err(|error| Failed::new("FailedCreatePodSandBox", error))?;
-            if let Some(old) = old
-                && let Err(error) = ctx.runtime.remove(old.id()).await
-            {
-                tracing::warn!(%error, id = old.id(), "dead sandbox not removed");
-            }
-            started
-        }
+        dead => new_sandbox(ctx, pod, attempt, dead, work).await?,
     };
-    let mut ips = Vec::new();
-    if spec(pod).host_network != Some(true) {
-        let State::Running { pid, .. } = sandbox.state else {
-            return Err(Failed::new(
-                "FailedCreatePodSandBox",
-                "the sandbox ended right after its start",
-            ));
-        };
-        if let Some(policies) = &ctx.policies {
-            let loaded = policies.before_attach(pod).await;
-            loaded.map_err(|error| Failed::new("FailedCreatePodSandBox", error))?;
-        }
-        let ports = HostPort::all_of(spec(pod));
-        let attached = ctx.network.attach(uid(pod), pid, &ports).await;
-        ips.extend(attached.map_err(|error| Failed::new("FailedCreatePodSandBox", error))?.iter());
-        if let Some(policies) = &ctx.policies {
-            policies.attached(pod, &ips).await;
-        }
-    }
-    ensure_files(ctx, pod, &ips)
-        .await
-        .map_err(|error| Failed::new("FailedCreatePodSandBox", error))?;
+    // Network, and the files that name the pod's addresses.
+    let is_on_host = spec(pod).host_network == Some(true);
+    let ips = if is_on_host { Vec::new() } else { attach(ctx, pod, &sandbox).await? };
+    ensure_files(ctx, pod, &ips).await.map_err(no_sandbox)?;
     Ok(Ready { sandbox, ips, volumes })
+}
+
+async fn new_sandbox(
+    ctx: &Context,
+    pod: &Pod,
+    attempt: u32,
+    dead: Option<Attempt>,
+    work: &Shared,
+) -> Result<Container, Failed> {
+    let parent = cgroup::parent(ctx, pod).await;
+    let parent = parent.map_err(|error| Failed::new("FailedCreatePodContainer", error))?;
+    let netns = ctx.netns.as_deref();
+    let hostname = files::sandbox_hostname(pod, &ctx.config.cluster_domain).map_err(no_sandbox)?;
+    let spec = container::sandbox(&ctx.owner(pod), attempt, &ctx.sandbox_image, netns, hostname);
+    let spec = ContainerSpec { cgroup_parent: parent, ..with_devices(ctx, pod, spec) };
+    let handler = match &dead {
+        // The handler cannot change, and the API may be unavailable.
+        Some(dead) => dead.container.label(labels::HANDLER).to_owned(),
+        None => runtime_handler(ctx, pod).await?,
+    };
+    let spec = spec.with_handler(&handler);
+    let permit = ctx.starts.acquire().await;
+    let started = start_sandbox(ctx, &spec, work).await.map_err(no_sandbox)?;
+    drop(permit);
+    if let Some(dead) = dead
+        && let Err(error) = ctx.runtime.remove(dead.id()).await
+    {
+        tracing::warn!(%error, id = dead.id(), "dead sandbox not removed");
+    }
+    Ok(started)
+}
+
+/// Gives a sandbox its interface and addresses, after its NetworkPolicies are in force.
+async fn attach(ctx: &Context, pod: &Pod, sandbox: &Container) -> Result<Vec<IpAddr>, Failed> {
+    let State::Running { pid, .. } = sandbox.state else {
+        return Err(no_sandbox("the sandbox ended right after its start"));
+    };
+    if let Some(policies) = &ctx.policies {
+        policies.before_attach(pod).await.map_err(no_sandbox)?;
+    }
+    let attached = ctx.network.attach(uid(pod), pid, &HostPort::all_of(spec(pod))).await;
+    let mut ips = Vec::new();
+    ips.extend(attached.map_err(no_sandbox)?.iter());
+    if let Some(policies) = &ctx.policies {
+        policies.attached(pod, &ips).await;
+    }
+    Ok(ips)
+}
+
+fn no_sandbox(why: impl ToString) -> Failed {
+    Failed::new("FailedCreatePodSandBox", why)
 }
 
 /// Adds the label with the pod's devices to a container.

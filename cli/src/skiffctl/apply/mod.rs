@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use super::connect::{Session, warn};
 use super::discover::{Kind, encode};
-use super::errors::{During, is_conflict, is_not_found};
+use super::errors::{During, is_conflict, is_not_found, status};
 use super::select::Selector;
 use super::target::{self, Found};
 use super::write::{self, Report};
@@ -185,31 +185,19 @@ pub(super) async fn apply(
     }
     annotate(&mut wanted)?;
     let query = options(args, args.write.field_manager.as_deref().unwrap_or(CLIENT_SIDE));
+    let is_local = args.write.dry_run == DryRun::Client;
     for attempt in 1.. {
+        // Read the live object, or create it.
         let live = match session.get(&path).await {
-            Ok(live) => live,
+            Err(error) if is_not_found(&error) && is_local => return Ok(("created", wanted)),
             Err(error) if is_not_found(&error) => {
-                if args.write.dry_run == DryRun::Client {
-                    return Ok(("created", wanted));
-                }
                 let path = kind.path(Some(namespace)) + &query;
                 return Ok(("created", session.call(Method::POST, &path, Some(&wanted)).await?));
             }
-            Err(error) => return Err(error),
+            live => live?,
         };
-        let original: Value = match live["metadata"]["annotations"][LAST_APPLIED].as_str() {
-            Some(text) => serde_json::from_str(text)
-                .context("the annotation with the last applied manifest is damaged")?,
-            None => {
-                if args.write.dry_run == DryRun::None {
-                    warn(&format!(
-                        "resource {} is missing the {LAST_APPLIED} annotation which is required by skiffctl apply. skiffctl apply should only be used on resources created declaratively by either skiffctl create --save-config or skiffctl apply. The missing annotation will be patched automatically.",
-                        kind.plural.clone() + "/" + &name
-                    ));
-                }
-                json!({})
-            }
-        };
+        // Merge three ways: the last manifest, this one, and the live object.
+        let original = last_applied(args, kind, &live)?;
         let (patch, content_type) = write::merge(kind, &original, &wanted, &live);
         if patch == json!({}) {
             return Ok(("unchanged", live));
@@ -220,27 +208,35 @@ pub(super) async fn apply(
                 bail!("{field} has another value in the cluster, and --overwrite is false");
             }
         }
-        if args.write.dry_run == DryRun::Client {
+        if is_local {
             wanted["metadata"]["uid"] = live["metadata"]["uid"].clone();
             return Ok(("configured", wanted));
         }
+        // Patch. After a conflict read again; with `--force` replace what cannot be patched.
         match session.patch(&format!("{path}{query}"), content_type, &patch).await {
-            Ok(changed) => {
-                return Ok((if changed == live { "unchanged" } else { "configured" }, changed));
-            }
+            Ok(same) if same == live => return Ok(("unchanged", same)),
             Err(error) if attempt < ATTEMPTS && is_conflict(&error) => {}
-            Err(error)
-                if args.force
-                    && super::errors::status(&error).is_some_and(|status| status.code == 422) =>
-            {
+            Err(error) if args.force && status(&error).is_some_and(|it| it.code == 422) => {
                 let old = Found { kind: kind.clone(), namespace: namespace.into(), object: live };
-                let created = recreate::one(session, old, wanted.clone(), &query).await?;
-                return Ok(("configured", created));
+                return Ok(("configured", recreate::one(session, old, wanted, &query).await?));
             }
-            Err(error) => return Err(error),
+            changed => return Ok(("configured", changed?)),
         }
     }
     bail!("others keep changing {}; try again", kind.named(&name))
+}
+
+/// The manifest of the last apply; an empty one, with a warning, if there was none.
+fn last_applied(args: &ApplyArgs, kind: &Kind, live: &Value) -> anyhow::Result<Value> {
+    let text = live["metadata"]["annotations"][LAST_APPLIED].as_str();
+    if text.is_none() && args.write.dry_run == DryRun::None {
+        let (plural, name) = (&kind.plural, skiff_api::meta::name(live));
+        warn(&format!(
+            "resource {plural}/{name} is missing the {LAST_APPLIED} annotation which is required by skiffctl apply. skiffctl apply should only be used on resources created declaratively by either skiffctl create --save-config or skiffctl apply. The missing annotation will be patched automatically."
+        ));
+    }
+    serde_json::from_str(text.unwrap_or("{}"))
+        .context("the annotation with the last applied manifest is damaged")
 }
 
 /// Query with the options of a write.
