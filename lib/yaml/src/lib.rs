@@ -82,7 +82,11 @@ fn documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
     if !text.ends_with('\n') {
         text.push('\n');
     }
-    let tree = Tree::parse_with(&text, Size::for_file(&text), dialect)?;
+    let tree = match Tree::parse_with(&text, Size::for_file(&text), dialect) {
+        Ok(tree) => tree,
+        // A JSON patch may have escapes that YAML refuses.
+        Err(error) => return serde_json::from_str(&text).map(|list| vec![list]).or(Err(error)),
+    };
     tree.documents.iter().filter(|node| !node.is_null()).map(|node| node.to_value()).collect()
 }
 

@@ -216,6 +216,11 @@ fn settings_keep_their_spelling_where_text_is_expected() {
 }
 
 #[test]
+fn a_json_patch_may_have_surrogate_pairs() {
+    assert_eq!(read_all(r#"["\ud83d\ude00"]"#).unwrap(), [json!(["😀"])]);
+}
+
+#[test]
 fn kustomize_keeps_keys_and_lets_no_merge_override_them() {
     let read = read_all_as_kustomize("y: a\non: b\nk: own\n<<: {k: base, l: base}").unwrap();
     assert_eq!(read, [json!({"y": "a", "on": "b", "k": "own", "l": "base"})]);
