@@ -18,7 +18,7 @@ use futures::stream::BoxStream;
 use kube::runtime::watcher::{self, Event};
 use kube::{Client, Resource};
 use serde::de::DeserializeOwned;
-use skiff_client::{Api, Change, Delays, Reflector, watch_with};
+use skiff_client::{Api, Change, Delays, Reflector, warnings, watch_with};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -243,7 +243,7 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     ) {
         // Passes run meanwhile and trust `revision`, which a part of a list would raise.
         let reflector = Reflector::over(kind, events).keyed(Key::of_object).whole_lists();
-        let mut reflector = reflector.list_delays(RECONNECT).warning();
+        let mut reflector = reflector.list_delays(RECONNECT).logging(warnings!());
         while let Some(change) = cancel.run_until_cancelled(reflector.next()).await {
             match change {
                 Change::Listing => {}

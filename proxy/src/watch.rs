@@ -19,7 +19,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher::Config;
 use kube::{Client, ResourceExt};
-use skiff_client::{Api, Change, Reflector, chain};
+use skiff_client::{Api, Change, Reflector, chain, warnings};
 use skiff_hostnet::nft::NftError;
 use skiff_hostnet::notices::TableNotices;
 use skiff_hostnet::pace::Pace;
@@ -72,9 +72,9 @@ impl Intake {
         let slices = Reflector::new(Api::all(client.clone()), Config::default());
         Self {
             view,
-            node: Reflector::new(Api::all(client), own).warning(),
-            services: services.keyed(name_of).warning(),
-            slices: slices.keyed(name_of).warning(),
+            node: Reflector::new(Api::all(client), own).logging(warnings!()),
+            services: services.keyed(name_of).logging(warnings!()),
+            slices: slices.keyed(name_of).logging(warnings!()),
             newest: passes::Revisions::default(),
             dirty: BTreeSet::new(),
             zone: None,

@@ -14,7 +14,7 @@ use futures::stream::BoxStream;
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher;
 use skiff_api::pod::{is_static, is_terminal, mirrored_uid, uid};
-use skiff_client::{Api, Change, Reflector};
+use skiff_client::{Api, Change, Reflector, warnings};
 use skiff_clock::after;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinSet};
@@ -169,7 +169,7 @@ impl Manager {
         let config = watcher::Config::default()
             .fields(&format!("spec.nodeName={}", self.ctx.config.node_name));
         let pods = Reflector::new(Api::all(self.ctx.client.clone()), config);
-        pods.keyed(|pod| uid(pod).to_owned()).warning()
+        pods.keyed(|pod| uid(pod).to_owned()).logging(warnings!())
     }
 
     /// Subscribes to events and then lists containers, so that no change is missed.

@@ -20,7 +20,7 @@ use kube::runtime::utils::Backoff;
 use kube::runtime::watcher::{Config, Error, Event, Result};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use crate::{Api, chain, watch};
 
@@ -46,7 +46,7 @@ pub struct Reflector<K, Id = ()> {
     listing: Option<BTreeSet<Id>>,
     is_synced: bool,
     list_error: Option<kube::Error>,
-    warns: bool,
+    log: fn(&str, String),
     /// Listed objects that wait for the end of their list; see [`Self::whole_lists`].
     held: Option<VecDeque<K>>,
     is_releasing: bool,
@@ -72,8 +72,8 @@ impl<K> Reflector<K> {
         self,
         key: impl Fn(&K) -> Id + Send + Sync + 'static,
     ) -> Reflector<K, Id> {
-        let Self { kind, events, warns, held, list_delays, .. } = self;
-        Reflector { warns, held, list_delays, ..Reflector::keyed_over(&kind, events, key) }
+        let Self { kind, events, log, held, list_delays, .. } = self;
+        Reflector { log, held, list_delays, ..Reflector::keyed_over(&kind, events, key) }
     }
 }
 
@@ -90,7 +90,7 @@ impl<K, Id: Ord> Reflector<K, Id> {
             listing: None,
             is_synced: false,
             list_error: None,
-            warns: false,
+            log: |kind, error| debug!(kind, error, "watch interrupted, will resume"),
             held: None,
             is_releasing: false,
             list_delays: None,
@@ -98,9 +98,9 @@ impl<K, Id: Ord> Reflector<K, Id> {
         }
     }
 
-    /// Logs errors as warnings. One watch of a component is enough to show an outage.
-    pub fn warning(self) -> Self {
-        Self { warns: true, ..self }
+    /// Gives the kind and each error to `log`; see [`warnings!`](crate::warnings).
+    pub fn logging(self, log: fn(&str, String)) -> Self {
+        Self { log, ..self }
     }
 
     /// Holds listed objects back until their list is complete, for a copy that others read
@@ -154,7 +154,7 @@ impl<K, Id: Ord> Reflector<K, Id> {
                 Some(Ok(Event::Apply(object))) => return Change::Put(object),
                 Some(Ok(Event::Delete(object))) => return Change::Delete(object),
                 Some(Err(error)) => {
-                    log(&self.kind, self.warns, &error);
+                    (self.log)(&self.kind, chain(&error));
                     if let Error::InitialListFailed(error) = error {
                         let delay = self.list_delays.as_mut().and_then(Delays::next);
                         self.paused_until = delay.map(|delay| Instant::now() + delay);
@@ -196,12 +196,13 @@ impl<K, Id: Ord> Reflector<K, Id> {
     }
 }
 
-fn log(kind: &str, warns: bool, error: &Error) {
-    if warns {
-        warn!(kind, error = chain(error), "watch interrupted, will resume");
-    } else {
-        debug!(kind, error = chain(error), "watch interrupted, will resume");
-    }
+/// Logs a watch's errors as warnings of the calling module, so that its log filter applies.
+/// One watch of a component is enough to show an outage.
+#[macro_export]
+macro_rules! warnings {
+    () => {
+        |kind, error| tracing::warn!(kind, error, "watch interrupted, will resume")
+    };
 }
 
 /// Delays between attempts to watch, which double up to a limit.

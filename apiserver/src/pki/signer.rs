@@ -43,7 +43,7 @@ use rcgen::{CertificateSigningRequestParams, DnType, DnValue, SanType};
 use skiff_api::conditions;
 use skiff_api::node::is_ready;
 use skiff_api::validation::names::dns1123_subdomain;
-use skiff_client::{Api, Change, Reflector};
+use skiff_client::{Api, Change, Reflector, warnings};
 
 use super::{AGENT_CLIENT_USER, Leaf, PEER_USER, Pki, ca::LEAF_VALIDITY};
 use crate::user::{BOOTSTRAPPERS, MASTERS, NODES};
@@ -97,7 +97,8 @@ pub(crate) async fn sign(
     client: Client,
 ) {
     let signer = Signer { pki, masters, api: Api::all(client.clone()), nodes: Api::all(client) };
-    let mut requests = Reflector::new(signer.api.clone(), watcher::Config::default()).warning();
+    let mut requests =
+        Reflector::new(signer.api.clone(), watcher::Config::default()).logging(warnings!());
     let mut retries: FuturesUnordered<BoxFuture<'static, String>> = FuturesUnordered::new();
     // Consecutive failures of each request. Every request in this map has one pending retry.
     let mut failures: HashMap<String, u32> = HashMap::new();

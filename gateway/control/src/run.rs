@@ -9,7 +9,7 @@ use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
 use kube::Client;
 use skiff_api::gateway::ADMIN_PORT;
-use skiff_client::{Delays, Reflector, watch_optional};
+use skiff_client::{Delays, Reflector, warnings, watch_optional};
 use skiff_gateway::server::{Options, Proxy};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -80,7 +80,7 @@ pub async fn run(
         let events = watch_optional(kind.api(&client, namespace), selection, Delays::ONE_SECOND);
         let reflector =
             Reflector::over(kind.name(), events).keyed(move |object| Key::of(kind, object));
-        reflector.warning().into_stream().map(move |change| (kind, change))
+        reflector.logging(warnings!()).into_stream().map(move |change| (kind, change))
     }));
     // Events that arrive together share one new table.
     let mut batches = watches.ready_chunks(128);

@@ -17,7 +17,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::runtime::watcher;
-use skiff_client::{Api, Reflector, chain};
+use skiff_client::{Api, Reflector, chain, warnings};
 use skiff_clock::after;
 use skiff_hostnet::nft;
 use skiff_hostnet::notices::{Interest, RouteNotices, TableNotices};
@@ -120,7 +120,7 @@ impl PodNetwork {
         };
         let mut route_notices = RouteNotices::subscribe(interest).map_err(socket)?;
         let mut table_notices = TableNotices::subscribe(TABLE).map_err(socket)?;
-        let mut nodes = nodes.warning();
+        let mut nodes = nodes.logging(warnings!());
         let mut view = NodeView::default();
         let mut transit = false;
         let mut laid = BTreeMap::new();
