@@ -193,9 +193,11 @@ impl Writer {
                 patched => return patched.map(drop),
             }
         }
-        api.create(&PostParams::default(), &event.counted(at, &self.options.host)).await?;
+        let name = event.name(&stamp(at));
+        let first = event.counted(name.clone(), at, &self.options.host);
+        api.create(&PostParams::default(), &first).await?;
         make_room(&mut self.series, is_open);
-        self.series.insert(key, Series { name: event.name(at), count: 1, last: Instant::now() });
+        self.series.insert(key, Series { name, count: 1, last: Instant::now() });
         Ok(())
     }
 }
@@ -210,7 +212,18 @@ fn make_room<V>(remembered: &mut HashMap<u64, V>, is_of_use: impl Fn(&V) -> bool
     }
 }
 
+/// The end of an Event's name, as upstream.
+fn stamp(at: Timestamp) -> String {
+    format!("{:x}", at.as_nanosecond())
+}
+
 impl Event {
+    /// The object for a writer that reports a state and retries. Its name ends in `hash`, so the
+    /// API server refuses a repeat, also by another process.
+    pub fn unique(&self, hash: &str, at: Timestamp) -> Value {
+        json!(self.counted(self.name(hash), at, &None))
+    }
+
     /// Equal for repeats, also if the object has another revision by then.
     fn hash(&self, hasher: &RandomState) -> u64 {
         let ObjectReference { kind, namespace, name, uid, field_path, .. } = &self.regarding;
@@ -223,15 +236,15 @@ impl Event {
         self.regarding.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or("default")
     }
 
-    /// The object's name and the time, as upstream, in at most 253 characters.
-    fn name(&self, at: Timestamp) -> String {
+    /// The object's name and a suffix, in at most 253 characters.
+    fn name(&self, suffix: &str) -> String {
         let object = format!("{:.230}", self.regarding.name.as_deref().unwrap_or_default());
-        format!("{}.{:x}", object.trim_end_matches(['.', '-']), at.as_nanosecond())
+        format!("{}.{suffix}", object.trim_end_matches(['.', '-']))
     }
 
     /// The first Event of a series in the core API.
-    fn counted(&self, at: Timestamp, host: &Option<String>) -> core::Event {
-        let (name, namespace) = (Some(self.name(at)), Some(self.namespace().to_owned()));
+    fn counted(&self, name: String, at: Timestamp, host: &Option<String>) -> core::Event {
+        let (name, namespace) = (Some(name), Some(self.namespace().to_owned()));
         let component = Some(self.component.to_owned());
         core::Event {
             metadata: ObjectMeta { name, namespace, ..ObjectMeta::default() },
@@ -253,7 +266,7 @@ impl Event {
     fn with_action(&self, at: Timestamp) -> Value {
         let (action, related) = self.action.clone().unwrap_or_default();
         json!({
-            "apiVersion": "events.k8s.io/v1", "kind": "Event", "metadata": {"name": self.name(at)},
+            "apiVersion": "events.k8s.io/v1", "kind": "Event", "metadata": {"name": self.name(&stamp(at))},
             "type": format!("{:?}", self.severity), "reason": self.reason, "action": action,
             "note": self.message[..self.message.floor_char_boundary(MAX_NOTE)],
             "eventTime": MicroTime(at), "regarding": self.regarding, "related": related,

@@ -11,9 +11,12 @@ mod route;
 
 use std::net::IpAddr;
 
+use k8s_openapi::api::core::v1::ObjectReference;
 use serde_json::{Value, json};
 use skiff_api::gateway::{HOST_PORTS, NAME, short_hash};
 use skiff_api::meta;
+use skiff_client::Event;
+use skiff_client::Severity::Warning;
 
 use self::address::{Bound, Reach};
 use self::conditions::Conditions;
@@ -135,16 +138,18 @@ impl View<'_> {
 
     fn event(&self, key: &Key, object: &Value, warning: &Problem) -> Write {
         let hash = short_hash(&format!("{}{}", object["metadata"], warning.message));
-        let name = format!("{:.200}", key.name);
-        Write::Event(json!({
-            "metadata": {"namespace": key.namespace, "name": format!("{}.{hash}", name.trim_end_matches(['.', '-']))},
-            "involvedObject": {
-                "apiVersion": key.kind.api_version(), "kind": key.kind.name(),
-                "namespace": key.namespace, "name": key.name, "uid": meta::uid(object),
-            },
-            "type": "Warning", "reason": warning.reason, "message": format!("{:.1000}", warning.message),
-            "source": {"component": NAME}, "count": 1, "firstTimestamp": self.now, "lastTimestamp": self.now,
-        }))
+        let regarding = ObjectReference {
+            api_version: Some(key.kind.api_version()),
+            kind: Some(key.kind.name().into()),
+            namespace: Some(key.namespace.to_string()),
+            name: Some(key.name.to_string()),
+            uid: Some(meta::uid(object).into()),
+            ..ObjectReference::default()
+        };
+        let (reason, message) = (warning.reason.into(), format!("{:.1000}", warning.message));
+        let event =
+            Event { component: NAME, regarding, severity: Warning, reason, message, action: None };
+        Write::Event(event.unique(&hash, self.now.parse().unwrap_or_default()))
     }
 }
 
