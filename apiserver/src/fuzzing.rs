@@ -1,6 +1,6 @@
 //! Entry points for fuzzing: one function per kind of untrusted input.
 //!
-//! None may panic, hang or grow without bound, whatever it is given. `fuzz/`
+//! None may panic, hang or grow without bound, whatever it is given. `tests/fuzz/`
 //! drives them for hours, the tests below for a moment.
 
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@
 //! milestone was reached. [`trace`] turns the result into steps with advice, for
 //! `skiffctl trace`, the dashboard and [`otlp`].
 //!
-//! The API server does all I/O. The dashboard's own files are in `page/`.
+//! The API server does all I/O. The dashboard's own files are in `dashboard/`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]

@@ -18,7 +18,7 @@ pub static FILES: &[(&str, &str)] = files! {
 /// One file of the page.
 #[derive(Debug, Clone, Copy)]
 pub struct File {
-    /// Its name in `page/`.
+    /// Its name in `dashboard/`.
     pub name: &'static str,
     /// Its `Content-Type`.
     pub media_type: &'static str,

@@ -18,9 +18,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 static CLUSTER: Shared<Cluster> = Shared::new(Cluster::up);
 
 fn docker(arguments: &[&str]) -> String {
-    let mut command = Command::new("docker");
-    command.args(arguments);
-    run(command, None).ok()
+    skiff_tests::docker(arguments).ok()
 }
 
 /// Runs `kubectl`, its words separated by spaces.

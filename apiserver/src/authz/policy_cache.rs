@@ -15,13 +15,14 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Attributes, Decision, MASTERS, gateway,
+    Attributes, Decision, gateway,
     node::{self, NodeGraph},
     rbac::{self, Policy},
 };
 use crate::object_keys::split;
 use crate::stored::decode;
 use crate::stored::object::{self, Wanted};
+use crate::user::MASTERS;
 
 const CLUSTER_ROLES: &str = "/rbac.authorization.k8s.io/clusterroles/";
 

@@ -95,12 +95,7 @@ impl ServerCertVerifier for Trust {
         if let Self::Unchecked = self {
             return Ok(HandshakeSignatureValid::assertion());
         }
-        verify_tls12_signature(
-            message,
-            leaf,
-            signature,
-            &PROVIDER.signature_verification_algorithms,
-        )
+        verify_tls12_signature(message, leaf, signature, algorithms())
     }
 
     fn verify_tls13_signature(
@@ -112,17 +107,16 @@ impl ServerCertVerifier for Trust {
         if let Self::Unchecked = self {
             return Ok(HandshakeSignatureValid::assertion());
         }
-        verify_tls13_signature(
-            message,
-            leaf,
-            signature,
-            &PROVIDER.signature_verification_algorithms,
-        )
+        verify_tls13_signature(message, leaf, signature, algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        PROVIDER.signature_verification_algorithms.supported_schemes()
+        algorithms().supported_schemes()
     }
+}
+
+pub(crate) fn algorithms() -> &'static rustls::crypto::WebPkiSupportedAlgorithms {
+    &PROVIDER.signature_verification_algorithms
 }
 
 impl fmt::Debug for Trust {
@@ -142,8 +136,7 @@ fn check_chain(
     if roots.is_empty() {
         return Err(CertificateError::UnknownIssuer.into());
     }
-    let (leaf, algorithms) =
-        (ParsedCertificate::try_from(leaf)?, PROVIDER.signature_verification_algorithms.all);
+    let (leaf, algorithms) = (ParsedCertificate::try_from(leaf)?, algorithms().all);
     verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, algorithms)
 }
 
