@@ -17,7 +17,6 @@
 //! Left out: any store of its own. All state is in the API, in Docker's labels,
 //! and in files under the data directory.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 // Times are added by `time`, which cannot panic.
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 

@@ -1,7 +1,6 @@
 //! Kubernetes API kinds as data and pure functions: defaults, validation,
 //! patches, selectors, tables, OpenAPI. No I/O, no HTTP, no clock.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 pub mod catalogue;

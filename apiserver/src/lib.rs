@@ -6,7 +6,6 @@
 //! registry. The registry works from the catalogue of kinds and has no handlers
 //! for single kinds.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 pub mod config;

@@ -4,7 +4,6 @@
 //! flags, checks the machine, starts the components and waits. Cluster logic
 //! belongs to the components.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod manual;

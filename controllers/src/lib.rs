@@ -23,7 +23,6 @@
 //! `context`. The permissions of all controllers are in
 //! `apiserver/src/authz/bootstrap/controllers.rs`.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 // Delays come from objects: `skiff_clock::after` and `skiff_clock::later` add them to a time.
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 

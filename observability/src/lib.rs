@@ -7,7 +7,6 @@
 //!
 //! The API server does all I/O. The dashboard's own files are in `dashboard/`.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 pub mod kind;

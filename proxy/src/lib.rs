@@ -12,7 +12,6 @@
 //!
 //! Left out: requests to Docker.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 pub mod view;

@@ -15,7 +15,6 @@
 //! A decision looks again only at nodes that have changed (`assessment`), and in a large
 //! cluster only at a part of them (`sampling`).
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod run;

@@ -16,7 +16,6 @@
 //! the applied state to `state` and `snapshot_file`, and `disk` loads
 //! everything at the next start.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod types;

@@ -24,7 +24,6 @@
 //! Kubernetes' functions that need to know its objects (quantities, named formats and
 //! the authorizer) are in `skiff-api`, which adds them as a library.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod ast;

@@ -25,8 +25,6 @@
 //! `Api<DynamicObject>` and `PartialObjectMeta` of `kube` do that and are compiled
 //! only once.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
-
 mod api;
 mod cache;
 mod compat;

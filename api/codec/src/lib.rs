@@ -5,8 +5,6 @@
 //! links to the copy in one of its dependencies. So [`decode`] and [`encode`] are never inlined,
 //! and [`TYPES`] instantiates them here. Any other type works too, with a copy of its own.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
-
 mod pod;
 pub mod schemas;
 mod types;

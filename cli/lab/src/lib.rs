@@ -14,8 +14,6 @@
 //! Left out: any knowledge of Kubernetes. A lab starts programs with command
 //! lines; the caller asks the API whether a node is Ready.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
-
 pub mod plan;
 
 pub mod netns;

@@ -1,7 +1,5 @@
 //! Arithmetic on times that cannot panic, deadlines, and a notification when the clock is set.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
-
 mod arithmetic;
 mod watch;
 

@@ -9,8 +9,6 @@
 //! [`remove_tree`] is the only way to delete a directory tree, and [`data_dir`] knows
 //! which files are Skiff's to delete.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
-
 pub mod data_dir;
 mod remove;
 pub mod tree;

@@ -8,8 +8,6 @@
 //! Where one document is expected, Kubernetes ignores further ones; this reader refuses them
 //! unless they are empty. It takes a few valid texts that Kubernetes refuses, such as `[a?b]`.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
-
 mod events;
 mod mask;
 mod node;

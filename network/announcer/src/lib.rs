@@ -12,7 +12,6 @@
 //!
 //! Left out: assigning addresses, which a controller does, and BGP.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod view;

@@ -12,8 +12,6 @@
 //! Everything applies to the network namespace of the calling thread. Left out: the
 //! desired tables, routes and settings, which the callers own.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
-
 pub mod flows;
 pub mod local;
 mod messages;

@@ -18,7 +18,6 @@
 //!
 //! Left out: network policies, and the service range, which the proxy owns.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod address;

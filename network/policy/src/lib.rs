@@ -11,7 +11,6 @@
 //!
 //! Left out: pods in the host's network, which count as their node.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod policy;
