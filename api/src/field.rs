@@ -135,6 +135,13 @@ impl Errors {
         self.push(path, FieldReason::Required, Value::Null, detail.into());
     }
 
+    /// Reports an empty text as a required field.
+    pub(crate) fn non_empty(&mut self, text: &str, path: &Path<'_>) {
+        if text.is_empty() {
+            self.required(path, "");
+        }
+    }
+
     /// The value breaks a rule of its format or range.
     pub fn invalid(&mut self, path: &Path<'_>, value: impl Into<Value>, detail: impl Into<String>) {
         self.push(path, FieldReason::Invalid, value.into(), detail.into());

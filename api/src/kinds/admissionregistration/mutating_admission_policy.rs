@@ -59,9 +59,7 @@ impl Validate for MutatingAdmissionPolicy {
         if let Some(kind) = &spec.param_kind {
             let path = SPEC.child("paramKind");
             for (field, value) in [("apiVersion", &kind.api_version), ("kind", &kind.kind)] {
-                if text(value).is_empty() {
-                    errors.required(&path.child(field), "");
-                }
+                errors.non_empty(text(value), &path.child(field));
             }
         }
         match &spec.match_constraints {

@@ -54,9 +54,7 @@ impl Validate for ValidatingAdmissionPolicy {
         if let Some(kind) = &spec.param_kind {
             let path = SPEC.child("paramKind");
             for (field, value) in [("apiVersion", &kind.api_version), ("kind", &kind.kind)] {
-                if text(value).is_empty() {
-                    errors.required(&path.child(field), "");
-                }
+                errors.non_empty(text(value), &path.child(field));
             }
         }
         match &spec.match_constraints {
@@ -113,9 +111,7 @@ impl Validate for ValidatingAdmissionPolicy {
         let path = SPEC.child("auditAnnotations");
         for (index, annotation) in annotations.iter().enumerate() {
             let path = path.index(index);
-            if annotation.key.is_empty() {
-                errors.required(&path.child("key"), "");
-            }
+            errors.non_empty(&annotation.key, &path.child("key"));
             if annotation.value_expression.trim().is_empty() {
                 errors.required(&path.child("valueExpression"), "valueExpression is not specified");
             } else if let Err(err) =

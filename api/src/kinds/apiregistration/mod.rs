@@ -106,9 +106,7 @@ fn backend(errors: &mut Errors, spec: &APIServiceSpec) {
     };
     let path = SPEC.child("service");
     for (field, value) in [("namespace", &service.namespace), ("name", &service.name)] {
-        if text(value).is_empty() {
-            errors.required(&path.child(field), "");
-        }
+        errors.non_empty(text(value), &path.child(field));
     }
     if let Some(port) = service.port.filter(|port| !(1..=65_535).contains(port)) {
         errors.invalid(

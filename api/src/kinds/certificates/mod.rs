@@ -177,9 +177,7 @@ fn conditions(errors: &mut Errors, conditions: &[CertificateSigningRequestCondit
     let mut seen = HashSet::new();
     for (index, condition) in conditions.iter().enumerate() {
         let path = path.index(index);
-        if condition.type_.is_empty() {
-            errors.required(&path.child("type"), "");
-        }
+        errors.non_empty(&condition.type_, &path.child("type"));
         let status = condition.status.as_str();
         if status.is_empty() {
             errors.required(&path.child("status"), "");

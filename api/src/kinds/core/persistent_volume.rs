@@ -146,9 +146,7 @@ fn volume_sources(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     }
     if let Some(source) = &spec.csi {
         volume::csi_driver(errors, &source.driver, &SPEC.child("csi.driver"));
-        if source.volume_handle.is_empty() {
-            errors.required(&SPEC.child("csi.volumeHandle"), "");
-        }
+        errors.non_empty(&source.volume_handle, &SPEC.child("csi.volumeHandle"));
     }
 }
 

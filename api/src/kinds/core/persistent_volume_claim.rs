@@ -142,9 +142,7 @@ pub(crate) fn claim_spec(errors: &mut Errors, spec: &PersistentVolumeClaimSpec, 
     if let Some(source) = &spec.data_source {
         let path = path.child("dataSource");
         for (field, value) in [("name", &source.name), ("kind", &source.kind)] {
-            if value.is_empty() {
-                errors.required(&path.child(field), "");
-            }
+            errors.non_empty(value, &path.child(field));
         }
         if text(&source.api_group).is_empty() && source.kind != "PersistentVolumeClaim" {
             let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";

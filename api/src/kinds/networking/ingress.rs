@@ -147,9 +147,7 @@ fn ingress_backend(errors: &mut Errors, backend: &IngressBackend, path: &Path<'_
         (Some(resource), None) => {
             let path = path.child("resource");
             for (field, value) in [("kind", &resource.kind), ("name", &resource.name)] {
-                if value.is_empty() {
-                    errors.required(&path.child(field), "");
-                }
+                errors.non_empty(value, &path.child(field));
             }
         }
         (None, Some(service)) => {

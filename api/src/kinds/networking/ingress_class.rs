@@ -43,9 +43,7 @@ impl Validate for IngressClass {
         let Some(parameters) = &spec.parameters else { return };
         let path = SPEC.child("parameters");
         for (field, value) in [("kind", &parameters.kind), ("name", &parameters.name)] {
-            if value.is_empty() {
-                errors.required(&path.child(field), "");
-            }
+            errors.non_empty(value, &path.child(field));
         }
         let scope = parameters.scope.as_deref();
         errors.required_one_of(&path.child("scope"), scope, &["Cluster", "Namespace"]);

@@ -34,9 +34,7 @@ impl Validate for IPAddress {
         for (field, value) in
             [("resource", &spec.parent_ref.resource), ("name", &spec.parent_ref.name)]
         {
-            if value.is_empty() {
-                errors.required(&path.child(field), "");
-            }
+            errors.non_empty(value, &path.child(field));
         }
     }
 

@@ -77,9 +77,7 @@ pub(super) fn subjects(errors: &mut Errors, subjects: &[Subject], namespaced: bo
     let path = Path::root("subjects");
     for (index, subject) in subjects.iter().enumerate() {
         let path = path.index(index);
-        if subject.name.is_empty() {
-            errors.required(&path.child("name"), "");
-        }
+        errors.non_empty(&subject.name, &path.child("name"));
         let group = text(&subject.api_group);
         match subject.kind.as_str() {
             "ServiceAccount" => {

@@ -42,9 +42,7 @@ impl Validate for ResourceSlice {
             errors.invalid_each(&path, &spec.driver, messages);
         }
         let pool = SPEC.child("pool");
-        if spec.pool.name.is_empty() {
-            errors.required(&pool.child("name"), "");
-        }
+        errors.non_empty(&spec.pool.name, &pool.child("name"));
         if spec.pool.resource_slice_count <= 0 {
             let (path, given) = (pool.child("resourceSliceCount"), spec.pool.resource_slice_count);
             errors.invalid(&path, given, "must be greater than zero");

@@ -37,9 +37,7 @@ impl Validate for VolumeAttachment {
     fn validate(errors: &mut Errors, attachment: &Self) {
         let spec = &attachment.spec;
         volume::csi_driver(errors, &spec.attacher, &SPEC.child("attacher"));
-        if spec.node_name.is_empty() {
-            errors.required(&SPEC.child("nodeName"), "");
-        }
+        errors.non_empty(&spec.node_name, &SPEC.child("nodeName"));
         let path = SPEC.child("source");
         let named = !text(&spec.source.persistent_volume_name).is_empty();
         match (named, spec.source.inline_volume_spec.is_some()) {

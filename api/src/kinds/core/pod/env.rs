@@ -107,9 +107,7 @@ fn value_from(errors: &mut Errors, source: &EnvVarSource, has_value: bool, path:
         for (field, value) in
             [("key", &file.key), ("path", &file.path), ("volumeName", &file.volume_name)]
         {
-            if value.is_empty() {
-                errors.required(&path.child(field), "");
-            }
+            errors.non_empty(value, &path.child(field));
         }
         descending_path(errors, &file.path, &path.child("path"));
     }
@@ -125,9 +123,7 @@ fn value_from(errors: &mut Errors, source: &EnvVarSource, has_value: bool, path:
 }
 
 fn key_ref(errors: &mut Errors, name: &str, key: &str, path: &Path<'_>) {
-    if name.is_empty() {
-        errors.required(&path.child("name"), "");
-    }
+    errors.non_empty(name, &path.child("name"));
     if key.is_empty() {
         errors.required(&path.child("key"), "");
     } else {
@@ -151,9 +147,7 @@ pub(super) fn sources(errors: &mut Errors, sources: &[EnvFromSource], path: &Pat
         for (field, name) in references {
             let Some(name) = name else { continue };
             count += 1;
-            if name.is_empty() {
-                errors.required(&item.child(field).child("name"), "");
-            }
+            errors.non_empty(name, &item.child(field).child("name"));
         }
         match count {
             0 => {

@@ -26,9 +26,7 @@ pub(super) fn volume_mounts(
             errors.not_found(&path.child("name"), mount.name.as_str());
         }
         let target = mount.mount_path.as_str();
-        if target.is_empty() {
-            errors.required(&path.child("mountPath"), "");
-        }
+        errors.non_empty(target, &path.child("mountPath"));
         if !seen.insert(target) {
             errors.invalid(&path.child("mountPath"), target, "must be unique");
         }

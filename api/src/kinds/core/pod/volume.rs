@@ -96,7 +96,7 @@ fn sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
     }
     if let Some(source) = &volume.config_map {
         let path = path.child("configMap");
-        required(errors, &source.name, &path.child("name"));
+        errors.non_empty(&source.name, &path.child("name"));
         mode(errors, source.default_mode, &path.child("defaultMode"));
         items(errors, list(&source.items), &path.child("items"));
     }
@@ -115,7 +115,7 @@ fn sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
     }
     if let Some(source) = &volume.persistent_volume_claim {
         let path = path.child("persistentVolumeClaim");
-        required(errors, &source.claim_name, &path.child("claimName"));
+        errors.non_empty(&source.claim_name, &path.child("claimName"));
     }
     if let Some(source) = &volume.ephemeral {
         let path = path.child("ephemeral.volumeClaimTemplate");
@@ -128,7 +128,7 @@ fn sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
     }
     if let Some(source) = &volume.image {
         let path = path.child("image");
-        required(errors, text(&source.reference), &path.child("reference"));
+        errors.non_empty(text(&source.reference), &path.child("reference"));
         errors.one_of(
             &path.child("pullPolicy"),
             source.pull_policy.as_deref(),
@@ -146,14 +146,14 @@ fn remote_sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
         csi_driver(errors, &source.driver, &path.child("csi.driver"));
     }
     if let Some(source) = &volume.git_repo {
-        required(errors, &source.repository, &path.child("gitRepo.repository"));
+        errors.non_empty(&source.repository, &path.child("gitRepo.repository"));
         let directory = text(&source.directory);
         descending_path(errors, directory, &path.child("gitRepo.directory"));
     }
     if let Some(source) = &volume.iscsi {
         let path = path.child("iscsi");
-        required(errors, &source.target_portal, &path.child("targetPortal"));
-        required(errors, &source.iqn, &path.child("iqn"));
+        errors.non_empty(&source.target_portal, &path.child("targetPortal"));
+        errors.non_empty(&source.iqn, &path.child("iqn"));
         errors.in_range(&path.child("lun"), source.lun, 0, 255);
     }
     for (field, value) in [
@@ -174,14 +174,8 @@ fn remote_sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
         ("portworxVolume.volumeID", volume.portworx_volume.as_ref().map(|s| &s.volume_id)),
     ] {
         if let Some(value) = value {
-            required(errors, value, &path.child(field));
+            errors.non_empty(value, &path.child(field));
         }
-    }
-}
-
-fn required(errors: &mut Errors, value: &str, path: &Path<'_>) {
-    if value.is_empty() {
-        errors.required(path, "");
     }
 }
 
@@ -207,8 +201,8 @@ pub(crate) fn host_path(errors: &mut Errors, source: &HostPathVolumeSource, path
 
 /// Checks an NFS export.
 pub(crate) fn nfs(errors: &mut Errors, server: &str, export: &str, path: &Path<'_>) {
-    required(errors, server, &path.child("server"));
-    required(errors, export, &path.child("path"));
+    errors.non_empty(server, &path.child("server"));
+    errors.non_empty(export, &path.child("path"));
     if !export.starts_with('/') {
         errors.invalid(&path.child("path"), export, "must be an absolute path");
     }
@@ -237,7 +231,7 @@ fn mode(errors: &mut Errors, mode: Option<i32>, path: &Path<'_>) {
 fn items(errors: &mut Errors, items: &[KeyToPath], path: &Path<'_>) {
     for (index, item) in items.iter().enumerate() {
         let path = path.index(index);
-        required(errors, &item.key, &path.child("key"));
+        errors.non_empty(&item.key, &path.child("key"));
         file_path(errors, &item.path, &path.child("path"));
         mode(errors, item.mode, &path.child("mode"));
     }
@@ -286,14 +280,14 @@ fn projections(errors: &mut Errors, sources: &[VolumeProjection], path: &Path<'_
         if let Some(secret) = &source.secret {
             count += 1;
             let path = path.child("secret");
-            required(errors, &secret.name, &path.child("name"));
+            errors.non_empty(&secret.name, &path.child("name"));
             items(errors, list(&secret.items), &path.child("items"));
             paths.extend(list(&secret.items).iter().map(|item| item.path.as_str()));
         }
         if let Some(map) = &source.config_map {
             count += 1;
             let path = path.child("configMap");
-            required(errors, &map.name, &path.child("name"));
+            errors.non_empty(&map.name, &path.child("name"));
             items(errors, list(&map.items), &path.child("items"));
             paths.extend(list(&map.items).iter().map(|item| item.path.as_str()));
         }
