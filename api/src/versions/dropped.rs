@@ -6,6 +6,8 @@
 //! [`super::without_successor`]. Left out: alpha versions that were off by default and
 //! that no released chart used.
 
+use std::ops::Range;
+
 use serde_json::Value;
 
 use super::convert::{
@@ -38,6 +40,21 @@ pub(super) struct Moved {
     pub(super) from_current: fn(&mut Value),
     /// Whether the dropped version accepted objects with this error.
     pub(super) allows: fn(&FieldError) -> bool,
+}
+
+/// A group version that was deprecated in the first of `releases`, and removed at their end.
+const fn dropped(
+    group: &'static str,
+    version: &'static str,
+    releases: Range<&'static str>,
+) -> Dropped {
+    Dropped { group, version, deprecated: releases.start, removed: releases.end, kinds: &[] }
+}
+
+impl Dropped {
+    const fn with(self, kinds: &'static [Moved]) -> Self {
+        Self { kinds, ..self }
+    }
 }
 
 /// A kind that is the same in both versions.
@@ -123,421 +140,173 @@ const CLAIM_TEMPLATES: Moved =
     reshaped(DEVICES, "resourceclaimtemplates", devices::claim_to_v1, devices::claim_from_v1);
 
 pub(super) const DROPPED: &[Dropped] = &[
-    Dropped {
-        group: "apps",
-        version: "v1beta2",
-        deprecated: "v1.9",
-        removed: "v1.16",
-        kinds: &[
-            renamed("apps", "controllerrevisions"),
-            renamed("apps", "daemonsets"),
-            renamed("apps", "deployments"),
-            renamed("apps", "replicasets"),
-            renamed("apps", "statefulsets"),
-        ],
-    },
-    Dropped {
-        group: "apps",
-        version: "v1beta1",
-        deprecated: "v1.8",
-        removed: "v1.16",
-        kinds: &[
-            renamed("apps", "controllerrevisions"),
-            workload("deployments"),
-            workload("statefulsets"),
-        ],
-    },
-    Dropped {
-        group: "apps",
-        version: "v1alpha1",
-        deprecated: "v1.5",
-        removed: "v1.5",
-        kinds: &[Moved {
-            called: Some(("PetSet", "petsets", "petset")),
-            ..workload("statefulsets")
-        }],
-    },
-    Dropped {
-        group: "extensions",
-        version: "v1beta1",
-        deprecated: "v1.8",
-        removed: "v1.16",
-        kinds: &[workload("daemonsets"), workload("deployments"), workload("replicasets")],
-    },
-    Dropped {
-        group: "extensions",
-        version: "v1beta1",
-        deprecated: "v1.9",
-        removed: "v1.16",
-        kinds: &[renamed(NETWORKING, "networkpolicies")],
-    },
-    Dropped {
-        group: "extensions",
-        version: "v1beta1",
-        deprecated: "v1.14",
-        removed: "v1.22",
-        kinds: &[INGRESSES],
-    },
-    Dropped {
-        group: "extensions",
-        version: "v1beta1",
-        deprecated: "v1.2",
-        removed: "v1.6",
-        kinds: &[autoscaler(hpa::extensions_to_v2, hpa::v2_to_extensions)],
-    },
-    Dropped {
-        group: "extensions",
-        version: "v1beta1",
-        deprecated: "v1.5",
-        removed: "v1.6",
-        kinds: &[reshaped("batch", "jobs", jobs::to_batch, jobs::from_batch)],
-    },
-    Dropped {
-        group: "autoscaling",
-        version: "v2beta2",
-        deprecated: "v1.23",
-        removed: "v1.26",
-        kinds: &[Moved { version: "v2", ..renamed("autoscaling", "horizontalpodautoscalers") }],
-    },
-    Dropped {
-        group: "autoscaling",
-        version: "v2beta1",
-        deprecated: "v1.22",
-        removed: "v1.25",
-        kinds: &[autoscaler(hpa::v2beta1_to_v2, hpa::v2_to_v2beta1)],
-    },
-    Dropped {
-        group: "batch",
-        version: "v1beta1",
-        deprecated: "v1.21",
-        removed: "v1.25",
-        kinds: &[CRON_JOBS],
-    },
-    Dropped {
-        group: "batch",
-        version: "v2alpha1",
-        deprecated: "v1.8",
-        removed: "v1.21",
-        kinds: &[
-            CRON_JOBS,
-            Moved { called: Some(("ScheduledJob", "scheduledjobs", "scheduledjob")), ..CRON_JOBS },
-        ],
-    },
-    Dropped {
-        group: NETWORKING,
-        version: "v1beta1",
-        deprecated: "v1.19",
-        removed: "v1.22",
-        kinds: &[INGRESSES, renamed(NETWORKING, "ingressclasses")],
-    },
-    Dropped {
-        group: NETWORKING,
-        version: "v1beta1",
-        deprecated: "v1.34",
-        removed: "v1.37",
-        kinds: &[renamed(NETWORKING, "ipaddresses"), renamed(NETWORKING, "servicecidrs")],
-    },
-    Dropped {
-        group: "policy",
-        version: "v1beta1",
-        deprecated: "v1.21",
-        removed: "v1.25",
-        kinds: &[Moved {
-            to_current: budget::to_v1,
-            from_current: budget::from_v1,
-            ..renamed("policy", "poddisruptionbudgets")
-        }],
-    },
-    Dropped {
-        group: RBAC,
-        version: "v1beta1",
-        deprecated: "v1.17",
-        removed: "v1.22",
-        kinds: &[
-            renamed(RBAC, "clusterrolebindings"),
-            renamed(RBAC, "clusterroles"),
-            renamed(RBAC, "rolebindings"),
-            renamed(RBAC, "roles"),
-        ],
-    },
-    Dropped {
-        group: RBAC,
-        version: "v1alpha1",
-        deprecated: "v1.17",
-        removed: "v1.23",
-        kinds: &[
-            binding("clusterrolebindings"),
-            renamed(RBAC, "clusterroles"),
-            binding("rolebindings"),
-            renamed(RBAC, "roles"),
-        ],
-    },
-    Dropped {
-        group: STORAGE,
-        version: "v1beta1",
-        deprecated: "v1.19",
-        removed: "v1.22",
-        kinds: &[
-            renamed(STORAGE, "csidrivers"),
-            renamed(STORAGE, "storageclasses"),
-            renamed(STORAGE, "volumeattachments"),
-        ],
-    },
-    Dropped {
-        group: STORAGE,
-        version: "v1beta1",
-        deprecated: "v1.17",
-        removed: "v1.22",
-        kinds: &[renamed(STORAGE, "csinodes")],
-    },
-    Dropped {
-        group: STORAGE,
-        version: "v1beta1",
-        deprecated: "v1.24",
-        removed: "v1.27",
-        kinds: &[renamed(STORAGE, "csistoragecapacities")],
-    },
-    Dropped {
-        group: STORAGE,
-        version: "v1beta1",
-        deprecated: "v1.34",
-        removed: "v1.37",
-        kinds: &[renamed(STORAGE, "volumeattributesclasses")],
-    },
-    Dropped {
-        group: STORAGE,
-        version: "v1alpha1",
-        deprecated: "v1.21",
-        removed: "v1.24",
-        kinds: &[renamed(STORAGE, "csistoragecapacities"), renamed(STORAGE, "volumeattachments")],
-    },
-    Dropped {
-        group: STORAGE,
-        version: "v1alpha1",
-        deprecated: "v1.32",
-        removed: "v1.35",
-        kinds: &[renamed(STORAGE, "volumeattributesclasses")],
-    },
-    Dropped {
-        group: ADMISSION,
-        version: "v1beta1",
-        deprecated: "v1.16",
-        removed: "v1.22",
-        kinds: &[
-            webhook("mutatingwebhookconfigurations"),
-            webhook("validatingwebhookconfigurations"),
-        ],
-    },
-    Dropped {
-        group: ADMISSION,
-        version: "v1beta1",
-        deprecated: "v1.31",
-        removed: "v1.34",
-        kinds: &[
-            renamed(ADMISSION, "validatingadmissionpolicies"),
-            renamed(ADMISSION, "validatingadmissionpolicybindings"),
-        ],
-    },
-    Dropped {
-        group: ADMISSION,
-        version: "v1alpha1",
-        deprecated: "v1.29",
-        removed: "v1.32",
-        kinds: &[
-            renamed(ADMISSION, "validatingadmissionpolicies"),
-            renamed(ADMISSION, "validatingadmissionpolicybindings"),
-        ],
-    },
-    Dropped {
-        group: ADMISSION,
-        version: "v1alpha1",
-        deprecated: "v1.35",
-        removed: "v1.38",
-        kinds: &[
-            Moved { version: "v1beta1", ..renamed(ADMISSION, "mutatingadmissionpolicies") },
-            Moved { version: "v1beta1", ..renamed(ADMISSION, "mutatingadmissionpolicybindings") },
-        ],
-    },
-    Dropped {
-        group: "apiextensions.k8s.io",
-        version: "v1beta1",
-        deprecated: "v1.16",
-        removed: "v1.22",
-        kinds: &[Moved {
-            allows: definitions::allows,
-            ..reshaped(
-                "apiextensions.k8s.io",
-                "customresourcedefinitions",
-                definitions::to_v1,
-                definitions::from_v1,
-            )
-        }],
-    },
-    Dropped {
-        group: "apiregistration.k8s.io",
-        version: "v1beta1",
-        deprecated: "v1.19",
-        removed: "v1.22",
-        kinds: &[renamed("apiregistration.k8s.io", "apiservices")],
-    },
-    Dropped {
-        group: "authentication.k8s.io",
-        version: "v1beta1",
-        deprecated: "v1.19",
-        removed: "v1.22",
-        kinds: &[renamed("authentication.k8s.io", "tokenreviews")],
-    },
-    Dropped {
-        group: "authentication.k8s.io",
-        version: "v1beta1",
-        deprecated: "v1.30",
-        removed: "v1.33",
-        kinds: &[renamed("authentication.k8s.io", "selfsubjectreviews")],
-    },
-    Dropped {
-        group: "authorization.k8s.io",
-        version: "v1beta1",
-        deprecated: "v1.19",
-        removed: "v1.22",
-        kinds: &[
-            review("localsubjectaccessreviews"),
-            renamed("authorization.k8s.io", "selfsubjectaccessreviews"),
-            renamed("authorization.k8s.io", "selfsubjectrulesreviews"),
-            review("subjectaccessreviews"),
-        ],
-    },
-    Dropped {
-        group: "certificates.k8s.io",
-        version: "v1beta1",
-        deprecated: "v1.19",
-        removed: "v1.22",
-        kinds: &[Moved {
-            to_current: certificates::to_v1,
-            ..renamed("certificates.k8s.io", "certificatesigningrequests")
-        }],
-    },
-    Dropped {
-        group: "coordination.k8s.io",
-        version: "v1beta1",
-        deprecated: "v1.19",
-        removed: "v1.22",
-        kinds: &[renamed("coordination.k8s.io", "leases")],
-    },
-    Dropped {
-        group: "discovery.k8s.io",
-        version: "v1beta1",
-        deprecated: "v1.21",
-        removed: "v1.25",
-        kinds: &[SLICES],
-    },
-    Dropped {
-        group: "events.k8s.io",
-        version: "v1beta1",
-        deprecated: "v1.22",
-        removed: "v1.25",
-        kinds: &[reshaped("", "events", events::beta_to_core, events::from_core)],
-    },
-    Dropped {
-        group: FLOWS,
-        version: "v1beta3",
-        deprecated: "v1.29",
-        removed: "v1.32",
-        kinds: &[
-            FLOW_SCHEMAS,
-            Moved {
-                reshaped: false,
-                to_current: priority_levels::v1beta3_to_v1,
-                from_current: priority_levels::v1_to_v1beta3,
-                ..PRIORITY_LEVELS
-            },
-        ],
-    },
-    Dropped {
-        group: FLOWS,
-        version: "v1beta2",
-        deprecated: "v1.26",
-        removed: "v1.29",
-        kinds: &[FLOW_SCHEMAS, PRIORITY_LEVELS],
-    },
-    Dropped {
-        group: FLOWS,
-        version: "v1beta1",
-        deprecated: "v1.23",
-        removed: "v1.26",
-        kinds: &[FLOW_SCHEMAS, PRIORITY_LEVELS],
-    },
-    Dropped {
-        group: "node.k8s.io",
-        version: "v1beta1",
-        deprecated: "v1.22",
-        removed: "v1.25",
-        kinds: &[renamed("node.k8s.io", "runtimeclasses")],
-    },
-    Dropped {
-        group: "node.k8s.io",
-        version: "v1alpha1",
-        deprecated: "v1.20",
-        removed: "v1.24",
-        kinds: &[reshaped(
-            "node.k8s.io",
-            "runtimeclasses",
-            runtime_class::to_v1,
-            runtime_class::from_v1,
-        )],
-    },
-    Dropped {
-        group: SCHEDULING,
-        version: "v1beta1",
-        deprecated: "v1.14",
-        removed: "v1.22",
-        kinds: &[PRIORITY_CLASSES],
-    },
-    Dropped {
-        group: SCHEDULING,
-        version: "v1alpha1",
-        deprecated: "v1.14",
-        removed: "v1.23",
-        kinds: &[PRIORITY_CLASSES],
-    },
-    Dropped {
-        group: DEVICES,
-        version: "v1beta2",
-        deprecated: "v1.36",
-        removed: "v1.39",
-        kinds: &[
-            DEVICE_CLASSES,
-            renamed(DEVICES, "resourceclaims"),
-            renamed(DEVICES, "resourceclaimtemplates"),
-            renamed(DEVICES, "resourceslices"),
-        ],
-    },
-    Dropped {
-        group: DEVICES,
-        version: "v1beta1",
-        deprecated: "v1.35",
-        removed: "v1.38",
-        kinds: &[
-            DEVICE_CLASSES,
-            CLAIMS,
-            CLAIM_TEMPLATES,
-            reshaped(DEVICES, "resourceslices", devices::slice_to_v1, devices::slice_from_v1),
-        ],
-    },
-    Dropped {
-        group: DEVICES,
-        version: "v1alpha3",
-        deprecated: "v1.34",
-        removed: "v1.37",
-        kinds: &[
-            DEVICE_CLASSES,
-            CLAIMS,
-            CLAIM_TEMPLATES,
-            reshaped(
-                DEVICES,
-                "resourceslices",
-                devices::alpha_slice_to_v1,
-                devices::alpha_slice_from_v1,
-            ),
-        ],
-    },
+    dropped("apps", "v1beta2", "v1.9".."v1.16").with(&[
+        renamed("apps", "controllerrevisions"),
+        renamed("apps", "daemonsets"),
+        renamed("apps", "deployments"),
+        renamed("apps", "replicasets"),
+        renamed("apps", "statefulsets"),
+    ]),
+    dropped("apps", "v1beta1", "v1.8".."v1.16").with(&[
+        renamed("apps", "controllerrevisions"),
+        workload("deployments"),
+        workload("statefulsets"),
+    ]),
+    dropped("apps", "v1alpha1", "v1.5".."v1.5").with(&[Moved {
+        called: Some(("PetSet", "petsets", "petset")),
+        ..workload("statefulsets")
+    }]),
+    dropped("extensions", "v1beta1", "v1.8".."v1.16").with(&[
+        workload("daemonsets"),
+        workload("deployments"),
+        workload("replicasets"),
+    ]),
+    dropped("extensions", "v1beta1", "v1.9".."v1.16")
+        .with(&[renamed(NETWORKING, "networkpolicies")]),
+    dropped("extensions", "v1beta1", "v1.14".."v1.22").with(&[INGRESSES]),
+    dropped("extensions", "v1beta1", "v1.2".."v1.6")
+        .with(&[autoscaler(hpa::extensions_to_v2, hpa::v2_to_extensions)]),
+    dropped("extensions", "v1beta1", "v1.5".."v1.6").with(&[reshaped(
+        "batch",
+        "jobs",
+        jobs::to_batch,
+        jobs::from_batch,
+    )]),
+    dropped("autoscaling", "v2beta2", "v1.23".."v1.26")
+        .with(&[Moved { version: "v2", ..renamed("autoscaling", "horizontalpodautoscalers") }]),
+    dropped("autoscaling", "v2beta1", "v1.22".."v1.25")
+        .with(&[autoscaler(hpa::v2beta1_to_v2, hpa::v2_to_v2beta1)]),
+    dropped("batch", "v1beta1", "v1.21".."v1.25").with(&[CRON_JOBS]),
+    dropped("batch", "v2alpha1", "v1.8".."v1.21").with(&[
+        CRON_JOBS,
+        Moved { called: Some(("ScheduledJob", "scheduledjobs", "scheduledjob")), ..CRON_JOBS },
+    ]),
+    dropped(NETWORKING, "v1beta1", "v1.19".."v1.22")
+        .with(&[INGRESSES, renamed(NETWORKING, "ingressclasses")]),
+    dropped(NETWORKING, "v1beta1", "v1.34".."v1.37")
+        .with(&[renamed(NETWORKING, "ipaddresses"), renamed(NETWORKING, "servicecidrs")]),
+    dropped("policy", "v1beta1", "v1.21".."v1.25").with(&[Moved {
+        to_current: budget::to_v1,
+        from_current: budget::from_v1,
+        ..renamed("policy", "poddisruptionbudgets")
+    }]),
+    dropped(RBAC, "v1beta1", "v1.17".."v1.22").with(&[
+        renamed(RBAC, "clusterrolebindings"),
+        renamed(RBAC, "clusterroles"),
+        renamed(RBAC, "rolebindings"),
+        renamed(RBAC, "roles"),
+    ]),
+    dropped(RBAC, "v1alpha1", "v1.17".."v1.23").with(&[
+        binding("clusterrolebindings"),
+        renamed(RBAC, "clusterroles"),
+        binding("rolebindings"),
+        renamed(RBAC, "roles"),
+    ]),
+    dropped(STORAGE, "v1beta1", "v1.19".."v1.22").with(&[
+        renamed(STORAGE, "csidrivers"),
+        renamed(STORAGE, "storageclasses"),
+        renamed(STORAGE, "volumeattachments"),
+    ]),
+    dropped(STORAGE, "v1beta1", "v1.17".."v1.22").with(&[renamed(STORAGE, "csinodes")]),
+    dropped(STORAGE, "v1beta1", "v1.24".."v1.27").with(&[renamed(STORAGE, "csistoragecapacities")]),
+    dropped(STORAGE, "v1beta1", "v1.34".."v1.37")
+        .with(&[renamed(STORAGE, "volumeattributesclasses")]),
+    dropped(STORAGE, "v1alpha1", "v1.21".."v1.24")
+        .with(&[renamed(STORAGE, "csistoragecapacities"), renamed(STORAGE, "volumeattachments")]),
+    dropped(STORAGE, "v1alpha1", "v1.32".."v1.35")
+        .with(&[renamed(STORAGE, "volumeattributesclasses")]),
+    dropped(ADMISSION, "v1beta1", "v1.16".."v1.22").with(&[
+        webhook("mutatingwebhookconfigurations"),
+        webhook("validatingwebhookconfigurations"),
+    ]),
+    dropped(ADMISSION, "v1beta1", "v1.31".."v1.34").with(&[
+        renamed(ADMISSION, "validatingadmissionpolicies"),
+        renamed(ADMISSION, "validatingadmissionpolicybindings"),
+    ]),
+    dropped(ADMISSION, "v1alpha1", "v1.29".."v1.32").with(&[
+        renamed(ADMISSION, "validatingadmissionpolicies"),
+        renamed(ADMISSION, "validatingadmissionpolicybindings"),
+    ]),
+    dropped(ADMISSION, "v1alpha1", "v1.35".."v1.38").with(&[
+        Moved { version: "v1beta1", ..renamed(ADMISSION, "mutatingadmissionpolicies") },
+        Moved { version: "v1beta1", ..renamed(ADMISSION, "mutatingadmissionpolicybindings") },
+    ]),
+    dropped("apiextensions.k8s.io", "v1beta1", "v1.16".."v1.22").with(&[Moved {
+        allows: definitions::allows,
+        ..reshaped(
+            "apiextensions.k8s.io",
+            "customresourcedefinitions",
+            definitions::to_v1,
+            definitions::from_v1,
+        )
+    }]),
+    dropped("apiregistration.k8s.io", "v1beta1", "v1.19".."v1.22")
+        .with(&[renamed("apiregistration.k8s.io", "apiservices")]),
+    dropped("authentication.k8s.io", "v1beta1", "v1.19".."v1.22")
+        .with(&[renamed("authentication.k8s.io", "tokenreviews")]),
+    dropped("authentication.k8s.io", "v1beta1", "v1.30".."v1.33")
+        .with(&[renamed("authentication.k8s.io", "selfsubjectreviews")]),
+    dropped("authorization.k8s.io", "v1beta1", "v1.19".."v1.22").with(&[
+        review("localsubjectaccessreviews"),
+        renamed("authorization.k8s.io", "selfsubjectaccessreviews"),
+        renamed("authorization.k8s.io", "selfsubjectrulesreviews"),
+        review("subjectaccessreviews"),
+    ]),
+    dropped("certificates.k8s.io", "v1beta1", "v1.19".."v1.22").with(&[Moved {
+        to_current: certificates::to_v1,
+        ..renamed("certificates.k8s.io", "certificatesigningrequests")
+    }]),
+    dropped("coordination.k8s.io", "v1beta1", "v1.19".."v1.22")
+        .with(&[renamed("coordination.k8s.io", "leases")]),
+    dropped("discovery.k8s.io", "v1beta1", "v1.21".."v1.25").with(&[SLICES]),
+    dropped("events.k8s.io", "v1beta1", "v1.22".."v1.25").with(&[reshaped(
+        "",
+        "events",
+        events::beta_to_core,
+        events::from_core,
+    )]),
+    dropped(FLOWS, "v1beta3", "v1.29".."v1.32").with(&[
+        FLOW_SCHEMAS,
+        Moved {
+            reshaped: false,
+            to_current: priority_levels::v1beta3_to_v1,
+            from_current: priority_levels::v1_to_v1beta3,
+            ..PRIORITY_LEVELS
+        },
+    ]),
+    dropped(FLOWS, "v1beta2", "v1.26".."v1.29").with(&[FLOW_SCHEMAS, PRIORITY_LEVELS]),
+    dropped(FLOWS, "v1beta1", "v1.23".."v1.26").with(&[FLOW_SCHEMAS, PRIORITY_LEVELS]),
+    dropped("node.k8s.io", "v1beta1", "v1.22".."v1.25")
+        .with(&[renamed("node.k8s.io", "runtimeclasses")]),
+    dropped("node.k8s.io", "v1alpha1", "v1.20".."v1.24").with(&[reshaped(
+        "node.k8s.io",
+        "runtimeclasses",
+        runtime_class::to_v1,
+        runtime_class::from_v1,
+    )]),
+    dropped(SCHEDULING, "v1beta1", "v1.14".."v1.22").with(&[PRIORITY_CLASSES]),
+    dropped(SCHEDULING, "v1alpha1", "v1.14".."v1.23").with(&[PRIORITY_CLASSES]),
+    dropped(DEVICES, "v1beta2", "v1.36".."v1.39").with(&[
+        DEVICE_CLASSES,
+        renamed(DEVICES, "resourceclaims"),
+        renamed(DEVICES, "resourceclaimtemplates"),
+        renamed(DEVICES, "resourceslices"),
+    ]),
+    dropped(DEVICES, "v1beta1", "v1.35".."v1.38").with(&[
+        DEVICE_CLASSES,
+        CLAIMS,
+        CLAIM_TEMPLATES,
+        reshaped(DEVICES, "resourceslices", devices::slice_to_v1, devices::slice_from_v1),
+    ]),
+    dropped(DEVICES, "v1alpha3", "v1.34".."v1.37").with(&[
+        DEVICE_CLASSES,
+        CLAIMS,
+        CLAIM_TEMPLATES,
+        reshaped(
+            DEVICES,
+            "resourceslices",
+            devices::alpha_slice_to_v1,
+            devices::alpha_slice_from_v1,
+        ),
+    ]),
 ];
