@@ -208,13 +208,16 @@ spec: {containers: [{name: a, image: 'img:1'}]}
 
     #[test]
     fn a_manifest_that_a_released_version_ran_still_runs() {
-        let args = ["yes", "N", "off", "0440", "-007", "089", "1_000", "1_0.5", "0XF"];
+        let args = ["yes", "N", "off", "0440", "-007", "089", "1_000", "1_0.5", "0XF", "0b-1"];
         let fields = format!(
             "args: [{}], tty: true, securityContext: {{runAsUser: 0}}, image",
             args.join(", ")
         );
         let pod = parse(MANIFEST.replace("image", &fields).as_bytes(), Path::new("/f"), "n1");
         assert_eq!(json!(pod.unwrap().spec)["containers"][0]["args"], json!(args));
+        let labelled = MANIFEST.replace("web", "web, labels: {null: a, 1.10: b}");
+        let labels = parse(labelled.as_bytes(), Path::new("/f"), "n1").unwrap().metadata.labels;
+        assert_eq!(json!(labels), json!({"null": "a", "1.10": "b"}));
     }
 
     #[test]

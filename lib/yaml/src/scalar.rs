@@ -81,7 +81,7 @@ pub(crate) fn is_text_in_1_2(text: &str) -> bool {
         Scalar::Null => false,
         Scalar::Bool(value) => !text.eq_ignore_ascii_case(&value.to_string()),
         Scalar::Int(_) | Scalar::Float(_) => match text.trim_start_matches(['+', '-']).as_bytes() {
-            [b'0', b'X' | b'O' | b'B', ..] => true,
+            [b'0', b'X' | b'O' | b'B', ..] | [b'0', b'b', b'+' | b'-', ..] => true,
             [b'0', rest @ ..] if rest.iter().all(u8::is_ascii_digit) => !rest.is_empty(),
             _ => text.contains('_'),
         },

@@ -49,7 +49,7 @@ pub(crate) enum Dialect {
     Kubernetes,
     /// A key stays as it is written, and a merge overrides none.
     Kustomize,
-    /// Words and numbers that only YAML 1.1 knows are text.
+    /// A key stays as it is written. Words and numbers that only YAML 1.1 knows are text.
     Yaml12,
 }
 
@@ -243,9 +243,8 @@ impl Builder {
     /// the keys before it, unlike in the specification.
     fn entries(&mut self, children: &[Child]) -> Result<Vec<(String, Rc<Node>)>, Error> {
         let (mut entries, mut lines) = (Vec::new(), Vec::new());
-        let as_kustomize = self.dialect == Dialect::Kustomize;
         let mut pairs: Vec<&[Child; 2]> = children.as_chunks().0.iter().collect();
-        if as_kustomize {
+        if self.dialect == Dialect::Kustomize {
             pairs.sort_by_key(|[key, _]| !key.is_merge_key);
         }
         for [key, value] in pairs {
@@ -260,7 +259,9 @@ impl Builder {
                 continue;
             }
             let name = match &key.node.content {
-                Content::Scalar(_, text) if as_kustomize => Some(text.clone()),
+                Content::Scalar(_, text) if self.dialect != Dialect::Kubernetes => {
+                    Some(text.clone())
+                }
                 Content::Scalar(scalar, text) => scalar.to_key(text),
                 _ => None,
             };
