@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::common::{DEADLINE, Server, https, start_with};
+use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -61,8 +62,12 @@ async fn incomplete_headers_time_out() {
 #[tokio::test]
 async fn unread_responses_time_out() {
     let server = with_short_timeouts().await;
-    let mut stream = connect(&server).await;
-    let request = "GET /version HTTP/1.1\r\nHost: x\r\n\r\n".repeat(100);
+    // Large responses fill the socket's buffers with little work, also on a busy machine.
+    let maps = "/api/v1/namespaces/default/configmaps";
+    let large = json!({"metadata": {"name": "large"}, "data": {"a": "a".repeat(200_000)}});
+    server.post(maps, large).await.expect(201);
+    let mut stream = crate::bad_input::connect(&server).await;
+    let request = format!("GET {maps}/large HTTP/1.1\r\nHost: x\r\n\r\n").repeat(100);
     // The server stops reading requests while its responses are not read, so without a
     // time-out this would wait for ever.
     let asking = async { while stream.write_all(request.as_bytes()).await.is_ok() {} };

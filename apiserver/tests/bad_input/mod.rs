@@ -26,7 +26,7 @@ const YAML: &str = "application/yaml";
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// A connection of an administrator.
-async fn connect(server: &Server) -> TlsStream<TcpStream> {
+pub(crate) async fn connect(server: &Server) -> TlsStream<TcpStream> {
     let leaf = Leaf::client("admin", &["system:masters"]);
     let issued = server.server.pki().ca().issue(&leaf, jiff::Timestamp::now()).unwrap();
     https::connect(server, Some(&issued)).await.unwrap()

@@ -84,8 +84,10 @@ impl Server {
         if request.extensions().get::<UserInfo>().is_none() {
             request.extensions_mut().insert(UserInfo::new("admin", ["system:masters"]));
         }
+        // Without optimization, this document takes seconds of CPU time.
+        let deadline = if request.uri() == "/openapi/v2" { 6 * DEADLINE } else { DEADLINE };
         let answer = self.server.service().oneshot(request);
-        tokio::time::timeout(DEADLINE, answer).await.expect("an answer in time").unwrap()
+        tokio::time::timeout(deadline, answer).await.expect("an answer in time").unwrap()
     }
 
     pub async fn send(
