@@ -1,9 +1,13 @@
 //! Requirements of tests beyond Rust. A test whose requirement is missing fails; it is
 //! left out only if the user names the requirement, as in `SKIFF_TEST_SKIP=root,docker`.
 
+mod port;
+
 use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+
+pub use port::Port;
 
 const VARIABLE: &str = "SKIFF_TEST_SKIP";
 

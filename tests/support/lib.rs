@@ -69,10 +69,9 @@ pub fn eventually<T>(
     }
 }
 
-/// A TCP port of the loopback that is free now.
+/// A TCP port that stays reserved for the caller until this process ends.
 pub fn free_port() -> u16 {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0");
-    listener.and_then(|listener| listener.local_addr()).expect("a free port").port()
+    std::mem::ManuallyDrop::new(skiff_test_needs::Port::reserve()).number
 }
 
 /// Prints the name of a step, so that the output of a failed test shows its progress.

@@ -347,9 +347,9 @@ mod tests {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let waits = silent.local_addr().unwrap().port();
         let hangs_up = serve(vec![String::new()]).await;
-        let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+        let closed = skiff_test_needs::Port::reserve();
         let cases = [
-            (free, "dial tcp 127.0.0.1:PORT: connect: connection refused"),
+            (closed.number, "dial tcp 127.0.0.1:PORT: connect: connection refused"),
             (hangs_up, "EOF"),
             (waits, "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"),
         ];

@@ -49,7 +49,7 @@ impl Drop for Server {
 impl Server {
     fn start() -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
-        let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port().to_string();
+        let port = skiff_tests::free_port().to_string();
         let data_dir = dir.path().to_str().context("the path is not text")?;
         let mut command = skiff(&["server", "--data-dir", data_dir, "--api-port", &port]);
         let log = File::create(dir.path().join("log"))?;

@@ -120,7 +120,7 @@ impl Cluster {
     fn start(skiff: &Path) -> anyhow::Result<Self> {
         let dir =
             tempfile::Builder::new().prefix("skiff-bench-").disable_cleanup(true).tempdir()?;
-        let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let port = skiff_tests::free_port();
         let (process, started_in) = launch(skiff, dir.path(), port)?;
         Ok(Self { dir, skiff: skiff.to_owned(), process, started_in, port })
     }

@@ -214,8 +214,8 @@ mod tests {
         let port = taken.local_addr().unwrap().port();
         let error = need_free_port(port).unwrap_err().to_string();
         assert!(error.contains(&port.to_string()) && error.contains("--api-port"), "{error}");
-        drop(taken);
-        need_free_port(port).unwrap();
+        let unused = skiff_test_needs::Port::reserve();
+        need_free_port(unused.number).unwrap();
     }
 
     #[test]

@@ -95,8 +95,8 @@ mod tests {
         let address = listener.local_addr().unwrap();
         assert_eq!(port(address).await, Port::Open);
         assert_eq!(explain(&[address]).await, "");
-        drop(listener);
-        let told = explain(&[address]).await;
-        assert!(told.starts_with(&format!("nothing listens on port {}", address.port())), "{told}");
+        let closed = skiff_test_needs::Port::reserve();
+        let told = explain(&[closed.address()]).await;
+        assert!(told.starts_with(&format!("nothing listens on port {}", closed.number)), "{told}");
     }
 }

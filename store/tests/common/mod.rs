@@ -2,11 +2,11 @@
 
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
-use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use skiff_store::{EtcdConfig, Store};
+use skiff_test_needs::Port;
 
 /// Time-out for the start of etcd on a busy machine.
 const START_LIMIT: Duration = Duration::from_secs(30);
@@ -16,40 +16,34 @@ pub struct EtcdServer {
     process: Child,
     pub endpoint: String,
     dir: tempfile::TempDir,
-}
-
-fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    /// For clients and for peers.
+    ports: [Port; 2],
 }
 
 impl EtcdServer {
     pub fn start() -> Self {
-        Self::start_with("http", &[])
+        Self::start_with("http", Port::reserve(), &[])
     }
 
     /// Starts an etcd with TLS, configured by `flags`.
     pub fn start_tls(flags: &[&str]) -> Self {
-        Self::start_with("https", flags)
+        Self::start_with("https", Port::reserve(), flags)
     }
 
     /// Starts a cluster of two members, which needs both for its quorum.
     pub fn start_pair() -> [Self; 2] {
-        let names = ["test", "other"];
-        let peers = [free_address(), free_address()].map(|address| format!("http://{address}"));
-        let cluster = format!("test={},other={}", peers[0], peers[1]);
-        [0, 1].map(|at| {
-            let peer = &peers[at];
-            let flags = ["--name", names[at], "--initial-cluster", &cluster];
-            let urls = ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer];
-            Self::start_with("http", &[&flags[..], &urls].concat())
+        let (one, two) = (Port::reserve(), Port::reserve());
+        let cluster = format!("test=http://{},other=http://{}", one.address(), two.address());
+        [("test", one), ("other", two)].map(|(name, peer)| {
+            Self::start_with("http", peer, &["--name", name, "--initial-cluster", &cluster])
         })
     }
 
-    fn start_with(scheme: &str, flags: &[&str]) -> Self {
+    fn start_with(scheme: &str, peer: Port, flags: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let endpoint = free_address();
-        let process = spawn(dir.path(), &endpoint, scheme, flags);
-        let mut server = Self { process, endpoint, dir };
+        let ports = [Port::reserve(), peer];
+        let process = spawn(dir.path(), &ports, scheme, flags);
+        let mut server = Self { process, endpoint: ports[0].address().to_string(), dir, ports };
         server.wait();
         server
     }
@@ -65,13 +59,13 @@ impl EtcdServer {
                 memchr::memmem::find(&std::fs::read(path).unwrap(), bytes).is_some()
             })
         }
-        search(self.dir.path(), bytes)
+        search(&self.dir.path().join("data"), bytes)
     }
 
     /// Kills it with SIGKILL and starts it again with the same data.
     pub fn restart(&mut self) {
         self.kill();
-        self.process = spawn(self.dir.path(), &self.endpoint, "http", &[]);
+        self.process = spawn(self.dir.path(), &self.ports, "http", &[]);
         self.wait();
     }
 
@@ -83,7 +77,10 @@ impl EtcdServer {
     fn wait(&mut self) {
         let deadline = Instant::now() + START_LIMIT;
         while std::net::TcpStream::connect(&self.endpoint).is_err() {
-            assert!(self.process.try_wait().unwrap().is_none(), "etcd ended at its start");
+            if let Some(status) = self.process.try_wait().unwrap() {
+                let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap();
+                panic!("etcd ended at its start with {status}:\n{log}");
+            }
             assert!(Instant::now() < deadline, "etcd does not listen");
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -103,9 +100,9 @@ impl EtcdServer {
     }
 }
 
-fn spawn(dir: &std::path::Path, endpoint: &str, scheme: &str, flags: &[&str]) -> Child {
-    let client = format!("{scheme}://{endpoint}");
-    let peer = format!("http://{}", free_address());
+fn spawn(dir: &std::path::Path, ports: &[Port; 2], scheme: &str, flags: &[&str]) -> Child {
+    let client = format!("{scheme}://{}", ports[0].address());
+    let peer = format!("http://{}", ports[1].address());
     Command::new("etcd")
         .args(["--name", "test", "--log-level", "error"])
         // A single member need not wait a second before its election.
@@ -117,7 +114,7 @@ fn spawn(dir: &std::path::Path, endpoint: &str, scheme: &str, flags: &[&str]) ->
         .args(["--initial-cluster", &format!("test={peer}")])
         .args(flags)
         .stdout(Stdio::null())
-        .stderr(Stdio::null())
+        .stderr(std::fs::File::create(dir.join("log")).unwrap())
         .spawn()
         .unwrap()
 }

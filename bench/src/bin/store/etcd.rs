@@ -16,7 +16,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
 use crate::load::{self, Client, Measured, PREFIX, Row, Watch};
@@ -216,10 +216,8 @@ impl Watch for Following {
 
 /// Starts a group in `dir`, measures, and stops it.
 pub(crate) async fn measure(etcd: &Path, dir: &Path, row: Row) -> anyhow::Result<Measured> {
-    let mut addresses = Vec::new();
-    for _ in 0..row.members {
-        addresses.push((free_address().await?, free_address().await?));
-    }
+    let address = || format!("127.0.0.1:{}", skiff_tests::free_port());
+    let addresses: Vec<_> = (0..row.members).map(|_| (address(), address())).collect();
     let mut group = Vec::new();
     for number in 0..row.members {
         group.push((start(etcd, dir, &addresses, number)?, addresses[number].0.as_str()));
@@ -297,11 +295,6 @@ async fn ready(server: &mut Child, address: &str) -> anyhow::Result<bool> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-}
-
-/// An unused loopback address.
-async fn free_address() -> anyhow::Result<String> {
-    Ok(TcpListener::bind("127.0.0.1:0").await?.local_addr()?.to_string())
 }
 
 #[cfg(test)]

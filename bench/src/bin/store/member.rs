@@ -81,8 +81,7 @@ pub(crate) struct Joining {
 impl Joining {
     /// Requests a slot from the group.
     pub(crate) async fn ask(group: &Store) -> anyhow::Result<Self> {
-        // No other process takes the port before the member does.
-        let address = TcpListener::bind((HOST, 0)).await?.local_addr()?.to_string();
+        let address = format!("{HOST}:{}", skiff_tests::free_port());
         let contact = Contact { address: address.clone(), name: String::new(), promote: true };
         let id = group.change_members(Change::AddLearner { id: 0, contact }).await?;
         Ok(Self { id, address })
