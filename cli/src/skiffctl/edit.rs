@@ -85,7 +85,7 @@ async fn edit_until_accepted(
         let before = format!("{}{text}", if args.output == "yaml" { head.as_str() } else { "" });
         std::fs::write(path, &before)?;
         open_editor(path)?;
-        let after = std::fs::read_to_string(path)?;
+        let after = manifest::read(path)?;
         if after == before || after.lines().all(|line| line.is_empty() || line.starts_with('#')) {
             let unchanged = head == HEAD;
             if unchanged {

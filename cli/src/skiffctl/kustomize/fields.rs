@@ -7,7 +7,11 @@ use serde_json::{Value, json};
 pub(super) const WAY_OUT: &str =
     "build with the program `kustomize`, and apply its output with -f -";
 
-/// Refuses a field that the build would not read.
+/// Fields that take a number or a boolean.
+const NOT_TEXT: [&str; 5] =
+    ["count", "includeSelectors", "includeTemplates", "disableNameSuffixHash", "immutable"];
+
+/// Refuses a field that the build would not read, or would misread.
 pub(super) fn check(kustomization: &Value) -> anyhow::Result<()> {
     check_below("", kustomization)
 }
@@ -46,6 +50,10 @@ fn check_below(path: &str, value: &Value) -> anyhow::Result<()> {
     for (field, value) in fields {
         if !supported.split(' ').any(|known| known == field) && !is_default(field, value) {
             bail!("the field {path}{field} is not supported; {WAY_OUT}");
+        }
+        // Without quotes, the tag 1.10 would arrive as 1.1.
+        if (value.is_number() || value.is_boolean()) && !NOT_TEXT.contains(&field.as_str()) {
+            bail!("the field {path}{field} takes text, but is read as {value}; put it in quotes");
         }
         check_below(&format!("{path}{field}."), value)?;
     }

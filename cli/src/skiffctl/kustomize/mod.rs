@@ -377,10 +377,7 @@ fn set_image(container: &mut Value, images: &[Value]) {
     };
     let Some(change) = images.iter().find(|change| text(&change["name"]) == name) else { return };
     let name = change["newName"].as_str().unwrap_or(name);
-    let value = |field: &str| match &change[field] {
-        Value::Null => None,
-        value => Some(super::output::cell(value)),
-    };
+    let value = |field: &str| change[field].as_str();
     container["image"] = match (value("digest"), value("newTag"), digest, tag) {
         (Some(digest), ..) => format!("{name}@{digest}"),
         (_, Some(tag), ..) => format!("{name}:{tag}"),
@@ -496,6 +493,8 @@ spec:
             ("configurations: [a]", "configurations"),
             ("patches: [{target: {names: a}}]", "patches.target.names"),
             ("patches: [{target: {name: 1}, patch: '[]'}]", "name"),
+            ("images: [{name: a, newTag: 8.0}]", "images.newTag takes text"),
+            ("namespace: no", "namespace takes text, but is read as false"),
             ("labels: [{fields: [{path: a}]}]", "labels.fields"),
             ("secretGenerator: [{name: a, files: [..]}]", "not a file below"),
             ("resources: [none.yaml]\n", "none.yaml"),
