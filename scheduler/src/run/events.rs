@@ -118,7 +118,10 @@ impl Scheduler {
     fn handle_budget(&mut self, change: Change<PodDisruptionBudget>) {
         let budgets = self.cluster.budgets_mut();
         match change {
-            Change::Listing => budgets.clear(),
+            Change::Listing => {
+                budgets.clear();
+                self.synced.budgets = false;
+            }
             Change::Listed(_) => self.synced.budgets = true,
             Change::Put(budget) => budgets.upsert(&budget),
             Change::Delete(budget) => budgets.remove(&budget),

@@ -248,3 +248,16 @@ async fn hopeless_pods_are_not_tried_when_others_end() {
     scheduler.wake(Changes::POD_GONE, Instant::now());
     assert!(scheduler.queue.pop().is_none());
 }
+
+#[tokio::test]
+async fn decisions_wait_for_a_new_list_of_budgets() {
+    let mut scheduler = scheduler();
+    scheduler.see_node("a", json!({}));
+    scheduler.handle(Update::Budget(Box::new(Change::Listing)));
+    scheduler.see_pod("web", None, json!({}));
+    scheduler.settle().await;
+    assert_eq!(scheduler.node_of("web"), None, "decided without any budget");
+    scheduler.handle(Update::Budget(Box::new(Change::Listed([].into()))));
+    scheduler.settle().await;
+    assert_eq!(scheduler.node_of("web"), Some("a"));
+}
