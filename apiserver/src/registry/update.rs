@@ -153,7 +153,7 @@ impl Registry {
         self.reallocate(call, snapshot, &mut new, &old)?.add_to(&mut txn);
         resource_quota::plan(snapshot, &attributes, &new)?.add_to(&mut txn);
         managers.attach(&mut new)?;
-        self.commit_update(call, key, txn, new, old).await
+        self.commit_update(call, key, txn, &new, &old).await
     }
 
     /// Restores the fields that a change to `part` cannot set, and applies defaults.
@@ -229,39 +229,36 @@ impl Registry {
         call: &Call,
         key: &Key,
         mut txn: Txn,
-        new: Value,
-        old: Value,
+        new: &Value,
+        old: &Value,
     ) -> Result<Replaced, ApiError> {
         if call.options.dry_run {
-            let revision = object::meta(&old, "resourceVersion");
-            return Ok(Replaced::Unchanged(object::encode(call.stored, &new, revision)?.0));
+            let revision = object::meta(old, "resourceVersion");
+            return Ok(Replaced::Unchanged(object::encode(call.stored, new, revision)?.0));
         }
-        let gone = is_finished(call.stored, &new);
+        let gone = is_finished(call.stored, new);
         let write = if gone {
             Write::Delete(key.clone())
         } else {
-            Write::Put(key.clone(), call.converter.draft(&new).await?)
+            Write::Put(key.clone(), call.converter.draft(new).await?)
         };
         // The object is the first write, so that its entry is the first result.
         txn.writes.insert(0, write);
-        // Hundreds of requests may wait for one commit. Their trees would fill the CPU's caches.
-        drop(old);
-        let last_state = gone.then_some(new);
-        match (self.commit(call, txn).await, last_state) {
-            (Ok(committed), Some(last)) => {
+        match self.commit(call, txn).await {
+            Ok(committed) if gone => {
                 let revision = committed.revision.to_string();
-                Ok(Replaced::Written(object::encode(call.stored, &last, &revision)?.0))
+                Ok(Replaced::Written(object::encode(call.stored, new, &revision)?.0))
             }
-            (Ok(committed), None) => Ok(Replaced::Written(written(&committed)?)),
+            Ok(committed) => Ok(Replaced::Written(written(&committed)?)),
             // A concurrent write changed the object or took an address. If the client has set
             // a resourceVersion, the next attempt refuses it.
-            (Err(StoreError::Conflict { .. }), _) => {
+            Err(StoreError::Conflict { .. }) => {
                 if call.stored.behaviour.custom().is_some() {
                     self.kinds.refresh(&self.latest().await?);
                 }
                 Ok(Replaced::Lost)
             }
-            (Err(other), _) => Ok(Replaced::Failed(other.into())),
+            Err(other) => Ok(Replaced::Failed(other.into())),
         }
     }
 }
