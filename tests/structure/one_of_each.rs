@@ -6,6 +6,7 @@ const HOMES: &[(&str, &str)] = &[
     ("source: Some(EventSource", "api/client/src/events.rs"),
     ("CertVerifier for", "lib/http/"),
     ("ClientConfig::builder", "lib/http/"),
+    ("legacy::Client", "lib/http/"),
     ("http1::handshake", "lib/http/"),
     (".handshake(TokioIo", "lib/http/"),
     ("# TYPE", "lib/metrics/"),

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use http::header::{AUTHORIZATION, HeaderValue, InvalidHeaderValue, USER_AGENT};
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
 use kube::Client;
 use kube::client::Body;
 use kube::client::middleware::BaseUriLayer;
@@ -74,8 +73,6 @@ pub fn connect(
         .https_only()
         .enable_http1()
         .wrap_connector(tcp);
-    let hyper =
-        hyper_util::client::legacy::Client::builder(TokioExecutor::new()).build::<_, Body>(https);
     let service = ServiceBuilder::new()
         .map_request(move |mut request: http::Request<Body>| {
             let headers = request.headers_mut();
@@ -84,7 +81,7 @@ pub fn connect(
             request
         })
         .layer(BaseUriLayer::new(server))
-        .service(hyper);
+        .service(skiff_http::pool(https));
     Ok(Client::new(service, "default"))
 }
 

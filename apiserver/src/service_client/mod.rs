@@ -22,17 +22,13 @@ use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use hyper_util::client::legacy;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use serde_json::Value;
+use skiff_http::{IDLE, Pool};
 
 use crate::pki::tls::CurrentCertificate;
 use crate::stored::Objects;
 use dial::{Connector, HopError};
 pub(crate) use trust::Trust;
-
-/// Time for which an unused connection stays open.
-const IDLE: Duration = Duration::from_secs(90);
 
 /// Greatest size of a response that is read as a whole.
 const MAX_RESPONSE: usize = 16 << 20;
@@ -85,7 +81,7 @@ pub(crate) struct ServiceClient {
 /// A client of one server.
 pub(crate) struct Client {
     authority: String,
-    http: legacy::Client<Connector, Body>,
+    http: Pool<Connector, Body>,
 }
 
 /// A call without an answer that can be used. The text begins with method and URL.
@@ -126,10 +122,7 @@ impl ServiceClient {
         let tls = trust::client_config(&server.trust, identity)?;
         let hops = Arc::clone(&self.hops);
         let connector = Connector::new(hops, server.place.clone(), server.place.host(), tls)?;
-        let http = legacy::Client::builder(TokioExecutor::new())
-            .pool_idle_timeout(IDLE)
-            .pool_timer(TokioTimer::new())
-            .build(connector);
+        let http = skiff_http::pool(connector);
         let client = Arc::new(Client { authority: server.place.authority(), http });
         clients.insert(server.clone(), (Arc::clone(&client), Instant::now()));
         Ok(client)

@@ -1,14 +1,20 @@
-//! HTTP on an open stream. A task drives each connection until nothing uses it.
+//! HTTP on an open stream, or on a pool of them. A task drives each connection until nothing uses it.
 
 use std::error::Error;
+use std::time::Duration;
 
 use hyper::body::{Body, Incoming};
 pub use hyper::client::conn::http2::SendRequest as Http2Sender;
 use hyper::client::conn::{http1, http2};
 use hyper::{Request, Response};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+pub use hyper_util::client::legacy::Client as Pool;
+use hyper_util::client::legacy::connect::Connect;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
+
+/// Time for which a pool keeps an unused connection open.
+pub const IDLE: Duration = Duration::from_secs(90);
 
 /// A connection, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -33,6 +39,12 @@ where
         }
     });
     response.await
+}
+
+/// A client that opens streams with `connector`, and keeps them for further requests.
+pub fn pool<C: Connect + Clone, B: Body<Data: Send> + Send>(connector: C) -> Pool<C, B> {
+    let mut builder = Pool::builder(TokioExecutor::new());
+    builder.pool_idle_timeout(IDLE).pool_timer(TokioTimer::new()).build(connector)
 }
 
 /// Starts HTTP/2, with the settings that `configure` makes. Requests report its errors.

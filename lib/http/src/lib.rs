@@ -1,9 +1,10 @@
 //! TLS and HTTP clients over any stream, and the checks of certificates.
 //!
 //! A caller opens a stream, encrypts it with [`connect_tls`] if it needs to, and speaks HTTP
-//! with [`send_once`] or [`connect_http2`]. [`Trust`] lists all ways to recognize a server.
+//! with [`send_once`] or [`connect_http2`], or lets a [`pool`] keep its streams. [`Trust`] lists
+//! all ways to recognize a server.
 //!
-//! Left to callers: dialling, time-outs, pools, and the wording of errors, which often
+//! Left to callers: dialling, time-outs, and the wording of errors, which often
 //! follows that of a Go client.
 
 mod tls;
@@ -17,7 +18,7 @@ mod pem;
 mod tests;
 
 pub use any_client::AnyClient;
-pub use connection::{Http2Sender, Stream, connect_http2, send_once};
+pub use connection::{Http2Sender, IDLE, Pool, Stream, connect_http2, pool, send_once};
 pub use pem::{PemError, read_identity, read_roots};
 pub use tls::{HandshakeFailure, TlsStream, client_config, connect_tls, server_name, unchecked};
 pub use trust::{Trust, system_certificates};
