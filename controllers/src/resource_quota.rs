@@ -24,7 +24,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ResourceQuota, Service};
 use kube::Api;
-use kube::api::{DynamicObject, ListParams, PostParams};
+use kube::api::{DynamicObject, ListParams};
 use kube::core::{ApiResource, GroupVersionKind};
 use serde_json::{Value, json};
 use skiff_api::catalogue;
@@ -175,8 +175,7 @@ impl Controller for ResourceQuotas {
         if !is_reported(&observed, &hard, &used) {
             let status = json!({ "hard": spec["hard"], "used": quota::render(&used) });
             quota.status = skiff_codec::decode(&status).map_err(unreadable)?;
-            let written = api.replace_status(&key.name, &PostParams::default(), &quota).await;
-            written.doing(|| format!("update status of resource quota {key}"))?;
+            self.context.write_status("resource quota", key, &quota).await?;
         }
         Ok(Next::After(RESYNC))
     }

@@ -197,14 +197,12 @@ fn plan_disruption(budget: &Value, pod: &str, at: &str) -> Result<Value, ApiErro
     let mut new = budget.clone();
     new.put(&["status", "disruptionsAllowed"], json!(allowed - 1));
     new.put(&["status", "disruptedPods", pod], json!(at));
-    if allowed == 1 {
-        for condition in new.place(&["status", "conditions"]).as_array_mut().into_iter().flatten() {
-            if condition["type"] == "DisruptionAllowed" {
-                condition.put(&["status"], json!("False"));
-                condition.put(&["reason"], json!("InsufficientPods"));
-                condition.put(&["lastTransitionTime"], json!(at));
-            }
-        }
+    let condition = conditions::find(conditions::of(status), "DisruptionAllowed");
+    if let Some(mut condition) = condition.filter(|_| allowed == 1).cloned() {
+        condition.put(&["status"], "False");
+        condition.put(&["reason"], "InsufficientPods");
+        condition.put(&["lastTransitionTime"], at);
+        conditions::set(conditions::of_mut(new.place(&["status"])), condition);
     }
     Ok(new)
 }

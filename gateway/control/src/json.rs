@@ -1,6 +1,7 @@
 //! Reads fields of objects that the API server has validated and defaulted.
 
 use serde_json::Value;
+use skiff_api::untyped;
 
 /// Accessors for which a missing field is an empty one.
 pub(crate) trait Json {
@@ -12,11 +13,11 @@ pub(crate) trait Json {
 
 impl Json for Value {
     fn text(&self) -> &str {
-        self.as_str().unwrap_or_default()
+        untyped::text(self)
     }
 
     fn list(&self) -> &[Value] {
-        self.as_array().map_or(&[], Vec::as_slice)
+        untyped::items(self)
     }
 
     fn texts(&self) -> Vec<String> {
