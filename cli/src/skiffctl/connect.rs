@@ -1,7 +1,8 @@
 //! Finds the cluster and sends HTTP requests to it.
 
 use std::collections::BTreeSet;
-use std::io::IsTerminal;
+use std::error::Error;
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -238,12 +239,13 @@ impl Session {
             return error.into();
         }
         let server = self.server().map(ToString::to_string).unwrap_or_default();
-        let cause = chain(&error);
-        let refused = cause.contains("Connection refused");
+        let cause = root_cause(&error);
+        let refused =
+            cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
         anyhow!(
             "the server {} does not answer; is it running? ({})",
             server.trim_end_matches('/'),
-            if refused { "connection refused".into() } else { cause }
+            if refused { "connection refused".into() } else { cause.to_string() }
         )
     }
 }
@@ -252,13 +254,8 @@ async fn collect(response: Response<Body>) -> Result<Vec<u8>, kube::Error> {
     Ok(response.into_body().collect_bytes().await?.to_vec())
 }
 
-/// Joins the messages of an error's innermost causes.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut deepest = error;
-    while let Some(source) = deepest.source() {
-        deepest = source;
-    }
-    deepest.to_string()
+fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    error.source().map_or(error, root_cause)
 }
 
 /// Prints a warning, with colour in a terminal.
@@ -418,7 +415,8 @@ pub(super) async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
             let client = Client::try_from(kube::Config::new(origin(&url)?))?;
             let path = url.path_and_query().map_or("/", |path| path.as_str());
             let request = Request::get(path).body(Body::empty())?;
-            let response = client.send(request).await.map_err(|error| anyhow!(chain(&error)))?;
+            let response =
+                client.send(request).await.map_err(|error| anyhow!("{}", root_cause(&error)))?;
             let (status, headers) = (response.status(), response.headers());
             let moved = headers.get(http::header::LOCATION).filter(|_| status.is_redirection());
             if let Some(location) = moved {

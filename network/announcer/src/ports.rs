@@ -39,7 +39,7 @@ pub(crate) async fn keep(node_name: &str, client: Client, mut duties_rx: watch::
         }
         let duties = duties_rx.borrow_and_update().clone();
         let report = reservations.ensure(&duties.frontends);
-        let mut is_done = !report.contains(UNAVAILABLE);
+        let mut is_done = reservations.busy.is_empty();
         if report != duties.reported {
             let report = (!report.is_empty()).then_some(report);
             let patch = Patch::Merge(json!({"metadata": {"annotations": {RESERVED: report}}}));
@@ -53,28 +53,33 @@ pub(crate) async fn keep(node_name: &str, client: Client, mut duties_rx: watch::
 }
 
 #[derive(Default)]
-struct Reservations(BTreeMap<Frontend, Option<Socket>>);
+struct Reservations {
+    held: BTreeMap<Frontend, Option<Socket>>,
+    /// Desired ports that another program has.
+    busy: Vec<Frontend>,
+}
 
 impl Reservations {
     /// Reserves the desired ports, releases others, and returns the annotation.
     fn ensure(&mut self, desired: &BTreeSet<Frontend>) -> String {
-        self.0.retain(|frontend, _| desired.contains(frontend));
-        let missing: Vec<_> = desired.iter().filter(|one| !self.0.contains_key(one)).collect();
-        let room = MOST_PORTS - self.0.len();
+        self.held.retain(|frontend, _| desired.contains(frontend));
+        let missing: Vec<_> = desired.iter().filter(|one| !self.held.contains_key(one)).collect();
+        let room = MOST_PORTS - self.held.len();
         if missing.len() > room {
             warn!("load balancers want more than {MOST_PORTS} ports; configure an address pool");
         }
-        let mut busy = Vec::new();
+        self.busy.clear();
         for frontend in missing.into_iter().take(room) {
             match bind(frontend) {
-                Ok(socket) => drop(self.0.insert(frontend.clone(), socket)),
+                Ok(socket) => drop(self.held.insert(frontend.clone(), socket)),
                 Err(error) => {
                     debug!(%frontend, %error, "cannot reserve a port");
-                    busy.push(format!("{frontend}{UNAVAILABLE}"));
+                    self.busy.push(frontend.clone());
                 }
             }
         }
-        self.0.keys().map(Frontend::to_string).chain(busy).collect::<Vec<_>>().join(",")
+        let busy = self.busy.iter().map(|frontend| format!("{frontend}{UNAVAILABLE}"));
+        self.held.keys().map(Frontend::to_string).chain(busy).collect::<Vec<_>>().join(",")
     }
 }
 
