@@ -41,7 +41,9 @@ pub(super) fn parse(filter: &str) -> Result<Targets, ParseError> {
     let components = given.iter().filter(|(target, _)| target.starts_with("skiff_"));
     let loudest = components.map(|(_, level)| level).max().unwrap_or(LevelFilter::OFF);
     for shared in SHARED {
-        if !given.iter().any(|(target, _)| shared.starts_with(target)) {
+        // Unless it is named itself. `skiff` and `skiff_cli` are only prefixes of its name.
+        let package = shared.split("::").next().unwrap_or(shared);
+        if !given.iter().any(|(name, _)| name.starts_with(package) && shared.starts_with(name)) {
             all = all.with_target(*shared, loudest.max(level_of(&given, shared)));
         }
     }
@@ -73,6 +75,7 @@ mod tests {
             ("info,skiff_apiserver::observe=off", "skiff_apiserver::observability::otlp", "off"),
             ("info,skiff_apiserver::registry=debug", "skiff_apiserver::stored::object", "debug"),
             ("info,skiff_proxy=debug", watches, "debug"),
+            ("warn,skiff=info,skiff_proxy=debug", watches, "debug"),
             ("info,skiff_proxy=off", watches, "info"),
             ("info,skiff_proxy=debug,skiff_client=warn", watches, "warn"),
         ];

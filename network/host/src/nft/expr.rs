@@ -37,7 +37,7 @@ pub fn translated() -> Json {
 }
 
 /// `ct DIRECTION KEY`, such as `ct original proto-dst`
-pub fn ct(direction: &str, key: &str) -> Json {
+pub(crate) fn ct(direction: &str, key: &str) -> Json {
     json!({"ct": {"key": key, "dir": direction}})
 }
 
