@@ -51,74 +51,28 @@ pub fn disruption_of(pod: &Pod) -> Option<Disruption> {
 /// Computes the status of `pod`. `node_ips` are the addresses of its node.
 pub fn compute(pod: &Pod, observed: &Observed, node_ips: &[IpAddr], now: Timestamp) -> PodStatus {
     let old = pod.status.clone().unwrap_or_default();
-    let ended = outcome(pod, observed, now);
-    let view = View { pod, observed, ended, now };
+    let view = View { pod, observed, ended: outcome(pod, observed, now), now };
 
+    // The phase comes first: the other parts depend on whether the pod is done.
     let phase = view.phase();
     let done = is_terminal_phase(phase);
-    let mut ips: Vec<_> = observed.ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect();
-    if spec(pod).host_network == Some(true) && observed.sandbox.is_some() {
-        ips = node_ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect();
-    }
-    if ips.is_empty() && (done || pod.metadata.deletion_timestamp.is_some()) {
-        // The addresses remain visible after the network is removed.
-        ips = old.pod_ips.clone().unwrap_or_default();
-    }
-    let mut container_statuses: Vec<_> =
-        spec(pod).containers.iter().map(|container| view.container(container, false)).collect();
-    let inits = spec(pod).init_containers.as_deref().unwrap_or_default();
-    let mut init_statuses: Vec<_> =
-        inits.iter().map(|container| view.container(container, true)).collect();
-    let ephemeral = spec(pod).ephemeral_containers.iter().flatten();
-    let ephemeral_statuses: Vec<_> = ephemeral
-        .map(|own| ContainerStatus {
-            ready: false,
-            ..view.container(&ephemeral_as_container(own), false)
-        })
-        .collect();
-    let told = old.container_statuses.is_some() || !observed.containers.is_empty();
-    if observed.refused.is_some() || (ended.is_some() && !told) {
-        // A refused pod never has containers.
-        container_statuses.clear();
-        init_statuses.clear();
-    }
-    if done {
-        view.close(&mut init_statuses, &mut container_statuses);
-    }
-    let (reason, message) = match ended {
-        Some(Outcome::DeadlineExceeded) => (
-            Some(DEADLINE_EXCEEDED.to_owned()),
-            Some("Pod was active on the node longer than the specified deadline".to_owned()),
-        ),
-        Some(Outcome::Refused) => match &observed.refused {
-            Some(refusal) => (
-                Some(refusal.reason.clone().into_owned()),
-                Some(format!("Pod was rejected: {}", refusal.message)),
-            ),
-            None => (old.reason.clone(), old.message.clone()),
-        },
-        // While containers are running, only the condition shows the disruption.
-        Some(Outcome::Evicted | Outcome::Terminated) if done => match &observed.disruption {
-            Some(why) => (Some(why.reason().to_owned()), Some(why.message().to_owned())),
-            None => (old.reason.clone(), old.message.clone()),
-        },
-        _ => (old.reason.clone(), old.message.clone()),
-    };
+    let ips = view.addresses(node_ips, done, &old);
+    let [inits, containers, ephemeral] = view.containers(done, &old);
+    let (reason, message) = view.reason(done).unzip();
     PodStatus {
         conditions: Some(view.conditions(phase, old.conditions.as_deref().unwrap_or_default())),
-        container_statuses: (!container_statuses.is_empty()).then_some(container_statuses),
-        init_container_statuses: (!init_statuses.is_empty()).then_some(init_statuses),
-        ephemeral_container_statuses: (!ephemeral_statuses.is_empty())
-            .then_some(ephemeral_statuses),
+        container_statuses: containers,
+        init_container_statuses: inits,
+        ephemeral_container_statuses: ephemeral,
         host_ip: node_ips.first().map(IpAddr::to_string),
         host_ips: Some(node_ips.iter().map(|ip| HostIP { ip: ip.to_string() }).collect()),
-        message,
+        message: message.or(old.message),
         observed_generation: pod.metadata.generation,
         phase: Some(phase.to_owned()),
         pod_ip: ips.first().map(|ip| ip.ip.clone()),
         pod_ips: (!ips.is_empty()).then_some(ips),
         qos_class: Some(old.qos_class.clone().unwrap_or_else(|| qos_class(spec(pod)).to_owned())),
-        reason,
+        reason: reason.or(old.reason),
         start_time: Some(old.start_time.clone().unwrap_or_else(|| seconds(now))),
         // Other fields belong to other clients.
         ..old
@@ -167,6 +121,56 @@ impl View<'_> {
                 .is_none_or(|attempt| attempt.container.state == State::Created)
         });
         if never_ran && !was_running { "Pending" } else { "Running" }
+    }
+
+    fn addresses(&self, node_ips: &[IpAddr], done: bool, old: &PodStatus) -> Vec<PodIP> {
+        let on_host = spec(self.pod).host_network == Some(true) && self.observed.sandbox.is_some();
+        let ips = if on_host { node_ips } else { &self.observed.ips };
+        if ips.is_empty() && (done || self.pod.metadata.deletion_timestamp.is_some()) {
+            // The addresses remain visible after the network is removed.
+            return old.pod_ips.clone().unwrap_or_default();
+        }
+        ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect()
+    }
+
+    /// The statuses of init, regular and ephemeral containers.
+    fn containers(&self, done: bool, old: &PodStatus) -> [Option<Vec<ContainerStatus>>; 3] {
+        let spec = spec(self.pod);
+        let (mut inits, mut regular) = (Vec::new(), Vec::new());
+        let told = old.container_statuses.is_some() || !self.observed.containers.is_empty();
+        // A refused pod never has containers.
+        if self.observed.refused.is_none() && (self.ended.is_none() || told) {
+            inits
+                .extend(spec.init_containers.iter().flatten().map(|own| self.container(own, true)));
+            regular.extend(spec.containers.iter().map(|own| self.container(own, false)));
+        }
+        if done {
+            self.close(&mut inits, &mut regular);
+        }
+        let ephemeral = spec.ephemeral_containers.iter().flatten().map(ephemeral_as_container);
+        let ephemeral =
+            ephemeral.map(|own| ContainerStatus { ready: false, ..self.container(&own, false) });
+        [inits, regular, ephemeral.collect()].map(|all| (!all.is_empty()).then_some(all))
+    }
+
+    /// Reason and message, if the agent has ended the pod.
+    fn reason(&self, done: bool) -> Option<(String, String)> {
+        match self.ended? {
+            Outcome::DeadlineExceeded => {
+                let message = "Pod was active on the node longer than the specified deadline";
+                Some((DEADLINE_EXCEEDED.to_owned(), message.to_owned()))
+            }
+            Outcome::Refused => {
+                let refusal = self.observed.refused.as_ref()?;
+                Some((refusal.reason.to_string(), format!("Pod was rejected: {}", refusal.message)))
+            }
+            // While containers are running, only the condition shows the disruption.
+            Outcome::Evicted | Outcome::Terminated if done => {
+                let why = self.observed.disruption.as_ref()?;
+                Some((why.reason().to_owned(), why.message().to_owned()))
+            }
+            _ => None,
+        }
     }
 
     fn conditions(&self, phase: &str, old: &[PodCondition]) -> Vec<PodCondition> {

@@ -47,44 +47,54 @@ impl Worker {
                 Action::Resize { container, id, limits } => {
                     self.resize(container, id, limits.clone());
                 }
-                Action::Remove { ids } => {
-                    for id in ids {
-                        let Some((name, attempt)) = self.observed.find(id) else { continue };
-                        match apply::discard(&self.ctx, &self.pod, name, attempt).await {
-                            Ok(()) => self.observed.remove(id),
-                            Err(error) => warn!(%error, id, "old container not removed"),
-                        }
-                    }
-                }
+                Action::Remove { ids } => self.remove(ids).await,
                 Action::Abandon => return self.abandon().await,
-                Action::ReleaseSandbox if !self.end_retry.waits(now) => {
-                    let sandbox = self.observed.sandbox.clone();
-                    self.whole_pod(|ctx, pod| async move {
-                        JobResult::Released(apply::release_sandbox(&ctx, &pod, sandbox).await)
-                    });
-                }
-                Action::CleanUp if !self.end_retry.waits(now) && self.has_told(now) => {
-                    let sandbox = self.observed.sandbox.clone();
-                    self.whole_pod(|ctx, pod| async move {
-                        JobResult::Cleaned(apply::clean_up(&ctx, &pod, sandbox).await)
-                    });
-                }
-                Action::DeleteObject
-                    if !self.end_retry.waits(now) && !self.deleted && !self.reporting =>
-                {
-                    if !self.observed.busy.contains_key(labels::SANDBOX) {
-                        self.whole_pod(|ctx, pod| async move {
-                            JobResult::Deleted(api::delete_object(&ctx.client, &pod).await)
-                        });
-                    }
-                }
-                Action::ReleaseSandbox | Action::CleanUp | Action::DeleteObject => {}
+                // The end of the pod. After a failure, its steps wait for their retry.
+                Action::ReleaseSandbox | Action::CleanUp | Action::DeleteObject
+                    if self.end_retry.waits(now) => {}
+                Action::ReleaseSandbox => self.release_sandbox(),
+                Action::CleanUp => self.clean_up(now),
+                Action::DeleteObject => self.delete_object(),
             }
         }
         if self.volumes_due(now).is_some_and(|due| due <= now) {
             self.refresh_volumes();
         }
         false
+    }
+
+    async fn remove(&mut self, ids: &[String]) {
+        for id in ids {
+            let Some((name, attempt)) = self.observed.find(id) else { continue };
+            match apply::discard(&self.ctx, &self.pod, name, attempt).await {
+                Ok(()) => self.observed.remove(id),
+                Err(error) => warn!(%error, id, "old container not removed"),
+            }
+        }
+    }
+
+    fn release_sandbox(&mut self) {
+        let sandbox = self.observed.sandbox.clone();
+        self.whole_pod(|ctx, pod| async move {
+            JobResult::Released(apply::release_sandbox(&ctx, &pod, sandbox).await)
+        });
+    }
+
+    fn clean_up(&mut self, now: Timestamp) {
+        if self.has_told(now) {
+            let sandbox = self.observed.sandbox.clone();
+            self.whole_pod(|ctx, pod| async move {
+                JobResult::Cleaned(apply::clean_up(&ctx, &pod, sandbox).await)
+            });
+        }
+    }
+
+    fn delete_object(&mut self) {
+        if !self.deleted && !self.reporting && !self.observed.busy.contains_key(labels::SANDBOX) {
+            self.whole_pod(|ctx, pod| async move {
+                JobResult::Deleted(api::delete_object(&ctx.client, &pod).await)
+            });
+        }
     }
 
     /// Whether the API has the final status, which is necessary before the pod's

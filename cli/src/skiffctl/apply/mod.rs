@@ -112,39 +112,14 @@ impl ApplyArgs {
 pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()> {
     args.check()?;
     let report = Report::new(&args.write)?;
-    let files = FileArgs { refuse_links: args.prune, ..args.files.clone() };
-    let manifests = manifest::load(&files).await.map_err(|error| {
-        if error.is::<manifest::NoObjects>() {
-            error.context("no objects passed to apply")
-        } else {
-            error
-        }
-    })?;
-    let selector = args.selector.labels()?;
-    // All objects are checked before the first change.
-    let mut planned = Vec::new();
-    for manifest in manifests {
-        let object = manifest.object;
-        if !selector.matches_object(&object) {
-            continue;
-        }
-        let during = || During(format!("error when applying {:?}", manifest.source));
-        let kind = session.kind_of(&object, false).await.with_context(during)?;
-        if object["metadata"]["name"].as_str().is_none_or(str::is_empty) {
-            let generated = object["metadata"]["generateName"].is_string();
-            let way = if generated { "; use `create` for generateName" } else { "" };
-            bail!("{}: a {} has no metadata.name{way}", manifest.source, kind.kind);
-        }
-        let namespace = target::namespace_of(session, &object).with_context(during)?;
-        planned.push((kind, namespace, object, manifest.source));
-    }
-    if planned.is_empty() {
-        bail!("no objects passed to apply; the files have none, or none that match -l");
-    }
+    // Load and check all objects before the first change.
+    let planned = load(session, &args).await?;
     let prunable = if args.prune { prune::kinds(session, &args).await? } else { Vec::new() };
+
+    // Apply each of them.
     let mut failed = 0;
     let mut applied = Vec::new();
-    for (kind, namespace, object, source) in planned {
+    for (source, Found { kind, namespace, object }) in planned {
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         match apply(session, &args, &kind, &namespace, object).await {
             Ok((done, live)) => {
@@ -163,7 +138,42 @@ pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
     if failed > 0 {
         bail!("{failed} of the objects could not be applied");
     }
+
+    // Prune what the files no longer have.
     prune::run(session, &args, &prunable, &applied, &report).await
+}
+
+/// The selected objects of the files, each with the name of its file.
+async fn load(session: &Session, args: &ApplyArgs) -> anyhow::Result<Vec<(String, Found)>> {
+    let files = FileArgs { refuse_links: args.prune, ..args.files.clone() };
+    let manifests = manifest::load(&files).await.map_err(|error| {
+        if error.is::<manifest::NoObjects>() {
+            error.context("no objects passed to apply")
+        } else {
+            error
+        }
+    })?;
+    let selector = args.selector.labels()?;
+    let mut planned = Vec::new();
+    for manifest in manifests {
+        let object = manifest.object;
+        if !selector.matches_object(&object) {
+            continue;
+        }
+        let during = || During(format!("error when applying {:?}", manifest.source));
+        let kind = session.kind_of(&object, false).await.with_context(during)?;
+        if object["metadata"]["name"].as_str().is_none_or(str::is_empty) {
+            let generated = object["metadata"]["generateName"].is_string();
+            let way = if generated { "; use `create` for generateName" } else { "" };
+            bail!("{}: a {} has no metadata.name{way}", manifest.source, kind.kind);
+        }
+        let namespace = target::namespace_of(session, &object).with_context(during)?;
+        planned.push((manifest.source, Found { kind, namespace, object }));
+    }
+    if planned.is_empty() {
+        bail!("no objects passed to apply; the files have none, or none that match -l");
+    }
+    Ok(planned)
 }
 
 /// Applies one object. Returns the action and the resulting object.
