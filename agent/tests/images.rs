@@ -1,17 +1,14 @@
 //! Tests the transfer of images between nodes: over TLS, only to nodes and the API
 //! server, and together with the image's access. Each node has its own fake runtime.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
+use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
-use kube::config::Kubeconfig;
-use kube::{Api, Client, Config};
-use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::json;
 use skiff_agent::Joined;
 use skiff_agent::images::access::{Access, PullSecret};
@@ -21,10 +18,10 @@ use skiff_agent::images::{ImageError, Images};
 use skiff_agent::runtime::fake::FakeRuntime;
 use skiff_agent::runtime::{Credentials, Runtime};
 use skiff_agent::server::{self, Settings, backend};
-use skiff_apiserver::{join, pki};
-use skiff_store::Store;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+
+use crate::joining::Cluster;
 
 /// Serves `images` as node `name`, and adds its address to the Node.
 async fn serve(
@@ -67,19 +64,9 @@ fn secret(uid: &str) -> PullSecret {
 
 #[tokio::test]
 async fn images_are_fetched_from_other_nodes() {
-    let dir = tempfile::tempdir().unwrap();
-    let bind = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let advertise = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 10));
-    let config = skiff_apiserver::Config::new(dir.path().join("master"), bind, advertise);
-    std::fs::create_dir(dir.path().join("master")).unwrap();
-    let server = skiff_apiserver::start(config, Store::memory().await.unwrap()).await.unwrap();
-    let file = Kubeconfig::read_from(server.kubeconfig()).unwrap();
-    let admin = Config::from_custom_kubeconfig(file, &Default::default()).await.unwrap();
-    let admin = Client::try_from(admin).unwrap();
-    let ca = CertificateDer::from_pem_slice(server.pki().ca_pem().as_bytes()).unwrap();
-    let token = join::create_token(&admin, &pki::pin(&ca), Duration::from_secs(600)).await.unwrap();
-    let token = token.to_string();
-    let url = format!("https://127.0.0.1:{}", server.local_addr().port());
+    let cluster = Cluster::start().await;
+    let token = cluster.token().await;
+    let Cluster { server, url, dir, .. } = cluster;
     let cancel = CancellationToken::new();
     let mut joined = Vec::new();
     for name in ["has", "lacks", "wants"] {

@@ -20,15 +20,15 @@ use skiff_store::Store;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-struct Cluster {
-    server: ApiServer,
+pub(crate) struct Cluster {
+    pub(crate) server: ApiServer,
     admin: Client,
-    url: String,
-    dir: tempfile::TempDir,
+    pub(crate) url: String,
+    pub(crate) dir: tempfile::TempDir,
 }
 
 impl Cluster {
-    async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let bind = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let advertise = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 10));
@@ -42,7 +42,7 @@ impl Cluster {
         Self { server, admin, url, dir }
     }
 
-    async fn token(&self) -> String {
+    pub(crate) async fn token(&self) -> String {
         use rustls_pki_types::{CertificateDer, pem::PemObject};
         let ca = CertificateDer::from_pem_slice(self.server.pki().ca_pem().as_bytes()).unwrap();
         let pin = pki::pin(&ca);
