@@ -8,8 +8,7 @@ pub(super) const WAY_OUT: &str =
     "build with the program `kustomize`, and apply its output with -f -";
 
 /// Fields that take a number or a boolean.
-const NOT_TEXT: [&str; 5] =
-    ["count", "includeSelectors", "includeTemplates", "disableNameSuffixHash", "immutable"];
+const NOT_TEXT: &str = "count includeSelectors includeTemplates disableNameSuffixHash immutable";
 
 /// Refuses a field that the build would not read, or would misread.
 pub(super) fn check(kustomization: &Value) -> anyhow::Result<()> {
@@ -44,18 +43,20 @@ fn check_below(path: &str, value: &Value) -> anyhow::Result<()> {
     if let Some(items) = value.as_array() {
         return items.iter().try_for_each(|item| check_below(path, item));
     }
-    let (Some(fields), Some(supported)) = (value.as_object(), supported(path)) else {
-        return Ok(());
-    };
-    for (field, value) in fields {
-        if !supported.split(' ').any(|known| known == field) && !is_default(field, value) {
+    // Without quotes, the tag 1.10 would arrive as 1.1.
+    if value.is_number() || value.is_boolean() {
+        let field = path.trim_end_matches('.');
+        bail!("the field {field} takes text, but is read as {value}; put it in quotes");
+    }
+    let supported = supported(path);
+    for (field, value) in value.as_object().into_iter().flatten() {
+        let is_in = |fields: &str| fields.split(' ').any(|known| known == field);
+        if !supported.is_none_or(is_in) && !is_default(field, value) {
             bail!("the field {path}{field} is not supported; {WAY_OUT}");
         }
-        // Without quotes, the tag 1.10 would arrive as 1.1.
-        if (value.is_number() || value.is_boolean()) && !NOT_TEXT.contains(&field.as_str()) {
-            bail!("the field {path}{field} takes text, but is read as {value}; put it in quotes");
+        if supported.is_none() || !is_in(NOT_TEXT) {
+            check_below(&format!("{path}{field}."), value)?;
         }
-        check_below(&format!("{path}{field}."), value)?;
     }
     Ok(())
 }

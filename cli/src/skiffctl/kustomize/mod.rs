@@ -495,6 +495,7 @@ spec:
             ("patches: [{target: {name: 1}, patch: '[]'}]", "name"),
             ("images: [{name: a, newTag: 8.0}]", "images.newTag takes text"),
             ("namespace: no", "namespace takes text, but is read as false"),
+            ("commonLabels: {count: 1.10}", "commonLabels.count takes text"),
             ("labels: [{fields: [{path: a}]}]", "labels.fields"),
             ("secretGenerator: [{name: a, files: [..]}]", "not a file below"),
             ("resources: [none.yaml]\n", "none.yaml"),
