@@ -40,11 +40,14 @@ pub(super) fn parse(filter: &str) -> Result<Targets, ParseError> {
     }
     let components = given.iter().filter(|(target, _)| target.starts_with("skiff_"));
     let loudest = components.map(|(_, level)| level).max().unwrap_or(LevelFilter::OFF);
+    // Filters match by prefix, but the level of `skiff_cli` is not meant for `skiff_client`.
+    let others: Targets =
+        given.clone().into_iter().filter(|(name, _)| name != "skiff_cli").collect();
+    let others = others.with_default(given.default_level().unwrap_or(LevelFilter::OFF));
     for shared in SHARED {
-        // Unless it is named itself. `skiff` and `skiff_cli` are only prefixes of its name.
         let package = shared.split("::").next().unwrap_or(shared);
         if !given.iter().any(|(name, _)| name.starts_with(package) && shared.starts_with(name)) {
-            all = all.with_target(*shared, loudest.max(level_of(&given, shared)));
+            all = all.with_target(*shared, loudest.max(level_of(&others, shared)));
         }
     }
     Ok(all)
@@ -76,6 +79,7 @@ mod tests {
             ("info,skiff_apiserver::registry=debug", "skiff_apiserver::stored::object", "debug"),
             ("info,skiff_proxy=debug", watches, "debug"),
             ("warn,skiff=info,skiff_proxy=debug", watches, "debug"),
+            ("info,skiff_cli=off", watches, "info"),
             ("info,skiff_proxy=off", watches, "info"),
             ("info,skiff_proxy=debug,skiff_client=warn", watches, "warn"),
         ];
