@@ -133,16 +133,10 @@ async fn shutdown_answers_a_client_that_has_just_connected() {
 async fn a_second_start_writes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = skiff_store::Store::memory().await.unwrap();
-    let config = skiff_apiserver::Config::new(
-        dir.path(),
-        ([127, 0, 0, 1], 0).into(),
-        crate::common::ADVERTISED.into(),
-    );
-    let first = skiff_apiserver::start(config.clone(), store.clone()).await.unwrap();
-    let address = first.local_addr();
-    first.shutdown().await;
+    let (port, advertised) = (skiff_test_needs::Port::reserve(), crate::common::ADVERTISED);
+    let config = skiff_apiserver::Config::new(dir.path(), port.address(), advertised.into());
+    skiff_apiserver::start(config.clone(), store.clone()).await.unwrap().shutdown().await;
     let revision = store.revision();
-    let config = skiff_apiserver::Config { bind: address, ..config };
     let second = skiff_apiserver::start(config, store.clone()).await.unwrap();
     assert_eq!(store.revision(), revision);
     second.shutdown().await;

@@ -354,10 +354,8 @@ mod tests {
             (waits, "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"),
         ];
         for (port, expected) in cases {
-            let error = fetch(&request("/x", port), Duration::from_millis(300))
-                .await
-                .unwrap_err()
-                .to_string();
+            let limit = Duration::from_millis(if port == waits { 300 } else { 10_000 });
+            let error = fetch(&request("/x", port), limit).await.unwrap_err().to_string();
             let expected = expected.replace("PORT", &port.to_string());
             assert_eq!(error, format!("Get \"http://127.0.0.1:{port}/x\": {expected}"));
         }

@@ -1,8 +1,8 @@
 //! Applies the events of the watches, and the results of writes, to the cached
 //! state.
 //!
-//! A new list of pods, nodes or storage empties that part of the state, and decisions wait
-//! for its end. So no assumption outlives a restore of the store.
+//! A new list of pods, nodes, budgets or storage empties that part of the state, and decisions
+//! wait for its end. So no assumption outlives a restore of the store.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -35,7 +35,9 @@ impl EtcdServer {
         let (one, two) = (Port::reserve(), Port::reserve());
         let cluster = format!("test=http://{},other=http://{}", one.address(), two.address());
         [("test", one), ("other", two)].map(|(name, peer)| {
-            Self::start_with("http", peer, &["--name", name, "--initial-cluster", &cluster])
+            // With the election time-out of a single member, a stall would cost the leader.
+            let flags = ["--name", name, "--initial-cluster", &cluster, "--election-timeout=1000"];
+            Self::start_with("http", peer, &flags)
         })
     }
 
