@@ -89,9 +89,9 @@ doc: ## API documentation with warnings denied, and its examples
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --lib
 	RUSTC_WORKSPACE_WRAPPER=clippy-driver $(CARGO) test --workspace --doc --quiet
 
-bench: test-deps images ## Measure, all or BENCHES="NAME ..."; bench/README.md has the method and the figures
+bench: test-deps images build ## Measure, all or BENCHES="NAME ..."; bench/README.md has the method and the figures
 	@scripts/install-deps --bench
-	$(CARGO) build --release --bins
+	$(CARGO) build --release -p skiff-cli -p skiff-bench $(BENCHES:%=--bin %)
 	for name in $(BENCHES); do target/release/$$name || exit; done
 
 deps:
