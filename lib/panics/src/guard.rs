@@ -1,0 +1,121 @@
+//! Guards that catch panics, and the panic hook that aborts outside them.
+
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::task::JoinHandle;
+
+use crate::planted;
+use crate::report::{Panicked, Work, report};
+
+thread_local! {
+    /// Whether a guard on this thread's stack will catch a panic.
+    static IS_GUARDED: Cell<bool> = const { Cell::new(false) };
+    /// Place and message of the panic that is unwinding. Only the hook learns the place.
+    static UNWINDING: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+/// Makes every panic outside a guard abort the process. `main` calls it first.
+pub fn install() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if !IS_GUARDED.get() {
+            print(panic);
+            std::process::abort();
+        }
+        UNWINDING.set(Some(panic.to_string()));
+    }));
+    planted::read_environment();
+}
+
+/// Runs `run` and catches its panic. `object` names the subject for the log.
+pub fn catch<T>(
+    work: Work,
+    object: impl Fn() -> String,
+    run: impl FnOnce() -> T,
+) -> Result<T, Panicked> {
+    let _scope = Scope::enter(true);
+    let caught = catch_unwind(AssertUnwindSafe(|| {
+        planted::trigger(work, &object);
+        run()
+    }));
+    caught.map_err(|payload| {
+        if !payload.is::<Panicked>() {
+            report(work, &object(), UNWINDING.take().as_deref());
+        }
+        Panicked
+    })
+}
+
+/// [`catch`] for a future. Tasks that it spawns need guards of their own.
+pub fn guard<O: Fn() -> String, F: Future>(work: Work, object: O, future: F) -> Guarded<O, F> {
+    Guarded { work, object, future }
+}
+
+/// Guards a future that is spawned as a task. Its owner sees a panic as the task's `JoinError`.
+pub fn subtask<F: Future>(
+    work: Work,
+    object: impl Fn() -> String,
+    future: F,
+) -> impl Future<Output = F::Output> {
+    let guarded = Box::pin(guard(work, object, future));
+    async { guarded.await.unwrap_or_else(|panicked| panicked.resume()) }
+}
+
+/// Tokio's `spawn_blocking` as a [`subtask`].
+pub fn spawn_blocking<T: Send + 'static>(
+    work: Work,
+    object: impl ToString + Send + 'static,
+    run: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    let span = tracing::Span::current();
+    tokio::task::spawn_blocking(move || {
+        let caught = span.in_scope(|| catch(work, || object.to_string(), run));
+        caught.unwrap_or_else(|panicked| panicked.resume())
+    })
+}
+
+/// Runs a change that must not stay half done: its panic aborts, even within a guard.
+pub fn fatal<T>(run: impl FnOnce() -> T) -> T {
+    let _scope = Scope::enter(false);
+    run()
+}
+
+pin_project_lite::pin_project! {
+    /// The future of [`guard`]. An `async fn` would hold the inner future twice.
+    #[must_use]
+    pub struct Guarded<O, F> {
+        work: Work,
+        object: O,
+        #[pin]
+        future: F,
+    }
+}
+
+impl<O: Fn() -> String, F: Future> Future for Guarded<O, F> {
+    type Output = Result<F::Output, Panicked>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        catch(*this.work, &*this.object, || this.future.poll(context))?.map(Ok)
+    }
+}
+
+/// Sets `IS_GUARDED` until it is dropped.
+struct Scope {
+    outer: bool,
+}
+
+impl Scope {
+    fn enter(is_guarded: bool) -> Self {
+        Self { outer: IS_GUARDED.replace(is_guarded) }
+    }
+}
+
+impl Drop for Scope {
+    fn drop(&mut self) {
+        IS_GUARDED.set(self.outer);
+    }
+}
