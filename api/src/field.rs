@@ -103,12 +103,28 @@ pub enum FieldReason {
 #[derive(Debug, Default)]
 pub struct Errors {
     found: Vec<FieldError>,
+    skips_portability: bool,
 }
 
 impl Errors {
     /// No errors yet.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// A collector that skips the rules in [`Errors::portability`].
+    pub(crate) fn without_portability() -> Self {
+        Self { skips_portability: true, ..Self::default() }
+    }
+
+    /// Runs portability rules: Kubernetes has them, and Skiff can work without them.
+    ///
+    /// A stored template or a static pod may break them and must keep running. So every
+    /// new rule for pods, claims, ReplicaSets and Jobs belongs in here.
+    pub(crate) fn portability(&mut self, rules: impl FnOnce(&mut Self)) {
+        if !self.skips_portability {
+            rules(self);
+        }
     }
 
     /// The errors, in the order they were found.

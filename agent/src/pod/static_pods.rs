@@ -134,7 +134,7 @@ fn complete(mut pod: Value, node: &str, hash: &str) -> Result<Pod, String> {
     pod["metadata"]["annotations"][HASH] = json!(hash);
     kind.behaviour.default(&mut pod);
     kind.behaviour.prepare_create(&mut pod);
-    let errors = kind.behaviour.validate_create(&pod);
+    let errors = kind.validate_derived(&pod);
     if let Some(error) = errors.first() {
         return Err(format!("{}: {}", error.field, error.detail));
     }

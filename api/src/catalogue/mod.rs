@@ -9,6 +9,7 @@ mod behaviour;
 pub(crate) mod prepare;
 mod resource;
 pub(crate) mod shaped;
+mod strategy;
 mod strict;
 pub(crate) mod subresources;
 pub(crate) mod typed;

@@ -14,13 +14,13 @@ use serde_json::Value;
 use skiff_codec::{decode, encode, schemas};
 
 use super::prepare::{self, Rules};
-use super::{Behaviour, Column, FieldError, FieldReason, Part};
+use super::{Behaviour, Column, FieldError, FieldReason, Part, strategy};
 use crate::field::Errors;
 use crate::shape::{self, Shape, Struct, WrongType};
 use crate::table::{self, Printer};
 use crate::untyped::Place as _;
-use crate::validation::meta::{check_create, check_update};
-use crate::validation::{self, MetaRules, names};
+use crate::validation::meta::{check_update, finalizer_domains, object_meta};
+use crate::validation::{self, MetaRules, names, ratchet};
 
 /// Checks a change: new, old, and which part is written.
 pub type ValidateUpdate<T> = fn(&T, &T, Part) -> Vec<FieldError>;
@@ -40,13 +40,23 @@ pub(crate) trait Validate: Metadata<Ty = ObjectMeta> {
 
     /// All rules that a new object breaks.
     fn create_errors(&self) -> Vec<FieldError> {
-        check_create(self.metadata(), Self::META, |errors| Self::validate(errors, self))
+        self.collect_errors(Errors::new())
+    }
+
+    /// Runs the rules for a new object with the given collector.
+    fn collect_errors(&self, mut errors: Errors) -> Vec<FieldError> {
+        object_meta(&mut errors, self.metadata(), Self::META);
+        finalizer_domains(&mut errors, self.metadata(), Self::GROUP, Self::KIND);
+        Self::validate(&mut errors, self);
+        errors.into_vec()
     }
 
     /// All rules that the change from `old` breaks.
     fn update_errors(&self, old: &Self, part: Part) -> Vec<FieldError> {
-        let own = |errors: &mut Errors| Self::validate_update(errors, self, old, part);
-        check_update(self.metadata(), old.metadata(), own)
+        check_update(self.metadata(), old.metadata(), |errors| {
+            finalizer_domains(errors, self.metadata(), Self::GROUP, Self::KIND);
+            Self::validate_update(errors, self, old, part);
+        })
     }
 }
 
@@ -141,6 +151,7 @@ where
 
     fn prepare_update(&self, object: &mut Value, old: &Value, part: Part) {
         prepare::update(object, old, part, &self.rules, self.shape());
+        strategy::prepare_update((T::GROUP, T::KIND), object, old, part);
     }
 
     fn restrict(&self, config: &mut Value, part: Part) {
@@ -159,13 +170,25 @@ where
         // Of a binding, only the annotations come from the client.
         let validate = self.validate_update.filter(|_| part != Part::Other("binding"));
         let Some(validate) = validate else { return update_meta(object, old) };
-        let old = match self.shape() {
-            Some(shape) => shape::spelled_like(old, object, Shape::Struct(shape)),
-            None => Cow::Borrowed(old),
+        let check = |new: &Value, old: &Value| -> Result<_, FieldError> {
+            let old = match self.shape() {
+                Some(shape) => shape::spelled_like(old, new, Shape::Struct(shape)),
+                None => Cow::Borrowed(old),
+            };
+            Ok(validate(&read::<T>(new)?, &read::<T>(&old)?, part))
         };
-        match (read::<T>(object), read::<T>(&old)) {
-            (Ok(new), Ok(old)) => validate(&new, &old, part),
-            (Err(error), _) | (_, Err(error)) => vec![error],
+        if check(object, old).is_ok_and(|errors| errors.is_empty()) {
+            return Vec::new();
+        }
+        // The stored object may be older than a default or a rule.
+        let [new, old] = [object, old].map(|object| {
+            let mut object = object.clone();
+            self.default(&mut object);
+            object
+        });
+        match check(&new, &old) {
+            Ok(errors) => ratchet::new_errors(errors, || check(&old, &old).unwrap_or_default()),
+            Err(error) => vec![error],
         }
     }
 
@@ -205,7 +228,10 @@ pub(crate) fn create_meta(object: &Value) -> Vec<FieldError> {
 
 pub(crate) fn update_meta(object: &Value, old: &Value) -> Vec<FieldError> {
     match (read::<ObjectMeta>(&object["metadata"]), read::<ObjectMeta>(&old["metadata"])) {
-        (Ok(new), Ok(old)) => validation::generic_update(&new, &old),
+        (Ok(new), Ok(old)) => {
+            let errors = validation::generic_update(&new, &old);
+            ratchet::new_errors(errors, || validation::generic_update(&old, &old))
+        }
         (Err(error), _) | (_, Err(error)) => vec![error],
     }
 }
@@ -222,7 +248,7 @@ fn change<T: Serialize + DeserializeOwned>(object: &mut Value, hook: Option<fn(&
     }
 }
 
-fn read<T: DeserializeOwned>(object: &Value) -> Result<T, FieldError> {
+pub(super) fn read<T: DeserializeOwned>(object: &Value) -> Result<T, FieldError> {
     decode(object).map_err(|error| FieldError {
         field: String::new(),
         reason: FieldReason::TypeInvalid,
@@ -239,6 +265,7 @@ fn field_text(object: &Value, field: &str) -> String {
             "reportingComponent"
         }
         "source" => "source.component",
+        "spec.host" => "spec.nodeName",
         "status.successful" => "status.succeeded",
         path => path,
     };

@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::conditions;
 use crate::quantity::Quantity as Amount;
 
+pub use crate::kinds::core::pod::defaults::same_spec;
 pub use crate::kinds::core::pod::resources::qos_class;
 
 /// Smallest priority of the pods that the cluster itself depends on.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
     LabelSelector, LabelSelectorRequirement, ObjectMeta, OwnerReference,
 };
+use serde_json::Value;
 
 use super::names::{self, NameRule};
 use crate::field::{Errors, FieldError, Path, json, list, text};
@@ -69,7 +70,7 @@ pub fn generic_update(new: &ObjectMeta, old: &ObjectMeta) -> Vec<FieldError> {
 }
 
 /// A `generateName` has been turned into a name before.
-fn object_meta(errors: &mut Errors, meta: &ObjectMeta, rules: MetaRules) {
+pub(crate) fn object_meta(errors: &mut Errors, meta: &ObjectMeta, rules: MetaRules) {
     let path = Path::root("metadata");
     let (name, prefix, namespace) =
         (text(&meta.name), text(&meta.generate_name), text(&meta.namespace));
@@ -136,7 +137,7 @@ fn common(errors: &mut Errors, meta: &ObjectMeta, path: &Path<'_>) {
     labels(errors, meta.labels.as_ref(), &path.child("labels"));
     annotations(errors, meta.annotations.as_ref(), &path.child("annotations"));
     owner_references(errors, list(&meta.owner_references), &path.child("ownerReferences"));
-    finalizers(errors, list(&meta.finalizers), &path.child("finalizers"));
+    finalizer_names(errors, list(&meta.finalizers), &path.child("finalizers"));
 }
 
 /// Checks the keys and values of a set of labels.
@@ -172,7 +173,7 @@ fn owner_references(errors: &mut Errors, owners: &[OwnerReference], path: &Path<
     let mut controller: Option<String> = None;
     for owner in owners {
         let version = owner.api_version.rsplit('/').next().unwrap_or_default();
-        if version.is_empty() {
+        if version.is_empty() || owner.api_version.matches('/').count() > 1 {
             let value = owner.api_version.as_str();
             errors.invalid(&path.child("apiVersion"), value, "version must not be empty");
         }
@@ -204,14 +205,55 @@ fn owner_references(errors: &mut Errors, owners: &[OwnerReference], path: &Path<
 
 /// Checks finalizers: qualified names, those without a domain being known.
 pub fn finalizers(errors: &mut Errors, finalizers: &[String], path: &Path<'_>) {
-    const STANDARD: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
-    for finalizer in finalizers {
-        let messages = names::qualified_name(finalizer);
-        if messages.is_empty() && !finalizer.contains('/') && !STANDARD.contains(&&**finalizer) {
-            let detail = "name is neither a standard finalizer name nor is it fully qualified";
-            errors.invalid(path, finalizer.as_str(), detail);
+    finalizer_names(errors, finalizers, path);
+    for finalizer in finalizers.iter().filter(|name| lacks_domain(name)) {
+        errors.invalid(path, finalizer.as_str(), NO_DOMAIN);
+    }
+}
+
+const NO_DOMAIN: &str = "name is neither a standard finalizer name nor is it fully qualified";
+
+fn lacks_domain(finalizer: &str) -> bool {
+    !finalizer.contains('/') && !matches!(finalizer, "kubernetes" | "orphan" | "foregroundDeletion")
+}
+
+/// Refuses finalizers without a domain, on the built-in kinds where upstream does.
+pub(crate) fn finalizer_domains(errors: &mut Errors, meta: &ObjectMeta, group: &str, kind: &str) {
+    const LENIENT: [&str; 5] = [
+        "admissionregistration.k8s.io",
+        "apiregistration.k8s.io",
+        "coordination.k8s.io",
+        "node.k8s.io",
+        "policy",
+    ];
+    if LENIENT.contains(&group) || (group, kind) == ("", "Event") {
+        return;
+    }
+    let path = Path::root("metadata.finalizers");
+    for (index, finalizer) in list(&meta.finalizers).iter().enumerate() {
+        if lacks_domain(finalizer) {
+            errors.invalid(&path.index(index), finalizer.as_str(), NO_DOMAIN);
         }
-        errors.invalid_each(path, finalizer, messages);
+    }
+}
+
+/// Warnings about the finalizers without a domain that a custom object gains.
+pub fn finalizer_warnings(object: &Value, old: &Value) -> Vec<String> {
+    let known: HashSet<&str> = crate::meta::finalizers(old).collect();
+    let added = crate::meta::finalizers(object).filter(|name| !known.contains(name));
+    let warning = |name: &str| {
+        let hint = if name.contains('.') { " including a path (/)" } else { "" };
+        format!(
+            "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{hint} to \
+             avoid accidental conflicts with other finalizer writers"
+        )
+    };
+    added.filter(|name| lacks_domain(name)).map(warning).take(100).collect()
+}
+
+fn finalizer_names(errors: &mut Errors, finalizers: &[String], path: &Path<'_>) {
+    for finalizer in finalizers {
+        errors.invalid_each(path, finalizer, names::qualified_name(finalizer));
     }
     let has = |name: &str| finalizers.iter().any(|finalizer| finalizer == name);
     if has("orphan") && has("foregroundDeletion") {

@@ -10,6 +10,7 @@ pub(crate) mod count;
 pub mod cron;
 pub mod meta;
 pub mod names;
+pub(crate) mod ratchet;
 
 #[cfg(test)]
 mod tests;

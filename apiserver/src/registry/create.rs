@@ -10,6 +10,7 @@ use rand::Rng as _;
 use serde_json::Value;
 use skiff_api::custom::Kind;
 use skiff_api::managed::Managers;
+use skiff_api::validation::meta::finalizer_warnings;
 use skiff_store::Revision;
 
 use super::{Call, Registry, Reply, body, managed};
@@ -142,7 +143,15 @@ impl Registry {
 
 /// Validates a new object by the rules of its kind.
 fn check_new(call: &Call, object: &Value) -> Result<(), ApiError> {
-    let mut errors = call.stored.behaviour.validate_create(object);
+    // Controllers copy stored templates, and nodes mirror their static pods.
+    let derives =
+        call.user.name == "system:kube-controller-manager" || call.user.in_group("system:nodes");
+    let mut errors = if derives {
+        call.stored.validate_derived(object)
+    } else {
+        call.stored.behaviour.validate_create(object)
+    };
+    warn_of_finalizers(call, object, &Value::Null);
     call.resource.excuse(&mut errors);
     // An old version of its own type may have stricter rules than the stored kind.
     if errors.is_empty() && call.resource.legacy.is_some_and(|legacy| legacy.own_type) {
@@ -150,6 +159,15 @@ fn check_new(call: &Call, object: &Value) -> Result<(), ApiError> {
         errors = call.resource.behaviour.validate_create(&shown);
     }
     call.refuse_invalid(object, errors)
+}
+
+/// Warns if a custom object gains a finalizer that most built-in kinds would refuse.
+pub(super) fn warn_of_finalizers(call: &Call, object: &Value, old: &Value) {
+    if call.stored.behaviour.custom().is_some() {
+        for warning in finalizer_warnings(object, old) {
+            call.recorder.warn(warning);
+        }
+    }
 }
 
 /// The call's kind as it is defined now, if it is a custom one. Refuses new objects while

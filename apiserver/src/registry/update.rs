@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use skiff_api::catalogue::{Part, Resource};
 use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 
-use super::create::set_namespace;
+use super::create::{set_namespace, warn_of_finalizers};
 use super::managed::{self, ManagedFields};
 use super::{Call, Registry, Reply, body, convert, written};
 use crate::admission::{self, Operation, cel_policy, resource_quota};
@@ -183,6 +183,7 @@ impl Registry {
             behaviour.default(new);
         }
         behaviour.prepare_update(new, old, part);
+        call.stored.stamp_update(new, old, Timestamp::now());
         if part == Part::Main && definitions::is_definition(call.stored) {
             self.kinds.accept(new, &object::timestamp(Timestamp::now()));
         }
@@ -199,7 +200,13 @@ impl Registry {
     ) -> Result<(), ApiError> {
         let mut errors = call.stored.behaviour.validate_update(new, old, part);
         call.resource.excuse(&mut errors);
+        // A version of its own type may have stricter rules than the stored kind.
+        if errors.is_empty() && call.resource.legacy.is_some_and(|legacy| legacy.own_type) {
+            let [new, old] = [&*new, old].map(|one| object::view(call.resource, one.clone()));
+            errors = call.resource.behaviour.validate_update(&new, &old, part);
+        }
         call.refuse_invalid(new, errors)?;
+        warn_of_finalizers(call, new, old);
         if new["spec"] != old["spec"] {
             cel_policy::check_types(&self.kinds, call.stored, new);
         }

@@ -85,7 +85,7 @@ fn has_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
     without_hash(own) == without_hash(template)
         && match (&own.spec, &template.spec) {
             // Most revisions differ in an image, which is cheap to compare.
-            (Some(own), Some(wanted)) => images(own).eq(images(wanted)) && equal(own, wanted),
+            (Some(own), Some(wanted)) => images(own).eq(images(wanted)) && same_spec(own, wanted),
             (own, wanted) => own == wanted,
         }
 }

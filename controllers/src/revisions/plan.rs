@@ -9,6 +9,8 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use serde_json::{Value, json};
+use skiff_api::field::or_default;
+use skiff_api::pod::same_spec;
 use skiff_api::shape::equal;
 use skiff_api::untyped::Place as _;
 
@@ -105,7 +107,10 @@ fn data(template: &PodTemplateSpec) -> Result<Value, Error> {
 
 /// Whether a revision's patch restores an equal template, maybe spelled differently.
 fn has_template(data: &Value, template: &PodTemplateSpec) -> bool {
-    restored(data).is_some_and(|known| equal(&known, template))
+    restored(data).is_some_and(|known| {
+        equal(&*or_default(&known.metadata), &*or_default(&template.metadata))
+            && same_spec(&or_default(&known.spec), &or_default(&template.spec))
+    })
 }
 
 /// The annotations of a revision. `kubectl rollout history` shows

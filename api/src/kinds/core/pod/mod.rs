@@ -60,6 +60,7 @@ pub(crate) const ENTRY: Resource = Resource {
 
 /// Fields by which pods can be selected.
 const POD_FIELDS: &[&str] = &[
+    "spec.host",
     "spec.hostNetwork",
     "spec.nodeName",
     "spec.restartPolicy",
@@ -68,6 +69,8 @@ const POD_FIELDS: &[&str] = &[
     "status.nominatedNodeName",
     "status.phase",
     "status.podIP",
+    // Upstream accepts this one, and its value is always empty.
+    "status.podIPs",
 ];
 
 /// Returns the status of a new Pod, with its QoS class and the condition that its

@@ -15,10 +15,22 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::field::{fill, fill_nonzero, fill_text};
+use crate::shape::equal;
 
 /// Fills in the pod template of a workload.
 pub(crate) fn pod_template(template: &mut PodTemplateSpec) {
     pod_spec(template.spec.get_or_insert_default());
+}
+
+/// Whether two templates describe the same pods. One may be stored without a default
+/// that the other has, which is no reason for a rollout.
+pub fn same_spec(one: &PodSpec, other: &PodSpec) -> bool {
+    let defaulted = |spec: &PodSpec| {
+        let mut spec = spec.clone();
+        pod_spec(&mut spec);
+        spec
+    };
+    one == other || equal(&defaulted(one), &defaulted(other))
 }
 
 /// Fills in what pods and pod templates have in common.

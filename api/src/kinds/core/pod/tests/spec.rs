@@ -50,7 +50,7 @@ fn metadata() {
         (
             "/metadata/finalizers",
             json!(["mine"]),
-            &["metadata.finalizers: Invalid: name is neither a standard finalizer name nor"],
+            &["metadata.finalizers[0]: Invalid: name is neither a standard finalizer name nor"],
         ),
         (
             "/metadata/ownerReferences",

@@ -1,0 +1,67 @@
+//! Steps of a write that only a few kinds have.
+
+use k8s_openapi::api::apps::v1::ReplicaSet;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::typed::read;
+use super::{FieldError, Part, Resource, Validate};
+use crate::field::Errors;
+use crate::meta::rfc3339;
+use crate::untyped::Place as _;
+
+/// Sets the fields of an update that depend on the stored object. It runs again after
+/// mutating admission.
+pub(super) fn prepare_update(kind: (&str, &str), new: &mut Value, old: &Value, part: Part) {
+    match (kind, part) {
+        // Its annotations are desired state: the controller copies them to ReplicaSets.
+        (("apps", "Deployment"), Part::Main)
+            if new["metadata"]["annotations"] != old["metadata"]["annotations"] =>
+        {
+            let generation = old["metadata"]["generation"].as_i64().unwrap_or(0);
+            new.put(&["metadata", "generation"], generation + 1);
+        }
+        _ => {}
+    }
+}
+
+impl Resource {
+    /// Validates a new object that comes from a stored template or a static pod's file.
+    ///
+    /// Those may be older than a rule. So this skips the portability rules, which only
+    /// keep manifests fit for Kubernetes, and applies all that components rely on.
+    pub fn validate_derived(&self, object: &Value) -> Vec<FieldError> {
+        fn check<T: Validate + DeserializeOwned>(object: &Value) -> Vec<FieldError> {
+            match read::<T>(object) {
+                Ok(typed) => typed.collect_errors(Errors::without_portability()),
+                Err(error) => vec![error],
+            }
+        }
+        match (self.group, self.plural) {
+            ("", "pods") => check::<Pod>(object),
+            ("", "persistentvolumeclaims") => check::<PersistentVolumeClaim>(object),
+            ("apps", "replicasets") => check::<ReplicaSet>(object),
+            ("batch", "jobs") => check::<Job>(object),
+            _ => self.behaviour.validate_create(object),
+        }
+    }
+
+    /// Sets the time of a PersistentVolume's last change of phase, unless the client has.
+    pub fn stamp_update(&self, new: &mut Value, old: &Value, now: jiff::Timestamp) {
+        const TIME: &str = "lastPhaseTransitionTime";
+        if (self.group, self.plural) != ("", "persistentvolumes") {
+            return;
+        }
+        let (status, old) = (new.place(&["status"]), &old["status"]);
+        if !status[TIME].is_null() && status[TIME] != old[TIME] {
+            return;
+        }
+        if status["phase"] != old["phase"] {
+            status.put(&[TIME], rfc3339(now));
+        } else if let Some(time) = old.get(TIME) {
+            status.put(&[TIME], time.clone());
+        }
+    }
+}

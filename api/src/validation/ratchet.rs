@@ -1,0 +1,39 @@
+//! Validation ratcheting: an update answers only for the errors that it adds.
+//!
+//! A stored object may break a rule that is newer than the object. Its errors are
+//! those of an update that changes nothing, and each of them excuses one equal error.
+//!
+//! This asks two things of a kind. A rule about a change is silent without one. And no
+//! rule is skipped because of an error that a stored object may have.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+
+use crate::field::FieldError;
+
+/// The `errors` of an update without those of the `stored` object.
+pub(crate) fn new_errors(
+    mut errors: Vec<FieldError>,
+    stored: impl FnOnce() -> Vec<FieldError>,
+) -> Vec<FieldError> {
+    if errors.is_empty() {
+        return errors;
+    }
+    let mut excuses = HashMap::new();
+    for error in stored() {
+        *excuses.entry(identity(&error)).or_insert(0_usize) += 1;
+    }
+    errors.retain(|error| {
+        let left = excuses.get_mut(&identity(error)).filter(|left| **left > 0);
+        left.map(|left| *left -= 1).is_none()
+    });
+    errors
+}
+
+/// Identifies an error across an update. Indexes are left out, because items shift. So is
+/// a value that is an object, because its other fields may change.
+fn identity(error: &FieldError) -> impl Eq + Hash + use<> {
+    let steps = error.field.split(['[', ']']).filter(|step| step.parse::<usize>().is_err());
+    let value = (!error.value.is_object()).then(|| error.value.to_string());
+    (steps.collect::<String>(), error.reason as u8, value, error.detail.clone())
+}
