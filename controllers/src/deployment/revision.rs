@@ -14,7 +14,8 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::{PodSpec, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sha2::{Digest, Sha256};
-use skiff_api::shape::{Struct, canonicalize, equal};
+use skiff_api::pod::same_spec;
+use skiff_api::shape::{Struct, canonicalize};
 
 use super::spec::{self, max_surge, replicas};
 use crate::error::Error;
