@@ -24,7 +24,7 @@ use raft::eraftpb::HardState;
 use ring::digest::{Context, SHA256};
 
 use crate::disk;
-use crate::encryption::{Cipher, EncryptionError};
+use crate::encryption::{Cipher, EncryptionError, hex};
 use crate::log::engine::{EngineLog, write_durably};
 use crate::log::{LogStore, Position};
 use crate::members::Members;
@@ -190,13 +190,24 @@ pub fn restore_after(
     file: &Path,
     used: Revision,
 ) -> Result<Contents, BackupError> {
-    restore_at(config, file, |saved| first_revision(saved.max(used), SystemTime::now()))
+    restore_with_keys(config, &[], file, used)
+}
+
+/// Like [`restore_after`], for a backup that may be encrypted with one of `other_keys`.
+/// The new store needs only the key of `config`.
+pub fn restore_with_keys(
+    config: &StoreConfig,
+    other_keys: &[[u8; 32]],
+    file: &Path,
+    used: Revision,
+) -> Result<Contents, BackupError> {
+    restore_at(config, other_keys, file, |saved| first_revision(saved.max(used), SystemTime::now()))
 }
 
 /// Like [`restore_after`], but always continues [`REVISION_GAP`] after the backup. So it
 /// suits only clients that have seen no other restore.
 pub fn restore(config: &StoreConfig, file: &Path) -> Result<Contents, BackupError> {
-    restore_at(config, file, |saved| Revision(saved.0 + REVISION_GAP))
+    restore_at(config, &[], file, |saved| Revision(saved.0 + REVISION_GAP))
 }
 
 /// The first revision of a group that replaces a lost one: the microseconds since 1970.
@@ -211,6 +222,7 @@ pub(crate) fn first_revision(known: Revision, now: SystemTime) -> Revision {
 
 fn restore_at(
     config: &StoreConfig,
+    other_keys: &[[u8; 32]],
     file: &Path,
     revision: impl FnOnce(Revision) -> Revision,
 ) -> Result<Contents, BackupError> {
@@ -221,7 +233,8 @@ fn restore_at(
     if !unfinished.exists() && parts.iter().any(|part| part.symlink_metadata().is_ok()) {
         return Err(BackupError::Exists(dir.clone()));
     }
-    let cipher = Cipher::new(&config.encryption_key).map_err(|_| BackupError::Key)?;
+    let cipher =
+        Cipher::with_others(&config.encryption_key, other_keys).map_err(|_| BackupError::Key)?;
     let machine = load(file, &cipher)?;
     std::fs::create_dir_all(dir).and_then(|()| skiff_files::sync_parent(dir)).map_err(broken)?;
     write_durably(&unfinished, b"").map_err(broken)?;
@@ -269,7 +282,7 @@ fn build(
 /// Reads and verifies all entries of a backup.
 fn load(file: &Path, cipher: &Cipher) -> Result<StateMachine, BackupError> {
     let (mut records, head) = Records::open(file)?;
-    if head.fingerprint != cipher.fingerprint() {
+    if !cipher.has(&hex(head.fingerprint)) {
         return Err(BackupError::Key);
     }
     let mut entries = Entries::new();

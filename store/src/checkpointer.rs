@@ -102,6 +102,14 @@ pub(crate) trait Checkpointer: Send {
     /// Makes the received state the current one.
     fn adopt(&mut self) -> Result<(), StoreError>;
 
+    /// Makes a checkpoint due that keeps no earlier file.
+    fn rewrite(&mut self) {}
+
+    /// The result of the last [`Checkpointer::rewrite`]; `None` until it has ended.
+    fn rewritten(&self) -> Option<Result<(), StoreError>> {
+        Some(Ok(()))
+    }
+
     /// Saves the state and stops.
     fn close(&mut self) -> Result<(), StoreError>;
 }
@@ -153,11 +161,23 @@ pub(crate) struct DiskCheckpointer {
     /// Bytes of the state when it was last saved.
     saved_bytes: u64,
     busy: bool,
+    rewrite: Rewrite,
+}
+
+/// Progress of [`Checkpointer::rewrite`].
+#[derive(PartialEq)]
+enum Rewrite {
+    Due,
+    Running,
+    NoRoom,
+    Done,
 }
 
 enum Job {
     /// Snapshot and tree.
     Checkpoint,
+    /// Snapshot, and a tree from scratch.
+    Rewrite,
     /// The tree alone.
     Save,
     /// Nothing more.
@@ -215,6 +235,7 @@ impl DiskCheckpointer {
             uncovered,
             saved_bytes,
             busy: false,
+            rewrite: Rewrite::Done,
         })
     }
 
@@ -227,10 +248,23 @@ impl DiskCheckpointer {
     /// Waits for the current job.
     fn settle(&mut self) -> Result<(), StoreError> {
         if self.busy {
-            self.busy = false;
-            self.saved_bytes = self.done_rx.recv().map_err(|_| gone())??.saved_bytes;
+            self.finished(self.done_rx.recv().map_err(|_| gone())?)?;
         }
         Ok(())
+    }
+
+    /// Notes the end of a job. Returns the position that its snapshot covers.
+    fn finished(
+        &mut self,
+        done: Result<Outcome, StoreError>,
+    ) -> Result<Option<Position>, StoreError> {
+        self.busy = false;
+        let Outcome { covered, saved_bytes } = done?;
+        self.saved_bytes = saved_bytes;
+        if self.rewrite == Rewrite::Running {
+            self.rewrite = if covered.is_some() { Rewrite::Done } else { Rewrite::NoRoom };
+        }
+        Ok(covered)
     }
 }
 
@@ -257,11 +291,13 @@ impl Checkpointer for DiskCheckpointer {
                     Err(TryRecvError::Disconnected) => return Err(gone()),
                 }
             };
-            self.busy = false;
-            Outcome { covered, saved_bytes: self.saved_bytes } = done?;
+            covered = self.finished(done)?;
         }
         let shrunk = self.saved_bytes >= SHRUNK_FROM && self.saved_bytes / SHRUNK > state_bytes;
-        if self.uncovered >= wanted || shrunk {
+        if self.rewrite == Rewrite::Due {
+            (self.uncovered, self.rewrite) = (0, Rewrite::Running);
+            self.send(Job::Rewrite)?;
+        } else if self.uncovered >= wanted || shrunk {
             self.uncovered = 0;
             self.send(Job::Checkpoint)?;
         }
@@ -283,6 +319,18 @@ impl Checkpointer for DiskCheckpointer {
         let Some(position) = self.received.take() else { return Ok(()) };
         snapshot_file::adopt(&self.snapshots, position)
             .map_err(|error| StoreError::Disk(error.to_string()))
+    }
+
+    fn rewrite(&mut self) {
+        self.rewrite = Rewrite::Due;
+    }
+
+    fn rewritten(&self) -> Option<Result<(), StoreError>> {
+        match self.rewrite {
+            Rewrite::Due | Rewrite::Running => None,
+            Rewrite::NoRoom => Some(Err(StoreError::Disk("no room for a snapshot".into()))),
+            Rewrite::Done => Some(Ok(())),
+        }
     }
 
     fn close(&mut self) -> Result<(), StoreError> {
@@ -308,7 +356,7 @@ impl Work {
         done_tx: &SyncSender<Result<Outcome, StoreError>>,
         driver_tx: &WeakSender<Request>,
     ) {
-        while let Ok(job @ (Job::Checkpoint | Job::Save)) = jobs_rx.recv() {
+        while let Ok(job @ (Job::Checkpoint | Job::Rewrite | Job::Save)) = jobs_rx.recv() {
             let done = self.work(&job);
             if done_tx.send(done).is_err() {
                 return;
@@ -322,7 +370,7 @@ impl Work {
 
     fn work(&mut self, job: &Job) -> Result<Outcome, StoreError> {
         let covered = match job {
-            Job::Checkpoint => match self.snapshot() {
+            Job::Checkpoint | Job::Rewrite => match self.snapshot() {
                 Ok(position) => Some(position),
                 Err(error) if error.is_full() => {
                     tracing::warn!(%error, "no room for a snapshot, keeping the log instead");
@@ -333,12 +381,14 @@ impl Work {
             },
             Job::Save | Job::End => None,
         };
+        if matches!(job, Job::Rewrite) {
+            self.wipe()?;
+        }
         let saved = self.save();
         if let Err(error) = &saved {
             // Snapshot and log hold all of its content.
             tracing::warn!(%error, "the state tree is not saved, removing it until the next time");
-            (self.saved, self.saved_revision) = (Entries::new(), Revision(0));
-            self.state.wipe().map_err(|error| StoreError::Disk(error.to_string()))?;
+            self.wipe()?;
         }
         // Frees entries that only the previously saved state held.
         skiff_malloc::trim();
@@ -347,6 +397,12 @@ impl Work {
         let bytes = self.state.bytes() + snapshots;
         self.shared.counters.state_bytes.store(bytes, Ordering::Relaxed);
         Ok(Outcome { covered, saved_bytes: saved.unwrap_or(0) })
+    }
+
+    /// Deletes the tree. The next save writes everything.
+    fn wipe(&mut self) -> Result<(), StoreError> {
+        (self.saved, self.saved_revision) = (Entries::new(), Revision(0));
+        self.state.wipe().map_err(|error| StoreError::Disk(error.to_string()))
     }
 
     /// Writes the changes since the last save. Returns the bytes of the state.

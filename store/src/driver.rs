@@ -56,6 +56,8 @@ pub(crate) enum Request {
     Unreachable { id: u64 },
     /// Transfers the leadership, if this member leads.
     HandOver { begun_tx: oneshot::Sender<bool> },
+    /// Replaces all files by new ones, for a new encryption key.
+    Rewrite { reply: Reply<()> },
     /// Runs a turn, which collects the result of a checkpoint.
     Wake,
     /// Saves the state and stops the driver.
@@ -84,6 +86,7 @@ enum Caller {
     Commit(Reply<Committed>),
     Read(Reply<Snapshot>),
     Change(Reply<u64>),
+    Rewrite(Reply<()>),
 }
 
 impl Effects for ProcessEffects {
@@ -107,6 +110,9 @@ impl Effects for ProcessEffects {
             (Some(Caller::Change(reply)), Ok(Done::Changed(id))) => {
                 let _ = reply.send(Ok(id));
             }
+            (Some(Caller::Rewrite(reply)), Ok(Done::Rewritten)) => {
+                let _ = reply.send(Ok(()));
+            }
             (Some(caller), Err(error)) => caller.fail(error),
             (Some(_), Ok(done)) => debug_assert!(false, "{done:?} answers another question"),
             (None, _) => {}
@@ -119,6 +125,7 @@ impl Caller {
         match self {
             Self::Commit(reply) => drop(reply.send(Err(error))),
             Self::Read(reply) => drop(reply.send(Err(error))),
+            Self::Rewrite(reply) => drop(reply.send(Err(error))),
             Self::Change(reply) => drop(reply.send(Err(error))),
         }
     }
@@ -250,6 +257,10 @@ impl<L: LogStore> Driver<L> {
             Request::Step { from, message } => self.core.step(from, message),
             Request::Unreachable { id } => self.core.unreachable(id),
             Request::HandOver { begun_tx } => _ = begun_tx.send(self.core.hand_over()),
+            Request::Rewrite { reply } => {
+                let ticket = self.ticket(Caller::Rewrite(reply));
+                self.core.rewrite(ticket);
+            }
             Request::Wake => {}
             Request::Close { reply } => round.close = Some(reply),
         }

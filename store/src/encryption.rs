@@ -1,7 +1,7 @@
 //! Encryption at rest: values marked `encrypted` are ciphertext wherever they
 //! touch a disk.
 //!
-//! AES-256-GCM under the one key of the store's configuration, with a random
+//! AES-256-GCM under the store's current key, with a random
 //! nonce per value and the entry's key as associated data, so that a ciphertext
 //! moved under another key does not decrypt. Memory and readers see plaintext;
 //! the log, the state tree and snapshots see only ciphertext.
@@ -9,7 +9,10 @@
 //! A random 96-bit nonce stays safe for 2³² encryptions under one key, far more
 //! than a cluster writes secrets in its life.
 //!
-//! Left out: rotating the key. It needs a second key id per value.
+//! A ciphertext does not name its key. Decryption tries the current key and then
+//! the others, and the tag tells which one fits. So a rotation changes no format.
+
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -19,10 +22,20 @@ use ring::rand::{SecureRandom, SystemRandom};
 /// Bytes that encryption adds to a value: nonce and tag.
 pub(crate) const ENCRYPTION_BYTES: usize = NONCE_LEN + 16;
 
+/// Sixteen hexadecimal digits that identify an encryption key without revealing it.
+pub fn key_id(key: &[u8; 32]) -> String {
+    hex(fingerprint(key))
+}
+
 /// Encrypts and decrypts values.
 pub(crate) struct Cipher {
-    key: LessSafeKey,
+    /// Never empty. The first key is the current one.
+    keys: RwLock<Vec<Arc<CipherKey>>>,
     random: SystemRandom,
+}
+
+struct CipherKey {
+    key: LessSafeKey,
     fingerprint: [u8; 8],
 }
 
@@ -34,19 +47,53 @@ pub(crate) struct EncryptionError;
 impl Cipher {
     /// A cipher under `key`.
     pub(crate) fn new(key: &[u8; 32]) -> Result<Self, EncryptionError> {
-        let unbound = UnboundKey::new(&AES_256_GCM, key).map_err(|_| EncryptionError)?;
-        let tag =
-            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"skiff store key fingerprint");
-        let mut fingerprint = [0; 8];
-        fingerprint.copy_from_slice(&tag.as_ref()[..8]);
-        Ok(Self { key: LessSafeKey::new(unbound), random: SystemRandom::new(), fingerprint })
+        Self::with_others(key, &[])
     }
 
-    /// Eight bytes that identify the key without revealing it. Kept in the
+    /// A cipher under `key` that also decrypts with `others`.
+    pub(crate) fn with_others(
+        key: &[u8; 32],
+        others: &[[u8; 32]],
+    ) -> Result<Self, EncryptionError> {
+        let cipher = Self { keys: RwLock::default(), random: SystemRandom::new() };
+        [key].into_iter().chain(others).try_for_each(|key| cipher.add(key, false))?;
+        Ok(cipher)
+    }
+
+    /// Decrypts with `key`, too. With `is_current` it also encrypts from now on.
+    pub(crate) fn add(&self, key: &[u8; 32], is_current: bool) -> Result<(), EncryptionError> {
+        let unbound = UnboundKey::new(&AES_256_GCM, key).map_err(|_| EncryptionError)?;
+        let new = CipherKey { key: LessSafeKey::new(unbound), fingerprint: fingerprint(key) };
+        let mut keys = self.keys.write().unwrap_or_else(PoisonError::into_inner);
+        let known = keys.iter().position(|key| key.fingerprint == new.fingerprint);
+        let place = known.unwrap_or(keys.len());
+        keys.extend(known.is_none().then(|| Arc::new(new)));
+        if is_current {
+            keys[..=place].rotate_right(1);
+        }
+        Ok(())
+    }
+
+    /// A cipher with the current key alone, which no rotation changes.
+    pub(crate) fn current(&self) -> Self {
+        Self { keys: RwLock::new(self.keys()[..1].to_vec()), random: SystemRandom::new() }
+    }
+
+    /// Whether one of the keys has this [`key_id`].
+    pub(crate) fn has(&self, id: &str) -> bool {
+        self.keys().iter().any(|key| hex(key.fingerprint) == id)
+    }
+
+    /// The [`key_id`] of the current key.
+    pub(crate) fn id(&self) -> String {
+        hex(self.fingerprint())
+    }
+
+    /// Eight bytes that identify the current key. Kept in the
     /// data directory, so that a wrong key is refused at open, not at the
     /// first secret.
     pub(crate) fn fingerprint(&self) -> [u8; 8] {
-        self.fingerprint
+        self.keys()[0].fingerprint
     }
 
     /// Encrypts `plain` as a value of `key`: nonce, ciphertext, tag.
@@ -56,7 +103,7 @@ impl Cipher {
         let mut encrypted = Vec::with_capacity(NONCE_LEN + plain.len() + AES_256_GCM.tag_len());
         encrypted.extend_from_slice(&nonce);
         encrypted.extend_from_slice(plain);
-        let tag = self
+        let tag = self.keys()[0]
             .key
             .seal_in_place_separate_tag(
                 Nonce::assume_unique_for_key(nonce),
@@ -71,14 +118,28 @@ impl Cipher {
     /// Decrypts what [`Cipher::encrypt`] returned for the same `key`.
     pub(crate) fn decrypt(&self, key: &str, encrypted: &[u8]) -> Result<Bytes, EncryptionError> {
         let (nonce, body) = encrypted.split_at_checked(NONCE_LEN).ok_or(EncryptionError)?;
-        let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| EncryptionError)?;
-        let mut buffer = body.to_vec();
-        let plain = self
-            .key
-            .open_in_place(nonce, Aad::from(key.as_bytes()), &mut buffer)
-            .map_err(|_| EncryptionError)?;
-        Ok(Bytes::copy_from_slice(plain))
+        let open = |candidate: &Arc<CipherKey>| {
+            let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
+            let mut buffer = body.to_vec();
+            let plain = candidate.key.open_in_place(nonce, Aad::from(key.as_bytes()), &mut buffer);
+            Some(Bytes::copy_from_slice(plain.ok()?))
+        };
+        self.keys().iter().find_map(open).ok_or(EncryptionError)
     }
+
+    fn keys(&self) -> RwLockReadGuard<'_, Vec<Arc<CipherKey>>> {
+        self.keys.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn fingerprint(key: &[u8; 32]) -> [u8; 8] {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"skiff store key fingerprint");
+    std::array::from_fn(|place| tag.as_ref()[place])
+}
+
+/// A fingerprint as a [`key_id`].
+pub(crate) fn hex(fingerprint: [u8; 8]) -> String {
+    format!("{:016x}", u64::from_be_bytes(fingerprint))
 }
 
 #[cfg(test)]

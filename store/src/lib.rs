@@ -52,7 +52,10 @@ mod sim;
 mod snapshot_file;
 mod state;
 
-pub use backup::{Backup, BackupError, Contents, REVISION_GAP, inspect, restore, restore_after};
+pub use backup::{
+    Backup, BackupError, Contents, REVISION_GAP, inspect, restore, restore_after, restore_with_keys,
+};
+pub use encryption::key_id;
 pub use etcd::{EtcdConfig, EtcdTls};
 pub use members::{Change, Contact};
 pub use peers::memory::MemoryNetwork;

@@ -325,3 +325,25 @@ async fn tls_checks_both_sides() {
     let error = Store::etcd(EtcdConfig { tls: Some(nonsense), ..etcd.config() }).await.unwrap_err();
     assert!(matches!(error, StoreError::Invalid(_)), "{error}");
 }
+
+#[tokio::test]
+async fn reencrypted_values_need_only_the_new_key() {
+    if skipped(ETCD) {
+        return;
+    }
+    let etcd = EtcdServer::start();
+    let store = etcd.store().await;
+    store.commit(encrypted("before", "secret", true)).await.unwrap();
+    store.use_key(&[2; 32]).await.unwrap();
+    let after = store.commit(encrypted("after", "secret", true)).await.unwrap().revision;
+    let new = EtcdConfig { encryption_key: [2; 32], ..etcd.config() };
+    assert!(Store::etcd(new.clone()).await.is_err());
+
+    let restarted = Store::etcd_with_keys(new.clone(), &[[1; 32]], false).await.unwrap();
+    restarted.reencrypt().await.unwrap();
+    let snapshot = Store::etcd(new).await.unwrap().snapshot();
+    assert_eq!(snapshot.get("before").unwrap().value, "secret");
+    assert_eq!(snapshot.get("after").unwrap().modified, after, "it is not written again");
+    let refused = Store::etcd(etcd.config()).await.unwrap_err();
+    assert!(refused.to_string().contains("another sealing key"), "{refused}");
+}

@@ -4,6 +4,7 @@
 
 mod backup;
 mod group;
+mod keys;
 mod peers;
 mod reopen;
 mod snapshots;

@@ -11,8 +11,8 @@
 //! `proposals` tracks writes until they are committed, and proposes lost ones
 //! again. `reads` asks Raft whether a read is current. `snapshots` transfers
 //! the state to a member that is too far behind, `log_retention` decides how
-//! much log is kept for slower ones. `membership` changes the group. `scripts/`
-//! shows all of this in transcripts.
+//! much log is kept for slower ones. `membership` changes the group, `rewrite`
+//! replaces the files for a new key. `scripts/` shows all of this in transcripts.
 //!
 //! An error from a turn is final: the caller drops the core and ends the
 //! process.
@@ -22,6 +22,7 @@ mod log_retention;
 mod membership;
 mod proposals;
 mod reads;
+mod rewrite;
 pub(crate) mod snapshots;
 #[cfg(test)]
 mod tests;
@@ -67,6 +68,8 @@ pub(crate) enum Done {
     /// The group has changed; id of the member that was added, changed or
     /// removed.
     Changed(u64),
+    /// No file from before the request is left.
+    Rewritten,
 }
 
 /// Receives the effects of a core, in order.
@@ -136,6 +139,8 @@ pub(crate) struct Core<L: LogStore> {
     /// Tick of the last change of the group that this member proposed by
     /// itself.
     own_change_at: Option<u64>,
+    /// Requests to rewrite the files, with the position that was applied at their time.
+    rewrites: Vec<(Ticket, Position)>,
     outbox: Vec<(u64, PeerMessage)>,
     answers: Vec<(Ticket, Result<Done, StoreError>)>,
 }
@@ -169,6 +174,7 @@ impl<L: LogStore> Core<L> {
             answered: BTreeMap::new(),
             removed,
             own_change_at: None,
+            rewrites: Vec::new(),
             outbox: Vec::new(),
             answers: Vec::new(),
         })
@@ -288,6 +294,7 @@ impl<L: LogStore> Core<L> {
             self.group.truncate(cut).map_err(fatal)?;
             self.shared.counters.snapshot_index.store(covered.index, Ordering::Relaxed);
         }
+        self.finish_rewrite(outside)?;
         self.shared.counters.log_bytes.store(self.group.log().bytes(), Ordering::Relaxed);
         if self.removed { Err(StoreError::Removed) } else { Ok(()) }
     }

@@ -185,7 +185,6 @@ fn lock(dir: &Path) -> Result<File, StoreError> {
 /// directory without it holds no store.
 fn check_format(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
     let path = dir.join("FORMAT");
-    let fingerprint = fingerprint(cipher);
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -202,7 +201,7 @@ fn check_format(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
     let fields: Vec<_> = text.split_whitespace().collect();
     match fields[..] {
         ["skiff-store", version, found] => match version.parse::<u32>() {
-            Ok(FORMAT) if found == fingerprint => Ok(()),
+            Ok(FORMAT) if cipher.has(found) => Ok(()),
             Ok(FORMAT) => Err(StoreError::Invalid(format!(
                 "{} was made with another sealing key",
                 dir.display()
@@ -217,14 +216,10 @@ fn check_format(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
     }
 }
 
-/// Writes the format file of a new directory.
+/// Writes the format file of a directory that needs only the current key.
 pub(crate) fn write_format(dir: &Path, cipher: &Cipher) -> std::io::Result<()> {
-    let text = format!("skiff-store {FORMAT} {}\n", fingerprint(cipher));
+    let text = format!("skiff-store {FORMAT} {}\n", cipher.id());
     write_durably(&dir.join("FORMAT"), text.as_bytes())
-}
-
-fn fingerprint(cipher: &Cipher) -> String {
-    cipher.fingerprint().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Loads the state tree if it can be used. Otherwise deletes its content.

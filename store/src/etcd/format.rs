@@ -16,14 +16,7 @@ pub(super) async fn check_format(
     cipher: &Cipher,
     reserve: bool,
 ) -> Result<(), StoreError> {
-    let fingerprint = u64::from_be_bytes(cipher.fingerprint());
     let name = client.aside("format");
-    let expected = format!("skiff-store {FORMAT} {fingerprint:016x}");
-    let put = PutRequest {
-        key: name.clone(),
-        value: expected.clone().into_bytes(),
-        ..PutRequest::default()
-    };
     let absent = proto::Compare {
         result: EQUAL,
         target: CREATED,
@@ -33,7 +26,7 @@ pub(super) async fn check_format(
     let answer = client
         .txn(&TxnRequest {
             compare: vec![absent],
-            success: Vec::from_iter(reserve.then(|| Op::Put(put).into())),
+            success: Vec::from_iter(reserve.then(|| put_format(client, cipher))),
             failure: vec![Op::Range(RangeRequest { key: name, ..RangeRequest::default() }).into()],
         })
         .await?;
@@ -45,7 +38,25 @@ pub(super) async fn check_format(
         _ => None,
     });
     let found = found.map_or(String::new(), |kv| String::from_utf8_lossy(&kv.value).into_owned());
-    judge_format(&found, &expected, &client.prefix)
+    // During a rotation etcd still names the former key.
+    let known = found.rsplit(' ').next().filter(|id| cipher.has(id));
+    judge_format(&found, &format_of(known.unwrap_or(&cipher.id())), &client.prefix)
+}
+
+/// Records that all values need only the current key.
+pub(super) async fn write_format(client: &Client, cipher: &Cipher) -> Result<(), StoreError> {
+    let success = vec![put_format(client, cipher)];
+    client.txn(&TxnRequest { success, ..TxnRequest::default() }).await?;
+    Ok(())
+}
+
+fn put_format(client: &Client, cipher: &Cipher) -> proto::RequestOp {
+    let value = format_of(&cipher.id()).into_bytes();
+    Op::Put(PutRequest { key: client.aside("format"), value, ..PutRequest::default() }).into()
+}
+
+fn format_of(key_id: &str) -> String {
+    format!("skiff-store {FORMAT} {key_id}")
 }
 
 /// Compares the format in etcd with the expected one.

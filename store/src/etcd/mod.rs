@@ -54,7 +54,8 @@ use format::check_format;
 use grpc::Channel;
 use lead::{Candidate, Seen};
 use mirror::Mirror;
-use writer::{Writer, late};
+pub(crate) use writer::Writer;
+use writer::late;
 
 /// Loads all keys, then follows etcd and serves `requests` until it is asked to
 /// close or all handles are dropped.
@@ -63,7 +64,7 @@ pub(crate) async fn open(
     reserve: bool,
     cipher: Arc<Cipher>,
     requests: mpsc::Receiver<Request>,
-) -> Result<Arc<Shared>, StoreError> {
+) -> Result<Writer, StoreError> {
     if config.endpoints.is_empty() {
         return Err(StoreError::Invalid("no etcd endpoint is named".into()));
     }
@@ -80,10 +81,9 @@ pub(crate) async fn open(
         .await
         .map_err(|_| late(config.request_timeout))??;
     let shared = mirror.shared();
-    let writer =
-        Writer { client, shared: shared.clone(), cipher, request_timeout: config.request_timeout };
-    tokio::spawn(serve(mirror, writer, requests));
-    Ok(shared)
+    let writer = Writer { client, shared, cipher, request_timeout: config.request_timeout };
+    tokio::spawn(serve(mirror, writer.clone(), requests));
+    Ok(writer)
 }
 
 /// Runs all tasks of a store on etcd.
@@ -127,6 +127,7 @@ async fn serve(mirror: Mirror, writer: Writer, mut requests: mpsc::Receiver<Requ
                 Request::HandOver { .. }
                 | Request::Step { .. }
                 | Request::Unreachable { .. }
+                | Request::Rewrite { .. }
                 | Request::Wake,
             ) => {}
             Some(Request::Close { reply }) => closer = Some(reply),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::client::{Client, revision};
+use super::format::write_format;
 use super::proto::{
     self, CREATED, DeleteRequest, EQUAL, GREATER, KeyValue, MODIFIED, Op, Operand, PutRequest,
     RangeRequest, Response, TxnRequest, TxnResponse,
@@ -18,9 +19,9 @@ use crate::wire;
 
 /// Sends the store's requests to etcd.
 #[derive(Clone)]
-pub(super) struct Writer {
+pub(crate) struct Writer {
     pub(super) client: Client,
-    pub(super) shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     pub(super) cipher: Arc<Cipher>,
     pub(super) request_timeout: Duration,
 }
@@ -54,6 +55,29 @@ impl Writer {
             Ok(self.shared.view().snapshot.clone())
         })
         .await
+    }
+
+    /// Writes the values of `snapshot` again that etcd holds under another key than the
+    /// current one. They get new revisions.
+    pub(crate) async fn reencrypt(&self, snapshot: &Snapshot) -> Result<(), StoreError> {
+        let invalid = |error: &dyn std::fmt::Display| StoreError::Invalid(error.to_string());
+        let current = self.cipher.current();
+        let encrypted = snapshot.entries().values().filter(|entry| entry.encrypted);
+        let keys = Vec::from_iter(encrypted.map(|entry| entry.key.clone()));
+        for key in keys {
+            let request = RangeRequest { key: self.client.name(&key), ..RangeRequest::default() };
+            let found = self.in_time(async { Ok(self.client.range(&request).await?) }).await?;
+            let is_stale = |kv: &&KeyValue| wire::decode_draft(&key, &kv.value, &current).is_err();
+            let Some(kv) = found.kvs.first().filter(is_stale) else { continue };
+            let draft =
+                wire::decode_draft(&key, &kv.value, &self.cipher).map_err(|e| invalid(&e))?;
+            // If the condition fails, another write has used the current key.
+            let unchanged = Compare::Unchanged(key.clone(), Revision(kv.mod_revision as u64));
+            let txn = Txn::default().when(unchanged).write(Write::Put(key, draft));
+            let request = self.request(&txn).map_err(|error| invalid(&error))?;
+            self.in_time(async { Ok(self.client.txn(&request).await?) }).await?;
+        }
+        self.in_time(write_format(&self.client, &current)).await
     }
 
     /// Waits until the mirror has reached `revision`.

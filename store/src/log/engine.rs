@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft::eraftpb::{Entry, HardState};
+use raft_engine::internals::LogQueue;
 use raft_engine::{Command, Config, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
 use super::files::{self, Damage, LogFiles};
@@ -313,6 +314,19 @@ impl LogStore for EngineLog {
             return Ok(());
         }
         self.give_up(to, to.index, &self.hard_state.clone())
+    }
+
+    /// The engine panics if the disk fails here, which ends the process as an error would.
+    fn erase(&mut self, to: Position) -> Result<(), LogError> {
+        self.truncate(to)?;
+        self.engine.purge_manager().must_rewrite_rewrite_queue();
+        // Start a new file with a mark, because the check of the tail needs one that stays.
+        let (_, last_old) = self.engine.file_span(LogQueue::Append);
+        self.engine.purge_manager().must_purge_all_stale();
+        self.append(&[], &self.hard_state.clone())?;
+        // Move the live records out of the old files, and delete those.
+        self.engine.purge_manager().must_rewrite_append_queue(Some(last_old), None);
+        sync_dir(&self.dir)
     }
 
     fn reset(&mut self, to: Position, hard_state: &HardState) -> Result<(), LogError> {

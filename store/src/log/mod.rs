@@ -63,6 +63,11 @@ pub(crate) trait LogStore: Send + 'static {
     /// Drops entries up to and including `to`, which a durable state covers.
     fn truncate(&mut self, to: Position) -> Result<(), LogError>;
 
+    /// Like [`LogStore::truncate`], and leaves no dropped entry in any file.
+    fn erase(&mut self, to: Position) -> Result<(), LogError> {
+        self.truncate(to)
+    }
+
     /// Drops all entries and continues after `to`, the position of a received
     /// snapshot. Durable on return.
     fn reset(&mut self, to: Position, hard_state: &HardState) -> Result<(), LogError>;

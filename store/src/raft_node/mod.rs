@@ -383,6 +383,11 @@ impl<L: LogStore> Group<L> {
         self.node.mut_store().log.truncate(to)
     }
 
+    /// See [`LogStore::erase`].
+    pub(crate) fn erase(&mut self, to: Position) -> Result<(), LogError> {
+        self.node.mut_store().log.erase(to)
+    }
+
     /// The log, for status and metrics.
     pub(crate) fn log(&self) -> &L {
         &self.node.store().log

@@ -9,8 +9,8 @@
 //!   takes nothing, once the allocator has returned the memory. So it is open
 //!   only while it is read or saved, which is rare.
 //! - Its `flush` is not an `fsync`; its file is synced here after each save.
-//! - A damaged tree may make it panic, and a release build does not survive a
-//!   panic. So checksums of its files are kept between uses ([`checksums`]),
+//! - A damaged tree may make it panic, which ends the
+//!   process. So checksums of its files are kept between uses ([`checksums`]),
 //!   and a tree that does not match them is never opened.
 //! - A save interrupted by a crash leaves old and new rows. So a marker file
 //!   exists beside the tree, durably, whenever the tree is in use. If a start

@@ -12,7 +12,7 @@ pub struct StoreConfig {
     /// Data directory, used by this store only. Created if missing.
     pub dir: PathBuf,
     /// Key for values marked `encrypted`. A directory opens only with its
-    /// original key.
+    /// original key, or that of the last [`Store::reencrypt`](crate::Store::reencrypt).
     pub encryption_key: [u8; 32],
     /// Time for which watches can resume. Default: five minutes.
     pub history_window: Duration,

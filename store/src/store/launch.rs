@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
+use super::keys::{Medium, unusable};
 use super::{Inner, Store, StoreConfig};
 use crate::checkpointer::{self, Checkpointer, MemoryCheckpointer};
 use crate::core::{Core, CoreParts, TICK};
@@ -68,6 +69,7 @@ pub(super) fn in_memory(
 /// Settings of a store that do not depend on its files.
 pub(super) struct Launch {
     pub(super) cipher: Arc<Cipher>,
+    pub(super) medium: Medium,
     pub(super) limits: Limits,
     pub(super) request_timeout: Duration,
     /// Address and name of this member.
@@ -83,16 +85,22 @@ impl Launch {
         max_txn_bytes: usize,
         request_timeout: Duration,
     ) -> Result<Self, StoreError> {
-        let cipher =
-            Cipher::new(encryption_key).map_err(|error| StoreError::Invalid(error.to_string()))?;
+        let cipher = Cipher::new(encryption_key).map_err(unusable)?;
         Ok(Self {
             cipher: Arc::new(cipher),
+            medium: Medium::Memory,
             limits: Limits { txn_bytes: max_txn_bytes },
             request_timeout,
             contact: None,
             transport: Arc::new(Alone),
             streams: None,
         })
+    }
+
+    /// Adds keys for decryption.
+    pub(super) fn with_keys(self, keys: &[[u8; 32]]) -> Result<Self, StoreError> {
+        keys.iter().try_for_each(|key| self.cipher.add(key, false)).map_err(unusable)?;
+        Ok(self)
     }
 
     /// Creates the handle of a store that runs in `thread`, or in a task that
@@ -103,12 +111,14 @@ impl Launch {
         requests_tx: mpsc::Sender<Request>,
         thread: Option<JoinHandle<()>>,
     ) -> Store {
-        let Self { cipher, limits, request_timeout, streams, .. } = self;
+        let Self { cipher, medium, limits, request_timeout, streams, .. } = self;
         let thread = Mutex::new(thread);
         Store {
             inner: Arc::new(Inner {
                 shared,
                 cipher,
+                encrypting: Default::default(),
+                medium,
                 requests_tx,
                 limits,
                 request_timeout,

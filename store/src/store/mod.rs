@@ -1,7 +1,8 @@
 //! [`Store`], the handle for all users of the store. `config` has its options,
-//! `launch` starts its thread.
+//! `launch` starts its thread, `keys` changes its encryption key.
 
 mod config;
+mod keys;
 mod launch;
 #[cfg(test)]
 mod tests;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{RwLock, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::backup::Backup;
@@ -24,12 +25,13 @@ use crate::members::{Change, Members};
 use crate::peers::memory::MemoryNetwork;
 use crate::peers::stream::{PeerError, Streams};
 use crate::stats::{MemberStatus, Stats};
-use crate::types::{Committed, KeyRange, Leadership, Revision, StoreError, Txn};
+use crate::types::{Committed, KeyRange, Leadership, Revision, StoreError, Txn, Write};
 use crate::validate::{Limits, validate};
 use crate::view::{Shared, Snapshot, unpin_in_time};
 use crate::watch::Watch;
 use crate::wire;
 pub use config::StoreConfig;
+use keys::Medium;
 use launch::{Launch, in_memory, start};
 pub(crate) use launch::{Parts, StartCheckpointer};
 
@@ -43,6 +45,9 @@ pub struct Store {
 struct Inner {
     shared: Arc<Shared>,
     cipher: Arc<Cipher>,
+    /// Shared by commits of encrypted values, so that a change of key can wait for them.
+    encrypting: RwLock<()>,
+    medium: Medium,
     requests_tx: mpsc::Sender<Request>,
     limits: Limits,
     request_timeout: Duration,
@@ -55,7 +60,16 @@ impl Store {
     /// Opens the store in `config.dir`, or creates one. When this returns, all
     /// acknowledged writes are readable and the store takes new ones.
     pub async fn open(config: StoreConfig) -> Result<Self, StoreError> {
-        let mut launch = launch(&config)?;
+        Self::open_with_keys(config, &[]).await
+    }
+
+    /// Like [`Store::open`], for a store that may hold or receive values under `other_keys`.
+    pub async fn open_with_keys(
+        config: StoreConfig,
+        other_keys: &[[u8; 32]],
+    ) -> Result<Self, StoreError> {
+        let mut launch = launch(&config)?.with_keys(other_keys)?;
+        launch.medium = Medium::Disk(config.dir.clone());
         if let Some(peers) = config.peers.clone() {
             launch.contact = Some(peers.contact.clone());
             let streams = Arc::new(Streams::new(peers));
@@ -69,20 +83,29 @@ impl Store {
     /// Opens a store on an external etcd cluster. When this returns, everything
     /// in it is readable; a leader is elected soon after.
     pub async fn etcd(config: EtcdConfig) -> Result<Self, StoreError> {
-        Self::on_etcd(config, true).await
+        Self::etcd_with_keys(config, &[], true).await
     }
 
     /// Like [`Store::etcd`], but does not reserve an empty etcd for this encryption key:
     /// the caller expects data there, and will close an empty store.
     pub async fn existing_etcd(config: EtcdConfig) -> Result<Self, StoreError> {
-        Self::on_etcd(config, false).await
+        Self::etcd_with_keys(config, &[], false).await
     }
 
-    async fn on_etcd(config: EtcdConfig, reserve: bool) -> Result<Self, StoreError> {
-        let launch =
-            Launch::new(&config.encryption_key, config.max_txn_bytes, config.request_timeout)?;
+    /// Like [`Store::etcd`], or without `reserve` like [`Store::existing_etcd`], for an etcd
+    /// that may hold values under `other_keys`.
+    pub async fn etcd_with_keys(
+        config: EtcdConfig,
+        other_keys: &[[u8; 32]],
+        reserve: bool,
+    ) -> Result<Self, StoreError> {
+        let mut launch =
+            Launch::new(&config.encryption_key, config.max_txn_bytes, config.request_timeout)?
+                .with_keys(other_keys)?;
         let (requests_tx, requests_rx) = mpsc::channel(QUEUE);
-        let shared = etcd::open(&config, reserve, launch.cipher.clone(), requests_rx).await?;
+        let writer = etcd::open(&config, reserve, launch.cipher.clone(), requests_rx).await?;
+        let shared = writer.shared.clone();
+        launch.medium = Medium::Etcd(writer);
         Ok(launch.store(shared, requests_tx, None))
     }
 
@@ -181,6 +204,11 @@ impl Store {
     /// effect.
     pub async fn commit(&self, txn: Txn) -> Result<Committed, StoreError> {
         validate(&txn, &self.inner.limits)?;
+        let is_secret = |write: &Write| matches!(write, Write::Put(_, draft) if draft.encrypted);
+        let _encrypting = match txn.writes.iter().any(is_secret) {
+            true => Some(self.inner.encrypting.read().await),
+            false => None,
+        };
         let txn = wire::encode_txn(&txn, &self.inner.cipher)
             .map_err(|error| StoreError::Invalid(error.to_string()))?;
         self.request(|reply| Request::Commit { txn, reply }).await
@@ -223,7 +251,7 @@ impl Store {
     pub async fn backup(&self) -> Result<Backup, StoreError> {
         self.snapshot_latest().await?;
         let view = self.inner.shared.view();
-        Ok(Backup::new(view.snapshot.clone(), view.digest, self.inner.cipher.clone()))
+        Ok(Backup::new(view.snapshot.clone(), view.digest, Arc::new(self.inner.cipher.current())))
     }
 
     /// Drops the history up to `revision`: watches can resume only after it.
@@ -241,6 +269,11 @@ impl Store {
     /// The newest revision.
     pub fn revision(&self) -> Revision {
         self.inner.shared.view().snapshot.revision()
+    }
+
+    /// Bytes of all live keys and values.
+    pub fn bytes(&self) -> u64 {
+        self.inner.shared.view().bytes
     }
 
     /// Watches the leadership.

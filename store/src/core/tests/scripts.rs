@@ -255,7 +255,7 @@ impl Runner {
             let answer = match answer {
                 Ok(Done::Committed(committed)) => format!("revision {}", committed.revision),
                 Ok(Done::Readable) => self.state(id),
-                Ok(Done::Changed(_)) => "done".to_owned(),
+                Ok(Done::Changed(_) | Done::Rewritten) => "done".to_owned(),
                 Err(error) => error.to_string(),
             };
             self.output.push(format!("{id} answers {request}: {answer}"));

@@ -1,0 +1,84 @@
+//! Changing the encryption key of a store on disk.
+
+use std::path::{Path, PathBuf};
+
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use skiff_store::{BackupError, Draft, Key, Revision, Store, StoreConfig, Txn, Write};
+
+const NAME: &str = "secret";
+const VALUE: &str = "a value with a length that little else has";
+
+async fn put(store: &Store) {
+    let draft = Draft { bytes: VALUE.into(), revision_at: None, encrypted: true };
+    store.commit(Txn::default().write(Write::Put(Key::from(NAME), draft))).await.unwrap();
+}
+
+/// The files below `path` in which `key` decrypts a value, live or not.
+fn opened_by(key: &[u8; 32], path: &Path) -> Vec<PathBuf> {
+    if let Ok(files) = std::fs::read_dir(path) {
+        return files.flat_map(|file| opened_by(key, &file.unwrap().path())).collect();
+    }
+    let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).unwrap());
+    let (bytes, length) = (std::fs::read(path).unwrap(), 12 + VALUE.len() + 16);
+    let opens = memchr::memmem::find_iter(&bytes, &(length as u32).to_le_bytes())
+        .filter_map(|at| bytes.get(at + 4..at + 4 + length))
+        .any(|found| {
+            let nonce = Nonce::try_assume_unique_for_key(&found[..12]).unwrap();
+            key.open_in_place(nonce, Aad::from(NAME), &mut found[12..].to_vec()).is_ok()
+        });
+    Vec::from_iter(opens.then(|| path.to_owned()))
+}
+
+#[tokio::test]
+async fn a_former_key_opens_no_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = |key| StoreConfig::new(dir.path(), key);
+    for round in 1..=4 {
+        let (old, new) = ([round; 32], [round + 1; 32]);
+        let store = Store::open(config(old)).await.unwrap();
+        put(&store).await;
+        store.use_key(&new).await.unwrap();
+        put(&store).await;
+        store.close().await.unwrap();
+        assert!(!opened_by(&old, dir.path()).is_empty());
+        assert!(Store::open(config(new)).await.is_err(), "it needs both keys");
+
+        let store = Store::open_with_keys(config(new), &[old]).await.unwrap();
+        // Writes meanwhile stay in the log, and move to its new files.
+        let writes = async {
+            for _ in 0..round % 2 * 50 {
+                put(&store).await;
+            }
+        };
+        tokio::join!(store.reencrypt(), writes).0.unwrap();
+        assert_eq!(opened_by(&old, dir.path()), [] as [PathBuf; 0]);
+        let written = store.snapshot().get(NAME);
+        store.close().await.unwrap();
+
+        assert!(Store::open(config(old)).await.is_err());
+        if round > 2 {
+            // As after a crash: only snapshot and log count.
+            std::fs::remove_file(dir.path().join("log/CLOSED")).unwrap();
+            std::fs::write(dir.path().join("state.busy"), "").unwrap();
+        }
+        let store = Store::open(config(new)).await.unwrap();
+        assert_eq!(store.snapshot().get(NAME), written);
+        store.close().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_backup_keeps_its_key_and_is_restored_under_the_current_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, old, new) = (dir.path().join("backup"), [1; 32], [2; 32]);
+    let store = Store::open(StoreConfig::new(dir.path().join("first"), old)).await.unwrap();
+    put(&store).await;
+    let backup = store.backup().await.unwrap();
+    store.use_key(&new).await.unwrap();
+    std::fs::write(&file, Vec::from_iter(backup.flat_map(Result::unwrap))).unwrap();
+
+    let config = StoreConfig::new(dir.path().join("second"), new);
+    assert!(matches!(skiff_store::restore(&config, &file), Err(BackupError::Key)));
+    skiff_store::restore_with_keys(&config, &[old], &file, Revision(0)).unwrap();
+    assert_eq!(Store::open(config).await.unwrap().snapshot().get(NAME).unwrap().value, VALUE);
+}
