@@ -17,6 +17,18 @@ pub(crate) use skiff_client::Key;
 
 use crate::error::Error;
 
+/// Length limit of the names of most kinds.
+pub(crate) const LONGEST_NAME: usize = 253;
+/// Length limit of label values and host names.
+pub(crate) const LONGEST_LABEL: usize = 63;
+
+/// `STEM-SUFFIX`, with the stem cut so that the whole has at most `limit` bytes.
+pub(crate) fn derived_name(stem: &str, suffix: &str, limit: usize) -> String {
+    let room = limit.saturating_sub(suffix.len()).saturating_sub(1);
+    // No dash may follow a dot.
+    format!("{}-{suffix}", stem.get(..room).unwrap_or(stem).trim_end_matches('.'))
+}
+
 /// The object's name, empty when it has none.
 pub(crate) fn name(meta: &ObjectMeta) -> &str {
     meta.name.as_deref().unwrap_or_default()
@@ -151,4 +163,18 @@ pub(crate) fn seconds(number: impl Into<i64>) -> Duration {
 /// An API time.
 pub(crate) fn time(at: Timestamp) -> Time {
     Time(at)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn derived_names_keep_their_suffix() {
+        for (stem, expected) in
+            [("a", "a-12"), ("abc", "abc-12"), ("abcd", "abc-12"), ("ab.d", "ab-12")]
+        {
+            assert_eq!(derived_name(stem, "12", 6), expected);
+        }
+    }
 }

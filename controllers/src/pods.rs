@@ -169,7 +169,7 @@ pub(crate) fn from_template(
     let made = template.metadata.clone().unwrap_or_default();
     Pod {
         metadata: ObjectMeta {
-            generate_name: Some(format!("{owner_name}-")),
+            generate_name: Some(meta::derived_name(owner_name, "", meta::LONGEST_NAME)),
             namespace: Some(namespace.to_owned()),
             labels: made.labels,
             annotations: made.annotations,

@@ -160,7 +160,11 @@ pub(crate) fn new_set(
     annotations.extend(size_annotations(deployment));
     Ok(ReplicaSet {
         metadata: ObjectMeta {
-            name: Some(format!("{}-{hash}", meta::name(&deployment.metadata))),
+            name: Some(meta::derived_name(
+                meta::name(&deployment.metadata),
+                &hash,
+                meta::LONGEST_NAME,
+            )),
             namespace: deployment.metadata.namespace.clone(),
             labels: Some(labels),
             annotations: Some(annotations),

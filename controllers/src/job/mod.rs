@@ -292,7 +292,9 @@ fn new_pod(job: &Job, key: &Key, new: &NewPod) -> Option<Pod> {
         pods::from_template(template, &key.namespace, &key.name, meta::controller_reference(job));
     pod.metadata.finalizers.get_or_insert_default().push(TRACKING.into());
     let Some(index) = new.index else { return Some(pod) };
-    pod.metadata.generate_name = Some(format!("{}-{index}-", key.name));
+    // The server would cut off the index to make room for its five random characters.
+    let prefix = meta::derived_name(&key.name, &format!("{index}-"), meta::LONGEST_LABEL - 5);
+    pod.metadata.generate_name = Some(prefix);
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(INDEX.into(), index.to_string());
     if let Some((failures, ignored)) = new.failures {

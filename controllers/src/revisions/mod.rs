@@ -25,8 +25,8 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use skiff_client::Api;
 
-pub(crate) use self::plan::template_of;
 use self::plan::{Change, plan_change, plan_cleanup};
+pub(crate) use self::plan::{is_usable, template_of};
 use crate::claim::{apply_claim, plan_claim};
 use crate::context::Context;
 use crate::error::{Doing, Error, ignore_not_found, is_already_exists, is_namespace_terminating};
@@ -43,6 +43,8 @@ pub(crate) trait Versioned:
 {
     /// Label of revisions for the hash of their template.
     const HASH_LABEL: &'static str;
+    /// Length limit of the names of revisions.
+    const LONGEST_NAME: usize = meta::LONGEST_NAME;
     /// The current template.
     fn template(&self) -> Option<&PodTemplateSpec>;
     /// Number of names of revisions that were taken.

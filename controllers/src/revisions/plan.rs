@@ -49,7 +49,8 @@ pub(super) fn plan_change<O: Versioned>(
         known.is_some_and(|known| *known == data || has_template(known, template))
     };
     // The newest one usually matches, and reading them takes time.
-    let mut newest_first: Vec<&Arc<ControllerRevision>> = observed.iter().collect();
+    let mut newest_first: Vec<&Arc<ControllerRevision>> =
+        observed.iter().filter(|revision| is_usable::<O>(revision)).collect();
     newest_first.sort_by_key(|revision| Reverse(revision.revision));
     let known = newest_first.iter().find(same).copied();
     Ok(match known {
@@ -62,7 +63,11 @@ pub(super) fn plan_change<O: Versioned>(
             labels.insert(O::HASH_LABEL.into(), hash.clone());
             Change::Create(Box::new(ControllerRevision {
                 metadata: ObjectMeta {
-                    name: Some(format!("{}-{hash}", meta::name(owner.meta()))),
+                    name: Some(meta::derived_name(
+                        meta::name(owner.meta()),
+                        &hash,
+                        O::LONGEST_NAME,
+                    )),
                     namespace: owner.meta().namespace.clone(),
                     labels: Some(labels),
                     annotations: annotations(owner.meta()),
@@ -74,6 +79,11 @@ pub(super) fn plan_change<O: Versioned>(
             }))
         }
     })
+}
+
+/// Whether pods can be made from the revision. A stored one may have too long a name.
+pub(crate) fn is_usable<O: Versioned>(revision: &ControllerRevision) -> bool {
+    meta::name(&revision.metadata).len() <= O::LONGEST_NAME
 }
 
 /// Unused revisions beyond the limit, oldest first.
@@ -123,7 +133,7 @@ fn annotations(owner: &ObjectMeta) -> Option<BTreeMap<String, String>> {
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec};
+    use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, StatefulSet};
 
     use super::*;
     use crate::testing;
@@ -176,6 +186,19 @@ mod tests {
             let surplus = plan_cleanup(limit, &observed, used);
             let numbers: Vec<i64> = surplus.iter().map(|revision| revision.revision).collect();
             assert_eq!(numbers, expected, "{limit:?}");
+        }
+    }
+
+    #[test]
+    fn a_stored_revision_is_replaced_only_if_its_name_fits_no_label() {
+        for (length, is_kept) in [(52, true), (53, false)] {
+            let mut daemons = set(testing::template("db:1"));
+            daemons.metadata.name = Some("a".repeat(length));
+            let stored = created(&daemons, &[]);
+            let set: StatefulSet =
+                testing::typed(json!({ "metadata": daemons.metadata, "spec": daemons.spec }));
+            let change = plan_change(&set, &[Arc::clone(&stored)]).unwrap();
+            assert_eq!(change == Change::None(stored), is_kept, "{length}");
         }
     }
 }

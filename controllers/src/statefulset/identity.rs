@@ -24,6 +24,12 @@ pub(super) fn pod_name(set: &str, ordinal: i32) -> String {
     format!("{set}-{ordinal}")
 }
 
+/// The pod's name, cut before its ordinal if it is too long for a host name or a label.
+fn host_name(pod: &str) -> String {
+    let (set, ordinal) = pod.rsplit_once('-').unwrap_or_default();
+    meta::derived_name(set, ordinal, meta::LONGEST_LABEL)
+}
+
 /// The ordinal in the name of a pod of `set`.
 pub(super) fn ordinal_of(set: &str, pod: &str) -> Option<i32> {
     let (owner, ordinal) = split(pod)?;
@@ -96,7 +102,7 @@ pub(super) fn new_pod(
     labels.insert(REVISION_LABEL.to_owned(), revision.to_owned());
     pod.metadata.name = Some(own.clone());
     let pod_spec = pod.spec.get_or_insert_default();
-    pod_spec.hostname = Some(own);
+    pod_spec.hostname = Some(host_name(&own));
     pod_spec.subdomain = spec.service_name.clone();
     mount_claims(name, claim_templates(set), ordinal, pod_spec.volumes.get_or_insert_default());
     pod
@@ -125,7 +131,7 @@ fn mount_claims(
 
 /// The labels that tell a pod from the others of its set.
 pub(super) fn identity_labels(pod: &str, ordinal: i32) -> [(String, String); 2] {
-    [(POD_NAME.to_owned(), pod.to_owned()), (POD_INDEX.to_owned(), ordinal.to_string())]
+    [(POD_NAME.to_owned(), host_name(pod)), (POD_INDEX.to_owned(), ordinal.to_string())]
 }
 
 /// Whether the pod has its identity labels.

@@ -51,7 +51,7 @@ use crate::meta::{self, Key};
 use crate::pod_control::{Action, Made, OwnedPods, PodControl, in_batches};
 use crate::pods;
 use crate::queue::Queue;
-use crate::revisions::{Newest, Revisions, Versioned, template_of};
+use crate::revisions::{Newest, Revisions, Versioned, is_usable, template_of};
 use crate::runner::{Controller, Next};
 
 const COMPONENT: &str = "statefulset-controller";
@@ -197,6 +197,7 @@ impl Controller for StatefulSets {
         let current = history
             .iter()
             .find(|known| current == known.metadata.name.as_deref())
+            .filter(|known| is_usable::<StatefulSet>(known))
             .unwrap_or(&update);
         let view = View {
             set: &set,
@@ -363,6 +364,8 @@ impl Apply<'_> {
 
 impl Versioned for StatefulSet {
     const HASH_LABEL: &'static str = "controller.kubernetes.io/hash";
+    /// Pods have the name of their revision in a label.
+    const LONGEST_NAME: usize = meta::LONGEST_LABEL;
 
     fn template(&self) -> Option<&PodTemplateSpec> {
         self.spec.as_ref().map(|spec| &spec.template)

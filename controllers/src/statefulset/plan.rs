@@ -6,8 +6,8 @@
 //! parallel set does all this at once.
 //!
 //! A rolling update deletes outdated pods from the highest ordinal down, as many at a
-//! time as `maxUnavailable` allows. Outdated pods that are not ready go first: in a
-//! parallel set they would never become available by waiting.
+//! time as `maxUnavailable` allows. Outdated pods that are not ready go first, within
+//! the same bound: in a parallel set they would never become available by waiting.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -227,22 +227,25 @@ impl Plan {
     /// Deletes outdated pods for their successors.
     fn update(&mut self, view: &View<'_>) {
         let ordinals = view.updated_ordinals();
-        let observed = || view.pods.range(ordinals.clone()).rev().map(|(_, pod)| pod);
         let wanted = view.ordinals().len();
         let unavailable = view.rolling_update().and_then(|rolling| rolling.max_unavailable);
         let bound = unavailable.map_or(1, |bound| {
             scaled(&bound, i32::try_from(wanted).unwrap_or(i32::MAX), Rounding::Down).max(1)
         });
-        let available = observed().filter(|pod| view.is_available(pod)).count();
-        let unavailable = ordinals.len().saturating_sub(available);
-        let spare = usize::try_from(bound).unwrap_or(1).saturating_sub(unavailable);
-        let outdated = observed().filter(|pod| {
-            view.is_outdated(pod) && !meta::is_deleting(&pod.metadata) && !pods::is_terminal(pod)
-        });
-        // A pod that is ready serves, even before `minReadySeconds` have passed.
-        let (idle, serving): (Vec<_>, Vec<_>) =
-            outdated.partition(|pod| view.availability(pod) == Availability::Unready);
-        let chosen = idle.into_iter().chain(serving.into_iter().take(spare));
+        let bound = usize::try_from(bound).unwrap_or(1);
+        // All ordinals count, with or without a pod, and below the partition too.
+        let (available, unavailable): (Vec<i32>, Vec<i32>) = (view.ordinals().rev())
+            .partition(|ordinal| view.pods.get(ordinal).is_some_and(|pod| view.is_available(pod)));
+        let outdated = |ordinal: &i32| {
+            let pod = view.pods.get(ordinal).filter(|_| ordinals.contains(ordinal));
+            pod.filter(|pod| view.is_outdated(pod) && pods::is_active(pod))
+        };
+        // A replaced pod keeps its turn until its successor is available. A pod that is
+        // ready serves, even before `minReadySeconds` have passed.
+        let idle = (unavailable.iter().take(bound).filter_map(outdated))
+            .filter(|pod| view.availability(pod) == Availability::Unready);
+        let spare = bound.saturating_sub(unavailable.len());
+        let chosen = idle.chain(available.iter().filter_map(outdated).take(spare));
         self.steps.extend(chosen.map(|pod| Step::Delete(Arc::clone(pod))));
     }
 

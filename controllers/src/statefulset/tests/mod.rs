@@ -172,8 +172,12 @@ fn parallel_updates_replace_unavailable_pods_first() {
     let old = |ordinal, state| pod(ordinal, "old", state);
     let new = |ordinal, state| pod(ordinal, "new", state);
     type Case<'a> = (&'a str, i32, Vec<Arc<Pod>>, &'a [&'a str]);
-    let cases: [Case<'_>; 5] = [
-        ("all broken", 0, vec![old(0, "x"), old(1, "x"), old(2, "x")], &["-2", "-1", "-0"]),
+    let cases: [Case<'_>; 9] = [
+        ("all broken", 0, vec![old(0, "x"), old(1, "x"), old(2, "x")], &["-2"]),
+        ("the first of them ends", 0, vec![old(0, "x"), old(1, "x"), old(2, "deleting")], &[]),
+        ("its successor starts", 0, vec![old(0, "x"), old(1, "x"), new(2, "x")], &[]),
+        ("its successor is ready", 0, vec![old(0, "x"), old(1, "x"), new(2, "ready")], &["-1"]),
+        ("rolled back", 0, vec![new(0, "x"), new(1, "x"), old(2, "x")], &["-2"]),
         ("one broken", 0, vec![old(0, "x"), old(1, "ready"), old(2, "ready")], &["-0"]),
         ("waits", 0, vec![old(0, "ready"), old(1, "ready"), new(2, "x")], &[]),
         (
@@ -182,7 +186,7 @@ fn parallel_updates_replace_unavailable_pods_first() {
             vec![old(0, "ready"), old(1, "ready"), old(2, "deleting")],
             &[],
         ),
-        ("broken below", 1, vec![old(0, "x"), old(1, "ready"), old(2, "ready")], &["-2"]),
+        ("broken below", 1, vec![old(0, "x"), old(1, "ready"), old(2, "ready")], &[]),
     ];
     for (name, partition, pods, expected) in cases {
         let mut set = set(3);

@@ -154,10 +154,10 @@ impl Model {
         let rolling = self.spec().update_strategy.clone().unwrap().rolling_update.unwrap();
         let partition = rolling.partition.unwrap();
         assert!(serving.iter().all(|ordinal| *ordinal >= partition), "below the partition");
-        let left = (partition.min(replicas)..replicas)
+        let left = (0..replicas)
             .filter(|ordinal| available.contains(ordinal) && !serving.contains(ordinal))
             .count();
-        let unavailable = replicas - partition.min(replicas) - i32::try_from(left).unwrap();
+        let unavailable = replicas - i32::try_from(left).unwrap();
         assert!(serving.is_empty() || unavailable <= max_unavailable, "{unavailable} unavailable");
         if self.spec().pod_management_policy.as_deref() == Some("OrderedReady") {
             let creates = |step: &Step| matches!(step, Step::Create(..));
