@@ -22,6 +22,14 @@ pub(crate) enum Error {
 }
 
 impl Error {
+    /// The failure without the action, as conditions report it.
+    pub(crate) fn cause(&self) -> String {
+        match self {
+            Self::Api { source, .. } => chain(source),
+            Self::Invalid(text) | Self::Unfinished(text) => text.clone(),
+        }
+    }
+
     /// Whether the failure is ordinary and not worth a warning.
     pub(crate) fn is_expected(&self) -> bool {
         match self {

@@ -35,6 +35,8 @@ use crate::revisions::{Newest, REVISION_LABEL, Revisions, Versioned};
 use crate::runner::{Controller, Next};
 
 const COMPONENT: &str = "daemonset-controller";
+/// Annotation in which the API server counts the templates of a set.
+const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 /// Longest time until a failed pod is replaced.
 const LONGEST_BACKOFF: Duration = Duration::from_secs(15 * 60);
 
@@ -197,7 +199,12 @@ fn new_pod(key: &Key, set: &DaemonSet, hash: &str, node: &str) -> Option<Pod> {
     let template = &set.spec.as_ref()?.template;
     let owner = meta::controller_reference(set);
     let mut pod = pods::from_template(template, &key.namespace, &key.name, owner);
-    pod.metadata.labels.get_or_insert_default().insert(REVISION_LABEL.into(), hash.to_owned());
+    let labels = pod.metadata.labels.get_or_insert_default();
+    labels.insert(REVISION_LABEL.into(), hash.to_owned());
+    let generation = meta::annotation(&set.metadata, TEMPLATE_GENERATION);
+    if let Some(generation) = generation.and_then(|text| text.parse::<u64>().ok()) {
+        labels.insert("pod-template-generation".into(), generation.to_string());
+    }
     pin(pod.spec.get_or_insert_default(), node);
     Some(pod)
 }

@@ -228,10 +228,11 @@ impl Deployments {
             self.write_set(key, &desired).await?;
         }
         if meta::annotation(&deployment.metadata, REVISION) != Some(revision.as_str()) {
+            // Through the status, or the annotation would raise the generation.
             let patch = json!({ "metadata": { "annotations": { REVISION: revision } } });
             let patched = self
                 .api(key)
-                .patch(&key.name, &PatchParams::default(), &Patch::Merge(&patch))
+                .patch_status(&key.name, &PatchParams::default(), &Patch::Merge(&patch))
                 .await;
             let patched = patched.doing(|| format!("set revision of deployment {key}"))?;
             self.own.wrote(key, &patched.metadata);

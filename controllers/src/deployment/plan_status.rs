@@ -85,7 +85,7 @@ fn counts(deployment: &Deployment, sets: &Sets, known: &DeploymentStatus) -> Dep
         })),
         available_replicas: nonzero(total),
         unavailable_replicas: nonzero(sum(size).saturating_sub(total).max(0)),
-        terminating_replicas: nonzero(terminating),
+        terminating_replicas: Some(terminating),
         collision_count: known.collision_count,
         conditions: None,
     }

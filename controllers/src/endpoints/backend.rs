@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerPort, Node, ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::api::discovery::v1::EndpointHints;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -34,6 +35,8 @@ pub(crate) struct Backend {
     pub(crate) ports: Vec<Port>,
     /// Whether its probes pass.
     pub(crate) serving: bool,
+    /// The last transition of its condition `Ready`.
+    pub(crate) readiness_changed: Option<Timestamp>,
     /// Whether it is being deleted.
     pub(crate) terminating: bool,
     /// Its host name in DNS, below the service's name.
@@ -94,6 +97,8 @@ fn backend(
         addresses,
         ports: ports(service, pod),
         serving: pods::is_ready(pod),
+        readiness_changed: skiff_api::pod::condition(pod, "Ready")
+            .and_then(|ready| Some(ready.last_transition_time.as_ref()?.0)),
         terminating: meta::is_deleting(&pod.metadata),
         hostname: spec.hostname.clone().filter(|hostname| in_subdomain && !hostname.is_empty()),
         node: node_name,

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
-    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service,
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Service,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, PostParams};
@@ -17,7 +17,7 @@ use skiff_api::shape::equal;
 use skiff_client::Api;
 
 use super::backend::{Backend, Port, families, is_headless, publishes_not_ready};
-use super::{HEADLESS, backends_of};
+use super::{HEADLESS, backends_of, trigger_time};
 use crate::context::Context;
 use crate::error::{Doing, Error, ignore_not_found, is_namespace_terminating};
 use crate::expectations::Expectations;
@@ -78,9 +78,13 @@ impl Controller for LegacyEndpoints {
             return Ok(Next::OnChange);
         };
         let Some(backends) = backends_of(caches, &service) else { return Ok(Next::OnChange) };
-        let desired = plan_endpoints(&service, &backends, observed.as_deref());
+        let mut desired = plan_endpoints(&service, &backends, observed.as_deref());
+        if observed.as_deref().is_some_and(|observed| equal(observed, &desired)) {
+            return Ok(Next::OnChange);
+        }
+        let time = trigger_time::plan(&service, &backends, observed.as_deref().map(readiness));
+        trigger_time::annotate(&mut desired.metadata, time);
         match observed {
-            Some(observed) if equal(&*observed, &desired) => {}
             Some(_) => {
                 let written = api.replace(&key.name, &PostParams::default(), &desired).await;
                 let written = written.doing(|| format!("update endpoints {key}"))?;
@@ -94,6 +98,13 @@ impl Controller for LegacyEndpoints {
         }
         Ok(Next::OnChange)
     }
+}
+
+/// The pods in the object, and whether each is listed as ready.
+fn readiness(endpoints: &Endpoints) -> impl Iterator<Item = (&Option<ObjectReference>, bool)> {
+    (endpoints.subsets.iter().flatten())
+        .flat_map(|subset| [(&subset.addresses, true), (&subset.not_ready_addresses, false)])
+        .flat_map(|(list, ready)| list.iter().flatten().map(move |one| (&one.target_ref, ready)))
 }
 
 /// The desired object, based on the observed one.

@@ -165,6 +165,7 @@ fn metadata(endpoints: &Endpoints) -> ObjectMeta {
     labels.insert(MANAGED_BY.into(), MANAGER.into());
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
     annotations.remove(LAST_APPLIED);
+    annotations.remove(super::trigger_time::TRIGGER_TIME);
     ObjectMeta {
         generate_name: Some(format!("{}-", meta::name(&endpoints.metadata))),
         namespace: endpoints.metadata.namespace.clone(),

@@ -9,6 +9,7 @@ mod hints;
 mod legacy;
 mod mirror;
 mod slices;
+mod trigger_time;
 
 #[cfg(test)]
 mod fixtures;

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, PostParams};
@@ -22,7 +22,7 @@ use skiff_client::Api;
 use skiff_ip::Family;
 
 use super::backend::{Backend, Port, families, is_headless};
-use super::{HEADLESS, backends_of, hints};
+use super::{HEADLESS, backends_of, hints, trigger_time};
 use crate::context::Context;
 use crate::error::{Doing, Error, ignore_not_found, is_namespace_terminating};
 use crate::expectations::Expectations;
@@ -77,10 +77,25 @@ impl Controller for Slices {
         }
         let Some(mut backends) = backends_of(caches, &service) else { return Ok(Next::OnChange) };
         hints::add(&service, &mut backends, || caches.nodes.all());
-        let plan = plan_slices(&service, &backends, observed);
+        let shown = (!observed.is_empty()).then(|| readiness(&observed));
+        let time = trigger_time::plan(&service, &backends, shown);
+        let mut plan = plan_slices(&service, &backends, observed);
+        for slice in plan.create.iter_mut().chain(&mut plan.update) {
+            trigger_time::annotate(&mut slice.metadata, time);
+        }
         apply(&self.context, &self.expectations, key, plan).await?;
         Ok(Next::OnChange)
     }
+}
+
+/// The pods in the slices, and whether each is listed as ready.
+fn readiness(
+    slices: &[Arc<EndpointSlice>],
+) -> impl Iterator<Item = (&Option<ObjectReference>, bool)> {
+    slices.iter().flat_map(|slice| &slice.endpoints).map(|endpoint| {
+        let ready = endpoint.conditions.as_ref().and_then(|conditions| conditions.ready);
+        (&endpoint.target_ref, ready == Some(true))
+    })
 }
 
 fn is_ours(slice: &EndpointSlice) -> bool {

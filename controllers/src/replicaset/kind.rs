@@ -150,7 +150,7 @@ macro_rules! replicated {
                     fully_labeled_replicas: nonzero(counts.fully_labeled),
                     ready_replicas: nonzero(counts.ready),
                     available_replicas: nonzero(counts.available),
-                    $($terminating: nonzero(counts.terminating),)?
+                    $($terminating: Some(counts.terminating),)?
                     observed_generation: Some(counts.observed_generation),
                     conditions: (!conditions.is_empty()).then_some(conditions),
                 };

@@ -26,7 +26,7 @@ use self::rank::plan_victims;
 use crate::cache::Cache;
 use crate::claim::{apply_claim, plan_claim};
 use crate::context::Context;
-use crate::error::{Error, chain};
+use crate::error::Error;
 use crate::expectations::Expectations;
 use crate::meta::{self, Key};
 use crate::pod_control::{BURST, PodControl};
@@ -85,7 +85,7 @@ impl<O: Replicated> ReplicaSets<O> {
     ) -> Result<Next, Error> {
         let failure = failed.map(|failed| Failure {
             reason: failed.reason.to_owned(),
-            message: chain(&failed.error),
+            message: failed.error.cause(),
             since: now,
         });
         let (desired, next) = plan_status(set, pods, failure, now);

@@ -29,7 +29,7 @@ pub(crate) fn deployment(name: &str, replicas: i32, image: &str) -> Deployment {
     }))
 }
 
-async fn rolled_out(client: &Client, name: &str) -> Deployment {
+pub(crate) async fn rolled_out(client: &Client, name: &str) -> Deployment {
     let api: Api<Deployment> = Api::namespaced(client.clone(), "default");
     eventually(&format!("rollout of {name}"), || async {
         let deployment = api.get(name).await.unwrap();
@@ -43,7 +43,7 @@ async fn rolled_out(client: &Client, name: &str) -> Deployment {
         ];
         let settled = counts.iter().all(|count| count.unwrap_or(0) == desired)
             && status.observed_generation == deployment.metadata.generation
-            && status.terminating_replicas.unwrap_or(0) == 0;
+            && status.terminating_replicas == Some(0);
         settled.then_some(deployment)
     })
     .await
@@ -76,6 +76,7 @@ async fn a_deployment_rolls_out_rolls_back_and_scales() {
     deployments.create(&PostParams::default(), &deployment("web", 4, "web:1")).await.unwrap();
     let first = rolled_out(client, "web").await;
     assert_eq!(first.annotations()["deployment.kubernetes.io/revision"], "1");
+    assert_eq!(first.metadata.generation, Some(1), "that annotation is no change of the user");
     assert_eq!(progressing(&first), "NewReplicaSetAvailable");
     assert_eq!(sight.created.load(Ordering::Relaxed), 4, "no pod was made twice");
 

@@ -1,0 +1,63 @@
+//! The annotation `last-change-trigger-time`: the time of the change that caused a write of
+//! endpoints. Proxies and DNS servers measure their delay against it. Pure.
+//!
+//! Only objects that are written anyway get it.
+
+use std::collections::HashSet;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ObjectReference, Service};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use super::backend::Backend;
+
+pub(super) const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
+
+/// The service's creation if it has no endpoint objects yet. Otherwise the earliest change of
+/// readiness that the `observed` pods do not show. Other changes have no known time.
+pub(super) fn plan<'a>(
+    service: &Service,
+    backends: &[Backend],
+    observed: Option<impl Iterator<Item = (&'a Option<ObjectReference>, bool)>>,
+) -> Option<Timestamp> {
+    let Some(observed) = observed else {
+        return service.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    };
+    let shown: HashSet<_> =
+        observed.filter_map(|(pod, is_ready)| Some((&pod.as_ref()?.uid, is_ready))).collect();
+    let changed = backends.iter().filter(|backend| {
+        !backend.terminating && !shown.contains(&(&backend.target.uid, backend.is_ready(service)))
+    });
+    changed.filter_map(|backend| backend.readiness_changed).min()
+}
+
+/// Sets the annotation, or removes that of an earlier write.
+pub(super) fn annotate(metadata: &mut ObjectMeta, time: Option<Timestamp>) {
+    let mut annotations = metadata.annotations.take().unwrap_or_default();
+    annotations.remove(TRIGGER_TIME);
+    annotations.extend(time.map(|time| (TRIGGER_TIME.to_owned(), time.to_string())));
+    metadata.annotations = (!annotations.is_empty()).then_some(annotations);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{fixtures, plan_backends};
+    use super::*;
+    use crate::testing::at;
+
+    #[test]
+    fn the_time_is_that_of_the_change_that_is_written() {
+        let mut service = fixtures::service(80, None);
+        service.metadata.creation_timestamp = Some(crate::meta::time(at(5)));
+        let backends = plan_backends(&service, &[fixtures::pod("a", "10.0.0.1").into()], |_| None);
+        let pod = Some(backends[0].target.clone());
+        for (name, observed, expected) in [
+            ("a new service", None, Some(at(5))),
+            ("a new pod", Some(vec![]), Some(at(0))),
+            ("the pod became ready", Some(vec![(&pod, false)]), Some(at(0))),
+            ("another change", Some(vec![(&pod, true)]), None),
+        ] {
+            assert_eq!(plan(&service, &backends, observed.map(Vec::into_iter)), expected, "{name}");
+        }
+    }
+}
