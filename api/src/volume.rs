@@ -134,6 +134,8 @@ pub fn mismatch(
 
 /// The volume for `claim`: one that is reserved for it, or the smallest
 /// available one that is large enough; the first by name among equals.
+/// For [`Place::Anywhere`], fewer access modes count before the size, which saves shared
+/// volumes for the claims that need them.
 pub fn best_match<'a>(
     claim: &PersistentVolumeClaim,
     volumes: impl IntoIterator<Item = &'a PersistentVolume>,
@@ -145,7 +147,7 @@ pub fn best_match<'a>(
         None => None,
         Some(selector) => Some(LabelSelector::from_object(selector).ok()?),
     };
-    let mut best: Option<(Quantity, &PersistentVolume)> = None;
+    let mut best: Option<(_, &PersistentVolume)> = None;
     for volume in volumes {
         let offer = offer(volume);
         let size = capacity(offer);
@@ -174,9 +176,10 @@ pub fn best_match<'a>(
         {
             continue;
         }
-        let name = |volume: &PersistentVolume| volume.metadata.name.clone();
-        if best.is_none_or(|(least, known)| (size, name(volume)) < (least, name(known))) {
-            best = Some((size, volume));
+        let modes = offer.access_modes.as_ref().filter(|_| matches!(place, Place::Anywhere));
+        let rank = (modes.map(Vec::len), size, &volume.metadata.name);
+        if best.is_none_or(|(least, _)| rank < least) {
+            best = Some((rank, volume));
         }
     }
     best.map(|(_, volume)| volume)
@@ -335,5 +338,18 @@ mod tests {
                 "{offer}"
             );
         }
+    }
+
+    #[test]
+    fn immediate_binding_prefers_fewer_access_modes_to_a_smaller_size() {
+        let offer =
+            |size, modes: &[&str]| json!({"capacity": {"storage": size}, "accessModes": modes});
+        let volumes = [
+            volume("shared", offer("2Gi", &["ReadWriteOnce", "ReadWriteMany"])),
+            volume("big", offer("9Gi", &["ReadWriteOnce"])),
+        ];
+        let chosen = |place| best_match(&claim(json!({})), &volumes, place);
+        assert_eq!(chosen(Place::Anywhere), Some(&volumes[1]));
+        assert_eq!(chosen(Place::Reached(&|_| true)), Some(&volumes[0]));
     }
 }
