@@ -270,6 +270,9 @@ impl ApiServer {
         // The store has caught up, so new revisions get their true times.
         let registry = Arc::clone(&self.service.0.registry);
         self.spawn(async move { registry.marks.follow(&registry.store).await });
+        let (authenticator, client) =
+            (Arc::clone(&self.service.0.authenticator), self.client(UserInfo::loopback()));
+        self.spawn(async move { authenticator.label_used_tokens(client).await });
         self.service.0.health.set_bootstrapped();
         self.tasks.spawn(self.keep_masters());
         Ok(())

@@ -149,8 +149,11 @@ caches! {
     /// The settings of load balancers.
     balancer_settings: ConfigMap
         where "metadata.namespace=kube-system,metadata.name=skiff-load-balancer",
-    /// The ServiceAccount `default` of every namespace.
-    default_accounts: ServiceAccount where "metadata.name=default",
+    accounts: ServiceAccount,
+    /// Secrets with long-lived tokens, indexed by the key of their account.
+    token_secrets: Secret where "type=kubernetes.io/service-account-token" {
+        index: |secret| vec![indexes::account_key(secret).to_string()]
+    },
     /// The ConfigMap `kube-root-ca.crt` of every namespace.
     root_ca_maps: ConfigMap where "metadata.name=kube-root-ca.crt",
 }

@@ -1,6 +1,6 @@
-//! Index terms of the cached EndpointSlices and volumes. Those of pods are in `pods`.
+//! Index terms of the cached EndpointSlices, volumes and Secrets. Those of pods are in `pods`.
 
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{PersistentVolume, Secret};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::meta::{self, Key};
@@ -39,4 +39,10 @@ pub(crate) fn index_volume(volume: &PersistentVolume) -> Vec<String> {
 pub(crate) fn claim_key(volume: &PersistentVolume) -> Option<Key> {
     let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
     Some(Key::new(reference.namespace.as_deref()?, reference.name.as_deref()?))
+}
+
+/// The ServiceAccount that a token Secret names.
+pub(crate) fn account_key(secret: &Secret) -> Key {
+    let name = meta::annotation(&secret.metadata, "kubernetes.io/service-account.name");
+    Key::new(meta::namespace(&secret.metadata), name.unwrap_or_default())
 }

@@ -48,6 +48,8 @@ mod gateway;
 
 mod namespace;
 
+mod token_secrets;
+
 mod gc;
 
 mod node;
@@ -92,7 +94,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 use skiff_ip::Cidrs;
 
-pub use self::supervisor::run;
+pub use self::supervisor::{run, run_with_tokens};
+pub use self::token_secrets::IssueToken;
 
 /// Configuration of the controllers.
 #[derive(Debug, Clone)]

@@ -16,7 +16,7 @@ use crate::context::{Caches, Context};
 use crate::cronjob::{self, CronJobs};
 use crate::daemonset::DaemonSets;
 use crate::deployment::Deployments;
-use crate::disruption::Disruptions;
+use crate::disruption::{Disruptions, StaleDisruptions};
 use crate::endpoints::{LegacyEndpoints, Mirror, Slices};
 use crate::expiry::Expiry;
 use crate::gateway::Gateways;
@@ -31,14 +31,25 @@ use crate::replicaset::ReplicaSets;
 use crate::resource_quota::{self, ResourceQuotas};
 use crate::runner::{self, Controller};
 use crate::statefulset::StatefulSets;
+use crate::token_secrets::{IssueToken, TokenSecrets};
 use crate::volume::{ClaimProtection, EphemeralVolumes, VolumeBinder, VolumeProtection};
+
+/// Like [`run_with_tokens`], for a caller that cannot sign tokens: token Secrets stay as they are.
+pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> anyhow::Result<()> {
+    run_with_tokens(client, config, None, cancel).await
+}
 
 /// Runs all controllers until cancelled. Run it beside the store's leader and cancel
 /// it when the leader moves. Two sets of controllers would break nothing, since every
 /// write is conditional, but they would do the work twice.
 ///
 /// A controller that ends without being cancelled stops all of them with an error.
-pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> anyhow::Result<()> {
+pub async fn run_with_tokens(
+    client: Client,
+    config: Config,
+    issue: Option<IssueToken>,
+    cancel: CancellationToken,
+) -> anyhow::Result<()> {
     let mask = config.node_cidr_mask;
     if let Some(cluster) = config.cluster_cidr.get(skiff_ip::Family::V4)
         && (mask < cluster.prefix_len() || mask > 30)
@@ -55,7 +66,7 @@ pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> a
 
     // Triggers are set before the caches start, so no change is missed. Passes start
     // after the caches are filled, so none acts on a part of the state.
-    let controllers = controllers(&context, &cancel);
+    let controllers = controllers(&context, issue, &cancel);
     let mut tasks = JoinSet::new();
     let sending = cancel.clone().run_until_cancelled_owned(write_events);
     tasks.spawn(async move {
@@ -77,7 +88,11 @@ pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> a
 type Start = Box<dyn FnOnce(&mut JoinSet<anyhow::Result<()>>) + Send>;
 
 /// All controllers, with their triggers set. A new one is one line here.
-fn controllers(context: &Context, cancel: &CancellationToken) -> Vec<Start> {
+fn controllers(
+    context: &Context,
+    issue: Option<IssueToken>,
+    cancel: &CancellationToken,
+) -> Vec<Start> {
     fn start<C: Controller>(made: (Arc<C>, Queue<C::Key>), cancel: &CancellationToken) -> Start {
         let ((controller, queue), cancel) = (made, cancel.clone());
         Box::new(move |tasks| {
@@ -111,6 +126,7 @@ fn controllers(context: &Context, cancel: &CancellationToken) -> Vec<Start> {
         start(TaintEvictions::new(context), cancel),
         start(PodCollector::new(context), cancel),
         start(Disruptions::new(context), cancel),
+        start(StaleDisruptions::new(context), cancel),
         start(VolumeBinder::new(context), cancel),
         start(EphemeralVolumes::new(context), cancel),
         start(ClaimProtection::new(context), cancel),
@@ -119,6 +135,7 @@ fn controllers(context: &Context, cancel: &CancellationToken) -> Vec<Start> {
         start(Expiry::new(context, &caches.bootstrap_tokens), cancel),
         start(Expiry::new(context, &caches.signing_requests), cancel),
     ];
+    controllers.extend(issue.map(|issue| start(TokenSecrets::new(context, issue), cancel)));
     controllers.push(Box::new(|tasks| {
         tasks.spawn(clock);
     }));

@@ -11,6 +11,7 @@
 
 pub mod bootstrap_token;
 pub mod impersonation;
+pub mod secret_token;
 mod service_account;
 pub mod token_request;
 pub mod token_review;
@@ -88,13 +89,14 @@ pub struct Authenticator {
     pki: Arc<Pki>,
     issuer: String,
     verified: VerifiedTokens,
+    uses: secret_token::Uses,
 }
 
 impl Authenticator {
     /// Checks certificates and tokens against `pki` and stored objects.
     pub fn new(objects: Objects, pki: Arc<Pki>, cluster_domain: &str) -> Self {
         let issuer = format!("https://kubernetes.default.svc.{cluster_domain}");
-        Self { objects, pki, issuer, verified: VerifiedTokens::default() }
+        Self { objects, pki, issuer, verified: VerifiedTokens::default(), uses: Default::default() }
     }
 
     /// Issuer of ServiceAccount tokens, which is also the API server's audience.

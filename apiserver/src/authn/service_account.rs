@@ -15,7 +15,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use skiff_api::meta;
 
-use super::Authenticator;
+use super::{Authenticator, secret_token};
 use crate::stored::Objects;
 use crate::user::UserInfo;
 
@@ -25,7 +25,15 @@ const CACHE_SIZE: usize = 4096;
 /// Time that tokens outlive the `deletionTimestamp` of an object that is still stored.
 const DELETION_LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 
-/// Claims of a ServiceAccount token.
+/// Claims of either kind of token.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Token {
+    Requested(Box<Claims>),
+    InSecret(secret_token::Claims),
+}
+
+/// Claims of a token from a TokenRequest.
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Claims {
     iss: String,
@@ -57,7 +65,7 @@ struct Ref {
 
 /// Cache of claims with a valid signature, by the token's digest.
 #[derive(Default)]
-pub(super) struct VerifiedTokens(Mutex<HashMap<[u8; 32], Arc<Claims>>>);
+pub(super) struct VerifiedTokens(Mutex<HashMap<[u8; 32], Arc<Token>>>);
 
 impl Authenticator {
     /// The user of a ServiceAccount token, and those of `audiences` for which it is
@@ -69,17 +77,26 @@ impl Authenticator {
         now: Timestamp,
     ) -> Option<(UserInfo, Vec<String>)> {
         let claims = self.claims(token)?;
-        let meant: Vec<String> = claims
-            .aud
+        let valid_for = match &*claims {
+            Token::Requested(claims) => &claims.aud[..],
+            Token::InSecret(_) => std::slice::from_ref(&self.issuer),
+        };
+        let meant: Vec<String> = valid_for
             .iter()
             .filter(|audience| audiences.contains(&audience.as_str()))
             .cloned()
             .collect();
-        let user = check(&claims, &self.issuer, now, &self.objects)?;
-        (!meant.is_empty()).then_some((user, meant))
+        if meant.is_empty() {
+            return None;
+        }
+        let user = match &*claims {
+            Token::Requested(claims) => check(claims, &self.issuer, now, &self.objects)?,
+            Token::InSecret(claims) => self.secret_token(token, claims, now)?,
+        };
+        Some((user, meant))
     }
 
-    fn claims(&self, token: &str) -> Option<Arc<Claims>> {
+    fn claims(&self, token: &str) -> Option<Arc<Token>> {
         let digest: [u8; 32] = Sha256::digest(token).into();
         let known = |tokens: &VerifiedTokens| {
             tokens.0.lock().unwrap_or_else(PoisonError::into_inner).get(&digest).cloned()
@@ -88,7 +105,7 @@ impl Authenticator {
             return Some(claims);
         }
         let claims: Value = self.pki.service_account().verify(token)?;
-        let claims: Arc<Claims> = Arc::new(serde_json::from_value(claims).ok()?);
+        let claims: Arc<Token> = Arc::new(serde_json::from_value(claims).ok()?);
         let mut tokens = self.verified.0.lock().unwrap_or_else(PoisonError::into_inner);
         if tokens.len() >= CACHE_SIZE {
             tokens.clear();
@@ -98,12 +115,28 @@ impl Authenticator {
     }
 }
 
+pub(super) fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
+    UserInfo {
+        name: format!("system:serviceaccount:{namespace}:{name}"),
+        uid: uid.to_owned(),
+        groups: vec![
+            "system:serviceaccounts".into(),
+            format!("system:serviceaccounts:{namespace}"),
+        ],
+        ..UserInfo::default()
+    }
+}
+
 /// The user of these claims, if they are valid now.
 fn check(claims: &Claims, issuer: &str, now: Timestamp, objects: &Objects) -> Option<UserInfo> {
     let Bound { namespace, serviceaccount, pod, node, secret } = &claims.bound;
     let seconds = now.as_second();
-    let name = format!("system:serviceaccount:{namespace}:{}", serviceaccount.name);
-    if claims.iss != issuer || claims.sub != name || claims.exp <= seconds || claims.nbf > seconds {
+    let mut user = account_user(namespace, &serviceaccount.name, &serviceaccount.uid);
+    if claims.iss != issuer
+        || claims.sub != user.name
+        || claims.exp <= seconds
+        || claims.nbf > seconds
+    {
         return None;
     }
     let exists = |resource: &str, namespace: &str, wanted: &Ref| {
@@ -123,9 +156,6 @@ fn check(claims: &Claims, issuer: &str, now: Timestamp, objects: &Objects) -> Op
         exists("nodes", "", node)?;
     }
 
-    let mut user = UserInfo { name, uid: serviceaccount.uid.clone(), ..UserInfo::default() };
-    user.groups =
-        vec!["system:serviceaccounts".to_owned(), format!("system:serviceaccounts:{namespace}")];
     let mut attach = |key: &str, value: String| {
         user.extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value]);
     };

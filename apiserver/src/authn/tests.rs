@@ -158,3 +158,45 @@ async fn invalid_certificates_are_refused_not_ignored() {
     assert_eq!(ask(Peer::Refused, now).unwrap_err().code, 401);
     assert_eq!(ask(Peer::Unknown, now).unwrap().groups, [user::UNAUTHENTICATED]);
 }
+
+#[tokio::test]
+async fn a_token_in_a_secret_is_valid_while_the_secret_holds_it() {
+    let fixture = Fixture::new().await;
+    let account = json!({ "metadata": { "namespace": "a", "name": "bot", "uid": "sa-1" } });
+    let pki = &fixture.authenticator.pki;
+    let token = secret_token::issue(pki, &serde_json::from_value(account).unwrap(), "s").unwrap();
+    let claims = json!({
+        "iss": "kubernetes/serviceaccount",
+        "kubernetes.io/serviceaccount/namespace": "a",
+        "kubernetes.io/serviceaccount/secret.name": "s",
+        "kubernetes.io/serviceaccount/service-account.name": "bot",
+        "kubernetes.io/serviceaccount/service-account.uid": "sa-1",
+        "sub": "system:serviceaccount:a:bot",
+    });
+    assert_eq!(pki.service_account().verify(&token), Some(claims));
+    let ask = || fixture.ask(&token, "2100-01-01T00:00:00Z".parse().unwrap());
+    assert!(ask().is_err(), "no Secret");
+    let suspended =
+        json!({ "labels": { "kubernetes.io/legacy-token-invalid-since": "2026-01-01" } });
+    for (metadata, held, is_valid) in [
+        (json!({}), "another", false),
+        (json!({ "deletionTimestamp": "2100-01-01T00:00:00Z" }), &token, false),
+        (suspended, &token, false),
+        (json!({}), &token, true),
+    ] {
+        let held = k8s_openapi::ByteString(held.into());
+        fixture
+            .write("secrets", "s", &json!({ "metadata": metadata, "data": { "token": held } }))
+            .await;
+        assert_eq!(ask().is_ok(), is_valid, "{metadata}");
+    }
+    let issuer = fixture.authenticator.issuer();
+    for (asked, meant) in
+        [(json!(["vault"]), json!(null)), (json!(["vault", issuer]), json!([issuer]))]
+    {
+        let review = json!({ "spec": { "token": token, "audiences": asked } });
+        assert_eq!(fixture.authenticator.review_token(review)["status"]["audiences"], meant);
+    }
+    fixture.put("serviceaccounts", "bot", "sa-2", json!({})).await;
+    assert!(ask().is_err(), "another account of the same name");
+}

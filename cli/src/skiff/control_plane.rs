@@ -9,6 +9,7 @@ use anyhow::Context;
 use kube::Client;
 use skiff_agent::address;
 use skiff_apiserver::ApiServer;
+use skiff_apiserver::authn::secret_token;
 use skiff_apiserver::user::UserInfo;
 use skiff_ip::{Family, Ips};
 use skiff_store::{Contact, Leadership, PeerConfig, Store, StoreConfig};
@@ -258,9 +259,18 @@ impl Leader {
             let explainer = explainer.clone();
             Box::pin(async move { explainer.explain(pod).await })
         })));
+        let pki = Arc::clone(api.pki());
+        let issue: skiff_controllers::IssueToken =
+            Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?));
+        let config = self.config.clone();
         let work = async {
             tokio::try_join!(
-                skiff_controllers::run(controllers, self.config.clone(), cancel.clone()),
+                skiff_controllers::run_with_tokens(
+                    controllers,
+                    config,
+                    Some(issue),
+                    cancel.clone()
+                ),
                 skiff_scheduler::run(scheduler, questions, cancel.clone()),
                 publish(&api, &self.info, &mut self.members, publisher, cancel.clone()),
             )

@@ -10,6 +10,7 @@
 //! While that number is unknown, the budget allows no eviction.
 
 mod replicas;
+mod stale;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,10 +26,12 @@ use skiff_api::conditions;
 use skiff_api::shape::equal;
 
 use self::replicas::wanted_pods;
+pub(crate) use self::stale::StaleDisruptions;
 use crate::context::Context;
 use crate::deployment::{Rounding, scaled};
 use crate::error::Error;
-use crate::events::Severity::Warning;
+use crate::events::Notice;
+use crate::events::Severity::{Normal, Warning};
 use crate::expectations::Expectations;
 use crate::meta::{self, Key};
 use crate::pods;
@@ -99,16 +102,8 @@ impl Controller for Disruptions {
             let update = PodDisruptionBudget { status: Some(desired), ..(*budget).clone() };
             let updated = self.context.write_status("disruption budget", key, &update).await?;
             self.own.wrote(key, &updated.metadata);
-            if let Err(error) = &wanted {
-                let (regarding, reason) =
-                    (meta::object_reference(&*budget), "CalculateExpectedPodCountFailed");
-                self.context.events.record(
-                    COMPONENT,
-                    &regarding,
-                    Warning,
-                    reason,
-                    error.to_string(),
-                );
+            if let Some(notice) = plan_notice(&budget, &covered, wanted.as_ref().err()) {
+                notice.record(&self.context.events, COMPONENT, &meta::object_reference(&*budget));
             }
         }
         wanted.map(|_| next.into())
@@ -128,6 +123,26 @@ fn is_relative(budget: &PodDisruptionBudget) -> bool {
     budget.spec.as_ref().is_some_and(|spec| {
         spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
     })
+}
+
+/// The event for a budget that does not work as its author may think.
+fn plan_notice(
+    budget: &PodDisruptionBudget,
+    covered: &[Arc<Pod>],
+    error: Option<&Error>,
+) -> Option<Notice> {
+    if let Some(error) = error {
+        return Some(Notice::new(Warning, "CalculateExpectedPodCountFailed", error.to_string()));
+    }
+    if covered.is_empty() {
+        return Some(Notice::new(Normal, "NoPods", "No matching pods found".into()));
+    }
+    let unmanaged = covered.iter().find(|pod| meta::controller_of(&pod.metadata).is_none())?;
+    let message = format!(
+        "Pod {} has no controller, so the expected pods leave it out; set minAvailable to a number",
+        meta::name(&unmanaged.metadata)
+    );
+    is_relative(budget).then(|| Notice::new(Warning, "UnmanagedPods", message))
 }
 
 /// The status of a budget that cannot be computed: it allows nothing.
@@ -301,5 +316,18 @@ mod tests {
             (1, None),
             "it was not evicted after all"
         );
+    }
+
+    #[test]
+    fn budgets_without_pods_or_workloads_get_an_event() {
+        let bare = [Arc::new(testing::pod("bare"))];
+        for (bound, covered, expected) in [
+            ("minAvailable", &bare[..0], Some("NoPods")),
+            ("minAvailable", &bare[..], None),
+            ("maxUnavailable", &bare[..], Some("UnmanagedPods")),
+        ] {
+            let budget = testing::typed(serde_json::json!({ "spec": { bound: 1 } }));
+            assert_eq!(plan_notice(&budget, covered, None).map(|one| one.reason), expected);
+        }
     }
 }

@@ -97,6 +97,7 @@ impl Kinds {
         kinds.share(&caches.slices);
         kinds.share(&caches.endpoints);
         kinds.share(&caches.namespaces);
+        kinds.share(&caches.accounts);
         kinds.share(&caches.nodes);
         kinds.share(&caches.leases);
         kinds.share(&caches.daemon_sets);

@@ -38,7 +38,7 @@ impl NamespaceDefaults {
         queue.watches(&caches.namespaces, |_, new| {
             new.map(|namespace| meta::name(&namespace.metadata).to_owned())
         });
-        queue.watches(&caches.default_accounts, |old, new| {
+        queue.watches(&caches.accounts, |old, new| {
             let deleted = old.filter(|_| new.is_none());
             deleted.map(|account| meta::namespace(&account.metadata).to_owned())
         });
@@ -49,8 +49,7 @@ impl NamespaceDefaults {
     }
 
     async fn ensure_account(&self, namespace: &str) -> Result<(), Error> {
-        if self.context.caches.default_accounts.get(&Key::new(namespace, DEFAULT_ACCOUNT)).is_some()
-        {
+        if self.context.caches.accounts.get(&Key::new(namespace, DEFAULT_ACCOUNT)).is_some() {
             return Ok(());
         }
         let account = ServiceAccount {

@@ -10,18 +10,22 @@ mod custom_kinds;
 mod faults;
 mod hollow;
 mod lab;
+mod long_names;
 mod nodes;
 mod preemption;
 mod quota;
 mod statefulsets;
+mod token_secrets;
 mod workloads;
 
 use std::convert::identity;
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kube::Client;
+use skiff_apiserver::authn::secret_token;
 use skiff_apiserver::user::UserInfo;
 use skiff_apiserver::{ApiServer, Config};
 use skiff_store::Store;
@@ -108,7 +112,11 @@ fn run_controllers(
     let manager = UserInfo::new("system:kube-controller-manager", ["system:authenticated"]);
     let cancel = CancellationToken::new();
     let config = skiff_controllers::Config { ca_pem: "a CA".into(), ..config };
-    let run = skiff_controllers::run(connection(server.client(manager)), config, cancel.clone());
+    let pki = Arc::clone(server.pki());
+    let issue: skiff_controllers::IssueToken =
+        Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?));
+    let client = connection(server.client(manager));
+    let run = skiff_controllers::run_with_tokens(client, config, Some(issue), cancel.clone());
     (cancel, tokio::spawn(run))
 }
 

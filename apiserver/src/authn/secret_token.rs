@@ -1,0 +1,144 @@
+//! Long-lived ServiceAccount tokens in Secrets, which upstream calls legacy tokens.
+//!
+//! Such a token has no expiry and no audience. It is valid while its Secret holds it and its
+//! account exists. The controllers fill the Secrets with the help of [`issue`].
+//!
+//! Each master writes the day of a token's last use into a label of the Secret. No request
+//! waits for that write.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
+use jiff::{Timestamp, civil::Date, tz::Offset};
+use k8s_openapi::api::core::v1::ServiceAccount;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use skiff_api::meta;
+use tokio::sync::Notify;
+
+use super::Authenticator;
+use super::service_account::account_user;
+use crate::client;
+use crate::pki::{Pki, PkiError};
+use crate::user::UserInfo;
+
+/// The same in all clusters. Vault and others recognize these tokens by it.
+const ISSUER: &str = "kubernetes/serviceaccount";
+/// Label of the Secret: the day of the last use, in UTC.
+const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
+/// Label of the Secret that suspends its token.
+const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
+
+/// Signs a token of `account` for the Secret of this name in its namespace.
+pub fn issue(pki: &Pki, account: &ServiceAccount, secret: &str) -> Result<String, PkiError> {
+    let account = &account.metadata;
+    let [namespace, name, uid] = [&account.namespace, &account.name, &account.uid]
+        .map(|text| text.clone().unwrap_or_default());
+    let sub = account_user(&namespace, &name, &uid).name;
+    let claims = Claims { iss: ISSUER.into(), namespace, secret: secret.into(), name, uid, sub };
+    pki.service_account().sign(&json!(claims))
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Claims {
+    iss: String,
+    #[serde(rename = "kubernetes.io/serviceaccount/namespace")]
+    namespace: String,
+    #[serde(rename = "kubernetes.io/serviceaccount/secret.name")]
+    secret: String,
+    #[serde(rename = "kubernetes.io/serviceaccount/service-account.name")]
+    name: String,
+    #[serde(rename = "kubernetes.io/serviceaccount/service-account.uid")]
+    uid: String,
+    sub: String,
+}
+
+/// Secrets whose label [`LAST_USED`] is outdated, each with its path and uid.
+#[derive(Default)]
+pub(super) struct Uses {
+    secrets: Mutex<BTreeSet<(String, String)>>,
+    added: Notify,
+}
+
+impl Uses {
+    fn secrets(&self) -> MutexGuard<'_, BTreeSet<(String, String)>> {
+        self.secrets.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Authenticator {
+    /// The user of `token`, whose verified claims these are, if it is still valid.
+    pub(super) fn secret_token(
+        &self,
+        token: &str,
+        claims: &Claims,
+        now: Timestamp,
+    ) -> Option<UserInfo> {
+        let live = |resource, name| {
+            let object = self.objects.get("", resource, &claims.namespace, name);
+            object.filter(|object| !meta::is_deleting(object))
+        };
+        let secret = live("secrets", &claims.secret)?;
+        let account = live("serviceaccounts", &claims.name)?;
+        let user = account_user(&claims.namespace, &claims.name, meta::uid(&account));
+        let held = BASE64.decode(secret["data"]["token"].as_str()?).ok()?;
+        // Comparing digests prevents timing attacks on the token.
+        let is_held = Sha256::digest(held) == Sha256::digest(token);
+        if !is_held || claims.iss != ISSUER || claims.sub != user.name || claims.uid != user.uid {
+            return None;
+        }
+        if is_outdated(meta::label(&secret, LAST_USED), day(now)) {
+            let path = format!("/api/v1/namespaces/{}/secrets/{}", claims.namespace, claims.secret);
+            self.uses.secrets().insert((path, meta::uid(&secret).to_owned()));
+            self.uses.added.notify_one();
+        }
+        meta::label(&secret, INVALID_SINCE).is_none_or(str::is_empty).then_some(user)
+    }
+
+    /// Labels the Secrets of used tokens, forever. The next use repeats a failed write.
+    pub(crate) async fn label_used_tokens(&self, client: kube::Client) {
+        loop {
+            self.uses.added.notified().await;
+            let used = std::mem::take(&mut *self.uses.secrets());
+            for (path, uid) in used {
+                let today = day(Timestamp::now()).to_string();
+                let patch = json!({ "metadata": { "uid": uid, "labels": { LAST_USED: today } } });
+                let sent = client::send(&client, http::Method::PATCH, &path, Some(&patch)).await;
+                if let Err(error) = sent {
+                    tracing::debug!(%error, path, "cannot label a Secret with its last use");
+                }
+            }
+        }
+    }
+}
+
+fn day(now: Timestamp) -> Date {
+    Offset::UTC.to_datetime(now).date()
+}
+
+/// Tomorrow is current too, or masters whose clocks differ would undo each other's writes.
+fn is_outdated(label: Option<&str>, today: Date) -> bool {
+    let labelled: Option<Date> = label.and_then(|label| label.parse().ok());
+    labelled != Some(today) && labelled != today.tomorrow().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_use_is_written_once_a_day() {
+        for (label, expected) in [
+            (None, true),
+            (Some("never"), true),
+            (Some("2026-01-30"), true),
+            (Some("2026-01-31"), false),
+            (Some("2026-02-01"), false),
+            (Some("2026-02-02"), true),
+        ] {
+            assert_eq!(is_outdated(label, jiff::civil::date(2026, 1, 31)), expected, "{label:?}");
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Token controller: fills Secrets of type `kubernetes.io/service-account-token`, and deletes
+//! them with their ServiceAccount.
+//!
+//! Reads ServiceAccounts and the Secrets of this type. Writes these Secrets, and removes a
+//! deleted one from its account's `secrets`. The API server has the key, and checks the tokens.
+//!
+//! Before each write the account is read from the server: the cache may still show its
+//! predecessor, or nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
+use kube::api::{DeleteParams, PostParams};
+use skiff_client::Api;
+
+use crate::context::Context;
+use crate::error::{Doing, Error, ignore_not_found, unless_absent};
+use crate::events::Severity::Warning;
+use crate::indexes::account_key;
+use crate::meta::{self, Key};
+use crate::queue::Queue;
+use crate::runner::{Controller, Next};
+
+/// Signs a token of an account for the Secret of this name.
+pub type IssueToken = Arc<dyn Fn(&ServiceAccount, &str) -> anyhow::Result<String> + Send + Sync>;
+
+const COMPONENT: &str = "serviceaccount-token-controller";
+/// Annotation that ties a Secret to one of the accounts that have had a name.
+const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
+/// Time for which a new Secret waits for its account, which may come later in one manifest.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+pub(crate) struct TokenSecrets {
+    context: Context,
+    issue: IssueToken,
+    started: Timestamp,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Task {
+    secret: Key,
+    /// Known even after the Secret's deletion.
+    account: Key,
+}
+
+impl Task {
+    fn of(secret: &Arc<Secret>) -> Self {
+        Self { secret: Key::of(&secret.metadata), account: account_key(secret) }
+    }
+}
+
+#[derive(Debug, PartialEq)]
+enum Plan<'a> {
+    Keep,
+    Fill(&'a ServiceAccount),
+    Wait(Duration),
+    Delete,
+    /// Leave it, and tell why it gets no token.
+    Warn(&'static str),
+}
+
+/// Compares a Secret with the account of the name that it gives.
+fn plan<'a>(
+    secret: &Secret,
+    account: Option<&'a ServiceAccount>,
+    ca_pem: &str,
+    started: Timestamp,
+    now: Timestamp,
+) -> Plan<'a> {
+    let uid = meta::annotation(&secret.metadata, ACCOUNT_UID).filter(|uid| !uid.is_empty());
+    let account = account.filter(|one| uid.is_none_or(|uid| uid == meta::uid(&one.metadata)));
+    let has_ca = ca_pem.is_empty() || value(secret, "ca.crt") == Some(ca_pem.as_bytes());
+    let is_filled = has_ca && value(secret, "token").and(value(secret, "namespace")).is_some();
+    let created = secret.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
+    let wait = PATIENCE.saturating_sub(skiff_clock::elapsed(created, now));
+    match account {
+        _ if meta::is_deleting(&secret.metadata) => Plan::Keep,
+        Some(_) if is_filled => Plan::Keep,
+        Some(_) if secret.immutable == Some(true) => {
+            Plan::Warn("the Secret is immutable; create it again without `immutable`")
+        }
+        Some(account) => Plan::Fill(account),
+        // Versions without this controller have stored such Secrets with their users' own data.
+        None if !has_ca && created < started => {
+            Plan::Warn("no account has that name and uid; create it, or delete the Secret")
+        }
+        None if uid.is_none() && !wait.is_zero() => Plan::Wait(wait),
+        None => Plan::Delete,
+    }
+}
+
+/// An empty value counts as missing.
+fn value<'a>(secret: &'a Secret, key: &str) -> Option<&'a [u8]> {
+    Some(secret.data.as_ref()?.get(key)?.0.as_slice()).filter(|value| !value.is_empty())
+}
+
+impl Controller for TokenSecrets {
+    type Key = Task;
+    const NAME: &'static str = "serviceaccount-token";
+
+    async fn pass(&self, task: &Task) -> Result<Next, Error> {
+        let (Context { client, caches, events, config }, key) = (&self.context, &task.secret);
+        let Some(secret) = caches.token_secrets.get(key) else {
+            return self.remove_reference(task).await.map(|()| Next::OnChange);
+        };
+        let plan = |account| plan(&secret, account, &config.ca_pem, self.started, meta::now());
+        let account = account_key(&secret);
+        let cached = caches.accounts.get(&account);
+        if plan(cached.as_deref()) == Plan::Keep {
+            return Ok(Next::OnChange);
+        }
+        let live = self.live_account(&account).await?;
+        let api: Api<Secret> = Api::namespaced(client.clone(), &key.namespace);
+        match plan(live.as_ref()) {
+            Plan::Keep => {}
+            Plan::Wait(wait) => return Ok(Next::After(wait)),
+            Plan::Fill(account) => {
+                let desired = self.filled(&secret, account)?;
+                let written = api.replace(&key.name, &PostParams::default(), &desired).await;
+                written.doing(|| format!("fill secret {key}"))?;
+            }
+            Plan::Delete => {
+                let params =
+                    DeleteParams::default().preconditions(meta::unchanged(&secret.metadata));
+                let deleted = api.delete(&key.name, &params).await;
+                ignore_not_found(deleted).doing(|| format!("delete secret {key}"))?;
+                tracing::info!(secret = %key, ?account, "deleted a token Secret without account");
+            }
+            Plan::Warn(why) => {
+                let message = format!("No token for ServiceAccount {:?}: {why}", account.name);
+                let regarding = meta::object_reference(&*secret);
+                events.record(COMPONENT, &regarding, Warning, "NoToken", message);
+            }
+        }
+        Ok(Next::OnChange)
+    }
+}
+
+impl TokenSecrets {
+    /// The controller and the queue that the caches feed.
+    pub(crate) fn new(context: &Context, issue: IssueToken) -> (Arc<Self>, Queue<Task>) {
+        let (queue, caches) = (Queue::new(), &context.caches);
+        queue.watches(&caches.token_secrets, |old, new| new.or(old).map(Task::of));
+        let secrets = caches.token_secrets.clone();
+        queue.watches(&caches.accounts, move |old, new| {
+            let Some(account) = new.or(old) else { return Vec::new() };
+            secrets.indexed(&Key::of(&account.metadata).to_string()).iter().map(Task::of).collect()
+        });
+        (Arc::new(Self { context: context.clone(), issue, started: meta::now() }), queue)
+    }
+
+    /// The Secret with the values that it lacks, and with the cluster's CA.
+    fn filled(&self, secret: &Secret, account: &ServiceAccount) -> Result<Secret, Error> {
+        let mut desired = secret.clone();
+        let data = desired.data.get_or_insert_default();
+        let mut put = |key: &str, value: &str| data.insert(key.into(), ByteString(value.into()));
+        if value(secret, "token").is_none() {
+            let token = (self.issue)(account, meta::name(&secret.metadata));
+            put("token", &token.map_err(|err| Error::Invalid(format!("sign a token: {err:#}")))?);
+        }
+        if value(secret, "namespace").is_none() {
+            put("namespace", meta::namespace(&secret.metadata));
+        }
+        if !self.context.config.ca_pem.is_empty() {
+            put("ca.crt", &self.context.config.ca_pem);
+        }
+        let annotations = desired.metadata.annotations.get_or_insert_default();
+        annotations.insert(ACCOUNT_UID.into(), meta::uid(&account.metadata).into());
+        Ok(desired)
+    }
+
+    async fn live_account(&self, key: &Key) -> Result<Option<ServiceAccount>, Error> {
+        // The annotation may hold any text, and the client does not escape it.
+        let is_name = key.name.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && key.name.len() <= meta::LONGEST_NAME
+            && key.name.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c));
+        if !is_name {
+            return Ok(None);
+        }
+        let found = self.accounts_api(key).get(&key.name).await;
+        unless_absent(&key.name, found).doing(|| format!("get service account {key}"))
+    }
+
+    /// Removes a deleted Secret from the `secrets` of its account.
+    async fn remove_reference(&self, Task { secret, account: key }: &Task) -> Result<(), Error> {
+        let Some(mut account) = self.live_account(key).await? else { return Ok(()) };
+        let listed = account.secrets.get_or_insert_default();
+        if listed.extract_if(.., |one| one.name.as_ref() == Some(&secret.name)).count() > 0 {
+            let api = self.accounts_api(key);
+            let written = api.replace(&key.name, &PostParams::default(), &account).await;
+            written.doing(|| format!("update service account {key}"))?;
+        }
+        Ok(())
+    }
+
+    fn accounts_api(&self, key: &Key) -> Api<ServiceAccount> {
+        Api::namespaced(self.context.client.clone(), &key.namespace)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{at, typed};
+
+    #[test]
+    fn secrets_are_filled_with_an_account_and_deleted_without() {
+        let account: ServiceAccount = typed(json!({ "metadata": { "uid": "u" } }));
+        let secret = |created, uid: &str, ca: &str, token: &str| -> Secret {
+            let [ca, token] = [ca, token].map(|text| ByteString(text.into()));
+            typed(json!({
+                "metadata": {
+                    "creationTimestamp": meta::time(at(created)),
+                    "annotations": { ACCOUNT_UID: uid },
+                },
+                "data": { "ca.crt": ca, "token": token, "namespace": "YQ==" },
+            }))
+        };
+        let immutable = Secret { immutable: Some(true), ..secret(60, "", "", "") };
+        for (name, secret, expected) in [
+            ("new", secret(99, "", "", ""), ["Fill", "Wait(2s)"]),
+            ("has waited", secret(97, "", "", ""), ["Fill", "Delete"]),
+            ("filled", secret(99, "u", "ca", "t"), ["Keep", "Delete"]),
+            ("filled by an earlier leader", secret(1, "u", "ca", "t"), ["Keep", "Delete"]),
+            ("token removed", secret(60, "u", "ca", ""), ["Fill", "Delete"]),
+            ("CA changed", secret(60, "u", "other", "t"), ["Fill", "Delete"]),
+            ("of an earlier account", secret(60, "old", "ca", "t"), ["Delete", "Delete"]),
+            ("stored with foreign data", secret(1, "far", "other", "t"), ["Warn", "Warn"]),
+            ("immutable", immutable, ["Warn", "Delete"]),
+        ] {
+            for (account, expected) in [Some(&account), None].into_iter().zip(expected) {
+                let planned = format!("{:?}", plan(&secret, account, "ca", at(50), at(100)));
+                assert!(planned.starts_with(expected), "{name}: {planned}");
+            }
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Workloads with the longest names that the API accepts get their pods.
+
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{ListParams, PostParams};
+use kube::{Api, ResourceExt};
+use serde_json::json;
+
+use crate::statefulsets::{image, patch, set, settled};
+use crate::workloads::{deployment, rolled_out};
+use crate::{Cluster, eventually, hollow, typed};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn workloads_with_long_names_get_pods() {
+    let cluster = Cluster::start().await;
+    let (client, post) = (&cluster.client, PostParams::default());
+    let (_, nodes) = hollow::start(client).await;
+    for name in ["a".repeat(57), "a".repeat(63)] {
+        Api::namespaced(client.clone(), "default").create(&post, &set(&name, 2)).await.unwrap();
+        settled(client, &name, 2).await;
+        patch(client, &name, image("db:2")).await;
+        settled(client, &name, 2).await;
+    }
+
+    let (name, mut web) = ("b".repeat(253), deployment("web", 1, "web:1"));
+    web.metadata.name = Some(name.clone());
+    Api::namespaced(client.clone(), "default").create(&post, &web).await.unwrap();
+    rolled_out(client, &name).await;
+
+    let spec = deployment("log", 1, "log:1").spec.unwrap();
+    let log: DaemonSet = typed(json!({
+        "metadata": { "name": name, "annotations": { "deprecated.daemonset.template.generation": "1" } },
+        "spec": { "selector": spec.selector, "template": spec.template },
+    }));
+    Api::namespaced(client.clone(), "default").create(&post, &log).await.unwrap();
+    let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
+    let pod = eventually("a daemon's pod", || async {
+        pods.list(&ListParams::default().labels("app=log")).await.unwrap().items.pop()
+    })
+    .await;
+    assert_eq!(pod.labels()["pod-template-generation"], "1");
+    nodes.abort();
+    cluster.stop().await;
+}
