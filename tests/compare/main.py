@@ -1,0 +1,94 @@
+"""Starts Kubernetes' control plane and Skiff's, sends both the same requests, and reports the differences."""
+
+import argparse
+import os
+import signal
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import documents
+import generated
+import report
+import scenes
+import sequences
+import tables
+from client import DEFINITIONS, Client
+from control_planes import Skiff, Upstream, until
+from session import Session
+from values import HERE, REPOSITORY, load
+
+# In this order: the tables need new clusters, and `create` needs the seeds not to be stored yet.
+PARTS = {
+    "tables": tables.run,
+    "sequences": sequences.run,
+    "scenes": scenes.run,
+    "create": generated.create,
+    "protobuf": generated.protobuf,
+    "update": generated.update,
+    "examples": lambda session: documents.run(session, "examples", REPOSITORY / "examples"),
+}
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--parts", nargs="*", choices=list(PARTS), default=list(PARTS))
+    parser.add_argument("--only", default="", help="a pattern for the names of seeds, sequences, scenes and files")
+    parser.add_argument("--manifests", type=Path, help="a directory with further YAML files, at any depth")
+    parser.add_argument("--results", type=Path, default=report.RESULTS, help="the directory for cases and logs")
+    arguments = parser.parse_args()
+    if arguments.manifests and not arguments.manifests.is_dir():
+        parser.error(f"{arguments.manifests} is not a directory")
+    return arguments
+
+
+def copy_bundled_objects(session: Session) -> None:
+    """Gives upstream the classes and definitions that Skiff starts with."""
+    session.both(lambda client: client.ensure_namespace("default"))
+    for path in ("/apis/storage.k8s.io/v1/storageclasses", "/apis/networking.k8s.io/v1/ingressclasses", DEFINITIONS):
+        for item in until(f"Skiff's {path}", lambda path=path: session.skiff.get(path)["items"]):
+            metadata = {key: item["metadata"].get(key) for key in ("name", "annotations")}
+            answer = session.upstream.ask("POST", path, item | {"metadata": metadata})
+            if not answer.ok:
+                raise RuntimeError(f"upstream refuses Skiff's {path}/{metadata['name']}: {answer.summary()}")
+
+
+def main() -> bool:
+    arguments = parse_arguments()
+    parts = {name: part for name, part in PARTS.items() if name in arguments.parts}
+    is_complete = parts == PARTS and not arguments.only
+    if arguments.manifests:
+        parts["manifests"] = lambda session: documents.run(session, "manifests", arguments.manifests)
+    results = arguments.results
+    results.mkdir(parents=True, exist_ok=True)
+    for part in report.PARTS:
+        (results / f"{part}.jsonl").unlink(missing_ok=True)
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    os.environ.setdefault("GOGC", "400")  # Upstream answers faster with fewer collections.
+    with ExitStack() as cleanup:
+        data = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="skiff-compare-")))
+        planes = Upstream(data, results, load(HERE / "components.yaml")["features"]), Skiff(data, results)
+        for plane in planes:
+            cleanup.callback(plane.stop)
+            plane.start_api()
+            plane.start_controllers()
+        session = Session(Client(planes[0]), Client(planes[1]), results, arguments.only)
+        copy_bundled_objects(session)
+        for name, part in parts.items():
+            began = time.monotonic()
+            part(session)
+            print(f"{name} took {time.monotonic() - began:.0f} s", flush=True)
+        for plane in planes:
+            plane.check_alive()
+    return report.judge(results, is_complete)
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(0 if main() else 1)
+    except (RuntimeError, OSError) as error:
+        print(f"error: {error}", file=sys.stderr)
+        sys.exit(2)
