@@ -15,7 +15,7 @@ endif
 RELEASED ?= 6608394
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway dashboard
 
-.PHONY: help build install packages box demo down test lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance upgrade
+.PHONY: help build install packages box demo down test lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance upgrade compare beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -74,6 +74,10 @@ faults: build ## Real masters killed, paused, cut off and out of disk: make faul
 gateway-conformance: build ## Upstream's Gateway API conformance suite in a lab; needs Go
 	@scripts/gateway-conformance
 
+compare: $(if $(SKIFF),,build) ## The same requests to Kubernetes and Skiff; needs micromamba: make compare [MANIFESTS=DIR] [SKIFF=PROGRAM]
+	@scripts/with-upstream python3 tests/compare/main.py $(if $(PARTS),--parts $(PARTS)) $(if $(ONLY),--only '$(ONLY)') \
+		$(if $(MANIFESTS),--manifests $(MANIFESTS)) $(if $(RESULTS),--results $(RESULTS))
+
 etcd: ## The API server's tests on Debian's etcd-server
 	@scripts/build-tests unit
 	@scripts/run-tests etcd
@@ -93,6 +97,10 @@ bench: test-deps images build ## Measure, all or BENCHES="NAME ..."; bench/READM
 	@scripts/install-deps --bench
 	$(CARGO) build --release -p skiff-cli -p skiff-bench $(BENCHES:%=--bin %)
 	for name in $(BENCHES); do target/release/$$name || exit; done
+
+beside-upstream: deps images $(if $(SKIFF),,build) ## Time and memory beside Kubernetes; needs micromamba: make beside-upstream [SCALE=0.1]
+	@scripts/install-deps --beside-upstream
+	@scripts/with-upstream python3 bench/beside-upstream/main.py $(if $(PARTS),--parts $(PARTS))
 
 deps:
 	@scripts/install-deps

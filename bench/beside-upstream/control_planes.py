@@ -1,0 +1,1 @@
+../../tests/compare/control_planes.py
