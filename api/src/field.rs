@@ -99,6 +99,9 @@ pub enum FieldReason {
     TypeInvalid,
 }
 
+/// Returns the messages of the rules that a text breaks.
+pub(crate) type Format = fn(&str) -> Vec<String>;
+
 /// Collects every broken rule of one object.
 #[derive(Debug, Default)]
 pub struct Errors {
@@ -168,6 +171,24 @@ impl Errors {
         for message in messages {
             self.invalid(path, value, message);
         }
+    }
+
+    /// Checks a text against a format of [`crate::validation::names`].
+    pub(crate) fn format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
+        self.invalid_each(path, value, rule(value));
+    }
+
+    /// As [`Errors::format`], for a field that may be empty.
+    pub(crate) fn optional_format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
+        if !value.is_empty() {
+            self.format(path, value, rule);
+        }
+    }
+
+    /// As [`Errors::format`], with an empty text reported as a required field.
+    pub(crate) fn required_format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
+        self.non_empty(value, path);
+        self.optional_format(path, value, rule);
     }
 
     /// The value names something that is not there.

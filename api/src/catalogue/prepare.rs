@@ -3,6 +3,8 @@
 //! The API server owns names, uids and timestamps; the rules here are about
 //! the split of `spec` and `status` and about `metadata.generation`.
 
+use std::collections::HashSet;
+
 use serde_json::{Map, Value, json};
 
 use super::Part;
@@ -73,7 +75,7 @@ pub(crate) fn create(object: &mut Value, rules: &Rules) {
         InitialStatus::Phase(phase) => _ = map.insert("status".into(), json!({"phase": phase})),
     }
     let metadata = metadata(map);
-    metadata.remove("generation");
+    unique_owners(metadata);
     if rules.generation {
         metadata.insert("generation".into(), json!(1));
     }
@@ -102,6 +104,7 @@ pub(crate) fn update(
     }
     let old_metadata = old.get("metadata").and_then(Value::as_object);
     let fresh = metadata(map);
+    unique_owners(fresh);
     for field in SYSTEM_METADATA {
         match old_metadata.and_then(|old| old.get(*field)) {
             Some(value) => fresh.insert((*field).into(), value.clone()),
@@ -251,6 +254,16 @@ fn desired_differs(
         (new, old) => new == old,
     };
     !keys.map(String::as_str).all(same)
+}
+
+/// Removes owner references that repeat an earlier one exactly.
+fn unique_owners(metadata: &mut Map<String, Value>) {
+    if let Some(Value::Array(owners)) = metadata.get_mut("ownerReferences")
+        && owners.len() > 1
+    {
+        let mut seen = HashSet::new();
+        owners.retain(|owner| seen.insert(owner.clone()));
+    }
 }
 
 fn copy(to: &mut Map<String, Value>, from: &Map<String, Value>, key: &str) {

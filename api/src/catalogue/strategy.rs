@@ -6,9 +6,10 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::typed::read;
+use super::typed::{change, read};
 use super::{FieldError, Part, Resource, Validate};
 use crate::field::Errors;
+use crate::kinds::core::{node, persistent_volume_claim, pod, service};
 use crate::meta::rfc3339;
 use crate::untyped::Place as _;
 
@@ -16,6 +17,13 @@ use crate::untyped::Place as _;
 /// mutating admission.
 pub(super) fn prepare_update(kind: (&str, &str), new: &mut Value, old: &Value, part: Part) {
     match (kind, part) {
+        (("", "Node"), _) => node::prepare_update(new, old),
+        (("", "PersistentVolumeClaim"), Part::Main) => {
+            change(new, Some(persistent_volume_claim::data_source::on_update(old)))
+        }
+        (("", "Pod"), Part::Main) => pod::update::ignore_new_stop_signals(new, old),
+        (("", "Pod"), Part::Status) => pod::status::prepare(new, old),
+        (("", "Service"), Part::Main) => change(new, Some(service::prepare_update)),
         // Its annotations are desired state: the controller copies them to ReplicaSets.
         (("apps", "Deployment"), Part::Main)
             if new["metadata"]["annotations"] != old["metadata"]["annotations"] =>

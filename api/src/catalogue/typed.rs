@@ -238,7 +238,10 @@ pub(crate) fn update_meta(object: &Value, old: &Value) -> Vec<FieldError> {
 
 /// Runs a hook over an object. Objects of the wrong type stay unchanged, and
 /// validation reports them later.
-fn change<T: Serialize + DeserializeOwned>(object: &mut Value, hook: Option<fn(&mut T)>) {
+pub(super) fn change<T: Serialize + DeserializeOwned>(
+    object: &mut Value,
+    hook: Option<fn(&mut T)>,
+) {
     let Some(hook) = hook else { return };
     if let Ok(mut typed) = decode::<T>(object) {
         hook(&mut typed);

@@ -132,6 +132,16 @@ pub fn template_meta(errors: &mut Errors, meta: Option<&ObjectMeta>, path: &Path
     }
 }
 
+/// Checks the metadata of a claim template, which has only labels and annotations.
+pub(crate) fn claim_template_meta(errors: &mut Errors, meta: Option<&ObjectMeta>, path: &Path<'_>) {
+    template_meta(errors, meta, path);
+    for (field, _) in json(&meta).as_object().into_iter().flatten() {
+        if !matches!(field.as_str(), "labels" | "annotations") {
+            errors.forbidden(&path.child(field), "cannot be set");
+        }
+    }
+}
+
 fn common(errors: &mut Errors, meta: &ObjectMeta, path: &Path<'_>) {
     errors.non_negative(&path.child("generation"), meta.generation.unwrap_or_default());
     labels(errors, meta.labels.as_ref(), &path.child("labels"));
@@ -340,4 +350,21 @@ pub fn selector_matches(selector: &LabelSelector, labels: &BTreeMap<String, Stri
     };
     selector.match_labels.iter().flatten().all(equal)
         && list(&selector.match_expressions).iter().all(meets)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn custom_objects_take_finalizers_without_a_domain_with_one_warning() {
+        let object =
+            json!({"metadata": {"name": "a", "finalizers": ["longhorn.io", "a.b/c", "orphan"]}});
+        let meta = serde_json::from_value(object["metadata"].clone()).unwrap();
+        assert_eq!(generic_create(&meta, MetaRules::cluster(names::subdomain_name)), []);
+        assert_eq!(finalizer_warnings(&object, &Value::Null).len(), 1);
+        assert!(finalizer_warnings(&object, &object).is_empty());
+    }
 }

@@ -58,7 +58,9 @@ pub fn dns1123_label(value: &str) -> Vec<String> {
     if value.len() > LABEL_MAX {
         messages.push(too_long(LABEL_MAX));
     }
-    if !matches_label(value) {
+    if value.contains('.') && dns1123_subdomain(value).is_empty() {
+        messages.push("must not contain dots".to_owned());
+    } else if !matches_label(value) {
         messages.push(format_message(
             "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or \
              '-', and must start and end with an alphanumeric character",
@@ -325,6 +327,15 @@ pub fn parse_cidr(value: &str) -> Option<(IpAddr, u8)> {
             Some((Ipv6Addr::from_bits(address.to_bits() & mask).into(), length))
         }
         _ => None,
+    }
+}
+
+/// Whether a list of addresses or CIDRs has at most one of each IP family.
+pub(crate) fn one_per_family(addresses: &[impl AsRef<str>]) -> bool {
+    match addresses {
+        [] | [_] => true,
+        [one, other] => one.as_ref().contains(':') != other.as_ref().contains(':'),
+        _ => false,
     }
 }
 

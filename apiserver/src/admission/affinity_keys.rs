@@ -1,4 +1,4 @@
-//! Resolves `matchLabelKeys` and `mismatchLabelKeys` of pod affinity.
+//! Resolves `matchLabelKeys` and `mismatchLabelKeys` of pod affinity and topology spread.
 //!
 //! The new pod's own label values become part of the term's selector, as
 //! upstream stores them, so the scheduler only needs selectors.
@@ -18,6 +18,9 @@ impl Plugin for AffinityKeys {
             return Ok(());
         }
         let labels = pod["metadata"]["labels"].clone();
+        for constraint in terms(pod.place(&["spec"]), "topologySpreadConstraints") {
+            complete(constraint, &labels);
+        }
         for kind in ["podAffinity", "podAntiAffinity"] {
             let Some(affinity) = pod.pointer_mut(&format!("/spec/affinity/{kind}")) else {
                 continue;
@@ -54,7 +57,10 @@ fn complete(term: &mut Value, labels: &Value) {
         return;
     }
     if let Some(expressions) = list_mut(term.place(&["labelSelector"]), "matchExpressions") {
-        expressions.extend(wanted);
+        // Admission may run twice, and validation refuses a key that is used twice.
+        if !expressions.ends_with(&wanted) {
+            expressions.extend(wanted);
+        }
     }
 }
 

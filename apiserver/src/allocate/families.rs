@@ -81,11 +81,13 @@ const FIELDS: [&str; 4] = ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPol
 /// Completes an update: copies omitted fields, and drops the second family if the policy
 /// has become `SingleStack`.
 pub(super) fn carry_over(spec: &mut Value, old: &Value) {
-    let is_omitted = |value: &Value| value.is_null() || *value == "" || *value == json!([]);
+    let is_omitted = |value: &Value| value.is_null() || *value == json!([]);
     for field in FIELDS {
         // With another `clusterIP` the old list would only add a misleading error.
         let fits = field != "clusterIPs" || spec["clusterIP"] == old["clusterIP"];
-        if let Some(value) = old.get(field).filter(|_| fits && is_omitted(&spec[field])) {
+        if let Some(value) = old.get(field).filter(|_| {
+            fits && (is_omitted(&spec[field]) || (field == "clusterIP" && spec[field] == ""))
+        }) {
             spec.put(&[field], value.clone());
         }
     }

@@ -296,18 +296,21 @@ pub(crate) fn carry_over(service: &mut Value, old: &Value) {
     if has_address(&was) && has_address(&is) {
         families::carry_over(spec, before);
     }
-    if has_address(&was) && !has_address(&is) && spec["clusterIP"] == before["clusterIP"] {
-        for field in
-            ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"]
-        {
-            remove(spec, field);
+    if has_address(&was) && !has_address(&is) {
+        for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
+            if spec[field] == before[field] {
+                remove(spec, field);
+            }
         }
     }
     if has_ports(&was) {
         carry_node_ports(spec.place(&["ports"]), &before["ports"], has_ports(&is));
     }
-    if has_ports(&was)
-        && !has_ports(&is)
+    let is_external = |kind: &str, spec: &Value| {
+        has_ports(kind) || (kind == "ClusterIP" && spec["externalIPs"].get(0).is_some())
+    };
+    if is_external(&was, before)
+        && !is_external(&is, spec)
         && spec["externalTrafficPolicy"] == before["externalTrafficPolicy"]
     {
         remove(spec, "externalTrafficPolicy");

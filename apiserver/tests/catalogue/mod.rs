@@ -13,3 +13,4 @@ mod lifecycle;
 mod old_manifests;
 mod samples;
 mod shapes;
+mod stored;

@@ -3,10 +3,10 @@
 use k8s_openapi::api::core::v1::Event;
 use serde_json::Value;
 
-use crate::catalogue::{Part, Resource, Typed, Validate};
-use crate::field::{Errors, text};
-use crate::kinds::events::beside_its_object;
+use crate::catalogue::{Resource, Typed, Validate};
+use crate::field::{Errors, Path, text};
 use crate::table::{self, Column, Printer};
+use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "Event",
@@ -38,16 +38,51 @@ const EVENT_FIELDS: &[&str] = &[
 ];
 
 impl Validate for Event {
-    /// Checks a new Event of the core group. Its namespace is that of the object that
-    /// it reports on, or `default` for cluster-scoped objects.
-    fn validate(errors: &mut Errors, event: &Self) {
-        let home = ["", "default", "kube-system"];
-        let about = text(&event.involved_object.namespace);
-        beside_its_object(errors, text(&event.metadata.namespace), about, &home);
-    }
+    /// Recorders name an event after its object, whose name may have a colon.
+    const META: MetaRules = MetaRules::namespaced(names::path_segment_name);
 
-    /// An update may change any field.
-    fn validate_update(_: &mut Errors, _: &Self, _: &Self, _: Part) {}
+    /// Checks an Event. One with an `eventTime` is of the newer style, which asks for more.
+    fn validate(errors: &mut Errors, event: &Self) {
+        let is_newer = event.event_time.is_some();
+        let (namespace, about) =
+            (text(&event.metadata.namespace), text(&event.involved_object.namespace));
+        let is_at_home = match about {
+            "" => namespace == "default" || (is_newer && namespace == "kube-system"),
+            _ => is_newer || about == namespace,
+        };
+        if !is_at_home {
+            errors.invalid(
+                &Path::root("involvedObject.namespace"),
+                about,
+                "does not match event.namespace",
+            );
+        }
+        if !is_newer {
+            return;
+        }
+        errors.required_format(
+            &Path::root("reportingComponent"),
+            text(&event.reporting_component),
+            names::qualified_name,
+        );
+        for (field, value, max) in [
+            ("reportingInstance", &event.reporting_instance, 128),
+            ("action", &event.action, 128),
+            ("reason", &event.reason, 128),
+            ("message", &event.message, 1024),
+        ] {
+            if field != "message" {
+                errors.non_empty(text(value), &Path::root(field));
+            }
+            if text(value).len() > max {
+                errors.invalid(
+                    &Path::root(field),
+                    "",
+                    format!("can have at most {max} characters"),
+                );
+            }
+        }
+    }
 }
 
 static PRINTER: Printer = Printer {

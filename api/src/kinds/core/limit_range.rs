@@ -7,8 +7,10 @@ use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::catalogue::{Resource, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, or_default};
+use crate::field::{Errors, Path, SPEC, fill_text, or_default, text};
 use crate::kinds::core::pod::resources::{self, ResourceList};
+use crate::kinds::core::resource_quota::is_standard;
+use crate::quantity::Quantity as Amount;
 use crate::table::NAME_AND_CREATION;
 use crate::validation::names;
 
@@ -20,6 +22,7 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["limits"],
     behaviour: &Typed::<LimitRange> {
         default: Some(default),
+        prepare: Some(prepare),
         printer: &NAME_AND_CREATION,
         ..Typed::validated()
     },
@@ -30,9 +33,21 @@ fn default(range: &mut LimitRange) {
     range.spec.iter_mut().flat_map(|spec| &mut spec.limits).for_each(limit_range_item);
 }
 
+/// Names a LimitRange without a name after its UID. No other kind may lack one.
+fn prepare(range: &mut LimitRange) {
+    fill_text(&mut range.metadata.name, text(&range.metadata.uid));
+}
+
 /// Fills in the limits of containers: the default limit is the maximum, and the
 /// default request is the default limit or else the minimum.
 fn limit_range_item(item: &mut LimitRangeItem) {
+    resources::round_up([
+        &mut item.min,
+        &mut item.max,
+        &mut item.default,
+        &mut item.default_request,
+        &mut item.max_limit_request_ratio,
+    ]);
     if item.type_ != "Container" {
         return;
     }
@@ -67,19 +82,27 @@ impl Validate for LimitRange {
 fn limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'_>) {
     let kind = item.type_.as_str();
     errors.invalid_each(&path.child("type"), kind, names::qualified_name(kind));
+    if !kind.contains('/') && !matches!(kind, "Pod" | "Container" | "PersistentVolumeClaim") {
+        errors.invalid(
+            &path.child("type"),
+            kind,
+            "must be a standard limit type or fully qualified",
+        );
+    }
     let sets = [
         ("min", &item.min),
         ("defaultRequest", &item.default_request),
         ("default", &item.default),
         ("max", &item.max),
+        ("maxLimitRequestRatio", &item.max_limit_request_ratio),
     ];
     for (field, amounts) in sets {
         let path = path.child(field);
         if kind == "Pod" && matches!(field, "default" | "defaultRequest") && amounts.is_some() {
             errors.forbidden(&path, "may not be specified when `type` is 'Pod'");
         }
-        for (name, quantity) in amounts.iter().flatten() {
-            resources::amount(errors, name, quantity, &path.key(name));
+        for (name, _) in amounts.iter().flatten() {
+            resource_name(errors, kind, name, &path.key(name));
         }
     }
     if kind == "PersistentVolumeClaim" {
@@ -124,13 +147,44 @@ fn limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'_>) {
                 errors.invalid(&path.child(field).key(name), value, detail);
             }
         }
-        if let Some(ratio) = get(&item.max_limit_request_ratio, name)
-            && resources::compare(&ratio, &Quantity("1".to_owned())) == Some(Ordering::Less)
-        {
-            let detail = format!("ratio {} is less than 1", ratio.0);
-            errors.invalid(&path.child("maxLimitRequestRatio").key(name), ratio.0, detail);
-        }
+        overcommitment(errors, item, name, path);
     }
+}
+
+fn resource_name(errors: &mut Errors, kind: &str, name: &str, path: &Path<'_>) {
+    if matches!(kind, "Pod" | "Container") {
+        return resources::container_resource(errors, name, path);
+    }
+    errors.format(path, name, names::qualified_name);
+    if !name.contains('/') && name != "storage" && !is_standard(name) {
+        errors.invalid(path, name, "must be a standard resource type or fully qualified");
+    }
+}
+
+/// Checks how far the limit of a resource may exceed its request.
+fn overcommitment(errors: &mut Errors, item: &LimitRangeItem, name: &str, path: &Path<'_>) {
+    let get =
+        |amounts: &Option<ResourceList>| amounts.as_ref()?.get(name)?.0.parse::<Amount>().ok();
+    if let (Some(limit), Some(request)) = (get(&item.default), get(&item.default_request))
+        && limit != request
+        && !resources::overcommits(name)
+    {
+        let detail =
+            format!("default value {limit} must equal to defaultRequest value {request} in {name}");
+        errors.invalid(&path.child("defaultRequest").key(name), request.to_string(), detail);
+    }
+    let Some(ratio) = get(&item.max_limit_request_ratio) else { return };
+    let widest = get(&item.max)
+        .zip(get(&item.min))
+        .map(|(max, min)| max.millis() as f64 / min.millis() as f64);
+    let detail = match widest {
+        _ if ratio.millis() < 1000 => format!("ratio {ratio} is less than 1"),
+        Some(widest) if ratio.millis() as f64 / 1000.0 > widest => {
+            format!("ratio {ratio} is greater than max/min = {widest:.6}")
+        }
+        _ => return,
+    };
+    errors.invalid(&path.child("maxLimitRequestRatio").key(name), ratio.to_string(), detail);
 }
 
 #[cfg(test)]

@@ -7,16 +7,19 @@ mod endpoints;
 pub(crate) mod event;
 mod limit_range;
 mod namespace;
-mod node;
-mod persistent_volume;
+pub(crate) mod node;
+pub(crate) mod persistent_volume;
 pub(crate) mod persistent_volume_claim;
 pub(crate) mod pod;
 mod pod_template;
+mod remote_volume;
 mod replication_controller;
 mod resource_quota;
 mod secret;
-mod service;
+pub(crate) mod service;
 pub(crate) mod service_account;
+#[cfg(test)]
+mod tests;
 
 use crate::catalogue::Resource;
 

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::Namespace;
 
 use crate::catalogue::subresources::{status, sub};
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, fill, fill_text, list, text};
+use crate::field::{Errors, Path, fill_text, list, text};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::validation::meta::finalizers;
 use crate::validation::{MetaRules, names};
@@ -22,6 +22,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ],
     behaviour: &Typed::<Namespace> {
         default: Some(default),
+        prepare: Some(prepare),
         rules: Rules {
             initial_status: InitialStatus::Phase("Active"),
             fixed_spec: true,
@@ -37,17 +38,21 @@ pub(crate) const ENTRY: Resource = Resource {
 /// Label by which selectors find a namespace by its name.
 const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
-/// Fills in a Namespace. During deletion its finalizer is not restored, because
-/// removing it completes the deletion.
 fn default(namespace: &mut Namespace) {
     if let Some(name) = namespace.metadata.name.as_ref().filter(|name| !name.is_empty()) {
         let labels = namespace.metadata.labels.get_or_insert_default();
         labels.insert(NAMESPACE_NAME_LABEL.to_owned(), name.clone());
     }
     if namespace.metadata.deletion_timestamp.is_none() {
-        let spec = namespace.spec.get_or_insert_default();
-        fill(&mut spec.finalizers, vec!["kubernetes".to_owned()]);
         fill_text(&mut namespace.status.get_or_insert_default().phase, "Active");
+    }
+}
+
+/// Adds the finalizer that keeps a deleted Namespace until it is empty.
+fn prepare(namespace: &mut Namespace) {
+    let finalizers = namespace.spec.get_or_insert_default().finalizers.get_or_insert_default();
+    if !finalizers.iter().any(|name| name == "kubernetes") {
+        finalizers.push("kubernetes".to_owned());
     }
 }
 
@@ -106,6 +111,7 @@ mod tests {
         let object = json!({"metadata": {"name": "dev"}});
         let mut fresh: Namespace = serde_json::from_value(object).unwrap();
         default(&mut fresh);
+        prepare(&mut fresh);
         assert_eq!(fresh.metadata.labels.unwrap()[NAMESPACE_NAME_LABEL], "dev");
         assert_eq!(fresh.spec.unwrap().finalizers.unwrap(), ["kubernetes"]);
         assert_eq!(fresh.status.unwrap().phase.unwrap(), "Active");
@@ -123,11 +129,7 @@ mod tests {
     fn namespaces() {
         let kind = Kind::<Namespace> { minimal: json!({"metadata": {"name": "dev"}}), default };
         kind.creates(&[
-            (
-                "/metadata/name",
-                json!("a.b"),
-                &["metadata.name: Invalid: a lowercase RFC 1123 label"],
-            ),
+            ("/metadata/name", json!("a.b"), &["metadata.name: Invalid: must not contain dots"]),
             (
                 "/metadata/namespace",
                 json!("x"),

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
+use k8s_openapi::api::core::v1::{Node, Taint};
 use serde_json::Value;
 
 use crate::catalogue::subresources::{PROXY_VERBS, status, sub};
@@ -29,6 +29,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ],
     behaviour: &Typed::<Node> {
         default: Some(default),
+        prepare: Some(prepare),
         rules: Rules { initial_status: InitialStatus::Given, ..Rules::STATUS },
         printer: &PRINTER,
         selectable: &["spec.unschedulable"],
@@ -37,12 +38,39 @@ pub(crate) const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Fills in a Node. Allocatable resources default to its capacity.
+/// Fills in a Node. Allocatable resources default to its capacity. `podCIDR` is the first
+/// of `podCIDRs`, and wins if they disagree.
 fn default(node: &mut Node) {
+    if let Some(spec) = &mut node.spec {
+        let first = list(&spec.pod_cidrs).first().map(String::as_str);
+        match text(&spec.pod_cidr) {
+            "" => spec.pod_cidr = first.map(str::to_owned),
+            cidr if first != Some(cidr) => spec.pod_cidrs = Some(vec![cidr.to_owned()]),
+            _ => {}
+        }
+    }
+    if let Some(status) = &mut node.status {
+        resources::round_up([&mut status.capacity, &mut status.allocatable]);
+    }
     if let Some(status) = &mut node.status
         && status.allocatable.is_none()
     {
         status.allocatable.clone_from(&status.capacity);
+    }
+}
+
+/// Drops the fields of the kubelet's dynamic configuration, a feature that upstream removed.
+fn prepare(node: &mut Node) {
+    node.spec.iter_mut().for_each(|spec| spec.config_source = None);
+    node.status.iter_mut().for_each(|status| status.config = None);
+}
+
+/// As [`prepare`], unless the stored Node has them.
+pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
+    for (part, field) in [("spec", "configSource"), ("status", "config")] {
+        if let (Some(Value::Object(new)), None) = (new.get_mut(part), old[part].get(field)) {
+            new.remove(field);
+        }
     }
 }
 
@@ -56,16 +84,13 @@ impl Validate for Node {
             let cidrs = path.child("podCIDRs");
             for (index, cidr) in list(&spec.pod_cidrs).iter().enumerate() {
                 errors.invalid_each(&cidrs.index(index), cidr, names::cidr(cidr));
-                if index > 1 {
-                    let detail = "may specify no more than one CIDR for each IP family";
-                    errors.invalid(&cidrs, json(list(&spec.pod_cidrs)), detail);
-                }
             }
-            let (first, mirrored) = (list(&spec.pod_cidrs).first(), text(&spec.pod_cidr));
-            if first.is_some_and(|first| first != mirrored) {
-                errors.invalid(&cidrs, json(list(&spec.pod_cidrs)), "must match `podCIDR`");
+            if !names::one_per_family(list(&spec.pod_cidrs)) {
+                let detail = "may specify no more than one CIDR for each IP family";
+                errors.invalid(&cidrs, json(list(&spec.pod_cidrs)), detail);
             }
         }
+        annotations(errors, node);
         let Some(status) = &node.status else { return };
         let path = Path::root("status");
         for (field, amounts) in
@@ -73,7 +98,7 @@ impl Validate for Node {
         {
             let path = path.child(field);
             for (name, quantity) in amounts.iter().flatten() {
-                resources::amount(errors, name, quantity, &path.key(name));
+                resources::amount(errors, name, quantity, &path.child(name));
             }
         }
         let addresses = path.child("addresses");
@@ -92,13 +117,13 @@ impl Validate for Node {
         Self::validate(errors, new);
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         let path = Path::root("spec");
-        let assigned = pod_cidrs(&old);
-        let wanted = pod_cidrs(&new);
-        let adds_family = matches!((&assigned[..], &wanted[..]), ([only], [first, second])
-            if only == first && first.contains(':') != second.contains(':'));
-        if !assigned.is_empty() && wanted != assigned && !adds_family {
+        let (assigned, wanted) = (list(&old.pod_cidrs), list(&new.pod_cidrs));
+        if !wanted.starts_with(assigned) {
             let detail = "node updates may not change podCIDR except from \"\" to valid";
             errors.forbidden(&path.child("podCIDRs"), detail);
+        }
+        if new.external_id != old.external_id {
+            errors.forbidden(&path.child("externalID"), "may not be updated");
         }
         if !text(&old.provider_id).is_empty() && new.provider_id != old.provider_id {
             let detail = "node updates may not change providerID except from \"\" to valid";
@@ -107,11 +132,26 @@ impl Validate for Node {
     }
 }
 
-/// Pod CIDRs of a node, from `podCIDRs` or the older `podCIDR`.
-fn pod_cidrs(spec: &NodeSpec) -> Vec<&str> {
-    match list(&spec.pod_cidrs) {
-        [] => spec.pod_cidr.iter().map(String::as_str).filter(|cidr| !cidr.is_empty()).collect(),
-        cidrs => cidrs.iter().map(String::as_str).collect(),
+/// Checks the alpha annotations that hold JSON.
+fn annotations(errors: &mut Errors, node: &Node) {
+    const TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
+    const AVOID: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
+    let path = Path::root("metadata.annotations");
+    let read = |key: &str| {
+        let text = node.metadata.annotations.as_ref()?.get(key).filter(|text| !text.is_empty())?;
+        Some(serde_json::from_str::<Value>(text))
+    };
+    match read(TAINTS).map(|json| skiff_codec::decode::<Option<Vec<Taint>>>(&json?)) {
+        Some(Ok(all)) => taints(errors, list(&all), &path.child(TAINTS)),
+        Some(Err(error)) => errors.invalid(&path, TAINTS, error.to_string()),
+        None => {}
+    }
+    let has_controller = |one: &Value| one["podSignature"]["podController"]["controller"] == true;
+    let is_valid = |json: Value| {
+        json.is_object() && items(&json["preferAvoidPods"]).iter().all(has_controller)
+    };
+    if read(AVOID).is_some_and(|json| !json.is_ok_and(is_valid)) {
+        errors.invalid(&path, AVOID, "must be a JSON object whose entries point to controllers");
     }
 }
 
@@ -210,9 +250,9 @@ mod tests {
                 json!({"taints": [{"key": "a", "effect": "x"}, {"key": "a", "effect": "NoSchedule"}, {"key": "a", "effect": "NoSchedule"}]}),
                 &["spec.taints[0].effect: NotSupported", "spec.taints[2]: Duplicate"],
             ),
-            ("/spec", json!({"podCIDR": "10.0.0.0/24", "podCIDRs": ["10.1.0.0/24"]}), &["spec.podCIDRs: Invalid: must match `podCIDR`"]),
+            ("/spec", json!({"podCIDR": "10.0.0.0/24", "podCIDRs": ["10.1.0.0/24"]}), &[]),
             ("/spec", json!({"podCIDR": "x", "podCIDRs": ["x"]}), &["spec.podCIDRs[0]: Invalid"]),
-            ("/status/capacity/cpu", json!("-1"), &["status.capacity[cpu]: Invalid", "status.allocatable[cpu]: Invalid"]),
+            ("/status/capacity/cpu", json!("-1"), &["status.capacity.cpu: Invalid", "status.allocatable.cpu: Invalid"]),
         ]);
         kind.updates_from(
             &[("/spec", json!({"podCIDR": "10.0.0.0/24", "podCIDRs": ["10.0.0.0/24"]}))],
@@ -230,7 +270,7 @@ mod tests {
         let update = |new: &str| {
             let node = |cidr: &str| -> Node {
                 let node = json!({"metadata": {"name": "n1"}, "spec": {"podCIDR": cidr}});
-                serde_json::from_value(node).unwrap()
+                Kind { minimal: node, default }.read(&[])
             };
             node(new).update_errors(&node("10.0.0.0/24"), Part::Main).len()
         };

@@ -1,16 +1,19 @@
 //! PersistentVolume: storage that a claim can bind.
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec, VolumeNodeAffinity};
 use serde_json::Value;
 
 use crate::catalogue::subresources::status;
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, IMMUTABLE, SPEC, fill, fill_text, json, list, or_default};
+use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, fill_text, json, list, or_default, text};
 use crate::kinds::core::persistent_volume_claim::{
     VOLUME_MODES, access_modes, class_name, phase, short_access_modes, storage_class,
 };
+use crate::kinds::core::pod::defaults::volume::shared_source_defaults;
 use crate::kinds::core::pod::resources::{self, ResourceList};
+use crate::kinds::core::pod::security::no_backsteps;
 use crate::kinds::core::pod::{scheduling, volume};
+use crate::kinds::core::remote_volume;
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::validation::{MetaRules, names};
 use crate::warnings;
@@ -26,6 +29,7 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("PersistentVolume", "", "v1")],
     behaviour: &Typed::<PersistentVolume> {
         default: Some(default),
+        prepare: Some(prepare),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::STATUS },
         printer: &PRINTER,
         ..Typed::validated()
@@ -38,16 +42,45 @@ fn default(volume: &mut PersistentVolume) {
     let Some(spec) = &mut volume.spec else { return };
     fill_text(&mut spec.persistent_volume_reclaim_policy, "Retain");
     fill(&mut spec.volume_mode, "Filesystem".to_owned());
-    if let Some(path) = &mut spec.host_path {
-        fill(&mut path.type_, String::new());
-    }
+    default_spec(spec);
+}
+
+/// Fills in the parts of a specification that an inline volume has too.
+pub(crate) fn default_spec(spec: &mut PersistentVolumeSpec) {
+    resources::round_up([&mut spec.capacity]);
+    shared_source_defaults!(spec);
+}
+
+fn prepare(volume: &mut PersistentVolume) {
+    let status = volume.status.get_or_insert_default();
+    status.last_phase_transition_time.clone_from(&volume.metadata.creation_timestamp);
 }
 
 impl Validate for PersistentVolume {
     const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
     fn validate(errors: &mut Errors, volume: &Self) {
-        volume_spec(errors, &or_default(&volume.spec));
+        const OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
+        const WITHOUT_OPTIONS: [&str; 9] = [
+            "csi",
+            "fc",
+            "flexVolume",
+            "flocker",
+            "hostPath",
+            "local",
+            "portworxVolume",
+            "scaleIO",
+            "storageos",
+        ];
+        let spec = or_default(&volume.spec);
+        volume_spec(errors, &spec);
+        volume_sources(errors, &spec, text(&volume.metadata.name), &SPEC);
+        if or_default(&volume.metadata.annotations).contains_key(OPTIONS)
+            && WITHOUT_OPTIONS.iter().any(|kind| json(&*spec).get(kind).is_some())
+        {
+            let detail = "may not specify mount options for this volume type";
+            errors.forbidden(&Path::root("metadata.annotations").child(OPTIONS), detail);
+        }
     }
 
     /// Checks an update of a PersistentVolume. Its source is immutable.
@@ -55,15 +88,78 @@ impl Validate for PersistentVolume {
         if part != Part::Main {
             return;
         }
+        Self::validate(errors, new);
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
-        volume_spec(errors, &new);
-        if source_of(&new) != source_of(&old) {
+        let mut source = source_of(&new);
+        if let (Some(new), Some(old)) = (&mut source.csi, &old.csi)
+            && old.controller_expand_secret_ref.is_none()
+        {
+            // A driver may learn to expand volumes.
+            new.controller_expand_secret_ref = None;
+        }
+        if source != source_of(&old) {
             let detail = "spec.persistentvolumesource is immutable after creation";
             errors.forbidden(&SPEC.child("persistentvolumesource"), detail);
         }
         errors.immutable(&SPEC.child("volumeMode"), &new.volume_mode, &old.volume_mode);
-        if old.node_affinity.is_some() && new.node_affinity != old.node_affinity {
+        if old
+            .node_affinity
+            .as_ref()
+            .is_some_and(|old| !same_nodes(&or_default(&new.node_affinity), old))
+        {
             errors.invalid(&SPEC.child("nodeAffinity"), json(&new.node_affinity), IMMUTABLE);
+        }
+        if old.volume_attributes_class_name.is_some() && new.volume_attributes_class_name.is_none()
+        {
+            let detail = "update from non-nil value to nil is forbidden";
+            errors.forbidden(&SPEC.child("volumeAttributesClassName"), detail);
+        }
+    }
+}
+
+/// Whether an affinity is unchanged, apart from beta labels that became stable ones.
+fn same_nodes(new: &VolumeNodeAffinity, old: &VolumeNodeAffinity) -> bool {
+    const RENAMED: [(&str, &str); 5] = [
+        ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
+        ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
+        ("beta.kubernetes.io/os", "kubernetes.io/os"),
+        ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
+        ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
+    ];
+    let (new, mut old) = (or_default(&new.required), or_default(&old.required).into_owned());
+    for (new, old) in new.node_selector_terms.iter().zip(&mut old.node_selector_terms) {
+        for (new, old) in
+            list(&new.match_expressions).iter().zip(old.match_expressions.iter_mut().flatten())
+        {
+            if RENAMED.contains(&(&old.key, &new.key)) {
+                old.key.clone_from(&new.key);
+            }
+        }
+    }
+    *new == old
+}
+
+/// Checks the volume that a VolumeAttachment describes itself.
+pub(crate) fn inline_spec(errors: &mut Errors, spec: &PersistentVolumeSpec, path: &Path<'_>) {
+    access_modes(errors, list(&spec.access_modes), path);
+    volume_sources(errors, spec, "", path);
+    if spec.csi.is_none() {
+        errors.required(&path.child("csi"), "has to be specified in the context of inline volumes");
+    }
+    let policy = text(&spec.persistent_volume_reclaim_policy);
+    for (field, set) in [
+        ("claimRef", spec.claim_ref.is_some()),
+        ("capacity", spec.capacity.is_some()),
+        ("nodeAffinity", spec.node_affinity.is_some()),
+        ("storageClassName", !text(&spec.storage_class_name).is_empty()),
+        ("persistentVolumeReclaimPolicy", !matches!(policy, "" | "Retain")),
+        ("volumeMode", spec.volume_mode.as_ref().is_some_and(|mode| mode != "Filesystem")),
+    ] {
+        if set {
+            errors.forbidden(
+                &path.child(field),
+                "may not be specified in the context of inline volumes",
+            );
         }
     }
 }
@@ -106,7 +202,7 @@ fn volume_spec(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     errors.one_of(&policy_path, policy, &["Delete", "Recycle", "Retain"]);
     class_name(errors, spec.storage_class_name.as_deref(), &SPEC);
     errors.one_of(&SPEC.child("volumeMode"), spec.volume_mode.as_deref(), &VOLUME_MODES);
-    volume_sources(errors, spec);
+
     if let Some(affinity) = &spec.node_affinity {
         let path = SPEC.child("nodeAffinity.required");
         match &affinity.required {
@@ -116,37 +212,52 @@ fn volume_spec(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     } else if spec.local.is_some() {
         errors.required(&SPEC.child("nodeAffinity"), "Local volume requires node affinity");
     }
-    if policy == Some("Recycle") && spec.host_path.as_ref().is_some_and(|source| source.path == "/")
+    let is_root =
+        |path: &str| path.starts_with('/') && path.split('/').all(|part| matches!(part, "" | "."));
+    if policy == Some("Recycle")
+        && spec.host_path.as_ref().is_some_and(|source| is_root(&source.path))
     {
         let detail = "may not be 'recycle' for a hostPath mount of '/'";
         errors.forbidden(&policy_path, detail);
     }
 }
 
-fn volume_sources(errors: &mut Errors, spec: &PersistentVolumeSpec) {
-    // What is neither settings nor empty is a source; its JSON names it.
+fn volume_sources(errors: &mut Errors, spec: &PersistentVolumeSpec, name: &str, path: &Path<'_>) {
+    if let Some(class) = &spec.volume_attributes_class_name {
+        errors.required_format(
+            &path.child("volumeAttributesClassName"),
+            class,
+            names::dns1123_subdomain,
+        );
+        if spec.csi.is_none() {
+            errors.required(
+                &path.child("csi"),
+                "has to be specified when using volumeAttributesClassName",
+            );
+        }
+    }
+    // Every field that is not a setting is a source.
     let sources = json(&source_of(spec));
-    let mut chosen = sources.as_object().into_iter().flat_map(|sources| sources.keys());
-    if chosen.next().is_none() {
-        errors.required(&SPEC, "must specify a volume type");
-    }
-    for field in chosen {
-        errors.forbidden(&SPEC.child(field), "may not specify more than 1 volume type");
-    }
+    let fields = sources.as_object().into_iter().flatten().map(|(field, _)| field.as_str());
+    let Some(kind) = volume::only_source(errors, fields, path) else { return };
+    remote_volume::validate(errors, kind, &sources[kind], name, path);
+    remote_volume::secret_namespaces(errors, kind, &sources[kind], path);
     if let Some(source) = &spec.host_path {
-        volume::host_path(errors, source, &SPEC.child("hostPath"));
+        volume::host_path(errors, source, &path.child("hostPath"));
     }
     if let Some(source) = &spec.nfs {
-        volume::nfs(errors, &source.server, &source.path, &SPEC.child("nfs"));
+        volume::nfs(errors, &source.server, &source.path, &path.child("nfs"));
     }
-    if let Some(source) = &spec.local
-        && source.path.is_empty()
-    {
-        errors.required(&SPEC.child("local.path"), "");
+    if let Some(source) = &spec.local {
+        errors.non_empty(&source.path, &path.child("local.path"));
+        no_backsteps(errors, &source.path, &path.child("local.path"));
+    }
+    if let Some(secret) = spec.iscsi.as_ref().and_then(|source| source.secret_ref.as_ref()) {
+        errors.non_empty(text(&secret.name), &path.child("iscsi.secretRef.name"));
     }
     if let Some(source) = &spec.csi {
-        volume::csi_driver(errors, &source.driver, &SPEC.child("csi.driver"));
-        errors.non_empty(&source.volume_handle, &SPEC.child("csi.volumeHandle"));
+        volume::csi_driver(errors, &source.driver, &path.child("csi.driver"));
+        errors.non_empty(&source.volume_handle, &path.child("csi.volumeHandle"));
     }
 }
 

@@ -28,9 +28,7 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 fn default(template: &mut PodTemplate) {
-    if let Some(template) = &mut template.template {
-        pod_template(template);
-    }
+    pod_template(template.template.get_or_insert_default());
 }
 
 impl Validate for PodTemplate {

@@ -1,5 +1,7 @@
 //! ResourceQuota: a limit on what a namespace may use.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::{ResourceQuota, ScopedResourceSelectorRequirement};
 
 use crate::catalogue::subresources::status;
@@ -17,12 +19,19 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["quota"],
     subresources: &[status("ResourceQuota", "", "v1")],
     behaviour: &Typed::<ResourceQuota> {
+        default: Some(default),
         rules: Rules::STATUS,
         printer: &PRINTER,
         ..Typed::validated()
     },
     ..Resource::BASE
 };
+
+fn default(quota: &mut ResourceQuota) {
+    if let Some(spec) = &mut quota.spec {
+        resources::round_up([&mut spec.hard]);
+    }
+}
 
 impl Validate for ResourceQuota {
     fn validate(errors: &mut Errors, quota: &Self) {
@@ -48,13 +57,11 @@ impl Validate for ResourceQuota {
                 errors.invalid(&path, json(scopes), UNSUITED);
             }
         }
-        let has = |scope: &str| scopes.iter().any(|given| given == scope);
-        if has("BestEffort") && has("NotBestEffort") || has("Terminating") && has("NotTerminating")
-        {
-            errors.invalid(&path, json(scopes), "conflicting scopes");
-        }
+        conflicts(errors, &scopes.iter().map(String::as_str).collect(), &path);
         let selector = or_default(&spec.scope_selector);
         let path = SPEC.child("scopeSelector.matchExpressions");
+        let selected = list(&selector.match_expressions).iter().map(|one| one.scope_name.as_str());
+        conflicts(errors, &selected.collect(), &path);
         for requirement in list(&selector.match_expressions) {
             scope_requirement(errors, requirement, &SCOPES, &path);
             for _ in limited().filter(|resource| !suits(&requirement.scope_name, resource)) {
@@ -74,12 +81,7 @@ impl Validate for ResourceQuota {
         }
         Self::validate(errors, new);
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
-        let sorted = |scopes: &Option<Vec<String>>| {
-            let mut scopes = list(scopes).to_vec();
-            scopes.sort();
-            scopes
-        };
-        if sorted(&new.scopes) != sorted(&old.scopes) {
+        if BTreeSet::from_iter(list(&new.scopes)) != BTreeSet::from_iter(list(&old.scopes)) {
             errors.invalid(&SPEC.child("scopes"), json(&new.scopes), IMMUTABLE);
         }
     }
@@ -108,6 +110,20 @@ const STANDARD: [&str; 19] = [
     "services.loadbalancers",
 ];
 
+/// Whether quotas know a resource without a group prefix.
+pub(super) fn is_standard(name: &str) -> bool {
+    STANDARD.contains(&name)
+        || resources::is_huge_page(name.strip_prefix("requests.").unwrap_or(name))
+}
+
+fn conflicts(errors: &mut Errors, scopes: &BTreeSet<&str>, path: &Path<'_>) {
+    for pair in [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]] {
+        if pair.iter().all(|scope| scopes.contains(scope)) {
+            errors.invalid(path, json(scopes), "conflicting scopes");
+        }
+    }
+}
+
 const UNSUITED: &str = "unsupported scope applied to resource";
 
 /// Whether objects in a scope can use a resource. Resources that upstream does not
@@ -116,7 +132,7 @@ fn suits(scope: &str, resource: &str) -> bool {
     const COMPUTE: [&str; 6] =
         ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
     const STORAGE: [&str; 2] = ["persistentvolumeclaims", "requests.storage"];
-    if !STANDARD.contains(&resource) {
+    if !is_standard(resource) {
         return true;
     }
     match scope {
@@ -135,6 +151,14 @@ fn scope_requirement(
     let scope = requirement.scope_name.as_str();
     if !scopes.contains(&scope) {
         errors.invalid(&path.child("scopeName"), scope, "unsupported scope");
+    } else if !matches!(scope, "PriorityClass" | "VolumeAttributesClass")
+        && requirement.operator != "Exists"
+    {
+        errors.invalid(
+            &path.child("operator"),
+            requirement.operator.as_str(),
+            format!("must be 'Exists' when scope is {scope}"),
+        );
     }
     let values = list(&requirement.values);
     match requirement.operator.as_str() {
@@ -159,9 +183,7 @@ fn quota_amounts(errors: &mut Errors, amounts: Option<&ResourceList>, path: &Pat
         let messages = names::qualified_name(name);
         let well_formed = messages.is_empty();
         errors.invalid_each(&path, name, messages);
-        let known = STANDARD.contains(&name.as_str())
-            || ["hugepages-", "requests.hugepages-"].iter().any(|prefix| name.starts_with(prefix));
-        if well_formed && !name.contains('/') && !known {
+        if well_formed && !name.contains('/') && !is_standard(name) {
             errors.invalid(&path, name.as_str(), "must be a standard resource for quota");
         }
         resources::amount(errors, name, quantity, &path);

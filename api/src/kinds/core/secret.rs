@@ -110,7 +110,7 @@ impl Validate for Secret {
 /// Checks a value that has to be JSON. The error message does not contain the
 /// secret value.
 fn json_value(errors: &mut Errors, value: &ByteString, path: &Path<'_>) {
-    if let Err(error) = serde_json::from_slice::<serde_json::Map<String, Value>>(&value.0) {
+    if let Err(error) = serde_json::from_slice::<Option<serde_json::Map<String, Value>>>(&value.0) {
         errors.invalid(path, "<secret contents redacted>", error.to_string());
     }
 }

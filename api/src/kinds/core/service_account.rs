@@ -1,6 +1,6 @@
 //! ServiceAccount: an identity for pods.
 
-use k8s_openapi::api::core::v1::ServiceAccount;
+use k8s_openapi::api::core::v1::{ObjectReference, ServiceAccount};
 
 use crate::catalogue::subresources::sub;
 use crate::catalogue::{Resource, Typed, Validate};
@@ -17,9 +17,20 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::service_account),
     short_names: &["sa"],
     subresources: &[sub("token", "TokenRequest", "authentication.k8s.io", "v1", &["create"])],
-    behaviour: &Typed::<ServiceAccount> { printer: &PRINTER, ..Typed::validated() },
+    behaviour: &Typed::<ServiceAccount> {
+        default: Some(default),
+        printer: &PRINTER,
+        ..Typed::validated()
+    },
     ..Resource::BASE
 };
+
+/// Keeps only the names of its Secrets.
+fn default(account: &mut ServiceAccount) {
+    for secret in account.secrets.iter_mut().flatten() {
+        *secret = ObjectReference { name: secret.name.take(), ..Default::default() };
+    }
+}
 
 impl Validate for ServiceAccount {
     fn validate(_: &mut Errors, _: &Self) {}

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::{env, probe, resources};
-use crate::field::{Errors, Path, json, list, text};
+use crate::field::{Errors, Path, list, text};
 use crate::kinds::core::pod::mounts::{volume_devices, volume_mounts};
 use crate::kinds::core::pod::probe::Purpose;
 use crate::kinds::core::pod::security::container_context;
@@ -71,6 +71,13 @@ pub(super) fn init_containers(errors: &mut Errors, spec: &PodSpec, path: &Path<'
             errors.duplicate(&path.child("name"), container.name.as_str());
         }
         if text(&container.restart_policy) == "Always" {
+            if !list(&container.restart_policy_rules).is_empty() {
+                let detail = "restartPolicyRules are not allowed for init containers with restart \
+                              policy Always";
+                errors.portability(|errors| {
+                    errors.forbidden(&path.child("restartPolicyRules"), detail)
+                });
+            }
             lifecycle(errors, container, spec, &path);
             continue;
         }
@@ -135,12 +142,14 @@ pub(super) fn ephemeral_containers(errors: &mut Errors, spec: &PodSpec, path: &P
             ("readinessProbe", container.readiness_probe.is_some()),
             ("startupProbe", container.startup_probe.is_some()),
             ("restartPolicy", container.restart_policy.is_some()),
+            ("restartPolicyRules", !list(&container.restart_policy_rules).is_empty()),
             ("resizePolicy", !list(&container.resize_policy).is_empty()),
             (
                 "resources",
-                container.resources.as_ref().is_some_and(|resources| {
-                    resources.limits.is_some() || resources.requests.is_some()
-                }),
+                container
+                    .resources
+                    .as_ref()
+                    .is_some_and(|resources| *resources != Default::default()),
             ),
         ] {
             if present {
@@ -165,7 +174,7 @@ pub(super) fn ephemeral_containers(errors: &mut Errors, spec: &PodSpec, path: &P
 
 /// Converts an ephemeral container to a regular one with the fields that the
 /// common rules need.
-fn regular(container: &EphemeralContainer) -> Container {
+pub(super) fn regular(container: &EphemeralContainer) -> Container {
     let container = container.clone();
     Container {
         name: container.name,
@@ -204,16 +213,13 @@ fn env_files(errors: &mut Errors, container: &Container, pod: &Surroundings<'_>,
 
 /// Checks the fields that all types of containers have.
 fn common(errors: &mut Errors, container: &Container, pod: &Surroundings<'_>, path: &Path<'_>) {
-    let name_path = path.child("name");
-    if container.name.is_empty() {
-        errors.required(&name_path, "");
-    } else {
-        errors.invalid_each(&name_path, &container.name, names::dns1123_label(&container.name));
-    }
-    if text(&container.image).is_empty() {
-        errors.required(&path.child("image"), "");
-    }
-    termination_message_policy(errors, text(&container.termination_message_policy), path);
+    errors.required_format(&path.child("name"), &container.name, names::dns1123_label);
+    errors.non_empty(text(&container.image), &path.child("image"));
+    errors.required_one_of(
+        &path.child("terminationMessagePolicy"),
+        container.termination_message_policy.as_deref(),
+        &["File", "FallbackToLogsOnError"],
+    );
     ports(errors, list(&container.ports), pod, &path.child("ports"));
     env::variables(errors, list(&container.env), &path.child("env"));
     env_files(errors, container, pod, &path.child("env"));
@@ -228,20 +234,10 @@ fn common(errors: &mut Errors, container: &Container, pod: &Surroundings<'_>, pa
     if let Some(requirements) = &container.resources {
         resources::requirements(errors, requirements, &pod.claims, &path.child("resources"));
     }
-    resize_policies(errors, list(&container.resize_policy), &path.child("resizePolicy"));
+    resize_policies(errors, list(&container.resize_policy), pod.spec, &path.child("resizePolicy"));
     restart_policy(errors, container, path);
     if let Some(context) = &container.security_context {
         container_context(errors, context, &path.child("securityContext"));
-    }
-}
-
-fn termination_message_policy(errors: &mut Errors, policy: &str, path: &Path<'_>) {
-    let path = path.child("terminationMessagePolicy");
-    let supported = ["File", "FallbackToLogsOnError"];
-    if policy.is_empty() {
-        errors.required(&path, "");
-    } else {
-        errors.one_of(&path, Some(policy), &supported);
     }
 }
 
@@ -276,10 +272,6 @@ fn ports(errors: &mut Errors, ports: &[ContainerPort], pod: &Surroundings<'_>, p
             port.protocol.as_deref(),
             &["SCTP", "TCP", "UDP"],
         );
-        let address = text(&port.host_ip);
-        if !address.is_empty() {
-            errors.invalid_each(&path.child("hostIP"), address, names::ip(address));
-        }
     }
 }
 
@@ -313,19 +305,23 @@ fn host_ports(
     }
 }
 
-fn resize_policies(errors: &mut Errors, policies: &[ContainerResizePolicy], path: &Path<'_>) {
+fn resize_policies(
+    errors: &mut Errors,
+    policies: &[ContainerResizePolicy],
+    spec: &PodSpec,
+    path: &Path<'_>,
+) {
     let mut seen = HashSet::new();
     for (index, policy) in policies.iter().enumerate() {
-        let item = path.index(index);
-        let name = policy.resource_name.as_str();
-        errors.required_one_of(&item.child("resourceName"), Some(name), &["cpu", "memory"]);
-        errors.required_one_of(
-            &item.child("restartPolicy"),
-            Some(&policy.restart_policy),
-            &["NotRequired", "RestartContainer"],
-        );
+        let (name, restart) = (policy.resource_name.as_str(), policy.restart_policy.as_str());
+        errors.required_one_of(path, Some(name), &["cpu", "memory"]);
+        errors.required_one_of(path, Some(restart), &["NotRequired", "RestartContainer"]);
         if !seen.insert(name) {
-            errors.duplicate(path, name);
+            errors.duplicate(&path.index(index), name);
+        }
+        if text(&spec.restart_policy) == "Never" && restart != "NotRequired" {
+            let detail = "must be 'NotRequired' when `restartPolicy` is 'Never'";
+            errors.portability(|errors| errors.invalid(path, restart, detail));
         }
     }
 }
@@ -348,18 +344,14 @@ fn restart_policy(errors: &mut Errors, container: &Container, path: &Path<'_>) {
 }
 
 fn restart_rule(errors: &mut Errors, rule: &ContainerRestartRule, path: &Path<'_>) {
-    errors.required_one_of(&path.child("action"), Some(&rule.action), &["Restart"]);
+    errors.one_of(&path.child("action"), Some(&rule.action), &["Restart"]);
     let path = path.child("exitCodes");
     let Some(codes) = &rule.exit_codes else {
         errors.required(&path, "must be specified");
         return;
     };
-    errors.required_one_of(&path.child("operator"), Some(&codes.operator), &["In", "NotIn"]);
+    errors.one_of(&path.child("operator"), Some(&codes.operator), &["In", "NotIn"]);
     let values = list(&codes.values);
-    if values.is_empty() {
-        let detail = "at least one exit code must be specified";
-        errors.invalid(&path.child("values"), json(values), detail);
-    }
     if values.len() > 255 {
         errors.too_many(&path.child("values"), values.len(), 255);
     }

@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{
     EnvFromSource, EnvVar, EnvVarSource, ObjectFieldSelector, ResourceFieldSelector,
 };
 
-use crate::field::{Errors, Path, text};
+use crate::field::{Errors, Format, Path, text};
 use crate::kinds::core::pod::security::descending_path;
 use crate::validation::names;
 
@@ -109,6 +109,9 @@ fn value_from(errors: &mut Errors, source: &EnvVarSource, has_value: bool, path:
         {
             errors.non_empty(value, &path.child(field));
         }
+        errors.portability(|errors| {
+            errors.optional_format(&path.child("key"), &file.key, names::env_var_name)
+        });
         descending_path(errors, &file.path, &path.child("path"));
     }
     if sources == 0 {
@@ -123,12 +126,14 @@ fn value_from(errors: &mut Errors, source: &EnvVarSource, has_value: bool, path:
 }
 
 fn key_ref(errors: &mut Errors, name: &str, key: &str, path: &Path<'_>) {
-    errors.non_empty(name, &path.child("name"));
-    if key.is_empty() {
-        errors.required(&path.child("key"), "");
-    } else {
-        errors.invalid_each(&path.child("key"), key, names::config_key(key));
-    }
+    object_name(errors, name, names::dns1123_subdomain, &path.child("name"));
+    errors.required_format(&path.child("key"), key, names::config_key);
+}
+
+/// Checks the name of a ConfigMap or Secret. An optional one with a bad name is just missing.
+fn object_name(errors: &mut Errors, name: &str, rule: Format, path: &Path<'_>) {
+    errors.non_empty(name, path);
+    errors.portability(|errors| errors.optional_format(path, name, rule));
 }
 
 /// Checks `envFrom`: whole ConfigMaps and Secrets as environment variables.
@@ -147,7 +152,12 @@ pub(super) fn sources(errors: &mut Errors, sources: &[EnvFromSource], path: &Pat
         for (field, name) in references {
             let Some(name) = name else { continue };
             count += 1;
-            errors.non_empty(name, &item.child(field).child("name"));
+            object_name(
+                errors,
+                name,
+                |name| names::subdomain_name(name, true),
+                &item.child(field).child("name"),
+            );
         }
         match count {
             0 => {
@@ -175,6 +185,11 @@ pub(super) fn field_ref(
     if field.is_empty() {
         errors.required(&path, "");
         return;
+    }
+    let version = text(&reference.api_version);
+    if version != "v1" {
+        let detail = format!("error converting fieldPath: unsupported pod version: {version}");
+        errors.portability(|errors| errors.invalid(&path, field, detail));
     }
     if let Some((map, key)) = subscript(field) {
         match map {
@@ -244,6 +259,10 @@ fn divisor_of(errors: &mut Errors, divisor: &str, resource: &str, path: &Path<'_
             divisor,
             "only divisor's values 1m and 1 are supported with the cpu resource",
         );
+    }
+    if kind.starts_with("hugepages-") && !BYTES.contains(&divisor) {
+        let detail = format!("must be one of {}", BYTES.join(", "));
+        errors.portability(|errors| errors.invalid(path, divisor, detail));
     }
     if matches!(kind, "memory" | "ephemeral-storage") && !BYTES.contains(&divisor) {
         errors.invalid(

@@ -16,11 +16,11 @@ const ONLY_ADDITIONS: &str = "only additions are allowed (no mutations or deleti
 pub(super) fn gates(errors: &mut Errors, new: &PodSpec, old: &PodSpec, path: &Path<'_>) {
     let old: HashSet<&str> =
         list(&old.scheduling_gates).iter().map(|gate| gate.name.as_str()).collect();
-    for gate in list(&new.scheduling_gates) {
+    for (index, gate) in list(&new.scheduling_gates).iter().enumerate() {
         if !old.contains(gate.name.as_str()) {
             let detail =
                 format!("only deletion is allowed, but found new scheduling gate '{}'", gate.name);
-            errors.forbidden(&path.child("schedulingGates"), detail);
+            errors.forbidden(&path.child("schedulingGates").index(index).child("name"), detail);
         }
     }
 }

@@ -1,16 +1,21 @@
 //! Pod: containers that run together on one node.
 
+mod annotations;
 mod columns;
 mod container;
 pub(crate) mod defaults;
 mod env;
 mod gated;
+mod os;
+mod pod_level;
 mod probe;
+mod resize;
 pub(crate) mod resources;
 pub(crate) mod scheduling;
-mod security;
+pub(super) mod security;
 pub(crate) mod spec;
-mod update;
+pub(crate) mod status;
+pub(crate) mod update;
 pub(crate) mod volume;
 
 mod mounts;
@@ -24,7 +29,7 @@ use serde_json::Value;
 
 use crate::catalogue::subresources::{PROXY_VERBS, STATUS_VERBS, STREAM_VERBS, status, sub};
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, fill, fill_nonzero, json, list, text};
+use crate::field::{Errors, Path, SPEC, fill, fill_nonzero, json, list, or_default, text};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -86,7 +91,7 @@ fn initial_status(pod: Pod) -> Value {
             reason: Some("SchedulingGated".to_owned()),
             message: Some("Scheduling is blocked due to non-empty scheduling gates".to_owned()),
             last_transition_time: pod.metadata.creation_timestamp.clone(),
-            observed_generation: pod.metadata.generation,
+
             ..PodCondition::default()
         }]);
     }
@@ -94,6 +99,9 @@ fn initial_status(pod: Pod) -> Value {
 }
 
 fn default(pod: &mut Pod) {
+    if let Some(status) = &mut pod.status {
+        status::default(status);
+    }
     let Some(spec) = &mut pod.spec else { return };
     defaults::pod_spec(spec);
     // Upstream reads a negative period as one second.
@@ -108,7 +116,7 @@ fn default(pod: &mut Pod) {
             host_ports(container);
         }
     }
-    requests_from_limits(spec.resources.as_mut());
+    pod_level::default(spec);
 }
 
 /// Sets missing requests to the limits.
@@ -129,18 +137,13 @@ fn host_ports(container: &mut Container) {
     }
 }
 
-const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
-
 impl Validate for Pod {
     fn validate(errors: &mut Errors, pod: &Self) {
         let none = PodSpec::default();
         let spec = pod.spec.as_ref().unwrap_or(&none);
-        mirror_annotation(errors, pod, spec);
         let path = Path::root("spec");
-        spec::validate(errors, spec, &path);
-        // Old templates may have a blank image, which is filled in later.
-        image_whitespace(errors, &spec.containers, &path.child("containers"));
-        image_whitespace(errors, list(&spec.init_containers), &path.child("initContainers"));
+        whole(errors, pod, spec);
+        errors.portability(|errors| annotations::match_fields(errors, &pod.metadata, spec, &path));
         if !list(&spec.ephemeral_containers).is_empty() {
             let detail = "cannot be set on create";
             errors.forbidden(&path.child("ephemeralContainers"), detail);
@@ -156,11 +159,34 @@ impl Validate for Pod {
         let none = PodSpec::default();
         let new_spec = new.spec.as_ref().unwrap_or(&none);
         let old_spec = old.spec.as_ref().unwrap_or(&none);
-        update::mirror_annotation_kept(errors, new, old);
+        annotations::kept(errors, &new.metadata, &old.metadata);
+        // The errors of an unchanged specification would be excused anyway.
+        if new_spec == old_spec {
+            annotations::validate(errors, &new.metadata, new_spec, &annotations::PATH);
+            if part == Part::Status {
+                status::validate(
+                    errors,
+                    &or_default(&new.status),
+                    &or_default(&old.status),
+                    old_spec,
+                );
+            }
+            return;
+        }
+        whole(errors, new, new_spec);
+        let (is_mirror, root) = (annotations::is_mirror(&old.metadata), Path::root(""));
         match part {
-            Part::Status => update::status(errors, new, old, old_spec),
+            Part::Status => {
+                errors.forbidden(&Path::root("status.nodeName"), "may not be changed directly")
+            }
+            Part::Other("ephemeralcontainers") if is_mirror => {
+                errors.forbidden(&root, "static pods do not support ephemeral containers")
+            }
+            Part::Other("resize") if is_mirror => {
+                errors.forbidden(&root, "static pods cannot be resized")
+            }
             Part::Other("ephemeralcontainers") => update::ephemeral(errors, new_spec, old_spec),
-            Part::Other("resize") => update::resize(errors, new_spec, old_spec),
+            Part::Other("resize") => resize::validate(errors, new_spec, old_spec),
             // A binding sets the node name, which the main resource must not.
             Part::Other(_) => {}
             Part::Main => update::main(errors, new_spec, old_spec),
@@ -168,23 +194,39 @@ impl Validate for Pod {
     }
 }
 
-fn mirror_annotation(errors: &mut Errors, pod: &Pod, spec: &PodSpec) {
-    let annotations = pod.metadata.annotations.as_ref();
-    if let Some(value) = annotations.and_then(|annotations| annotations.get(MIRROR_ANNOTATION))
-        && text(&spec.node_name).is_empty()
-    {
-        let path = Path::root("metadata.annotations");
-        let detail = "must set spec.nodeName if mirror pod annotation is set";
-        errors.invalid(&path.key(MIRROR_ANNOTATION), value.as_str(), detail);
+/// Checks a pod, new or changed: the rules of templates, and those that templates may break.
+fn whole(errors: &mut Errors, pod: &Pod, spec: &PodSpec) {
+    annotations::validate(errors, &pod.metadata, spec, &annotations::PATH);
+    spec::validate(errors, spec, &SPEC);
+    volume::in_pod(errors, text(&pod.metadata.name), spec);
+    // Old templates may have a blank image, which is filled in later.
+    each_container(spec, &SPEC, |container, path| {
+        let image = text(&container.image);
+        if image.trim() != image {
+            errors.invalid(
+                &path.child("image"),
+                image,
+                "must not have leading or trailing whitespace",
+            );
+        }
+    });
+    if annotations::is_mirror(&pod.metadata) && !list(&spec.resource_claims).is_empty() {
+        let detail = "static pods do not support resource claims";
+        errors.portability(|errors| errors.forbidden(&Path::root(""), detail));
     }
 }
 
-fn image_whitespace(errors: &mut Errors, containers: &[Container], path: &Path<'_>) {
-    for (index, container) in containers.iter().enumerate() {
-        let image = text(&container.image);
-        if image.trim() != image {
-            let detail = "must not have leading or trailing whitespace";
-            errors.invalid(&path.index(index).child("image"), image, detail);
+/// Visits the init, regular and ephemeral containers of the specification at `path`.
+fn each_container(spec: &PodSpec, path: &Path<'_>, mut visit: impl FnMut(&Container, &Path<'_>)) {
+    let ephemeral: Vec<_> =
+        list(&spec.ephemeral_containers).iter().map(container::regular).collect();
+    for (field, containers) in [
+        ("initContainers", list(&spec.init_containers)),
+        ("containers", &spec.containers),
+        ("ephemeralContainers", &ephemeral),
+    ] {
+        for (index, container) in containers.iter().enumerate() {
+            visit(container, &path.child(field).index(index));
         }
     }
 }

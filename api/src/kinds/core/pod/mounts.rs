@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Container, VolumeMount};
 
 use crate::field::{Errors, Path, list, text};
 use crate::kinds::core::pod::container::Surroundings;
-use crate::kinds::core::pod::security::descending_path;
+use crate::kinds::core::pod::security::{descending_path, no_backsteps};
 
 pub(super) fn volume_mounts(
     errors: &mut Errors,
@@ -97,6 +97,7 @@ pub(super) fn volume_devices(
             errors.required(&device_path, "");
             continue;
         }
+        errors.portability(|errors| no_backsteps(errors, target, &device_path));
         if !paths.insert(target) {
             errors.invalid(&device_path, target, "must be unique");
         }

@@ -2,12 +2,12 @@
 //! pods.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use k8s_openapi::api::core::v1::{PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::field::{Errors, Path, list};
+use crate::field::{Errors, Path, list, text};
 use crate::quantity::{ParseError, Quantity as Amount};
 use crate::validation::names;
 
@@ -72,23 +72,50 @@ fn comes_in_pieces(name: &str) -> bool {
 
 /// Whether a device plugin or an administrator defined the resource.
 fn is_extended(name: &str) -> bool {
-    let Some((domain, _)) = name.split_once('/') else { return false };
-    let own = domain == "kubernetes.io" || domain.ends_with(".kubernetes.io");
-    !own && !name.starts_with("requests.")
+    !is_native(name) && !name.starts_with("requests.")
 }
 
-fn is_huge_page(name: &str) -> bool {
+/// Whether Kubernetes defines the resource.
+pub(crate) fn is_native(name: &str) -> bool {
+    !name.contains('/') || name.contains("kubernetes.io/")
+}
+
+/// Whether a request may be less than its limit.
+pub(crate) fn overcommits(name: &str) -> bool {
+    !is_extended(name) && !is_huge_page(name)
+}
+
+/// Rounds amounts up to thousandths, the precision of every list of resources.
+pub(crate) fn round_up<const N: usize>(lists: [&mut Option<ResourceList>; N]) {
+    for quantity in lists.into_iter().flatten().flat_map(BTreeMap::values_mut) {
+        // Only these canonical spellings can be finer.
+        if (quantity.0.ends_with(['u', 'n']) || quantity.0.contains("e-"))
+            && let Ok(amount) = parse(quantity)
+            && amount != Amount::from_millis(amount.millis())
+        {
+            quantity.0 = Amount::from_millis(amount.millis()).to_string();
+        }
+    }
+}
+
+pub(crate) fn is_huge_page(name: &str) -> bool {
     name.starts_with("hugepages-")
 }
 
 /// Checks a resource name. It is a qualified name, and a standard resource if it
 /// has no domain.
-fn resource_name(errors: &mut Errors, name: &str, known: bool, path: &Path<'_>) {
+pub(crate) fn container_resource(errors: &mut Errors, name: &str, path: &Path<'_>) {
     let messages = names::qualified_name(name);
     let well_formed = messages.is_empty();
     errors.invalid_each(path, name, messages);
-    if well_formed && !name.contains('/') && !known {
+    if well_formed && !name.contains('/') && !is_container_resource(name) {
         errors.invalid(path, name, "must be a standard resource for containers");
+    }
+    let fits_quotas =
+        || is_extended(name) && names::qualified_name(&format!("requests.{name}")).is_empty();
+    if well_formed && !is_native(name) && !fits_quotas() {
+        let detail = "doesn't follow extended resource name standard";
+        errors.portability(|errors| errors.invalid(path, name, detail));
     }
 }
 
@@ -105,10 +132,19 @@ pub(super) fn requirements(
     path: &Path<'_>,
 ) {
     amounts(errors, requirements, path);
+    consistent(errors, requirements, path);
     let claims = path.child("claims");
+    let mut seen = HashMap::<&str, HashSet<&str>>::new();
     for (index, claim) in list(&requirements.claims).iter().enumerate() {
         let path = claims.index(index);
-        let path = path.child("name");
+        errors.portability(|errors| {
+            // No request means all requests of the claim.
+            let (request, earlier) = (text(&claim.request), seen.entry(&claim.name).or_default());
+            errors.optional_format(&path.child("request"), request, names::dns1123_label);
+            if !earlier.insert(request) || (earlier.len() > 1 && earlier.contains("")) {
+                errors.duplicate(&path, claim.name.as_str());
+            }
+        });
         if claim.name.is_empty() {
             errors.required(&path, "");
         } else if !pod_claims.contains(claim.name.as_str()) {
@@ -136,22 +172,29 @@ pub(super) fn pod_requirements(
         errors.forbidden(&path.child("claims"), "claims may not be set for Resources at pod-level");
     }
     amounts(errors, requirements, path);
+    errors.portability(|errors| consistent(errors, requirements, path));
 }
 
-fn amounts(errors: &mut Errors, requirements: &ResourceRequirements, path: &Path<'_>) {
+fn amounts(errors: &mut Errors, set: &ResourceRequirements, path: &Path<'_>) {
+    for (field, amounts) in [("limits", &set.limits), ("requests", &set.requests)] {
+        let path = path.child(field);
+        for (name, quantity) in amounts.iter().flatten() {
+            let path = path.key(name);
+            container_resource(errors, name, &path);
+            amount(errors, name, quantity, &path);
+            errors.portability(|errors| whole_pages(errors, name, quantity, &path));
+        }
+    }
+}
+
+/// Checks requests against limits.
+fn consistent(errors: &mut Errors, requirements: &ResourceRequirements, path: &Path<'_>) {
     let empty = ResourceList::new();
     let limits = requirements.limits.as_ref().unwrap_or(&empty);
     let requests = requirements.requests.as_ref().unwrap_or(&empty);
     let (limits_path, requests_path) = (path.child("limits"), path.child("requests"));
-    for (amounts, path) in [(limits, &limits_path), (requests, &requests_path)] {
-        for (name, quantity) in amounts {
-            let path = path.key(name);
-            resource_name(errors, name, is_container_resource(name), &path);
-            amount(errors, name, quantity, &path);
-        }
-    }
     for (name, request) in requests {
-        let overcommits = !is_extended(name) && !is_huge_page(name);
+        let overcommits = overcommits(name);
         let Some(limit) = limits.get(name) else {
             if !overcommits {
                 let detail = "Limit must be set for non overcommitable resources";
@@ -175,13 +218,25 @@ fn amounts(errors: &mut Errors, requirements: &ResourceRequirements, path: &Path
     }
 }
 
-/// Checks the overhead of the pod's sandbox.
-pub(crate) fn overhead(errors: &mut Errors, overhead: &ResourceList, path: &Path<'_>) {
-    for (name, quantity) in overhead {
-        let path = path.key(name);
-        resource_name(errors, name, is_container_resource(name), &path);
-        amount(errors, name, quantity, &path);
+/// Checks that an amount of huge pages is a multiple of their size.
+fn whole_pages(errors: &mut Errors, name: &str, quantity: &Quantity, path: &Path<'_>) {
+    let Some(size) = name.strip_prefix("hugepages-") else { return };
+    let size = size
+        .parse::<Amount>()
+        .ok()
+        .filter(|size| Amount::from_units(size.units()) == *size)
+        .map_or(0, Amount::units);
+    if size <= 0 || parse(quantity).is_ok_and(|amount| amount.units() % size != 0) {
+        let detail = format!("{} is not positive integer multiple of {name}", quantity.0);
+        errors.invalid(path, quantity.0.as_str(), detail);
     }
+}
+
+/// Checks the overhead of the pod's sandbox, by the rules of limits.
+pub(crate) fn overhead(errors: &mut Errors, overhead: &ResourceList, path: &Path<'_>) {
+    let limits = ResourceRequirements { limits: Some(overhead.clone()), ..Default::default() };
+    amounts(errors, &limits, path);
+    errors.portability(|errors| consistent(errors, &limits, path));
 }
 
 /// QoS class of a pod: `Guaranteed` when the CPU and memory limits of every

@@ -1,11 +1,12 @@
 //! Node selection: affinity, tolerations and topology spread.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use k8s_openapi::api::core::v1::{
     Affinity, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
     PodAffinityTerm, Toleration, TopologySpreadConstraint, WeightedPodAffinityTerm,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::field::{Errors, Path, json, list, text};
 use crate::validation::{meta, names};
@@ -63,7 +64,19 @@ pub(crate) fn node_selector(errors: &mut Errors, selector: &NodeSelector, path: 
         errors.required(&path, "must have at least one node selector term");
     }
     for (index, term) in selector.node_selector_terms.iter().enumerate() {
-        node_selector_term(errors, term, &path.index(index));
+        let path = path.index(index);
+        node_selector_term(errors, term, &path);
+        // Preferred terms may have any values.
+        let path = path.child("matchExpressions");
+        for (index, requirement) in list(&term.match_expressions).iter().enumerate() {
+            for (at, value) in list(&requirement.values).iter().enumerate() {
+                errors.format(
+                    &path.index(index).child("values").index(at),
+                    value,
+                    names::label_value,
+                );
+            }
+        }
     }
 }
 
@@ -100,9 +113,6 @@ fn node_requirement(errors: &mut Errors, requirement: &NodeSelectorRequirement, 
         }
     }
     meta::label_key(errors, &requirement.key, &path.child("key"));
-    for (index, value) in values.iter().enumerate() {
-        errors.invalid_each(&values_path.index(index), value, names::label_value(value));
-    }
 }
 
 /// Checks a requirement on a node field. Only `metadata.name` is supported.
@@ -156,6 +166,10 @@ fn pod_affinity_term(errors: &mut Errors, term: &PodAffinityTerm, path: &Path<'_
     for name in list(&term.namespaces) {
         errors.invalid_each(&path.child("namespace"), name, names::dns1123_label(name));
     }
+    let (equal, unequal) = (list(&term.match_label_keys), list(&term.mismatch_label_keys));
+    errors.portability(|errors| {
+        label_keys(errors, equal, unequal, term.label_selector.as_ref(), path)
+    });
     let path = path.child("topologyKey");
     if term.topology_key.is_empty() {
         errors.required(&path, "can not be empty");
@@ -235,14 +249,44 @@ pub(super) fn topology_spread(
         }
         let selector = constraint.label_selector.as_ref();
         meta::label_selector(errors, selector, &path.child("labelSelector"));
-        let keys_path = path.child("matchLabelKeys");
         let keys = list(&constraint.match_label_keys);
+        errors.portability(|errors| label_keys(errors, keys, &[], selector, &path));
+    }
+}
+
+/// Checks `matchLabelKeys` and `mismatchLabelKeys`. A pod's selector has gained one
+/// expression for each of them, so only a second use of a key is a conflict.
+fn label_keys(
+    errors: &mut Errors,
+    equal: &[String],
+    unequal: &[String],
+    selector: Option<&LabelSelector>,
+    path: &Path<'_>,
+) {
+    for (field, keys) in [("matchLabelKeys", equal), ("mismatchLabelKeys", unequal)] {
+        let path = path.child(field);
         if selector.is_none() && !keys.is_empty() {
-            let detail = "must not be specified when labelSelector is not set";
-            errors.forbidden(&keys_path, detail);
+            errors.forbidden(&path, "must not be specified when labelSelector is not set");
         }
         for (index, key) in keys.iter().enumerate() {
-            meta::label_key(errors, key, &keys_path.index(index));
+            meta::label_key(errors, key, &path.index(index));
+        }
+    }
+    let Some(selector) = selector else { return };
+    let mut uses = HashMap::new();
+    let labels = selector.match_labels.iter().flat_map(|labels| labels.keys());
+    for key in labels.chain(list(&selector.match_expressions).iter().map(|one| &one.key)) {
+        *uses.entry(key).or_insert(0_usize) += 1;
+    }
+    let unequal: HashSet<_> = unequal.iter().collect();
+    for (index, key) in equal.iter().enumerate() {
+        if uses.get(key).is_some_and(|uses| *uses > 1) {
+            let detail = "exists in both matchLabelKeys and labelSelector";
+            errors.invalid(&path.index(index), key.as_str(), detail);
+        }
+        if unequal.contains(key) {
+            let detail = "exists in both matchLabelKeys and mismatchLabelKeys";
+            errors.invalid(&path.child("matchLabelKeys").index(index), key.as_str(), detail);
         }
     }
 }

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{
     AppArmorProfile, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext, Sysctl,
 };
 
+use super::each_container;
 use crate::field::{Errors, Path, json, list, text};
 use crate::validation::names;
 
@@ -40,11 +41,10 @@ pub(super) fn pod_context(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) 
         context.supplemental_groups_policy.as_deref(),
         &["Merge", "Strict"],
     );
-    errors.one_of(
-        &path.child("seLinuxChangePolicy"),
-        context.se_linux_change_policy.as_deref(),
-        &["MountOption", "Recursive"],
-    );
+    let policy = context.se_linux_change_policy.as_deref();
+    errors.portability(|errors| {
+        errors.one_of(&path.child("seLinuxChangePolicy"), policy, &["Recursive"])
+    });
     if let Some(profile) = &context.seccomp_profile {
         seccomp(errors, profile, &path.child("seccompProfile"));
     }
@@ -52,6 +52,21 @@ pub(super) fn pod_context(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) 
         app_armor(errors, profile, &path.child("appArmorProfile"));
     }
     sysctls(errors, spec, list(&context.sysctls), &path.child("sysctls"));
+}
+
+/// Checks the fields of containers that need a user namespace, or cannot have one.
+pub(super) fn user_namespace(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+    let has_own = spec.host_users == Some(false);
+    each_container(spec, path, |container, path| {
+        let mount = container.security_context.as_ref().and_then(|own| own.proc_mount.as_deref());
+        if !has_own && mount == Some("Unmasked") {
+            let detail = "`hostUsers` must be false to use `Unmasked`";
+            errors.invalid(&path.child("securityContext.procMount"), mount, detail);
+        }
+        if has_own && !list(&container.volume_devices).is_empty() {
+            errors.forbidden(&path.child("volumeDevices"), "when `hostUsers` is false");
+        }
+    });
 }
 
 fn pod_ids(errors: &mut Errors, context: &PodSecurityContext, path: &Path<'_>) {
@@ -182,6 +197,9 @@ fn app_armor(errors: &mut Errors, profile: &AppArmorProfile, path: &Path<'_>) {
         "Localhost" if name.trim() != name => {
             errors.invalid(&path, name, "must not be padded with whitespace");
         }
+        "Localhost" if name.len() > 4095 => {
+            errors.portability(|errors| errors.too_long(&path, 4095))
+        }
         "Localhost" => {}
         _ if profile.localhost_profile.is_some() => {
             errors.invalid(&path, name, "can only be set when AppArmor type is Localhost");
@@ -191,7 +209,7 @@ fn app_armor(errors: &mut Errors, profile: &AppArmorProfile, path: &Path<'_>) {
 }
 
 /// Refuses a path that could leave the directory it is joined to.
-pub(super) fn descending_path(errors: &mut Errors, value: &str, path: &Path<'_>) {
+pub(crate) fn descending_path(errors: &mut Errors, value: &str, path: &Path<'_>) {
     if value.starts_with('/') {
         errors.invalid(path, value, "must be a relative path");
     }
@@ -199,7 +217,7 @@ pub(super) fn descending_path(errors: &mut Errors, value: &str, path: &Path<'_>)
 }
 
 /// Refuses `..` as an element of a path.
-pub(super) fn no_backsteps(errors: &mut Errors, value: &str, path: &Path<'_>) {
+pub(crate) fn no_backsteps(errors: &mut Errors, value: &str, path: &Path<'_>) {
     if value.split('/').any(|element| element == "..") {
         errors.invalid(path, value, "must not contain '..'");
     }

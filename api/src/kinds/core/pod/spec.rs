@@ -7,19 +7,25 @@ use k8s_openapi::api::core::v1::{
     PodTemplateSpec,
 };
 
-use super::{container, resources, scheduling, security, volume};
-use crate::field::{Errors, Path, json, list, text};
+use super::{annotations, container, os, pod_level, resources, scheduling, security, volume};
+use crate::field::{Errors, Path, json, list, or_default, text};
 use crate::validation::{meta, names};
 
 const INT32_MAX: i64 = i32::MAX as i64;
 
 /// Checks the pod template of a workload.
 pub(crate) fn validate_template(errors: &mut Errors, template: &PodTemplateSpec, path: &Path<'_>) {
-    meta::template_meta(errors, template.metadata.as_ref(), &path.child("metadata"));
-    let path = path.child("spec");
+    // Upstream leaves `metadata` out of these paths.
+    meta::template_meta(errors, template.metadata.as_ref(), path);
+    let (annotations, path) = (path.child("annotations"), path.child("spec"));
     let none = PodSpec::default();
     let spec = template.spec.as_ref().unwrap_or(&none);
     validate(errors, spec, &path);
+    errors.portability(|errors| {
+        let meta = or_default(&template.metadata);
+        annotations::validate(errors, &meta, spec, &annotations);
+        annotations::match_fields(errors, &meta, spec, &path);
+    });
     if !list(&spec.ephemeral_containers).is_empty() {
         let detail = "ephemeral containers not allowed in pod template";
         errors.forbidden(&path.child("ephemeralContainers"), detail);
@@ -46,7 +52,9 @@ pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     security::pod_context(errors, spec, path);
     placement(errors, spec, path);
     identity(errors, spec, path);
-    periods(errors, spec, path);
+    if let Some(seconds) = spec.active_deadline_seconds {
+        errors.in_range(&path.child("activeDeadlineSeconds"), seconds, 1, INT32_MAX);
+    }
     host_aliases(errors, list(&spec.host_aliases), &path.child("hostAliases"));
     readiness_gates(errors, list(&spec.readiness_gates), &path.child("readinessGates"));
     scheduling_gates(errors, list(&spec.scheduling_gates), &path.child("schedulingGates"));
@@ -57,6 +65,14 @@ pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     if let Some(overhead) = &spec.overhead {
         resources::overhead(errors, overhead, &path.child("overhead"));
     }
+    errors.portability(|errors| {
+        os::validate(errors, spec, path);
+        security::user_namespace(errors, spec, path);
+        pod_level::validate(errors, spec, &path.child("resources"));
+        if spec.runtime_class_name.as_deref() == Some("") {
+            errors.format(&path.child("runtimeClassName"), "", names::dns1123_subdomain);
+        }
+    });
 }
 
 fn placement(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
@@ -74,7 +90,7 @@ fn placement(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
         &["Never", "PreemptLowerPriority"],
     );
     if let Some(os) = &spec.os {
-        let path = path.child("os.name");
+        let path = path.child(if os.name.is_empty() { "os.name" } else { "os" });
         errors.required_one_of(&path, Some(&os.name), &["linux", "windows"]);
     }
 }
@@ -113,15 +129,6 @@ fn identity(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
                 errors.forbidden(&path, format!("may not be set when `{field}` is true"));
             }
         }
-    }
-}
-
-fn periods(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
-    if let Some(seconds) = spec.active_deadline_seconds {
-        errors.in_range(&path.child("activeDeadlineSeconds"), seconds, 1, INT32_MAX);
-    }
-    if let Some(seconds) = spec.termination_grace_period_seconds {
-        errors.non_negative(&path.child("terminationGracePeriodSeconds"), seconds);
     }
 }
 
@@ -179,6 +186,15 @@ fn dns_searches(errors: &mut Errors, config: &PodDNSConfig, path: &Path<'_>) {
         if search != "." {
             errors.invalid_each(&path.index(index), search, names::dns1123_subdomain(&name));
         }
+        if search
+            .split('.')
+            .any(|label| label.ends_with('_') || label.starts_with("__") || label.starts_with("_-"))
+        {
+            let detail =
+                "each label must start and end with a letter or digit, after an optional '_'";
+            errors
+                .portability(|errors| errors.invalid(&path.index(index), search.as_str(), detail));
+        }
     }
 }
 
@@ -205,9 +221,9 @@ fn scheduling_gates(errors: &mut Errors, gates: &[PodSchedulingGate], path: &Pat
     let mut seen = HashSet::new();
     for (index, gate) in gates.iter().enumerate() {
         let path = path.index(index);
-        errors.invalid_each(&path.child("name"), &gate.name, names::qualified_name(&gate.name));
+        errors.format(&path, &gate.name, names::qualified_name);
         if !seen.insert(gate.name.as_str()) {
-            errors.duplicate(&path.child("name"), gate.name.as_str());
+            errors.duplicate(&path, gate.name.as_str());
         }
     }
 }
@@ -216,14 +232,15 @@ fn resource_claims(errors: &mut Errors, claims: &[PodResourceClaim], path: &Path
     let mut seen = HashSet::new();
     for (index, claim) in claims.iter().enumerate() {
         let path = path.index(index);
-        if claim.name.is_empty() {
-            errors.required(&path.child("name"), "");
-        } else {
-            errors.invalid_each(
-                &path.child("name"),
-                &claim.name,
-                names::dns1123_label(&claim.name),
-            );
+        errors.required_format(&path.child("name"), &claim.name, names::dns1123_label);
+        for (field, name) in [
+            ("resourceClaimName", &claim.resource_claim_name),
+            ("resourceClaimTemplateName", &claim.resource_claim_template_name),
+        ] {
+            let Some(name) = name else { continue };
+            errors.portability(|errors| {
+                errors.format(&path.child(field), name, names::dns1123_subdomain)
+            });
         }
         if !seen.insert(claim.name.as_str()) {
             errors.duplicate(&path.child("name"), claim.name.as_str());

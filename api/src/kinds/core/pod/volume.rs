@@ -4,15 +4,15 @@
 use std::collections::HashSet;
 
 use k8s_openapi::api::core::v1::{
-    DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, Volume, VolumeProjection,
+    DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, PodSpec, Volume, VolumeProjection,
 };
 
 use super::{env, resources};
-use crate::field::{Errors, Path, list, text};
-use crate::kinds::core::persistent_volume_claim;
+use crate::field::{Errors, Path, json, list, text};
 use crate::kinds::core::pod::env::Shown;
 use crate::kinds::core::pod::security::{descending_path, no_backsteps};
-use crate::validation::names;
+use crate::kinds::core::{persistent_volume_claim, remote_volume};
+use crate::validation::{meta, names};
 
 pub(super) fn volumes(errors: &mut Errors, volumes: &[Volume], path: &Path<'_>) {
     let mut seen = HashSet::new();
@@ -27,13 +27,64 @@ pub(super) fn volumes(errors: &mut Errors, volumes: &[Volume], path: &Path<'_>) 
                 errors.duplicate(&name_path, volume.name.as_str());
             }
         }
-        one_source(errors, volume, &path);
+        let Some(kind) = one_source(errors, volume, &path) else { continue };
         sources(errors, volume, &path);
-        remote_sources(errors, volume, &path);
+        if remote_volume::is_remote(kind) {
+            errors.portability(|errors| {
+                remote_volume::validate(errors, kind, &json(volume)[kind], &volume.name, &path)
+            });
+        }
     }
 }
 
-fn one_source(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
+/// Checks the rules that need a pod, which templates may break.
+pub(super) fn in_pod(errors: &mut Errors, pod: &str, spec: &PodSpec) {
+    let (volumes, path) = (list(&spec.volumes), Path::root("spec.volumes"));
+    let claim_of =
+        |volume: &Volume| volume.ephemeral.as_ref().map(|_| format!("{pod}-{}", volume.name));
+    let created: HashSet<String> = volumes.iter().filter_map(claim_of).collect();
+    for (index, volume) in volumes.iter().enumerate() {
+        let path = path.index(index);
+        if let Some(image) = &volume.image {
+            errors.non_empty(text(&image.reference), &path.child("image.reference"));
+        }
+        errors.portability(|errors| {
+            if let Some(claim) = claim_of(volume) {
+                for message in names::dns1123_subdomain(&claim) {
+                    errors.invalid(
+                        &path.child("name"),
+                        volume.name.as_str(),
+                        format!("PVC name {claim:?}: {message}"),
+                    );
+                }
+            }
+            if let Some(source) = &volume.persistent_volume_claim
+                && created.contains(&source.claim_name)
+            {
+                let detail = "must not reference a PVC that gets created for an ephemeral volume";
+                errors.invalid(
+                    &path.child("persistentVolumeClaim.claimName"),
+                    source.claim_name.as_str(),
+                    detail,
+                );
+            }
+            let path = path.child("projected.sources");
+            for (index, source) in
+                volume.projected.iter().flat_map(|all| list(&all.sources)).enumerate()
+            {
+                if source.service_account_token.is_some()
+                    && text(&spec.service_account_name).is_empty()
+                {
+                    let detail = "must not be specified when serviceAccountName is not set";
+                    errors.forbidden(&path.index(index).child("serviceAccountToken"), detail);
+                }
+            }
+        });
+    }
+}
+
+/// The field of the volume's source, if it has exactly one.
+fn one_source(errors: &mut Errors, volume: &Volume, path: &Path<'_>) -> Option<&'static str> {
     let present = [
         ("emptyDir", volume.empty_dir.is_some()),
         ("hostPath", volume.host_path.is_some()),
@@ -66,16 +117,27 @@ fn one_source(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
         ("ephemeral", volume.ephemeral.is_some()),
         ("image", volume.image.is_some()),
     ];
-    let mut chosen = present.iter().filter(|(_, present)| *present).map(|(field, _)| *field);
-    if chosen.next().is_none() {
-        errors.required(path, "must specify a volume type");
-    }
-    for field in chosen {
-        errors.forbidden(&path.child(field), "may not specify more than 1 volume type");
-    }
+    only_source(errors, present.into_iter().filter_map(|(field, set)| set.then_some(field)), path)
 }
 
-/// Checks the sources that the cluster or the node provides.
+/// Returns the only one of the fields with a source, or reports that there are none or more.
+pub(crate) fn only_source<'a>(
+    errors: &mut Errors,
+    mut fields: impl Iterator<Item = &'a str>,
+    path: &Path<'_>,
+) -> Option<&'a str> {
+    let mut only = fields.next();
+    if only.is_none() {
+        errors.required(path, "must specify a volume type");
+    }
+    for field in fields {
+        errors.forbidden(&path.child(field), "may not specify more than 1 volume type");
+        only = None;
+    }
+    only
+}
+
+/// Checks the sources that the agent mounts.
 fn sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
     if let Some(limit) = volume.empty_dir.as_ref().and_then(|source| source.size_limit.as_ref())
         && resources::is_negative(limit)
@@ -122,60 +184,31 @@ fn sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
         match &source.volume_claim_template {
             None => errors.required(&path, ""),
             Some(template) => {
+                errors.portability(|errors| {
+                    meta::claim_template_meta(
+                        errors,
+                        template.metadata.as_ref(),
+                        &path.child("metadata"),
+                    )
+                });
                 persistent_volume_claim::claim_spec(errors, &template.spec, &path.child("spec"))
             }
         }
     }
-    if let Some(source) = &volume.image {
-        let path = path.child("image");
-        errors.non_empty(text(&source.reference), &path.child("reference"));
-        errors.one_of(
-            &path.child("pullPolicy"),
-            source.pull_policy.as_deref(),
-            &["Always", "IfNotPresent", "Never"],
-        );
-    }
-}
-
-/// Checks the required fields of remote sources.
-fn remote_sources(errors: &mut Errors, volume: &Volume, path: &Path<'_>) {
     if let Some(source) = &volume.nfs {
         nfs(errors, &source.server, &source.path, &path.child("nfs"));
     }
     if let Some(source) = &volume.csi {
         csi_driver(errors, &source.driver, &path.child("csi.driver"));
     }
-    if let Some(source) = &volume.git_repo {
-        errors.non_empty(&source.repository, &path.child("gitRepo.repository"));
-        let directory = text(&source.directory);
-        descending_path(errors, directory, &path.child("gitRepo.directory"));
-    }
-    if let Some(source) = &volume.iscsi {
-        let path = path.child("iscsi");
-        errors.non_empty(&source.target_portal, &path.child("targetPortal"));
-        errors.non_empty(&source.iqn, &path.child("iqn"));
-        errors.in_range(&path.child("lun"), source.lun, 0, 255);
-    }
-    for (field, value) in [
-        ("gcePersistentDisk.pdName", volume.gce_persistent_disk.as_ref().map(|s| &s.pd_name)),
-        (
-            "awsElasticBlockStore.volumeID",
-            volume.aws_elastic_block_store.as_ref().map(|source| &source.volume_id),
-        ),
-        ("glusterfs.endpoints", volume.glusterfs.as_ref().map(|source| &source.endpoints)),
-        ("glusterfs.path", volume.glusterfs.as_ref().map(|source| &source.path)),
-        ("rbd.image", volume.rbd.as_ref().map(|source| &source.image)),
-        ("cinder.volumeID", volume.cinder.as_ref().map(|source| &source.volume_id)),
-        ("flexVolume.driver", volume.flex_volume.as_ref().map(|source| &source.driver)),
-        ("azureFile.secretName", volume.azure_file.as_ref().map(|source| &source.secret_name)),
-        ("azureFile.shareName", volume.azure_file.as_ref().map(|source| &source.share_name)),
-        ("vsphereVolume.volumePath", volume.vsphere_volume.as_ref().map(|s| &s.volume_path)),
-        ("azureDisk.diskName", volume.azure_disk.as_ref().map(|source| &source.disk_name)),
-        ("portworxVolume.volumeID", volume.portworx_volume.as_ref().map(|s| &s.volume_id)),
-    ] {
-        if let Some(value) = value {
-            errors.non_empty(value, &path.child(field));
-        }
+    if let Some(source) = &volume.image {
+        let path = path.child("image");
+
+        errors.one_of(
+            &path.child("pullPolicy"),
+            source.pull_policy.as_deref(),
+            &["Always", "IfNotPresent", "Never"],
+        );
     }
 }
 
@@ -312,26 +345,10 @@ fn projections(errors: &mut Errors, sources: &[VolumeProjection], path: &Path<'_
                 errors.invalid(&seconds_path, seconds, detail);
             }
             file_path(errors, &token.path, &path.child("path"));
-            paths.push(&token.path);
         }
-        if let Some(bundle) = &source.cluster_trust_bundle {
-            count += 1;
-            let path = path.child("clusterTrustBundle");
-            let (name, signer) = (bundle.name.is_some(), bundle.signer_name.is_some());
-            if name == signer {
-                let detail = "either name or signerName must be specified";
-                errors.required(&path, detail);
-            }
-            file_path(errors, &bundle.path, &path.child("path"));
-            paths.push(&bundle.path);
-        }
-        if source.pod_certificate.is_some() {
-            count += 1;
-        }
-        match count {
-            0 => errors.required(&path, "must specify a projected volume source"),
-            1 => {}
-            _ => errors.forbidden(&path, "may not specify more than 1 volume type per source"),
+        // Upstream drops `clusterTrustBundle` and `podCertificate` unchecked, and the agent skips them.
+        if count > 1 {
+            errors.forbidden(&path, "may not specify more than 1 volume type per source");
         }
     }
     let mut seen = HashSet::new();

@@ -4,13 +4,15 @@ mod spec;
 #[cfg(test)]
 mod tests;
 
-use k8s_openapi::api::core::v1::{ClientIPConfig, Service, ServiceSpec, SessionAffinityConfig};
+use k8s_openapi::api::core::v1::{
+    ClientIPConfig, Service, ServiceSpec, ServiceStatus, SessionAffinityConfig,
+};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
 use crate::catalogue::subresources::{PROXY_VERBS, status, sub};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill, fill_text, json, list, or_default, text};
+use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, fill_text, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::untyped::items;
 use crate::validation::{MetaRules, names};
@@ -31,6 +33,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ],
     behaviour: &Typed::<Service> {
         default: Some(default),
+        prepare: Some(prepare),
         rules: Rules::STATUS,
         printer: &PRINTER,
         selectable: &["spec.clusterIP", "spec.type"],
@@ -43,7 +46,7 @@ pub(crate) const ENTRY: Resource = Resource {
 const AFFINITY_SECONDS: i32 = 10_800;
 
 fn default(service: &mut Service) {
-    let Some(spec) = &mut service.spec else { return };
+    let spec = service.spec.get_or_insert_default();
     fill_text(&mut spec.type_, "ClusterIP");
     session_affinity(spec);
     for port in spec.ports.iter_mut().flatten() {
@@ -66,7 +69,9 @@ fn default(service: &mut Service) {
     }
     if kind != "ExternalName" {
         fill(&mut spec.internal_traffic_policy, "Cluster".to_owned());
-        default_addresses(spec);
+    } else {
+        spec.internal_traffic_policy
+            .take_if(|policy| matches!(policy.as_str(), "Cluster" | "Local"));
     }
     if kind == "LoadBalancer" {
         fill(&mut spec.allocate_load_balancer_node_ports, true);
@@ -95,7 +100,13 @@ fn session_affinity(spec: &mut ServiceSpec) {
 
 /// Fills in the IP family policy, and `clusterIPs` from `clusterIP`. The families
 /// depend on the cluster, so the API server fills them in with the addresses.
-fn default_addresses(spec: &mut ServiceSpec) {
+///
+/// These are no defaults, because no field manager owns them.
+fn prepare(service: &mut Service) {
+    let Some(spec) = &mut service.spec else { return };
+    if text(&spec.type_) == "ExternalName" {
+        return;
+    }
     if let Some(ip) = spec.cluster_ip.as_ref().filter(|ip| !ip.is_empty())
         && spec.cluster_ips.as_ref().is_none_or(Vec::is_empty)
     {
@@ -104,7 +115,18 @@ fn default_addresses(spec: &mut ServiceSpec) {
     let headless = spec.cluster_ip.as_deref() == Some("None");
     let selects = spec.selector.as_ref().is_some_and(|selector| !selector.is_empty());
     let both = headless && !selects;
-    fill_text(&mut spec.ip_family_policy, if both { "RequireDualStack" } else { "SingleStack" });
+    let policy = if both { "RequireDualStack" } else { "SingleStack" };
+    fill(&mut spec.ip_family_policy, policy.to_owned());
+}
+
+/// As [`prepare`]. A Service that stops being a load balancer also loses those addresses.
+pub(crate) fn prepare_update(service: &mut Service) {
+    prepare(service);
+    if text(&or_default(&service.spec).type_) != "LoadBalancer" {
+        let conditions = service.status.take().and_then(|status| status.conditions);
+        service.status =
+            conditions.is_some().then_some(ServiceStatus { conditions, load_balancer: None });
+    }
 }
 
 impl Validate for Service {
@@ -112,6 +134,7 @@ impl Validate for Service {
 
     fn validate(errors: &mut Errors, service: &Self) {
         spec::validate(errors, &or_default(&service.spec));
+        annotations(errors, service);
     }
 
     /// Checks an update of a Service. Its address is immutable, except when the type
@@ -121,6 +144,7 @@ impl Validate for Service {
             status_rules(errors, new);
             return;
         }
+        Self::validate(errors, new);
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         let (had, has) = (has_address(&old), has_address(&new));
         if had && has {
@@ -133,7 +157,7 @@ impl Validate for Service {
             }
             let (new_family, old_family) =
                 (list(&new.ip_families).first(), list(&old.ip_families).first());
-            if !old_ip.is_empty() && old_family.is_some() && new_family != old_family {
+            if !matches!(old_ip, "" | "None") && old_family.is_some() && new_family != old_family {
                 let path = SPEC.child("ipFamilies");
                 let detail = "may not change once set";
                 errors.invalid(&path.index(0), json(list(&new.ip_families)), detail);
@@ -146,7 +170,15 @@ impl Validate for Service {
                 errors.invalid(&SPEC.child("loadBalancerClass"), text(new), detail);
             }
         }
-        spec::validate(errors, &new);
+        let checks_health = |spec: &ServiceSpec| {
+            text(&spec.type_) == "LoadBalancer" && text(&spec.external_traffic_policy) == "Local"
+        };
+        if checks_health(&new)
+            && checks_health(&old)
+            && new.health_check_node_port != old.health_check_node_port
+        {
+            errors.forbidden(&SPEC.child("healthCheckNodePort"), IMMUTABLE);
+        }
     }
 }
 
@@ -158,6 +190,29 @@ fn has_address(spec: &ServiceSpec) -> bool {
 
 fn is_headless(spec: &ServiceSpec) -> bool {
     has_address(spec) && text(&spec.cluster_ip) == "None"
+}
+
+/// Checks the annotations that are older forms of other settings.
+fn annotations(errors: &mut Errors, service: &Service) {
+    const MODE: &str = "service.kubernetes.io/topology-mode";
+    const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
+    const RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+    let (all, spec) = (or_default(&service.metadata.annotations), or_default(&service.spec));
+    let path = Path::root("metadata.annotations");
+    if let (Some(mode), Some(hints)) = (all.get(MODE), all.get(HINTS))
+        && mode != hints
+    {
+        let detail = format!("must match annotations[{HINTS}] when both are specified");
+        errors.invalid(&path.key(MODE), mode.as_str(), detail);
+    }
+    if let (Some(ranges), []) = (all.get(RANGES), list(&spec.load_balancer_source_ranges)) {
+        if text(&spec.type_) != "LoadBalancer" {
+            errors.forbidden(&path.key(RANGES), "may only be used when `type` is 'LoadBalancer'");
+        }
+        for range in ranges.split(',').filter(|_| !ranges.trim().is_empty()) {
+            errors.format(&path.key(RANGES), range.trim(), names::cidr);
+        }
+    }
 }
 
 fn status_rules(errors: &mut Errors, service: &Service) {
@@ -172,12 +227,16 @@ fn status_rules(errors: &mut Errors, service: &Service) {
     for (index, ingress) in ingresses.iter().enumerate() {
         let path = path.index(index);
         let ip = text(&ingress.ip);
-        if !ip.is_empty() {
-            errors.invalid_each(&path.child("ip"), ip, names::ip(ip));
+        errors.optional_format(&path.child("ip"), ip, names::ip);
+        if ip.is_empty() && ingress.ip_mode.is_some() {
+            errors.forbidden(&path.child("ipMode"), "may not be specified when `ip` is not set");
+        } else {
+            errors.one_of(&path.child("ipMode"), ingress.ip_mode.as_deref(), &["Proxy", "VIP"]);
         }
         let name = text(&ingress.hostname);
-        if !name.is_empty() {
-            errors.invalid_each(&path.child("hostname"), name, names::dns1123_subdomain(name));
+        errors.optional_format(&path.child("hostname"), name, names::dns1123_subdomain);
+        if names::ip(name).is_empty() {
+            errors.invalid(&path.child("hostname"), name, "must be a DNS name, not an IP address");
         }
     }
 }

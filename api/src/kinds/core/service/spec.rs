@@ -5,8 +5,9 @@ use std::collections::{BTreeSet, HashSet};
 use k8s_openapi::api::core::v1::{ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{has_address, is_headless};
+use super::is_headless;
 use crate::field::{Errors, Path, SPEC, json, list, text};
+use crate::kinds::discovery::reachable_ip;
 use crate::validation::meta::labels;
 use crate::validation::names;
 
@@ -21,7 +22,9 @@ pub(super) fn validate(errors: &mut Errors, spec: &ServiceSpec) {
     labels(errors, spec.selector.as_ref(), &SPEC.child("selector"));
     session_affinity(errors, spec);
     cluster_ips(errors, spec);
-    external_ips(errors, list(&spec.external_ips));
+    for (index, ip) in list(&spec.external_ips).iter().enumerate() {
+        reachable_ip(errors, ip, &SPEC.child("externalIPs").index(index));
+    }
     traffic_policies(errors, spec);
     load_balancer(errors, spec);
     errors.one_of(
@@ -39,9 +42,15 @@ fn type_rules(errors: &mut Errors, spec: &ServiceSpec) {
             errors.invalid(&SPEC.child("clusterIPs").index(0), "None", detail);
         }
         "ExternalName" => {
-            if !ip.is_empty() {
-                let detail = "may not be set for ExternalName services";
-                errors.forbidden(&SPEC.child("clusterIPs"), detail);
+            for (field, set) in [
+                ("clusterIPs", !ip.is_empty() || !list(&spec.cluster_ips).is_empty()),
+                ("ipFamilies", !list(&spec.ip_families).is_empty()),
+                ("ipFamilyPolicy", spec.ip_family_policy.is_some()),
+            ] {
+                if set {
+                    errors
+                        .forbidden(&SPEC.child(field), "may not be set for ExternalName services");
+                }
             }
             let name = text(&spec.external_name);
             let path = SPEC.child("externalName");
@@ -114,9 +123,9 @@ fn port_rules<'a>(
         errors.invalid_each(&path.child("appProtocol"), name, names::qualified_name(name));
     }
     let node_port = port.node_port.unwrap_or_default();
-    if node_port != 0 {
+    if node_port != 0 && text(&spec.type_) != "ExternalName" {
         let path = path.child("nodePort");
-        if !matches!(text(&spec.type_), "NodePort" | "LoadBalancer") {
+        if text(&spec.type_) == "ClusterIP" {
             errors.forbidden(&path, "may not be used when `type` is 'ClusterIP'");
         }
         errors.in_range(&path, node_port, 1, 65535);
@@ -150,20 +159,21 @@ fn session_affinity(errors: &mut Errors, spec: &ServiceSpec) {
 }
 
 fn cluster_ips(errors: &mut Errors, spec: &ServiceSpec) {
+    if text(&spec.type_) == "ExternalName" {
+        return;
+    }
     let ips = list(&spec.cluster_ips);
     let path = SPEC.child("clusterIPs");
     let first = text(&spec.cluster_ip);
     if first.is_empty() {
         if !ips.is_empty() {
-            errors.required(&SPEC.child("clusterIP"), "");
+            errors.invalid(&path, json(ips), "must be empty when `clusterIP` is not specified");
         }
     } else if ips.first().is_some_and(|ip| ip != first) {
         let detail = "first value must match `clusterIP`";
         errors.invalid(&path, json(ips), detail);
     }
-    if spec.type_.as_deref() == Some("ExternalName") {
-        return;
-    }
+
     let headless = ips.iter().any(|ip| ip == "None");
     if headless && ips.len() > 1 {
         errors.invalid(&path.index(0), json(ips), "'None' must be the first and only value");
@@ -193,34 +203,6 @@ fn cluster_ips(errors: &mut Errors, spec: &ServiceSpec) {
     );
 }
 
-fn external_ips(errors: &mut Errors, ips: &[String]) {
-    let path = SPEC.child("externalIPs");
-    for (index, ip) in ips.iter().enumerate() {
-        let path = path.index(index);
-        let Ok(address) = ip.parse::<std::net::IpAddr>() else {
-            errors.invalid_each(&path, ip, names::ip(ip));
-            continue;
-        };
-        let reserved = match address {
-            address if address.is_unspecified() => "may not be unspecified (0.0.0.0 or ::)",
-            address if address.is_loopback() => {
-                "may not be in the loopback range (127.0.0.0/8, ::1/128)"
-            }
-            std::net::IpAddr::V4(address) if address.is_link_local() => {
-                "may not be in the link-local range (169.254.0.0/16, fe80::/10)"
-            }
-            std::net::IpAddr::V6(address) if address.is_unicast_link_local() => {
-                "may not be in the link-local range (169.254.0.0/16, fe80::/10)"
-            }
-            address if address.is_multicast() => {
-                "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)"
-            }
-            _ => continue,
-        };
-        errors.invalid(&path, ip.as_str(), reserved);
-    }
-}
-
 fn traffic_policies(errors: &mut Errors, spec: &ServiceSpec) {
     let external = text(&spec.external_traffic_policy);
     let path = SPEC.child("externalTrafficPolicy");
@@ -232,13 +214,8 @@ fn traffic_policies(errors: &mut Errors, spec: &ServiceSpec) {
         let detail = "may only be set for externally-accessible services";
         errors.invalid(&path, external, detail);
     }
-    if has_address(spec) {
-        errors.required_one_of(
-            &SPEC.child("internalTrafficPolicy"),
-            spec.internal_traffic_policy.as_deref(),
-            &["Cluster", "Local"],
-        );
-    }
+    let internal = spec.internal_traffic_policy.as_deref();
+    errors.one_of(&SPEC.child("internalTrafficPolicy"), internal, &["Cluster", "Local"]);
     let health = spec.health_check_node_port.unwrap_or_default();
     if health != 0 {
         let path = SPEC.child("healthCheckNodePort");

@@ -8,6 +8,7 @@ fn filled(spec: Value) -> Value {
     let object = json!({"metadata": {"name": "web"}, "spec": spec});
     let mut object: Service = serde_json::from_value(object).unwrap();
     default(&mut object);
+    prepare(&mut object);
     serde_json::to_value(object.spec).unwrap()
 }
 
@@ -50,7 +51,10 @@ fn service() -> Kind<Service> {
             "metadata": {"name": "web", "namespace": "dev"},
             "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]},
         }),
-        default,
+        default: |service| {
+            default(service);
+            prepare(service);
+        },
     }
 }
 
@@ -86,7 +90,7 @@ fn services() {
         ("/spec/ports/0/targetPort", json!("no_name"), &["spec.ports[0].targetPort: Invalid"]),
         ("/spec/sessionAffinity", json!("x"), &["spec.sessionAffinity: NotSupported"]),
         ("/spec/clusterIP", json!("x"), &["spec.clusterIPs[0]: Invalid: must be a valid IP address"]),
-        ("/spec/clusterIPs", json!(["10.0.0.1"]), &["spec.clusterIP: Required"]),
+        ("/spec/clusterIPs", json!(["10.0.0.1"]), &["spec.clusterIPs: Invalid: must be empty"]),
         ("/spec/externalIPs", json!(["127.0.0.1", "x"]), &["spec.externalIPs[0]: Invalid: may not be in the loopback range", "spec.externalIPs[1]: Invalid"]),
         ("/spec/loadBalancerSourceRanges", json!(["x"]), &["spec.loadBalancerSourceRanges: Forbidden", "spec.loadBalancerSourceRanges[0]: Invalid"]),
         ("/spec/externalTrafficPolicy", json!("Local"), &["spec.externalTrafficPolicy: Invalid: may only be set for externally-accessible services"]),

@@ -6,7 +6,7 @@
 //! of `kubectl diff` for unchanged objects.
 
 mod image;
-mod volume;
+pub(crate) mod volume;
 
 use k8s_openapi::api::core::v1::{
     Container, EnvVar, EphemeralContainer, HTTPGetAction, LifecycleHandler, PodSpec,
@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
+use super::resources::round_up;
 use crate::field::{fill, fill_nonzero, fill_text};
 use crate::shape::equal;
 
@@ -41,6 +42,10 @@ pub(super) fn pod_spec(spec: &mut PodSpec) {
     fill(&mut spec.termination_grace_period_seconds, 30);
     fill_text(&mut spec.scheduler_name, "default-scheduler");
     service_account(spec);
+    round_up([&mut spec.overhead]);
+    if let Some(pod) = &mut spec.resources {
+        round_up([&mut pod.limits, &mut pod.requests]);
+    }
     for volume in spec.volumes.iter_mut().flatten() {
         volume::volume(volume);
     }
@@ -69,7 +74,8 @@ fn fill_container(container: &mut Container) {
     fill_text(&mut container.image_pull_policy, image::pull_policy(image));
     fill_text(&mut container.termination_message_path, "/dev/termination-log");
     fill_text(&mut container.termination_message_policy, "File");
-    fill(&mut container.resources, Default::default());
+    let resources = container.resources.get_or_insert_default();
+    round_up([&mut resources.limits, &mut resources.requests]);
     for port in container.ports.iter_mut().flatten() {
         fill_text(&mut port.protocol, "TCP");
     }

@@ -10,6 +10,35 @@ use crate::kinds::core::persistent_volume_claim;
 /// Mode 0644, which the API writes in decimal.
 const MODE: i32 = 0o644;
 
+/// Fills in the sources that a pod's volume and a PersistentVolume have in common. A macro,
+/// because the same fields have different types there.
+macro_rules! shared_source_defaults {
+    ($volume:ident) => {
+        if let Some(source) = &mut $volume.host_path {
+            fill(&mut source.type_, String::new());
+        }
+        if let Some(source) = &mut $volume.iscsi {
+            fill_text(&mut source.iscsi_interface, "default");
+        }
+        if let Some(source) = &mut $volume.rbd {
+            fill_text(&mut source.pool, "rbd");
+            fill_text(&mut source.user, "admin");
+            fill_text(&mut source.keyring, "/etc/ceph/keyring");
+        }
+        if let Some(source) = &mut $volume.azure_disk {
+            fill(&mut source.caching_mode, "ReadWrite".to_owned());
+            fill(&mut source.kind, "Shared".to_owned());
+            fill(&mut source.fs_type, "ext4".to_owned());
+            fill(&mut source.read_only, false);
+        }
+        if let Some(source) = &mut $volume.scale_io {
+            fill_text(&mut source.storage_mode, "ThinProvisioned");
+            fill_text(&mut source.fs_type, "xfs");
+        }
+    };
+}
+pub(crate) use shared_source_defaults;
+
 /// Fills in a volume; one without any source is an `emptyDir`.
 pub(super) fn volume(volume: &mut Volume) {
     // A volume with nothing but its name equals a default one of that name.
@@ -30,20 +59,10 @@ pub(super) fn volume(volume: &mut Volume) {
         fill(&mut source.default_mode, MODE);
         source.sources.iter_mut().flatten().for_each(projection);
     }
-    if let Some(source) = &mut volume.host_path {
-        fill(&mut source.type_, String::new());
-    }
+    shared_source_defaults!(volume);
     if let Some(source) = &mut volume.image {
         let policy = image::pull_policy(source.reference.as_deref().unwrap_or_default());
         fill_text(&mut source.pull_policy, policy);
-    }
-    if let Some(source) = &mut volume.iscsi {
-        fill_text(&mut source.iscsi_interface, "default");
-    }
-    if let Some(source) = &mut volume.rbd {
-        fill_text(&mut source.pool, "rbd");
-        fill_text(&mut source.user, "admin");
-        fill_text(&mut source.keyring, "/etc/ceph/keyring");
     }
     if let Some(template) =
         volume.ephemeral.as_mut().and_then(|source| source.volume_claim_template.as_mut())

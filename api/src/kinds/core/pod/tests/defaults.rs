@@ -121,3 +121,12 @@ fn volumes_are_completed() {
         ])
     );
 }
+
+#[test]
+fn a_missing_default_is_no_other_template() {
+    let spec = |disk| {
+        serde_json::from_value(json!({"volumes": [{"name": "v", "azureDisk": disk}]})).unwrap()
+    };
+    assert!(crate::pod::same_spec(&spec(json!({})), &spec(json!({"kind": "Shared"}))));
+    assert!(!crate::pod::same_spec(&spec(json!({})), &spec(json!({"kind": "Managed"}))));
+}

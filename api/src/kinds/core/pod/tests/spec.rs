@@ -38,7 +38,7 @@ fn metadata() {
             json!("Web_1"),
             &["metadata.name: Invalid: a lowercase RFC 1123 subdomain must consist of"],
         ),
-        ("/metadata/namespace", json!("a.b"), &["metadata.namespace: Invalid: a lowercase RFC 1123 label"]),
+        ("/metadata/namespace", json!("a.b"), &["metadata.namespace: Invalid: must not contain dots"]),
         ("/metadata/labels", json!({"a b": "c"}), &["metadata.labels: Invalid: name part must consist"]),
         ("/metadata/labels", json!({"a": "b c"}), &["metadata.labels: Invalid: a valid label must be"]),
         ("/metadata/annotations", json!({"-": "x"}), &["metadata.annotations: Invalid: name part"]),
@@ -364,12 +364,13 @@ fn volumes() {
             case(json!({"name": "b", "projected": {"sources": [
                 {"serviceAccountToken": {"path": "t", "expirationSeconds": 5}},
                 {"downwardAPI": {"items": [{"path": "t"}]}},
+                {"secret": {"name": "s", "items": [{"key": "k", "path": "t"}]}},
                 {},
             ]}})),
             &[
                 "spec.volumes[1].projected.sources[0].serviceAccountToken.expirationSeconds: Invalid: may not specify a duration less than 10 minutes",
                 "spec.volumes[1].projected.sources[1].downwardAPI: Required: one of fieldRef and resourceFieldRef",
-                "spec.volumes[1].projected.sources[2]: Required: must specify a projected volume source",
+                "spec.volumes[1].projected.sources[0].serviceAccountToken: Forbidden",
                 "spec.volumes[1].projected: Invalid: conflicting duplicate paths",
             ],
         ),

@@ -16,7 +16,7 @@ fn little_of_a_pod_may_change() {
                 "spec: Forbidden: pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)",
             ]),
             ("/spec/containers/0/image", json!("apache"), &[]),
-            ("/spec/containers/0/image", json!(""), &["spec.containers[0].image: Required"]),
+            ("/spec/containers/0/image", json!(""), &["spec.containers[0].image: Required", "spec: Forbidden"]),
             ("/spec/activeDeadlineSeconds", json!(10), &[]),
             ("/spec/tolerations/-", json!({"key": "l", "operator": "Exists"}), &[]),
             ("/spec/tolerations", json!([]), &["spec.tolerations: Forbidden: existing toleration can not be modified except its tolerationSeconds"]),
@@ -24,7 +24,7 @@ fn little_of_a_pod_may_change() {
             ("/spec/nodeName", json!("n"), &["spec: Forbidden: pod updates may not change fields"]),
             ("/metadata/labels", json!({"app": "other"}), &[]),
             ("/metadata/name", json!("other"), &["metadata.name: Invalid: field is immutable"]),
-            ("/metadata/annotations", json!({"kubernetes.io/config.mirror": "x"}), &["metadata.annotations[kubernetes.io/config.mirror]: Forbidden: may not add mirror pod annotation"]),
+            ("/metadata/annotations", json!({"kubernetes.io/config.mirror": "x"}), &["metadata.annotations[kubernetes.io/config.mirror]: Forbidden: may not add mirror pod annotation", "metadata.annotations[kubernetes.io/config.mirror]: Invalid"]),
         ],
     );
     POD().updates_from(
@@ -46,7 +46,7 @@ fn scheduling_gates_are_only_lifted() {
             ("/spec/nodeName", json!("n")),
         ],
         &[
-            "spec.schedulingGates[1].name: Duplicate",
+            "spec.schedulingGates[1]: Duplicate",
             "spec.nodeName: Forbidden: cannot be set until all schedulingGates have been cleared",
         ],
     );
@@ -56,7 +56,7 @@ fn scheduling_gates_are_only_lifted() {
         &[
             ("/spec/schedulingGates", json!([]), &[]),
             ("/spec/nodeSelector", json!({"disk": "ssd"}), &[]),
-            ("/spec/schedulingGates", json!([{"name": "b"}]), &["spec.schedulingGates: Forbidden: only deletion is allowed, but found new scheduling gate 'b'"]),
+            ("/spec/schedulingGates", json!([{"name": "b"}]), &["spec.schedulingGates[0].name: Forbidden: only deletion is allowed, but found new scheduling gate 'b'"]),
         ],
     );
 }
@@ -101,7 +101,7 @@ fn node_affinity_of_gated_pods_can_only_narrow() {
         Part::Main,
         &[(
             "/spec/affinity",
-            affinity(json!([])),
+            affinity(json!([{}])),
             &["spec: Forbidden: pod updates may not change fields"],
         )],
     );

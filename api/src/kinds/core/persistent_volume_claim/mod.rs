@@ -1,9 +1,10 @@
 //! PersistentVolumeClaim: a request for storage.
 
-use std::cmp::Ordering;
+pub(crate) mod data_source;
+mod update;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+
 use serde_json::Value;
 
 use crate::catalogue::subresources::status;
@@ -27,6 +28,7 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("PersistentVolumeClaim", "", "v1")],
     behaviour: &Typed::<PersistentVolumeClaim> {
         default: Some(default),
+        prepare: Some(data_source::prepare),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::STATUS },
         printer: &PRINTER,
         ..Typed::validated()
@@ -44,8 +46,13 @@ pub(crate) fn default(claim: &mut PersistentVolumeClaim) {
 /// Fills in the specification of a claim or claim template.
 pub(super) fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
     fill(&mut spec.volume_mode, "Filesystem".to_owned());
+    if let Some(amounts) = &mut spec.resources {
+        resources::round_up([&mut amounts.limits, &mut amounts.requests]);
+    }
 }
 
+/// The older form of `storageClassName`.
+const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const ACCESS_MODES: [&str; 4] =
     ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 pub(super) const VOLUME_MODES: [&str; 2] = ["Block", "Filesystem"];
@@ -55,62 +62,12 @@ impl Validate for PersistentVolumeClaim {
         claim_spec(errors, &or_default(&claim.spec), &SPEC);
     }
 
-    /// Checks an update of a PersistentVolumeClaim. A bound claim can only grow.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
-        if part == Part::Main {
-            let bound =
-                old.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
-            let (new, old) = (or_default(&new.spec), or_default(&old.spec));
-            claim_spec(errors, &new, &SPEC);
-            claim_stays(errors, &new, &old);
-            only_grows(errors, &new, &old, bound);
+        if part == Part::Status {
+            return update::status(errors, &or_default(&new.status));
         }
-    }
-}
-
-fn claim_stays(
-    errors: &mut Errors,
-    new: &PersistentVolumeClaimSpec,
-    old: &PersistentVolumeClaimSpec,
-) {
-    let mut rest = new.clone();
-    // The binder fills in the volume; nobody takes it away again.
-    if text(&old.volume_name).is_empty() {
-        rest.volume_name.clone_from(&old.volume_name);
-    }
-    if old.storage_class_name.is_none() {
-        rest.storage_class_name = None;
-    }
-    rest.resources.clone_from(&old.resources);
-    rest.volume_attributes_class_name.clone_from(&old.volume_attributes_class_name);
-    rest.volume_mode.clone_from(&old.volume_mode);
-    if rest != *old {
-        let detail = "spec is immutable after creation except resources.requests and \
-                      volumeAttributesClassName for bound claims";
-        errors.forbidden(&SPEC, detail);
-    }
-    errors.immutable(&SPEC.child("volumeMode"), &new.volume_mode, &old.volume_mode);
-}
-
-fn only_grows(
-    errors: &mut Errors,
-    new: &PersistentVolumeClaimSpec,
-    old: &PersistentVolumeClaimSpec,
-    bound: bool,
-) {
-    fn storage(spec: &PersistentVolumeClaimSpec) -> Option<&Quantity> {
-        spec.resources.as_ref()?.requests.as_ref()?.get("storage")
-    }
-    let (Some(new), Some(old)) = (storage(new), storage(old)) else { return };
-    let path = SPEC.child("resources.requests.storage");
-    match resources::compare(new, old) {
-        Some(Ordering::Less) => {
-            errors.forbidden(&path, "field can not be less than status.capacity");
-        }
-        Some(Ordering::Greater) if !bound => {
-            errors.forbidden(&path, "field is immutable until the claim is bound");
-        }
-        _ => {}
+        Self::validate(errors, new);
+        update::main(errors, new, old);
     }
 }
 
@@ -119,36 +76,28 @@ pub(crate) fn claim_spec(errors: &mut Errors, spec: &PersistentVolumeClaimSpec, 
     access_modes(errors, list(&spec.access_modes), path);
     label_selector(errors, spec.selector.as_ref(), &path.child("selector"));
     let requirements = path.child("resources");
-    let requests_path = requirements.child("requests");
+
     let none = ResourceList::new();
     let requests = spec.resources.as_ref().and_then(|set| set.requests.as_ref()).unwrap_or(&none);
     match requests.get("storage") {
-        None => errors.required(&requests_path.key("storage"), ""),
+        None => errors.required(&requirements.key("storage"), ""),
         Some(size) if !resources::is_positive(size) => {
             let detail = "must be greater than zero";
-            errors.invalid(&requests_path.key("storage"), size.0.as_str(), detail);
+            errors.invalid(&requirements.key("storage"), size.0.as_str(), detail);
         }
         Some(_) => {}
     }
-    let limit = spec.resources.as_ref().and_then(|set| set.limits.as_ref()?.get("storage"));
-    if let (Some(request), Some(limit)) = (requests.get("storage"), limit)
-        && resources::compare(request, limit) == Some(Ordering::Greater)
-    {
-        let detail = format!("must be less than or equal to storage limit of {}", limit.0);
-        errors.invalid(&requests_path, request.0.as_str(), detail);
-    }
     class_name(errors, spec.storage_class_name.as_deref(), path);
     errors.one_of(&path.child("volumeMode"), spec.volume_mode.as_deref(), &VOLUME_MODES);
-    if let Some(source) = &spec.data_source {
-        let path = path.child("dataSource");
-        for (field, value) in [("name", &source.name), ("kind", &source.kind)] {
-            errors.non_empty(value, &path.child(field));
-        }
-        if text(&source.api_group).is_empty() && source.kind != "PersistentVolumeClaim" {
-            let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
-            errors.invalid(&path, source.kind.as_str(), detail);
-        }
-    }
+    errors.portability(|errors| {
+        data_source::validate(errors, spec, path);
+        let class = text(&spec.volume_attributes_class_name);
+        errors.optional_format(
+            &path.child("volumeAttributesClassName"),
+            class,
+            names::dns1123_subdomain,
+        );
+    });
 }
 
 pub(super) fn access_modes(errors: &mut Errors, modes: &[String], path: &Path<'_>) {
@@ -159,7 +108,8 @@ pub(super) fn access_modes(errors: &mut Errors, modes: &[String], path: &Path<'_
     for mode in modes {
         errors.one_of(&path, Some(mode), &ACCESS_MODES);
     }
-    if modes.len() > 1 && modes.iter().any(|mode| mode == "ReadWriteOncePod") {
+    let is_exclusive = |mode: &String| mode == "ReadWriteOncePod";
+    if modes.iter().any(is_exclusive) && !modes.iter().all(is_exclusive) {
         let detail = "may not use ReadWriteOncePod with other access modes";
         errors.forbidden(&path, detail);
     }
@@ -213,7 +163,7 @@ pub(super) fn phase(object: &Value) -> &str {
 }
 
 pub(super) fn storage_class(object: &Value) -> &str {
-    let annotation = annotation(object, "volume.beta.kubernetes.io/storage-class");
+    let annotation = annotation(object, CLASS_ANNOTATION);
     annotation.unwrap_or_else(|| table::text_or(&object["spec"]["storageClassName"], ""))
 }
 
@@ -257,16 +207,16 @@ mod tests {
                 json!(["ReadWriteOncePod", "ReadWriteOnce"]),
                 &["spec.accessModes: Forbidden: may not use ReadWriteOncePod with other access modes"],
             ),
-            ("/spec/resources", json!({}), &["spec.resources.requests[storage]: Required"]),
+            ("/spec/resources", json!({}), &["spec.resources[storage]: Required"]),
             (
                 "/spec/resources/requests/storage",
                 json!("0"),
-                &["spec.resources.requests[storage]: Invalid: must be greater than zero"],
+                &["spec.resources[storage]: Invalid: must be greater than zero"],
             ),
             ("/spec/volumeMode", json!("x"), &["spec.volumeMode: NotSupported"]),
             ("/spec/storageClassName", json!("A"), &["spec.storageClassName: Invalid"]),
         ]);
-        let bound = [("/status", json!({"phase": "Bound"}))];
+        let bound = [("/status", json!({"phase": "Bound", "capacity": {"storage": "1Gi"}}))];
         kind.updates_from(
             &bound,
             Part::Main,

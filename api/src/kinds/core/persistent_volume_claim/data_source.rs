@@ -1,0 +1,72 @@
+//! The source of a claim's data, which `dataSource` and the newer `dataSourceRef` both show.
+
+use k8s_openapi::api::core::v1::{
+    PersistentVolumeClaim, PersistentVolumeClaimSpec, TypedLocalObjectReference,
+    TypedObjectReference,
+};
+use serde_json::Value;
+
+use crate::field::{Errors, Path, text};
+use crate::validation::names;
+
+/// Drops the sources that upstream ignores, and copies the other ones to both fields.
+pub(super) fn prepare(claim: &mut PersistentVolumeClaim) {
+    const KNOWN: [(&str, &str); 2] =
+        [("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")];
+    let Some(spec) = &mut claim.spec else { return };
+    spec.data_source_ref.take_if(|source| !text(&source.namespace).is_empty());
+    if spec.data_source_ref.is_none() {
+        spec.data_source
+            .take_if(|source| !KNOWN.contains(&(text(&source.api_group), &source.kind)));
+    }
+    mirror(spec);
+}
+
+/// The preparation for an update of `old`. A stored source is never dropped.
+pub(crate) fn on_update(old: &Value) -> fn(&mut PersistentVolumeClaim) {
+    if old["spec"]["dataSource"].is_null() && old["spec"]["dataSourceRef"].is_null() {
+        prepare
+    } else {
+        |claim| claim.spec.iter_mut().for_each(mirror)
+    }
+}
+
+/// Fills in either field from the other.
+pub(super) fn mirror(spec: &mut PersistentVolumeClaimSpec) {
+    match (spec.data_source.clone(), &spec.data_source_ref) {
+        (Some(TypedLocalObjectReference { api_group, kind, name }), None) => {
+            spec.data_source_ref =
+                Some(TypedObjectReference { api_group, kind, name, namespace: None });
+        }
+        (None, Some(source)) if text(&source.namespace).is_empty() => {
+            spec.data_source = Some(local(source))
+        }
+        _ => {}
+    }
+}
+
+pub(super) fn validate(errors: &mut Errors, spec: &PersistentVolumeClaimSpec, path: &Path<'_>) {
+    let newer = spec.data_source_ref.as_ref().map(local);
+    for (field, source) in [("dataSource", &spec.data_source), ("dataSourceRef", &newer)] {
+        let Some(source) = source else { continue };
+        let (path, group) = (path.child(field), text(&source.api_group));
+        errors.non_empty(&source.name, &path.child("name"));
+        errors.non_empty(&source.kind, &path.child("kind"));
+        errors.optional_format(&path.child("apiGroup"), group, names::dns1123_subdomain);
+        if group.is_empty() && source.kind != "PersistentVolumeClaim" {
+            let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
+            errors.invalid(&path, source.kind.as_str(), detail);
+        }
+    }
+    let Some(source) = &spec.data_source_ref else { return };
+    let namespace = text(&source.namespace);
+    errors.optional_format(&path.child("dataSourceRef.namespace"), namespace, names::dns1123_label);
+    if spec.data_source.is_some() && (spec.data_source != newer || !namespace.is_empty()) {
+        errors.invalid(path, "dataSource", "must match dataSourceRef");
+    }
+}
+
+fn local(source: &TypedObjectReference) -> TypedLocalObjectReference {
+    let TypedObjectReference { api_group, kind, name, .. } = source.clone();
+    TypedLocalObjectReference { api_group, kind, name }
+}

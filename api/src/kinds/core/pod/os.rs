@@ -1,0 +1,123 @@
+//! Rules that depend on a pod's operating system, and those of Windows options.
+
+use k8s_openapi::api::core::v1::{PodSpec, WindowsSecurityContextOptions};
+use serde_json::Value;
+
+use super::each_container;
+use crate::field::{Errors, Path, json};
+use crate::validation::names;
+
+pub(super) const NOT_ON_WINDOWS: &str = "cannot be set for a windows pod";
+
+pub(super) fn is_windows(spec: &PodSpec) -> bool {
+    spec.os.as_ref().is_some_and(|os| os.name == "windows")
+}
+
+pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+    windows_options(errors, spec, path);
+    let Some(os) = &spec.os else { return };
+    foreign_fields(errors, &os.name, &json(&spec.security_context), path);
+    each_container(spec, path, |container, path| {
+        foreign_fields(errors, &os.name, &json(&container.security_context), path);
+    });
+    for (field, set) in [
+        ("hostUsers", spec.host_users.is_some()),
+        ("hostPID", spec.host_pid == Some(true)),
+        ("hostIPC", spec.host_ipc == Some(true)),
+        ("shareProcessNamespace", spec.share_process_namespace.is_some()),
+        ("resources", spec.resources.is_some()),
+    ] {
+        if set && is_windows(spec) {
+            errors.forbidden(&path.child(field), NOT_ON_WINDOWS);
+        }
+    }
+}
+
+/// Refuses the fields of a security context that belong to the other system.
+fn foreign_fields(errors: &mut Errors, os: &str, context: &Value, owner: &Path<'_>) {
+    for (field, _) in context.as_object().into_iter().flatten() {
+        let detail = match (os, field.as_str()) {
+            ("linux", "windowsOptions") => "windows options cannot be set for a linux pod",
+            ("windows", field) if !matches!(field, "windowsOptions" | "runAsNonRoot") => {
+                NOT_ON_WINDOWS
+            }
+            _ => continue,
+        };
+        errors.forbidden(&owner.child("securityContext").child(field), detail);
+    }
+}
+
+/// Checks the Windows options. Either all containers are host processes, or none.
+fn windows_options(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
+    const FIELD: &str = "securityContext.windowsOptions";
+    let pod = spec.security_context.as_ref().and_then(|context| context.windows_options.as_ref());
+    account(errors, pod, &path.child(FIELD));
+    let of_pod = pod.and_then(|pod| pod.host_process);
+    let (mut any, mut all) = (false, true);
+    each_container(spec, path, |container, path| {
+        let path = path.child(FIELD);
+        let own = container.security_context.as_ref().and_then(|own| own.windows_options.as_ref());
+        account(errors, own, &path);
+        let on_host = own.and_then(|own| own.host_process).or(of_pod) == Some(true);
+        if let Some(pod) = of_pod.filter(|pod| *pod != on_host) {
+            let detail =
+                format!("pod hostProcess value must be identical if both are specified, was {pod}");
+            errors.invalid(&path.child("hostProcess"), on_host, detail);
+        }
+        any |= on_host;
+        all &= on_host;
+    });
+    if any && !all {
+        let detail = "If pod contains any hostProcess containers then all containers must be \
+                      HostProcess containers";
+        errors.invalid(path, "", detail);
+    }
+    if any && spec.host_network != Some(true) {
+        let detail = "hostNetwork must be true if pod contains any hostProcess containers";
+        errors.invalid(&path.child("hostNetwork"), false, detail);
+    }
+}
+
+fn account(errors: &mut Errors, options: Option<&WindowsSecurityContextOptions>, path: &Path<'_>) {
+    let Some(options) = options else { return };
+    if let Some(name) = &options.gmsa_credential_spec_name {
+        errors.format(&path.child("gmsaCredentialSpecName"), name, names::dns1123_subdomain);
+    }
+    if let Some(spec) = options.gmsa_credential_spec.as_deref()
+        && !(1..=64 * 1024).contains(&spec.len())
+    {
+        errors.invalid(
+            &path.child("gmsaCredentialSpec"),
+            spec,
+            "must have between 1 byte and 64 KiB",
+        );
+    }
+    if let Some(name) = &options.run_as_user_name {
+        errors.format(&path.child("runAsUserName"), name, user_name);
+    }
+}
+
+/// The format `USER` or `DOMAIN\USER`.
+fn user_name(name: &str) -> Vec<String> {
+    let (domain, user) =
+        name.split_once('\\').map_or((None, name), |(domain, user)| (Some(domain), user));
+    let is_domain = |domain: &str| {
+        let net_bios = (1..=15).contains(&domain.chars().count())
+            && !domain.starts_with('.')
+            && !domain.contains(|c| "/:*?\"<>|".contains(c));
+        let is_label = |label: &str| names::dns1123_label(&label.to_ascii_lowercase()).is_empty();
+        net_bios || (domain.len() < 256 && domain.split('.').all(is_label))
+    };
+    let problem = if name.contains(|c: char| c.is_ascii_control()) {
+        "cannot contain control characters"
+    } else if !domain.is_none_or(is_domain) {
+        "the domain must be a NetBIOS name, or a DNS name under 256 characters"
+    } else if user.len() > 104 || user.trim_matches(['.', ' ']).is_empty() {
+        "the user must have 1 to 104 characters, and not only periods or spaces"
+    } else if user.contains(|c| r#""/\:;|=,+*?<>@[]"#.contains(c)) {
+        r#"the user cannot contain the following characters: "/\:;|=,+*?<>@[]"#
+    } else {
+        return Vec::new();
+    };
+    vec![problem.to_owned()]
+}

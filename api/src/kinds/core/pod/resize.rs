@@ -1,0 +1,112 @@
+//! In-place resize of a Pod.
+
+use k8s_openapi::api::core::v1::{Container, PodSpec};
+
+use super::{os, pod_level, resources};
+use crate::field::{Errors, Path, list};
+
+/// Checks a resize, which changes only the CPU and memory of containers.
+pub(super) fn validate(errors: &mut Errors, new: &PodSpec, old: &PodSpec) {
+    let path = Path::root("spec");
+    let all = same_containers(errors, &new.containers, &old.containers, "containers");
+    let (new_init, old_init) = (list(&new.init_containers), list(&old.init_containers));
+    if !same_containers(errors, new_init, old_init, "initContainers") || !all {
+        return;
+    }
+    if os::is_windows(old) {
+        return errors.forbidden(&Path::root(""), "windows pods cannot be resized");
+    }
+    if pod_level::is_set(old) {
+        return errors
+            .forbidden(&Path::root(""), "pods with pod-level resources cannot be resized");
+    }
+    let mut rest = new.clone();
+    let new_init = rest.init_containers.as_deref_mut().unwrap_or_default();
+    for (new, old) in new_init.iter_mut().zip(old_init) {
+        if old.restart_policy.as_deref() == Some("Always") {
+            kept(errors, new, old, &path);
+            restore_resizable(new, old);
+        } else if new != old {
+            let detail = "resources for non-sidecar init containers are immutable";
+            errors.forbidden(&path, detail);
+            new.clone_from(old);
+        }
+    }
+    for (new, old) in rest.containers.iter_mut().zip(&old.containers) {
+        kept(errors, new, old, &path);
+        restore_resizable(new, old);
+    }
+    rest.resources.clone_from(&old.resources);
+    if rest != *old {
+        errors.forbidden(&path, "only cpu and memory resources are mutable");
+    }
+    if resources::qos_class(new) != resources::qos_class(old) {
+        let class = resources::qos_class(new);
+        errors.invalid(&path, class, "Pod QOS Class may not change as a result of resizing");
+    }
+}
+
+/// Whether a resize names the containers of the pod.
+fn same_containers(errors: &mut Errors, new: &[Container], old: &[Container], what: &str) -> bool {
+    let spec = Path::root("spec");
+    let path = spec.child(what);
+    if new.len() != old.len() {
+        errors.forbidden(&path, format!("{what} may not be added or removed on resize"));
+        return false;
+    }
+    let mut same = true;
+    for (index, (new, old)) in new.iter().zip(old).enumerate() {
+        if new.name != old.name {
+            let detail = format!("{what} may not be renamed or reordered on resize");
+            errors.forbidden(&path.index(index).child("name"), detail);
+            same = false;
+        }
+    }
+    same
+}
+
+/// Refuses to remove requests and limits. They can be changed and added, but not
+/// every runtime can remove a limit.
+fn kept(errors: &mut Errors, new: &Container, old: &Container, path: &Path<'_>) {
+    let none = Default::default();
+    let new = new.resources.as_ref().unwrap_or(&none);
+    let old = old.resources.as_ref().unwrap_or(&none);
+    let lists = [("limits", &new.limits, &old.limits), ("requests", &new.requests, &old.requests)];
+    for (what, new, old) in lists {
+        let gone = old.iter().flat_map(|old| old.keys()).any(|name| {
+            matches!(name.as_str(), "cpu" | "memory")
+                && new.as_ref().is_none_or(|new| !new.contains_key(name))
+        });
+        if gone {
+            errors.forbidden(path, format!("resource {what} cannot be removed"));
+        }
+    }
+}
+
+fn restore_resizable(new: &mut Container, old: &Container) {
+    let Some(resources) = &mut new.resources else {
+        new.resources.clone_from(&old.resources);
+        return;
+    };
+    let none = Default::default();
+    let old = old.resources.as_ref().unwrap_or(&none);
+    for (new, old) in
+        [(&mut resources.limits, &old.limits), (&mut resources.requests, &old.requests)]
+    {
+        for name in ["cpu", "memory"] {
+            match old.as_ref().and_then(|old| old.get(name)) {
+                Some(quantity) => {
+                    new.get_or_insert_default().insert(name.to_owned(), quantity.clone());
+                }
+                None => {
+                    if let Some(new) = new {
+                        new.remove(name);
+                    }
+                }
+            }
+        }
+        if old.is_none() && new.as_ref().is_some_and(|new| new.is_empty()) {
+            *new = None;
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Status of a Pod: defaults, the fields that an update keeps, and validation.
+
+use std::collections::{HashMap, HashSet};
+
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, PodIP, PodSpec, PodStatus};
+use serde_json::Value;
+
+use super::os;
+use crate::field::{Errors, Path, STATUS, json, list, text};
+use crate::untyped::{Place as _, items};
+use crate::validation::names;
+
+/// Makes `podIP` the first of `podIPs`. If they disagree, the older field wins.
+pub(super) fn default(status: &mut PodStatus) {
+    let first = list(&status.pod_ips).first().map(|first| first.ip.as_str());
+    match text(&status.pod_ip) {
+        "" => status.pod_ip = first.map(str::to_owned),
+        ip if first != Some(ip) => status.pod_ips = Some(vec![PodIP { ip: ip.to_owned() }]),
+        _ => {}
+    }
+}
+
+/// Keeps the QoS class and observed generations if an update leaves them out.
+pub(crate) fn prepare(new: &mut Value, old: &Value) {
+    let keep = |new: &mut Value, old: &Value, field: &str| {
+        if let (None, Some(value)) = (new.get(field), old.get(field)) {
+            new.put(&[field], value.clone());
+        }
+    };
+    let (new, old) = (new.place(&["status"]), &old["status"]);
+    keep(new, old, "qosClass");
+    keep(new, old, "observedGeneration");
+    let known: HashMap<_, _> =
+        items(&old["conditions"]).iter().map(|one| (&one["type"], one)).collect();
+    for condition in new.get_mut("conditions").and_then(Value::as_array_mut).into_iter().flatten() {
+        if let Some(old) = known.get(&condition["type"]).copied() {
+            keep(condition, old, "observedGeneration");
+        }
+    }
+    // These belong to features that are off upstream, and no component reads them.
+    for field in ["extendedResourceClaimStatus", "allocatedResources", "resources"] {
+        if let (Some(new), None) = (new.as_object_mut(), old.get(field)) {
+            new.remove(field);
+        }
+    }
+    for field in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
+        let statuses = new.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten();
+        for status in statuses.filter_map(Value::as_object_mut) {
+            status.remove("allocatedResourcesStatus");
+        }
+    }
+}
+
+pub(super) fn validate(errors: &mut Errors, new: &PodStatus, old: &PodStatus, spec: &PodSpec) {
+    errors.non_negative(&STATUS.child("observedGeneration"), new.observed_generation.unwrap_or(0));
+    let conditions = STATUS.child("conditions");
+    for (index, condition) in list(&new.conditions).iter().enumerate() {
+        let path = conditions.index(index);
+        errors.format(&path.child("Type"), &condition.type_, names::qualified_name);
+        errors.non_negative(
+            &path.child("observedGeneration"),
+            condition.observed_generation.unwrap_or(0),
+        );
+    }
+    let nominated = text(&new.nominated_node_name);
+    if !nominated.is_empty() && nominated != text(&old.nominated_node_name) {
+        let path = STATUS.child("nominatedNodeName");
+        errors.format(&path, nominated, names::dns1123_subdomain);
+        if !text(&spec.node_name).is_empty() {
+            errors.forbidden(&path, "may not be set on pods that are already bound to a node");
+        }
+    }
+    if old.qos_class.is_some() {
+        errors.immutable(&STATUS.child("qosClass"), &new.qos_class, &old.qos_class);
+    }
+    addresses(errors, new);
+    claims(errors, new, spec);
+    let policy = text(&spec.restart_policy);
+    for (field, new, old, containers, policy) in [
+        (
+            "containerStatuses",
+            &new.container_statuses,
+            &old.container_statuses,
+            &spec.containers[..],
+            policy,
+        ),
+        (
+            "initContainerStatuses",
+            &new.init_container_statuses,
+            &old.init_container_statuses,
+            list(&spec.init_containers),
+            policy,
+        ),
+        (
+            "ephemeralContainerStatuses",
+            &new.ephemeral_container_statuses,
+            &old.ephemeral_container_statuses,
+            &[],
+            "Never",
+        ),
+    ] {
+        stays_terminated(errors, list(new), list(old), containers, policy, &STATUS.child(field));
+        users(errors, list(new), spec, &STATUS.child(field));
+    }
+}
+
+fn addresses(errors: &mut Errors, status: &PodStatus) {
+    let of_pod: Vec<&str> = list(&status.pod_ips).iter().map(|one| one.ip.as_str()).collect();
+    let of_host: Vec<&str> = list(&status.host_ips).iter().map(|one| one.ip.as_str()).collect();
+    if let Some(first) = of_host.first().filter(|first| **first != text(&status.host_ip)) {
+        errors.invalid(&STATUS.child("hostIPs[0].ip"), *first, "must be equal to `hostIP`");
+    }
+    for (field, ips) in [("podIPs", of_pod), ("hostIPs", of_host)] {
+        let path = STATUS.child(field);
+        for (index, ip) in ips.iter().enumerate() {
+            errors.format(&path.index(index), ip, names::ip);
+        }
+        if !names::one_per_family(&ips) {
+            errors.invalid(&path, json(&ips), "may specify no more than one IP for each IP family");
+        }
+    }
+}
+
+fn claims(errors: &mut Errors, status: &PodStatus, spec: &PodSpec) {
+    let known: HashSet<_> = list(&spec.resource_claims).iter().map(|claim| &claim.name).collect();
+    let (path, mut seen) = (STATUS.child("resourceClaimStatuses"), HashSet::new());
+    for (index, claim) in list(&status.resource_claim_statuses).iter().enumerate() {
+        let path = path.index(index);
+        let path = path.child("name");
+        if !known.contains(&claim.name) {
+            let detail = "must match the name of an entry in `spec.resourceClaims`";
+            errors.invalid(&path, claim.name.as_str(), detail);
+        }
+        if !seen.insert(&claim.name) {
+            errors.duplicate(&path, claim.name.as_str());
+        }
+        if let Some(name) = &claim.resource_claim_name {
+            errors.format(&path, name, names::dns1123_subdomain);
+        }
+    }
+}
+
+/// Checks the users of containers. Upstream ends the range at 2^31, but an image may name
+/// any id of Linux, and its pod still needs a status.
+fn users(errors: &mut Errors, statuses: &[ContainerStatus], spec: &PodSpec, path: &Path<'_>) {
+    for (index, status) in statuses.iter().enumerate() {
+        let Some(user) = status.user.as_ref().and_then(|user| user.linux.as_ref()) else {
+            continue;
+        };
+        let path = path.index(index);
+        let path = path.child("user.linux");
+        if os::is_windows(spec) {
+            errors.forbidden(&path, os::NOT_ON_WINDOWS);
+        }
+        let groups = list(&user.supplemental_groups).iter().map(|id| ("supplementalGroups", *id));
+        for (field, id) in [("uid", user.uid), ("gid", user.gid)].into_iter().chain(groups) {
+            errors.in_range(&path.child(field), id, 0, u32::MAX.into());
+        }
+    }
+}
+
+/// Refuses to restart containers that have terminated for good.
+fn stays_terminated(
+    errors: &mut Errors,
+    new: &[ContainerStatus],
+    old: &[ContainerStatus],
+    containers: &[Container],
+    pod_policy: &str,
+    path: &Path<'_>,
+) {
+    let containers: HashMap<&str, &Container> =
+        containers.iter().map(|container| (container.name.as_str(), container)).collect();
+    let living =
+        new.iter().filter(|new| new.state.as_ref().is_none_or(|state| state.terminated.is_none()));
+    let living: HashSet<&str> = living.map(|new| new.name.as_str()).collect();
+    for (index, old) in old.iter().enumerate() {
+        let ended = old.state.as_ref().and_then(|state| state.terminated.as_ref());
+        let Some(ended) = ended else { continue };
+        let own = containers.get(old.name.as_str());
+        let has_rules = own.is_some_and(|own| !list(&own.restart_policy_rules).is_empty());
+        let policy = own.and_then(|own| own.restart_policy.as_deref()).unwrap_or(pod_policy);
+        if has_rules || policy == "Always" || (policy == "OnFailure" && ended.exit_code != 0) {
+            continue;
+        }
+        if living.contains(old.name.as_str()) {
+            let detail = "may not be transitioned to non-terminated state";
+            errors.forbidden(&path.index(index).child("state"), detail);
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Rules of cloud and network volume sources, as one table for pods and PersistentVolumes.
+//!
+//! The two use different Rust types with nearly the same fields, so the rules read JSON.
+
+use serde_json::Value;
+
+use self::Rule::{Byte, Check, Formatted, OneOf, Required, Secret};
+use super::pod::security::descending_path;
+use crate::field::{Errors, Format, Path};
+use crate::untyped::{items, text};
+use crate::validation::names::{dns1123_label, dns1123_subdomain};
+
+enum Rule {
+    /// These texts or lists may not be empty.
+    Required(&'static [&'static str]),
+    /// A number from 0 to 255.
+    Byte(&'static str),
+    /// The format of a text, if it is set.
+    Formatted(&'static str, Format),
+    OneOf(&'static str, &'static [&'static str]),
+    /// A reference to a Secret, if it is set.
+    Secret(&'static str),
+    Check(fn(&mut Errors, &Value, &Path<'_>)),
+}
+
+const SOURCES: &[(&str, &[Rule])] = &[
+    ("awsElasticBlockStore", &[Required(&["volumeID"]), Byte("partition")]),
+    (
+        "azureDisk",
+        &[
+            Required(&["diskName", "diskURI"]),
+            OneOf("cachingMode", &["None", "ReadOnly", "ReadWrite"]),
+            OneOf("kind", &["Dedicated", "Managed", "Shared"]),
+            Check(azure_disk),
+        ],
+    ),
+    (
+        "azureFile",
+        &[Required(&["secretName", "shareName"]), Formatted("secretNamespace", not_empty)],
+    ),
+    ("cephfs", &[Required(&["monitors"])]),
+    ("cinder", &[Required(&["volumeID"]), Secret("secretRef")]),
+    (
+        "csi",
+        &[
+            Secret("controllerExpandSecretRef"),
+            Secret("controllerPublishSecretRef"),
+            Secret("nodeExpandSecretRef"),
+            Secret("nodePublishSecretRef"),
+        ],
+    ),
+    ("fc", &[Check(fibre_channel)]),
+    ("flexVolume", &[Required(&["driver"]), Check(flex_options)]),
+    ("flocker", &[Check(flocker)]),
+    ("gcePersistentDisk", &[Required(&["pdName"]), Byte("partition")]),
+    ("gitRepo", &[Required(&["repository"]), Check(git_directory)]),
+    (
+        "glusterfs",
+        &[Required(&["endpoints", "path"]), Formatted("endpointsNamespace", dns1123_label)],
+    ),
+    (
+        "iscsi",
+        &[
+            Required(&["targetPortal", "iqn"]),
+            Byte("lun"),
+            Formatted("iqn", iscsi_name),
+            Formatted("initiatorName", iscsi_name),
+            Check(chap),
+        ],
+    ),
+    ("photonPersistentDisk", &[Required(&["pdID"])]),
+    ("portworxVolume", &[Required(&["volumeID"])]),
+    ("quobyte", &[Required(&["registry", "volume"]), Check(quobyte)]),
+    ("rbd", &[Required(&["monitors", "image"])]),
+    ("scaleIO", &[Required(&["gateway", "system", "volumeName"])]),
+    (
+        "storageos",
+        &[
+            Required(&["volumeName"]),
+            Formatted("volumeName", dns1123_label),
+            Formatted("volumeNamespace", dns1123_label),
+            Secret("secretRef"),
+        ],
+    ),
+    ("vsphereVolume", &[Required(&["volumePath"])]),
+];
+
+pub(super) fn is_remote(kind: &str) -> bool {
+    !rules(kind).is_empty()
+}
+
+/// Checks the `source` in the field `kind` of the volume `name` at `path`.
+pub(super) fn validate(
+    errors: &mut Errors,
+    kind: &str,
+    source: &Value,
+    name: &str,
+    path: &Path<'_>,
+) {
+    let path = path.child(kind);
+    for rule in rules(kind) {
+        match *rule {
+            Required(fields) => {
+                for field in fields.iter().filter(|field| is_empty(&source[field])) {
+                    errors.required(&path.child(field), "");
+                }
+            }
+            Byte(field) => {
+                errors.in_range(&path.child(field), source[field].as_i64().unwrap_or(0), 0, 255)
+            }
+            Formatted(field, rule) => {
+                if let Some(value) = source[field].as_str() {
+                    errors.format(&path.child(field), value, rule);
+                }
+            }
+            OneOf(field, values) => {
+                errors.one_of(&path.child(field), source[field].as_str(), values)
+            }
+            Secret(field) => secret(
+                errors,
+                kind,
+                &source[field],
+                ("name", dns1123_subdomain),
+                &path.child(field),
+            ),
+            Check(check) => check(errors, source, &path),
+        }
+    }
+    let portal = text(&source["targetPortal"]);
+    if source.get("initiatorName").is_some() && name.len() + portal.len() >= 64 {
+        let detail = "must be under 64 characters with the volume's name if initiatorName is set";
+        errors.invalid(&path.child("targetPortal"), portal, detail);
+    }
+}
+
+/// Checks that a PersistentVolume, which has no namespace, names those of its Secrets.
+pub(super) fn secret_namespaces(errors: &mut Errors, kind: &str, source: &Value, path: &Path<'_>) {
+    let path = path.child(kind);
+    for rule in rules(kind) {
+        if let Secret(field) = rule {
+            secret(errors, kind, &source[field], ("namespace", dns1123_label), &path.child(field));
+        }
+    }
+}
+
+fn rules(kind: &str) -> &'static [Rule] {
+    SOURCES.iter().find(|(name, _)| *name == kind).map_or(&[], |(_, rules)| rules)
+}
+
+fn is_empty(value: &Value) -> bool {
+    text(value).is_empty() && items(value).is_empty()
+}
+
+/// Checks one part of a reference to a Secret. Only CSI asks for its format.
+fn secret(
+    errors: &mut Errors,
+    kind: &str,
+    reference: &Value,
+    (part, rule): (&str, Format),
+    path: &Path<'_>,
+) {
+    match kind {
+        _ if reference.is_null() => {}
+        "csi" => errors.required_format(&path.child(part), text(&reference[part]), rule),
+        _ => errors.non_empty(text(&reference[part]), &path.child(part)),
+    }
+}
+
+fn not_empty(value: &str) -> Vec<String> {
+    Vec::from_iter(value.is_empty().then(|| "must not be empty".to_owned()))
+}
+
+fn azure_disk(errors: &mut Errors, disk: &Value, path: &Path<'_>) {
+    let start = if disk["kind"] == "Managed" { "/subscriptions/" } else { "https://" };
+    let uri = text(&disk["diskURI"]);
+    if !uri.starts_with(start) {
+        errors.not_supported(&path.child("diskURI"), uri, &[&format!("{start}...")]);
+    }
+}
+
+fn fibre_channel(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+    let has_targets = !is_empty(&source["targetWWNs"]);
+    if has_targets != is_empty(&source["wwids"]) {
+        errors.required(
+            &path.child("targetWWNs"),
+            "must specify either targetWWNs or wwids, but not both",
+        );
+    }
+    match source["lun"].as_i64() {
+        _ if !has_targets => {}
+        Some(lun) => errors.in_range(&path.child("lun"), lun, 0, 255),
+        None => errors.required(&path.child("lun"), "lun is required if targetWWNs is specified"),
+    }
+}
+
+fn flex_options(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+    for (key, _) in source["options"].as_object().into_iter().flatten() {
+        let domain = format!(".{}", key.split('/').next().unwrap_or_default().to_lowercase());
+        if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
+            let detail = "kubernetes.io and k8s.io namespaces are reserved";
+            errors.invalid(&path.child("options").key(key), key.as_str(), detail);
+        }
+    }
+}
+
+fn flocker(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+    let name = text(&source["datasetName"]);
+    if name.is_empty() == is_empty(&source["datasetUUID"]) {
+        errors.required(path, "exactly one of datasetName and datasetUUID is required");
+    }
+    if name.contains('/') {
+        errors.invalid(&path.child("datasetName"), name, "must not contain '/'");
+    }
+}
+
+fn git_directory(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+    descending_path(errors, text(&source["directory"]), &path.child("directory"));
+}
+
+fn chap(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+    let authenticates = source["chapAuthDiscovery"] == true || source["chapAuthSession"] == true;
+    if authenticates && source["secretRef"].is_null() {
+        errors.required(&path.child("secretRef"), "");
+    }
+}
+
+/// The format `iqn.2001-04.com.example:disk`, or an EUI or NAA identifier.
+fn iscsi_name(name: &str) -> Vec<String> {
+    let is_id = |id: &str, length| {
+        id.len() == length && id.bytes().all(|byte| byte.is_ascii_alphanumeric())
+    };
+    let is_qualified = |rest: &str| {
+        let (date, rest) = rest.split_once('.')?;
+        let (authority, own) = rest.split_once(':')?;
+        Some(
+            date.replace(|c: char| c.is_ascii_digit(), "0") == "0000-00"
+                && !authority.is_empty()
+                && authority.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c))
+                && !own.is_empty()
+                && !own.contains(|c: char| c.is_ascii_whitespace() || ",;*&$|".contains(c)),
+        )
+    };
+    match name.split_once('.') {
+        Some(("iqn", rest)) if is_qualified(rest) == Some(true) => Vec::new(),
+        Some(("eui", id)) if is_id(id, 16) => Vec::new(),
+        Some(("naa", id)) if is_id(id, 32) => Vec::new(),
+        _ => vec!["must be valid format starting with iqn, eui, or naa".to_owned()],
+    }
+}
+
+fn quobyte(errors: &mut Errors, source: &Value, path: &Path<'_>) {
+    let is_host = |host: &str| {
+        !host.contains([':', '[', ']']) || (host.starts_with('[') && host.ends_with(']'))
+    };
+    let is_pair = |pair: &str| pair.rsplit_once(':').is_some_and(|(host, _)| is_host(host));
+    let registry = text(&source["registry"]);
+    if !registry.is_empty() && !registry.split(',').all(is_pair) {
+        let detail = "must be a host:port pair or multiple pairs separated by commas";
+        errors.invalid(&path.child("registry"), registry, detail);
+    }
+    if text(&source["tenant"]).len() > 64 {
+        errors.too_long(&path.child("tenant"), 64);
+    }
+}

@@ -1,0 +1,53 @@
+//! Runs the writes of `verdicts.yaml` through defaults, preparation and validation.
+//!
+//! A case is a `create`, `update` or `status`. It is accepted and `has` values at JSON
+//! pointers, or is `refused` at a field with the given ending. `portability` is a refusal
+//! that spares objects from stored templates.
+
+use serde::Deserialize as _;
+use serde_json::{Value, json};
+
+use crate::catalogue::{Part, find_kind};
+use crate::untyped::{items, text};
+
+#[test]
+fn writes_get_upstreams_verdicts() {
+    for document in serde_yaml::Deserializer::from_str(include_str!("verdicts.yaml")) {
+        let table = Value::deserialize(document).unwrap();
+        items(&table["cases"]).iter().for_each(|case| check(&table["object"], case));
+    }
+}
+
+fn check(object: &Value, case: &Value) {
+    let kind = find_kind("", "v1", text(&object["kind"])).unwrap();
+    let patched = |object: &Value, patch: &Value| {
+        let mut object = object.clone();
+        json_patch::merge(&mut object, patch);
+        assert_eq!(kind.decode(&mut object), Ok(Vec::new()), "{case}");
+        kind.behaviour.default(&mut object);
+        object
+    };
+    let mut object = object.clone();
+    object["metadata"] = json!({"name": "x", "namespace": kind.namespaced.then_some("dev")});
+    object = patched(&object, case.get("create").unwrap_or(&json!({})));
+    kind.behaviour.prepare_create(&mut object);
+    let mut errors = kind.behaviour.validate_create(&object);
+    let is_spared = errors.is_empty() || case.get("portability").is_some();
+    assert_eq!(kind.validate_derived(&object).is_empty(), is_spared, "{case}: {errors:?}");
+    for (verb, part) in [("update", Part::Main), ("status", Part::Status)] {
+        let Some(patch) = case.get(verb) else { continue };
+        let old = object;
+        object = patched(&old, patch);
+        kind.behaviour.prepare_update(&mut object, &old, part);
+        errors = kind.behaviour.validate_update(&object, &old, part);
+    }
+    match case["refused"].as_str().or(case["portability"].as_str()) {
+        Some(field) => {
+            assert!(errors.iter().any(|one| one.field.ends_with(field)), "{case}: {errors:?}")
+        }
+        None => assert_eq!(errors, [], "{case}"),
+    }
+    for (pointer, value) in case["has"].as_object().into_iter().flatten() {
+        assert_eq!(object.pointer(pointer).unwrap_or(&Value::Null), value, "{case}");
+    }
+}
