@@ -69,7 +69,7 @@ def go_fields() -> tuple[Table, Table]:
         skiff[f"{owner}.{name.rstrip('!')}"] = {"pointer": shape.startswith("*"), "number": None}
     for owner, (number, *names) in rows_of("apiserver/src/protobuf/fields.txt"):
         for name in names:
-            skiff[f"{owner}.{name.rstrip('!')}"]["number"] = int(number)
+            skiff.get(f"{owner}.{name.rstrip('!')}", {})["number"] = int(number)
 
     known = {name.rpartition(".")[0] for name in skiff}
     program, upstream = go_types.Program(Path(shutil.which("kube-apiserver") or "")), {}
