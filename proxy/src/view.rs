@@ -144,7 +144,7 @@ pub struct Endpoint {
     pub terminating: bool,
     /// The node it runs on.
     pub node: Option<String>,
-    /// Its host name within a headless service.
+    /// Its host name within its service.
     pub hostname: Option<String>,
     /// Its topology hints; boxed, because most endpoints have none.
     pub hints: Option<Box<Hints>>,
@@ -176,7 +176,7 @@ pub struct View {
     owners: BTreeMap<ObjectName, ObjectName>,
     /// The services at each cluster IP, for reverse lookups.
     by_cluster_ip: BTreeMap<IpAddr, ObjectName>,
-    /// The headless services with an endpoint at each address.
+    /// The services with an endpoint at each address.
     by_endpoint_ip: BTreeMap<IpAddr, BTreeMap<ObjectName, u32>>,
     /// Number of services by namespace.
     namespaces: BTreeMap<String, u32>,

@@ -25,9 +25,11 @@ use hickory_server::Server;
 use hickory_server::net::runtime::Time;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
+use rand::seq::SliceRandom;
 use skiff_client::chain;
 use skiff_hostnet::local;
 use skiff_ip::Family;
+use skiff_panics::{Work, guard};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
@@ -162,7 +164,10 @@ impl Handler {
             let _ = timeout_at(self.grace_ends, listed.wait_for(|listed| *listed)).await;
         }
         match look_up() {
-            Answer::Records { answers, additionals } => {
+            Answer::Records { mut answers, additionals } => {
+                // Most clients take the first address. Aliases stay in front of them.
+                let first = answers.partition_point(|record| !record.record_type().is_ip_addr());
+                answers[first..].shuffle(&mut rand::rng());
                 Reply { authoritative: true, answers, additionals, ..Reply::default() }
             }
             Answer::NoData => self.negative(ResponseCode::NoError),
@@ -193,7 +198,9 @@ impl RequestHandler for Handler {
         let reply = match request.request_info() {
             Ok(info) if info.query.query_class() == DNSClass::IN => {
                 let name: Name = info.query.original().name().clone();
-                self.respond(request.src().ip(), &name, info.query.query_type()).await
+                let reply = self.respond(request.src().ip(), &name, info.query.query_type());
+                let reply = guard(Work::Request, || format!("DNS query for {name}"), reply).await;
+                reply.unwrap_or_else(|_| Reply::failure(ResponseCode::ServFail))
             }
             Ok(_) => Reply::failure(ResponseCode::Refused),
             Err(err) => {

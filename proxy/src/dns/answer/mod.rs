@@ -1,9 +1,11 @@
-//! Resolves names of the cluster, by the Kubernetes DNS specification 1.1.0.
+//! Resolves names of the cluster as CoreDNS does, which answers more than the Kubernetes
+//! DNS specification 1.1.0 requires.
 //!
 //! ```text
 //! web.shop.svc.cluster.local              A    cluster IP, or every ready endpoint
+//! web.shop.svc.cluster.local              SRV  all ports
 //! _http._tcp.web.shop.svc.cluster.local   SRV  the port, and the name above
-//! web-0.web.shop.svc.cluster.local        A    one endpoint of a headless service
+//! web-0.web.shop.svc.cluster.local        A    one endpoint
 //! 10-244-1-5.shop.pod.cluster.local       A    that address
 //! 7.0.96.10.in-addr.arpa                  PTR  web.shop.svc.cluster.local
 //! dns-version.cluster.local               TXT  1.1.0
@@ -16,7 +18,7 @@
 //! and continue after the second. Names in the cluster's domain and addresses of the
 //! cluster are never forwarded.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
@@ -70,8 +72,10 @@ impl Zone {
         Name::from_ascii(text).unwrap_or_default()
     }
 
-    fn service_name(&self, service: &ObjectName) -> Name {
-        self.name(&format!("{}.{}.svc", service.name, service.namespace))
+    /// The name of a Service, or of one of its hosts.
+    fn service_name(&self, host: Option<&str>, service: &ObjectName) -> Name {
+        let host = host.map(|host| format!("{host}.")).unwrap_or_default();
+        self.name(&format!("{host}{}.{}.svc", service.name, service.namespace))
     }
 }
 
@@ -150,26 +154,33 @@ fn answer_service(
     let Some(service) = &entry.service else { return Answer::NoName };
     if let Some(target) = &service.external_name {
         return match below {
-            [] => answer_alias(name, target, kind, zone, view),
+            [] if target.parse::<IpAddr>().is_err() => answer_alias(name, target, kind, zone, view),
             _ => Answer::NoName,
         };
     }
-    match below {
-        [] => addresses_answer(name, kind, service_addresses(entry, service)),
-        [port, protocol] if port.starts_with('_') && protocol.starts_with('_') => {
-            answer_port(name, (&port[1..], &protocol[1..]), at, (entry, service), kind, zone)
+    let targets = match below {
+        [] => targets_of(entry, service),
+        [host] => endpoint_targets(entry, service)
+            .filter(|target| target.host.as_deref() == Some(host))
+            .collect(),
+        [port, protocol] => {
+            // The underscores are optional, and one alone matches everything.
+            let fits = |label: &str, name: &str| {
+                label == "_" || label.strip_prefix('_').unwrap_or(label) == name
+            };
+            let mut targets = targets_of(entry, service);
+            targets.retain_mut(|target| {
+                target.ports.retain(|own| fits(port, own.0) && fits(protocol, own.1.as_str()));
+                !target.ports.is_empty()
+            });
+            targets
         }
-        ["_tcp" | "_udp" | "_sctp"] => Answer::NoData,
-        [host] if service.headless => {
-            let named =
-                ready_endpoints(entry, service).filter(|e| host_of(e).as_deref() == Some(*host));
-            let addresses: Vec<_> = named.flat_map(|e| e.addresses.clone()).collect();
-            match addresses.is_empty() {
-                true => Answer::NoName,
-                false => addresses_answer(name, kind, addresses),
-            }
-        }
-        _ => Answer::NoName,
+        _ => Vec::new(),
+    };
+    match kind {
+        _ if targets.is_empty() => Answer::NoName,
+        RecordType::SRV => ports_answer(name, at, &targets, zone),
+        _ => addresses_answer(name, kind, targets.iter().map(|target| target.ip).collect()),
     }
 }
 
@@ -181,6 +192,9 @@ fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: 
     let mut records = vec![record(name, RData::CNAME(CNAME(target.clone())))];
     if kind == RecordType::CNAME {
         return Answer::Records { answers: records, additionals: Vec::new() };
+    }
+    if !kind.is_ip_addr() {
+        return Answer::NoData;
     }
     for _ in 0..MAX_ALIASES {
         let text = target.to_ascii().trim_end_matches('.').to_ascii_lowercase();
@@ -199,7 +213,7 @@ fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: 
                     Answer::Records { answers: records, additionals }
                 }
                 // The alias exists, whatever its target is.
-                _ => Answer::Records { answers: records, additionals: Vec::new() },
+                _ => Answer::NoData,
             };
         };
         let Ok(next) = absolute(&next) else { break };
@@ -210,72 +224,39 @@ fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: 
     Answer::NoData
 }
 
-/// SRV records for a named port.
-fn answer_port(
-    name: &Name,
-    (port_name, protocol): (&str, &str),
-    at: &ObjectName,
-    (entry, service): (&Entry, &Service),
-    kind: RecordType,
-    zone: &Zone,
-) -> Answer {
-    let is_asked = |name: &str, proto: Protocol| {
-        name == port_name && !name.is_empty() && proto.as_str() == protocol
-    };
-    let mut targets: Vec<(u16, Name, Vec<IpAddr>)> = Vec::new();
-    // A pod with a host name is one target, but has an endpoint for each family.
-    let mut places = BTreeMap::new();
-    if service.headless {
-        for slice in entry.slices.values() {
-            let port = slice.ports.iter().find(|((name, proto), _)| is_asked(name, *proto));
-            let Some((_, number)) = port else { continue };
-            for endpoint in slice.endpoints.iter().filter(|e| is_published(e, service)) {
-                let Some(host) = host_of(endpoint) else { continue };
-                let target = zone.name(&format!("{host}.{}.{}.svc", at.name, at.namespace));
-                let place = *places.entry((*number, host)).or_insert(targets.len());
-                match targets.get_mut(place) {
-                    Some((_, _, addresses)) => addresses.extend(&endpoint.addresses),
-                    None => targets.push((*number, target, endpoint.addresses.clone())),
-                }
+/// An SRV record for each host and port, and the addresses of the hosts.
+fn ports_answer(name: &Name, at: &ObjectName, targets: &[Target<'_>], zone: &Zone) -> Answer {
+    let count: usize = targets.iter().map(|target| target.ports.len().max(1)).sum();
+    let weight = u16::try_from(100 / count).unwrap_or(0).max(1);
+    let (mut answers, mut additionals) = (Vec::new(), Vec::new());
+    // A pod with a host name has an endpoint for each family, and may be in several slices.
+    let (mut seen_ports, mut seen_ips) = (BTreeSet::new(), BTreeSet::new());
+    for Target { host, ip, ports } in targets {
+        let full = zone.service_name(host.as_deref(), at);
+        for (_, _, port) in ports {
+            if seen_ports.insert((host, port)) {
+                answers.push(record(name, RData::SRV(SRV::new(0, weight, *port, full.clone()))));
+            }
+            if seen_ips.insert((host, ip)) {
+                additionals.push(record(&full, address_data(*ip)));
             }
         }
-    } else {
-        let port = service.ports.iter().find(|port| is_asked(&port.name, port.protocol));
-        let addresses = service_addresses(entry, service);
-        targets.extend(port.map(|port| (port.port, zone.service_name(at), addresses)));
     }
-    if targets.is_empty() {
-        return Answer::NoName;
-    }
-    if kind != RecordType::SRV {
-        return Answer::NoData;
-    }
-    let weight = u16::try_from(100 / targets.len()).unwrap_or(0).max(1);
-    let mut answers = Vec::new();
-    let mut additionals = Vec::new();
-    for (port, target, addresses) in targets {
-        additionals.extend(addresses.into_iter().map(|ip| record(&target, address_data(ip))));
-        answers.push(record(name, RData::SRV(SRV::new(0, weight, port, target))));
-    }
-    Answer::Records { answers, additionals }
+    if answers.is_empty() { Answer::NoData } else { Answer::Records { answers, additionals } }
 }
 
 /// PTR records: the Service at a cluster IP, or the names of an endpoint.
 fn answer_reverse(name: &Name, ip: IpAddr, kind: RecordType, zone: &Zone, view: &View) -> Answer {
-    let mut names = Vec::new();
-    if let Some(service) = view.at_cluster_ip(ip) {
-        names.push(zone.service_name(service));
-    }
-    for at in view.at_endpoint_ip(ip) {
-        let Some(entry) = view.entry(at) else { continue };
-        let Some(service) = entry.service.as_ref().filter(|service| service.headless) else {
-            continue;
-        };
-        let here = |e: &&Endpoint| e.addresses.contains(&ip);
-        let hosts = ready_endpoints(entry, service).filter(here).filter_map(host_of);
-        let full = |host| zone.name(&format!("{host}.{}.{}.svc", at.name, at.namespace));
-        names.extend(hosts.map(full));
-    }
+    let of_endpoints = |at| {
+        let entry = view.entry(at)?;
+        let here =
+            endpoint_targets(entry, entry.service.as_ref()?).filter(|target| target.ip == ip);
+        Some(here.map(|target| zone.service_name(target.host.as_deref(), at)))
+    };
+    let names: BTreeSet<_> = match view.at_cluster_ip(ip) {
+        Some(service) => [zone.service_name(None, service)].into(),
+        None => view.at_endpoint_ip(ip).filter_map(of_endpoints).flatten().collect(),
+    };
     if names.is_empty() {
         let ours =
             zone.cluster_cidr.iter().chain(zone.service_cidr.iter()).any(|net| net.contains(&ip));
@@ -288,34 +269,43 @@ fn answer_reverse(name: &Name, ip: IpAddr, kind: RecordType, zone: &Zone, view: 
     Answer::Records { answers, additionals: Vec::new() }
 }
 
-/// The addresses for a Service's own name.
-fn service_addresses(entry: &Entry, service: &Service) -> Vec<IpAddr> {
-    if !service.headless {
-        return service.cluster_ips.clone();
-    }
-    let mut addresses: Vec<_> =
-        ready_endpoints(entry, service).flat_map(|e| e.addresses.iter().copied()).collect();
-    addresses.sort_unstable();
-    addresses.dedup();
-    addresses
+/// An address behind a name.
+struct Target<'a> {
+    /// The name of an endpoint within its Service; `None` for a cluster IP.
+    host: Option<String>,
+    ip: IpAddr,
+    ports: Vec<(&'a str, Protocol, u16)>,
 }
 
-fn ready_endpoints<'a>(
+/// The targets of a Service's own name.
+fn targets_of<'a>(entry: &'a Entry, service: &'a Service) -> Vec<Target<'a>> {
+    if service.headless {
+        return endpoint_targets(entry, service).collect();
+    }
+    let ports = service.ports.iter().map(|port| (port.name.as_str(), port.protocol, port.port));
+    let target = |&ip| Target { host: None, ip, ports: ports.clone().collect() };
+    service.cluster_ips.iter().map(target).collect()
+}
+
+fn endpoint_targets<'a>(
     entry: &'a Entry,
     service: &'a Service,
-) -> impl Iterator<Item = &'a Endpoint> {
-    let endpoints = entry.slices.values().flat_map(|slice| &slice.endpoints);
-    endpoints.filter(|endpoint| is_published(endpoint, service))
-}
-
-fn is_published(endpoint: &Endpoint, service: &Service) -> bool {
-    endpoint.ready || service.publish_not_ready
+) -> impl Iterator<Item = Target<'a>> {
+    entry.slices.values().flat_map(|slice| {
+        let published = slice.endpoints.iter().filter(|one| one.ready || service.publish_not_ready);
+        let ports = slice.ports.iter().map(|((name, protocol), port)| (&**name, *protocol, *port));
+        let hosts =
+            published.flat_map(|one| one.addresses.iter().map(|&ip| (host_of(one, ip), ip)));
+        hosts.map(move |(host, ip)| Target { host: Some(host), ip, ports: ports.clone().collect() })
+    })
 }
 
 /// An endpoint's name within its service: its host name, or its address with dashes.
-fn host_of(endpoint: &Endpoint) -> Option<String> {
-    let dashed = |ip: &IpAddr| ip.to_string().replace(['.', ':'], "-");
-    endpoint.hostname.clone().or_else(|| endpoint.addresses.first().map(dashed))
+fn host_of(endpoint: &Endpoint, ip: IpAddr) -> String {
+    endpoint.hostname.clone().unwrap_or_else(|| {
+        let dashed = ip.to_string().replace(['.', ':'], "-");
+        if dashed.ends_with('-') { dashed + "0" } else { dashed }
+    })
 }
 
 /// The address in a name below `in-addr.arpa` or `ip6.arpa`.
@@ -334,7 +324,7 @@ fn parse_dashed(label: &str) -> Option<IpAddr> {
     v4.or_else(|_| label.replace('-', ":").parse().map(IpAddr::V6)).ok()
 }
 
-fn addresses_answer(name: &Name, kind: RecordType, addresses: Vec<IpAddr>) -> Answer {
+fn addresses_answer(name: &Name, kind: RecordType, addresses: BTreeSet<IpAddr>) -> Answer {
     let answers: Vec<_> = addresses
         .into_iter()
         .map(address_data)

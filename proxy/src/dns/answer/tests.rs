@@ -1,4 +1,4 @@
-//! Tests of DNS responses by the Kubernetes DNS specification.
+//! Tests of DNS responses. The expected values are CoreDNS's.
 
 use std::collections::BTreeMap;
 
@@ -61,6 +61,9 @@ fn view() -> View {
     let (slice, eager) = at("eager");
     let endpoints = vec![endpoint(4, None, false)];
     view.put_slice(&slice, &eager, Slice { endpoints, ..Slice::default() });
+    let (slice, web) = at("web");
+    let endpoints = vec![endpoint(5, Some("web-0"), true)];
+    view.put_slice(&slice, &web, Slice { endpoints, ..Slice::default() });
     view
 }
 
@@ -96,9 +99,22 @@ fn questions_and_answers() {
             R::SRV,
             "SRV 0 100 80 web.shop.svc.cluster.local. + A 10.96.0.7",
         ),
-        ("_http._tcp.web.shop.svc.cluster.local", R::A, "nodata"),
+        ("_http._tcp.web.shop.svc.cluster.local", R::A, "A 10.96.0.7"),
         ("_http._udp.web.shop.svc.cluster.local", R::SRV, "nxdomain"),
-        ("_tcp.web.shop.svc.cluster.local", R::SRV, "nodata"),
+        ("_tcp.web.shop.svc.cluster.local", R::SRV, "nxdomain"),
+        (
+            "dns.udp.web.shop.svc.cluster.local",
+            R::SRV,
+            "SRV 0 100 53 web.shop.svc.cluster.local. + A 10.96.0.7",
+        ),
+        (
+            "web.shop.svc.cluster.local",
+            R::SRV,
+            "SRV 0 50 80 web.shop.svc.cluster.local., \
+             SRV 0 50 53 web.shop.svc.cluster.local. + A 10.96.0.7",
+        ),
+        ("web-0.web.shop.svc.cluster.local", R::A, "A 10.244.1.5"),
+        ("5.1.244.10.in-addr.arpa", R::PTR, "PTR web-0.web.shop.svc.cluster.local."),
         ("7.0.96.10.in-addr.arpa", R::PTR, "PTR web.shop.svc.cluster.local."),
         ("7.0.96.10.in-addr.arpa", R::A, "nodata"),
         // Headless services.
@@ -114,7 +130,19 @@ fn questions_and_answers() {
              SRV 0 50 5432 10-244-1-2.db.shop.svc.cluster.local. + A 10.244.1.1, A 10.244.1.2",
         ),
         ("1.1.244.10.in-addr.arpa", R::PTR, "PTR db-0.db.shop.svc.cluster.local."),
-        ("empty.shop.svc.cluster.local", R::A, "nodata"),
+        (
+            "db.shop.svc.cluster.local",
+            R::SRV,
+            "SRV 0 50 5432 db-0.db.shop.svc.cluster.local., \
+             SRV 0 50 5432 10-244-1-2.db.shop.svc.cluster.local. + A 10.244.1.1, A 10.244.1.2",
+        ),
+        (
+            "db-0.db.shop.svc.cluster.local",
+            R::SRV,
+            "SRV 0 100 5432 db-0.db.shop.svc.cluster.local. + A 10.244.1.1",
+        ),
+        ("empty.shop.svc.cluster.local", R::A, "nxdomain"),
+        ("eager.shop.svc.cluster.local", R::SRV, "nodata"),
         ("eager.shop.svc.cluster.local", R::A, "A 10.244.1.4"),
         // Aliases.
         ("ext.shop.svc.cluster.local", R::A, "CNAME example.org. -> example.org."),
@@ -126,7 +154,8 @@ fn questions_and_answers() {
             "CNAME ext.shop.svc.cluster.local., CNAME example.org. -> example.org.",
         ),
         ("loop.shop.svc.cluster.local", R::A, "nodata"),
-        ("void.shop.svc.cluster.local", R::A, "CNAME gone.shop.svc.cluster.local."),
+        ("void.shop.svc.cluster.local", R::A, "nodata"),
+        ("ext.shop.svc.cluster.local", R::SRV, "nodata"),
         // Pods.
         ("10-244-1-9.shop.pod.cluster.local", R::A, "A 10.244.1.9"),
         ("10-244-1.shop.pod.cluster.local", R::A, "nxdomain"),
