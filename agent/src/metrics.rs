@@ -102,7 +102,7 @@ impl Metrics {
             let number = states.iter().filter(|known| **known == state).count();
             self.kubelet_containers.with_label_values(&[state]).set(count(number));
         }
-        skiff_metrics::registered(&self.registry)
+        skiff_metrics::registered(&self.registry) + &skiff_metrics::page([skiff_panics::metric()])
     }
 }
 

@@ -1,6 +1,8 @@
 //! Background tasks that run only on the leader's API server, since two copies
 //! would conflict.
 
+use std::any::type_name;
+
 use kube::Client;
 use skiff_store::Leadership;
 use tokio::sync::watch;
@@ -8,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Runs `work` whenever this master leads, until cancelled or done. At the end of a
 /// term its work is dropped. The server refuses pending writes of its client from
-/// then on, because `client_of` binds it to the term.
+/// then on, because `client_of` binds it to the term. After a panic it starts anew.
 pub(crate) async fn while_leading<W: Future<Output = ()>>(
     client_of: impl Fn(u64) -> Client,
     work: impl Fn(Client) -> W,
@@ -20,7 +22,7 @@ pub(crate) async fn while_leading<W: Future<Output = ()>>(
         while let Ok(now) = leadership.wait_for(|now| now.is_leader).await.map(|now| *now) {
             let term = now.term;
             tokio::select! {
-                () = work(client_of(term)) => return,
+                () = skiff_panics::keep_running(type_name::<W>(), || work(client_of(term))) => return,
                 _ = leadership.wait_for(|now| !now.is_leader || now.term != term) => {}
             }
         }

@@ -146,7 +146,8 @@ impl Metrics {
         let mut text = skiff_metrics::registered(&self.registry);
         // The scheduler and the controllers run in this process.
         text += &skiff_metrics::registered(prometheus::default_registry());
-        let computed = [self.in_flight(), objects(&source.snapshot())].into_iter();
+        let computed =
+            [self.in_flight(), objects(&source.snapshot()), skiff_panics::metric()].into_iter();
         text += &skiff_metrics::page(computed.chain(store(&source.stats())).chain(process()));
         let mut response = Response::new(Body::from(text));
         let media = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");

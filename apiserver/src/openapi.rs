@@ -17,6 +17,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use serde_json::Value;
 use skiff_api::catalogue::Catalogue;
 use skiff_api::openapi;
+use skiff_panics::{Work, spawn_blocking};
 use tokio::sync::Mutex;
 
 use crate::definitions::Kinds;
@@ -118,7 +119,7 @@ impl Documents {
         let (documents, hash) = (self.clone(), hash.to_owned());
         // This takes too long for a thread that serves other requests. It goes on if
         // the client disconnects, so it owns the lock.
-        let generated = tokio::task::spawn_blocking(move || {
+        let generated = spawn_blocking(Work::Request, "the OpenAPI document", move || {
             let generated = document.generate(&catalogue);
             skiff_malloc::trim();
             if let Some(bytes) = &generated {

@@ -18,8 +18,9 @@ use axum::body::Body;
 use futures::FutureExt as _;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use skiff_panics::{Work, guard};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -100,14 +101,15 @@ pub(crate) async fn run(
     let spawn = |(socket, client): (TcpStream, SocketAddr), permit: OwnedSemaphorePermit| {
         let (tls, service, pki) = (tls.clone(), service.clone(), Arc::clone(&pki));
         let (shutdown, counted) = (shutdown.clone(), clients.token());
-        connections.spawn(async move {
+        let name = move || format!("connection of {client}");
+        connections.spawn(guard(Work::Request, name, async move {
             let accepted = Accepted { socket, client, counted };
             if let Err(error) = serve(accepted, tls, service, &pki, timeouts, shutdown).await {
                 // Not an error of the server: clients disconnect at any time.
                 tracing::debug!(%client, %error, "connection ended");
             }
             drop(permit);
-        });
+        }));
     };
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
@@ -202,7 +204,7 @@ async fn serve(
             Ok::<_, Infallible>(response)
         }
     });
-    let mut http = auto::Builder::new(TokioExecutor::new());
+    let mut http = auto::Builder::new(skiff_http::Executor(Work::Request));
     http.http1()
         .timer(TokioTimer::new())
         .header_read_timeout(timeouts.headers)

@@ -27,6 +27,7 @@ use kube::{Client, Resource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skiff_client::Api;
+use skiff_panics::{Work, subtask};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -97,7 +98,8 @@ macro_rules! caches {
                 $({
                     let config = watcher::Config::default()$(.fields($fields))?;
                     let run = self.$cache.clone().run(client.clone(), config, cancel.clone());
-                    tasks.spawn(async move { run.await; Ok(()) });
+                    let name = || concat!("cache of ", stringify!($cache)).to_owned();
+                    tasks.spawn(subtask(Work::Controller, name, async { run.await; Ok(()) }));
                 })+
             }
 

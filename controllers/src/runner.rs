@@ -2,8 +2,8 @@
 //!
 //! A controller implements `pass`: read the caches, compare, write. The runner
 //! adds what all of them share: several keys at once but one pass per key,
-//! back-off after errors, a later pass on request, a rate limit for endless
-//! passes, and a tracing span that names the object.
+//! back-off after errors and panics, a later pass on request, a rate limit for
+//! endless passes, and a tracing span that names the object.
 
 use std::fmt::Debug;
 use std::future::Future;
@@ -11,6 +11,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skiff_panics::{Work, guard};
 use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, debug_span, warn};
@@ -71,7 +72,9 @@ pub(crate) async fn run<C: Controller>(
                 let span = debug_span!("pass", controller = C::NAME, key = ?key);
                 let timer = metrics.worked.start_timer();
                 passes.spawn(async move {
-                    let next = controller.pass(&key).await;
+                    let name = || format!("{} {key:?}", C::NAME);
+                    let next = guard(Work::Controller, name, controller.pass(&key)).await;
+                    let next = next.unwrap_or_else(|bug| Err(Error::Unfinished(bug.to_string())));
                     timer.observe_duration();
                     (key, next)
                 }.instrument(span));
@@ -84,7 +87,6 @@ type Ended<K> = Result<(Id, (K, Result<Next, Error>)), tokio::task::JoinError>;
 
 /// Queues the key of an ended pass again if necessary.
 fn settle<C: Controller>(queue: &Queue<C::Key>, ended: Ended<C::Key>) -> anyhow::Result<()> {
-    // A panic is a bug of ours: the supervisor ends the process's controllers.
     let (_, (key, next)) = ended?;
     match next {
         Ok(next) => {
@@ -128,7 +130,10 @@ mod tests {
         async fn pass(&self, key: &&'static str) -> Result<Next, Error> {
             let mut passes = self.passes.lock().unwrap();
             passes.push(key);
-            match (*key, passes.len()) {
+            let count = passes.len();
+            drop(passes);
+            match (*key, count) {
+                ("panics", 1) => panic!("a bug"),
                 ("fails twice", 1 | 2) => Err(Error::Invalid("not yet".into())),
                 ("looks again", 1) => Ok(Next::After(Duration::from_secs(30))),
                 _ => Ok(Next::OnChange),
@@ -138,7 +143,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failures_and_delays_queue_another_pass() {
-        for (key, passes) in [("fails twice", 3), ("looks again", 2), ("plain", 1)] {
+        for (key, passes) in [("fails twice", 3), ("looks again", 2), ("panics", 2), ("plain", 1)] {
             let controller = Arc::new(Flaky { passes: Mutex::default() });
             let queue = Queue::new();
             queue.add(key);

@@ -111,6 +111,11 @@ impl Inbox {
         });
     }
 
+    /// Drops an unread list of containers, because the worker gets a newer one.
+    pub(super) fn forget_containers(&self) {
+        self.tell(|news| news.containers = None);
+    }
+
     /// The runtime went down. The next list shows the containers' states.
     pub(super) fn runtime_lost(&self) {
         self.tell(|news| news.runtime_lost = true);

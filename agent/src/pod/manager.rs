@@ -16,6 +16,7 @@ use kube::runtime::watcher;
 use skiff_api::pod::{is_static, is_terminal, mirrored_uid, uid};
 use skiff_client::{Api, Change, Reflector, warnings};
 use skiff_clock::after;
+use skiff_panics::{Work, guard};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
@@ -375,7 +376,7 @@ impl Manager {
             self.held.insert(uid(&pod).to_owned(), pod);
             return;
         }
-        let refused = if self.is_new(&pod) { self.ctx.admit(&pod).await } else { None };
+        let refused = if self.is_new(&pod) { self.admit(&pod).await } else { None };
         let uid = uid(&pod).to_owned();
         if is_terminal(&pod) || pod.metadata.deletion_timestamp.is_some() {
             // The next pod may arrive before this one's worker reacts.
@@ -389,6 +390,14 @@ impl Manager {
             Some(inbox) => inbox.pod(pod),
             None => self.spawn(pod, false, refused),
         }
+    }
+
+    /// A panic refuses the pod, as an unexpected error does in the kubelet.
+    async fn admit(&self, pod: &Pod) -> Option<Refusal> {
+        let name = || format!("admission of Pod {}", uid(pod));
+        guard(Work::Pod, name, self.ctx.admit(pod)).await.unwrap_or_else(|bug| {
+            Some(Refusal { reason: "UnexpectedAdmissionError".into(), message: bug.to_string() })
+        })
     }
 
     fn spawn(&mut self, pod: Arc<Pod>, gone: bool, refused: Option<Refusal>) {
@@ -418,8 +427,7 @@ impl Manager {
         self.tasks.spawn(work.instrument(span));
     }
 
-    /// A worker has finished. If it panicked, the agent stops: otherwise its pod would
-    /// be unmanaged but look healthy. The next agent adopts the running pods.
+    /// A worker has finished.
     async fn take_ended(&mut self, ended: Result<String, JoinError>) {
         match ended {
             Ok(uid) => {

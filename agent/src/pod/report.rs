@@ -103,7 +103,7 @@ impl Worker {
         }
         self.reporting = true;
         let (ctx, pod) = (self.ctx.clone(), base);
-        self.jobs.spawn(async move {
+        self.spawn_job(async move {
             let result = api::write_status(&ctx.client, &pod, &computed).await;
             JobResult::Reported(Box::new(computed), result)
         });

@@ -22,6 +22,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Probe};
 use rand::Rng;
 use skiff_clock::after;
+use skiff_panics::{Work, catch, guard};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -238,10 +239,13 @@ impl Task {
             let Some(probe) = probe.filter(|_| entry.machines.contains_key(&kind)) else {
                 continue;
             };
-            let check = Check::of(probe, &entry.target);
+            let name = format!("probe of container {id}");
+            let check = catch(Work::Pod, || name.clone(), || Check::of(probe, &entry.target));
             let runtime = self.runtime.clone();
             self.running.spawn(async move {
-                let outcome = check.run(runtime.as_ref()).await;
+                let run =
+                    async { guard(Work::Pod, || name.clone(), check?.run(runtime.as_ref())).await };
+                let outcome = run.await.unwrap_or_else(|bug| Outcome::Unknown(bug.to_string()));
                 Asked { id, kind, token, since: now, outcome }
             });
         }

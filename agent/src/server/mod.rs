@@ -45,6 +45,7 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use serde_json::Value;
+use skiff_panics::{Work, guard};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -236,12 +237,13 @@ pub async fn serve(
             continue;
         };
         let (acceptor, router, cancel) = (acceptor.clone(), router.clone(), cancel.clone());
-        connections.spawn(async move {
+        let name = move || format!("connection of {address}");
+        connections.spawn(guard(Work::Request, name, async move {
             tokio::select! {
                 () = async { cancel.cancelled().await; tokio::time::sleep(GRACE).await } => {}
                 () = connection(stream, slot, acceptor, router) => {}
             }
-        });
+        }));
     }
     connections.close();
     connections.wait().await;

@@ -15,6 +15,7 @@ use axum::{
 };
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
+use skiff_panics::{Work, guard};
 use tokio::net::TcpStream;
 
 use super::Node;
@@ -46,7 +47,8 @@ pub(super) async fn serve(
     };
     let client = hyper::upgrade::on(&mut request);
     // Ends with the connection, which the server closes.
-    tokio::spawn(async move {
+    let name = || "a connection to a pod".to_owned();
+    tokio::spawn(guard(Work::Connection, name, async move {
         let moved = async {
             stream.set_nodelay(true)?;
             let client = client.await.map_err(std::io::Error::other)?;
@@ -56,7 +58,7 @@ pub(super) async fn serve(
         if let Err(error) = moved.await {
             tracing::debug!(%error, "no connection to a pod");
         }
-    });
+    }));
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));

@@ -7,6 +7,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use hyper_util::rt::TokioIo;
+use skiff_panics::{Work, guard};
 
 /// Maximum size of a WebSocket message, as in Kubernetes. Some programs send a whole
 /// file as one message.
@@ -84,12 +85,13 @@ impl Asked {
             }
             Self::Spdy(upgrade, protocol) => {
                 // Ends with the connection, which the server closes.
-                tokio::spawn(async move {
+                let name = || "a stream to a container".to_owned();
+                tokio::spawn(guard(Work::Connection, name, async move {
                     match upgrade.await {
                         Ok(upgraded) => spdy(TokioIo::new(upgraded)).await,
                         Err(error) => tracing::debug!(%error, "upgrade failed"),
                     }
-                });
+                }));
                 let mut response = Response::new(Body::empty());
                 *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
                 let headers = response.headers_mut();

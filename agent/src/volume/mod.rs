@@ -472,7 +472,8 @@ pub(crate) async fn open_beneath(root: &Path, sub: &str) -> std::io::Result<std:
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other)?
+    let done = skiff_panics::spawn_blocking(skiff_panics::Work::Pod, "files of a volume", work);
+    done.await.map_err(std::io::Error::other)?
 }
 
 #[cfg(test)]

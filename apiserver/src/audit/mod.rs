@@ -5,8 +5,8 @@
 //! completed request is in the log. The file is only appended to, so it can be
 //! rotated by copying and truncating.
 //!
-//! Left out: rotation and webhooks; the stage `Panic`, because a panic ends the
-//! server. An upgraded request counts as complete when its tunnel begins.
+//! Left out: rotation and webhooks. An upgraded request counts as complete when
+//! its tunnel begins.
 
 mod event;
 pub mod policy;
@@ -224,7 +224,8 @@ impl AuditContext {
             response = self.record_response(response).await;
             self.event.response = None;
         }
-        self.write(Stage::ResponseComplete);
+        let has_panicked = response.extensions().get::<skiff_panics::Panicked>().is_some();
+        self.write(if has_panicked { Stage::Panic } else { Stage::ResponseComplete });
         response
     }
 

@@ -41,7 +41,7 @@ pub enum Stage {
     ResponseStarted,
     /// The response is complete.
     ResponseComplete,
-    /// The request caused a panic. That ends this server, so the stage never occurs.
+    /// The request caused a panic.
     Panic,
 }
 

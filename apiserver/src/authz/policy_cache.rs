@@ -10,6 +10,7 @@ use std::{
 };
 
 use serde_json::Value;
+use skiff_panics::{Work, catch};
 use skiff_store::{Entry, KeyRange, Revision, Snapshot, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -42,7 +43,15 @@ impl State {
         state
     }
 
+    /// An object that causes a panic counts as deleted, so it grants nothing.
     fn apply(&mut self, key: &str, entry: Option<&Arc<Entry>>) {
+        let name = || format!("authorization by {key}");
+        if catch(Work::Controller, name, || self.change(key, entry)).is_err() {
+            self.change(key, None);
+        }
+    }
+
+    fn change(&mut self, key: &str, entry: Option<&Arc<Entry>>) {
         let Some((group, resource, namespace, name)) = split(key) else { return };
         let object = || entry.and_then(|entry| decode(entry));
         match (group, resource) {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use skiff_observe::cluster::{Cluster, Key, Version};
 use skiff_observe::kind::Kind;
+use skiff_panics::{Work, spawn_blocking};
 use skiff_store::{Entry, Event, KeyRange, Revision, StoreError, Watch};
 
 use crate::error::ApiError;
@@ -87,7 +88,7 @@ impl Mirror {
             }
             Ok(mirror)
         };
-        tokio::task::spawn_blocking(load).await.map_err(super::internal)?
+        spawn_blocking(Work::Request, "a trace", load).await.map_err(super::internal)?
     }
 
     /// Waits for changes and applies them. Cancel-safe.

@@ -21,6 +21,7 @@ use futures::future::BoxFuture;
 use http::{HeaderValue, Response, StatusCode};
 use skiff_observe::kind::Kind;
 use skiff_observe::{page, state_metrics};
+use skiff_panics::{Work, guard, spawn_blocking};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::authz::Attributes;
@@ -141,13 +142,14 @@ impl Call<'_> {
         // A slow client makes the producer wait, and then gets the newest state.
         let (lines_tx, mut lines_rx) = mpsc::channel(1);
         let (work, closing) = (produce(lines_tx.clone()), self.state.registry.closing.clone());
-        tokio::spawn(async move {
+        let name = || "a stream of observations".to_owned();
+        tokio::spawn(guard(Work::Request, name, async move {
             tokio::select! {
                 _ = tokio::time::timeout(STREAM_LIFETIME, work) => {}
                 () = lines_tx.closed() => {}
                 () = closing.cancelled() => {}
             }
-        });
+        }));
         let lines = futures::stream::poll_fn(move |context| {
             lines_rx
                 .poll_recv(context)
@@ -183,7 +185,7 @@ async fn state_page(state: &Observability) -> Result<Response<Body>, ApiError> {
         drop(permit);
         page.finish()
     };
-    let text = tokio::task::spawn_blocking(render).await.map_err(internal)?;
+    let text = spawn_blocking(Work::Request, "state metrics", render).await.map_err(internal)?;
     Ok(with_headers(text.into(), &[("content-type", skiff_metrics::CONTENT_TYPE)]))
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::Response;
 use http::request::Parts;
+use skiff_panics::{Work, spawn_blocking};
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::Instrument as _;
 
@@ -88,12 +89,15 @@ impl State {
         }
         let (state, runtime) = (Arc::clone(self), tokio::runtime::Handle::current());
         let work = work().in_current_span();
-        let done = tokio::task::spawn_blocking(move || {
+        let done = spawn_blocking(Work::Request, "a large body", move || {
             let answer = runtime.block_on(state.with_timeout(work));
             drop(permits);
             answer
         });
-        done.await.unwrap_or_else(|_| Err(ApiError::internal("the request was not finished")))
+        done.await.unwrap_or_else(|error| match error.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            Err(_) => Err(ApiError::internal("the request was not finished")),
+        })
     }
 
     /// Applies the request time-out to `work`.

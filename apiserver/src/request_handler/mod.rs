@@ -1,7 +1,7 @@
 //! The tower service that handles every request, from all transports.
 //!
 //! `State::answer` has the steps: authenticate, authorize, limit, dispatch, audit. Errors
-//! become a `Status` here, and metrics count every request.
+//! and panics become a `Status` here, and metrics count every request.
 
 mod dispatch;
 mod limit;
@@ -14,8 +14,10 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use axum::body::Body;
+use futures::FutureExt as _;
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use skiff_panics::{Panicked, Work, guard};
 use tokio::sync::Semaphore;
 use tracing::Instrument as _;
 
@@ -95,10 +97,9 @@ impl tower::Service<Request<Body>> for ApiService {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let state = Arc::clone(&self.0);
         let id = request_id::ensure(request.headers_mut());
-        Box::pin(
-            request_id::CURRENT
-                .scope(id.clone(), async move { Ok(state.handle(request, id).await) }),
-        )
+        let handled = guard(Work::Request, describe(&request), state.handle(request, id.clone()));
+        let answer = handled.map(|response| Ok(response.unwrap_or_else(panicked)));
+        Box::pin(request_id::CURRENT.scope(id, answer))
     }
 }
 
@@ -131,7 +132,7 @@ impl State {
         request: Request<Body>,
     ) -> Response<Body> {
         let mut audit = self.audit.as_ref().map(|log| AuditContext::begin(log, &info, &request));
-        let recorder = Arc::new(Recorder::default());
+        let (recorder, name) = (Arc::new(Recorder::default()), describe(&request));
         let steps = async {
             let (mut parts, body) = request.into_parts();
 
@@ -160,7 +161,9 @@ impl State {
             })
             .await
         };
-        let response = steps.await.unwrap_or_else(ApiError::into_response);
+        let answered = guard(Work::Request, name, steps).await;
+        let response =
+            answered.map_or_else(panicked, |r| r.unwrap_or_else(ApiError::into_response));
 
         // Audit: log the outcome, also of a refusal.
         match audit {
@@ -244,6 +247,19 @@ impl Delivery {
         // The answer to HEAD keeps all headers, including the length.
         if self.head { response.map(|_| Body::empty()) } else { response }
     }
+}
+
+/// Names a request in the log of its panic.
+fn describe(request: &Request<Body>) -> impl Fn() -> String + use<> {
+    let (method, uri) = (request.method().clone(), request.uri().clone());
+    move || format!("{method} {}", uri.path())
+}
+
+/// The answer after a panic, with a mark for the audit log.
+fn panicked(bug: Panicked) -> Response<Body> {
+    let mut response = ApiError::internal(bug.to_string()).into_response();
+    response.extensions_mut().insert(bug);
+    response
 }
 
 fn is_stream(info: &RequestInfo) -> bool {

@@ -17,6 +17,7 @@ use axum::body::Body;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::Value;
+use skiff_panics::{Work, guard};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{error::ApiError, request_info::RequestInfo, stored::Objects};
@@ -207,12 +208,13 @@ impl Streams {
     ) -> Response<Body> {
         let other = hyper::upgrade::on(&mut *response);
         let closing = self.closing.clone();
-        self.tunnels.spawn(async move {
+        let name = || "a tunnel to an agent".to_owned();
+        self.tunnels.spawn(guard(Work::Connection, name, async move {
             tokio::select! {
                 () = closing.cancelled() => {}
                 () = agent_connection::tunnel(client, other) => {}
             }
-        });
+        }));
         let mut answer = Response::new(Body::empty());
         *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
         *answer.headers_mut() = agent_connection::upgrade_headers(response.headers());

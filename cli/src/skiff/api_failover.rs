@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use futures::future::BoxFuture;
+use skiff_panics::{Work, guard};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
@@ -250,7 +251,9 @@ impl Frontend {
                 Some(_) = connections.join_next() => {}
                 accepted = self.listener.accept() => match accepted {
                     Ok((client, own)) => {
-                        connections.spawn(self.balancer.clone().forward(client, own));
+                        let forwarding = self.balancer.clone().forward(client, own);
+                        let name = move || format!("{own} to a master");
+                        connections.spawn(guard(Work::Connection, name, forwarding));
                     }
                     // Too many open files, or the client has already
                     // disconnected.

@@ -17,8 +17,13 @@ const MOVED: &[(&str, &str)] = &[
 ];
 
 /// Code that logs on behalf of many components. It is as verbose as the most verbose of them.
-const SHARED: &[&str] =
-    &["skiff_client::reflector", "skiff_client::events", "skiff_http", "skiff_metrics"];
+const SHARED: &[&str] = &[
+    "skiff_client::reflector",
+    "skiff_client::events",
+    "skiff_http",
+    "skiff_metrics",
+    "skiff_panics",
+];
 
 /// Reads a filter such as `info,skiff_proxy=debug`.
 pub(super) fn parse(filter: &str) -> Result<Targets, ParseError> {

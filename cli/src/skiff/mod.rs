@@ -70,6 +70,7 @@ const USAGE: u8 = 2;
 /// Parses the command line, runs the command, and reports an error on one line.
 /// Called as `skiffctl`, it is that program: packages have only one.
 pub fn main() -> ExitCode {
+    skiff_panics::install();
     let name = std::env::args_os().next().map(std::path::PathBuf::from);
     if name.is_some_and(|name| name.file_name() == Some(OsStr::new("skiffctl"))) {
         return crate::skiffctl::main();

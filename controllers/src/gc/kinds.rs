@@ -10,7 +10,7 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::iter::once;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
@@ -19,6 +19,7 @@ use kube::core::PartialObjectMeta;
 use kube::runtime::watcher::{self, Config, Event};
 use kube::{Api, Client, Resource};
 use skiff_client::watch_untyped;
+use skiff_panics::{Panicked, Work, guard};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -55,6 +56,8 @@ pub(super) struct Kinds {
     /// Empty before the first discovery.
     known: watch::Sender<HashMap<Kind, Known>>,
     outdated: Arc<Notify>,
+    /// The panic of a watch, which may have left the graph half changed.
+    panicked: Arc<OnceLock<Panicked>>,
 }
 
 struct Known {
@@ -87,6 +90,7 @@ impl Kinds {
             shared: Vec::new(),
             known: watch::Sender::default(),
             outdated: Arc::default(),
+            panicked: Arc::default(),
         };
         let caches = &context.caches;
         kinds.share(&caches.pods);
@@ -111,6 +115,9 @@ impl Kinds {
     /// Keeps the watches in line with discovery.
     pub(super) async fn follow(&self) -> Infallible {
         loop {
+            if let Some(bug) = self.panicked.get() {
+                bug.resume();
+            }
             match discover(&self.client).await {
                 Ok(discovered) => {
                     let is_partial = !discovered.unavailable.is_empty();
@@ -229,7 +236,14 @@ impl Kinds {
             .flat_map(move |version| until_list_fails(Api::all_with(client.clone(), &version)));
         let events = events.boxed();
         let (fed, name) = (cache.clone(), format!("{}/{}", resource.api_version, resource.plural));
-        let feed = async move { fed.feed(&name, events, CancellationToken::new()).await };
+        let (panicked, outdated) = (Arc::clone(&self.panicked), Arc::clone(&self.outdated));
+        let feed = async move {
+            let feed = fed.feed(&name, events, CancellationToken::new());
+            if let Err(bug) = guard(Work::Controller, || format!("cache of {name}"), feed).await {
+                panicked.get_or_init(|| bug);
+                outdated.notify_one();
+            }
+        };
         let awaited_until = skiff_clock::after(Instant::now(), PATIENCE);
         Watch { cache, awaited_until, _feed: AbortOnDropHandle::new(tokio::spawn(feed)) }
     }

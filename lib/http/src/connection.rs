@@ -6,12 +6,18 @@ use std::time::Duration;
 use hyper::body::{Body, Incoming};
 pub use hyper::client::conn::http2::SendRequest as Http2Sender;
 use hyper::client::conn::{http1, http2};
+use hyper::rt::Executor as _;
 use hyper::{Request, Response};
 pub use hyper_util::client::legacy::Client as Pool;
 use hyper_util::client::legacy::connect::Connect;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use skiff_panics::{Work, subtask};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
+
+use crate::executor::Executor;
+
+const EXECUTOR: Executor = Executor(Work::Connection);
 
 /// Time for which a pool keeps an unused connection open.
 pub const IDLE: Duration = Duration::from_secs(90);
@@ -33,7 +39,7 @@ where
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     // Queued first, so that the caller gets the error of a connection that fails at once.
     let response = sender.send_request(request);
-    tokio::spawn(async move {
+    EXECUTOR.execute(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "HTTP connection ended");
         }
@@ -43,7 +49,7 @@ where
 
 /// A client that opens streams with `connector`, and keeps them for further requests.
 pub fn pool<C: Connect + Clone, B: Body<Data: Send> + Send>(connector: C) -> Pool<C, B> {
-    let mut builder = Pool::builder(TokioExecutor::new());
+    let mut builder = Pool::builder(EXECUTOR);
     builder.pool_idle_timeout(IDLE).pool_timer(TokioTimer::new()).build(connector)
 }
 
@@ -51,13 +57,13 @@ pub fn pool<C: Connect + Clone, B: Body<Data: Send> + Send>(connector: C) -> Poo
 /// The returned task outlives its senders while the server allows no stream; abort it to give up.
 pub async fn connect_http2<B>(
     stream: impl Stream,
-    configure: impl FnOnce(&mut http2::Builder<TokioExecutor>),
+    configure: impl FnOnce(&mut http2::Builder<Executor>),
 ) -> hyper::Result<(Http2Sender<B>, JoinHandle<hyper::Result<()>>)>
 where
     B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + Unpin + 'static,
 {
-    let mut builder = http2::Builder::new(TokioExecutor::new());
+    let mut builder = http2::Builder::new(EXECUTOR);
     configure(&mut builder);
     let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-    Ok((sender, tokio::spawn(connection)))
+    Ok((sender, tokio::spawn(subtask(Work::Connection, || "HTTP/2".into(), connection))))
 }

@@ -12,6 +12,7 @@ mod trust;
 
 mod any_client;
 mod connection;
+mod executor;
 mod pem;
 
 #[cfg(test)]
@@ -19,6 +20,7 @@ mod tests;
 
 pub use any_client::AnyClient;
 pub use connection::{Http2Sender, IDLE, Pool, Stream, connect_http2, pool, send_once};
+pub use executor::Executor;
 pub use pem::{PemError, read_identity, read_roots};
 pub use tls::{HandshakeFailure, TlsStream, client_config, connect_tls, server_name, unchecked};
 pub use trust::{Trust, system_certificates};

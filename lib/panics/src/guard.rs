@@ -42,7 +42,9 @@ pub fn catch<T>(
         run()
     }));
     caught.map_err(|payload| {
-        if !payload.is::<Panicked>() {
+        if payload.is::<Panicked>() {
+            tracing::error!(object = object(), "failed after a panic in a subtask");
+        } else {
             report(work, &object(), UNWINDING.take().as_deref());
         }
         Panicked

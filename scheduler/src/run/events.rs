@@ -12,8 +12,10 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::StorageClass;
 use skiff_api::scheduling::Explanation;
 use skiff_client::Change;
+use skiff_panics::{Work, catch};
 
-use super::{Question, Scheduler, Synced, Update};
+use super::quarantine::{Quarantine, Subject};
+use super::{Question, Rebuild, Scheduler, Synced, Update};
 use crate::SCHEDULER_NAME;
 use crate::bind::is_refused;
 use crate::changes::Changes;
@@ -51,7 +53,45 @@ const CLASSES: StorageKind<StorageClass> = StorageKind {
     remove: Volumes::remove_class,
 };
 
+/// The new or changed object. A deletion is never left out.
+fn put<K>(change: &Change<K>) -> Option<&K> {
+    if let Change::Put(object) = change { Some(object) } else { None }
+}
+
+impl Update {
+    fn subject(&self) -> Option<Subject> {
+        match self {
+            Self::Pod(change) => Subject::pod(put(change)?),
+            Self::Node(change) => Subject::of(put(change)?),
+            Self::Namespace(change) => Subject::of(put(change)?),
+            Self::Claim(change) => Subject::of(put(change)?),
+            Self::Volume(change) => Subject::of(put(change)?),
+            Self::Class(change) => Subject::of(put(change)?),
+            Self::Budget(change) => Subject::of(put(change)?),
+            Self::Question(question) => Subject::pod(&question.pod),
+            _ => None,
+        }
+    }
+}
+
 impl Scheduler {
+    /// Applies an update, unless its object is in quarantine.
+    pub(super) fn handle_guarded(
+        &mut self,
+        update: Update,
+        quarantine: &Quarantine,
+    ) -> Result<(), Rebuild> {
+        match update.subject() {
+            Some(subject) if quarantine.holds(&subject) => {}
+            Some(subject) => {
+                catch(Work::Scheduling, || subject.name.clone(), || self.handle(update))
+                    .map_err(|_| Rebuild::Without(subject))?
+            }
+            None => self.handle(update),
+        }
+        Ok(())
+    }
+
     pub(super) fn handle(&mut self, update: Update) {
         match update {
             Update::Pod(change) => self.handle_pod(*change),

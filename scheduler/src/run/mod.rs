@@ -9,6 +9,10 @@
 //! nominee of the node, for which room is kept, and is tried again as they end.
 
 mod events;
+mod quarantine;
+mod start;
+
+pub use start::run;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,17 +21,16 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::runtime::watcher;
-use kube::{Client, Resource};
-use serde::de::DeserializeOwned;
+use kube::Client;
 use skiff_api::scheduling::Explanation;
-use skiff_client::{Api, Change, Recorder, RecorderOptions, Reflector, chain};
+use skiff_client::{Change, Recorder, RecorderOptions, chain};
+use skiff_panics::{Work, catch, subtask};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
 
+use self::quarantine::{Quarantine, Subject};
 use crate::bind::{Binder, Nomination, Refused};
 use crate::changes::Changes;
 use crate::cluster::{Cluster, PodInfo};
@@ -77,6 +80,17 @@ enum Update {
     NotEvicted(Arc<PodInfo>, Arc<PodInfo>),
 }
 
+/// Reasons to discard the cached state.
+#[derive(Debug)]
+enum Rebuild {
+    /// Work on this object panicked.
+    Without(Subject),
+    /// The quarantine of an object is over.
+    WithReleased,
+    /// Something else panicked.
+    AfterPause,
+}
+
 /// A question why a pod has its node, or none.
 struct Question {
     pod: Box<Pod>,
@@ -103,56 +117,6 @@ impl Explainer {
         self.0.send(Question { pod: Box::new(pod), answer_tx }).await.ok()?;
         answer_rx.await.ok()
     }
-}
-
-/// Schedules until cancelled. Fails only if a watch ends permanently.
-pub async fn run(
-    client: Client,
-    mut questions: Questions,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
-    let (updates_tx, updates_rx) = mpsc::channel(EVENT_QUEUE);
-    let mut tasks = JoinSet::new();
-    // Finished pods neither wait nor use resources.
-    let pods = watcher::Config::default().fields("status.phase!=Succeeded,status.phase!=Failed");
-    let all = watcher::Config::default;
-    tasks.spawn(forward(client.clone(), pods, Update::Pod, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Node, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Namespace, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Claim, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Volume, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Class, updates_tx.clone()));
-    tasks.spawn(forward(client.clone(), all(), Update::Budget, updates_tx.clone()));
-    let asked_tx = updates_tx.clone();
-    let questions = async {
-        while let Some(question) = questions.0.recv().await {
-            if asked_tx.send(Update::Question(question)).await.is_err() {
-                return;
-            }
-        }
-        // All who could ask are gone.
-        std::future::pending().await
-    };
-    let scheduler = Scheduler::new(client, updates_tx);
-    tokio::select! {
-        () = cancel.cancelled() => Ok(()),
-        () = scheduler.work(updates_rx) => Ok(()),
-        () = questions => Ok(()),
-        ended = tasks.join_next() => anyhow::bail!("a watch of the scheduler ended: {ended:?}"),
-    }
-}
-
-/// Passes the changes of one kind to the main loop.
-async fn forward<K>(
-    client: Client,
-    config: watcher::Config,
-    wrap: fn(Box<Change<K>>) -> Update,
-    updates_tx: mpsc::Sender<Update>,
-) where
-    K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
-{
-    let mut reflector = Reflector::new(Api::all(client), config);
-    while updates_tx.send(wrap(Box::new(reflector.next().await))).await.is_ok() {}
 }
 
 /// Kinds whose initial list is complete. Decisions wait for all of them.
@@ -232,24 +196,34 @@ impl Scheduler {
         }
     }
 
-    async fn work(mut self, mut updates_rx: mpsc::Receiver<Update>) {
+    async fn work(
+        &mut self,
+        mut updates_rx: mpsc::Receiver<Update>,
+        quarantine: &Quarantine,
+    ) -> Rebuild {
         let mut batch = Vec::new();
         loop {
-            let next_due = self.decide().await;
+            let next_due = match self.decide().await {
+                Ok(next_due) => next_due,
+                Err(rebuild) => return rebuild,
+            };
             metrics::pending(self.queue.lengths());
             tokio::select! {
-                received = updates_rx.recv_many(&mut batch, EVENT_QUEUE) => {
-                    if received == 0 {
-                        return;
-                    }
-                    for update in batch.drain(..) {
-                        self.handle(update);
+                // Never closed: the scheduler has a sender itself.
+                _ = updates_rx.recv_many(&mut batch, EVENT_QUEUE) => {
+                    let handle = |update| self.handle_guarded(update, quarantine);
+                    if let Err(rebuild) = batch.drain(..).try_for_each(handle) {
+                        return rebuild;
                     }
                 }
                 () = skiff_clock::sleep_until(next_due.map(Into::into)) => {}
+                // Only after the other pods have had their turn.
+                () = skiff_clock::sleep_until(quarantine.next_release()), if self.synced.all() => {
+                    return Rebuild::WithReleased;
+                }
                 Some(finished) = self.writes.join_next(), if !self.writes.is_empty() => {
-                    if let Err(error) = finished {
-                        warn!(error = chain(&error), "a write of the scheduler panicked");
+                    if finished.is_err() {
+                        return Rebuild::AfterPause;
                     }
                 }
             }
@@ -258,11 +232,11 @@ impl Scheduler {
 
     /// Schedules all pods that are ready or that recent changes may help.
     /// Returns the time at which the next pod becomes ready.
-    async fn decide(&mut self) -> Option<Instant> {
+    async fn decide(&mut self) -> Result<Option<Instant>, Rebuild> {
         loop {
             let now = Instant::now();
             if !self.synced.all() {
-                return self.queue.advance(now);
+                return Ok(self.queue.advance(now));
             }
             let changes = std::mem::take(&mut self.changes);
             if changes.meets(Changes::STORAGE) {
@@ -272,8 +246,8 @@ impl Scheduler {
             let next_due = self.queue.advance(now);
             // An unschedulable pod may need the pod that was just placed
             // (affinity).
-            if !self.place_ready().await && self.changes == Changes::NONE {
-                return next_due;
+            if !self.place_ready().await? && self.changes == Changes::NONE {
+                return Ok(next_due);
             }
         }
     }
@@ -292,12 +266,15 @@ impl Scheduler {
     }
 
     /// Schedules all ready pods. Returns false if there was none.
-    async fn place_ready(&mut self) -> bool {
+    async fn place_ready(&mut self) -> Result<bool, Rebuild> {
         let (mut any, mut began) = (false, Instant::now());
         let mut refused = RefusedReplicas::default();
         loop {
             let attempted = Instant::now();
-            let Some(result) = self.schedule_one(&mut refused) else { return any };
+            let Some(pod) = self.queue.pop() else { return Ok(any) };
+            let decide = || self.schedule_one(pod.clone(), &mut refused);
+            let result = catch(Work::Scheduling, || Subject::pending(&pod).name, decide)
+                .map_err(|_| Rebuild::Without(Subject::pending(&pod)))?;
             any = true;
             metrics::attempt(result, attempted.elapsed());
             if began.elapsed() >= TIME_SLICE {
@@ -308,16 +285,15 @@ impl Scheduler {
         }
     }
 
-    /// The scheduling cycle. Returns its result for the metrics; `None` if no pod is ready.
-    fn schedule_one(&mut self, refused: &mut RefusedReplicas) -> Option<&'static str> {
-        // Take the most important pod. Room that was kept for it is free for this attempt.
-        let pod = self.queue.pop()?;
+    /// The scheduling cycle for the most important pod. Returns its result for the metrics.
+    fn schedule_one(&mut self, pod: Arc<PodInfo>, refused: &mut RefusedReplicas) -> &'static str {
+        // Room that was kept for the pod is free for this attempt.
         let nominated = self.cluster.withdraw(&pod.uid);
         // A replica like one that was just refused gets the same answer, without a search.
         if let Some(why) = refused.like(&pod).filter(|_| nominated.is_none()) {
             let nomination = self.lost_nomination(&pod, None);
             self.refuse(&pod, why, nomination);
-            return Some("unschedulable");
+            return "unschedulable";
         }
 
         // Place: filter and score the nodes. If none fits, try to preempt other pods.
@@ -328,7 +304,7 @@ impl Scheduler {
                     Some(why) => refused.add(pod, why),
                     None => refused.clear(),
                 }
-                return Some("unschedulable");
+                return "unschedulable";
             }
         };
         refused.clear();
@@ -345,7 +321,7 @@ impl Scheduler {
                 self.choose(pod, choices);
             }
         }
-        Some("scheduled")
+        "scheduled"
     }
 
     /// Makes room for a pod that no node fits. If that is impossible, returns the
@@ -468,7 +444,7 @@ impl Scheduler {
         permits: Arc<Semaphore>,
         write: impl FnOnce(Binder) -> W,
     ) {
-        let work = write(self.binder.clone());
+        let work = subtask(Work::Scheduling, || "a write".into(), write(self.binder.clone()));
         self.writes.spawn(async move {
             if let Ok(_permit) = permits.acquire_owned().await {
                 work.await;

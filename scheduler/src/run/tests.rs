@@ -67,7 +67,7 @@ impl Scheduler {
 
     /// Runs the scheduler until only retries after minutes are left.
     async fn settle(&mut self) {
-        while let Some(due) = self.decide().await {
+        while let Some(due) = self.decide().await.unwrap() {
             let wait = due.saturating_duration_since(Instant::now());
             if wait > Duration::from_secs(60) {
                 return;
@@ -260,4 +260,29 @@ async fn decisions_wait_for_a_new_list_of_budgets() {
     scheduler.handle(Update::Budget(Box::new(Change::Listed([].into()))));
     scheduler.settle().await;
     assert_eq!(scheduler.node_of("web"), Some("a"));
+}
+
+#[tokio::test]
+async fn replicas_that_cause_a_panic_are_left_out_for_a_while() {
+    async fn rebuilt(quarantine: &Quarantine) -> Result<[bool; 3], Rebuild> {
+        let mut scheduler = scheduler();
+        scheduler.see_node("a", json!({}));
+        let pods = [("bug-1", "bug"), ("bug-2", "bug"), ("web", "web")];
+        for (name, owner) in pods {
+            let pod = typed(pending(name, Some(owner), json!({})));
+            scheduler.handle_guarded(Update::Pod(Box::new(Change::Put(pod))), quarantine)?;
+        }
+        scheduler.decide().await?;
+        Ok(pods.map(|(name, _)| scheduler.node_of(name).is_some()))
+    }
+    for place in ["Pod default/bug-1", "placement of Pod default/bug-1"] {
+        skiff_panics::plant(Work::Scheduling, place);
+        let mut quarantine = Quarantine::default();
+        let Err(Rebuild::Without(subject)) = rebuilt(&quarantine).await else { panic!("{place}") };
+        quarantine.add(subject);
+        assert_eq!(rebuilt(&quarantine).await.unwrap(), [false, false, true], "{place}");
+        skiff_clock::sleep_until(quarantine.next_release()).await;
+        quarantine.release();
+        assert_eq!(rebuilt(&quarantine).await.unwrap(), [true; 3], "{place}");
+    }
 }

@@ -15,6 +15,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::Pod;
+use skiff_panics::{Work, subtask};
 
 use skiff_api::pod::uid;
 use tokio_util::task::TaskTracker;
@@ -112,7 +113,9 @@ async fn create(
         ..spec.clone()
     };
     let runtime = ctx.runtime.clone();
-    let made = work.creating.spawn(async move { create_or_take(runtime.as_ref(), &spec).await });
+    let name = format!("container {}", spec.name);
+    let create = async move { create_or_take(runtime.as_ref(), &spec).await };
+    let made = work.creating.spawn(subtask(Work::Pod, move || name.clone(), create));
     match made.await {
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         Err(error) => Err(RuntimeError::Unavailable(error.to_string())),

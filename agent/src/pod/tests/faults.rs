@@ -270,3 +270,28 @@ async fn a_restored_pod_gets_its_status_again() {
     node.until("Ready again", ready).await;
     node.stop().await;
 }
+
+#[tokio::test]
+async fn a_worker_adopts_its_containers_after_a_panic() {
+    const PATH: &str = "/api/v1/namespaces/ns/pods/unlucky";
+    let plant =
+        |part| skiff_panics::plant(skiff_panics::Work::Pod, &format!("{part} of Pod ns/unlucky"));
+    let mut node = hollow().await;
+    plant("job");
+    node.apply("unlucky", one());
+    node.until_at(PATH, "Ready", ready).await;
+    node.until_event("FailedSync").await;
+    let sandbox = node.app(labels::SANDBOX).await.id;
+
+    plant("worker");
+    node.runtime.exit(&node.app("a").await.id, 1);
+    let has_ended =
+        |pod: &Value| pod["status"]["containerStatuses"][0]["lastState"]["terminated"].is_object();
+    node.until_at(PATH, "the end is seen", has_ended).await;
+    assert_eq!(node.app(labels::SANDBOX).await.id, sandbox);
+
+    plant("job");
+    node.delete("unlucky").await;
+    node.until_empty().await;
+    node.stop().await;
+}

@@ -113,7 +113,7 @@ impl Worker {
         F: Future<Output = JobResult> + Send + 'static,
     {
         self.observed.busy.insert(labels::SANDBOX.into(), Work::Clearing);
-        self.jobs.spawn(job(self.ctx.clone(), self.pod.clone()));
+        self.spawn_job(job(self.ctx.clone(), self.pod.clone()));
     }
 
     fn set_up(&mut self, attempt: u32) {
@@ -126,7 +126,7 @@ impl Worker {
         let (ctx, pod, old) =
             (self.ctx.clone(), self.wanted.clone(), self.observed.sandbox.clone());
         let (shared, known) = (self.shared.clone(), self.volumes.clone().unwrap_or_default());
-        let handle = self.jobs.spawn(async move {
+        let handle = self.spawn_job(async move {
             JobResult::SetUp(apply::set_up(&ctx, &pod, attempt, old, &shared, &known).await)
         });
         self.starting.insert(labels::SANDBOX.into(), handle);
@@ -151,7 +151,7 @@ impl Worker {
         };
         self.observed.busy.insert(name.to_owned(), Work::Starting);
         let (ctx, pod) = (self.ctx.clone(), self.wanted.clone());
-        let handle = self.jobs.spawn(async move {
+        let handle = self.spawn_job(async move {
             let result = apply::start(&ctx, &pod, &start).await;
             JobResult::Start(start.name, result)
         });
@@ -176,7 +176,7 @@ impl Worker {
         self.observed.busy.insert(name.to_owned(), Work::Resizing);
         let (ctx, pod) = (self.ctx.clone(), self.wanted.clone());
         let (name, id) = (name.to_owned(), id.to_owned());
-        self.jobs.spawn(async move {
+        self.spawn_job(async move {
             let result = apply::resize(&ctx, &pod, &id, &limits).await;
             JobResult::Resize(name, id, result)
         });
@@ -187,7 +187,7 @@ impl Worker {
         let (key, id) = (stop.name.clone(), stop.id.clone());
         self.observed.busy.insert(key.clone(), Work::Stopping(until));
         let (ctx, pod, name) = (self.ctx.clone(), self.pod.clone(), key.clone());
-        let handle = self.jobs.spawn(async move {
+        let handle = self.spawn_job(async move {
             let result = apply::stop(&ctx, &pod, stop).await;
             JobResult::Stop(name, id, result)
         });
@@ -233,7 +233,7 @@ impl Worker {
         let (ctx, pod, ips) = (self.ctx.clone(), self.pod.clone(), self.observed.ips.clone());
         let (tokens, known) =
             (self.shared.tokens.clone(), self.volumes.clone().unwrap_or_default());
-        self.jobs.spawn(async move {
+        self.spawn_job(async move {
             JobResult::Volumes(apply::prepare_volumes(&ctx, &pod, &ips, &tokens, &known).await)
         });
     }

@@ -69,8 +69,7 @@ impl Worker {
         }
         self.mirror = Mirror::Making;
         let (ctx, mirror) = (self.ctx.clone(), mirror_of(&self.pod));
-        self.jobs
-            .spawn(async move { JobResult::Mirrored(api::create_mirror(&ctx, &mirror).await) });
+        self.spawn_job(async move { JobResult::Mirrored(api::create_mirror(&ctx, &mirror).await) });
     }
 
     /// Handles the result of a creation.

@@ -5,10 +5,11 @@
 //! a pod can be deleted while it pulls an image for minutes. Messages that arrive
 //! meanwhile are kept in the [`super::inbox::Inbox`].
 //!
-//! If a job panics, the worker and the agent stop.
+//! If a job panics, so does the worker; `recover` then replaces it.
 
 mod act;
 mod mirror;
+mod recover;
 mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -101,7 +102,7 @@ pub struct Worker {
     end_retry: Retry,
     volumes_stale: bool,
     volumes_retry: Retry,
-    pub(super) jobs: JoinSet<JobResult>,
+    jobs: JoinSet<JobResult>,
     /// Jobs by container that can be aborted.
     starting: BTreeMap<String, AbortHandle>,
     /// Running stops by container; a replaced job no longer counts.
@@ -161,9 +162,8 @@ impl Worker {
         }
     }
 
-    /// Runs until the pod is removed from the API and from this node, or until
-    /// cancelled; then the pod's containers keep running.
-    pub async fn run(mut self, cancel: CancellationToken) {
+    /// The loop of the worker. Ends with the pod, or when cancelled.
+    async fn reconcile(&mut self, cancel: &CancellationToken) {
         self.fill_in().await;
         loop {
             // Observe: complete the picture that news and finished jobs have left.
@@ -197,7 +197,7 @@ impl Worker {
             if self.gone && self.observed.cleaned {
                 return self.leave().await;
             }
-            if self.wait(self.due(&plan, now), &cancel).await.is_break() {
+            if self.wait(self.due(&plan, now), cancel).await.is_break() {
                 return;
             }
         }
@@ -336,14 +336,14 @@ impl Worker {
     async fn take_joined(&mut self, joined: Result<JobResult, JoinError>) {
         match joined {
             Ok(done) => self.take_done(done).await,
-            // A panic leaves unknown state behind and must not be hidden.
+            // The job has left unknown state behind, so the worker starts anew.
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             // Aborted, or replaced by a more urgent stop.
             Err(_) => {}
         }
     }
 
-    async fn leave(mut self) {
+    async fn leave(&mut self) {
         self.remove_mirror().await;
         for id in std::mem::take(&mut self.probed) {
             self.ctx.probes.forget(&id).await;

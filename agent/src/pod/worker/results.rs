@@ -151,7 +151,7 @@ impl Worker {
         self.observed.health.entry(id.clone()).or_default().hook_pending = true;
         let (ctx, pod, ips, name) =
             (self.ctx.clone(), self.pod.clone(), self.observed.ips.clone(), name.to_owned());
-        self.jobs.spawn(async move {
+        self.spawn_job(async move {
             let result = apply::run_hook(&ctx, &pod, &name, &id, &hook, &ips).await;
             JobResult::Hook(name, id, result)
         });

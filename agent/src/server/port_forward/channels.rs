@@ -14,6 +14,7 @@ use std::sync::Arc;
 use axum::extract::ws::{Message, WebSocket};
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
+use skiff_panics::{Work, subtask};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -68,7 +69,8 @@ pub(super) async fn serve(
         let (bytes_tx, bytes_rx) = byte_queue::channel(PORT_BYTES);
         inward.push(bytes_tx);
         let outward = Outward { framing, data, frames: frames_tx.clone() };
-        connections.spawn(connect(port, outward, bytes_rx, Arc::clone(&node), Arc::clone(&target)));
+        let forwarding = connect(port, outward, bytes_rx, Arc::clone(&node), Arc::clone(&target));
+        connections.spawn(subtask(Work::Connection, || "port-forward".into(), forwarding));
     }
     drop(frames_tx);
     let read = async {

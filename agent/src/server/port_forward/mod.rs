@@ -13,6 +13,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::BytesMut;
+use skiff_panics::{Work, subtask};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::mpsc,
@@ -116,7 +117,8 @@ async fn pairs(mut accepted: mpsc::Receiver<Stream>, node: Arc<dyn Backend>, tar
     while let Some(stream) = accepted.recv().await {
         match join(&mut waiting, stream) {
             Ok(Some(pair)) => {
-                connections.spawn(connect(pair, Arc::clone(&node), Arc::clone(&target)));
+                let forwarding = connect(pair, Arc::clone(&node), Arc::clone(&target));
+                connections.spawn(subtask(Work::Connection, || "port-forward".into(), forwarding));
             }
             Ok(None) => {}
             Err(why) => {

@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use base64::prelude::*;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
+use skiff_panics::{Work, spawn_blocking};
 use tokio::sync::Semaphore;
 
 use super::digest;
@@ -48,7 +49,11 @@ impl Verified {
             let (turn, password, hash) =
                 (HASHING.acquire().await, password.to_owned(), hash.clone());
             let (correct, _turn) =
-                tokio::task::spawn_blocking(move || (verify(&password, &hash), turn)).await.ok()?;
+                spawn_blocking(Work::Connection, "a password check", move || {
+                    (verify(&password, &hash), turn)
+                })
+                .await
+                .ok()?;
             if !correct || name != user {
                 return None;
             }

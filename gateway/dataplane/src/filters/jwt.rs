@@ -8,6 +8,7 @@ use http::StatusCode;
 use http::header::WWW_AUTHENTICATE;
 use parking_lot::Mutex;
 use serde_json::Value;
+use skiff_panics::{Work, guard};
 
 use crate::message::{self, Refusal};
 use crate::request::Request;
@@ -143,14 +144,15 @@ impl KeySet {
         let Ok(mut attempted) = self.attempted.clone().try_lock_owned() else { return };
         if attempted.is_none_or(|time| time.elapsed() >= period) {
             let (set, url) = (self.clone(), url.to_owned());
-            tokio::spawn(async move {
+            let name = || "a download of JWT keys".to_owned();
+            tokio::spawn(guard(Work::Connection, name, async move {
                 let keys = download(&url)
                     .await
                     .inspect_err(|error| tracing::warn!(url, error, "cannot get JWT keys"));
                 let keys = keys.or_else(|cause| set.current().map_err(|_| cause));
                 *set.keys.lock() = Some(keys);
                 *attempted = Some(Instant::now());
-            });
+            }));
         }
     }
 }

@@ -9,6 +9,7 @@ use http::{HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skiff_panics::{Work, spawn_blocking};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::Shared;
@@ -76,7 +77,7 @@ async fn report(
     let (permit, shared) = (REPORTS.acquire().await.map_err(Refusal::internal)?, shared.clone());
     let render =
         move || Some(Bytes::from_owner(Report { text: render(&shared)?, _permit: permit }));
-    let report = tokio::task::spawn_blocking(render).await;
+    let report = spawn_blocking(Work::Connection, "a report", render).await;
     report.ok().flatten().ok_or_else(|| Refusal::internal("cannot render the report"))
 }
 

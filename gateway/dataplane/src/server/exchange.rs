@@ -13,6 +13,7 @@ use http::{HeaderValue, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use skiff_panics::{Work, catch, guard};
 use tokio::io::AsyncWriteExt;
 
 use super::listen::{Busy, Connection};
@@ -76,14 +77,12 @@ pub(super) async fn serve(busy: Busy, request: http::Request<Incoming>) -> Respo
         grant: Grant::default(),
         busy,
     });
-    let outcome = match exchange.find_route(&connection, port) {
-        Ok(routed) => forward::forward(&connection.shared, &mut exchange, &routed, body).await,
-        Err(refusal) => Err(refusal),
-    };
+    let outcome = exchange.route_and_forward(&connection, port, body).await;
     let mut response = exchange.respond(outcome, grpc);
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         connection.uploading.store(false, Relaxed);
-        connection.shared.tasks.spawn(tunnel(exchange, response.extensions_mut().remove()));
+        let tunnel = tunnel(exchange, response.extensions_mut().remove());
+        connection.shared.tasks.spawn(guard(Work::Connection, || "a tunnel".into(), tunnel));
         return response.map(|body| Reply { body, exchange: None });
     }
     let malformed = exchange.status == StatusCode::BAD_REQUEST && exchange.reason.is_some();
@@ -95,6 +94,22 @@ pub(super) async fn serve(busy: Busy, request: http::Request<Incoming>) -> Respo
 }
 
 impl Exchange {
+    /// A panic in either step is answered with 500.
+    async fn route_and_forward(
+        &mut self,
+        connection: &Connection,
+        port: Arc<Port>,
+        body: Incoming,
+    ) -> Result<Response<Body>, Refusal> {
+        let client = || format!("request of {}", connection.client());
+        let routed = catch(Work::Connection, client, || self.find_route(connection, port));
+        let routed = routed.map_err(Refusal::internal)??;
+        let route = || routed.route.source.to_string();
+        guard(Work::Connection, route, forward::forward(&connection.shared, self, &routed, body))
+            .await
+            .map_err(Refusal::internal)?
+    }
+
     /// Consumes the port, so that a slow request does not keep an old table in memory.
     fn find_route(
         &mut self,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use http::Response;
 use http_body::Body as _;
 use hyper::body::Incoming;
+use skiff_panics::{Work, guard};
 use tokio::sync::Semaphore;
 
 use super::Shared;
@@ -235,9 +236,10 @@ fn mirror(upstream: Upstream, request: &Request, body: Body) -> Body {
         let Ok(permit) = IN_FLIGHT.try_acquire_many(1 + (body.len() / UNIT_BYTES) as u32) else {
             return;
         };
-        tokio::spawn(async move {
+        let name = || "a mirrored request".to_owned();
+        tokio::spawn(guard(Work::Connection, name, async move {
             let _ = upstream::fetch(&upstream, &head, body, Duration::from_secs(10)).await;
             drop(permit);
-        });
+        }));
     }))
 }

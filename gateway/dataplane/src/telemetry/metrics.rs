@@ -121,6 +121,7 @@ pub(crate) fn render(routes: Vec<RouteStats>, process: ProcessStats) -> String {
     }
     skiff_metrics::page([
         durations,
+        skiff_panics::metric(),
         Family::gauge("skiff_gateway_connections", "Open client connections and UDP flows.")
             .with(&[], process.open_connections),
         Family::counter("skiff_gateway_connections_refused_total", "Connections over the limit.")

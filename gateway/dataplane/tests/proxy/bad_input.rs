@@ -183,3 +183,13 @@ async fn names_do_not_lead_to_the_loopback_interface() {
     assert_eq!(Gateway::with(options(), protocol.clone()).ask("GET /").await.status, 200);
     assert_eq!(Gateway::with(Options::default(), protocol).ask("GET /").await.status, 502);
 }
+
+#[tokio::test]
+async fn a_panic_fails_one_request() {
+    let mut unlucky = route("/", &[echo().await]);
+    unlucky.source.name = "unlucky".into();
+    let gateway = Gateway::new([unlucky]);
+    skiff_panics::plant(skiff_panics::Work::Connection, "unlucky");
+    assert_eq!(gateway.ask("GET /").await.status, 500);
+    assert_eq!(gateway.ask("GET /").await.status, 200);
+}

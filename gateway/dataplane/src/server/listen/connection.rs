@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{Either, select};
 use http::HeaderValue;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -116,7 +116,7 @@ impl Connection {
 
     pub(super) async fn serve_http(self, io: Box<dyn Io>) {
         let this = Arc::new(self);
-        let mut builder = auto::Builder::new(TokioExecutor::new());
+        let mut builder = auto::Builder::new(skiff_http::Executor(skiff_panics::Work::Connection));
         builder
             .http1()
             .max_buf_size(MAX_HEAD_BYTES)

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 pub(super) use admission::Admission;
 pub(super) use connection::{Busy, Connection};
+use skiff_panics::{Work, guard};
 use socket2::{Domain, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -171,7 +172,9 @@ async fn accept(shared: Arc<Shared>, listener: Listener, role: Role, stop: Cance
         {
             let connection =
                 Connection::new(shared.clone(), role.clone(), ticket, stop.child_token());
-            tasks.spawn_on(stream::serve(connection, stream), worker);
+            let name = move || format!("connection of {client}");
+            let serving = guard(Work::Connection, name, stream::serve(connection, stream));
+            tasks.spawn_on(serving, worker);
         }
     };
     while let Some(accepted) =

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skiff_panics::{Work, guard};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
@@ -59,7 +60,8 @@ pub(super) async fn serve(
             flows.insert(client, (address.clone(), datagram_tx));
             let socket = socket.clone();
             tasks.spawn(async move {
-                let _ = relay(&socket, client, address, datagram_rx).await;
+                let flow = relay(&socket, client, address, datagram_rx);
+                let _ = guard(Work::Connection, || format!("UDP flow of {client}"), flow).await;
                 drop(ticket);
                 client
             });

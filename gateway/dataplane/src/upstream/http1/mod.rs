@@ -31,6 +31,7 @@ use http::{Method, Response, StatusCode};
 use http_body::SizeHint;
 use parking_lot::Mutex;
 use request::Upload;
+use skiff_panics::{Work, guard};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Failure;
@@ -165,13 +166,14 @@ impl Connection {
         let mut upload = std::mem::take(&mut self.upload);
         let failed = Arc::new(AtomicBool::new(upload.is_abandoned()));
         let flag = failed.clone();
-        tokio::spawn(async move {
+        let name = || "an upload".to_owned();
+        tokio::spawn(guard(Work::Connection, name, async move {
             let outcome = poll_fn(|cx| upload.poll(cx, &mut writer)).await;
             flag.store(upload.is_abandoned(), Relaxed);
             if outcome.is_err() {
                 let _ = writer.shutdown().await;
             }
-        });
+        }));
         failed
     }
 

@@ -1,0 +1,84 @@
+//! Recovery of a worker after a panic in it or in one of its jobs.
+//!
+//! The pod's containers keep running. After a back-off a new worker adopts them, as after
+//! a restart of the agent.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use skiff_api::pod::uid;
+use skiff_panics::{Backoff, Work, guard, subtask};
+use tokio::task::AbortHandle;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use super::{JobResult, Mirror, Worker};
+use crate::events::Severity;
+use crate::runtime::labels;
+
+impl Worker {
+    /// Runs until the pod is removed from the API and from this node, or until
+    /// cancelled; then the pod's containers keep running.
+    pub async fn run(mut self, cancel: CancellationToken) {
+        let (name, mut backoff) = (self.describe("worker"), Backoff::default());
+        while let Err(bug) = guard(Work::Pod, || name.clone(), self.reconcile(&cancel)).await {
+            self.ctx.recorder.pod(
+                &self.pod,
+                None,
+                Severity::Warning,
+                "FailedSync",
+                bug.to_string(),
+            );
+            if cancel.run_until_cancelled(Box::pin(self.recover(&mut backoff))).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Starts a job. Its panic reaches the worker in place of its result.
+    pub(in crate::pod) fn spawn_job(
+        &mut self,
+        job: impl Future<Output = JobResult> + Send + 'static,
+    ) -> AbortHandle {
+        let name = self.describe("job");
+        self.jobs.spawn(subtask(Work::Pod, move || name.clone(), job))
+    }
+
+    fn describe(&self, part: &str) -> String {
+        let [namespace, name] = [&self.pod.metadata.namespace, &self.pod.metadata.name]
+            .map(|text| text.as_deref().unwrap_or_default());
+        format!("{part} of Pod {namespace}/{name}")
+    }
+
+    /// Replaces this worker by one that knows only the pod and its containers.
+    async fn recover(&mut self, backoff: &mut Backoff) {
+        self.jobs.shutdown().await;
+        self.shared.created().await;
+        for id in std::mem::take(&mut self.probed) {
+            self.ctx.probes.forget(&id).await;
+        }
+        let mut own = labels::of_node(&self.ctx.config.instance, &self.ctx.config.node_name);
+        own.insert(labels::POD_UID.into(), uid(&self.pod).into());
+        let found = loop {
+            tokio::time::sleep(backoff.failed()).await;
+            self.inbox.forget_containers();
+            match self.ctx.runtime.list(&own).await {
+                Ok(found) => break found,
+                Err(error) => debug!(%error, "containers not listed"),
+            }
+        };
+
+        let mut pod = self.inbox.latest().unwrap_or_else(|| self.pod.clone());
+        if self.gone {
+            // Its spec may cause the panic, and the remains can be removed without it.
+            pod = Arc::new(Pod { metadata: pod.metadata.clone(), ..Pod::default() });
+        }
+        let (ctx, inbox, gone) = (self.ctx.clone(), self.inbox.clone(), self.inbox.is_gone());
+        let old = std::mem::replace(self, Self::new(ctx, inbox, pod, gone, found, None));
+        // The node tells these only once.
+        self.observed.refused = old.observed.refused;
+        self.observed.disruption = old.observed.disruption.or(self.observed.disruption.take());
+        self.mirror =
+            if matches!(old.mirror, Mirror::Making) { Mirror::Missing } else { old.mirror };
+    }
+}
