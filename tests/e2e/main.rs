@@ -26,6 +26,7 @@ mod libraries;
 mod network_repair;
 mod node_pressure;
 mod observe;
+mod panics;
 mod pod_errors;
 mod pods;
 mod single_node;

@@ -152,7 +152,7 @@ impl Cluster {
 
     /// Sends the process a signal, waits for its end and returns its exit code.
     pub fn end(&mut self, signal: Signal) -> Option<i32> {
-        self.read_back().expect("all objects are of their kinds");
+        self.read_back().expect("no panics, no damaged objects");
         let mut process = self.process.take().expect("it runs");
         kill(Pid::from_raw(process.id().cast_signed()), signal).expect("it can be signalled");
         process.wait().expect("it ends").code()
@@ -167,7 +167,7 @@ impl Cluster {
         if let Some(mut process) = self.process.take() {
             process.wait().expect("it ends");
         }
-        read.expect("all objects are of their kinds");
+        read.expect("no panics, no damaged objects");
         output
     }
 
@@ -257,7 +257,7 @@ impl Lab {
         command.envs(self.variables.iter().map(|(name, value)| (name, value)));
         let read = if arguments == ["down"] { read_back(&self.kubeconfig(), None) } else { Ok(()) };
         let output = run(command, None);
-        read.expect("all objects are of their kinds");
+        read.expect("no panics, no damaged objects");
         output
     }
 

@@ -17,6 +17,7 @@ mod helm;
 mod load;
 mod master;
 mod namespace;
+mod panics;
 mod read_back;
 mod registry;
 mod sandbox;

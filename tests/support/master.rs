@@ -87,6 +87,6 @@ impl Drop for Master {
         // It may have ended already.
         let _ = kill(Pid::from_raw(self.process.id().cast_signed()), Signal::SIGTERM);
         let _ = self.process.wait();
-        read.expect("all objects are of their kinds");
+        read.expect("no panics, no damaged objects");
     }
 }

@@ -78,7 +78,7 @@ impl Drop for Namespace<'_> {
     fn drop(&mut self) {
         // After a failure the whole lab is removed, and shows its objects first.
         if !std::thread::panicking() {
-            read_back(&self.lab.kubeconfig(), None).expect("all objects are of their kinds");
+            read_back(&self.lab.kubeconfig(), None).expect("no panics, no damaged objects");
             self.kubectl(&format!(
                 "delete namespace {} --ignore-not-found --wait=false",
                 self.name

@@ -1,4 +1,5 @@
-//! The last step of every end-to-end test: all stored objects are read back as their kinds.
+//! The last step of every end-to-end test: all stored objects are read back as their kinds,
+//! and no process has recovered from a panic.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -31,7 +32,7 @@ pub(crate) fn read_back_all() -> Result<(), String> {
         .try_for_each(|(kubeconfig, namespace)| read_back(kubeconfig, namespace.as_deref()))
 }
 
-/// Fails with the objects that are not of their kind, or if the cluster does not answer.
+/// Fails with panics and objects that are not of their kind, or if the cluster does not answer.
 /// Does nothing after a failed test, or for a cluster that was never made or is removed.
 pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), String> {
     if std::thread::panicking() || !kubeconfig.exists() {
@@ -41,7 +42,7 @@ pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), Strin
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let (runtime, begun) = (runtime.expect("a runtime"), Instant::now());
         loop {
-            match runtime.block_on(wrong_objects(kubeconfig)) {
+            match runtime.block_on(faults(kubeconfig)) {
                 Ok(wrong) if wrong.is_empty() => return Ok(()),
                 Ok(wrong) => return Err(wrong.join("; ")),
                 Err(error) if begun.elapsed() > LIMIT => {
@@ -61,13 +62,13 @@ pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), Strin
     }
 }
 
-async fn wrong_objects(kubeconfig: &Path) -> Result<Vec<String>, Box<dyn Error>> {
+async fn faults(kubeconfig: &Path) -> Result<Vec<String>, Box<dyn Error>> {
     let file = Kubeconfig::read_from(kubeconfig)?;
     let mut config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
     config.read_timeout = Some(LIMIT / 4);
     let client = Client::try_from(config)?;
     let discovery = Discovery::new(client.clone()).run_aggregated().await?;
-    let mut wrong = Vec::new();
+    let mut wrong = crate::panics::find(&client, kubeconfig).await?;
     for (resource, can) in discovery.groups().flat_map(|group| group.resources_by_stability()) {
         // Only stored kinds can be watched.
         if !can.supports_operation(verbs::WATCH) {

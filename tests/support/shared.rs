@@ -65,7 +65,7 @@ impl<T> Drop for InUse<T> {
         if std::thread::panicking() {
             self.0.take();
         } else {
-            read_back_all().expect("all objects are of their kinds");
+            read_back_all().expect("no panics, no damaged objects");
         }
     }
 }

@@ -1,0 +1,59 @@
+//! The optimized program survives a planted panic in each kind of work.
+
+use std::time::Duration;
+
+use serde_json::json;
+use skiff_tests::{Lab, read_back, step};
+
+const LIMIT: Duration = Duration::from_secs(90);
+
+/// The machine, the kind of work, and a part of its object.
+const PLANTED: [(&str, &str, &str); 6] = [
+    ("master-1", "request", "GET /api/v1/namespaces/default/configmaps/bug"),
+    ("master-1", "controller", "unlucky"),
+    ("master-1", "controller", "cache of jobs"),
+    ("master-1", "scheduling", "placement of Pod default/unlucky"),
+    ("node-1", "pod", "job of Pod default/unlucky"),
+    ("master-1", "connection", "a tunnel to an agent"),
+];
+
+#[test]
+fn a_panic_ends_only_its_piece_of_work() {
+    let mut lab = Lab::planned();
+    lab.set("SKIFF_TEST_PANICS", PLANTED.map(|(_, work, at)| format!("{work}={at}")).join(","));
+    lab.begin(1, 1);
+
+    step("a request gets 500, and the next one its answer");
+    for reason in ["(InternalError)", "(NotFound)"] {
+        let said = lab.kubectl_line("get configmap bug").stderr;
+        assert!(said.contains(reason), "{said}");
+    }
+
+    step("controller, scheduler and worker try again");
+    let labels = json!({"app": "unlucky"});
+    lab.apply(&[
+        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "unlucky"},
+        "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels},
+            "spec": {"containers": [{"name": "a", "image": "skiff-example/busybox:latest",
+                "imagePullPolicy": "Never", "command": ["sleep", "600"]}]}}}}),
+    ]);
+    lab.wait("the pod", LIMIT, &["get", "deployment", "unlucky"], |row| row.contains("1/1"));
+
+    step("a proxied connection ends, and the next one works");
+    let echo = || lab.kubectl_line("exec deployment/unlucky -- echo here");
+    echo();
+    assert_eq!(echo().ok().trim(), "here");
+
+    step("each panic is counted and logged, and would fail any other test");
+    let found = read_back(&lab.kubeconfig(), None).unwrap_err();
+    for (machine, work, object) in PLANTED {
+        let proxy = if machine == "node-1" { "/api/v1/nodes/node-1/proxy" } else { "" };
+        let metrics = lab.kubectl_line(&format!("get --raw {proxy}/metrics")).ok();
+        let count = PLANTED.iter().filter(|planted| planted.1 == work).count();
+        let sample = format!("skiff_panics_total{{work=\"{work}\"}} {count}");
+        assert!(metrics.contains(&sample), "{machine} lacks {sample}");
+        assert!(found.contains(object), "{object} is not in {found}");
+    }
+    // Spares this test that check.
+    std::fs::remove_file(lab.kubeconfig()).unwrap();
+}

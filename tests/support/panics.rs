@@ -1,0 +1,48 @@
+//! Finds the panics from which a cluster has recovered. A test would not notice them otherwise.
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{ListParams, LogParams};
+use kube::core::Request;
+use kube::{Api, Client, ResourceExt};
+use skiff_api::gateway;
+use skiff_panics::{LOG_MESSAGE, METRIC};
+
+/// Time for a gateway's log. Its node may be down on purpose.
+const LOG_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The master's counters that are not zero, and the log lines of panics. The logs also cover
+/// the counters of other processes, and of those that have ended.
+pub(crate) async fn find(
+    client: &Client,
+    kubeconfig: &Path,
+) -> Result<Vec<String>, Box<dyn Error>> {
+    let metrics =
+        client.request_text(Request::new("").get("metrics", &Default::default())?).await?;
+    let counted = metrics.lines().filter(|line| line.starts_with(METRIC) && !line.ends_with(" 0"));
+
+    let files = log_files(kubeconfig).filter_map(|file| std::fs::read(file).ok());
+    let mut logs: Vec<_> = files.map(|log| String::from_utf8_lossy(&log).into_owned()).collect();
+    let pods = Api::<Pod>::namespaced(client.clone(), gateway::NAMESPACE);
+    let gateways =
+        ListParams::default().labels(&format!("{}={}", gateway::POD_LABEL, gateway::NAME));
+    for pod in pods.list(&gateways.fields("status.phase=Running")).await? {
+        let (name, whole) = (pod.name_any(), LogParams::default());
+        if let Ok(Ok(log)) = tokio::time::timeout(LOG_TIMEOUT, pods.logs(&name, &whole)).await {
+            logs.push(log);
+        }
+    }
+    let logged = logs.iter().flat_map(|log| log.lines()).filter(|line| line.contains(LOG_MESSAGE));
+    Ok(counted.chain(logged).map(str::to_owned).collect())
+}
+
+/// A lab's logs are beside its kubeconfig, that of a single machine beside its data directory.
+fn log_files(kubeconfig: &Path) -> impl Iterator<Item = PathBuf> {
+    let beside = std::fs::read_dir(kubeconfig.with_file_name("")).into_iter().flatten().flatten();
+    (beside.map(|entry| entry.path()))
+        .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
+        .chain([kubeconfig.with_file_name("../skiff.log")])
+}
