@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::bail;
+use skiff_panics::{Work, keep_running, subtask};
 
 use kube::Client;
 use skiff_client::{Recorder, RecorderOptions};
@@ -43,7 +44,8 @@ pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> a
 /// it when the leader moves. Two sets of controllers would break nothing, since every
 /// write is conditional, but they would do the work twice.
 ///
-/// A controller that ends without being cancelled stops all of them with an error.
+/// A controller that ends without being cancelled stops all of them with an error. A pass
+/// that panics is retried. After any other panic, all start again with new caches.
 pub async fn run_with_tokens(
     client: Client,
     config: Config,
@@ -56,6 +58,16 @@ pub async fn run_with_tokens(
     {
         bail!("the node CIDR mask is {mask}, it must be from {} to 30", cluster.prefix_len());
     }
+    let start = || run_once(client.clone(), config.clone(), issue.clone(), &cancel);
+    keep_running("all controllers", start).await
+}
+
+async fn run_once(
+    client: Client,
+    config: Config,
+    issue: Option<IssueToken>,
+    cancel: &CancellationToken,
+) -> anyhow::Result<()> {
     // The child token stops every task when one fails; the caller's token stops them
     // too.
     let cancel = cancel.child_token();
@@ -96,7 +108,11 @@ fn controllers(
     fn start<C: Controller>(made: (Arc<C>, Queue<C::Key>), cancel: &CancellationToken) -> Start {
         let ((controller, queue), cancel) = (made, cancel.clone());
         Box::new(move |tasks| {
-            tasks.spawn(runner::run(controller, queue, cancel));
+            tasks.spawn(subtask(
+                Work::Controller,
+                || C::NAME.into(),
+                runner::run(controller, queue, cancel),
+            ));
         })
     }
     let caches = &context.caches;
@@ -137,18 +153,22 @@ fn controllers(
     ];
     controllers.extend(issue.map(|issue| start(TokenSecrets::new(context, issue), cancel)));
     controllers.push(Box::new(|tasks| {
-        tasks.spawn(clock);
+        tasks.spawn(subtask(Work::Controller, || "clock of CronJobs".into(), clock));
     }));
     let gateways = Gateways::new(context);
     let watches = Arc::clone(&gateways.0).watch(cancel.clone());
     controllers.push(start(gateways, cancel));
     controllers.push(Box::new(|tasks| {
-        tasks.spawn(watches);
+        tasks.spawn(subtask(Work::Controller, || "watches of routes".into(), watches));
     }));
     // The garbage collector starts in its own way: it first watches the other kinds.
     let (collector, cancel) = (Arc::new(Collector::new(context, deleted)), cancel.clone());
     controllers.push(Box::new(move |tasks| {
-        tasks.spawn(collector.run(cancel));
+        tasks.spawn(subtask(
+            Work::Controller,
+            || "garbage collector".into(),
+            collector.run(cancel),
+        ));
     }));
     controllers
 }
@@ -165,7 +185,9 @@ async fn supervise(
             Ok(Ok(())) if cancel.is_cancelled() => Ok(()),
             Ok(Ok(())) => Err(anyhow::anyhow!("a controller task ended unexpectedly")),
             Ok(Err(err)) => Err(err.context("a controller failed")),
-            Err(err) => Err(anyhow::Error::new(err).context("a controller panicked")),
+            // Dropping `tasks` ends the others.
+            Err(err) if err.is_panic() => std::panic::resume_unwind(err.into_panic()),
+            Err(err) => Err(anyhow::Error::new(err).context("a controller was aborted")),
         },
     };
     cancel.cancel();
