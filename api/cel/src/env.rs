@@ -61,13 +61,18 @@ impl Env {
             node: checked.node,
             ty: checked.operand.ty,
             cost: checked.operand.cost,
+            depth: expr.depth,
             reads: checker.reads.into(),
         })
     }
 
+    /// All functions and operators.
+    pub fn all_functions(&self) -> impl Iterator<Item = &'static Function> {
+        STANDARD.iter().chain(&self.libraries).flat_map(|library| library.iter())
+    }
+
     pub(crate) fn functions(&self, name: &str) -> impl Iterator<Item = &'static Function> {
-        let libraries = STANDARD.iter().chain(&self.libraries);
-        libraries.flat_map(|library| library.iter()).filter(move |function| function.name == name)
+        self.all_functions().filter(move |function| function.name == name)
     }
 }
 
@@ -83,7 +88,10 @@ pub struct CompileError {
     text: String,
 }
 
-const MAX_ERRORS: usize = 20;
+pub(crate) const MAX_ERRORS: usize = 20;
+
+/// Longest line that an error quotes, as upstream.
+const MAX_SNIPPET: usize = 16_384;
 
 impl CompileError {
     fn new(source: &str, mut errors: Vec<(usize, String)>) -> CompileError {
@@ -93,8 +101,11 @@ impl CompileError {
             let line = source[..start].matches('\n').count() + 1;
             let column = source[start..*at].chars().count();
             let snippet = source[start..].lines().next().unwrap_or_default();
-            let dots = ".".repeat(column);
-            format!("ERROR: <input>:{line}:{}: {message}\n | {snippet}\n | {dots}^", column + 1)
+            let error = format!("ERROR: <input>:{line}:{}: {message}", column + 1);
+            if snippet.len() > MAX_SNIPPET {
+                return error;
+            }
+            format!("{error}\n | {snippet}\n | {}^", ".".repeat(column))
         });
         CompileError { text: shown.collect::<Vec<_>>().join("\n") }
     }

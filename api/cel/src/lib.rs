@@ -19,7 +19,8 @@
 //!
 //! An expression comes from a user and may be hostile. Its length and depth are bounded,
 //! and cost, work and memory are counted before they are spent: an expression ends
-//! within 100 ms and 10 MB, or with [`Fault::CostLimit`].
+//! within 100 ms and 10 MB, or with [`Fault::CostLimit`]. A [`Budget`] limits many
+//! expressions together, and a [`Scope`] those that read each other.
 //!
 //! Kubernetes' functions that need to know its objects (quantities, named formats and
 //! the authorizer) are in `skiff-api`, which adds them as a library.
@@ -37,7 +38,9 @@ mod parser;
 mod pattern;
 mod program;
 mod run;
+mod scope;
 mod types;
+mod url;
 mod value;
 
 pub use env::{CompileError, Env};
@@ -48,7 +51,9 @@ pub use functions::{Body, Function, Overload, Sig, global, method};
 pub use pattern::Pattern;
 pub use program::Program;
 pub use run::{Budget, CALL_LIMIT, Fault, MATCH_CONDITIONS_LIMIT, OBJECT_LIMIT, Run};
+pub use scope::Scope;
 pub use types::{ANY, Decl, DeclKind, FieldDecl, ListDecl, ListOrder, ObjectDecl, Type, escape};
+pub use url::check_request_uri;
 pub use value::{Opaque, Record, Shared, Value};
 
 #[cfg(test)]

@@ -4,7 +4,9 @@
 //! patterns differ. This module rewrites those: `\d`, `\w` and `\s` are ASCII, a brace
 //! that starts no repetition is a literal, and so is a bracket in a class.
 
+use std::borrow::Cow;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use regex::{Regex, RegexBuilder};
 
@@ -17,6 +19,12 @@ const UNICODE_CLASS: usize = 300;
 
 /// Highest count of a repetition, as in Go.
 const MAX_REPEAT: usize = 1_000;
+
+/// States of all patterns that the process keeps compiled. Ten characters can make an
+/// automaton of megabytes, so further patterns are compiled for each use.
+const MAX_KEPT_STATES: usize = 1_000_000;
+
+static KEPT_STATES: AtomicUsize = AtomicUsize::new(0);
 
 /// A valid regular expression. It is compiled at its first use.
 #[derive(Debug)]
@@ -47,8 +55,8 @@ impl Pattern {
 
     /// Compiles now, for use at once.
     pub(crate) fn compiled(self) -> Result<Pattern, String> {
-        let regex = OnceLock::from(Some(self.compile()?));
-        Ok(Pattern { regex, ..self })
+        self.keep(Some(self.compile()?));
+        Ok(self)
     }
 
     fn compile(&self) -> Result<Regex, String> {
@@ -74,9 +82,44 @@ impl Pattern {
         self.states
     }
 
+    /// Work of a use beyond the search, in nanoseconds: none if the pattern stays compiled.
+    pub fn setup_work(&self) -> usize {
+        if self.is_kept() { 0 } else { self.compile_work() }
+    }
+
+    pub(crate) fn compile_work(&self) -> usize {
+        10_000 + self.states * 1_000
+    }
+
     /// `None` is impossible: `new` compiled it.
-    pub(crate) fn regex(&self) -> Option<&Regex> {
-        self.regex.get_or_init(|| build(&self.translated).ok()).as_ref()
+    pub(crate) fn regex(&self) -> Option<Cow<'_, Regex>> {
+        match self.regex.get() {
+            Some(kept) => kept.as_ref().map(Cow::Borrowed),
+            None if self.is_kept() => self.keep(self.compile().ok()).map(Cow::Borrowed),
+            None => self.compile().ok().map(Cow::Owned),
+        }
+    }
+
+    /// Whether the pattern is compiled, or there is room for it. Large patterns leave half
+    /// of the room to ordinary ones.
+    fn is_kept(&self) -> bool {
+        let share = if self.states > MAX_STATES / 10 { 2 } else { 1 };
+        self.regex.get().is_some() || KEPT_STATES.load(Relaxed) < MAX_KEPT_STATES / share
+    }
+
+    fn keep(&self, regex: Option<Regex>) -> Option<&Regex> {
+        if self.regex.set(regex).is_ok() {
+            KEPT_STATES.fetch_add(self.states, Relaxed);
+        }
+        self.regex.get()?.as_ref()
+    }
+}
+
+impl Drop for Pattern {
+    fn drop(&mut self) {
+        if self.regex.get().is_some() {
+            KEPT_STATES.fetch_sub(self.states, Relaxed);
+        }
     }
 }
 
@@ -316,6 +359,19 @@ mod tests {
             let compiled = Pattern::new(pattern).unwrap();
             assert_eq!(compiled.is_match(text), expected, "{pattern} on {text}");
         }
+    }
+
+    #[test]
+    fn compiled_patterns_have_a_limit_together() {
+        let large = || Pattern::sized("^[ab]{1000}$").unwrap();
+        let mut others = large();
+        others.states = MAX_KEPT_STATES / 2;
+        assert!(!others.is_match(""));
+        let late = large();
+        assert!(late.is_match(&"a".repeat(1000)) && late.setup_work() > 0);
+        assert_eq!(Pattern::sized("a+").unwrap().setup_work(), 0);
+        drop(others);
+        assert_eq!(late.setup_work(), 0);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::estimate::Range;
 use crate::eval::Evaluator;
 use crate::functions::Function;
-use crate::run::{Budget, CALL_LIMIT, Fault, Run};
+use crate::run::{Budget, Fault};
 use crate::types::Type;
 use crate::value::{Constant, Value};
 
@@ -16,6 +16,8 @@ pub struct Program {
     pub(crate) node: Node,
     pub(crate) ty: Type,
     pub(crate) cost: Range,
+    /// Levels of nodes.
+    pub(crate) depth: usize,
     /// For each variable of the environment whether the expression reads it.
     pub(crate) reads: Box<[bool]>,
 }
@@ -43,17 +45,9 @@ impl Program {
         inputs: &[Value<'a>],
         budget: &mut Budget,
     ) -> Result<Value<'a>, Fault> {
-        let limit = budget.next_limit();
-        let mut evaluator = Evaluator::new(inputs, Run::new(limit));
+        let mut evaluator = Evaluator::new(inputs, budget.begin()?);
         let result = evaluator.eval(&self.node);
-        budget.spend(evaluator.run.cost());
-        match result {
-            // The object had less left than an expression may cost.
-            Err(Fault::CostLimit) if limit < CALL_LIMIT && budget.left() == 0 => {
-                Err(Fault::OutOfBudget)
-            }
-            result => result,
-        }
+        budget.settle(&evaluator.run, result)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Limits of one evaluation: cost, work and memory.
+//! Limits of one evaluation and of many: cost, work and memory.
 //!
 //! *Cost* is upstream's model, which documents and users know. It counts some slow
 //! operations as cheap, such as comparing two long lists, so a second counter holds an
@@ -21,6 +21,12 @@ pub const MATCH_CONDITIONS_LIMIT: u64 = 2_500_000;
 const WORK_LIMIT: u64 = 50_000_000;
 /// Memory of one expression.
 const MEMORY_LIMIT: usize = 8 << 20;
+/// Work that a budget has for each unit of cost: a second for an object or a policy.
+const WORK_PER_COST: u64 = 100;
+/// Memory of all results of one budget. A policy keeps those of its variables.
+const RESULTS_LIMIT: usize = 32 << 20;
+/// Length of an error's text, which may quote data and is copied for each reader.
+const MAX_MESSAGE: usize = 1024;
 /// Regular expressions that are not literals and are kept compiled during a run.
 const KEPT_PATTERNS: usize = 4;
 
@@ -49,27 +55,36 @@ pub enum Fault {
 impl Fault {
     /// An error with this message.
     pub fn new(message: impl Into<Box<str>>) -> Fault {
-        Fault::Other(message.into())
+        Fault::Other(shortened(&message.into()))
     }
-}
 
-impl Fault {
+    pub(crate) fn no_such_key(key: &str) -> Fault {
+        Fault::NoSuchKey(shortened(key))
+    }
+
     /// Whether a limit was reached. `||` and `&&` do not absorb these.
     pub fn is_limit(&self) -> bool {
         matches!(self, Fault::CostLimit | Fault::OutOfBudget)
     }
 }
 
-/// The cost that the expressions of one object or policy may still have.
+fn shortened(text: &str) -> Box<str> {
+    text[..text.floor_char_boundary(MAX_MESSAGE)].into()
+}
+
+/// Cost, work and memory that the expressions of one object or policy may still use.
 #[derive(Debug, Clone, Copy)]
 pub struct Budget {
     left: u64,
+    work: u64,
+    memory: usize,
 }
 
 impl Budget {
     /// A budget of this cost, such as [`OBJECT_LIMIT`].
     pub fn new(cost: u64) -> Budget {
-        Budget { left: cost }
+        let work = cost.max(CALL_LIMIT).saturating_mul(WORK_PER_COST);
+        Budget { left: cost, work, memory: RESULTS_LIMIT }
     }
 
     /// Cost that may still be spent.
@@ -77,9 +92,32 @@ impl Budget {
         self.left
     }
 
-    /// Most that the next expression may cost.
-    pub(crate) fn next_limit(&self) -> u64 {
-        self.left.min(CALL_LIMIT)
+    /// Counts work outside of expressions, in nanoseconds.
+    pub fn work(&mut self, nanoseconds: usize) -> Result<(), Fault> {
+        self.work = self.work.saturating_sub(nanoseconds as u64);
+        if self.work == 0 || self.memory == 0 { Err(Fault::OutOfBudget) } else { Ok(()) }
+    }
+
+    /// Begins an evaluation.
+    pub(crate) fn begin(&mut self) -> Result<Run, Fault> {
+        self.work(50)?;
+        Ok(Run::new(self.left.min(CALL_LIMIT)))
+    }
+
+    /// Takes away what an evaluation has used.
+    pub(crate) fn settle<T>(&mut self, run: &Run, result: Result<T, Fault>) -> Result<T, Fault> {
+        self.spend(run.cost);
+        // A step beyond the limit was counted, but not done.
+        self.work = self.work.saturating_sub(run.work.min(WORK_LIMIT));
+        match result {
+            Ok(_) => self.memory = self.memory.saturating_sub(run.memory),
+            // The object had less left than an expression may cost.
+            Err(Fault::CostLimit) if run.limit < CALL_LIMIT && self.left == 0 => {
+                return Err(Fault::OutOfBudget);
+            }
+            Err(_) => {}
+        }
+        self.work(0).and(result)
     }
 
     /// Takes a cost away.
@@ -146,13 +184,14 @@ impl Run {
 
     /// A regular expression that is not a literal.
     pub(crate) fn pattern(&mut self, source: &str) -> Result<Arc<Pattern>, Fault> {
+        self.work(source.len() / 16)?;
         if let Some((_, pattern)) = self.patterns.iter().find(|(known, _)| **known == *source) {
             return Ok(Arc::clone(pattern));
         }
         // Compiling takes much longer than applying.
         self.work(50_000 + source.len() * 2_000)?;
         let pattern = Pattern::sized(source).map_err(Fault::new)?;
-        self.work(pattern.states() * 1_000)?;
+        self.work(pattern.compile_work())?;
         let pattern = pattern.compiled().map_err(Fault::new)?;
         if self.patterns.len() == KEPT_PATTERNS {
             self.patterns.remove(0);

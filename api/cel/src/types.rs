@@ -40,7 +40,8 @@ pub enum Type {
     Optional(Arc<Type>),
     /// Data with declared fields.
     Object(Arc<Decl>),
-    /// Data whose fields have any types, such as the request of an admission policy.
+    /// Data whose fields have any types, such as the request of an admission policy. Fields
+    /// are found faster if they are sorted by name.
     Record(Arc<Vec<(String, Type)>>),
     /// A type of a function library, such as `kubernetes.Quantity`.
     Opaque(&'static str),
@@ -87,6 +88,18 @@ impl Type {
                     | Type::Timestamp
             ),
             _ => std::mem::discriminant(self) == std::mem::discriminant(other),
+        }
+    }
+
+    /// Whether the type, written out, has no more parts than are `left`.
+    pub(crate) fn fits(&self, left: &mut usize) -> bool {
+        let own = if let Type::Message(name) = self { 1 + name.len() / 16 } else { 1 };
+        let Some(rest) = left.checked_sub(own) else { return false };
+        *left = rest;
+        match self {
+            Type::List(inner) | Type::Optional(inner) => inner.fits(left),
+            Type::Map(map) => map.0.fits(left) && map.1.fits(left),
+            _ => true,
         }
     }
 

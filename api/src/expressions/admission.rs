@@ -1,11 +1,10 @@
 //! Variables of admission policies and match conditions.
 
-use std::cell::RefCell;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::{Arc, LazyLock};
 
 use serde_json::Value as Json;
-use skiff_cel::{ANY, Budget, Env, Fault, Program, Record, Type, Value};
+use skiff_cel::{ANY, Budget, Env, Fault, Program, Type, Value};
 
 use super::authorizer::{self, Access, Authorizer};
 
@@ -20,18 +19,30 @@ pub struct Options {
     pub authorizer: bool,
     /// `Object{}` and `JSONPatch{}`
     pub messages: bool,
-    /// `variables`, with the types of those declared so far.
+    /// `variables`, with the types of those declared so far, by name.
     pub variables: Vec<(String, Type)>,
 }
 
 impl Options {
     /// Compiles the expression of a variable, and declares it for those that follow.
     pub fn declare(&mut self, name: &str, expression: &str) -> Result<Program, String> {
-        let compiled = env(self).compile(expression);
-        let compiled = compiled.map_err(|err| format!("compilation failed: {err}"));
+        // The list is lent, as a copy for each variable would take quadratic time.
+        let before = Arc::new(std::mem::take(&mut self.variables));
+        let options = Options { authorizer: true, ..self.clone() };
+        let compile =
+            |source: &str| env_with(&options, Type::Record(before.clone())).compile(source);
+        let mut compiled = compile(expression);
+        if Arc::strong_count(&before) > 1 {
+            // The type contains `variables` itself, so it would nest with each such variable.
+            compiled = compile(&format!("dyn({expression}\n)"));
+        }
+        self.variables = Arc::unwrap_or_clone(before);
         let ty = compiled.as_ref().map_or(Type::Dyn, |program| program.ty().clone());
-        self.variables.push((name.to_owned(), ty));
-        compiled
+        match self.variables.binary_search_by(|(known, _)| known.as_str().cmp(name)) {
+            Ok(at) => self.variables[at].1 = ty,
+            Err(at) => self.variables.insert(at, (name.to_owned(), ty)),
+        }
+        compiled.map_err(|err| format!("compilation failed: {err}"))
     }
 }
 
@@ -50,7 +61,10 @@ const NAMES: [&str; 8] = [
 
 /// The environment of an expression in a policy or a match condition.
 pub fn env(options: &Options) -> Env {
-    let variables = Type::Record(Arc::new(options.variables.clone()));
+    env_with(options, Type::Record(Arc::new(options.variables.clone())))
+}
+
+fn env_with(options: &Options, variables: Type) -> Env {
     let object = options.object.clone().unwrap_or(Type::Dyn);
     let types = [
         Some(object.clone()),
@@ -160,10 +174,7 @@ pub struct Data<'a> {
 }
 
 /// Values and remaining cost while the expressions of a policy are evaluated.
-pub struct Scope<'a> {
-    inputs: Vec<Value<'a>>,
-    variables: Rc<Variables<'a>>,
-}
+pub struct Scope<'a>(Rc<skiff_cel::Scope<'a>>);
 
 impl<'a> Scope<'a> {
     /// A scope whose expressions may cost as much as `limit` together.
@@ -186,61 +197,41 @@ impl<'a> Scope<'a> {
             check,
             resource,
         ];
-        let variables = Rc::new_cyclic(|this| Variables {
-            this: this.clone(),
-            programs: data.variables,
-            inputs: inputs.clone(),
-            known: RefCell::new(vec![None; data.variables.len()]),
-            budget: RefCell::new(Budget::new(limit)),
-        });
-        let mut inputs = inputs;
-        inputs.push(Value::record(Rc::clone(&variables) as _));
-        Scope { inputs, variables }
+        Scope(skiff_cel::Scope::new(inputs, data.variables, Budget::new(limit)))
     }
 
     /// Evaluates an expression that was compiled in the environment of [`env()`].
     pub fn evaluate(&self, program: &'a Program) -> Result<Value<'a>, Fault> {
         // Variables that the expression reads are paid from the same budget.
-        let mut budget = *self.variables.budget.borrow();
-        let before = budget.left();
-        let result = program.evaluate(&self.inputs, &mut budget);
-        self.variables.budget.borrow_mut().spend(before - budget.left());
-        match result {
-            Ok(_) if self.variables.budget.borrow().left() == 0 => Err(Fault::OutOfBudget),
+        match self.0.evaluate(program) {
+            Ok(_) if self.0.budget().left() == 0 => Err(Fault::OutOfBudget),
             result => result,
         }
     }
 }
 
-/// The fields of `variables`. Each is evaluated when it is first read.
-struct Variables<'a> {
-    this: Weak<Variables<'a>>,
-    programs: &'a [(String, Result<Program, String>)],
-    inputs: Vec<Value<'a>>,
-    known: RefCell<Vec<Option<Result<Value<'a>, Fault>>>>,
-    budget: RefCell<Budget>,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl<'a> Record<'a> for Variables<'a> {
-    fn field(&self, name: &str) -> Option<Result<Value<'a>, Fault>> {
-        let index = self.programs.iter().position(|(known, _)| known == name)?;
-        if let Some(known) = &self.known.borrow()[index] {
-            return Some(known.clone());
-        }
-        let value = match &self.programs[index].1 {
-            Ok(program) => {
-                let mut inputs = self.inputs.clone();
-                // A variable reads only those before it, so this ends.
-                inputs.extend(self.this.upgrade().map(|this| Value::record(this as _)));
-                let mut budget = *self.budget.borrow();
-                let before = budget.left();
-                let value = program.evaluate(&inputs, &mut budget);
-                self.budget.borrow_mut().spend(before - budget.left());
-                value
+    #[test]
+    fn types_do_not_grow_along_a_chain_of_variables() {
+        for next in ["[$]", "{$: $}", "[variables]", "variables // all"] {
+            let mut options = Options::default();
+            options.declare("v0", "1").unwrap();
+            for index in 1..1_000 {
+                let source = next.replace('$', &format!("variables.v{}", index - 1));
+                let ty = options.declare(&format!("v{index}"), &source).unwrap().ty().to_string();
+                assert!(ty.len() < 1_000 && !ty.contains("object"), "{next}");
             }
-            Err(err) => Err(Fault::new(err.as_str())),
-        };
-        self.known.borrow_mut()[index] = Some(value.clone());
-        Some(value)
+        }
+    }
+
+    #[test]
+    fn variables_have_all_functions() {
+        let mut options = Options::default();
+        options.declare("may", "authorizer.path('/').check('get').allowed()").unwrap();
+        let sign = options.declare("sign", "sign(quantity('-1'))").unwrap();
+        assert!(matches!(Scope::new(Data::default(), 100).evaluate(&sign), Ok(Value::Int(-1))));
     }
 }

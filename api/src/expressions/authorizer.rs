@@ -41,6 +41,15 @@ pub struct Access {
     pub verb: String,
 }
 
+impl Access {
+    /// Memory of a copy.
+    fn bytes(&self) -> usize {
+        let Access { path, group, resource, subresource, namespace, name, .. } = self;
+        let names = [path, group, resource, subresource, namespace, name].map(String::len);
+        300 + names.iter().sum::<usize>() + self.field_selector.len() + self.label_selector.len()
+    }
+}
+
 const AUTHORIZER: &str = "kubernetes.authorization.Authorizer";
 const PATH: &str = "kubernetes.authorization.PathCheck";
 const GROUP: &str = "kubernetes.authorization.GroupCheck";
@@ -231,7 +240,7 @@ fn step<'a>(
     let check = receiver(args, from)?;
     let text = args.get(1).and_then(Value::as_str).ok_or(Fault::NoSuchOverload)?;
     run.charge(1)?;
-    run.allocate(text.len() + 300)?;
+    run.allocate(text.len() + check.access.bytes())?;
     let mut access = check.access.clone();
     change(&mut access, text).map_err(Fault::new)?;
     Ok(Value::opaque(Check { ty: to, authorizer: Rc::clone(&check.authorizer), access }))
@@ -245,7 +254,7 @@ fn narrow<'a>(
     let check = receiver(args, RESOURCE)?;
     let text = args.get(1).and_then(Value::as_str).ok_or(Fault::NoSuchOverload)?;
     run.charge(1)?;
-    run.allocate(text.len() + 300)?;
+    run.allocate(text.len() + check.access.bytes())?;
     let mut access = check.access.clone();
     *field(&mut access) = text.to_owned();
     Ok(Value::opaque(Check { ty: RESOURCE, authorizer: Rc::clone(&check.authorizer), access }))
@@ -258,7 +267,7 @@ fn service_account<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, F
         return Err(Fault::NoSuchOverload);
     };
     run.charge(1)?;
-    run.allocate(namespace.len() + name.len() + 300)?;
+    run.allocate(namespace.len() + name.len() + check.access.bytes())?;
     for (what, errors) in
         [("name", names::dns1123_subdomain(name)), ("namespace", names::dns1123_label(namespace))]
     {

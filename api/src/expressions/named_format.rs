@@ -103,7 +103,7 @@ fn named(name: &str) -> Option<Format> {
             format("dns1035LabelPrefix", |text| names::service_name(text, true))
         }
         "labelValue" => format("labelValue", names::label_value),
-        "uri" => format("uri", |text| refuse(!is_uri(text), "invalid URI for request")),
+        "uri" => format("uri", |text| Vec::from_iter(skiff_cel::check_request_uri(text).err())),
         "uuid" => format("uuid", |text| refuse(!is_uuid(text), "does not match the UUID format")),
         "byte" => format("byte", |text| refuse(!is_base64(text), "invalid base64")),
         "date" => format("date", |text| refuse(!is_date(text), "invalid date")),
@@ -118,16 +118,6 @@ fn named(name: &str) -> Option<Format> {
 
 fn refuse(invalid: bool, message: &str) -> Vec<String> {
     if invalid { vec![message.to_owned()] } else { Vec::new() }
-}
-
-/// An absolute path, or a scheme and more.
-fn is_uri(text: &str) -> bool {
-    let scheme = |scheme: &str| {
-        scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-            && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
-    };
-    !text.contains(|c: char| c.is_control())
-        && (text.starts_with('/') || text.split_once(':').is_some_and(|(start, _)| scheme(start)))
 }
 
 fn is_uuid(text: &str) -> bool {

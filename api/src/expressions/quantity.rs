@@ -30,7 +30,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
     Function {
         name: "sign",
-        overloads: &[method(&[QUANTITY], Sig::Int)],
+        // Kubernetes has only the function. Its manual and stored expressions use the method.
+        overloads: &[global(&[QUANTITY], Sig::Int), method(&[QUANTITY], Sig::Int)],
         body: |run, args| {
             let quantity = receiver(run, args)?;
             Ok(Value::Int(quantity.cmp(&Quantity::ZERO) as i64))

@@ -16,6 +16,12 @@ use crate::untyped::items;
 /// Most types that are checked.
 const MAX_TYPES: usize = 10;
 
+/// Most names that are looked up. A rule names the product of its three lists.
+const MAX_LOOKUPS: usize = 10_000;
+
+/// Bytes of warnings after which the check ends. Each quotes its expression many times.
+const MAX_WARNING_BYTES: usize = 256 << 10;
+
 /// The `status` of a policy of this generation. `find` looks up a group, version and plural
 /// name.
 pub fn status(
@@ -33,17 +39,18 @@ pub fn status(
         .collect();
     let environments: Vec<_> =
         types.iter().map(|(kind, ty)| (kind, environment(spec, ty))).collect();
-    let mut warnings = Vec::new();
+    let (mut warnings, mut bytes) = (Vec::new(), 0);
     for (index, validation) in items(&spec["validations"]).iter().enumerate() {
         for field in ["expression", "messageExpression"] {
             let source = validation[field].as_str().unwrap_or_default();
-            if source.is_empty() {
+            if source.is_empty() || bytes > MAX_WARNING_BYTES {
                 continue;
             }
             let problem = |(kind, env): &(&String, skiff_cel::Env)| {
                 Some(format!("{kind}: {}\n", env.compile(source).err()?))
             };
             let problems: Vec<String> = environments.iter().filter_map(problem).collect();
+            bytes += problems.iter().map(String::len).sum::<usize>();
             if !problems.is_empty() {
                 warnings.push(json!({
                     "fieldRef": format!("spec.validations[{index}].{field}"),
@@ -54,7 +61,7 @@ pub fn status(
     }
     let mut checked = json!({});
     if !warnings.is_empty() {
-        checked["expressionWarnings"] = warnings.into();
+        checked = json!({ "expressionWarnings": warnings });
     }
     json!({ "observedGeneration": policy["metadata"]["generation"], "typeChecking": checked })
 }
@@ -65,16 +72,22 @@ fn matched(
     find: impl Fn(&str, &str, &str) -> Option<&'static Resource>,
 ) -> Vec<&'static Resource> {
     let mut found: Vec<&'static Resource> = Vec::new();
+    let mut lookups = 0;
     for rule in items(&spec["matchConstraints"]["resourceRules"]) {
         let texts =
             |field: &str| items(&rule[field]).iter().filter_map(Value::as_str).collect::<Vec<_>>();
         let (groups, versions) = (texts("apiGroups"), texts("apiVersions"));
-        if groups.contains(&"*") || versions.contains(&"*") {
+        let plurals = texts("resources");
+        if plurals.is_empty() || groups.contains(&"*") || versions.contains(&"*") {
             continue;
         }
         for group in &groups {
             for version in &versions {
-                for plural in texts("resources") {
+                for plural in &plurals {
+                    lookups += 1;
+                    if lookups > MAX_LOOKUPS {
+                        return found;
+                    }
                     if let Some(resource) = find(group, version, plural)
                         && !found.iter().any(|known| std::ptr::eq(*known, resource))
                         && found.len() < MAX_TYPES

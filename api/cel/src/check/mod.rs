@@ -9,7 +9,7 @@ mod macros;
 use std::sync::Arc;
 
 use crate::ast::{Entry, Expr, Field, Kind};
-use crate::env::Env;
+use crate::env::{Env, MAX_ERRORS};
 use crate::estimate::{LIST, MAP, MESSAGE, Operand, Range, SELECT};
 use crate::program::{ListItem, MapEntry, MessageNode, Node, Select};
 use crate::types::{Decl, Type};
@@ -39,6 +39,10 @@ pub(crate) struct Checked {
     pub(crate) operand: Operand,
 }
 
+/// Parts of a type. A macro or a variable can double a type by using it twice, and types
+/// are compared, printed and dropped as trees. A larger one is checked at run time.
+const MAX_TYPE_PARTS: usize = 128;
+
 /// Names of types, which expressions compare with `type(x)`.
 const TYPE_NAMES: [&str; 10] =
     ["bool", "int", "uint", "double", "string", "bytes", "list", "map", "null_type", "type"];
@@ -53,7 +57,9 @@ impl<'e> Checker<'e> {
     }
 
     fn fail(&mut self, at: usize, message: impl Into<String>) -> Checked {
-        self.errors.push((at, message.into()));
+        if self.errors.len() < MAX_ERRORS {
+            self.errors.push((at, message.into()));
+        }
         checked(Node::Constant(Constant::Null), Type::Dyn, Range::of(0))
     }
 
@@ -152,8 +158,8 @@ impl<'e> Checker<'e> {
         let (ty, decl) = match ty {
             Type::Dyn | Type::Message(_) => (Type::Dyn, None),
             Type::Map(map) => (map.1.clone(), None),
-            Type::Record(fields) => match fields.iter().find(|(name, _)| name == field) {
-                Some((_, ty)) => (ty.clone(), None),
+            Type::Record(fields) => match record_field(fields, field) {
+                Some(ty) => (ty.clone(), None),
                 None => {
                     self.fail(at, format!("undefined field '{field}'"));
                     return None;
@@ -318,6 +324,12 @@ impl<'e> Checker<'e> {
     }
 }
 
+fn record_field<'t>(fields: &'t [(String, Type)], name: &str) -> Option<&'t Type> {
+    let sorted = fields.binary_search_by(|(known, _)| known.as_str().cmp(name)).ok();
+    let index = sorted.or_else(|| fields.iter().position(|(known, _)| known == name))?;
+    Some(&fields[index].1)
+}
+
 fn literal(constant: &Constant) -> Checked {
     let (ty, size) = match constant {
         Constant::Null => (Type::Null, 1),
@@ -349,6 +361,8 @@ fn read(node: Node, ty: Type, decl: Option<Arc<Decl>>) -> Checked {
 
 /// A value whose size follows from its declaration or its type.
 fn sized(node: Node, ty: Type, cost: Range, decl: Option<Arc<Decl>>) -> Checked {
+    let mut parts = MAX_TYPE_PARTS;
+    let ty = if ty.fits(&mut parts) { ty } else { Type::Dyn };
     let declared = decl.as_ref().map(|decl| Range { min: 0, max: decl.max_size });
     let size = declared.or_else(|| ty.is_scalar().then_some(Range::of(1)));
     Checked { node, operand: Operand { ty, cost, size, decl, integer: None } }

@@ -4,7 +4,6 @@
 //! figures here follow that loop.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 
 use super::{Evaluated, Evaluator, insert};
 use crate::estimate::LIST;
@@ -181,18 +180,18 @@ impl<'a> Evaluator<'a, '_> {
             self.run.allocate(100)?;
             if fold.kind == FoldKind::TransformMap {
                 self.run.charge(3)?;
-                insert(&mut map, &key, value)?;
+                insert(&mut self.run, &mut map, &key, value)?;
                 continue;
             }
             self.run.charge(2)?;
             let Value::Map(entries) = value else { return Err(Fault::NoSuchOverload) };
             self.run.allocate(entries.size() * 100)?;
             for (key, value) in entries.entries() {
-                insert(&mut map, &key, value)?;
+                insert(&mut self.run, &mut map, &key, value)?;
             }
         }
         self.run.charge(1)?;
-        Ok(Value::Map(Map::Built(Rc::new(map))))
+        Ok(Value::Map(Map::new(map)))
     }
 
     fn sort(&mut self, fold: &'a Fold, list: &List<'a>, elements: Elements<'a>) -> Evaluated<'a> {

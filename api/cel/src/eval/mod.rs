@@ -6,13 +6,12 @@
 mod fold;
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 
 use crate::estimate::{LIST, MAP, MESSAGE, SELECT};
-use crate::functions::Function;
+use crate::functions::{Function, plain_text};
 use crate::program::{Index, ListItem, MapEntry, MessageNode, Node, OptionalMap, Select};
 use crate::run::{Fault, Run};
-use crate::value::{Key, Map, Message, Value};
+use crate::value::{Key, Map, Value};
 
 pub(crate) struct Evaluator<'a, 'i> {
     inputs: &'i [Value<'a>],
@@ -21,7 +20,7 @@ pub(crate) struct Evaluator<'a, 'i> {
     pub(crate) run: Run,
 }
 
-type Evaluated<'a> = Result<Value<'a>, Fault>;
+pub(crate) type Evaluated<'a> = Result<Value<'a>, Fault>;
 
 impl<'a, 'i> Evaluator<'a, 'i> {
     pub(crate) fn new(inputs: &'i [Value<'a>], run: Run) -> Self {
@@ -30,10 +29,14 @@ impl<'a, 'i> Evaluator<'a, 'i> {
 
     pub(crate) fn eval(&mut self, node: &'a Node) -> Evaluated<'a> {
         let memory = self.run.memory;
+        // Literals cost nothing, but a loop can go over thousands.
+        self.run.work(4)?;
         let value = self.step(node)?;
         // What a number or a truth value was computed from is free again.
         if value.is_scalar() {
             self.run.memory = memory;
+        } else {
+            value.admit(&mut self.run)?;
         }
         Ok(value)
     }
@@ -80,7 +83,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
     fn select(&mut self, select: &'a Select) -> Evaluated<'a> {
         let operand = self.eval(&select.operand)?;
         self.run.charge(SELECT)?;
-        self.run.work(30)?;
+        self.run.work(30 + select.field.len() / 16)?;
         let (operand, optional) = match operand {
             Value::Optional(None) => return Ok(Value::Optional(None)),
             Value::Optional(Some(inner)) => ((*inner).clone(), true),
@@ -91,13 +94,13 @@ impl<'a, 'i> Evaluator<'a, 'i> {
             Some(value) if optional => Ok(Value::some(value)),
             Some(value) => Ok(value),
             None if optional => Ok(Value::Optional(None)),
-            None => Err(Fault::NoSuchKey(select.field.clone())),
+            None => Err(Fault::no_such_key(&select.field)),
         }
     }
 
     fn has(&mut self, select: &'a Select) -> Evaluated<'a> {
         let operand = self.eval(&select.operand)?;
-        self.run.work(30)?;
+        self.run.work(30 + select.field.len() / 16)?;
         let operand = match operand {
             Value::Optional(None) => return Ok(Value::Bool(false)),
             Value::Optional(Some(inner)) => (*inner).clone(),
@@ -111,7 +114,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         let operand = self.eval(&index.operand)?;
         let key = self.eval_free(&index.key)?;
         self.run.charge(SELECT)?;
-        self.run.work(30)?;
+        self.run.work(30 + key.comparison_work())?;
         let (operand, optional) = match operand {
             Value::Optional(None) => return Ok(Value::Optional(None)),
             Value::Optional(Some(inner)) => ((*inner).clone(), true),
@@ -125,9 +128,9 @@ impl<'a, 'i> Evaluator<'a, 'i> {
                 let found = usize::try_from(position).ok().and_then(|index| list.get(index));
                 found.ok_or_else(|| Fault::new(format!("index out of bounds: {position}")))
             }
-            Value::Map(map) => map.get(&key).ok_or_else(|| {
-                let name = key.as_str().map_or_else(|| format!("{key:?}"), str::to_owned);
-                Fault::NoSuchKey(name.into())
+            Value::Map(map) => map.get(&key).ok_or_else(|| match &key {
+                Value::Text(name) => Fault::no_such_key(name),
+                key => Fault::no_such_key(plain_text(key).as_deref().unwrap_or(key.type_name())),
             }),
             _ => return Err(Fault::NoSuchOverload),
         };
@@ -190,9 +193,9 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         for entry in entries {
             let key = self.eval(&entry.key)?;
             let Some(value) = self.element(&entry.value, entry.optional)? else { continue };
-            insert(&mut map, &key, value)?;
+            insert(&mut self.run, &mut map, &key, value)?;
         }
-        Ok(Value::Map(Map::Built(Rc::new(map))))
+        Ok(Value::Map(Map::new(map)))
     }
 
     fn message(&mut self, message: &'a MessageNode) -> Evaluated<'a> {
@@ -204,7 +207,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
                 fields.insert(&**name, value);
             }
         }
-        Ok(Value::Map(Map::Message(Rc::new(Message { name: &message.name, fields }))))
+        Ok(Value::Map(Map::message(&message.name, fields)))
     }
 
     fn call(&mut self, function: &'static Function, args: &'a [Node]) -> Evaluated<'a> {
@@ -264,10 +267,12 @@ impl<'a, 'i> Evaluator<'a, 'i> {
 
 /// Adds an entry to a new map, whose keys have to differ.
 fn insert<'a>(
+    run: &mut Run,
     map: &mut BTreeMap<Key<'a>, Value<'a>>,
     key: &Value<'a>,
     value: Value<'a>,
 ) -> Result<(), Fault> {
+    run.work(key.comparison_work())?;
     let key = Key::new(key).ok_or_else(|| Fault::new("unsupported key type"))?;
     match map.insert(key, value) {
         None => Ok(()),

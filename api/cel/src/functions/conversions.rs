@@ -110,6 +110,7 @@ fn size<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
 fn type_of<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     run.charge(1)?;
     let [value] = args else { return Err(Fault::NoSuchOverload) };
+    run.allocate(value.type_name().len())?;
     Ok(Value::Type(Shared::Owned(value.type_name().into())))
 }
 
@@ -213,7 +214,7 @@ fn to_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
 }
 
 /// Text of a value of fixed size.
-pub(super) fn plain_text(value: &Value<'_>) -> Option<String> {
+pub(crate) fn plain_text(value: &Value<'_>) -> Option<String> {
     Some(match value {
         Value::Bool(value) => value.to_string(),
         Value::Int(value) => value.to_string(),

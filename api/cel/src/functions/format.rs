@@ -183,6 +183,7 @@ fn write_plain(
     literal: bool,
 ) -> Result<(), Fault> {
     run.work(20)?;
+    let before = out.len();
     match value {
         Value::Null => out.push_str("null"),
         Value::Text(text) if literal => {
@@ -209,6 +210,7 @@ fn write_plain(
             let _ = write!(out, "duration(\"{}\")", plain_text(value).unwrap_or_default());
         }
         Value::List(list) => {
+            run.allocate(2 + list.len() * 2)?;
             out.push('[');
             for (index, item) in list.iter().enumerate() {
                 out.push_str(if index > 0 { ", " } else { "" });
@@ -224,6 +226,7 @@ fn write_plain(
                 write_plain(run, &mut entry, &key, true)?;
                 entry.push(':');
                 write_plain(run, &mut entry, &value, true)?;
+                run.work(entry.len() / 4)?;
                 entries.push(entry);
             }
             entries.sort();
@@ -240,6 +243,9 @@ fn write_plain(
                 )));
             }
         },
+    }
+    if value.is_scalar() || matches!(value, Value::Type(_)) {
+        run.allocate(out.len() - before)?;
     }
     Ok(())
 }

@@ -8,7 +8,6 @@ use crate::estimate::{
     CHARACTER, LIST as NEW_LIST, compare_pairs, copy_list, each_element, flatten, range, slice,
 };
 use crate::run::{Fault, Run};
-use crate::types::ListOrder;
 use crate::value::{self, List, Value};
 
 const LIST: Sig = Sig::List(&A);
@@ -279,12 +278,7 @@ fn distinct<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     charge_pairs(run, list.len(), list.get(0).as_ref())?;
     let mut items: Vec<Value<'a>> = Vec::new();
     for item in list.iter() {
-        let known = List::new(std::mem::take(&mut items));
-        let found = value::position(run, &known, &item, &ListOrder::Atomic)?;
-        if let List::Built(known, _) = known {
-            items = std::rc::Rc::unwrap_or_clone(known);
-        }
-        if found.is_none() {
+        if value::position(run, items.iter().cloned(), &item)?.is_none() {
             items.push(item);
         }
     }
@@ -299,24 +293,20 @@ pub(crate) fn sort_by<'a>(
 ) -> Result<Value<'a>, Fault> {
     charge_pairs(run, keys.len(), keys.first())?;
     run.allocate(keys.len() * 2 * size_of::<Value<'_>>())?;
-    let mut pairs: Vec<(Value<'a>, Value<'a>)> = keys.into_iter().zip(list.iter()).collect();
-    let mut fault = None;
-    pairs.sort_by(|(a, _), (b, _)| {
-        let mixed = || Fault::new("list elements must have the same type");
-        let order = if a.type_name() == b.type_name() {
-            value::order(run, a, b).and_then(|order| order.ok_or_else(mixed))
-        } else {
-            Err(mixed())
-        };
-        order.unwrap_or_else(|err| {
-            fault.get_or_insert(err);
-            Ordering::Equal
-        })
-    });
-    match fault {
-        Some(fault) => Err(fault),
-        None => Value::list(run, pairs.into_iter().map(|(_, item)| item).collect()),
+    // A comparison cannot fail, so the keys are checked and the work is counted first.
+    if let Some(first) = keys.first() {
+        if !matches!(first, Value::Double(_)) && value::order(run, first, first)?.is_none() {
+            return Err(Fault::new("list elements must be comparable"));
+        }
+        if keys.iter().any(|key| key.type_name() != first.type_name()) {
+            return Err(Fault::new("list elements must have the same type"));
+        }
+        let pass: usize = keys.iter().map(|key| 20 + key.comparison_work()).sum();
+        run.work(pass * keys.len().ilog2() as usize)?;
     }
+    let mut pairs: Vec<(Value<'a>, Value<'a>)> = keys.into_iter().zip(list.iter()).collect();
+    pairs.sort_by(|(a, _), (b, _)| value::sort_order(a, b));
+    Value::list(run, pairs.into_iter().map(|(_, item)| item).collect())
 }
 
 fn numbers<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {

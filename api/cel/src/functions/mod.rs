@@ -17,6 +17,7 @@ mod strings;
 mod time;
 mod urls;
 
+pub(crate) use conversions::plain_text;
 pub(crate) use lists::sort_by;
 
 use crate::estimate::{Estimate, unit};

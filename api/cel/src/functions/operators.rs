@@ -1,7 +1,6 @@
 //! Operators, except those that may leave an operand out: `&&`, `||` and `? :`.
 
 use std::cmp::Ordering;
-use std::rc::Rc;
 
 use jiff::SignedDuration;
 
@@ -10,7 +9,7 @@ use super::{Function, Overload, Sig, global};
 use crate::estimate::{CHARACTER, compare, concatenate, concatenate_lists, in_list, scaled};
 use crate::run::{Fault, Run};
 use crate::types::ListOrder;
-use crate::value::{self, List, Shared, Value};
+use crate::value::{self, ItemIndex, List, Shared, Value};
 
 const LIST: Sig = Sig::List(&A);
 
@@ -132,11 +131,12 @@ fn contains<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
             if !matches!(list, List::Constant(_)) {
                 run.charge(list.len() as u64)?;
             }
-            let found = value::position(run, list, wanted, &ListOrder::Atomic)?;
+            let found = value::position(run, list.iter(), wanted)?;
             Ok(Value::Bool(found.is_some()))
         }
         [key, Value::Map(map)] => {
             run.charge(1)?;
+            run.work(key.comparison_work())?;
             Ok(Value::Bool(map.get(key).is_some()))
         }
         _ => Err(Fault::NoSuchOverload),
@@ -202,22 +202,18 @@ fn join<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<Value<'a>, Faul
     let order = a.order();
     let mut items: Vec<Value<'a>> = Vec::with_capacity(a.len() + b.len());
     items.extend(a.iter());
+    if *order == ListOrder::Atomic {
+        items.extend(b.iter());
+        return Ok(Value::List(List::new(items)));
+    }
+    let known = ItemIndex::new(run, a, order)?;
     for item in b.iter() {
-        let mut known = None;
-        if *order != ListOrder::Atomic {
-            for (index, other) in items[..a.len()].iter().enumerate() {
-                if value::same(run, other, &item, order)? {
-                    known = Some(index);
-                    break;
-                }
-            }
-        }
-        match known {
+        match known.find(run, &item)? {
             Some(index) => items[index] = item,
             None => items.push(item),
         }
     }
-    Ok(Value::List(List::Built(Rc::new(items), order)))
+    Ok(Value::List(List::with_order(items, order)))
 }
 
 fn subtract<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {

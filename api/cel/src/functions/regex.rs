@@ -63,6 +63,7 @@ fn apply<'a, T>(
             &kept
         }
     };
+    run.work(pattern.setup_work())?;
     // Mostly a nanosecond a byte; at worst every state is visited for every byte.
     run.work(text.len().saturating_mul(pattern.states().clamp(4, 400) / 4))?;
     body(run, pattern, text)
@@ -78,7 +79,8 @@ fn find_all<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     };
     apply(run, text, pattern, |run, pattern, text| {
         let mut items = Vec::new();
-        let found = pattern.regex().into_iter().flat_map(|regex| regex.find_iter(text));
+        let regex = pattern.regex();
+        let found = regex.iter().flat_map(|regex| regex.find_iter(text));
         for found in found.take(most) {
             run.allocate(found.len() + 64)?;
             items.push(Value::Text(Shared::Owned(found.as_str().into())));

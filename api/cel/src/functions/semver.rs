@@ -66,6 +66,10 @@ impl Opaque for Semver {
         "kubernetes.Semver"
     }
 
+    fn text_bytes(&self) -> usize {
+        self.0.pre.len()
+    }
+
     fn equals(&self, other: &dyn Opaque) -> bool {
         other.downcast::<Semver>().is_some_and(|other| self.0.cmp_precedence(&other.0).is_eq())
     }
@@ -115,6 +119,7 @@ fn compare(run: &mut Run, args: &[Value<'_>]) -> Result<Ordering, Fault> {
     let a: &Semver = a.downcast().ok_or(Fault::NoSuchOverload)?;
     let b: &Semver = b.downcast().ok_or(Fault::NoSuchOverload)?;
     run.charge(1)?;
+    run.work(a.text_bytes() + b.text_bytes())?;
     Ok(a.0.cmp_precedence(&b.0))
 }
 

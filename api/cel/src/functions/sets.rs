@@ -4,7 +4,6 @@ use super::Sig::{A, Bool};
 use super::{Function, Sig, global};
 use crate::estimate::{compare_sets, compare_sets_twice};
 use crate::run::{Fault, Run};
-use crate::types::ListOrder;
 use crate::value::{self, List, Value};
 
 const LIST: Sig = Sig::List(&A);
@@ -32,7 +31,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         body: |run, args| {
             let (a, b) = lists(run, args, 1)?;
             for item in a.iter() {
-                if value::position(run, b, &item, &ListOrder::Atomic)?.is_some() {
+                if value::position(run, b.iter(), &item)?.is_some() {
                     return Ok(Value::Bool(true));
                 }
             }
@@ -55,7 +54,7 @@ fn lists<'l, 'a>(
 /// Whether `all` has every item of `some`.
 fn contains<'a>(run: &mut Run, all: &List<'a>, some: &List<'a>) -> Result<bool, Fault> {
     for item in some.iter() {
-        if value::position(run, all, &item, &ListOrder::Atomic)?.is_none() {
+        if value::position(run, all.iter(), &item)?.is_none() {
             return Ok(false);
         }
     }

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::evaluate;
+use super::{decl, evaluate};
+use crate::{Budget, DeclKind, Env, Fault, ListDecl, ListOrder, OBJECT_LIMIT, Value};
 
 #[test]
 fn limits_hold_before_anything_is_spent() {
@@ -56,4 +57,70 @@ fn deep_expressions_are_refused_or_fit_the_stack() {
     assert_eq!(result.as_deref(), Ok("true"));
     let (result, _) = evaluate(&["true", &" && true".repeat(10_000)].concat(), &json!({}));
     assert_eq!(result.as_deref(), Ok("true"));
+}
+
+#[test]
+fn sorting_needs_one_type_and_puts_nan_last() {
+    let numbers = (0..200).map(|n| n * 75 % 101);
+    let mixed = numbers.map(|n| if n % 7 < 3 { json!(f64::from(n) + 0.5) } else { json!(n) });
+    let object = mixed.collect();
+    let cases = [
+        ("object.sort()", Err("list elements must have the same type")),
+        ("object.sortBy(x, x)", Err("list elements must have the same type")),
+        ("object.sortBy(x, [x])", Err("list elements must be comparable")),
+        ("object.map(x, type(x) == int ? double('NaN') : x).sort()[0]", Ok("0.5")),
+    ];
+    for (source, expected) in cases {
+        let (result, _) = evaluate(source, &object);
+        assert_eq!(result.as_deref().map_err(String::as_str), expected, "{source}");
+    }
+}
+
+#[test]
+fn shared_values_and_types_are_not_expanded() {
+    let doubled = ["[dyn(1e300)]", &".map(a, dyn([a, a]))".repeat(60)].concat();
+    let typed = ["[1]", &".map(a, {a: a})".repeat(60)].concat();
+    let cases = [
+        (doubled.clone(), "cost limit"),
+        (format!("{doubled} == {doubled}"), "cost limit"),
+        (format!("'%s'.format([{doubled}])"), "cost limit"),
+        (format!("{doubled}.flatten(99)"), "cost limit"),
+        (format!("object[{doubled}]"), "no such key: list"),
+        (format!("{typed} == {typed}"), "unsupported key type"),
+        (format!("{typed} + 1"), "overload"),
+    ];
+    for (source, expected) in cases {
+        let err = evaluate(&source, &json!({})).0.unwrap_err();
+        assert!(err.contains(expected), "{err}");
+    }
+}
+
+#[test]
+fn macros_cannot_nest_a_value_without_end() {
+    for (open, close) in
+        [("[", "]"), ("{'k': ", "}"), ("optional.of(", ")"), ("JSONPatch{value: ", "}")]
+    {
+        let wrap = format!(".map(a, {}a{})", open.repeat(18), close.repeat(18));
+        let nested = |times| ["[1]", &wrap.repeat(times)].concat();
+        let deepest = nested(11);
+        assert!(
+            evaluate(&format!("{deepest} == {deepest} ? {deepest}[0] : dyn(1 / 0)"), &json!({}))
+                .0
+                .is_ok()
+        );
+        assert!(evaluate(&nested(60), &json!({})).0.unwrap_err().contains("200 nested levels"));
+    }
+}
+
+#[test]
+fn decoded_bytes_count_as_memory() {
+    let list = ListDecl { items: decl(DeclKind::Bytes, 0, 2), order: ListOrder::Atomic };
+    let (root, object) = (decl(DeclKind::List(list), 0, 2), json!(["A".repeat(1 << 20)]));
+    let env = Env::new().with_variable("self", root.ty());
+    for copy in ["self[0]", "self.first()", "self + self", "self.map(b, b)"] {
+        let program = env.compile(&format!("lists.range(100).map(n, {copy})")).unwrap();
+        let result =
+            program.evaluate(&[Value::json(&object, &root)], &mut Budget::new(OBJECT_LIMIT));
+        assert_eq!(result.err(), Some(Fault::CostLimit), "{copy}");
+    }
 }

@@ -5,6 +5,7 @@ mod errors;
 mod hostile;
 mod peer;
 mod results;
+mod variables;
 
 use std::sync::Arc;
 

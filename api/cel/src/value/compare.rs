@@ -1,6 +1,8 @@
 //! Equality and order of values.
 
 use std::cmp::Ordering;
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
 
 use super::{List, Map, Value};
 use crate::run::{Fault, Run};
@@ -9,20 +11,14 @@ use crate::types::ListOrder;
 /// Whether two values are equal. Numbers of different types can be; values of other
 /// different types are not.
 pub(crate) fn equal<'a>(run: &mut Run, a: &Value<'a>, b: &Value<'a>) -> Result<bool, Fault> {
-    run.work(40)?;
+    run.work(40 + a.comparison_work().min(b.comparison_work()))?;
     Ok(match (a, b) {
         (Value::Null, Value::Null) => true,
         (Value::Bool(a), Value::Bool(b)) => a == b,
         (Value::Int(a), Value::Int(b)) | (Value::Duration(a), Value::Duration(b)) => a == b,
         (Value::Timestamp(a), Value::Timestamp(b)) => a == b,
-        (Value::Text(a), Value::Text(b)) => {
-            run.work(a.len().min(b.len()) / 16)?;
-            **a == **b
-        }
-        (Value::Bytes(a), Value::Bytes(b)) => {
-            run.work(a.len().min(b.len()) / 16)?;
-            **a == **b
-        }
+        (Value::Text(a), Value::Text(b)) => **a == **b,
+        (Value::Bytes(a), Value::Bytes(b)) => **a == **b,
         (Value::Type(a), Value::Type(b)) => **a == **b,
         (Value::List(a), Value::List(b)) => equal_lists(run, a, b)?,
         (Value::Map(a), Value::Map(b)) => equal_maps(run, a, b)?,
@@ -39,6 +35,7 @@ fn equal_lists<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<bool, Fa
     if a.len() != b.len() {
         return Ok(false);
     }
+    let mut moved = None;
     for (index, item) in a.iter().enumerate() {
         // Items of a set or a keyed list usually keep their place, too.
         if let Some(other) = b.get(index)
@@ -46,9 +43,10 @@ fn equal_lists<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<bool, Fa
         {
             continue;
         }
-        let found = match a.order() {
-            ListOrder::Atomic => None,
-            order => position(run, b, &item, order)?,
+        let found = match (a.order(), &mut moved) {
+            (ListOrder::Atomic, _) => None,
+            (order, None) => moved.insert(ItemIndex::new(run, b, order)?).find(run, &item)?,
+            (_, Some(moved)) => moved.find(run, &item)?,
         };
         match found.and_then(|index| b.get(index)) {
             Some(other) if equal(run, &item, &other)? => {}
@@ -58,31 +56,95 @@ fn equal_lists<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<bool, Fa
     Ok(true)
 }
 
-/// The index of the item in `list` that is the same one: equal in a set, with equal keys
-/// in a keyed list.
+/// The index of the first item that is equal to `wanted`.
 pub(crate) fn position<'a>(
     run: &mut Run,
-    list: &List<'a>,
-    item: &Value<'a>,
-    order: &ListOrder,
+    items: impl Iterator<Item = Value<'a>>,
+    wanted: &Value<'a>,
 ) -> Result<Option<usize>, Fault> {
-    for (index, other) in list.iter().enumerate() {
-        if same(run, &other, item, order)? {
+    for (index, item) in items.enumerate() {
+        if equal(run, &item, wanted)? {
             return Ok(Some(index));
         }
     }
     Ok(None)
 }
 
-pub(crate) fn same<'a>(
+/// Finds items of a set or a keyed list in constant time.
+pub(crate) struct ItemIndex<'a> {
+    list: List<'a>,
+    order: &'a ListOrder,
+    by_hash: HashMap<u64, Vec<usize>>,
+}
+
+impl<'a> ItemIndex<'a> {
+    pub(crate) fn new(run: &mut Run, list: &List<'a>, order: &'a ListOrder) -> Result<Self, Fault> {
+        run.work(list.len() * 100)?;
+        let mut index = ItemIndex { list: list.clone(), order, by_hash: HashMap::new() };
+        for (at, item) in list.iter().enumerate() {
+            let hash = index.identity(run, &item)?;
+            index.by_hash.entry(hash).or_default().push(at);
+        }
+        Ok(index)
+    }
+
+    /// The index of the item that is the same one.
+    pub(crate) fn find(&self, run: &mut Run, item: &Value<'a>) -> Result<Option<usize>, Fault> {
+        for &at in self.by_hash.get(&self.identity(run, item)?).into_iter().flatten() {
+            if let Some(other) = self.list.get(at)
+                && same(run, &other, item, self.order)?
+            {
+                return Ok(Some(at));
+            }
+        }
+        Ok(None)
+    }
+
+    fn identity(&self, run: &mut Run, item: &Value<'a>) -> Result<u64, Fault> {
+        let state = self.by_hash.hasher();
+        let (ListOrder::Map(keys), Value::Map(map)) = (self.order, item) else {
+            return hash(run, state, item);
+        };
+        hash_all(run, state, keys.iter().map(|key| map.by_json_name(key).unwrap_or(Value::Null)))
+    }
+}
+
+/// A hash that equal values share.
+fn hash(run: &mut Run, state: &RandomState, value: &Value<'_>) -> Result<u64, Fault> {
+    run.work(40 + value.comparison_work() * 8)?;
+    let number = |number: f64| state.hash_one(number.abs().to_bits());
+    Ok(match value {
+        Value::Int(value) | Value::Duration(value) => number(*value as f64),
+        Value::Uint(value) => number(*value as f64),
+        Value::Double(value) => number(*value),
+        Value::Text(text) => state.hash_one(&**text),
+        Value::Bytes(bytes) => state.hash_one(&**bytes),
+        Value::Timestamp(time) => state.hash_one(time),
+        Value::List(list) => hash_all(run, state, list.iter())?,
+        Value::Map(map) => hash_all(run, state, map.entries().flat_map(<[_; 2]>::from))?,
+        _ => 0,
+    })
+}
+
+/// A hash of values in any order.
+fn hash_all<'a>(
     run: &mut Run,
-    a: &Value<'a>,
-    b: &Value<'a>,
-    order: &ListOrder,
-) -> Result<bool, Fault> {
+    state: &RandomState,
+    values: impl Iterator<Item = Value<'a>>,
+) -> Result<u64, Fault> {
+    let mut sum = 0_u64;
+    for value in values {
+        sum = sum.wrapping_add(hash(run, state, &value)?);
+    }
+    Ok(sum)
+}
+
+/// Whether two items are the same one: equal in a set, with equal keys in a keyed list.
+fn same<'a>(run: &mut Run, a: &Value<'a>, b: &Value<'a>, order: &ListOrder) -> Result<bool, Fault> {
     let (ListOrder::Map(keys), Value::Map(a), Value::Map(b)) = (order, a, b) else {
         return equal(run, a, b);
     };
+    run.work(keys.len() * 20)?;
     for key in keys {
         let same = match (a.by_json_name(key), b.by_json_name(key)) {
             (Some(a), Some(b)) => equal(run, &a, &b)?,
@@ -101,6 +163,7 @@ fn equal_maps<'a>(run: &mut Run, a: &Map<'a>, b: &Map<'a>) -> Result<bool, Fault
     }
     run.work(a.size() * 50)?;
     for (key, value) in a.entries() {
+        run.work(key.comparison_work())?;
         let other = match &key {
             Value::Text(name) => b.by_json_name(name),
             _ => b.get(&key),
@@ -119,20 +182,26 @@ pub(crate) fn order(
     a: &Value<'_>,
     b: &Value<'_>,
 ) -> Result<Option<Ordering>, Fault> {
-    Ok(match (a, b) {
+    run.work(a.comparison_work().min(b.comparison_work()))?;
+    Ok(partial_order(a, b))
+}
+
+/// A total order of values that have the same type, with NaN last. Sorting panics on any
+/// other comparison.
+pub(crate) fn sort_order(a: &Value<'_>, b: &Value<'_>) -> Ordering {
+    let is_nan = |value: &Value<'_>| matches!(value, Value::Double(number) if number.is_nan());
+    partial_order(a, b).unwrap_or_else(|| is_nan(a).cmp(&is_nan(b)))
+}
+
+fn partial_order(a: &Value<'_>, b: &Value<'_>) -> Option<Ordering> {
+    match (a, b) {
         (Value::Bool(a), Value::Bool(b)) => Some(a.cmp(b)),
         (Value::Duration(a), Value::Duration(b)) => Some(a.cmp(b)),
         (Value::Timestamp(a), Value::Timestamp(b)) => Some(a.cmp(b)),
-        (Value::Text(a), Value::Text(b)) => {
-            run.work(a.len().min(b.len()) / 16)?;
-            Some((**a).cmp(&**b))
-        }
-        (Value::Bytes(a), Value::Bytes(b)) => {
-            run.work(a.len().min(b.len()) / 16)?;
-            Some((**a).cmp(&**b))
-        }
+        (Value::Text(a), Value::Text(b)) => Some((**a).cmp(&**b)),
+        (Value::Bytes(a), Value::Bytes(b)) => Some((**a).cmp(&**b)),
         _ => numbers(a, b),
-    })
+    }
 }
 
 /// The order of two numbers, whatever their types.

@@ -4,9 +4,16 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Number, Value as Json};
 
+use super::built::{MAX_DEPTH, too_deep};
 use super::{Key, List, Map, Shared, Value, time};
 use crate::run::Fault;
 use crate::types::{Decl, DeclKind};
+
+/// Memory of a value as JSON. The largest objects of real clusters fit.
+const JSON_LIMIT: usize = 32 << 20;
+
+/// Memory of a JSON object's first entry: a node of a B-tree.
+const OBJECT_BYTES: usize = 600;
 
 impl<'a> Value<'a> {
     /// JSON as the value of its declared type. What does not fit the declaration keeps
@@ -22,8 +29,39 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The value as JSON. Fails for types that JSON does not have.
+    /// The value as JSON. Fails for types that JSON does not have, and for values that are
+    /// too large or too deep.
     pub fn to_json(&self) -> Result<Json, Fault> {
+        self.measure(MAX_DEPTH, &mut 0)?;
+        self.expand()
+    }
+
+    /// Adds the value's memory as JSON to `bytes`. A part that the value shares counts each
+    /// time, as it is copied each time.
+    fn measure(&self, levels: usize, bytes: &mut usize) -> Result<(), Fault> {
+        let levels = levels.checked_sub(1).ok_or_else(too_deep)?;
+        *bytes += size_of::<Json>();
+        match self {
+            Value::Text(text) => *bytes += text.len(),
+            Value::Bytes(raw) => *bytes += raw.len() * 2,
+            Value::Optional(Some(value)) => value.measure(levels, bytes)?,
+            Value::List(list) => {
+                for item in list.iter() {
+                    item.measure(levels, bytes)?;
+                }
+            }
+            Value::Map(map) => {
+                *bytes += OBJECT_BYTES;
+                for part in map.entries().flat_map(<[_; 2]>::from) {
+                    part.measure(levels, bytes)?;
+                }
+            }
+            _ => {}
+        }
+        if *bytes > JSON_LIMIT { Err(Fault::CostLimit) } else { Ok(()) }
+    }
+
+    fn expand(&self) -> Result<Json, Fault> {
         Ok(match self {
             Value::Null => Json::Null,
             Value::Bool(value) => Json::Bool(*value),
@@ -43,19 +81,24 @@ impl<'a> Value<'a> {
             Value::Timestamp(value) => Json::String(value.to_string()),
             Value::List(List::Json(items, _)) => Json::Array(items.to_vec()),
             Value::List(list) => {
-                Json::Array(list.iter().map(|item| item.to_json()).collect::<Result<_, _>>()?)
+                let mut items = Vec::with_capacity(list.len());
+                for item in list.iter() {
+                    items.push(item.expand()?);
+                }
+                Json::Array(items)
             }
             Value::Map(Map::Json(map, _)) => Json::Object((*map).clone()),
             Value::Map(map) => {
-                let entry = |(key, value): (Value<'_>, Value<'_>)| {
+                let mut object = serde_json::Map::new();
+                for (key, value) in map.entries() {
                     let Some(Key::Text(key)) = Key::new(&key) else {
                         return Err(Fault::new("keys of JSON objects must be strings"));
                     };
-                    Ok((key.to_string(), value.to_json()?))
-                };
-                Json::Object(map.entries().map(entry).collect::<Result<_, _>>()?)
+                    object.insert(key.to_string(), value.expand()?);
+                }
+                Json::Object(object)
             }
-            Value::Optional(Some(value)) => value.to_json()?,
+            Value::Optional(Some(value)) => value.expand()?,
             Value::Optional(None) => Json::Null,
             Value::Type(_) | Value::Opaque(_) => {
                 let name = self.type_name();

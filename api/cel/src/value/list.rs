@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use serde_json::Value as Json;
 
+use super::built::{Built, Extent};
 use super::{Constant, Value};
 use crate::types::{ANY, Decl, DeclKind, ListOrder};
 
@@ -18,12 +19,16 @@ pub enum List<'a> {
     #[doc(hidden)]
     Constant(&'a [Constant]),
     /// Built by an expression, with the order of the list that it started from.
-    Built(Rc<Vec<Value<'a>>>, &'a ListOrder),
+    Built(Rc<Built<Vec<Value<'a>>>>, &'a ListOrder),
 }
 
 impl<'a> List<'a> {
     pub(crate) fn new(items: Vec<Value<'a>>) -> List<'a> {
-        List::Built(Rc::new(items), &ATOMIC)
+        List::with_order(items, &ATOMIC)
+    }
+
+    pub(crate) fn with_order(items: Vec<Value<'a>>, order: &'a ListOrder) -> List<'a> {
+        List::Built(Built::new(Extent::around(items.iter()), items), order)
     }
 
     pub(crate) fn len(&self) -> usize {

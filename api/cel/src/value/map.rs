@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use serde_json::Value as Json;
 
+use super::built::{Built, Extent};
 use super::{Shared, Value};
 use crate::run::Fault;
 use crate::types::{Decl, DeclKind};
@@ -18,10 +19,10 @@ pub enum Map<'a> {
     Json(&'a serde_json::Map<String, Json>, &'a Decl),
     /// Built by an expression.
     #[doc(hidden)]
-    Built(Rc<BTreeMap<Key<'a>, Value<'a>>>),
+    Built(Rc<Built<BTreeMap<Key<'a>, Value<'a>>>>),
     /// A message such as `Object{}`.
     #[doc(hidden)]
-    Message(Rc<Message<'a>>),
+    Message(Rc<Built<Message<'a>>>),
     /// Fields that are computed when they are read.
     Record(Rc<dyn Record<'a> + 'a>),
 }
@@ -103,6 +104,14 @@ impl Ord for Key<'_> {
 }
 
 impl<'a> Map<'a> {
+    pub(crate) fn new(entries: BTreeMap<Key<'a>, Value<'a>>) -> Map<'a> {
+        Map::Built(Built::new(Extent::around(entries.values()), entries))
+    }
+
+    pub(crate) fn message(name: &'a str, fields: BTreeMap<&'a str, Value<'a>>) -> Map<'a> {
+        Map::Message(Built::new(Extent::around(fields.values()), Message { name, fields }))
+    }
+
     pub(crate) fn type_name(&self) -> &str {
         match self {
             Map::Json(_, Decl { kind: DeclKind::Object(object), .. }) => match &*object.name {
@@ -154,10 +163,7 @@ impl<'a> Map<'a> {
     pub(crate) fn by_json_name(&self, name: &str) -> Option<Value<'a>> {
         match self {
             Map::Json(map, decl) => Some(Value::json(map.get(name)?, decl.of_json_key(name))),
-            Map::Built(map) => {
-                let key = map.keys().find(|key| matches!(key, Key::Text(text) if **text == *name));
-                map.get(key?).cloned()
-            }
+            Map::Built(map) => map.get(&Key::Text(Shared::Owned(name.into()))).cloned(),
             Map::Message(message) => message.fields.get(name).cloned(),
             Map::Record(_) => None,
         }

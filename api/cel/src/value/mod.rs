@@ -4,6 +4,7 @@
 //! expression builds is allocated. Declared data keeps its [`Decl`] beside it and is
 //! converted when an expression looks at it.
 
+mod built;
 mod compare;
 mod json;
 mod list;
@@ -18,10 +19,10 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
-pub(crate) use compare::{equal, order, position, same};
+pub(crate) use compare::{ItemIndex, equal, order, position, sort_order};
 pub(crate) use list::List;
 pub use map::Record;
-pub(crate) use map::{Key, Map, Message};
+pub(crate) use map::{Key, Map};
 
 use crate::pattern::Pattern;
 use crate::run::{Fault, Run};
@@ -110,6 +111,11 @@ pub trait Opaque: fmt::Debug + Any {
     /// Size for cost: bytes of an IP address, 1 for most.
     fn size(&self) -> u64 {
         1
+    }
+
+    /// Length of the texts in it, which a comparison may read.
+    fn text_bytes(&self) -> usize {
+        0
     }
 }
 
@@ -224,6 +230,16 @@ impl<'a> Value<'a> {
             Value::Opaque(value) => value.size(),
             _ => 1,
         })
+    }
+
+    /// Work of comparing or looking up the value, without its items.
+    pub(crate) fn comparison_work(&self) -> usize {
+        match self {
+            Value::Text(text) | Value::Type(text) => text.len() / 16,
+            Value::Bytes(bytes) => bytes.len() / 16,
+            Value::Opaque(value) => value.text_bytes() / 16,
+            _ => 0,
+        }
     }
 
     /// Whether the value is the default of its type, which `ofNonZeroValue` drops.

@@ -1,0 +1,202 @@
+//! URLs as Go's `net/url` reads them, with its messages.
+//!
+//! Kubernetes checks a URL as the target of a request, which has no fragment: there `#` is
+//! a character of the host, the path or the query. It then splits it as a reference.
+
+use std::fmt::Write as _;
+use std::net::Ipv6Addr;
+
+/// Checks an absolute URL or path, as `isURL` and the format `uri` do.
+pub fn check_request_uri(text: &str) -> Result<(), String> {
+    Url::split(text, Form::Request).map(drop).map_err(|why| failure(text, &why))
+}
+
+/// An absolute URL, or an absolute path.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Url {
+    pub(crate) scheme: String,
+    /// Host and port.
+    pub(crate) host: String,
+    /// The path, with everything escaped that has to be.
+    pub(crate) path: String,
+    pub(crate) query: String,
+}
+
+/// `//a/b` is a path in a request, and has a host in a reference.
+#[derive(PartialEq)]
+enum Form {
+    Request,
+    Reference,
+}
+
+impl Url {
+    pub(crate) fn parse(text: &str) -> Result<Url, String> {
+        check_request_uri(text)?;
+        let (url, fragment) = text.split_once('#').unwrap_or((text, ""));
+        let url = unescape(fragment, |_| true).and_then(|_| Url::split(url, Form::Reference));
+        url.map_err(|why| failure(text, &why))
+    }
+
+    /// Host name without brackets, and port.
+    pub(crate) fn split_host(&self) -> (&str, &str) {
+        let (name, port) = match self.host.rsplit_once(':') {
+            Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => (name, port),
+            _ => (&*self.host, ""),
+        };
+        (name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name), port)
+    }
+
+    fn split(text: &str, form: Form) -> Result<Url, String> {
+        if text.bytes().any(|byte| byte.is_ascii_control()) {
+            return Err("net/url: invalid control character in URL".into());
+        }
+        let (scheme, rest) = match text.split_once(':') {
+            Some(("", _)) => return Err("missing protocol scheme".into()),
+            Some((scheme, rest)) if is_scheme(scheme) => (scheme, rest),
+            _ => ("", text),
+        };
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let has_host = !scheme.is_empty() || form == Form::Reference && !rest.starts_with("///");
+        let (authority, path) = match rest.strip_prefix("//") {
+            Some(after) if has_host => after.split_at(after.find('/').unwrap_or(after.len())),
+            _ if rest.starts_with('/') || text == "*" => ("", rest),
+            // `mailto:a` has no path.
+            _ if !scheme.is_empty() => ("", ""),
+            _ if text.is_empty() => return Err("empty url".into()),
+            _ => return Err("invalid URI for request".into()),
+        };
+        let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let host = read_host(host)?;
+        if !user.bytes().all(|byte| is_plain(byte, b"!'()*%@")) {
+            return Err("net/url: invalid userinfo".into());
+        }
+        unescape(user, |_| true)?;
+        let (scheme, path) = (scheme.to_ascii_lowercase(), escaped_path(path)?);
+        Ok(Url { scheme, host, path, query: query.into() })
+    }
+}
+
+/// Decodes `%41` and its like, of the bytes that may be escaped.
+pub(crate) fn unescape(text: &str, may_be_escaped: fn(u8) -> bool) -> Result<Vec<u8>, String> {
+    let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text);
+    while let Some((plain, after)) = rest.split_once('%') {
+        let (digits, after) = after.split_at(after.floor_char_boundary(2));
+        let is_hex = digits.len() == 2 && digits.bytes().all(|b| b.is_ascii_hexdigit());
+        let byte = u8::from_str_radix(digits, 16).ok().filter(|b| is_hex && may_be_escaped(*b));
+        bytes.extend(plain.bytes());
+        bytes.push(byte.ok_or_else(|| format!("invalid URL escape \"%{digits}\""))?);
+        rest = after;
+    }
+    bytes.extend(rest.bytes());
+    Ok(bytes)
+}
+
+fn failure(text: &str, why: &str) -> String {
+    format!("parse {:?}: {why}", &text[..text.floor_char_boundary(200)])
+}
+
+fn is_scheme(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
+}
+
+/// Whether a byte needs no escape in any part of a URL, or is one of `more`.
+fn is_plain(byte: u8, more: &[u8]) -> bool {
+    byte.is_ascii_alphanumeric() || b"-._~$&+,:;=".contains(&byte) || more.contains(&byte)
+}
+
+fn is_plain_in_host(byte: u8) -> bool {
+    is_plain(byte, b"!'()*%[]<>\"")
+}
+
+/// Checks and decodes a host with its port.
+fn read_host(host: &str) -> Result<String, String> {
+    let bracketed = host.rsplit_once('[').map(|(_, rest)| rest);
+    let (name, port) = match bracketed {
+        Some(rest) => rest.rsplit_once(']').ok_or("missing ']' in host")?,
+        None => host.split_at(host.rfind(':').unwrap_or(host.len())),
+    };
+    let is_number = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
+    if !port.is_empty() && !port.strip_prefix(':').is_some_and(is_number) {
+        return Err(format!("invalid port {port:?} after host"));
+    }
+    if let Some(bad) = name.bytes().find(|byte| byte.is_ascii() && !is_plain_in_host(*byte)) {
+        return Err(format!("invalid character \"{}\" in host name", char::from(bad)));
+    }
+    if bracketed.is_none() {
+        let name = unescape(name, |byte| !byte.is_ascii() || byte == b'%')?;
+        return Ok(format!("{}{port}", String::from_utf8_lossy(&name)));
+    }
+    let (address, zone) = name.split_at(name.find("%25").unwrap_or(name.len()));
+    if address.parse::<Ipv6Addr>().is_err() || zone == "%25" {
+        return Err("invalid IP-literal".into());
+    }
+    let zone = unescape(zone, |byte| byte == b' ' || is_plain_in_host(byte))?;
+    Ok(format!("[{address}{}]{port}", String::from_utf8_lossy(&zone)))
+}
+
+/// A path as it was written. If it lacks an escape, all of it is encoded anew.
+fn escaped_path(path: &str) -> Result<String, String> {
+    let decoded = unescape(path, |_| true)?;
+    if path.bytes().all(|byte| is_plain(byte, b"/@!'()*%[]")) {
+        return Ok(path.to_owned());
+    }
+    let mut escaped = String::with_capacity(path.len());
+    for byte in decoded {
+        if is_plain(byte, b"/@") {
+            escaped.push(char::from(byte));
+        } else {
+            let _ = write!(escaped, "%{byte:02X}");
+        }
+    }
+    Ok(escaped)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The answers of kube-apiserver 1.34: `isURL`, and the parts or the error of `url`.
+    #[test]
+    fn urls_are_read_as_upstream() {
+        let cases = [
+            ("#%blah$#@", false, "invalid URI for request"),
+            ("http://#%blah$#@", false, "net/url: invalid userinfo"),
+            ("http://a#f", false, "invalid character \"#\" in host name"),
+            ("http://a/#f", true, "http|a|/"),
+            ("http://a/?q#%z", true, "invalid URL escape \"%z\""),
+            ("http://a/b#%z", false, "invalid URL escape \"%z\""),
+            ("*", true, "||*"),
+            ("//a/b", true, "|a|/b"),
+            ("///a", true, "||///a"),
+            ("//a b/c", true, "invalid character \" \" in host name"),
+            ("1a:b", false, "invalid URI for request"),
+            ("a:b c", true, "a||"),
+            (":a", false, "missing protocol scheme"),
+            ("http://a:b", false, "invalid port \":b\" after host"),
+            ("http://a:1:2", true, "http|a:1:2|"),
+            ("http://[::1]:80", true, "http|[::1]:80|"),
+            ("http://[::1", false, "missing ']' in host"),
+            ("http://[1.2.3.4]", false, "invalid IP-literal"),
+            ("http://[fe80::1%25en0]/", true, "http|[fe80::1%en0]|/"),
+            ("http://a]", true, "http|a]|"),
+            ("http://a%41", false, "invalid URL escape \"%41\""),
+            ("http://%C3%A9", true, "http|é|"),
+            ("http://u:p@a", true, "http|a|"),
+            ("http://u p@a", false, "net/url: invalid userinfo"),
+            ("http://u%z@a", false, "invalid URL escape \"%z\""),
+            ("http://a/b c%2F(x)", true, "http|a|/b%20c/%28x%29"),
+            ("http://a/b%2F(x)", true, "http|a|/b%2F(x)"),
+            ("HTTP://a/é", true, "http|a|/%C3%A9"),
+            ("http://", true, "http||"),
+            ("/a%", false, "invalid URL escape \"%\""),
+        ];
+        for (text, is_url, expected) in cases {
+            assert_eq!(check_request_uri(text).is_ok(), is_url, "{text}");
+            match Url::parse(text) {
+                Ok(url) => assert_eq!([url.scheme, url.host, url.path].join("|"), expected),
+                Err(why) => assert_eq!(why, failure(text, expected)),
+            }
+        }
+    }
+}
