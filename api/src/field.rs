@@ -107,6 +107,7 @@ pub(crate) type Format = fn(&str) -> Vec<String>;
 pub struct Errors {
     found: Vec<FieldError>,
     skips_portability: bool,
+    text_bytes: usize,
 }
 
 impl Errors {
@@ -146,7 +147,13 @@ impl Errors {
     }
 
     fn push(&mut self, path: &Path<'_>, reason: FieldReason, value: Value, detail: String) {
-        self.found.push(FieldError { field: path.to_string(), reason, value, detail });
+        // Each error repeats its path, in which one key can be a megabyte long.
+        const MAX_TEXT_BYTES: usize = 4 << 20;
+        if self.text_bytes < MAX_TEXT_BYTES {
+            let field = path.to_string();
+            self.text_bytes += field.len() + detail.len();
+            self.found.push(FieldError { field, reason, value, detail });
+        }
     }
 
     /// The field has to be there.

@@ -63,6 +63,21 @@ async fn gone(server: &Server, uri: &str) {
 }
 
 #[tokio::test]
+async fn an_object_gets_the_defaults_of_the_storage_version() {
+    let server = start().await;
+    let versions = json!([
+        version("v1", false, json!({"color": {"type": "string"}})),
+        version("v2", true, json!({"color": {"type": "string", "default": "red"}})),
+    ]);
+    server.post(DEFINITIONS, definition("widgets", "Widget", versions)).await.expect(201);
+    server.post(WIDGETS, widget("w", json!({}))).await.expect(201);
+    for version in ["v1", "v2"] {
+        let read = server.get(&format!("{WIDGETS}/w").replace("v1", version)).await.expect(200);
+        assert_eq!(read["spec"]["color"], "red", "{version}");
+    }
+}
+
+#[tokio::test]
 async fn a_kind_is_served_at_once() {
     let server = start().await;
     assert_eq!(server.get(WIDGETS).await.code, 404);

@@ -4,6 +4,8 @@
 //! a default. So defaulting stops when it has added more than can be stored, and the write
 //! is refused for its size.
 
+use std::collections::HashMap;
+
 use serde_json::{Map, Value};
 
 use super::schema::Schema;
@@ -21,6 +23,9 @@ pub fn default(value: &mut Value, schema: &Schema) {
 #[derive(Default)]
 pub(super) struct Defaulter {
     added_bytes: usize,
+    /// Indexes of the properties with defaults, by the schema's address. Otherwise each item
+    /// of a list would cost as much as its schema has properties.
+    with_defaults: HashMap<*const Schema, Vec<usize>>,
 }
 
 impl Defaulter {
@@ -46,7 +51,10 @@ impl Defaulter {
             !value.is_null()
                 || schema.field(name).is_none_or(|field| field.nullable || field.default.is_some())
         });
-        for (name, field) in &schema.properties {
+        let all = &schema.properties;
+        let find = || (0..all.len()).filter(|at| all[*at].1.default.is_some()).collect();
+        for at in self.with_defaults.entry(std::ptr::from_ref(schema)).or_insert_with(find) {
+            let (name, field) = &all[*at];
             if let Some(default) = field.default.as_ref().filter(|_| !map.contains_key(&**name)) {
                 self.added_bytes += name.len() + KEY_BYTES + least_bytes(default);
                 map.insert(name.to_string(), (**default).clone());
@@ -77,7 +85,7 @@ impl Defaulter {
 const KEY_BYTES: usize = 3;
 
 /// A lower bound of a value's length as JSON.
-pub(super) fn least_bytes(value: &Value) -> usize {
+pub fn least_bytes(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len() + 2,
         Value::Array(items) => 1 + items.iter().map(|item| least_bytes(item) + 1).sum::<usize>(),

@@ -95,7 +95,7 @@ pub struct Version {
 }
 
 /// Subresources of a version.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct Subresources {
     /// Set if there is a `status`.
@@ -117,7 +117,7 @@ pub struct Scale {
 }
 
 /// A column of `kubectl get`.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PrinterColumn {
     /// Header.
@@ -135,7 +135,7 @@ pub struct PrinterColumn {
 }
 
 /// A field for field selectors.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SelectableField {
     /// Its path, such as `.spec.color`.
@@ -241,6 +241,40 @@ impl Definition {
             conversion: OnceLock::new(),
             source,
         })
+    }
+
+    /// The definition without its bytes and schemas, with `version` as the first. That is
+    /// enough for the last events of a watch.
+    pub(super) fn outline(&self, version: &Version) -> Self {
+        let brief =
+            |column: &PrinterColumn| PrinterColumn { description: String::new(), ..column.clone() };
+        let versions = [version, self.storage()].map(|version| Version {
+            name: version.name.clone(),
+            storage: version.storage,
+            subresources: version.subresources.clone(),
+            additional_printer_columns: version
+                .additional_printer_columns
+                .iter()
+                .map(brief)
+                .collect(),
+            selectable_fields: version.selectable_fields.clone(),
+            ..Version::default()
+        });
+        let conversion = self.converts_by_webhook.then(|| self.conversion().clone());
+        Self {
+            name: self.name.clone(),
+            uid: self.uid.clone(),
+            group: self.group.clone(),
+            names: self.names.clone(),
+            versions: versions.into(),
+            conversion: conversion.unwrap_or_default().into(),
+            source: Arc::new(""),
+            ..*self
+        }
+    }
+
+    pub(super) fn is_outline(&self) -> bool {
+        self.size() == 0
     }
 
     /// The version in which objects are stored.

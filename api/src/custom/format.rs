@@ -91,7 +91,7 @@ impl Format {
     pub fn accepts(self, text: &str) -> bool {
         match self {
             Self::ObjectId => text.len() == 24 && is_hex(text),
-            Self::Uri => is_uri(text),
+            Self::Uri => skiff_cel::check_request_uri(text).is_ok(),
             Self::Email => is_email(text),
             Self::Hostname => is_hostname(text),
             Self::Ipv4 => text.parse::<Ipv4Addr>().is_ok(),
@@ -167,21 +167,6 @@ fn groups(text: &str, lengths: &[usize]) -> bool {
         rest = after;
     }
     rest.is_empty()
-}
-
-/// Go's `url.ParseRequestURI`: a scheme, or a path that begins with a slash.
-fn is_uri(text: &str) -> bool {
-    if text.is_empty() || text.bytes().any(|byte| byte.is_ascii_control() || byte == b' ') {
-        return false;
-    }
-    if text.starts_with('/') {
-        return true;
-    }
-    let Some((scheme, rest)) = text.split_once(':') else { return false };
-    let mut characters = scheme.chars();
-    characters.next().is_some_and(|first| first.is_ascii_alphabetic())
-        && characters.all(|c| c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.'))
-        && !rest.is_empty()
 }
 
 fn is_email(text: &str) -> bool {

@@ -1,36 +1,28 @@
-//! Custom kinds as entries of the catalogue.
-//!
-//! An entry lives as long as the program. Its names never change, so it is made once
-//! for each distinct set of them; schema and columns are behind a lock and follow the
-//! definition.
+//! Behaviour of a custom kind: its objects are read, validated, converted and printed by
+//! the current definition.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::definition::{Definition, Names, PrinterColumn, Scale, Version};
-use super::prune::{MAX_REPORTED, prune};
+use super::definition::{Definition, PrinterColumn, Version};
+use super::prune::prune;
 use super::schema::Schema;
-use super::{default, validate};
+use super::{default, embedded, validate};
 use crate::catalogue::prepare::{self, InitialStatus, Rules};
-use crate::catalogue::subresources::{SCALE, status};
 use crate::catalogue::typed::{create_meta, update_meta};
-use crate::catalogue::{
-    Behaviour, Column, FieldError, FieldReason, Part, Resource, ScalePaths, version,
-};
+use crate::catalogue::{Behaviour, Column, FieldError, FieldReason, Part, version};
 use crate::jsonpath::Template;
 use crate::managed::FieldTypes;
-use crate::shape::{self, Shape, Struct};
+use crate::shape::Struct;
 use crate::table;
 
 /// One served version of a definition. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Kind {
-    definition: Arc<Definition>,
-    at: usize,
+    pub(super) definition: Arc<Definition>,
+    pub(super) at: usize,
 }
 
 impl Kind {
@@ -105,7 +97,7 @@ impl Kind {
     }
 
     /// The definition's own warning, or one that names the best newer version.
-    fn deprecation_warning(&self) -> String {
+    pub(super) fn deprecation_warning(&self) -> String {
         let (Definition { group, names, versions, .. }, own) = (&*self.definition, self.version());
         let usable = versions.iter().filter(|other| other.served && !other.deprecated);
         let newer = usable.filter(|other| version::compare(&other.name, &own.name).is_lt());
@@ -132,12 +124,20 @@ impl Kind {
 }
 
 /// Behaviour of a custom kind, by its current definition.
-struct Custom {
+pub(super) struct Custom {
     kind: RwLock<Kind>,
 }
 
 impl Custom {
-    fn kind(&self) -> Kind {
+    pub(super) fn new(kind: Kind) -> Self {
+        Self { kind: RwLock::new(kind) }
+    }
+
+    pub(super) fn replace(&self, kind: Kind) {
+        *self.kind.write().unwrap_or_else(PoisonError::into_inner) = kind;
+    }
+
+    pub(super) fn kind(&self) -> Kind {
         self.kind.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -152,11 +152,11 @@ impl Behaviour for Custom {
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
         let kind = self.kind();
         let Value::Object(map) = object else { return Err("it is not an object".into()) };
-        let mut unknown = metadata(map, "")?;
+        let mut unknown = embedded::metadata(map, "")?;
         if !kind.definition.preserves_unknown {
             unknown.extend(prune(object, kind.schema()));
             if kind.schema().any(&|schema| schema.embedded) {
-                embedded(object, kind.schema(), &mut String::new(), &mut unknown)?;
+                embedded::normalize(object, kind.schema(), &mut String::new(), &mut unknown)?;
             }
         }
         Ok(unknown)
@@ -199,9 +199,10 @@ impl Behaviour for Custom {
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
         let kind = self.kind();
         let mut errors = create_meta(object);
+        errors.extend(check_served(&kind));
         errors.extend(check_scale(&kind, object));
         errors.extend(validate::validate(object, None, kind.schema(), ""));
-        errors.extend(check_embedded(object, kind.schema(), &mut String::new(), true));
+        errors.extend(embedded::validate(object, None, kind.schema()));
         errors.extend(validate::duplicates(object, kind.schema(), ""));
         check_rules(&kind, object, None, &mut errors);
         errors
@@ -210,6 +211,7 @@ impl Behaviour for Custom {
     fn validate_update(&self, object: &Value, old: &Value, part: Part) -> Vec<FieldError> {
         let kind = self.kind();
         let mut errors = update_meta(object, old);
+        errors.extend(check_served(&kind));
         let schema = kind.schema();
         if part == Part::Status {
             // Only the status counts; the rest may break a schema that became stricter.
@@ -221,7 +223,7 @@ impl Behaviour for Custom {
         } else {
             errors.extend(check_scale(&kind, object));
             errors.extend(validate::validate(object, Some(old), schema, ""));
-            errors.extend(check_embedded(object, schema, &mut String::new(), true));
+            errors.extend(embedded::validate(object, Some(old), schema));
             if validate::duplicates(old, schema, "").is_empty() {
                 errors.extend(validate::duplicates(object, schema, ""));
             }
@@ -296,124 +298,14 @@ impl Behaviour for Custom {
     }
 }
 
-/// Reads metadata as its type, which the server relies on, and returns its unknown
-/// fields.
-fn metadata(object: &mut Map<String, Value>, path: &str) -> Result<Vec<String>, String> {
-    let metadata = object.remove("metadata").unwrap_or_default();
-    let mut metadata = if metadata.is_null() { json!({}) } else { metadata };
-    let Some(shape) = Struct::named("meta.v1.ObjectMeta") else { return Ok(Vec::new()) };
-    shape::repair(&mut metadata, Shape::Struct(shape));
-    let typed = skiff_codec::decode::<ObjectMeta>(&metadata).map_err(|error| {
-        let found = shape::wrong_type(&metadata, shape).map(|wrong| {
-            format!(
-                "json: cannot unmarshal {} into Go struct field ObjectMeta.{path}metadata.{} of type {}",
-                wrong.got, wrong.path, wrong.wanted
-            )
-        });
-        found.unwrap_or_else(|| error.to_string())
-    })?;
-    let unknown = shape::unknown_fields(&metadata, shape);
-    let mut metadata = skiff_codec::encode(&typed).map_err(|error| error.to_string())?;
-    shape::canonicalize(&mut metadata, shape)?;
-    object.insert("metadata".to_owned(), metadata);
-    Ok(unknown
-        .into_iter()
-        .take(MAX_REPORTED)
-        .map(|field| format!("{path}metadata.{field}"))
-        .collect())
-}
-
-/// Reads the metadata of embedded objects as its type.
-fn embedded(
-    value: &mut Value,
-    schema: &Schema,
-    path: &mut String,
-    unknown: &mut Vec<String>,
-) -> Result<(), String> {
-    let length = path.len();
-    match value {
-        Value::Object(map) => {
-            if length > 0 {
-                path.push('.');
-            }
-            if schema.embedded && map.contains_key("metadata") {
-                let named = if unknown.len() < MAX_REPORTED { &**path } else { "" };
-                unknown.extend(metadata(map, named)?);
-                unknown.truncate(MAX_REPORTED);
-            }
-            let inside = path.len();
-            for (name, value) in map {
-                let Some(field) = schema.field(name) else { continue };
-                path.push_str(name);
-                embedded(value, field, path, unknown)?;
-                path.truncate(inside);
-            }
-        }
-        Value::Array(items) => {
-            let Some(item) = schema.items.as_deref() else { return Ok(()) };
-            for (at, value) in items.iter_mut().enumerate() {
-                path.push_str(&format!("[{at}]"));
-                embedded(value, item, path, unknown)?;
-                path.truncate(length);
-            }
-        }
-        _ => {}
-    }
-    path.truncate(length);
-    Ok(())
-}
-
-/// Checks that embedded objects name their type.
-fn check_embedded(
-    value: &Value,
-    schema: &Schema,
-    path: &mut String,
-    root: bool,
-) -> Vec<FieldError> {
-    let mut errors = Vec::new();
-    if root && !schema.any(&|schema| schema.embedded) {
-        return errors;
-    }
-    let length = path.len();
-    match value {
-        Value::Object(map) => {
-            if schema.embedded && !root {
-                for name in ["apiVersion", "kind"] {
-                    if map.get(name).and_then(Value::as_str).is_none_or(str::is_empty) {
-                        errors.push(FieldError {
-                            field: format!("{path}.{name}"),
-                            reason: FieldReason::Required,
-                            value: Value::Null,
-                            detail: "must not be empty".to_owned(),
-                        });
-                    }
-                }
-            }
-            for (name, value) in map {
-                let field = schema.field(name).filter(|_| errors.len() < MAX_REPORTED);
-                let Some(field) = field else { continue };
-                if length > 0 {
-                    path.push('.');
-                }
-                path.push_str(name);
-                errors.extend(check_embedded(value, field, path, false));
-                path.truncate(length);
-            }
-        }
-        Value::Array(items) => {
-            let Some(item) = schema.items.as_deref() else { return errors };
-            for (at, value) in items.iter().enumerate() {
-                path.push_str(&format!("[{at}]"));
-                errors.extend(check_embedded(value, item, path, false));
-                path.truncate(length);
-                if errors.len() >= MAX_REPORTED {
-                    break;
-                }
-            }
-        }
-        _ => {}
-    }
-    errors
+/// Refuses a write that has outlived its kind, and with it the schema.
+fn check_served(kind: &Kind) -> Option<FieldError> {
+    kind.definition.is_outline().then(|| FieldError {
+        field: "apiVersion".to_owned(),
+        reason: FieldReason::Invalid,
+        value: json!(kind.api_version()),
+        detail: format!("{} no longer defines this version", kind.definition.name),
+    })
 }
 
 /// Checks the validation rules. They rely on values of the right type and size.
@@ -487,107 +379,5 @@ fn show(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
-    }
-}
-
-/// The entries of custom kinds, each made once.
-#[derive(Default)]
-pub struct Entries {
-    known: HashMap<Key, (&'static Resource, &'static Custom)>,
-    texts: HashMap<String, &'static str>,
-}
-
-/// Everything that an entry says beside its behaviour.
-#[derive(PartialEq, Eq, Hash)]
-struct Key {
-    group: String,
-    version: String,
-    names: Names,
-    namespaced: bool,
-    status: bool,
-    scale: Option<Scale>,
-    warning: Option<String>,
-}
-
-impl Entries {
-    /// The entries of a definition, one for each served version.
-    pub fn of(&mut self, definition: &Arc<Definition>) -> Vec<&'static Resource> {
-        let versions = definition.versions.iter().enumerate().filter(|(_, version)| version.served);
-        let mut versions: Vec<_> = versions.collect();
-        versions.sort_by(|(_, a), (_, b)| version::compare(&a.name, &b.name));
-        let kinds = versions.into_iter().map(|(at, _)| Kind { definition: definition.clone(), at });
-        kinds.map(|kind| self.entry(kind)).collect()
-    }
-
-    fn entry(&mut self, kind: Kind) -> &'static Resource {
-        let (definition, version) = (&kind.definition, kind.version());
-        let warning = version.deprecated.then(|| kind.deprecation_warning());
-        let key = Key {
-            group: definition.group.clone(),
-            version: version.name.clone(),
-            names: definition.names.clone(),
-            namespaced: definition.namespaced,
-            status: version.subresources.status.is_some(),
-            scale: version.subresources.scale.clone(),
-            warning,
-        };
-        if let Some((resource, custom)) = self.known.get(&key) {
-            *custom.kind.write().unwrap_or_else(PoisonError::into_inner) = kind;
-            return resource;
-        }
-        let custom: &'static Custom = Box::leak(Box::new(Custom { kind: RwLock::new(kind) }));
-        let resource: &'static Resource = Box::leak(Box::new(self.resource(&key, custom)));
-        self.known.insert(key, (resource, custom));
-        resource
-    }
-
-    fn resource(&mut self, key: &Key, behaviour: &'static Custom) -> Resource {
-        let (group, version) = (self.text(&key.group), self.text(&key.version));
-        let kind = self.text(&key.names.kind);
-        let mut subresources = Vec::new();
-        if key.status {
-            subresources.push(status(kind, group, version));
-        }
-        let scale = key.scale.as_ref().map(|scale| {
-            subresources.push(SCALE);
-            let mut pointer = |path: &str| self.text(&path.replace('.', "/"));
-            let paths = ScalePaths {
-                spec_replicas: pointer(&scale.spec_replicas_path),
-                status_replicas: pointer(&scale.status_replicas_path),
-                selector: pointer(scale.label_selector_path.as_deref().unwrap_or_default()),
-            };
-            &*Box::leak(Box::new(paths))
-        });
-        Resource {
-            group,
-            version,
-            kind,
-            plural: self.text(&key.names.plural),
-            singular: self.text(&key.names.singular),
-            list_kind: Some(self.text(&key.names.list_kind)),
-            short_names: self.list(&key.names.short_names),
-            categories: self.list(&key.names.categories),
-            namespaced: key.namespaced,
-            subresources: subresources.leak(),
-            behaviour,
-            scale,
-            needs_version: true,
-            deprecated: key.warning.as_deref().map(|warning| self.text(warning)),
-            ..Resource::BASE
-        }
-    }
-
-    fn list(&mut self, names: &[String]) -> &'static [&'static str] {
-        let names: Vec<&'static str> = names.iter().map(|name| self.text(name)).collect();
-        names.leak()
-    }
-
-    fn text(&mut self, text: &str) -> &'static str {
-        if let Some(known) = self.texts.get(text) {
-            return known;
-        }
-        let leaked: &'static str = text.to_owned().leak();
-        self.texts.insert(text.to_owned(), leaked);
-        leaked
     }
 }

@@ -4,18 +4,21 @@
 //! data: the schema decides about unknown fields, defaults and valid values.
 //!
 //! Reading order: `definition` (the parts of a definition), `schema` and its uses
-//! `prune`, `default` and `validate`, then `kind`, which makes catalogue entries of
-//! them. `structural` and `conditions` are about the definitions themselves, and
+//! `prune`, `default` and `validate`, then `kind` and `entries`, which put them into the
+//! catalogue. `structural` and `conditions` are about the definitions themselves, and
 //! `rules` has their CEL expressions.
 
 mod definition;
 pub mod schema;
 
 mod default;
+mod embedded;
 mod format;
+mod keyed;
 mod prune;
 pub mod validate;
 
+mod entries;
 mod kind;
 pub(crate) mod openapi;
 
@@ -23,9 +26,10 @@ pub mod conditions;
 pub mod rules;
 pub(crate) mod structural;
 
-pub use default::{MAX_OBJECT_BYTES, default};
+pub use default::{MAX_OBJECT_BYTES, default, least_bytes};
 pub use definition::{Definition, Names, Source};
-pub use kind::{Entries, Kind};
+pub use entries::Entries;
+pub use kind::Kind;
 pub use prune::prune;
 
 /// Condition of a definition whose kind is served.

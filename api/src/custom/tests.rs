@@ -11,6 +11,10 @@ use crate::managed::{Managers, Writer, check};
 
 /// Entries of a definition with these versions.
 fn entries(versions: Value) -> Vec<&'static Resource> {
+    Entries::default().of(&definition(versions))
+}
+
+fn definition(versions: Value) -> Arc<Definition> {
     let definition = json!({
         "metadata": {"name": "widgets.a.example"},
         "spec": {"group": "a.example", "scope": "Namespaced", "versions": versions},
@@ -22,7 +26,7 @@ fn entries(versions: Value) -> Vec<&'static Resource> {
     let source: Source = Arc::new(definition.to_string().into_bytes());
     let definition = Definition::read(source, 7).unwrap();
     assert!(definition.established && definition.namespaced);
-    Entries::default().of(&Arc::new(definition))
+    Arc::new(definition)
 }
 
 fn version(name: &str, storage: bool, properties: Value) -> Value {
@@ -52,6 +56,25 @@ fn objects_are_read_by_their_schema() {
     assert_eq!(new["metadata"], old["metadata"]);
     assert_eq!((&new["spec"], &new["status"]), (&old["spec"], &json!({"ok": true})));
     assert!(widgets.decode(&mut json!({"metadata": {"labels": "x"}})).is_err());
+}
+
+#[test]
+fn entries_release_definitions_that_are_replaced_or_deleted() {
+    let mut entries = Entries::default();
+    let mut v1 = version("v1", true, json!({}));
+    let first = definition(json!([v1]));
+    let widgets = entries.of(&first)[0];
+    let errors = || widgets.behaviour.validate_create(&admitted(widgets, json!(1))).len();
+    // Other subresources make another entry.
+    v1["subresources"] = json!({});
+    let second = definition(json!([v1]));
+    entries.of(&second);
+    entries.retain([&second].into_iter());
+    assert_eq!((Arc::strong_count(&first), errors()), (1, 0));
+    entries.retain([].into_iter());
+    assert_eq!((Arc::strong_count(&second), errors()), (1, 1));
+    entries.of(&first);
+    assert_eq!(errors(), 0);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use std::collections::HashSet;
 use serde_json::{Map, Value, json};
 
 use super::default::least_bytes;
+use super::keyed::{self, OldItems};
 use super::schema::{Bound, Limits, ListType, Schema, Type};
 use crate::field::{FieldError, FieldReason};
 
@@ -22,7 +23,7 @@ const MAX_REPORTED: usize = 100;
 const MAX_VALUES: usize = 100;
 
 /// Work for one object, in bytes that are compared or matched.
-const WORK: usize = 32 << 20;
+pub(super) const WORK: usize = 32 << 20;
 
 /// Work for each value in addition to its bytes.
 const VISIT: usize = 16;
@@ -38,8 +39,21 @@ pub fn validate(
     schema: &Schema,
     path: &str,
 ) -> Vec<FieldError> {
-    let mut visit = Visit { errors: Vec::new(), path: path.to_owned(), left: WORK };
+    let mut work = WORK;
+    validate_within(&mut work, value, old, schema, path)
+}
+
+/// As [`validate`], with the work that is `left` for several values.
+pub(super) fn validate_within(
+    left: &mut usize,
+    value: &Value,
+    old: Option<&Value>,
+    schema: &Schema,
+    path: &str,
+) -> Vec<FieldError> {
+    let mut visit = Visit { errors: Vec::new(), path: path.to_owned(), left: *left };
     visit.value(value, old, schema);
+    *left = visit.left;
     if visit.left == 0 {
         let why = "takes too long to validate: the schema has too many alternatives for an object of this size";
         visit.errors.truncate(MAX_REPORTED);
@@ -106,6 +120,7 @@ impl Visit {
         }
         match value {
             Value::Object(map) => {
+                self.work(map.len());
                 let before = old.and_then(Value::as_object);
                 for (name, value) in map {
                     let Some(field) = schema.field(name) else { continue };
@@ -115,7 +130,7 @@ impl Visit {
             }
             Value::Array(items) => {
                 let Some(item) = schema.items.as_deref() else { return };
-                let before = Correlated::of(old, schema);
+                let before = OldItems::new(old, keys(schema));
                 for (at, value) in items.iter().enumerate() {
                     let length = self.path.len();
                     self.path.push_str(&format!("[{at}]"));
@@ -173,7 +188,9 @@ impl Visit {
     }
 
     fn allows(&mut self, values: &[Value], value: &Value) -> bool {
-        self.work(values.len()) && values.iter().any(|allowed| same(allowed, value))
+        let bytes = least_bytes(value);
+        self.work(bytes / 8 + values.len() * (1 + bytes / 64))
+            && values.iter().any(|allowed| same(allowed, value))
     }
 
     fn text(&mut self, text: &str, limits: &Limits) {
@@ -189,7 +206,7 @@ impl Visit {
             self.refuse(FieldReason::Invalid, json!(text), rule);
         }
         if let Some(pattern) = &limits.pattern
-            && self.work(text.len())
+            && self.work(text.len() + pattern.setup_work() / 32)
             && !pattern.is_match(text)
         {
             let rule = format!("should match '{}'", pattern.source());
@@ -236,7 +253,7 @@ impl Visit {
             self.refuse(FieldReason::Invalid, json!(least), rule);
         }
         for name in &limits.required {
-            if self.work(1) && !map.contains_key(&**name) {
+            if self.work(1 + name.len() / 64) && !map.contains_key(&**name) {
                 self.below(name, |visit| {
                     visit.refuse(FieldReason::Required, Value::Null, String::new());
                 });
@@ -358,42 +375,18 @@ fn is_multiple(number: f64, factor: f64) -> bool {
     (quotient - quotient.round()).abs() < 1e-9 * quotient.abs().max(1.0)
 }
 
-/// The items of a list before an update, found by their keys.
-enum Correlated<'a> {
-    None,
-    ByKey(std::collections::HashMap<String, &'a Value>, &'a [Box<str>]),
-}
-
-impl<'a> Correlated<'a> {
-    fn of(old: Option<&'a Value>, schema: &'a Schema) -> Self {
-        match (old, &schema.list) {
-            (Some(Value::Array(items)), ListType::Map(keys)) => {
-                Self::ByKey(items.iter().map(|item| (key_of(item, keys), item)).collect(), keys)
-            }
-            _ => Self::None,
-        }
-    }
-
-    fn find(&self, item: &Value) -> Option<&'a Value> {
-        match self {
-            Self::None => None,
-            Self::ByKey(items, keys) => items.get(&key_of(item, keys)).copied(),
-        }
-    }
+fn keys(schema: &Schema) -> &[Box<str>] {
+    if let ListType::Map(keys) = &schema.list { keys } else { &[] }
 }
 
 /// Whether a keyed list has the same items as before an update.
 fn is_reordered(value: &Value, old: Option<&Value>, schema: &Schema) -> bool {
     let (Value::Array(items), Some(Value::Array(before))) = (value, old) else { return false };
-    let by_key = Correlated::of(old, schema);
+    let by_key = OldItems::new(old, keys(schema));
     items.len() == before.len() && items.iter().all(|item| by_key.find(item) == Some(item))
 }
 
-/// The key fields of a list's item as JSON.
-fn key_of(item: &Value, keys: &[Box<str>]) -> String {
-    key_fields(item, keys).to_string()
-}
-
+/// The key fields of a list's item.
 fn key_fields(item: &Value, keys: &[Box<str>]) -> Value {
     let field = |key: &str| Some((key.to_owned(), item.get(key)?.clone()));
     Value::Object(keys.iter().filter_map(|key| field(key)).collect())
@@ -420,6 +413,7 @@ fn unique(value: &Value, schema: &Schema, path: &mut String, found: &mut Vec<Fie
             let mut seen = HashSet::new();
             for (at, item) in items.iter().enumerate() {
                 let key = match &schema.list {
+                    _ if found.len() >= MAX_REPORTED => return,
                     ListType::Atomic => break,
                     ListType::Set => item.clone(),
                     ListType::Map(_) if !item.is_object() && !item.is_null() => {
@@ -428,6 +422,7 @@ fn unique(value: &Value, schema: &Schema, path: &mut String, found: &mut Vec<Fie
                         found.push(error(&path, FieldReason::Invalid, item.clone(), why));
                         return;
                     }
+                    ListType::Map(keys) if keyed::key(item, keys).is_none() => continue,
                     ListType::Map(keys) => key_fields(item, keys),
                 };
                 if !seen.insert(key.to_string()) {

@@ -137,6 +137,7 @@ impl Kinds {
             catalogue: Arc::new(Catalogue::with_custom(entries)),
             definitions: Arc::new(definitions),
         });
+        state.entries.retain(self.current().definitions.values());
     }
 
     /// Follows the store until cancelled or the store is closed.

@@ -103,12 +103,17 @@ impl Converter {
             return object::draft(self.resource, object);
         };
         let version = kind.storage_version();
-        if kind.definition().converts_by_webhook && version != kind.api_version() {
-            let converted = self.ask_webhook(&kind, &version, vec![object.clone()]).await?;
-            let converted = converted.first().unwrap_or(&Value::Null);
-            return object::draft_in(self.resource, &version, &kind.to_storage(converted));
+        if version == kind.api_version() {
+            return object::draft_in(self.resource, &version, object);
         }
-        object::draft_in(self.resource, &version, &kind.to_storage(object))
+        let mut converted = Vec::new();
+        if kind.definition().converts_by_webhook {
+            converted = self.ask_webhook(&kind, &version, vec![object.clone()]).await?;
+        }
+        let mut stored = kind.to_storage(converted.first().unwrap_or(object)).into_owned();
+        // Readers of the storage version get these bytes as they are.
+        kind.default_stored(&mut stored);
+        object::draft_in(self.resource, &version, &stored)
     }
 
     async fn to_version(

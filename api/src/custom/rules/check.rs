@@ -1,15 +1,22 @@
 //! Checks objects by compiled rules.
 
+use std::cell::LazyCell;
+
 use serde_json::{Value, json};
 use skiff_cel::{Budget, Fault, OBJECT_LIMIT, Program, Value as CelValue};
 
 use super::{Rule, Rules};
+use crate::custom::keyed::OldItems;
+use crate::custom::prune::MAX_REPORTED;
 use crate::field::{FieldError, FieldReason};
 
 /// Longest message that an expression can make, in bytes.
 const MAX_MESSAGE: usize = 5 * 1024;
 
-/// Broken rules.
+/// Work of a look at a rule, an item or a field, in nanoseconds.
+const STEP: usize = 50;
+
+/// Broken rules: the first hundred of each sort.
 #[derive(Debug, Default)]
 pub struct Outcome {
     /// Reasons to refuse the object.
@@ -26,40 +33,24 @@ impl Rules {
             budget: Budget::new(OBJECT_LIMIT),
             path: String::new(),
         };
-        let place = Place { old, parent: None };
-        // An error means that the budget is used up, and has been reported.
-        let _ = check.value(self, new, place);
+        let outside = Place { old: None, is_unchanged: &|| false };
+        // An error means that the check ended early, with a reason to refuse.
+        let _ = check.enter(self, new, old, outside);
         check.outcome
     }
 }
 
-/// The old values at and around the place that is checked.
+/// The old value at the place that is checked.
 #[derive(Clone, Copy)]
-struct Place<'v, 'p> {
+struct Place<'v> {
     /// The value at the same place of the old object.
     old: Option<&'v Value>,
-    /// The value around this one, now and before.
-    parent: Option<&'p Parent<'v, 'p>>,
-}
-
-struct Parent<'v, 'p> {
-    new: &'v Value,
-    place: Place<'v, 'p>,
-}
-
-impl<'v> Place<'v, '_> {
     /// Whether the value is what it was. A value without a place of its own in the old object
     /// is unchanged if the nearest one around it is.
-    fn is_unchanged(&self, new: &Value) -> bool {
-        match (self.old, self.parent) {
-            (Some(old), _) => old == new,
-            (None, Some(parent)) => parent.place.is_unchanged(parent.new),
-            (None, None) => false,
-        }
-    }
+    is_unchanged: &'v dyn Fn() -> bool,
 }
 
-/// The budget is used up; no more rules run.
+/// The budget is used up, or there are enough errors; no more rules run.
 struct Stop;
 
 struct Check {
@@ -69,47 +60,59 @@ struct Check {
 }
 
 impl Check {
-    fn value<'v>(
+    /// Checks a value that lies inside of `outer`.
+    fn enter(
         &mut self,
         rules: &Rules,
-        new: &'v Value,
-        place: Place<'v, '_>,
+        new: &Value,
+        old: Option<&Value>,
+        outer: Place<'_>,
     ) -> Result<(), Stop> {
+        // Compared at most once, however many rules fail here and below.
+        let same = LazyCell::new(|| old.map_or_else(outer.is_unchanged, |old| old == new));
+        self.value(rules, new, Place { old, is_unchanged: &|| *same })
+    }
+
+    fn value(&mut self, rules: &Rules, new: &Value, place: Place<'_>) -> Result<(), Stop> {
         // Rules see values only; a rule of the surrounding object can see a null.
         if new.is_null() {
             return Ok(());
         }
+        // Each branch of `allOf` visits the value again, whether or not a rule runs.
+        let steps = rules.here.len() + breadth(new) + place.old.map_or(0, breadth);
+        if let Err(err) = self.budget.work(STEP * (1 + steps)) {
+            self.refuse(rules, err.to_string());
+            return Err(Stop);
+        }
         for rule in &rules.here {
             self.rule(rules, rule, new, place)?;
+            if self.outcome.errors.len() >= MAX_REPORTED {
+                return Err(Stop);
+            }
         }
         for (_, branch) in &rules.all_of {
             self.value(branch, new, place)?;
         }
-        let parent = Parent { new, place };
         match new {
             Value::Object(map) => {
                 let before = place.old.and_then(Value::as_object);
                 for (name, value) in map {
-                    let known = rules.properties.iter().find(|(known, _)| **known == **name);
+                    let known = rules.properties.get(name.as_str());
                     let (rules, field) = match (known, &rules.additional) {
-                        (Some((_, rules)), _) => (rules, format!(".{name}")),
+                        (Some(rules), _) => (rules, format!(".{name}")),
                         (None, Some(rules)) => (&**rules, format!("[{name}]")),
                         _ => continue,
                     };
                     let old = before.and_then(|before| before.get(name));
-                    let place = Place { old, parent: Some(&parent) };
-                    self.below(&field, |check| check.value(rules, value, place))?;
+                    self.below(&field, |check| check.enter(rules, value, old, place))?;
                 }
             }
             Value::Array(items) => {
                 let Some(item_rules) = &rules.items else { return Ok(()) };
-                let before = place.old.and_then(Value::as_array);
+                let before = OldItems::new(place.old, rules.keys());
                 for (index, value) in items.iter().enumerate() {
-                    let old =
-                        before.and_then(|before| counterpart(before, index, value, &rules.keys));
-                    let place = Place { old, parent: Some(&parent) };
                     self.below(&format!("[{index}]"), |check| {
-                        check.value(item_rules, value, place)
+                        check.enter(item_rules, value, before.find(value), place)
                     })?;
                 }
             }
@@ -137,12 +140,12 @@ impl Check {
         self.outcome.errors.push(error);
     }
 
-    fn rule<'v>(
+    fn rule(
         &mut self,
         rules: &Rules,
         rule: &Rule,
-        new: &'v Value,
-        place: Place<'v, '_>,
+        new: &Value,
+        place: Place<'_>,
     ) -> Result<(), Stop> {
         let program = match &rule.program {
             Ok(program) => program,
@@ -182,6 +185,10 @@ impl Check {
                 return Ok(());
             }
         }
+        let is_ratcheted = !rule.reads_old_self() && (place.is_unchanged)();
+        if is_ratcheted && self.outcome.warnings.len() >= MAX_REPORTED {
+            return Ok(());
+        }
         let detail = match &rule.message_program {
             Some(Ok(message)) => self.message(message, &inputs),
             _ => None,
@@ -191,7 +198,7 @@ impl Check {
             message => message.to_owned(),
         });
         let error = self.broken(rules, rule, detail);
-        if !rule.reads_old_self() && place.is_unchanged(new) {
+        if is_ratcheted {
             self.outcome.warnings.push(error);
         } else {
             self.outcome.errors.push(error);
@@ -239,17 +246,11 @@ fn inputs<'a>(
     [CelValue::json(new, &rules.decl), old]
 }
 
-/// The item of the old list with the same keys.
-fn counterpart<'v>(
-    before: &'v [Value],
-    index: usize,
-    item: &Value,
-    keys: &[String],
-) -> Option<&'v Value> {
-    if keys.is_empty() {
-        return None;
+/// Steps of a pass over the items or fields of a value.
+fn breadth(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => items.len(),
+        Value::Object(map) => map.keys().map(|name| 1 + name.len() / 256).sum(),
+        _ => 0,
     }
-    let same = |old: &&Value| keys.iter().all(|key| old.get(key) == item.get(key));
-    // Most items keep their place.
-    before.get(index).filter(same).or_else(|| before.iter().find(same))
 }

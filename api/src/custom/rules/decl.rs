@@ -3,6 +3,7 @@
 //! A schema without limits allows as much as fits into a request of 3 MiB. Sizes decide
 //! which rules are too expensive, so that they have to be upstream's.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use skiff_cel::{Decl, DeclKind, FieldDecl, ListDecl, ListOrder, ObjectDecl, escape};
@@ -47,10 +48,7 @@ pub(super) fn declare(schema: Schema<'_>, is_root: bool) -> Option<Arc<Decl>> {
 }
 
 /// The fields that identify the items of a list.
-pub(super) fn list_keys(schema: Schema<'_>) -> Vec<String> {
-    if schema.text("x-kubernetes-list-type") != "map" {
-        return Vec::new();
-    }
+fn list_keys(schema: Schema<'_>) -> Vec<String> {
     let keys = schema.list("x-kubernetes-list-map-keys").iter();
     keys.filter_map(|key| key.as_str().map(str::to_owned)).collect()
 }
@@ -83,11 +81,11 @@ fn text(schema: Schema<'_>) -> (DeclKind, u64, u64) {
 fn object(schema: Schema<'_>, is_root: bool) -> (DeclKind, u64, u64) {
     let mut object = ObjectDecl::default();
     let mut min_bytes = 2;
-    let required = schema.list("required");
+    let required: HashSet<_> = schema.list("required").iter().map(|name| name.as_str()).collect();
     for (name, property) in schema.properties() {
         let Some(decl) = declare(property, property.is_embedded()) else { continue };
         let has_default = property.0.get("default").is_some_and(|default| !default.is_null());
-        if !has_default && required.iter().any(|known| known == name) {
+        if !has_default && required.contains(&Some(name.as_str())) {
             min_bytes += name.len() as u64 + decl.min_bytes + 4;
         }
         if let Some(escaped) = escape(name) {

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::schema::Schema;
 use super::{Rules, decl};
+use crate::custom::prune::MAX_REPORTED;
 use crate::field::{FieldError, FieldReason};
 
 /// Most that one rule may cost for a whole object.
@@ -20,7 +21,8 @@ const NAMED: usize = 10;
 /// schema: `spec.versions[0].schema.openAPIV3Schema`.
 pub fn check_schema(schema: &Value, path: &str) -> Vec<FieldError> {
     let Some(rules) = Rules::new(schema) else { return Vec::new() };
-    let mut check = Check { errors: Vec::new(), path: path.to_owned(), costs: Vec::new() };
+    let mut check =
+        Check { errors: Vec::new(), path: path.to_owned(), costs: Vec::new(), total: 0 };
     let schema = Schema(schema);
     check.node(schema, schema, &rules, &Place { cardinality: Some(1), uncorrelated: None });
     check.total(path);
@@ -30,7 +32,9 @@ pub fn check_schema(schema: &Value, path: &str) -> Vec<FieldError> {
 struct Check {
     errors: Vec<FieldError>,
     path: String,
-    /// Costs by path.
+    /// Cost of all rules.
+    total: u64,
+    /// The highest costs with their paths, in descending order.
     costs: Vec<(u64, String)>,
 }
 
@@ -45,6 +49,9 @@ struct Place {
 
 impl Check {
     fn error(&mut self, below: &str, reason: FieldReason, value: Value, detail: String) {
+        if self.errors.len() >= MAX_REPORTED {
+            return;
+        }
         let field = format!("{}{below}", self.path);
         self.errors.push(FieldError { field, reason, value, detail });
     }
@@ -77,7 +84,7 @@ impl Check {
                             let detail = too_expensive(what, cost, RULE_LIMIT);
                             self.error(&field, FieldReason::Forbidden, Value::Null, detail);
                         }
-                        self.costs.push((cost, format!("{}{field}", self.path)));
+                        self.count(cost, &field);
                     }
                     Some(Err(err)) => {
                         self.error(&field, FieldReason::Invalid, written.clone(), err.clone());
@@ -116,14 +123,13 @@ impl Check {
             let (Some(schema), Some(node)) = (schema.property(name), node.property(name)) else {
                 continue;
             };
-            let place = inside(true, Some(1), &self.path);
             self.below(&format!(".properties[{name}]"), |check| {
-                check.node(schema, node, inner_rules, &place);
+                check.node(schema, node, inner_rules, place);
             });
         }
         for (inner_rules, name, limit, is_correlated) in [
             (&rules.additional, "additionalProperties", "maxProperties", true),
-            (&rules.items, "items", "maxItems", !rules.keys.is_empty()),
+            (&rules.items, "items", "maxItems", !rules.keys().is_empty()),
         ] {
             if let (Some(rules), Some(schema), Some(inner)) =
                 (inner_rules, schema.inner(name), node.inner(name))
@@ -147,14 +153,22 @@ impl Check {
         self.path.truncate(length);
     }
 
+    fn count(&mut self, cost: u64, field: &str) {
+        self.total = self.total.saturating_add(cost);
+        let rank = self.costs.partition_point(|(other, _)| *other >= cost);
+        if rank < NAMED {
+            self.costs.insert(rank, (cost, format!("{}{field}", self.path)));
+            self.costs.truncate(NAMED);
+        }
+    }
+
     /// Checks the cost of all rules together.
     fn total(&mut self, path: &str) {
-        let total = self.costs.iter().fold(0, |sum: u64, (cost, _)| sum.saturating_add(*cost));
+        let total = self.total;
         if total <= SCHEMA_LIMIT {
             return;
         }
-        self.costs.sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
-        let named = self.costs.iter().take(NAMED).filter(|(cost, _)| *cost > SCHEMA_LIMIT / 100);
+        let named = self.costs.iter().filter(|(cost, _)| *cost > SCHEMA_LIMIT / 100);
         let forbidden = |field: &str, detail: String| FieldError {
             field: field.to_owned(),
             reason: FieldReason::Forbidden,

@@ -14,10 +14,11 @@ mod definition;
 mod field_path;
 mod schema;
 
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_cel::{Decl, Env, Program, Type, escape};
+use skiff_cel::{Decl, DeclKind, Env, ListDecl, ListOrder, Program, Type, escape};
 
 use crate::expressions;
 use schema::Schema;
@@ -32,13 +33,11 @@ pub struct Rules {
     /// The type that errors show as the value, such as `object`.
     type_name: String,
     here: Vec<Rule>,
-    properties: Vec<(Box<str>, Rules)>,
+    properties: BTreeMap<Box<str>, Rules>,
     additional: Option<Box<Rules>>,
     items: Option<Box<Rules>>,
     /// Rules in the branches of `allOf`, for the same value, by the branch's index.
     all_of: Vec<(usize, Rules)>,
-    /// Fields by which items are found in the old list; without any they are not.
-    keys: Vec<String>,
 }
 
 /// A rule with its programs.
@@ -64,6 +63,10 @@ pub fn field_types(schema: &Value) -> Vec<(String, Type)> {
     Schema(schema).properties().filter_map(declared).collect()
 }
 
+/// Types of the fields that expressions cannot name, by the schema's address. All branches of
+/// an `allOf` share them.
+type Unnamed = HashMap<*const Value, Option<Arc<Decl>>>;
+
 /// Variables by their index.
 const OLD_SELF: usize = 1;
 
@@ -74,15 +77,28 @@ impl Rules {
         if !schema.has_rules() {
             return None;
         }
-        Rules::of(schema, schema, &decl::declare(schema, true)?)
+        Rules::of(schema, schema, &decl::declare(schema, true)?, &mut Unnamed::new())
+    }
+
+    /// Fields by which items are found in the old list; without any they are not.
+    fn keys(&self) -> &[String] {
+        match &self.decl.kind {
+            DeclKind::List(ListDecl { order: ListOrder::Map(keys), .. }) => keys,
+            _ => &[],
+        }
     }
 
     /// Compiles the rules of `schema`. In a branch of `allOf`, `node` is the schema outside of
     /// it, which declares the type.
-    fn of(schema: Schema<'_>, node: Schema<'_>, decl: &Arc<Decl>) -> Option<Rules> {
+    fn of(
+        schema: Schema<'_>,
+        node: Schema<'_>,
+        decl: &Arc<Decl>,
+        unnamed: &mut Unnamed,
+    ) -> Option<Rules> {
         let rules = schema.list("x-kubernetes-validations").iter();
         let here: Vec<Rule> = rules.map(|rule| Rule::new(Schema(rule), node, decl)).collect();
-        let properties: Vec<(Box<str>, Rules)> = schema
+        let properties: BTreeMap<Box<str>, Rules> = schema
             .properties()
             .filter(|(_, schema)| schema.has_rules())
             .filter_map(|(name, schema)| {
@@ -90,19 +106,22 @@ impl Rules {
                 // A field whose name cannot be written has a type nevertheless.
                 let declared = skiff_cel::escape(name)
                     .and_then(|name| decl.field(&name).map(|field| Arc::clone(&field.decl)));
-                let declared = declared.or_else(|| decl::declare(node, node.is_embedded()))?;
-                Some((name.as_str().into(), Rules::of(schema, node, &declared)?))
+                let declare = || decl::declare(node, node.is_embedded());
+                let address = std::ptr::from_ref(node.0);
+                let declared =
+                    declared.or_else(|| unnamed.entry(address).or_insert_with(declare).clone())?;
+                Some((name.as_str().into(), Rules::of(schema, node, &declared, unnamed)?))
             })
             .collect();
-        let below = |name: &str| {
+        let mut below = |name: &str| {
             let (schema, node) = (schema.inner(name)?, node.inner(name)?);
             let decl = decl.element().filter(|_| schema.has_rules())?;
-            Rules::of(schema, node, decl).map(Box::new)
+            Rules::of(schema, node, decl, unnamed).map(Box::new)
         };
         let (additional, items) = (below("additionalProperties"), below("items"));
         let branches = schema.list("allOf").iter().map(Schema).enumerate();
         let all_of: Vec<(usize, Rules)> = branches
-            .filter_map(|(index, branch)| Some((index, Rules::of(branch, node, decl)?)))
+            .filter_map(|(index, branch)| Some((index, Rules::of(branch, node, decl, unnamed)?)))
             .collect();
         if here.is_empty()
             && properties.is_empty()
@@ -120,7 +139,6 @@ impl Rules {
             additional,
             items,
             all_of,
-            keys: decl::list_keys(node),
         })
     }
 }

@@ -8,14 +8,16 @@ use crate::custom::schema::Schema;
 use crate::custom::validate;
 use crate::field::FieldError;
 
-/// Checks that the defaults are valid values without unknown fields.
+/// Checks that the defaults are valid values without unknown fields. They share the limits
+/// of one object.
 pub(super) fn defaults(
     schema: &Schema,
     defaulter: &mut Defaulter,
+    work: &mut usize,
     path: &mut String,
     found: &mut Vec<FieldError>,
 ) {
-    if defaulter.is_full() {
+    if defaulter.is_full() || *work == 0 || found.len() >= super::MAX_REPORTED {
         return;
     }
     let length = path.len();
@@ -39,18 +41,18 @@ pub(super) fn defaults(
                 detail: "the defaults together are larger than an object may be".to_owned(),
             });
         } else {
-            found.extend(validate::validate(&pruned, None, schema, path));
+            found.extend(validate::validate_within(work, &pruned, None, schema, path));
         }
         path.truncate(length);
     }
     if let Some(items) = &schema.items {
         path.push_str(".items");
-        defaults(items, defaulter, path, found);
+        defaults(items, defaulter, work, path, found);
         path.truncate(length);
     }
     for (name, schema) in &schema.properties {
         path.push_str(&format!(".properties[{name}]"));
-        defaults(schema, defaulter, path, found);
+        defaults(schema, defaulter, work, path, found);
         path.truncate(length);
     }
 }

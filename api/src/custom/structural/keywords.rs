@@ -206,22 +206,23 @@ fn list_of_maps(
     }
     let mut seen = HashSet::new();
     let fields = path.child("properties");
-    let required = items.get("required").and_then(Value::as_array);
+    let required = items.get("required").and_then(Value::as_array).into_iter().flatten();
+    let required: HashSet<&str> = required.filter_map(Value::as_str).collect();
     for key in keys {
+        // These two errors quote all keys, so there is only one.
         if !seen.insert(key) {
-            errors.invalid(keys_path, json!(keys), "must not contain duplicate entries");
+            return errors.invalid(keys_path, json!(keys), "must not contain duplicate entries");
         }
         let Some(schema) = object(items, "properties").and_then(|all| object(all, key)) else {
-            errors.invalid(keys_path, json!(keys), "entries must all be names of item properties");
-            continue;
+            let why = "entries must all be names of item properties";
+            return errors.invalid(keys_path, json!(keys), why);
         };
         let field = fields.key(key);
         if matches!(text(schema, "type"), "array" | "object") {
             let why = "must be a scalar type if parent array's x-kubernetes-list-type is map";
             errors.invalid(&field.child("type"), text(schema, "type"), why);
         }
-        let is_required = required.is_some_and(|names| names.iter().any(|name| name == key));
-        if !is_required && schema.get("default").is_none_or(Value::is_null) {
+        if !required.contains(key) && schema.get("default").is_none_or(Value::is_null) {
             let why = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property";
             errors.required(&field.child("default"), why);
         }

@@ -73,7 +73,8 @@ pub(crate) fn check(schema: &Value, path: &Path<'_>, has_status: bool) -> Vec<Fi
     let mut found = errors.into_vec();
     if is_structural && found.is_empty() {
         let compiled = Schema::read(schema);
-        defaults(&compiled, &mut Defaulter::default(), &mut path.to_string(), &mut found);
+        let (mut defaulter, mut work) = (Defaulter::default(), super::validate::WORK);
+        defaults(&compiled, &mut defaulter, &mut work, &mut path.to_string(), &mut found);
     }
     if found.is_empty() {
         found = check_schema(schema, &path.to_string());

@@ -1,0 +1,138 @@
+//! Ten times the size of a list, rule or policy costs about ten times as much.
+//!
+//! The measure is the thread's CPU time, which other processes hardly change. Quadratic work
+//! shows as a ratio near 100. `--nocapture` prints the ratios.
+
+use std::time::Duration;
+
+use serde_json::{Map, Value, json};
+use skiff_api::custom::rules::{Rules, check_schema};
+use skiff_api::custom::schema::Schema;
+use skiff_api::custom::{default, validate};
+use skiff_api::expressions::admission::{self, Data, Options, Scope};
+
+fn cpu_time() -> Duration {
+    // The kernel updates the counter when the thread leaves the processor.
+    std::thread::sleep(Duration::from_micros(100));
+    let counters = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+    Duration::from_nanos(counters.split(' ').next().unwrap().parse().unwrap())
+}
+
+/// Compares the work that `prepare` returns for the `usual` size and for ten times that.
+fn grows_linearly<F: Fn()>(name: &str, usual: usize, prepare: impl Fn(usize) -> F) {
+    let cost = |work: &F, times: u32| {
+        let start = cpu_time();
+        (0..times).for_each(|_| work());
+        (cpu_time() - start).as_secs_f64() / f64::from(times)
+    };
+    let (small, large) = (prepare(usual), prepare(usual * 10));
+    let ratios = (0..5).map(|_| cost(&large, 1) / cost(&small, 10));
+    let mut ratios = ratios.inspect(|ratio| println!("{name}: {ratio:.1}"));
+    assert!(ratios.any(|ratio| ratio < 20.0), "{name}");
+}
+
+/// A schema with the list `rows`, and rules on it and on its items.
+fn list_schema(list_type: &str, on_list: &str, on_item: &str) -> Value {
+    json!({"type": "object", "properties": {"rows": {
+        "type": "array", "x-kubernetes-list-type": list_type, "x-kubernetes-list-map-keys": ["id"],
+        "x-kubernetes-validations": [{"rule": on_list}],
+        "items": {"type": "object", "properties": {"id": {"type": "integer"}},
+            "x-kubernetes-validations": [{"rule": on_item}]},
+    }}})
+}
+
+fn rows(ids: impl Iterator<Item = usize>) -> Value {
+    json!({"rows": Value::from_iter(ids.map(|id| json!({"id": id})))})
+}
+
+#[test]
+fn updates_of_lists() {
+    let replaced: fn(usize) -> Value = |size| rows(size..2 * size);
+    let reversed: fn(usize) -> Value = |size| rows((0..size).rev());
+    let unchanged: fn(usize) -> Value = |size| rows(0..size);
+    let cases = [
+        ("replaced keys", list_schema("map", "true", "self.id >= 0"), replaced),
+        ("transition rules", list_schema("map", "true", "self == oldSelf"), reversed),
+        ("ratcheting", list_schema("atomic", "true", "self.id < 0"), unchanged),
+        ("equal keyed lists", list_schema("map", "self == oldSelf", "true"), reversed),
+        ("equal sets", list_schema("set", "self == oldSelf", "true"), reversed),
+        (
+            "joined lists",
+            list_schema("map", "size(self + oldSelf) == size(self)", "true"),
+            reversed,
+        ),
+    ];
+    for (name, schema, new) in cases {
+        let (rules, schema) = (&Rules::new(&schema).unwrap(), &Schema::read(&schema));
+        grows_linearly(name, 400, |size| {
+            let (new, old) = (new(size), unchanged(size));
+            move || {
+                assert_eq!(validate::validate(&new, Some(&old), schema, ""), []);
+                assert_eq!(validate::duplicates(&new, schema, ""), []);
+                assert_eq!(rules.check(&new, Some(&old)).errors, []);
+            }
+        });
+    }
+}
+
+#[test]
+fn wide_schemas() {
+    let fields =
+        |size, value: Value| Map::from_iter((0..size).map(|n| (format!("f{n}"), value.clone())));
+    grows_linearly("fields with rules", 300, |size| {
+        let field = json!({"type": "boolean", "x-kubernetes-validations": [{"rule": "self"}]});
+        let object = fields(size, json!(true));
+        let required = Vec::from_iter(object.keys());
+        let schema =
+            json!({"type": "object", "required": required, "properties": fields(size, field)});
+        move || {
+            assert_eq!(check_schema(&schema, ""), []);
+            assert_eq!(Rules::new(&schema).unwrap().check(&json!(object), None).errors, []);
+        }
+    });
+    grows_linearly("defaults of items", 1_000, |size| {
+        let schema = Schema::read(&json!({"items": {"properties": fields(size, json!({}))}}));
+        move || default(&mut json!(vec![json!({}); size]), &schema)
+    });
+}
+
+/// Compiles and evaluates a rule that holds, behind a chain of variables.
+fn policy(variables: usize, rule: &str) {
+    let mut options = Options::default();
+    let variables = Vec::from_iter((0..=variables).map(|n| {
+        let source = n.checked_sub(1).map_or("0".to_owned(), |n| format!("variables.v{n} + 1"));
+        (format!("v{n}"), options.declare(&format!("v{n}"), &source))
+    }));
+    let rule = admission::env(&options).compile(rule).unwrap();
+    let scope =
+        Scope::new(Data { variables: &variables, ..Data::default() }, skiff_cel::OBJECT_LIMIT);
+    assert_eq!(scope.evaluate(&rule).unwrap().to_json(), Ok(json!(true)));
+}
+
+#[test]
+fn policies() {
+    grows_linearly("variables", 150, |size| {
+        move || policy(size, &format!("variables.v{size} > 0"))
+    });
+    grows_linearly("terms", 200, |size| {
+        move || policy(0, &vec!["variables.v0 == 0"; size].join(" && "))
+    });
+    grows_linearly("equal maps", 400, |size| {
+        let map = format!("lists.range({size}).transformMapEntry(i, v, {{string(i): v}})");
+        move || policy(0, &format!("{map} == {map}"))
+    });
+}
+
+#[test]
+fn errors_and_visits_have_a_limit() {
+    let schema = list_schema("map", "true", "false");
+    let object = rows(std::iter::repeat_n(1, 5_000));
+    assert_eq!(validate::duplicates(&object, &Schema::read(&schema), "").len(), 100);
+    assert_eq!(Rules::new(&schema).unwrap().check(&object, None).errors.len(), 100);
+
+    let mut schema = list_schema("map", "true", "true");
+    let branch = json!({"x-kubernetes-validations": [{"rule": "true"}]});
+    schema["properties"]["rows"]["allOf"] = json!(vec![branch; 5_000]);
+    let errors = Rules::new(&schema).unwrap().check(&object, None).errors;
+    assert!(errors[0].detail.contains("running out of cost budget"));
+}
