@@ -125,6 +125,11 @@ pub fn v2_protobuf(catalogue: &Catalogue) -> Vec<u8> {
     proto::encode(&v2(catalogue))
 }
 
+/// Whether these bytes are a version 2 document in protobuf.
+pub fn is_v2_protobuf(bytes: &[u8]) -> bool {
+    proto::is_document(bytes)
+}
+
 /// `api/v1` or `apis/apps/v1`.
 fn root(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }

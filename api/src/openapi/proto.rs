@@ -7,6 +7,10 @@
 use prost::{Message, Oneof};
 use serde_json::{Map, Value};
 
+pub(super) fn is_document(bytes: &[u8]) -> bool {
+    Document::decode(bytes).is_ok_and(|document| document.swagger == "2.0")
+}
+
 /// Encodes a version 2 document.
 pub(super) fn encode(document: &Value) -> Vec<u8> {
     Document {

@@ -6,6 +6,8 @@
 //! minute. A server that does not answer leaves its group version without resources, marked
 //! as stale, as upstream.
 
+mod merge;
+
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -21,6 +23,7 @@ use skiff_api::openapi::V2_PROTOBUF;
 use skiff_api::untyped::Place as _;
 use tokio::time::{Instant, timeout};
 
+use self::merge::{add_groups, add_versions, merge_v2, merge_v2_protobuf, merge_v3, version_of};
 use super::{Aggregation, Remote, availability, proxy};
 use crate::error::ApiError;
 use crate::response::json_response;
@@ -121,16 +124,15 @@ impl Aggregation {
             Document::OpenApiV2 if is_protobuf => {
                 let others = self.fetch_all(&remotes, "/openapi/v2", V2_PROTOBUF).await;
                 let (mut parts, body) = own.into_parts();
-                // Messages that follow each other are read as one.
                 let mut all = collect(body).await?.to_vec();
-                others.iter().flatten().for_each(|other| all.extend_from_slice(other));
+                others.iter().flatten().for_each(|other| merge_v2_protobuf(&mut all, other));
                 parts.headers.remove(header::CONTENT_LENGTH);
                 Ok(tagged(Response::from_parts(parts, Body::empty()), all.into(), headers))
             }
             Document::OpenApiV2 => {
                 let others = self.fetch_all(&remotes, "/openapi/v2", "application/json").await;
                 rewrite(own, headers, async |own| {
-                    for other in others.iter().flatten().filter_map(parse) {
+                    for other in others.iter().flatten() {
                         merge_v2(own, other);
                     }
                 })
@@ -140,14 +142,7 @@ impl Aggregation {
                 let others = self.fetch_all(&remotes, "/openapi/v3", "application/json").await;
                 rewrite(own, headers, async |own| {
                     for (remote, other) in remotes.iter().zip(others) {
-                        let path = format!("apis/{}", remote.group_version());
-                        let index = other.as_ref().and_then(parse);
-                        let found = index.and_then(|mut index| {
-                            index.get_mut("paths")?.get_mut(&path).map(Value::take)
-                        });
-                        if let Some(entry) = found {
-                            own["paths"][path] = entry;
-                        }
+                        merge_v3(own, remote, &other.unwrap_or_default());
                     }
                 })
                 .await
@@ -173,8 +168,7 @@ impl Aggregation {
         }));
         let Some(items) = own.get_mut("items").and_then(Value::as_array_mut) else { return };
         for (remote, list) in remotes.iter().zip(lists.await) {
-            let list = list.as_ref().and_then(parse);
-            let version = version_of(remote, list.as_ref());
+            let version = version_of(remote, &list.unwrap_or_default());
             let group = items.iter_mut().find(|item| item["metadata"]["name"] == remote.group);
             match group.and_then(|group| group.get_mut("versions")?.as_array_mut()) {
                 Some(versions) => versions.push(version),
@@ -244,10 +238,6 @@ impl Aggregation {
     }
 }
 
-fn parse(document: &Bytes) -> Option<Value> {
-    serde_json::from_slice(document).ok()
-}
-
 async fn collect(body: Body) -> Result<Bytes, ApiError> {
     let read = body.collect().await;
     read.map(|body| body.to_bytes()).map_err(|error| ApiError::internal(error.to_string()))
@@ -288,132 +278,9 @@ fn tagged(mut response: Response<Body>, body: Bytes, headers: &HeaderMap) -> Res
     response
 }
 
-/// Adds groups and versions to the `APIGroupList`.
-fn add_groups(list: &mut Value, remotes: &[Remote]) {
-    let Some(groups) = list["groups"].as_array_mut() else { return };
-    for remote in remotes {
-        let place = groups.iter().position(|group| group["name"] == remote.group);
-        let place = place.unwrap_or_else(|| {
-            groups.push(json!({"name": remote.group, "versions": [], "preferredVersion": null}));
-            groups.len() - 1
-        });
-        add_versions(&mut groups[place], &[remote]);
-    }
-}
-
-/// Adds versions to an `APIGroup`.
-fn add_versions(group: &mut Value, remotes: &[&Remote]) {
-    for remote in remotes {
-        let version = json!({"groupVersion": remote.group_version(), "version": remote.version});
-        if group["preferredVersion"].is_null() {
-            group.put(&["preferredVersion"], version.clone());
-        }
-        if let Some(versions) = group.place(&["versions"]).as_array_mut() {
-            versions.push(version);
-        }
-    }
-}
-
-/// Adds definitions and paths of another server. Definitions of the same name, mostly those
-/// of Kubernetes' own types, stay as they are.
-fn merge_v2(own: &mut Value, mut other: Value) {
-    for part in ["definitions", "paths"] {
-        let (Some(own), Value::Object(other)) = (own[part].as_object_mut(), other[part].take())
-        else {
-            continue;
-        };
-        for (name, value) in other {
-            own.entry(name).or_insert(value);
-        }
-    }
-}
-
-/// A version in the aggregated format, from its `APIResourceList`.
-fn version_of(remote: &Remote, list: Option<&Value>) -> Value {
-    let Some(list) = list.and_then(|list| list["resources"].as_array()) else {
-        return json!({"version": remote.version, "freshness": "Stale", "resources": []});
-    };
-    let kind = |resource: &Value| {
-        let or = |field: &str, default: &str| match resource[field].as_str() {
-            None | Some("") => json!(default),
-            Some(text) => json!(text),
-        };
-        json!({
-            "group": or("group", &remote.group),
-            "version": or("version", &remote.version),
-            "kind": resource["kind"],
-        })
-    };
-    let name = |resource: &Value| resource["name"].as_str().unwrap_or_default().to_owned();
-    let mut resources: Vec<Value> = Vec::new();
-    for resource in list.iter().filter(|resource| !name(resource).contains('/')) {
-        let mut entry = json!({
-            "resource": name(resource),
-            "responseKind": kind(resource),
-            "scope": if resource["namespaced"] == true { "Namespaced" } else { "Cluster" },
-            "singularResource": resource["singularName"].as_str().unwrap_or_default(),
-            "verbs": resource["verbs"],
-        });
-        for field in ["shortNames", "categories"] {
-            if resource[field].is_array() {
-                entry[field] = resource[field].clone();
-            }
-        }
-        resources.push(entry);
-    }
-    for resource in list {
-        let full = name(resource);
-        let Some((parent, subresource)) = full.split_once('/') else { continue };
-        let parent = resources.iter_mut().find(|entry| entry["resource"] == parent);
-        let Some(parent) = parent else { continue };
-        if !parent["subresources"].is_array() {
-            parent.put(&["subresources"], json!([]));
-        }
-        let entry = json!({
-            "subresource": subresource, "responseKind": kind(resource), "verbs": resource["verbs"],
-        });
-        if let Some(all) = parent.place(&["subresources"]).as_array_mut() {
-            all.push(entry);
-        }
-    }
-    json!({"version": remote.version, "freshness": "Current", "resources": resources})
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn remote(group: &str, version: &str) -> Remote {
-        let service = json!({"spec": {
-            "group": group, "version": version, "service": {"namespace": "n", "name": "s"},
-        }});
-        Remote::parse(&service).unwrap()
-    }
-
-    #[test]
-    fn groups_are_added_in_both_formats() {
-        let mut list =
-            json!({"groups": [{"name": "a.example", "versions": [1], "preferredVersion": 1}]});
-        add_groups(&mut list, &[remote("a.example", "v2"), remote("b.example", "v1")]);
-        assert_eq!(list["groups"][0]["versions"].as_array().unwrap().len(), 2);
-        assert_eq!(list["groups"][0]["preferredVersion"], 1);
-        assert_eq!(list["groups"][1]["preferredVersion"]["groupVersion"], "b.example/v1");
-
-        let resources = json!({"resources": [
-            {"name": "flunders/status", "kind": "Flunder", "verbs": ["get"]},
-            {"name": "flunders", "singularName": "flunder", "namespaced": true, "kind": "Flunder",
-             "verbs": ["get", "list"], "shortNames": ["fl"]},
-        ]});
-        let version = version_of(&remote("b.example", "v1"), Some(&resources));
-        let kind = json!({"group": "b.example", "version": "v1", "kind": "Flunder"});
-        let expected = json!({"version": "v1", "freshness": "Current", "resources": [{
-            "resource": "flunders", "singularResource": "flunder", "scope": "Namespaced",
-            "responseKind": kind, "verbs": ["get", "list"], "shortNames": ["fl"],
-            "subresources": [{"subresource": "status", "responseKind": kind, "verbs": ["get"]}],
-        }]});
-        assert_eq!(version, expected);
-        assert_eq!(version_of(&remote("b.example", "v1"), None)["freshness"], "Stale");
-    }
 
     #[test]
     fn only_documents_with_all_groups_are_extended() {
