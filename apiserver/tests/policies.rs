@@ -355,3 +355,40 @@ async fn policies_see_webhook_configurations_but_no_reviews_or_policies() {
         assert_eq!(answer.body.to_string().contains("denied request"), code == 422, "{path}");
     }
 }
+
+#[tokio::test]
+async fn a_long_chain_of_variables_is_evaluated() {
+    let server = start().await;
+    let (open, close) = ("[".repeat(20), "]".repeat(20) + &"[0]".repeat(20));
+    let mut variables = vec![json!({ "name": "v0", "expression": "object.data.k == 'good'" })];
+    variables.extend((0..150).map(|n| {
+        json!({ "name": format!("v{}", n + 1), "expression": format!("{open}variables.v{n}{close}") })
+    }));
+    let rules =
+        json!({ "variables": variables, "validations": [{ "expression": "variables.v150" }] });
+    validating(&server, "chain", &["configmaps"], rules, json!({})).await;
+    for (value, code) in [("good", 201), ("bad", 422)] {
+        let object = json!({ "metadata": { "name": value }, "data": { "k": value } });
+        server.post(MAPS, object).await.expect(code);
+    }
+}
+
+#[tokio::test]
+async fn mutations_cannot_grow_an_object_without_end() {
+    let doubled = ["[dyn(1)]", &".map(a, dyn([a, a]))".repeat(40)].concat();
+    let cases = [
+        ("[object]", "nested more than 100 levels"),
+        ("[object, object]", "4194304"),
+        (&doubled, "cost limit exceeded"),
+    ];
+    for (value, expected) in cases {
+        let server = start().await;
+        let patch = format!("[JSONPatch{{op: 'add', path: '/x', value: {value}}}]");
+        let step = json!({ "patchType": "JSONPatch", "jsonPatch": { "expression": patch } });
+        let steps = json!({ "mutations": vec![step; 60] });
+        mutating(&server, "grow", &["configmaps"], &patch, steps).await;
+        let object = json!({ "metadata": { "name": "a" }, "data": { "k": "x".repeat(20_000) } });
+        let status = server.post(MAPS, object).await.expect(403);
+        assert!(status["message"].as_str().unwrap().contains(expected), "{status}");
+    }
+}

@@ -71,7 +71,7 @@ pub(super) struct Subject {
     pub(super) object: Option<Value>,
     old: Option<Value>,
     request: Value,
-    authorizer: Rc<dyn Authorizer>,
+    authorizer: Permissions,
     access: Access,
 }
 
@@ -92,15 +92,11 @@ impl Subject {
             name: info.name.clone(),
             ..Access::default()
         };
-        let authorizer =
-            Permissions { cache: Arc::clone(request.policy_cache), user: request.user.clone() };
-        Ok(Self {
-            object,
-            old,
-            request: review::request(request, version),
-            authorizer: Rc::new(authorizer),
-            access,
-        })
+        let authorizer = Permissions {
+            cache: Arc::clone(request.policy_cache),
+            user: Arc::new(request.user.clone()),
+        };
+        Ok(Self { object, old, request: review::request(request, version), authorizer, access })
     }
 
     /// The variables that all expressions may read.
@@ -109,16 +105,17 @@ impl Subject {
             object: self.object.as_ref(),
             old_object: self.old.as_ref(),
             request: Some(&self.request),
-            authorizer: Some((Rc::clone(&self.authorizer), self.access.clone())),
+            authorizer: Some((Rc::new(self.authorizer.clone()), self.access.clone())),
             ..Data::default()
         }
     }
 }
 
 /// The variable `authorizer`: permissions of the request's user and of service accounts.
+#[derive(Clone)]
 struct Permissions {
     cache: Arc<PolicyCache>,
-    user: UserInfo,
+    user: Arc<UserInfo>,
 }
 
 impl fmt::Debug for Permissions {

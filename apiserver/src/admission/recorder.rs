@@ -2,6 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Number and bytes of warnings after which further ones are dropped.
+const MAX_WARNINGS: usize = 1_000;
+const MAX_WARNING_BYTES: usize = 1 << 20;
 
 /// Records warnings for the client and annotations for the audit log. Shared by
 /// everything that works on the request.
@@ -11,6 +16,9 @@ pub struct Recorder(Mutex<Records>);
 #[derive(Debug, Default)]
 struct Records {
     warnings: Vec<String>,
+    warning_bytes: usize,
+    /// Time for which admission policies have computed.
+    policy_time: Duration,
     annotations: BTreeMap<String, String>,
     /// Annotations with parts of the object.
     content: BTreeMap<String, String>,
@@ -21,7 +29,10 @@ impl Recorder {
     /// admission again.
     pub fn warn(&self, warning: impl Into<String>) {
         let (warning, mut records) = (warning.into(), self.lock());
-        if !records.warnings.contains(&warning) {
+        let has_room =
+            records.warnings.len() < MAX_WARNINGS && records.warning_bytes < MAX_WARNING_BYTES;
+        if has_room && !records.warnings.contains(&warning) {
+            records.warning_bytes += warning.len();
             records.warnings.push(warning);
         }
     }
@@ -35,6 +46,13 @@ impl Recorder {
     /// objects may contain it.
     pub(crate) fn annotate_content(&self, key: &str, value: impl Into<String>) {
         self.lock().content.insert(key.to_owned(), value.into());
+    }
+
+    /// Adds to the time for which policies have computed, and returns the sum.
+    pub(super) fn add_policy_time(&self, time: Duration) -> Duration {
+        let mut records = self.lock();
+        records.policy_time = records.policy_time.saturating_add(time);
+        records.policy_time
     }
 
     /// The warnings so far.

@@ -169,6 +169,7 @@ pub(crate) fn read_back(
     mut shown: Value,
     object: &mut Value,
 ) -> Result<(), ApiError> {
+    object::check_limits(&shown)?;
     match form(request) {
         Form::Sent => *object = shown,
         Form::Scale => {

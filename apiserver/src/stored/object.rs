@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use skiff_api::catalogue::Resource;
+use skiff_api::custom::{MAX_OBJECT_BYTES, least_bytes};
 use skiff_api::shape::{Field, Full, Shape, left_out};
 use skiff_store::{Draft, Entry};
 
@@ -59,10 +60,7 @@ fn encode_in(
     revision: &str,
 ) -> Result<(Bytes, u32), ApiError> {
     let broken = || ApiError::internal("an object could not be encoded");
-    if is_deeper(object, MAX_DEPTH) {
-        let why = format!("the object is nested more than {MAX_DEPTH} levels deep");
-        return Err(ApiError::bad_request(why));
-    }
+    check_depth(object)?;
     let object = object.as_object().ok_or_else(broken)?;
     let empty = Map::new();
     let metadata = object.get("metadata").and_then(Value::as_object).unwrap_or(&empty);
@@ -150,6 +148,24 @@ pub(crate) fn with_revision(bytes: &Bytes, revision: u64) -> Bytes {
     out.extend_from_slice(revision.as_bytes());
     out.extend_from_slice(&bytes[digits.end..]);
     out.freeze()
+}
+
+/// Refuses an object that is too deep or too large to be stored. It is checked after each
+/// mutation, as the next one may double it.
+pub(crate) fn check_limits(object: &Value) -> Result<(), ApiError> {
+    check_depth(object)?;
+    if least_bytes(object) > MAX_OBJECT_BYTES {
+        return Err(ApiError::too_large(MAX_OBJECT_BYTES));
+    }
+    Ok(())
+}
+
+fn check_depth(object: &Value) -> Result<(), ApiError> {
+    if is_deeper(object, MAX_DEPTH) {
+        let why = format!("the object is nested more than {MAX_DEPTH} levels deep");
+        return Err(ApiError::bad_request(why));
+    }
+    Ok(())
 }
 
 /// Whether lists and maps are nested deeper than `levels`.

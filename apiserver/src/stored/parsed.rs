@@ -32,6 +32,10 @@ impl<T> ParsedObjects<T> {
     pub(crate) fn read(&self, snapshot: &Snapshot) -> Vec<Arc<T>> {
         let mut entries = snapshot.range(&self.range).peekable();
         if entries.peek().is_none() {
+            // Frees the last deleted objects. No request waits for that.
+            if let Ok(mut cache) = self.cache.try_lock() {
+                cache.clear();
+            }
             return Vec::new();
         }
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
@@ -85,5 +89,8 @@ mod tests {
         let gone = object_keys::object("g", "things", "", "a");
         commit(vec![Write::Delete(gone.as_str().into())]).await;
         assert!(Arc::ptr_eq(&read()[0], &second[1]));
+        let rest = ["b", "c"].map(|name| object_keys::object("g", "things", "", name));
+        commit(rest.map(|key| Write::Delete(key.as_str().into())).into()).await;
+        assert!(read().is_empty() && Arc::strong_count(&second[1]) == 1);
     }
 }

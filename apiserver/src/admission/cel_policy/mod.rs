@@ -10,6 +10,7 @@ mod mutating;
 mod param_access;
 mod params;
 mod source;
+mod time_limit;
 mod validating;
 
 use serde_json::{Value, json};
@@ -19,6 +20,8 @@ use skiff_api::expressions::type_check;
 use self::mutating::Mutations;
 pub(super) use self::param_access::ParamAccess;
 use self::source::Source;
+pub(super) use self::time_limit::Turn;
+use self::time_limit::limited;
 use self::validating::Validations;
 use super::Attributes;
 use super::conversion::Conversions;
@@ -69,7 +72,8 @@ impl Policies {
         round: &mut Round,
     ) -> Result<(), ApiError> {
         let Some(current) = self.mutating.read(request) else { return Ok(()) };
-        mutating::run(&current, &self.conversions, request, object, round).await
+        let work = mutating::run(&current, &self.conversions, request, object, round);
+        limited(request.recorder, work).await
     }
 
     /// Lets the policies refuse the object in its final form; for a deletion there is none.
@@ -79,6 +83,7 @@ impl Policies {
         object: Option<&Value>,
     ) -> Result<(), ApiError> {
         let Some(current) = self.validating.read(request) else { return Ok(()) };
-        validating::run(&current, &self.conversions, request, object).await
+        let work = validating::run(&current, &self.conversions, request, object);
+        limited(request.recorder, work).await
     }
 }

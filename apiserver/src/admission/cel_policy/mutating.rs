@@ -9,12 +9,17 @@ use skiff_api::shape::Struct;
 use skiff_api::untyped::items;
 use skiff_cel::OBJECT_LIMIT;
 
+use super::Turn;
 use super::source::{Binding, Current, Invocation, Policy, Rules};
 use crate::admission::conversion::Conversions;
 use crate::admission::expressions::{Expression, Failure, Subject};
 use crate::admission::reinvocation::Round;
 use crate::admission::{Attributes, review};
 use crate::error::{ApiError, Cause};
+use crate::stored::object::check_limits;
+
+/// Failed policies that a refusal names.
+const MAX_CAUSES: usize = 100;
 
 /// The mutations of a policy.
 pub(super) struct Mutations {
@@ -88,7 +93,7 @@ impl Invocation<'_, Mutations> {
         let converted =
             conversions.request(request, self.version, Some(object)).await.map_err(text)?;
         let seen = converted.object.as_ref().unwrap_or(object);
-        let Some(shown) = self.evaluate(&converted.request(request), seen)? else {
+        let Some(shown) = self.evaluate(&converted.request(request), seen).await? else {
             return Ok(false);
         };
         let shown = conversions.back(request, shown).await.map_err(text)?;
@@ -100,17 +105,22 @@ impl Invocation<'_, Mutations> {
     }
 
     /// The changed object in the policy's version; `None` if the conditions do not hold.
-    fn evaluate(&self, request: &Attributes<'_>, object: &Value) -> Result<Option<Value>, String> {
+    async fn evaluate(
+        &self,
+        request: &Attributes<'_>,
+        object: &Value,
+    ) -> Result<Option<Value>, String> {
         let text = |error: ApiError| error.message;
         let shown = review::shown_new(request, self.version, object).map_err(text)?;
         let mut subject = Subject::new(request, self.version, Some(shown)).map_err(text)?;
-        let conditions = Data { params: self.params.as_ref(), ..subject.data() };
-        if !self.policy.conditions.hold(conditions)? {
+        if !self.policy.conditions.hold(Data { params: self.params.as_ref(), ..subject.data() })? {
             return Ok(None);
         }
         let namespace = review::namespace(request).map_err(text)?;
         let types = types(self.version, &request.info.subresource);
+        let mut turn = Turn::begin();
         for mutation in &self.policy.rules.mutations {
+            turn.pause().await;
             let data = Data {
                 namespace: namespace.as_ref(),
                 params: self.params.as_ref(),
@@ -118,6 +128,7 @@ impl Invocation<'_, Mutations> {
                 ..subject.data()
             };
             let changed = mutation.apply(data, types.as_ref().map(FieldTypes::object))?;
+            check_limits(&changed).map_err(text)?;
             subject.object = Some(changed);
         }
         Ok(subject.object.take())
@@ -153,13 +164,13 @@ pub(super) async fn run(
     object: &mut Value,
     round: &mut Round,
 ) -> Result<(), ApiError> {
-    let selected = current.select(conversions, request, Some(object)).await;
+    let mut selected = current.select(request, Some(object));
     if selected.is_empty() {
         return Ok(());
     }
     round.begin(Some(object));
     let mut refusals = Vec::new();
-    for found in selected {
+    while let Some(found) = selected.next(conversions, request).await {
         let (policy, binding, why) = match found {
             Err(misfit) => (misfit.policy, misfit.binding, misfit.why),
             Ok(invocation) => {
@@ -176,7 +187,7 @@ pub(super) async fn run(
                 }
             }
         };
-        if !policy.ignores_failure {
+        if !policy.ignores_failure && refusals.len() < MAX_CAUSES {
             refusals.push(refusal(policy, binding, &why));
         }
     }

@@ -1,5 +1,6 @@
 //! Policies with their bindings, and those that apply to a request.
 
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -8,11 +9,13 @@ use skiff_api::expressions::admission::Options;
 use skiff_api::untyped::{Place as _, items};
 use skiff_cel::Program;
 
+use super::Turn;
 use super::params::{self, ParamRef};
 use crate::admission::Attributes;
 use crate::admission::conditions::MatchConditions;
 use crate::admission::conversion::Conversions;
 use crate::admission::matching::{Matching, is_exempt_from_policies};
+use crate::error::ApiError;
 use crate::stored::parsed::ParsedObjects;
 
 pub(super) const GROUP: &str = "admissionregistration.k8s.io";
@@ -100,41 +103,76 @@ impl<R: Rules> Source<R> {
 
 impl<R> Current<R> {
     /// The evaluations for a request, in the order of the policies' and bindings' names.
-    pub(super) async fn select(
+    pub(super) fn select(
         &self,
-        conversions: &Conversions,
         request: &Attributes<'_>,
         object: Option<&Value>,
-    ) -> Vec<Result<Invocation<'_, R>, Misfit<'_, R>>> {
-        let mut found = Vec::new();
-        for policy in &self.policies {
-            let policy = &**policy;
-            let bindings =
-                Vec::from_iter(self.bindings.iter().filter(|it| it.policy == policy.name));
-            if bindings.is_empty() {
-                continue;
-            }
+    ) -> Selected<'_, R> {
+        let mut by_policy: HashMap<&str, Vec<&Binding>> = HashMap::new();
+        for binding in &self.bindings {
+            by_policy.entry(&binding.policy).or_default().push(binding);
+        }
+        let mut queue = VecDeque::new();
+        for policy in self.policies.iter().map(Arc::as_ref) {
+            let Some(bindings) = by_policy.get(policy.name.as_str()) else { continue };
+            let misfit = |binding, error: ApiError| Misfit { policy, binding, why: error.message };
             let version = match policy.matching.matches(request, object) {
                 Ok(Some(version)) => version,
                 Ok(None) => continue,
                 Err(error) => {
-                    found.push(Err(Misfit { policy, binding: None, why: error.message }));
+                    queue.push_back(Err(misfit(None, error)));
                     continue;
                 }
             };
-            for binding in bindings {
-                let binding = &**binding;
-                match binding.params(conversions, policy, request, object).await {
-                    Ok(params) => found.extend(
-                        params
-                            .into_iter()
-                            .map(|params| Ok(Invocation { policy, binding, version, params })),
-                    ),
-                    Err(why) => found.push(Err(Misfit { policy, binding: Some(binding), why })),
+            for &binding in bindings {
+                match binding.matching.as_ref().map(|rules| rules.matches(request, object)) {
+                    Some(Ok(None)) => {}
+                    Some(Err(error)) => queue.push_back(Err(misfit(Some(binding), error))),
+                    _ => queue.push_back(Ok(Invocation { policy, binding, version, params: None })),
                 }
             }
         }
-        found
+        Selected { queue, turn: Turn::begin() }
+    }
+}
+
+/// The evaluations that a request has still before it. Parameters are read for one binding
+/// at a time, as those of all may not fit into memory.
+pub(super) struct Selected<'p, R> {
+    queue: VecDeque<Result<Invocation<'p, R>, Misfit<'p, R>>>,
+    turn: Turn,
+}
+
+impl<'p, R> Selected<'p, R> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    pub(super) async fn next(
+        &mut self,
+        conversions: &Conversions,
+        request: &Attributes<'_>,
+    ) -> Option<Result<Invocation<'p, R>, Misfit<'p, R>>> {
+        loop {
+            let next = self.queue.pop_front()?;
+            self.turn.pause().await;
+            let Ok(Invocation { policy, binding, version, params: None }) = next else {
+                return Some(next);
+            };
+            let (Some((api_version, kind)), Some(reference)) =
+                (&policy.param_kind, &binding.params)
+            else {
+                return Some(next);
+            };
+            let found = match params::find(conversions, request, api_version, kind, reference).await
+            {
+                Ok(found) => found,
+                Err(why) => return Some(Err(Misfit { policy, binding: Some(binding), why })),
+            };
+            for params in found.into_iter().rev().map(Some) {
+                self.queue.push_front(Ok(Invocation { policy, binding, version, params }));
+            }
+        }
     }
 }
 
@@ -187,28 +225,6 @@ impl Binding {
             policy: text(&spec["policyName"]),
             matching,
             params: spec["paramRef"].is_object().then(|| ParamRef::parse(&spec["paramRef"])),
-        }
-    }
-
-    /// The parameters of all evaluations for a request; none if the binding does not match.
-    async fn params<R>(
-        &self,
-        conversions: &Conversions,
-        policy: &Policy<R>,
-        request: &Attributes<'_>,
-        object: Option<&Value>,
-    ) -> Result<Vec<Option<Value>>, String> {
-        if let Some(matching) = &self.matching
-            && matching.matches(request, object).map_err(|error| error.message)?.is_none()
-        {
-            return Ok(Vec::new());
-        }
-        match (&policy.param_kind, &self.params) {
-            (Some((version, kind)), Some(reference)) => {
-                let found = params::find(conversions, request, version, kind, reference).await?;
-                Ok(found.into_iter().map(Some).collect())
-            }
-            _ => Ok(vec![None]),
         }
     }
 }

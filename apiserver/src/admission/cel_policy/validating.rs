@@ -12,7 +12,7 @@ use skiff_api::untyped::items;
 use skiff_cel::OBJECT_LIMIT;
 
 use super::source::{Binding, Current, Invocation, Misfit, Policy, Rules};
-use crate::admission::conversion::{Conversions, Converted};
+use crate::admission::conversion::Conversions;
 use crate::admission::expressions::{Expression, Failure, Subject};
 use crate::admission::{Attributes, review};
 use crate::error::{ApiError, Cause};
@@ -21,7 +21,7 @@ use crate::error::{ApiError, Cause};
 const MAX_MESSAGE: usize = 5 * 1024;
 /// Longest value of an audit annotation.
 const MAX_ANNOTATION: usize = 10 * 1024;
-/// Failures in one audit annotation.
+/// Failures or values in one audit annotation.
 const MAX_FAILURES: usize = 50;
 
 /// The rules of a policy.
@@ -168,58 +168,25 @@ pub(super) async fn run(
     request: &Attributes<'_>,
     object: Option<&Value>,
 ) -> Result<(), ApiError> {
-    let mut selected = Vec::new();
-    // Most policies ask for the same version.
-    let mut versions: Vec<(&'static Resource, Converted)> = Vec::new();
-    for found in current.select(conversions, request, object).await {
-        if let Ok(Invocation { policy, binding, version, .. }) = found
-            && !versions.iter().any(|(known, _)| std::ptr::eq(*known, version))
-        {
-            match conversions.request(request, version, object).await {
-                Ok(converted) => versions.push((version, converted)),
-                Err(error) => {
-                    selected.push(Err(Misfit {
-                        policy,
-                        binding: Some(binding),
-                        why: error.message,
-                    }));
-                    continue;
-                }
-            }
-        }
-        selected.push(found);
-    }
-    evaluate(request, object, selected, &versions)
-}
-
-/// Evaluates the selected policies, each with the objects of its version.
-fn evaluate(
-    request: &Attributes<'_>,
-    object: Option<&Value>,
-    selected: Vec<Result<Invocation<'_, Validations>, Misfit<'_, Validations>>>,
-    versions: &[(&'static Resource, Converted)],
-) -> Result<(), ApiError> {
-    let mut subjects = Vec::with_capacity(versions.len());
-    for (version, converted) in versions {
-        let (request, object) = (&converted.request(request), converted.object.as_ref().or(object));
-        let shown = object.map(|object| review::shown(request, version, object));
-        subjects.push((*version, Subject::new(request, version, shown.transpose()?)?));
-    }
+    let mut selected = current.select(request, object);
+    let mut subjects = Subjects(Vec::new());
     let namespace = LazyCell::new(|| review::namespace(request));
     let mut report = Report::default();
-    for found in selected {
+    while let Some(found) = selected.next(conversions, request).await {
         let Invocation { policy, binding, version, params } = match found {
             Ok(invocation) => invocation,
-            Err(misfit) if misfit.policy.ignores_failure => continue,
             Err(misfit) => {
-                let part = if misfit.binding.is_some() { "binding" } else { "policy" };
-                let message = format!("failed to configure {part}: {}", misfit.why);
-                report.deny(request, (misfit.policy, misfit.binding), &message, INVALID);
+                report.misfit(request, &misfit);
                 continue;
             }
         };
-        let subject = subjects.iter().find(|(known, _)| std::ptr::eq(*known, version));
-        let Some((_, subject)) = subject else { continue };
+        let subject = match subjects.get(conversions, request, version, object).await {
+            Ok(subject) => subject,
+            Err(ApiError { message: why, .. }) => {
+                report.misfit(request, &Misfit { policy, binding: Some(binding), why });
+                continue;
+            }
+        };
         let data = Data {
             namespace: namespace.as_ref().map_err(ApiError::clone)?.as_ref(),
             params: params.as_ref(),
@@ -229,6 +196,28 @@ fn evaluate(
         report.add(request, policy, binding, policy.evaluate(&data));
     }
     report.finish(request)
+}
+
+/// The request in each version that a policy has asked for. Most ask for the same.
+struct Subjects(Vec<(&'static Resource, Subject)>);
+
+impl Subjects {
+    async fn get(
+        &mut self,
+        conversions: &Conversions,
+        request: &Attributes<'_>,
+        version: &'static Resource,
+        object: Option<&Value>,
+    ) -> Result<&Subject, ApiError> {
+        if let Some(at) = self.0.iter().position(|(known, _)| std::ptr::eq(*known, version)) {
+            return Ok(&self.0[at].1);
+        }
+        let converted = conversions.request(request, version, object).await?;
+        let (request, object) = (&converted.request(request), converted.object.as_ref().or(object));
+        let shown = object.map(|object| review::shown(request, version, object)).transpose()?;
+        self.0.push((version, Subject::new(request, version, shown)?));
+        Ok(&self.0[self.0.len() - 1].1)
+    }
 }
 
 /// The findings of all policies.
@@ -271,9 +260,17 @@ impl Report {
         }
         for (key, value) in outcome.annotations {
             let values = self.annotations.entry(format!("{name}/{key}")).or_default();
-            if !values.contains(&value) {
+            if values.len() < MAX_FAILURES && !values.contains(&value) {
                 values.push(value);
             }
+        }
+    }
+
+    fn misfit(&mut self, request: &Attributes<'_>, misfit: &Misfit<'_, Validations>) {
+        if !misfit.policy.ignores_failure {
+            let part = if misfit.binding.is_some() { "binding" } else { "policy" };
+            let message = format!("failed to configure {part}: {}", misfit.why);
+            self.deny(request, (misfit.policy, misfit.binding), &message, INVALID);
         }
     }
 

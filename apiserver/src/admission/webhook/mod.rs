@@ -16,6 +16,7 @@ use skiff_api::catalogue::Resource;
 use skiff_api::patch::apply_json;
 use skiff_api::untyped::Place as _;
 
+use super::cel_policy::Turn;
 use super::conversion::Conversions;
 use super::matching::is_exempt_from_webhooks;
 use super::reinvocation::Round;
@@ -76,7 +77,9 @@ impl Webhooks {
             return Ok(());
         }
         round.begin(object.as_deref());
+        let mut turn = Turn::begin();
         for (index, hook) in configurations.iter().flat_map(|hooks| hooks.iter()).enumerate() {
+            turn.pause().await;
             let Some(version) = hook.matching.matches(request, object.as_deref())? else {
                 continue;
             };
@@ -144,7 +147,9 @@ impl Webhooks {
     ) -> Result<(), ApiError> {
         let configurations = read(&self.validating, request);
         let mut calls = Vec::new();
+        let mut turn = Turn::begin();
         for (index, hook) in configurations.iter().flat_map(|hooks| hooks.iter()).enumerate() {
+            turn.pause().await;
             let Some(version) = hook.matching.matches(request, object)? else { continue };
             let converted = self.conversions.request(request, version, object).await?;
             let seen = converted.object.as_ref().or(object);
