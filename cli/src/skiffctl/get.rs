@@ -201,22 +201,23 @@ fn sort<T>(rows: &mut [T], path: &str, object: impl Fn(&T) -> &Value) -> anyhow:
     if !rows.is_empty() && rows.iter().all(|row| template.first(object(row)).is_none()) {
         bail!("couldn't find any field with path {path:?} in the list of objects");
     }
-    rows.sort_by(|one, other| order(template.first(object(one)), template.first(object(other))));
+    // One comparison serves the whole column. Chosen for each pair, it would be no total
+    // order, on which sorting panics: `1k` < `1x` < `2` < `1k`.
+    let field = |row: &T| template.first(object(row)).filter(|value| !value.is_null()).map(cell);
+    let number = |row: &T| template.first(object(row)).and_then(Value::as_f64);
+    let quantity = |row: &T| field(row)?.parse::<Quantity>().ok();
+    if rows.iter().all(|row| field(row).is_none() || number(row).is_some()) {
+        let number = |row: &T| number(row).unwrap_or(f64::NEG_INFINITY);
+        rows.sort_by(|one, other| number(one).total_cmp(&number(other)));
+    } else if rows.iter().all(|row| field(row).is_none() || quantity(row).is_some()) {
+        rows.sort_by_cached_key(quantity);
+    } else {
+        rows.sort_by(|one, other| match (field(one), field(other)) {
+            (Some(one), Some(other)) => natural(&one, &other),
+            (one, other) => one.cmp(&other),
+        });
+    }
     Ok(())
-}
-
-fn order(one: Option<&Value>, other: Option<&Value>) -> Ordering {
-    if let (Some(one), Some(other)) = (one.and_then(Value::as_f64), other.and_then(Value::as_f64)) {
-        return one.total_cmp(&other);
-    }
-    let (one, other) = (one.map(cell), other.map(cell));
-    if let (Some(one), Some(other)) = (&one, &other) {
-        if let (Ok(one), Ok(other)) = (one.parse::<Quantity>(), other.parse::<Quantity>()) {
-            return one.cmp(&other);
-        }
-        return natural(one, other);
-    }
-    one.cmp(&other)
 }
 
 /// Compares text with the numbers in it: `web-2` comes before `web-10`.
@@ -503,18 +504,17 @@ mod tests {
         let sorted = [
             vec![json!(null), json!("web-2"), json!("web-10"), json!("web-10a")],
             vec![json!("100m"), json!("1"), json!("1Ki"), json!("1M")],
-            vec![json!(2), json!(10)],
+            vec![json!(null), json!(-3), json!(2.5), json!(10)],
+            (1..40)
+                .flat_map(|n| [json!(n), json!(format!("{n}k")), json!(format!("{n}x"))])
+                .collect(),
             vec![json!("2026-01-01T00:00:00Z"), json!("2026-01-02T00:00:00Z")],
         ];
         for expected in sorted {
-            let mut values = expected.clone();
-            values.reverse();
-            values.sort_by(|one, other| order(some(one), some(other)));
-            assert_eq!(values, expected);
+            let expected = Vec::from_iter(expected.iter().map(|value| json!({"v": value})));
+            let mut rows = Vec::from_iter(expected.iter().rev().cloned());
+            sort(&mut rows, ".v", |row| row).unwrap();
+            assert_eq!(rows, expected);
         }
-    }
-
-    fn some(value: &Value) -> Option<&Value> {
-        (!value.is_null()).then_some(value)
     }
 }
