@@ -9,6 +9,7 @@ use crate::shape::{self, Shape, Struct, WrongType};
 
 /// Reads an object as the type `shape`; see [`super::Behaviour::normalize`].
 pub(crate) fn normalize(object: &mut Value, shape: &'static Struct) -> Result<Vec<String>, String> {
+    shape::repair(object, Shape::Struct(shape));
     if let Some(WrongType { path, got, wanted }) = shape::wrong_type(object, shape) {
         let kind = shape.name.rsplit('.').next().unwrap_or_default();
         return Err(format!(

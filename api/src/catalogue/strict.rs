@@ -8,6 +8,11 @@ use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
+use crate::shape::clip;
+
+/// Number of reported fields, as upstream; a request body can have a million.
+const MAX_REPORTED: usize = 100;
+
 /// The paths of keys that occur more than once in their object, in upstream's
 /// spelling (`spec.containers[0].name`), each once. Empty for bytes that are
 /// not JSON: decoding them reports that.
@@ -56,7 +61,8 @@ pub fn duplicate_field(path: &str) -> String {
 fn walk(body: &[u8], unknown: &HashSet<&str>) -> Vec<(Problem, String)> {
     let mut found = Vec::new();
     let mut path = String::new();
-    let mut json = serde_json::Deserializer::from_slice(body);
+    let body = skiff_json::well_formed(body);
+    let mut json = serde_json::Deserializer::from_slice(&body);
     let walk = Walk { path: &mut path, found: &mut found, unknown };
     if walk.deserialize(&mut json).is_err() {
         return Vec::new();
@@ -102,14 +108,14 @@ impl<'de> Visitor<'de> for Walk<'_> {
             }
             self.path.push_str(&key);
             let again = !seen.insert(key.clone());
-            if self.unknown.contains(self.path.as_str()) {
-                if !again {
-                    self.found.push((Problem::Unknown, self.path.clone()));
+            if self.unknown.contains(clip(self.path)) {
+                if !again && self.found.len() < MAX_REPORTED {
+                    self.found.push((Problem::Unknown, clip(self.path).to_owned()));
                 }
                 map.next_value::<IgnoredAny>()?;
             } else {
-                if again && reported.insert(key) {
-                    self.found.push((Problem::Duplicate, self.path.clone()));
+                if again && self.found.len() < MAX_REPORTED && reported.insert(key) {
+                    self.found.push((Problem::Duplicate, clip(self.path).to_owned()));
                 }
                 map.next_value_seed(self.inner())?;
             }

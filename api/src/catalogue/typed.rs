@@ -120,7 +120,7 @@ where
             read = decode::<T>(object);
         }
         let typed = read.map_err(|error| explain(T::KIND, object, shape, &error))?;
-        let unknown = shape.map(|shape| shape::unknown_fields(object, shape)).unwrap_or_default();
+        let unknown = shape.map_or(Ok(Vec::new()), |shape| shape::check_fields(object, shape))?;
         *object = encode(&typed).map_err(|error| error.to_string())?;
         if let Some(shape) = shape {
             shape::canonicalize(object, shape)?;

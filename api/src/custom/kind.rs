@@ -13,7 +13,7 @@ use super::{default, embedded, validate};
 use crate::catalogue::prepare::{self, InitialStatus, Rules};
 use crate::catalogue::typed::{create_meta, update_meta};
 use crate::catalogue::{Behaviour, Column, FieldError, FieldReason, Part, version};
-use crate::jsonpath::Template;
+use crate::jsonpath::Row;
 use crate::managed::FieldTypes;
 use crate::shape::Struct;
 use crate::table;
@@ -262,7 +262,8 @@ impl Behaviour for Custom {
         let kind = self.kind();
         let own = &kind.version().additional_printer_columns;
         let mut cells = vec![table::name(object)];
-        cells.extend(own.iter().map(|column| cell(column, object, now)));
+        let mut row = Row::of(object);
+        cells.extend(own.iter().map(|column| cell(column, &mut row, now)));
         if own.is_empty() {
             cells.push(table::age(object, now));
         }
@@ -355,17 +356,10 @@ fn check_scale(kind: &Kind, object: &Value) -> Vec<FieldError> {
 }
 
 /// A cell of a printer column. Values of another type than the column's are left out.
-fn cell(column: &PrinterColumn, object: &Value, now: jiff::Timestamp) -> Value {
-    let Ok(path) = Template::parse(&format!("{{{}}}", column.json_path)) else {
-        return Value::Null;
-    };
-    let found = path.all(object);
-    let Some(first) = found.first() else { return Value::Null };
+fn cell(column: &PrinterColumn, row: &mut Row<'_>, now: jiff::Timestamp) -> Value {
+    let found = row.first(&column.json_path).filter(|value| !value.is_null());
+    let Some(first) = found else { return Value::Null };
     match column.r#type.as_str() {
-        "string" if found.len() > 1 => {
-            let all: Vec<String> = found.iter().map(|value| show(value)).collect();
-            json!(all.join(","))
-        }
         "string" => json!(show(first)),
         "integer" => first.as_i64().or_else(|| first.as_f64().map(|n| n as i64)).into(),
         "number" => first.as_f64().into(),

@@ -5,7 +5,29 @@ use serde_json::{Map, Value};
 /// Applies a merge patch: objects are merged, `null` removes, everything else
 /// replaces.
 pub fn apply_merge(object: &mut Value, patch: &Value) {
-    json_patch::merge(object, patch);
+    match (object, patch) {
+        (Value::Object(object), Value::Object(patch)) => {
+            for (key, value) in patch {
+                match value {
+                    Value::Null => _ = object.remove(key),
+                    _ => apply_merge(object.entry(key).or_insert(Value::Null), value),
+                }
+            }
+        }
+        (object, _) => *object = without_nulls(patch),
+    }
+}
+
+/// Unlike the RFC, Kubernetes also drops the `null` fields of objects in lists.
+fn without_nulls(value: &Value) -> Value {
+    match value {
+        Value::Object(map) => {
+            let fields = map.iter().filter(|(_, value)| !value.is_null());
+            fields.map(|(key, value)| (key.clone(), without_nulls(value))).collect()
+        }
+        Value::Array(items) => items.iter().map(without_nulls).collect(),
+        plain => plain.clone(),
+    }
 }
 
 /// The merge patch that turns `from` into `to`; an empty object when they are
@@ -55,6 +77,13 @@ mod tests {
             apply_merge(&mut object, &patch);
             assert_eq!(object, expected, "{patch}");
         }
+    }
+
+    #[test]
+    fn null_fields_are_dropped_in_lists() {
+        let mut object = json!({});
+        apply_merge(&mut object, &json!({"a": [null, {"b": null}]}));
+        assert_eq!(object, json!({"a": [null, {}]}));
     }
 
     /// Objects without `null`, which a merge patch cannot express.

@@ -10,7 +10,7 @@ mod order;
 mod strategic;
 mod three_way;
 
-pub use json::{MAX_OPERATIONS, apply_json};
+pub use json::{MAX_OPERATIONS, apply_json, operations};
 pub use merge::{apply_merge, create_merge};
 pub use strategic::apply_strategic;
 pub use three_way::three_way;

@@ -40,10 +40,7 @@ fn walk(value: &mut Value, shape: Shape) -> Result<(), Refusal> {
     match (shape, value) {
         (Shape::Struct(shape) | Shape::Open(shape), value) => walk_struct(value, shape),
         (Shape::Number, value) => {
-            // Go writes 1.0 as 1.
-            if let Some(whole) = value.as_f64().filter(|_| value.is_f64()).and_then(whole) {
-                *value = whole.into();
-            }
+            skiff_json::make_integers(value);
             Ok(())
         }
         (Shape::List(item), Value::Array(items)) => {
@@ -78,12 +75,6 @@ fn walk(value: &mut Value, shape: Shape) -> Result<(), Refusal> {
         }
         _ => Ok(()),
     }
-}
-
-/// The number as an integer, if it is one that both types can hold.
-fn whole(number: f64) -> Option<i64> {
-    const EXACT: f64 = 9_007_199_254_740_992.0;
-    (number.fract() == 0.0 && number.abs() <= EXACT).then_some(number as i64)
 }
 
 /// The path of something below a field, an item or a key.

@@ -25,25 +25,41 @@ pub struct WrongType {
 
 /// The paths of the first hundred unknown fields, in order.
 pub fn unknown_fields(object: &Value, shape: &'static Struct) -> Vec<String> {
-    let mut visit = Visit { unknown: Vec::new(), wrong: None };
+    let mut visit = Visit::default();
     visit.value(object, Shape::Struct(shape), "");
     visit.unknown
 }
 
+/// As [`unknown_fields`], but refuses the spellings of times that only Rust's types read.
+pub(crate) fn check_fields(object: &Value, shape: &'static Struct) -> Result<Vec<String>, String> {
+    let mut visit = Visit::default();
+    visit.value(object, Shape::Struct(shape), "");
+    visit.bad_time.map_or(Ok(visit.unknown), Err)
+}
+
 /// The first value of the wrong type.
 pub fn wrong_type(object: &Value, shape: &'static Struct) -> Option<WrongType> {
-    let mut visit = Visit { unknown: Vec::new(), wrong: None };
+    let mut visit = Visit::default();
     visit.value(object, Shape::Struct(shape), "");
     visit.wrong
 }
 
+/// Shortens a path for messages. Everything below a field copies its path, so one very long key
+/// would make a walk quadratic.
+pub(crate) fn clip(path: &str) -> &str {
+    &path[..path.floor_char_boundary(1024)]
+}
+
+#[derive(Default)]
 struct Visit {
+    bad_time: Option<String>,
     unknown: Vec<String>,
     wrong: Option<WrongType>,
 }
 
 impl Visit {
     fn value(&mut self, value: &Value, shape: Shape, path: &str) {
+        let path = clip(path);
         match (shape, value) {
             // Null counts as a missing value, and `Any` allows every value.
             (_, Value::Null) | (Shape::Any, _) => {}
@@ -66,6 +82,14 @@ impl Visit {
             (Shape::Map(item), Value::Object(map)) => {
                 for (key, value) in map {
                     self.value(value, item.shape(), &join(path, key));
+                }
+            }
+            (Shape::Time | Shape::MicroTime, Value::String(text)) => {
+                let fraction = if matches!(shape, Shape::MicroTime) { ".000000" } else { "" };
+                if self.bad_time.is_none() && !is_time(text, fraction) {
+                    self.bad_time = Some(format!(
+                        "{path}: parsing time {text:?} as \"2006-01-02T15:04:05{fraction}Z07:00\""
+                    ));
                 }
             }
             (shape, value) if fits(shape, value) => {}
@@ -94,9 +118,19 @@ fn fits(shape: Shape, value: &Value) -> bool {
         Shape::Number => value.is_number(),
         Shape::Quantity => value.is_string() || value.is_number(),
         Shape::IntOrString => value.is_string() || fits(Shape::Int32, value),
-        Shape::Any | Shape::Open(_) => true,
+        Shape::Open(_) => value.is_boolean() || value.is_array(),
+        Shape::Any => true,
         Shape::Struct(_) | Shape::List(_) | Shape::Map(_) => false,
     }
+}
+
+/// Whether a text has the layout of RFC 3339, with this fraction of a second if one is given.
+fn is_time(text: &str, fraction: &str) -> bool {
+    let layout = text.replace(|it: char| it.is_ascii_digit(), "0");
+    let Some(rest) = layout.strip_prefix("0000-00-00T00:00:00") else { return false };
+    let zone = rest.trim_start_matches(['.', ',', '0']);
+    matches!(zone, "Z" | "+00:00" | "-00:00")
+        && (fraction.is_empty() || rest.len() == fraction.len() + zone.len())
 }
 
 fn go_value(value: &Value) -> &'static str {
@@ -187,5 +221,20 @@ mod tests {
         let right = json!({"spec": {"containers": [{"resources": {"limits": {"cpu": 1}},
             "livenessProbe": {"httpGet": {"port": "web"}}, "image": null}]}});
         assert_eq!(wrong_type(&right, pod()), None);
+    }
+
+    #[test]
+    fn times_have_gos_layouts() {
+        for (end, time, micro) in [
+            ("T00:00:00Z", true, false),
+            ("T00:00:00.123456+02:00", true, true),
+            ("T00:00:00.123Z", true, false),
+            (" 00:00:00Z", false, false),
+            ("T00:00Z", false, false),
+            ("T00:00:00+0200", false, false),
+        ] {
+            let text = format!("2020-01-01{end}");
+            assert_eq!((is_time(&text, ""), is_time(&text, ".000000")), (time, micro), "{text}");
+        }
     }
 }

@@ -22,6 +22,7 @@ use std::sync::{LazyLock, OnceLock};
 
 pub use canonical::canonicalize;
 pub use check::{WrongType, unknown_fields, wrong_type};
+pub(crate) use check::{check_fields, clip};
 pub use equality::{equal, same, spelled_like};
 pub use full::{Full, Zero, left_out};
 pub use repair::repair;

@@ -1,18 +1,20 @@
 //! Rewrites values that upstream's decoder accepts and `k8s-openapi` refuses.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Map, Value};
 
 use super::{Field, Shape, Struct};
 
 /// Go's zero time, which Go programs treat as unset.
-const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
+const ZERO_TIME: &str = "0001-01-01T00:00:00";
 
 /// Rewrites an object of the given shape as upstream's decoder reads it, and
 /// returns whether anything changed:
 ///
 /// - `null` as an item of a list or a value of a map becomes the zero value:
 ///   `labels: {a: null}` is an empty label;
-/// - line breaks are removed from base64, as `base64` and kustomize write them;
+/// - each spelling of bytes that [`skiff_json::bytes`] reads becomes plain base64;
+/// - `apiVersion` and `kind` of a whole object in a list, such as a claim template, are ignored;
 /// - a missing required time, as in conditions of some Go programs, becomes Go's
 ///   zero time, since typed clients refuse `null`.
 pub fn repair(value: &mut Value, shape: Shape) -> bool {
@@ -27,10 +29,10 @@ pub fn repair(value: &mut Value, shape: Shape) -> bool {
         }
         (Shape::List(item), Value::Array(items)) => elements(items.iter_mut(), item.shape()),
         (Shape::Map(item), Value::Object(map)) => elements(map.values_mut(), item.shape()),
-        (Shape::Bytes, Value::String(text)) if text.contains(['\r', '\n']) => {
-            text.retain(|c| !matches!(c, '\r' | '\n'));
-            true
-        }
+        (Shape::Bytes, value) => skiff_json::bytes(value).is_some_and(|bytes| {
+            let before = std::mem::replace(value, BASE64_STANDARD.encode(bytes).into());
+            before != *value
+        }),
         _ => false,
     }
 }
@@ -41,7 +43,8 @@ fn times(object: &mut Map<String, Value>, shape: &Struct) -> bool {
     for field in shape.fields.iter().filter(|field| field.required).filter(is_time) {
         let value = object.entry(field.name).or_insert(Value::Null);
         if value.is_null() {
-            *value = ZERO_TIME.into();
+            let fraction = if matches!(field.shape(), Shape::MicroTime) { ".000000" } else { "" };
+            *value = format!("{ZERO_TIME}{fraction}Z").into();
             changed = true;
         }
     }
@@ -51,11 +54,17 @@ fn times(object: &mut Map<String, Value>, shape: &Struct) -> bool {
 fn elements<'a>(values: impl Iterator<Item = &'a mut Value>, shape: Shape) -> bool {
     values.fold(false, |changed, value| {
         if !value.is_null() {
-            return repair(value, shape) | changed;
+            return repair(value, shape) | remove_type(value, shape) | changed;
         }
         *value = zero(shape);
         !value.is_null() | changed
     })
+}
+
+fn remove_type(item: &mut Value, shape: Shape) -> bool {
+    let (Shape::Struct(shape), Value::Object(item)) = (shape, item) else { return false };
+    shape.field("metadata").is_some()
+        && (item.remove("apiVersion").is_some() | item.remove("kind").is_some())
 }
 
 fn zero(shape: Shape) -> Value {
@@ -80,10 +89,10 @@ mod tests {
     fn nulls_and_wrapped_base64_are_repaired() {
         let secret = Shape::Struct(Struct::named("core.v1.Secret").unwrap());
         let mut object = json!({"metadata": {"labels": {"a": null}, "name": null},
-            "data": {"x": "aGVs\r\nbG8=\n", "y": null}, "stringData": {"z": "a\nb"}});
+            "data": {"x": "aGVs\r\nbG8=\n", "y": null, "l": [104, 105], "t": "aGl="}, "stringData": {"z": "a\nb"}});
         assert!(repair(&mut object, secret));
         let expected = json!({"metadata": {"labels": {"a": ""}, "name": null},
-            "data": {"x": "aGVsbG8=", "y": ""}, "stringData": {"z": "a\nb"}});
+            "data": {"x": "aGVsbG8=", "y": "", "l": "aGk=", "t": "aGk="}, "stringData": {"z": "a\nb"}});
         assert_eq!(object, expected);
         assert!(!repair(&mut object, secret), "nothing is left to repair");
     }

@@ -54,10 +54,7 @@ impl Plugin for CertificateRequester {
 }
 
 fn asks_for_masters(request: &Value) -> bool {
-    use base64::{Engine, engine::general_purpose::STANDARD};
-    request
-        .as_str()
-        .and_then(|text| STANDARD.decode(text).ok())
+    skiff_json::bytes(request)
         .and_then(|bytes| String::from_utf8(bytes).ok())
         .and_then(|pem| rcgen::CertificateSigningRequestParams::from_pem(&pem).ok())
         .is_some_and(|parsed| {

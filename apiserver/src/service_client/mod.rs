@@ -183,7 +183,7 @@ impl Client {
             }
             let body = read(response.into_body()).await.map_err(fail)?;
             match status.is_success() {
-                true => serde_json::from_slice(&body)
+                true => skiff_json::read(&body)
                     .map_err(|error| fail(format!("the answer is no JSON: {error}"))),
                 false => Err(fail(refusal(status, &body))),
             }
@@ -243,7 +243,7 @@ pub(crate) async fn read(body: Incoming) -> Result<Bytes, String> {
 
 /// The text of an error response: the message of a `Status`, or the beginning of the body.
 fn refusal(status: StatusCode, body: &[u8]) -> String {
-    let object: Option<Value> = serde_json::from_slice(body).ok();
+    let object: Option<Value> = skiff_json::read(body).ok();
     let message = object.as_ref().and_then(|object| object["message"].as_str());
     if let Some(message) = message {
         return message.to_owned();

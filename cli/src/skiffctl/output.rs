@@ -120,7 +120,9 @@ impl Format {
                 let separator = if PRINTED.swap(true, Ordering::Relaxed) { "---\n" } else { "" };
                 print!("{separator}{text}");
             }
-            Self::JsonPath(template) => print!("{}", template.render(&document(objects, alone))),
+            Self::JsonPath(template) => {
+                print!("{}", template.try_render(&document(objects, alone))?)
+            }
             Self::JsonPathAsJson(template) => {
                 print!("{}", json_text(json!(template.all(&document(objects, alone))))?);
             }
@@ -149,7 +151,7 @@ pub(super) fn hide_managed_fields(object: &mut Value) {
 
 /// Decodes the values of secrets.
 pub(super) fn from_base64(text: &str) -> Option<Vec<u8>> {
-    base64::engine::general_purpose::STANDARD.decode(text.trim()).ok()
+    skiff_json::base64(text.trim())
 }
 
 /// Encodes the values of secrets.

@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
-use base64::prelude::*;
 use clap::Args;
 use futures::{StreamExt, stream};
 use http::Request;
@@ -125,7 +124,7 @@ pub(super) async fn why(
 async fn explain(session: &Session, question: &Question) -> anyhow::Result<Vec<Explanation>> {
     let paths = admin_paths(session).await?;
     let secret = session.get(&format!("/api/v1/namespaces/{NAMESPACE}/secrets/{NAME}")).await?;
-    let token = BASE64_STANDARD.decode(secret["data"]["token"].as_str().unwrap_or_default())?;
+    let token = skiff_json::bytes(&secret["data"]["token"]).context("the token is not base64")?;
     let mut answer = Ok(Vec::new());
     // All pods have the same routes.
     for path in paths.into_iter().take(3) {

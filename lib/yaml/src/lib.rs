@@ -44,8 +44,8 @@ const BLANKS: usize = 10_000;
 
 /// Reads one document in YAML or JSON. The last value of a repeated key counts.
 pub fn read(text: &str) -> Result<Value, Error> {
-    if is_like_json(text)
-        && let Ok(value) = serde_json::from_str(text)
+    if (is_like_json(text) || text.trim_start().starts_with('['))
+        && let Ok(value) = skiff_json::read(text.as_bytes())
     {
         return Ok(value);
     }
@@ -70,7 +70,7 @@ pub fn read_all_as_kustomize(text: &str) -> Result<Vec<Value>, Error> {
 
 fn documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
     if is_like_json(text)
-        && let Ok(values) = serde_json::Deserializer::from_str(text).into_iter().collect()
+        && let Ok(values) = skiff_json::read_all(text.as_bytes())
     {
         return Ok(values);
     }
@@ -83,7 +83,9 @@ fn documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
     let tree = match Tree::parse_with(&text, Size::for_file(&text), dialect) {
         Ok(tree) => tree,
         // A JSON patch may have escapes that YAML refuses.
-        Err(error) => return serde_json::from_str(&text).map(|list| vec![list]).or(Err(error)),
+        Err(error) => {
+            return skiff_json::read(text.as_bytes()).map(|list| vec![list]).or(Err(error));
+        }
     };
     tree.documents.iter().filter(|node| !node.is_null()).map(|node| node.to_value()).collect()
 }

@@ -3,17 +3,10 @@
 //! They are those of YAML 1.1, but dates and numbers in base 60 (`12:30`) stay text, and
 //! `0o17` and `1e3` are numbers.
 
-use base64::Engine as _;
-use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use serde_json::Number;
 
 /// Prefix of the tags that are written with `!!`.
 pub(crate) const STANDARD_TAG: &str = "tag:yaml.org,2002:";
-
-const BASE64: GeneralPurpose = GeneralPurpose::new(
-    &base64::alphabet::STANDARD,
-    GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
-);
 
 /// The meaning of a scalar.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -130,9 +123,7 @@ fn integer(text: &str) -> Option<i128> {
 
 /// Decodes base64. Each byte that is not UTF-8 becomes U+FFFD, as in Go's JSON.
 fn binary(text: &str) -> Option<String> {
-    let bytes = BASE64.decode(text.replace(['\r', '\n'], "")).ok()?;
-    let chunks = bytes.utf8_chunks();
-    Some(chunks.map(|it| it.valid().to_owned() + &"\u{fffd}".repeat(it.invalid().len())).collect())
+    Some(skiff_json::lossy(&skiff_json::base64(text)?).into_owned())
 }
 
 /// A float as Go formats it with `%g`.

@@ -10,6 +10,10 @@ use crate::patch::order::{arrange, identity};
 use crate::patch::{PatchError, directive};
 use crate::shape::{Merge, Shape};
 
+/// Items of a patch that may merge lists into the same item. Each walks that item's lists again,
+/// so without a limit the work would be quadratic.
+const MAX_REPEATS: usize = 16;
+
 /// Applies `$setElementOrder/LIST`, together with the patch of that list.
 pub(super) fn set_element_orders(
     object: &mut Map<String, Value>,
@@ -145,8 +149,16 @@ fn merge_items(
         places.entry(id.clone()).or_insert(place);
     }
     let order: Vec<Value> = new.clone();
+    let mut repeats: HashMap<String, usize> = HashMap::new();
     for patch in new {
         let id = keyed(&patch, key)?;
+        let seen = repeats.entry(id.clone()).or_default();
+        *seen += usize::from(has_list(&patch));
+        if *seen > MAX_REPEATS {
+            return Err(PatchError::TooLarge(format!(
+                "the patch has more than {MAX_REPEATS} items with the {key} {id}; join them"
+            )));
+        }
         match (places.get(&id).and_then(|place| old.get_mut(*place)), patch) {
             (Some(Value::Object(have)), Value::Object(patch)) => merge_map(have, patch, item)?,
             (_, patch) => {
@@ -157,6 +169,10 @@ fn merge_items(
     }
     *old = arrange(std::mem::take(old), &order, &old_order, Some(key));
     Ok(())
+}
+
+fn has_list(value: &Value) -> bool {
+    value.is_array() || value.as_object().is_some_and(|map| map.values().any(has_list))
 }
 
 fn keyed(item: &Value, key: &str) -> Result<String, PatchError> {

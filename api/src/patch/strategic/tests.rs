@@ -185,3 +185,12 @@ fn a_disruption_budget_replaces_its_selector() {
     .unwrap();
     assert_eq!(object, json!({"spec": {"selector": {"matchLabels": {"c": "d"}}}}));
 }
+
+#[test]
+fn an_item_with_lists_is_merged_a_limited_number_of_times() {
+    let spec = Struct::named("core.v1.PodSpec").unwrap();
+    for (item, fits) in [(json!({"name": "c"}), true), (json!({"name": "c", "env": []}), false)] {
+        let patch = json!({"containers": vec![item; 100]});
+        assert_eq!(apply_strategic(&mut json!({"containers": []}), &patch, spec).is_ok(), fits);
+    }
+}

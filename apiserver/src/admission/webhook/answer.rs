@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -35,10 +33,11 @@ struct Response {
     uid: Option<String>,
     allowed: Option<bool>,
     status: Option<Value>,
-    patch: Option<String>,
+    #[serde(default)]
+    patch: Value,
     patch_type: Option<String>,
-    audit_annotations: Option<BTreeMap<String, String>>,
-    warnings: Option<Vec<String>>,
+    audit_annotations: Option<BTreeMap<String, Option<String>>>,
+    warnings: Option<Vec<Option<String>>>,
 }
 
 impl Verdict {
@@ -52,7 +51,9 @@ impl Verdict {
     ) -> Result<Self, String> {
         let review: Review = serde_json::from_value(answer).map_err(|error| error.to_string())?;
         let response = review.response.ok_or("webhook response was absent")?;
-        let patch = response.patch.filter(|patch| !patch.is_empty());
+        let patch = skiff_json::bytes(&response.patch)
+            .ok_or("response.patch is neither base64 nor a list of bytes")?;
+        let patch = Some(patch).filter(|patch| !patch.is_empty());
         if version == ReviewVersion::V1 {
             let got = response.uid.unwrap_or_default();
             if got != uid {
@@ -68,17 +69,18 @@ impl Verdict {
             check_patch(patch.is_some(), response.patch_type.as_deref(), mutating)?;
         }
         let patch = match patch.filter(|_| mutating) {
-            Some(text) => Some(decode(&text)?).filter(|patch| *patch != json!([])),
+            Some(bytes) => Some(decode(&bytes)?).filter(|patch| *patch != json!([])),
             None => None,
         };
         // Header values have one line.
         let one_line = |text: String| text.replace(|c: char| c.is_control(), " ");
+        let annotations = response.audit_annotations.into_iter().flatten();
         Ok(Self {
             allowed: response.allowed.unwrap_or(false),
             status: response.status,
             patch,
-            annotations: response.audit_annotations.unwrap_or_default(),
-            warnings: response.warnings.into_iter().flatten().map(one_line).collect(),
+            annotations: annotations.map(|(key, text)| (key, text.unwrap_or_default())).collect(),
+            warnings: response.warnings.into_iter().flatten().flatten().map(one_line).collect(),
         })
     }
 }
@@ -97,10 +99,8 @@ fn check_patch(patched: bool, kind: Option<&str>, mutating: bool) -> Result<(), 
     Err(problem.to_owned())
 }
 
-fn decode(text: &str) -> Result<Value, String> {
-    let bytes = STANDARD.decode(text).map_err(|error| format!("response.patch: {error}"))?;
-    let patch: Value =
-        serde_json::from_slice(&bytes).map_err(|error| format!("response.patch: {error}"))?;
+fn decode(bytes: &[u8]) -> Result<Value, String> {
+    let patch = skiff_json::read(bytes).map_err(|error| format!("response.patch: {error}"))?;
     match patch {
         Value::Array(_) => Ok(patch),
         Value::Null => Ok(json!([])),
@@ -139,6 +139,9 @@ pub(super) fn refusal(webhook: &str, sent: Option<Value>) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+
     use super::*;
 
     fn read(response: Value, version: ReviewVersion, mutating: bool) -> Result<Verdict, String> {
@@ -198,6 +201,15 @@ mod tests {
             let status = refusal("w", sent.clone());
             assert_eq!((&status["message"], &status["code"]), (&json!(message), &json!(code)));
             assert_eq!(status["status"], "Failure", "{sent:?}");
+        }
+    }
+
+    #[test]
+    fn answers_are_read_as_go_reads_them() {
+        for patch in [json!("W3t9XQ=="), json!("W3t9\nXQ==\n"), json!(b"[{}]")] {
+            let response = json!({"uid": "u", "patch": patch, "patchType": "JSONPatch",
+                "warnings": [null], "auditAnnotations": {"a": null}, "status": null});
+            assert_eq!(read(response, ReviewVersion::V1, true).unwrap().patch, Some(json!([{}])));
         }
     }
 }

@@ -1,0 +1,117 @@
+//! Reads JSON and base64 as Kubernetes reads them.
+//!
+//! Go's decoders accept more than the standards, and clients and webhooks are only ever tested
+//! against those. The result also depends on what Go decodes into, so there are three readers:
+//!
+//! | | Go's target | `3.0` | a repeated key |
+//! |---|---|---|---|
+//! | [`read`] | `any` | the integer 3 | the last value |
+//! | [`read_raw`] | raw messages | no integer | the last value |
+//! | [`read_typed`] | a struct | no integer | objects are merged |
+//!
+//! Left out: more than 128 levels of nesting, where Go takes 10,000.
+
+mod binary;
+mod typed;
+mod unicode;
+
+use serde::de::DeserializeOwned;
+use serde_json::{Deserializer, Result, Value};
+
+pub use binary::{base64, bytes};
+pub use unicode::{lossy, well_formed};
+
+/// Reads a value that has no type in Go, such as a custom object or a manifest in `kubectl`.
+pub fn read(json: &[u8]) -> Result<Value> {
+    parse(json).map(with_integers)
+}
+
+/// Reads a sequence of values, each as [`read`] does.
+pub fn read_all(json: &[u8]) -> Result<Vec<Value>> {
+    let json = well_formed(json);
+    Deserializer::from_slice(&json).into_iter().map(|value| value.map(with_integers)).collect()
+}
+
+/// Reads a JSON patch or a merge patch for a built-in kind.
+pub fn read_raw(json: &[u8]) -> Result<Value> {
+    parse(json)
+}
+
+/// Reads an object of a built-in kind.
+pub fn read_typed(json: &[u8]) -> Result<Value> {
+    parse(json).map(|typed::Merged(value)| value)
+}
+
+/// Approximate size of a value in JSON, in bytes.
+pub fn size(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 2 + items.iter().map(|item| 1 + size(item)).sum::<usize>(),
+        Value::Object(map) => {
+            2 + map.iter().map(|(key, value)| key.len() + 4 + size(value)).sum::<usize>()
+        }
+        Value::String(text) => 2 + text.len(),
+        Value::Null | Value::Bool(_) | Value::Number(_) => 5,
+    }
+}
+
+/// Turns all numbers without a fraction into integers, since Go writes 1.0 as 1.
+pub fn make_integers(value: &mut Value) {
+    // Up to here, both types hold every integer.
+    const EXACT: f64 = 9_007_199_254_740_992.0;
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(make_integers),
+        Value::Object(map) => map.values_mut().for_each(make_integers),
+        Value::Number(number) if number.is_f64() => {
+            if let Some(whole) = number.as_f64().filter(|n| n.fract() == 0.0 && n.abs() <= EXACT) {
+                *number = (whole as i64).into();
+            }
+        }
+        _ => {}
+    }
+}
+
+fn with_integers(mut value: Value) -> Value {
+    make_integers(&mut value);
+    value
+}
+
+fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
+    serde_json::from_slice(json).or_else(|_| serde_json::from_slice(&well_formed(json)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn broken_unicode_is_replaced() {
+        let cases: [(&[u8], _); 9] = [
+            (b"\"\xff\xe2\x82x\"", Some("\u{fffd}\u{fffd}\u{fffd}x")),
+            (br#""\ud800x\udc00\ud83d\ude00""#, Some("\u{fffd}x\u{fffd}\u{1f600}")),
+            (br#""\ud83d\ud83d\ude00\uD800\u0041""#, Some("\u{fffd}\u{1f600}\u{fffd}A")),
+            (br#""\\ud800\ud800""#, Some("\\ud800\u{fffd}")),
+            (br#""\ud8"#, None),
+            (b"\"\\", None),
+            (b"\"\t\"", None),
+            (b"\xef\xbb\xbf\"\"", None),
+            (b"\"\" x", None),
+        ];
+        for (json, expected) in cases {
+            for reader in [read, read_raw, read_typed] {
+                assert_eq!(reader(json).ok(), expected.map(Value::from), "{}", lossy(json));
+            }
+        }
+    }
+
+    #[test]
+    fn numbers_and_repeated_keys_depend_on_the_target() {
+        let json = br#"{"a": {"x": 1, "y": [1]}, "a": {"y": [3.0, 0.5, null]}}"#;
+        assert_eq!(read(json).unwrap(), json!({"a": {"y": [3, 0.5, null]}}));
+        assert_eq!(read_raw(json).unwrap(), json!({"a": {"y": [3.0, 0.5, null]}}));
+        assert_eq!(read_typed(json).unwrap(), json!({"a": {"x": 1, "y": [3.0, 0.5, null]}}));
+        assert_eq!(read_all(b"1e1 1e30").unwrap(), [json!(10), json!(1e30)]);
+        assert!(read_typed("[".repeat(100_000).as_bytes()).is_err());
+    }
+}
