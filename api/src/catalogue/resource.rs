@@ -122,10 +122,10 @@ impl Resource {
     }
 
     /// API version of managed fields for writes through this entry: its own, or the
-    /// stored one if field names differ.
+    /// stored one for a dropped version whose field names differ.
     pub fn recorded_version(&'static self) -> String {
         match self.legacy {
-            Some(legacy) if legacy.reshaped => self.stored().api_version(),
+            Some(legacy) if legacy.reshaped && !legacy.own_type => self.stored().api_version(),
             _ => self.api_version(),
         }
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::Type;
 use super::tree::Tree;
 use crate::custom::schema::{self, Schema};
-use crate::shape::{ListType, Shape, Struct};
+use crate::shape::{ListType, Shape, Struct, clip};
 
 /// Number of reported problems; a request body can have a million.
 const MAX_REPORTED: usize = 100;
@@ -31,6 +31,7 @@ pub fn check<'a>(config: &Value, object: impl Into<Type<'a>>) -> Result<(), Stri
 }
 
 fn value(config: &Value, shape: Shape, list: ListType, path: &str, problems: &mut Vec<String>) {
+    let path = clip(path);
     let mut problem = |text: String| {
         if problems.len() < MAX_REPORTED {
             problems.push(format!("{path}: {text}").trim_start_matches(": ").to_owned());
@@ -90,6 +91,9 @@ fn list_items(
     let told_apart = matches!(tree, Tree::Keyed(..) | Tree::Set | Tree::Items(_));
     let mut seen = BTreeSet::new();
     for (at, item) in items.iter().enumerate() {
+        if problems.len() >= MAX_REPORTED {
+            return;
+        }
         let place = if told_apart {
             match tree.identify(item) {
                 Ok(element) => {
@@ -107,9 +111,6 @@ fn list_items(
         } else {
             format!("[{at}]")
         };
-        if problems.len() >= MAX_REPORTED {
-            return;
-        }
         each(item, &format!("{path}{place}"), problems);
     }
 }
@@ -118,6 +119,7 @@ fn list_items(
 /// metadata.
 fn custom(config: &Value, schema: &Schema, whole: bool, path: &str, problems: &mut Vec<String>) {
     use schema::Type::{Any, Array, Boolean, IntOrString, Integer, Number, Object, String};
+    let path = clip(path);
     let wanted = match (schema.kind, config) {
         (_, Value::Null) | (Any, _) => return,
         (Object, Value::Object(map)) => {

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::tree::{Member, Tree, items, members};
 use super::{Element, FieldSet, Type};
+use crate::shape::{Field, Shape, Struct};
 
 /// Difference between two versions of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -85,7 +86,13 @@ fn of_members(
     tree: Tree<'_>,
 ) -> Option<Vec<(Element, Changes)>> {
     let (before, after) = (members(old), members(new));
-    if before.is_none() && after.is_none() {
+    // The fields that Go always writes come and go with their object.
+    let is_whole = old.is_none() != new.is_none();
+    let implied = match tree {
+        Tree::Struct(shape) if is_whole => Some(shape),
+        _ => None,
+    };
+    if before.is_none() && after.is_none() && implied.is_none() {
         return None;
     }
     let is_object = |value: Option<&Value>| value.is_none_or(Value::is_object);
@@ -96,7 +103,7 @@ fn of_members(
     let mut visit = |name: &str, before: Option<&Value>, after: Option<&Value>| {
         // Validation has refused or dropped unknown fields already.
         let Some(member) = tree.member(name) else { return };
-        let born = born_with(member);
+        let born = born_with(member, is_whole);
         let before = before.or(old.and(born));
         let after = after.or(new.and(born));
         let changes = walk(before, after, member.tree);
@@ -110,6 +117,11 @@ fn of_members(
     for (name, value) in after.into_iter().flatten() {
         if before.is_none_or(|map| !map.contains_key(name)) {
             visit(name, None, Some(value));
+        }
+    }
+    for field in implied.into_iter().flat_map(Struct::always).filter(|it| zero(it).is_some()) {
+        if before.or(after).is_none_or(|map| !map.contains_key(field.name)) {
+            visit(field.name, None, None);
         }
     }
     Some(children)
@@ -170,13 +182,22 @@ fn take<'a, 'v>(from: &mut &'a [Identified<'v>], element: &Element) -> &'a [Iden
 
 /// The empty value of a field that exists whenever its parent does, because it
 /// is no pointer in upstream's Go types. It has no owner.
-fn born_with(member: Member<'_>) -> Option<&'static Value> {
-    static EMPTY: LazyLock<[Value; 2]> =
-        LazyLock::new(|| [serde_json::json!({}), serde_json::json!([])]);
+fn born_with(member: Member<'_>, is_whole: bool) -> Option<&'static Value> {
+    static EMPTY: LazyLock<Value> = LazyLock::new(|| serde_json::json!({}));
     let field = member.field?;
     match member.tree {
-        Tree::Struct(_) if !field.pointer => Some(&EMPTY[0]),
-        Tree::Keyed(..) | Tree::Set if field.required => Some(&EMPTY[1]),
+        Tree::Struct(_) if !field.pointer => Some(&EMPTY),
+        _ if field.required || (field.always && is_whole) => zero(field),
+        _ => None,
+    }
+}
+
+/// The empty value of a list or number.
+fn zero(field: &Field) -> Option<&'static Value> {
+    static ZEROS: LazyLock<[Value; 2]> = LazyLock::new(|| [serde_json::json!([]), 0.into()]);
+    match field.shape() {
+        Shape::List(_) => Some(&ZEROS[0]),
+        Shape::Int32 | Shape::Int64 if !field.pointer => Some(&ZEROS[1]),
         _ => None,
     }
 }

@@ -2,6 +2,7 @@
 //! each write.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::ser::SerializeMap as _;
@@ -10,7 +11,7 @@ use serde_json::Value;
 
 use super::fields::fields;
 use super::tree::Tree;
-use super::{Changes, FieldSet, Type, compare, merge};
+use super::{Changes, FieldSet, Type, compare, merge, renamed};
 use crate::shape::{Shape, Struct, canonicalize, repair, spelled_like};
 
 /// Number of entries with operation `Update`; beyond it the oldest are merged.
@@ -74,17 +75,18 @@ impl Managers {
     }
 
     /// The managers that an update starts from. Missing or malformed entries
-    /// in the request leave those of the object; a single empty entry clears
-    /// them.
+    /// in the request leave those of the object; an empty list or a single empty
+    /// entry clears them.
     pub fn given_or_live(given: Option<&Value>, live: Option<&Value>) -> Self {
         let given = given.filter(|given| live != Some(given));
         match given.and_then(Value::as_array).map(Vec::as_slice) {
-            Some([Value::Object(only)]) if only.values().all(Value::is_null) => {
+            Some([]) => return Self::default(),
+            Some([Value::Object(only)]) if only.values().all(|it| it.is_null() || it == "") => {
                 return Self::default();
             }
             _ => {}
         }
-        let given = given.and_then(Self::parse).filter(|given| !given.is_empty());
+        let given = given.and_then(Self::parse);
         given.or_else(|| live.and_then(Self::parse)).unwrap_or_default()
     }
 
@@ -95,11 +97,9 @@ impl Managers {
 
     /// Whether the entries are equal except for their times.
     pub fn same_but_for_time(&self, other: &Self) -> bool {
+        let others: BTreeMap<_, _> = other.0.iter().map(|it| (it.identity(), &it.fields)).collect();
         self.0.len() == other.0.len()
-            && self
-                .0
-                .iter()
-                .all(|own| other.0.iter().any(|entry| own.is(entry) && own.fields == entry.fields))
+            && self.0.iter().all(|own| others.get(&own.identity()) == Some(&&own.fields))
     }
 
     /// Records the creation of an object without server-side apply.
@@ -172,10 +172,8 @@ impl Managers {
 
         let mut object = merge::merge(live.clone(), config, of);
         if let Some(last) = &last {
-            let mut owned = entry.fields.clone();
-            for other in &managers.0 {
-                owned.union(other.fields.clone());
-            }
+            let all = managers.0.iter().chain([&entry]);
+            let owned = FieldSet::union_of(all.map(|entry| entry.fields.clone()).collect());
             let gone = dropped(&last.fields, &owned, of);
             merge::remove(&mut object, &gone, of);
         }
@@ -270,28 +268,34 @@ impl Managers {
 
     /// Merges the oldest `Update` entries of each version down to the limit.
     fn cap(&mut self) {
-        let updaters =
-            |all: &[Entry]| all.iter().filter(|entry| entry.operation == Operation::Update).count();
-        while updaters(&self.0) > MAX_UPDATERS {
-            let mut oldest: Vec<usize> =
-                (0..self.0.len()).filter(|at| self.0[*at].operation == Operation::Update).collect();
-            oldest.sort_by_key(|at| {
-                (&self.0[*at].time, &self.0[*at].manager, &self.0[*at].subresource)
-            });
-            // The two oldest entries of one version.
-            let pair = oldest.iter().enumerate().find_map(|(nth, first)| {
-                let version = &self.0[*first].api_version;
-                let second =
-                    oldest[nth + 1..].iter().find(|at| self.0[**at].api_version == *version)?;
-                Some((*first, *second))
-            });
-            let Some((first, second)) = pair else { return };
-            let older = std::mem::take(&mut self.0[first].fields);
-            let newer = &mut self.0[second];
-            newer.fields.union(older);
-            ANCIENT.clone_into(&mut newer.manager);
-            newer.subresource.clear();
-            self.0.remove(first);
+        let is_updater = |entry: &Entry| entry.operation == Operation::Update;
+        let updaters = self.0.iter().filter(|entry| is_updater(entry)).count();
+        let mut excess = updaters.saturating_sub(MAX_UPDATERS);
+        if excess == 0 {
+            return;
+        }
+        // An entry from an earlier merge comes first, so that a version gets no second one.
+        self.0
+            .sort_by_cached_key(|it| (it.manager != ANCIENT, it.time.clone(), it.manager.clone()));
+        let mut oldest: BTreeMap<String, Vec<Entry>> = BTreeMap::new();
+        for entry in std::mem::take(&mut self.0) {
+            if excess > 0 && is_updater(&entry) {
+                let of_version = oldest.entry(entry.api_version.clone()).or_default();
+                excess -= usize::from(!of_version.is_empty());
+                of_version.push(entry);
+            } else {
+                self.0.push(entry);
+            }
+        }
+        for mut older in oldest.into_values() {
+            let Some(mut newest) = older.pop() else { continue };
+            if !older.is_empty() {
+                let fields = older.into_iter().map(|entry| entry.fields).collect();
+                newest.fields.union(FieldSet::union_of(fields));
+                ANCIENT.clone_into(&mut newest.manager);
+                newest.subresource.clear();
+            }
+            self.0.push(newest);
         }
     }
 }
@@ -355,17 +359,19 @@ impl Entry {
             api_version: text("apiVersion").to_owned(),
             time: Some(text("time")).filter(|time| !time.is_empty()).map(str::to_owned),
             subresource: text("subresource").to_owned(),
-            fields,
+            fields: renamed::to_stored(fields, text("apiVersion")),
         })
     }
 
-    /// Whether two entries belong to the same manager. An applier has one
-    /// entry, an updater has one for each version.
+    /// Whether two entries belong to the same manager.
     fn is(&self, other: &Self) -> bool {
-        self.operation == other.operation
-            && self.manager == other.manager
-            && self.subresource == other.subresource
-            && (self.operation == Operation::Apply || self.api_version == other.api_version)
+        self.identity() == other.identity()
+    }
+
+    /// An applier has one entry, an updater has one for each version.
+    fn identity(&self) -> (&str, &str, Option<&str>) {
+        let version = (self.operation == Operation::Update).then_some(&*self.api_version);
+        (&self.manager, &self.subresource, version)
     }
 }
 
@@ -405,7 +411,7 @@ impl Serialize for Entry {
             map.serialize_entry("time", time)?;
         }
         map.serialize_entry("fieldsType", "FieldsV1")?;
-        map.serialize_entry("fieldsV1", &self.fields)?;
+        map.serialize_entry("fieldsV1", &renamed::from_stored(&self.fields, &self.api_version))?;
         if !self.subresource.is_empty() {
             map.serialize_entry("subresource", &self.subresource)?;
         }

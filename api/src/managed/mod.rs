@@ -8,9 +8,9 @@
 //!
 //! The rules are those of upstream's structured-merge-diff and of
 //! `apimachinery/pkg/util/managedfields`, with two simplifications. Fields are
-//! tracked by their names in the stored version, so managed fields need no
-//! conversion. A field that an applier drops is kept if anything below it has
-//! an owner.
+//! tracked by their names in the stored version, and only renamed for the
+//! entries of other versions. A field that an applier drops is kept if anything
+//! below it has an owner.
 //!
 //! Reading order: `element`, `set`, `types`, `tree` (units of ownership), `fields`,
 //! `compare`, `merge`, `managers`, `last_applied`.
@@ -28,6 +28,7 @@ mod overlay;
 
 mod last_applied;
 mod managers;
+mod renamed;
 
 #[cfg(test)]
 mod tests;

@@ -102,6 +102,33 @@ impl FieldSet {
         }
     }
 
+    /// The union of many sets. Adding them one by one would be quadratic.
+    pub(super) fn union_of(mut sets: Vec<Self>) -> Self {
+        if sets.len() < 2 {
+            return sets.pop().unwrap_or_default();
+        }
+        let mut union = Self::union_of(sets.split_off(sets.len() / 2));
+        union.union(Self::union_of(sets));
+        union
+    }
+
+    /// Removes the subset at a path of fields, and returns it.
+    pub fn take(&mut self, path: &[&'static str]) -> Self {
+        let Some((name, rest)) = path.split_first() else { return std::mem::take(self) };
+        let field = Element::Field((*name).into());
+        let child = self.children.iter_mut().find(|(element, _)| *element == field);
+        let taken = child.map(|(_, child)| child.take(rest)).unwrap_or_default();
+        self.children.retain(|(_, child)| !child.is_empty());
+        taken
+    }
+
+    /// Adds a set below a path of fields.
+    pub(super) fn insert(&mut self, path: &[&'static str], set: Self) {
+        self.union(path.iter().rfold(set, |set, name| {
+            Self::node(false, [(Element::Field((*name).into()), set)].into_iter())
+        }));
+    }
+
     /// Removes the paths of `other`, but not the paths below them.
     pub fn subtract(&mut self, other: &Self) {
         self.member &= !other.member;

@@ -59,7 +59,6 @@ impl<'a> Tree<'a> {
             (Shape::Map(value), ListType::Default) => Self::Map(value),
             (Shape::List(item), ListType::Map(keys)) => Self::Keyed(item, keys),
             (Shape::List(_), ListType::Set) => Self::Set,
-            (Shape::Any, _) => Self::Any,
             _ => Self::Leaf,
         }
     }
