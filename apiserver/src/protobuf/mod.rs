@@ -6,7 +6,8 @@
 //! these clients accept.
 //!
 //! Upstream's encoder writes unset fields as zeros, which JSON omits. The decoder omits them
-//! too, except in fields where a zero can only be a set value.
+//! too, except in required fields and in those that are pointers in Go: the encoder writes these
+//! only if they are set.
 
 mod table;
 mod wire;
@@ -57,8 +58,8 @@ pub(crate) fn decode(body: &[u8]) -> Result<Value, DecodeError> {
                 let mut meta = Reader::new(meta);
                 while let Some((number, value)) = meta.next()? {
                     match (number, value) {
-                        (1, Wire::Bytes(text)) => version = string(text)?,
-                        (2, Wire::Bytes(text)) => kind = string(text)?,
+                        (1, Wire::Bytes(text)) => version = string(text),
+                        (2, Wire::Bytes(text)) => kind = string(text),
                         _ => {}
                     }
                 }
@@ -121,9 +122,9 @@ fn fill(
             // its name is unknown.
             None => {}
             Some(Entry::Inline(numbers)) => fill(object, wire.bytes()?, shape, numbers, depth + 1)?,
-            Some(Entry::Field { name, always }) => {
+            Some(Entry::Field(name)) => {
                 let Some(field) = shape.field(name) else { continue };
-                add(object, field, wire, *always || field.required, depth)?;
+                add(object, field, wire, depth)?;
             }
         }
     }
@@ -135,7 +136,6 @@ fn add(
     object: &mut Map<String, Value>,
     field: &Field,
     wire: Wire<'_>,
-    keep_zero: bool,
     depth: usize,
 ) -> Result<(), DecodeError> {
     match field.shape() {
@@ -160,7 +160,7 @@ fn add(
             let mut reader = Reader::new(wire.bytes()?);
             while let Some((number, wire)) = reader.next()? {
                 match number {
-                    1 => key = string(wire.bytes()?)?,
+                    1 => key = string(wire.bytes()?),
                     2 => item = map_item(element.shape(), wire, depth)?,
                     _ => {}
                 }
@@ -171,9 +171,7 @@ fn add(
             let Some(value) = value(shape, wire, depth)? else { return Ok(()) };
             // `subresources.status` of a definition is a message without fields.
             let value = if value.is_null() && field.name == "status" { json!({}) } else { value };
-            // An unset target port of a Service means the same port.
-            let zero_port = field.name == "targetPort" && value == json!(0);
-            if zero_port || (!keep_zero && is_zero(&value)) {
+            if is_zero(&value) && !field.pointer && !field.required {
                 return Ok(());
             }
             object.insert(field.name.to_owned(), value);
@@ -196,12 +194,12 @@ fn map_item(shape: Shape, wire: Wire<'_>, depth: usize) -> Result<Option<Value>,
 /// One value; `None` for an unset time.
 fn value(shape: Shape, wire: Wire<'_>, depth: usize) -> Result<Option<Value>, DecodeError> {
     Ok(Some(match shape {
-        Shape::String => json!(string(wire.bytes()?)?),
+        Shape::String => json!(string(wire.bytes()?)),
         Shape::Bytes => json!(STANDARD.encode(wire.bytes()?)),
         Shape::Bool => json!(wire.varint()? != 0),
         Shape::Int32 | Shape::Int64 => json!(wire.varint()?.cast_signed()),
         Shape::Quantity => {
-            json!(string(first(wire.bytes()?, 1)?.map_or(Ok(&[][..]), Wire::bytes)?)?)
+            json!(string(first(wire.bytes()?, 1)?.map_or(Ok(&[][..]), Wire::bytes)?))
         }
         Shape::Time => return time(wire.bytes()?, skiff_api::meta::rfc3339),
         Shape::MicroTime => return time(wire.bytes()?, skiff_api::meta::rfc3339_micro),
@@ -291,7 +289,7 @@ fn time(bytes: &[u8], write: fn(Timestamp) -> String) -> Result<Option<Value>, D
 fn int_or_string(bytes: &[u8]) -> Result<Value, DecodeError> {
     let is_text = first(bytes, 1)?.map_or(Ok(0), Wire::varint)? == 1;
     if is_text {
-        return Ok(json!(string(first(bytes, 3)?.map_or(Ok(&[][..]), Wire::bytes)?)?));
+        return Ok(json!(string(first(bytes, 3)?.map_or(Ok(&[][..]), Wire::bytes)?)));
     }
     Ok(json!(first(bytes, 2)?.map_or(Ok(0), Wire::varint)?.cast_signed()))
 }
@@ -300,13 +298,15 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, DecodeError> {
 fn raw_json(bytes: &[u8]) -> Result<Value, DecodeError> {
     match first(bytes, 1)? {
         None => Ok(Value::Null),
-        Some(raw) => serde_json::from_slice(raw.bytes()?)
-            .map_err(|_| Malformed("an embedded object is not JSON")),
+        Some(raw) => {
+            skiff_json::read(raw.bytes()?).map_err(|_| Malformed("an embedded object is not JSON"))
+        }
     }
 }
 
-fn string(bytes: &[u8]) -> Result<String, DecodeError> {
-    std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| Malformed("a text is not UTF-8"))
+/// Go's strings may hold any bytes, such as a message that was cut within a character.
+fn string(bytes: &[u8]) -> String {
+    skiff_json::lossy(bytes).into_owned()
 }
 
 #[cfg(test)]

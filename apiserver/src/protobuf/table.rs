@@ -11,11 +11,7 @@ pub(super) struct Numbers(Vec<(u32, Entry)>);
 #[derive(Debug)]
 pub(super) enum Entry {
     /// A field of the object.
-    Field {
-        name: &'static str,
-        /// Whether the field is only sent if it is set, so that a zero is a value.
-        always: bool,
-    },
+    Field(&'static str),
     /// A message whose fields are part of the object itself.
     Inline(Numbers),
 }
@@ -61,7 +57,7 @@ fn block(
         let entry = if name.is_empty() {
             Entry::Inline(block(lines, indent + 1))
         } else {
-            Entry::Field { name: name.trim_end_matches('!'), always: name.ends_with('!') }
+            Entry::Field(name)
         };
         numbers.0.push((number, entry));
     }
@@ -78,7 +74,7 @@ mod tests {
         for (number, entry) in &numbers.0 {
             assert!(*number > 0);
             match entry {
-                Entry::Field { name, .. } => assert!(into.insert(name), "{name} twice"),
+                Entry::Field(name) => assert!(into.insert(name), "{name} twice"),
                 Entry::Inline(inner) => names(inner, into),
             }
         }

@@ -128,3 +128,23 @@ fn invalid_messages_are_refused() {
     }
     assert!(decode(&envelope("v1", "Pod", &raw)).is_err());
 }
+
+#[test]
+fn every_pointer_keeps_its_zero() {
+    for shape in skiff_api::shape::types() {
+        for field in shape.fields.iter().filter(|field| !field.required) {
+            let zero = match field.shape() {
+                Shape::Bool | Shape::Int32 | Shape::Int64 => Wire::Varint(0),
+                Shape::Number => Wire::Fixed64(0),
+                Shape::String | Shape::IntOrString => Wire::Bytes(b""),
+                _ => continue,
+            };
+            let mut object = Map::new();
+            add(&mut object, field, zero, 0).unwrap();
+            assert_eq!(!object.is_empty(), field.pointer, "{}.{}", shape.name, field.name);
+        }
+    }
+    let spec = bytes(2, &bytes(1, &[varint(1, 0), varint(2, 0)].concat()));
+    let budget = decode(&envelope("policy/v1", "PodDisruptionBudget", &spec)).unwrap();
+    assert_eq!(budget["spec"], json!({"minAvailable": 0}));
+}
