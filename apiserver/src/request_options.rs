@@ -2,11 +2,16 @@
 
 use std::time::Duration;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use serde_json::Value;
 use skiff_api::catalogue::FieldValidation;
+use skiff_api::field::{Errors, Path};
 use skiff_api::untyped::truthy;
 
 use crate::error::ApiError;
+
+/// Greatest length of a field manager's name.
+pub(crate) const MAX_MANAGER: usize = 128;
 
 /// Options in the query of a request.
 #[derive(Debug, Clone, Default)]
@@ -29,6 +34,9 @@ pub(crate) struct Options {
     pub(crate) dry_run: bool,
     /// `fieldValidation`; upstream's default is `Warn`.
     pub(crate) field_validation: Validation,
+    /// The values of `dryRun` and `fieldValidation` as sent. Only writes refuse unknown ones.
+    dry_run_modes: Vec<String>,
+    validation_mode: String,
     /// `pretty=true`
     pub(crate) pretty: bool,
     pub(crate) grace_period_seconds: Option<i64>,
@@ -92,7 +100,7 @@ pub(crate) enum IncludeObject {
 
 impl Options {
     /// Parses a query string. Unknown parameters are ignored; invalid values of known ones
-    /// are errors.
+    /// are errors, here or in [`Self::check`].
     pub(crate) fn parse(query: &str) -> Result<Self, ApiError> {
         let mut options = Self::default();
         // The first value of a repeated parameter counts, as for authorization. Reading
@@ -138,9 +146,17 @@ impl Options {
                 }
                 "allowWatchBookmarks" => options.bookmarks = flag(),
                 "sendInitialEvents" => options.send_initial_events = Some(flag()),
-                "dryRun" => options.dry_run |= dry_run(&value)?,
+                "dryRun" => {
+                    options.dry_run = true;
+                    options.dry_run_modes.push(text());
+                }
                 "fieldValidation" => {
-                    options.field_validation = Validation(field_validation(&value)?)
+                    options.field_validation = match &*value {
+                        "Ignore" => Validation(FieldValidation::Ignore),
+                        "Strict" => Validation(FieldValidation::Strict),
+                        _ => Validation::default(),
+                    };
+                    options.validation_mode = text();
                 }
                 // `?pretty` without a value counts as true.
                 "pretty" => options.pretty = flag(),
@@ -166,27 +182,92 @@ impl Options {
         }
         Ok(options)
     }
-}
 
-/// Parses `dryRun`, whose only value is `All`.
-pub(crate) fn dry_run(value: &str) -> Result<bool, ApiError> {
-    match value {
-        "" => Ok(false),
-        "All" => Ok(true),
-        other => Err(ApiError::bad_request(format!(
-            "Invalid value: {other:?}: dryRun: Unsupported value: {other:?}: supported values: \"All\""
-        ))),
+    /// Validates the options of a create, update or patch.
+    pub(crate) fn check(&self, verb: &str, is_apply: bool) -> Result<(), ApiError> {
+        let kind = match verb {
+            "create" => "CreateOptions",
+            "update" => "UpdateOptions",
+            "patch" => "PatchOptions",
+            _ => return Ok(()),
+        };
+        let mut errors = Errors::new();
+        let (manager, path) = (self.field_manager.as_str(), Path::root("fieldManager"));
+        if is_apply && manager.is_empty() {
+            errors.required(&path, "is required for apply patch");
+        }
+        if verb == "patch" && !is_apply && self.force.is_some() {
+            errors.forbidden(&Path::root("force"), "may not be specified for non-apply patch");
+        }
+        if manager.len() > MAX_MANAGER {
+            errors.too_long(&path, MAX_MANAGER);
+        }
+        if manager.chars().any(char::is_control) {
+            errors.invalid(&path, manager, "should only contain printable characters");
+        }
+        check_dry_run(&mut errors, &self.dry_run_modes);
+        let modes = ["", "Ignore", "Strict", "Warn"];
+        errors.one_of(&Path::root("fieldValidation"), Some(&self.validation_mode), &modes);
+        refuse(kind, errors)
     }
 }
 
-fn field_validation(value: &str) -> Result<FieldValidation, ApiError> {
-    match value {
-        "Ignore" => Ok(FieldValidation::Ignore),
-        "" | "Warn" => Ok(FieldValidation::Warn),
-        "Strict" => Ok(FieldValidation::Strict),
-        other => Err(ApiError::bad_request(format!(
-            "fieldValidation: Unsupported value: {other:?}: supported values: \"\", \"Ignore\", \"Strict\", \"Warn\""
-        ))),
+impl DeleteOptions {
+    /// Reads the options of a query and those `sent` in a body, which have precedence.
+    pub(crate) fn read(query: &Options, sent: &Value) -> Result<Self, ApiError> {
+        let sent: meta::DeleteOptions = match sent {
+            Value::Null => meta::DeleteOptions::default(),
+            _ => skiff_codec::decode(sent).map_err(|why| {
+                ApiError::bad_request(format!(
+                    "the body cannot be handled as a DeleteOptions: {why}"
+                ))
+            })?,
+        };
+        if let Some(kind) = sent.kind.filter(|kind| !matches!(&**kind, "" | "DeleteOptions")) {
+            return Err(ApiError::bad_request(format!("expected a DeleteOptions, not a {kind}")));
+        }
+        let (mut errors, path) = (Errors::new(), Path::root("propagationPolicy"));
+        let policy = sent.propagation_policy.as_deref().or(query.propagation_policy.as_deref());
+        let policy = match (policy, sent.orphan_dependents.or(query.orphan_dependents)) {
+            (Some("Orphan"), None) | (None, Some(true)) => Some(Policy::Orphan),
+            (Some("Background"), None) | (None, Some(false)) => Some(Policy::Background),
+            (Some("Foreground"), None) => Some(Policy::Foreground),
+            (None, None) => None,
+            (Some(other), None) => {
+                errors.not_supported(&path, other, &["Foreground", "Background", "Orphan", "nil"]);
+                None
+            }
+            (Some(policy), Some(_)) => {
+                let why = "orphanDependents and deletionPropagation cannot be both set";
+                errors.invalid(&path, policy, why);
+                None
+            }
+        };
+        let modes = [query.dry_run_modes.clone(), sent.dry_run.unwrap_or_default()].concat();
+        check_dry_run(&mut errors, &modes);
+        refuse("DeleteOptions", errors)?;
+        let preconditions = sent.preconditions.unwrap_or_default();
+        Ok(Self {
+            grace_period_seconds: sent.grace_period_seconds.or(query.grace_period_seconds),
+            policy,
+            uid: preconditions.uid.filter(|uid| !uid.is_empty()),
+            resource_version: preconditions.resource_version.filter(|version| !version.is_empty()),
+            dry_run: query.dry_run || !modes.is_empty(),
+            condition: None,
+        })
+    }
+}
+
+fn check_dry_run(errors: &mut Errors, modes: &[String]) {
+    if modes.iter().any(|mode| mode != "All") {
+        errors.not_supported(&Path::root("dryRun"), modes, &["All"]);
+    }
+}
+
+fn refuse(kind: &str, errors: Errors) -> Result<(), ApiError> {
+    match errors.is_empty() {
+        true => Ok(()),
+        false => Err(ApiError::invalid("meta.k8s.io", kind, "", errors.into_vec())),
     }
 }
 
@@ -231,13 +312,7 @@ mod tests {
 
     #[test]
     fn invalid_values_are_refused() {
-        for query in [
-            "limit=x",
-            "resourceVersion=-1",
-            "dryRun=Some",
-            "fieldValidation=Loose",
-            "resourceVersionMatch=x",
-        ] {
+        for query in ["limit=x", "resourceVersion=-1", "resourceVersionMatch=x"] {
             let code = Options::parse(query).unwrap_err().code.as_u16();
             assert!(code == 400 || code == 422, "{query}: {code}");
         }

@@ -12,6 +12,7 @@ mod clients;
 mod common;
 mod connections;
 mod custom;
+mod decoding;
 mod deletions;
 mod lagging;
 mod policies;

@@ -33,6 +33,7 @@ mod node_restriction;
 mod pod_cidrs;
 mod pod_defaults;
 mod pod_security;
+pub(crate) mod pod_topology;
 mod priority;
 mod rbac_escalation;
 mod recorder;
@@ -80,6 +81,7 @@ static PLUGINS: &[&dyn Plugin] = &[
     &storage::DefaultStorageClass,
     &storage::StorageObjectInUseProtection,
     &runtime_class::RuntimeClass,
+    &pod_topology::PodTopologyLabels,
     &certificates::CertificateRequester,
     &limit_ranger::LimitRanger,
     &certificates::CertificateApproval,

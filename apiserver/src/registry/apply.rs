@@ -11,6 +11,7 @@ use skiff_api::untyped::Place as _;
 
 use super::body::{self, Source};
 use super::create::set_namespace;
+use super::decode::{SCALE, check_name};
 use super::managed::{self, FieldWriter};
 use super::update::part_of;
 use super::{Call, Registry, Reply};
@@ -93,52 +94,26 @@ impl Configuration {
     pub(super) fn new(call: &Call, sent: Value) -> Result<Self, ApiError> {
         let types = call.stored.behaviour.field_types();
         let types = types.ok_or_else(ApiError::no_such_resource)?;
-        let gvk = meta::gvk(&sent);
         let wanted = meta::Gvk {
             group: call.resource.group,
             version: call.resource.version,
             kind: call.resource.kind,
         };
-        if gvk != Some(wanted) {
-            let shown = gvk.map_or_else(|| "/, Kind=".to_owned(), show);
-            return Err(ApiError::bad_request(format!("invalid object type: {shown}")));
-        }
+        expect_type(&sent, wanted)?;
         if sent.pointer("/metadata/managedFields").is_some_and(|list| !list.is_null()) {
             return Err(ApiError::bad_request("metadata.managedFields must be nil"));
         }
-        let refuse = |why: String| {
-            let at = |field| match object::meta(&sent, field) {
-                "" => call_meta(call, field),
-                given => given.to_owned(),
-            };
-            let (namespace, name) = (at("namespace"), at("name"));
-            let shown = show(wanted);
-            // A 500 as upstream, although the client caused it.
-            ApiError::new(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                "",
-                format!("failed to create typed patch object ({namespace}/{name}; {shown}): {why}"),
-            )
-        };
         let mut stored = sent.clone();
         if let Some(legacy) = call.resource.legacy {
             (legacy.to_current)(&mut stored);
             stored.put(&["apiVersion"], json!(call.stored.api_version()));
             stored.put(&["kind"], json!(call.stored.kind));
         }
-        rules::check(&stored, types.object()).map_err(refuse)?;
-        let name = call.info.name.as_str();
-        match object::meta(&stored, "name") {
-            "" => {
-                object::meta_mut(&mut stored)?.insert("name".into(), name.into());
-            }
-            same if same == name => {}
-            other => {
-                return Err(ApiError::bad_request(format!(
-                    "the name of the object ({other}) does not match the name on the URL ({name})"
-                )));
-            }
+        rules::check(&stored, types.object()).map_err(|why| ill_typed(call, wanted, &why))?;
+        if object::meta(&stored, "name").is_empty() {
+            stored.put(&["metadata", "name"], call.info.name.as_str());
         }
+        check_name(call, &stored)?;
         set_namespace(call, &mut stored)?;
         call.stored.behaviour.restrict(&mut stored, part_of(call));
         let force = call.options.force.unwrap_or(false);
@@ -150,13 +125,13 @@ impl Configuration {
         call: &Call,
         paths: &ScalePaths,
         bytes: &Bytes,
+        warnings: &mut Vec<String>,
     ) -> Result<Self, ApiError> {
-        let sent = read(call, bytes, &mut Vec::new())?;
-        let gvk = meta::gvk(&sent);
-        if gvk != Some(meta::Gvk { group: "autoscaling", version: "v1", kind: "Scale" }) {
-            let shown = gvk.map_or_else(|| "/, Kind=".to_owned(), show);
-            return Err(ApiError::bad_request(format!("invalid object type: {shown}")));
-        }
+        let sent = read(call, bytes, warnings)?;
+        let wanted = meta::Gvk { group: "autoscaling", version: "v1", kind: "Scale" };
+        expect_type(&sent, wanted)?;
+        let shape = SCALE.shape().ok_or_else(ApiError::no_such_resource)?;
+        rules::check(&sent, shape).map_err(|why| ill_typed(call, wanted, &why))?;
         let mut config = json!({
             "apiVersion": call.resource.api_version(),
             "kind": call.resource.kind,
@@ -240,11 +215,21 @@ fn decode(call: &Call, object: &mut Value) -> Result<(), ApiError> {
     call.stored.behaviour.normalize(object).map(drop).map_err(ApiError::bad_request)
 }
 
-fn call_meta(call: &Call, field: &str) -> String {
-    match field {
-        "name" => call.info.name.clone(),
-        _ => call.info.namespace.clone(),
+fn expect_type(sent: &Value, wanted: meta::Gvk<'_>) -> Result<(), ApiError> {
+    let gvk = meta::gvk(sent);
+    if gvk == Some(wanted) {
+        return Ok(());
     }
+    let shown = gvk.map_or_else(|| "/, Kind=".to_owned(), show);
+    Err(ApiError::bad_request(format!("invalid object type: {shown}")))
+}
+
+/// A 500 as upstream, although the client caused it.
+fn ill_typed(call: &Call, kind: meta::Gvk<'_>, why: &str) -> ApiError {
+    let (namespace, name, kind) = (&call.info.namespace, &call.info.name, show(kind));
+    let message =
+        format!("failed to create typed patch object ({namespace}/{name}; {kind}): {why}");
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "", message)
 }
 
 /// A kind in Go's format: `apps/v1, Kind=Deployment`, `/v1, Kind=Pod`.

@@ -125,11 +125,23 @@ impl Source<'_> {
     }
 }
 
-/// Parses a body by its content type. The default is JSON.
+/// One of the readers of [`skiff_json`].
+pub(super) type Reader = fn(&[u8]) -> serde_json::Result<Value>;
+
+/// Parses a body of a built-in type.
 pub(crate) fn parse<'a>(headers: &HeaderMap, bytes: &'a [u8]) -> Result<Parsed<'a>, ApiError> {
+    parse_with(headers, bytes, skiff_json::read_typed)
+}
+
+/// Parses a body by its content type. The default is JSON.
+pub(super) fn parse_with<'a>(
+    headers: &HeaderMap,
+    bytes: &'a [u8],
+    reader: Reader,
+) -> Result<Parsed<'a>, ApiError> {
     match media_type(headers).as_str() {
         "" | "application/json" | "*/*" => {
-            Ok(Parsed { value: parse_json(bytes)?, source: Source::Json(bytes) })
+            Ok(Parsed { value: parse_json_with(bytes, reader)?, source: Source::Json(bytes) })
         }
         "application/yaml" | "application/x-yaml" | "text/yaml" => {
             let Document { value, duplicates } = parse_yaml(bytes)?;
@@ -153,9 +165,13 @@ pub(crate) fn peek(headers: &HeaderMap, bytes: &[u8]) -> Option<Value> {
     }
 }
 
-/// Parses JSON. The parser limits the depth of nesting.
+/// Parses JSON without a type. The parser limits the depth of nesting.
 pub(crate) fn parse_json(bytes: &[u8]) -> Result<Value, ApiError> {
-    serde_json::from_slice(bytes).map_err(|err| {
+    parse_json_with(bytes, skiff_json::read)
+}
+
+pub(super) fn parse_json_with(bytes: &[u8], reader: Reader) -> Result<Value, ApiError> {
+    reader(bytes).map_err(|err| {
         let why = if bytes.is_empty() {
             "unexpected end of JSON input".to_owned()
         } else {

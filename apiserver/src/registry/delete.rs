@@ -10,7 +10,6 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::{Response, StatusCode};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
 use skiff_api::conditions;
@@ -24,7 +23,7 @@ use super::{Call, Registry, body, view};
 use crate::admission::{Attributes, Operation};
 use crate::allocate::Allocator;
 use crate::error::ApiError;
-use crate::request_options::{self, DeleteOptions, Policy};
+use crate::request_options::{DeleteOptions, Policy};
 use crate::stored::object;
 
 /// Number of concurrent deletions in a collection, so that they share commits.
@@ -263,65 +262,11 @@ enum Deleted {
     Failed(ApiError),
 }
 
-/// Reads `DeleteOptions` from body and query; the body has precedence.
 async fn read_options(call: &Call, body: Body) -> Result<DeleteOptions, ApiError> {
     let bytes = body::read(body).await?;
-    let query = &call.options;
-    let mut options = DeleteOptions {
-        grace_period_seconds: query.grace_period_seconds,
-        dry_run: query.dry_run,
-        ..DeleteOptions::default()
-    };
-    let (mut policy, mut orphan) = (query.propagation_policy.clone(), query.orphan_dependents);
-    if !bytes.is_empty() {
-        let value = body::parse(&call.headers, &bytes)?.value;
-        let given = read_delete_options(value, &mut options)?;
-        policy = given.propagation_policy.or(policy);
-        orphan = given.orphan_dependents.or(orphan);
-    }
-    options.policy = match (policy.as_deref(), orphan) {
-        (Some(_), Some(_)) => {
-            return Err(ApiError::bad_request(
-                "orphanDependents and deletionPropagation cannot be both set",
-            ));
-        }
-        (Some("Orphan"), None) | (None, Some(true)) => Some(Policy::Orphan),
-        (Some("Background"), None) | (None, Some(false)) => Some(Policy::Background),
-        (Some("Foreground"), None) => Some(Policy::Foreground),
-        (None | Some(""), None) => None,
-        (Some(other), None) => {
-            return Err(ApiError::bad_request(format!(
-                "propagationPolicy: Unsupported value: {other:?}: supported values: \"Background\", \"Foreground\", \"Orphan\", nil"
-            )));
-        }
-    };
-    Ok(options)
-}
-
-/// Reads grace period, preconditions and dry run from `DeleteOptions`. Returns the
-/// remaining options.
-pub(super) fn read_delete_options(
-    value: Value,
-    options: &mut DeleteOptions,
-) -> Result<meta::DeleteOptions, ApiError> {
-    if !value.is_object() {
-        return Err(ApiError::bad_request("expected a DeleteOptions, which is an object"));
-    }
-    let mut given: meta::DeleteOptions = skiff_codec::decode(&value).map_err(|why| {
-        ApiError::bad_request(format!("DeleteOptions cannot be handled as a DeleteOptions: {why}"))
-    })?;
-    if let Some(kind) = given.kind.as_deref().filter(|kind| !matches!(*kind, "" | "DeleteOptions"))
-    {
-        return Err(ApiError::bad_request(format!("expected a DeleteOptions, not a {kind}")));
-    }
-    options.grace_period_seconds = given.grace_period_seconds.or(options.grace_period_seconds);
-    let preconditions = given.preconditions.take().unwrap_or_default();
-    options.uid = preconditions.uid.filter(|uid| !uid.is_empty());
-    options.resource_version = preconditions.resource_version.filter(|version| !version.is_empty());
-    for mode in given.dry_run.iter().flatten() {
-        options.dry_run |= request_options::dry_run(mode)?;
-    }
-    Ok(given)
+    let sent =
+        if bytes.is_empty() { Value::Null } else { body::parse(&call.headers, &bytes)?.value };
+    DeleteOptions::read(&call.options, &sent)
 }
 
 /// Plans the deletion of `object`.

@@ -16,9 +16,8 @@ use skiff_api::selector::LabelSelector;
 use skiff_api::untyped::Place as _;
 use skiff_store::KeyRange;
 
-use super::delete;
 use super::update::check_uid;
-use super::{Call, Registry, body, key, typed, view};
+use super::{Call, Registry, body, decode, key, view};
 use crate::admission::Operation;
 use crate::error::{ApiError, Cause};
 use crate::request_options::DeleteOptions;
@@ -47,20 +46,10 @@ impl Registry {
     /// POST of an Eviction.
     pub(super) async fn evict(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
         let bytes = body::read(body).await?;
-        let eviction = typed::EVICTION.parse(call, &bytes)?;
+        let eviction = decode::EVICTION.parse(call, &bytes)?;
         let name = call.info.name.as_str();
-        if !matches!(object::meta(&eviction, "name"), "" | "*")
-            && object::meta(&eviction, "name") != name
-        {
-            return Err(ApiError::bad_request(
-                "name in URL does not match name in Eviction object",
-            ));
-        }
-        let mut options =
-            DeleteOptions { dry_run: call.options.dry_run, ..DeleteOptions::default() };
-        if let Some(given) = eviction.get("deleteOptions") {
-            delete::read_delete_options(given.clone(), &mut options)?;
-        }
+        decode::check_name(call, &eviction)?;
+        let options = DeleteOptions::read(&call.options, &eviction["deleteOptions"])?;
         let info = Self::admission_info(call, name);
         let attributes = self.attributes(call, &info, Operation::Create, None);
         self.admission.check(&attributes, &eviction)?;

@@ -7,18 +7,16 @@
 
 use http::header;
 use jiff::Timestamp;
-use serde_json::{Value, json};
-use skiff_api::catalogue::{FieldError, FieldReason, Part};
+use serde_json::Value;
+use skiff_api::catalogue::Part;
 use skiff_api::managed::{Conflict, Managers, Writer, compare};
 
 use super::{Call, patch};
 use crate::error::{ApiError, Cause};
+use crate::request_options::MAX_MANAGER;
 use crate::stored::object;
 
 const FIELD: &str = "managedFields";
-
-/// Greatest length of a manager's name.
-const MAX_NAME: usize = 128;
 
 /// The owned form of a [`Writer`].
 pub(super) struct FieldWriter {
@@ -56,41 +54,7 @@ fn manager(call: &Call) -> String {
     let agent = call.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
     let program = agent.unwrap_or_default().split('/').next().unwrap_or_default();
     // Header values are ASCII, so bytes are characters.
-    program.chars().take(MAX_NAME).collect()
-}
-
-/// Validates the call's options for field management.
-pub(super) fn check_options(call: &Call) -> Result<(), ApiError> {
-    let kind = match call.info.verb {
-        "create" => "CreateOptions",
-        "update" => "UpdateOptions",
-        "patch" => "PatchOptions",
-        _ => return Ok(()),
-    };
-    let mut errors = Vec::new();
-    let mut refuse = |field: &str, reason, value: Value, detail: &str| {
-        errors.push(FieldError { field: field.into(), reason, value, detail: detail.into() });
-    };
-    let name = call.options.field_manager.as_str();
-    if name.len() > MAX_NAME {
-        refuse("fieldManager", FieldReason::TooLong, Value::Null, "may not be more than 128 bytes");
-    }
-    if name.chars().any(char::is_control) {
-        let detail = "should only contain printable characters";
-        refuse("fieldManager", FieldReason::Invalid, json!(name), detail);
-    }
-    if call.info.verb == "patch" {
-        if is_apply(call) {
-            if name.is_empty() {
-                let detail = "is required for apply patch";
-                refuse("fieldManager", FieldReason::Required, Value::Null, detail);
-            }
-        } else if call.options.force.is_some() {
-            let detail = "may not be specified for non-apply patch";
-            refuse("force", FieldReason::Forbidden, Value::Null, detail);
-        }
-    }
-    if errors.is_empty() { Ok(()) } else { Err(ApiError::invalid("meta.k8s.io", kind, "", errors)) }
+    program.chars().take(MAX_MANAGER).collect()
 }
 
 /// Whether a call is a server-side apply.
@@ -102,7 +66,7 @@ pub(super) fn is_apply(call: &Call) -> bool {
 /// the decoder refuses it.
 pub(super) fn take(object: &mut Value) -> Option<Value> {
     let metadata = object.get_mut("metadata")?.as_object_mut()?;
-    if !metadata.get(FIELD)?.is_array() {
+    if !metadata.get(FIELD)?.as_array()?.iter().all(|entry| entry.is_object() || entry.is_null()) {
         return None;
     }
     metadata.remove(FIELD)
@@ -249,6 +213,8 @@ pub(super) fn conflict(conflicts: &[Conflict]) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

@@ -6,12 +6,14 @@
 //! after a conflict. Reads return the stored bytes.
 
 mod apply;
+mod binding;
 mod body;
 mod components;
 mod continue_token;
 mod convert;
 mod create;
 mod create_commit;
+mod decode;
 mod delete;
 mod eviction;
 pub(crate) mod field_cache;
@@ -27,7 +29,6 @@ mod read;
 mod review;
 mod scale;
 mod subresource;
-mod typed;
 mod update;
 mod view;
 mod watch;
@@ -72,7 +73,7 @@ pub(crate) mod fuzzing {
     ) -> Result<serde_json::Value, crate::error::ApiError> {
         let pods = skiff_api::catalogue::find("", "v1", "pods");
         let shape = pods.and_then(|pods| pods.behaviour.shape());
-        super::patch::Patch::parse(headers, bytes)?.apply(target, shape)
+        super::patch::Patch::parse(headers, bytes, skiff_json::read)?.apply(target, shape)
     }
 
     /// The value of a body.
@@ -218,7 +219,7 @@ impl Registry {
         if !call.resource.verbs.contains(&call.info.verb) || (on_one && call.info.name.is_empty()) {
             return Err(ApiError::method_not_allowed());
         }
-        managed::check_options(&call)?;
+        call.options.check(call.info.verb, managed::is_apply(&call))?;
         if !call.resource.is_stored() {
             return self.review(&call, body).await;
         }
@@ -247,29 +248,6 @@ impl Registry {
     /// The newest state, with all writes that any member has acknowledged.
     async fn latest(&self) -> Result<Snapshot, ApiError> {
         Ok(self.store.snapshot_latest().await?)
-    }
-
-    /// Decodes the object in a body. It must have the type of the path; unknown fields are
-    /// treated according to `fieldValidation`.
-    fn decode_body(
-        &self,
-        call: &Call,
-        bytes: &[u8],
-        warnings: &mut Vec<String>,
-    ) -> Result<Value, ApiError> {
-        let validation = call.options.field_validation.0;
-        let body::Parsed { value: mut object, source } = body::parse(&call.headers, bytes)?;
-        expect_type(call.resource, &mut object)?;
-        let list = managed::take(&mut object);
-        let unknown = call
-            .resource
-            .decode(&mut object)
-            .map_err(|why| cannot_be_handled(call.resource, &why))?;
-        managed::put(&mut object, list);
-        body::check_problems(validation, || source.problems(&unknown), warnings).map_err(
-            |why| cannot_be_handled(call.resource, &format!("strict decoding error: {why}")),
-        )?;
-        Ok(object)
     }
 
     /// The request info for admission, with the stored version and the final name.
@@ -333,6 +311,10 @@ impl Call {
         Self { resource, stored, converter: self.converter.of(stored), ..self.with_name(name) }
     }
 
+    fn warn(&self, warnings: Vec<String>) {
+        warnings.into_iter().for_each(|warning| self.recorder.warn(warning));
+    }
+
     fn key(&self, name: &str) -> String {
         key::object(self.stored, &self.info.namespace, name)
     }
@@ -363,42 +345,4 @@ impl Call {
 fn written(committed: &skiff_store::Committed) -> Result<Bytes, ApiError> {
     let entry = committed.entries.first();
     Ok(entry.ok_or_else(|| ApiError::internal("the write left no entry"))?.value.clone())
-}
-
-/// Checks that an object has the type of the path. Fills in a missing type, as upstream's
-/// decoder.
-fn expect_type(resource: &Resource, object: &mut Value) -> Result<(), ApiError> {
-    let Some(map) = object.as_object_mut() else {
-        return Err(ApiError::bad_request(
-            "couldn't get version/kind; json parse error: json: cannot unmarshal into Go value of type struct",
-        ));
-    };
-    let expected = resource.api_version();
-    let text = |key: &str| map.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let (version, kind) = (text("apiVersion"), text("kind"));
-    if !version.is_empty() && version != expected {
-        return Err(ApiError::bad_request(format!(
-            "the API version in the data ({version}) does not match the expected API version ({expected})"
-        )));
-    }
-    if !kind.is_empty() && kind != resource.kind {
-        return Err(ApiError::bad_request(format!(
-            "{kind} in version {:?} cannot be handled as a {}: no kind {kind:?} is registered for this resource",
-            resource.version, resource.kind
-        )));
-    }
-    if version.is_empty() {
-        map.insert("apiVersion".to_owned(), expected.into());
-    }
-    if kind.is_empty() {
-        map.insert("kind".to_owned(), resource.kind.into());
-    }
-    Ok(())
-}
-
-fn cannot_be_handled(resource: &Resource, why: &str) -> ApiError {
-    let (kind, version) = (resource.kind, resource.version);
-    ApiError::bad_request(format!(
-        "{kind} in version {version:?} cannot be handled as a {kind}: {why}"
-    ))
 }

@@ -7,9 +7,11 @@ use serde_json::Value;
 use skiff_api::catalogue::{
     FieldError, FieldReason, FieldValidation, duplicate_field, duplicate_fields, unknown_field,
 };
-use skiff_api::patch::{MAX_OPERATIONS, PatchError, apply_json, apply_merge, apply_strategic};
+use skiff_api::patch::{PatchError, apply_json, apply_merge, apply_strategic, operations};
 use skiff_api::shape::Struct;
 
+use super::create::set_namespace;
+use super::decode::{BodyType, check_name};
 use super::update::part_of;
 use super::{Call, Registry, Reply, body, managed};
 use crate::error::ApiError;
@@ -22,6 +24,9 @@ pub(super) const APPLY: &str = "application/apply-patch+yaml";
 
 /// Fields of an operation in a JSON patch.
 const OPERATION: [&str; 4] = ["from", "op", "path", "value"];
+
+/// Number of reported unknown fields of these, as upstream.
+const MAX_REPORTED: usize = 100;
 
 pub(super) enum Patch {
     Json(Value),
@@ -36,82 +41,87 @@ impl Registry {
         if managed::is_apply(call) {
             return self.apply(call, &bytes).await;
         }
-        let patch = Patch::parse(&call.headers, &bytes)?;
-        let repeated = match call.options.field_validation.0 {
-            FieldValidation::Ignore => Vec::new(),
-            FieldValidation::Warn | FieldValidation::Strict => patch.problems(&bytes),
-        };
-        let name = call.info.name.as_str();
+        let patch = PatchRequest::read(call, BodyType::Of(call.resource), &bytes)?;
         let mut warnings = Vec::new();
-        let part = part_of(call);
         let make = |old: &Value, _: &_| {
             // Patch the object as the client would read it.
             let shown = object::view(call.resource, object::full(call.stored, old)?);
-            let based_on = object::meta(&shown, "resourceVersion").to_owned();
-            let mut new = patch.apply(shown, call.resource.behaviour.shape())?;
-            // The patch has a resourceVersion of its own only if the value changed. Otherwise
-            // it applies to any version.
-            if object::meta(&new, "resourceVersion") == based_on {
-                object::meta_mut(&mut new)?.insert("resourceVersion".into(), "".into());
-            }
-            // Check the result like the body of an update.
-            keep_identity(&mut new, old)?;
-            let list = managed::take(&mut new);
-            // This runs again after a conflict.
-            warnings.clear();
-            decode(call, &mut new, &repeated, &mut warnings)?;
-            managed::put(&mut new, list);
-            Ok(new)
+            patch.apply_to(call, shown, &mut warnings)
         };
-        let bytes = self.replace(call, name, part, make).await?;
+        let bytes = self.replace(call, &call.info.name, part_of(call), make).await?;
         Ok(Reply { code: StatusCode::OK, bytes, warnings })
     }
 }
 
-/// Decodes a patched object, and converts it to the stored version. `repeated` are the
-/// problems of the patch itself.
-fn decode(
-    call: &Call,
-    new: &mut Value,
-    repeated: &[String],
-    warnings: &mut Vec<String>,
-) -> Result<(), ApiError> {
-    let validation = call.options.field_validation.0;
-    let patched = match validation {
-        FieldValidation::Strict => new.to_string(),
-        _ => String::new(),
-    };
-    let unknown = call.resource.decode(new).map_err(|why| invalid_patch(&patched, &why))?;
-    let unknown = unknown.iter().map(|path| unknown_field(path));
-    let of_fields = repeated.iter().cloned().chain(unknown).collect();
-    body::check_problems(validation, || body::Problems { of_yaml: Vec::new(), of_fields }, warnings)
-        .map_err(|why| invalid_patch(&patched, &format!("strict decoding error: {why}")))
+/// The patch of a request.
+pub(super) struct PatchRequest {
+    patch: Patch,
+    of: BodyType,
+    /// Repeated and unknown fields of the patch itself.
+    problems: Vec<String>,
 }
 
-/// Refuses a patch that changes name or namespace, and restores them if it removed them.
-fn keep_identity(new: &mut Value, old: &Value) -> Result<(), ApiError> {
-    for field in ["name", "namespace"] {
-        let (given, stored) = (object::meta(new, field).to_owned(), object::meta(old, field));
-        if !given.is_empty() && given != stored {
-            let what = if field == "name" {
-                format!(
-                    "the name of the object ({given}) does not match the name on the URL ({stored})"
-                )
-            } else {
-                "the namespace of the provided object does not match the namespace sent on the request".to_owned()
-            };
-            return Err(ApiError::bad_request(what));
-        }
-        if given != stored {
-            object::meta_mut(new)?.insert(field.into(), stored.into());
-        }
+impl PatchRequest {
+    pub(super) fn read(call: &Call, of: BodyType, bytes: &[u8]) -> Result<Self, ApiError> {
+        let reader = if of.is_custom() { skiff_json::read } else { skiff_json::read_raw };
+        let patch = Patch::parse(&call.headers, bytes, reader)?;
+        let problems = match call.options.field_validation.0 {
+            FieldValidation::Ignore => Vec::new(),
+            FieldValidation::Warn | FieldValidation::Strict => patch.problems(bytes),
+        };
+        Ok(Self { patch, of, problems })
     }
-    Ok(())
+
+    /// Patches an object, checks the result like the body of an update, and converts it to the
+    /// stored version.
+    pub(super) fn apply_to(
+        &self,
+        call: &Call,
+        shown: Value,
+        warnings: &mut Vec<String>,
+    ) -> Result<Value, ApiError> {
+        let based_on = object::meta(&shown, "resourceVersion").to_owned();
+        let mut new = self.patch.apply(shown, self.of.shape())?;
+        // The patch has a resourceVersion of its own only if the value changed. Otherwise
+        // it applies to any version.
+        if object::meta(&new, "resourceVersion") == based_on {
+            object::meta_mut(&mut new)?.insert("resourceVersion".into(), "".into());
+        }
+        let validation = call.options.field_validation.0;
+        let patched = match validation {
+            FieldValidation::Strict => new.to_string(),
+            _ => String::new(),
+        };
+        let invalid = |why: String| invalid_patch(&patched, &why);
+        match (&self.patch, self.of) {
+            // Clients send a whole workload as the patch of its Scale.
+            (Patch::Strategic(_), _) | (_, BodyType::Own { .. }) => self.of.name_type(&mut new),
+            _ => self.of.expect_type(&mut new).map_err(|error| invalid(error.message))?,
+        }
+        let unknown = self.of.decode(&mut new).map_err(invalid)?;
+        let unknown = unknown.iter().map(|path| unknown_field(path));
+        let of_fields = self.problems.iter().cloned().chain(unknown).collect();
+        // This runs again after a conflict.
+        warnings.clear();
+        body::check_problems(
+            validation,
+            || body::Problems { of_yaml: Vec::new(), of_fields },
+            warnings,
+        )
+        .map_err(|why| invalid(format!("strict decoding error: {why}")))?;
+        check_name(call, &new)?;
+        set_namespace(call, &mut new)?;
+        Ok(new)
+    }
 }
 
 impl Patch {
     /// Parses a patch by its content type.
-    pub(super) fn parse(headers: &HeaderMap, bytes: &[u8]) -> Result<Self, ApiError> {
+    pub(super) fn parse(
+        headers: &HeaderMap,
+        bytes: &[u8],
+        reader: body::Reader,
+    ) -> Result<Self, ApiError> {
         let media = body::media_type(headers);
         let object = |value: Value| match value {
             Value::Object(_) => Ok(value),
@@ -119,21 +129,15 @@ impl Patch {
         };
         match media.as_str() {
             JSON => {
-                let value = body::parse_json(bytes)?;
-                match value.as_array().map(Vec::len) {
-                    None => Err(ApiError::bad_request("the patch is not a list of operations")),
-                    Some(count) if count > MAX_OPERATIONS => Err(ApiError::new(
-                        StatusCode::PAYLOAD_TOO_LARGE,
-                        "RequestEntityTooLarge",
-                        format!(
-                            "The allowed maximum operations in a JSON patch is {MAX_OPERATIONS}, got {count}"
-                        ),
-                    )),
-                    Some(_) => Ok(Self::Json(value)),
-                }
+                let value = body::parse_json_with(bytes, reader)?;
+                operations(&value).map_err(refused)?;
+                Ok(Self::Json(value))
             }
-            MERGE => Ok(Self::Merge(object(body::parse_json(bytes)?)?)),
-            STRATEGIC => Ok(Self::Strategic(object(body::parse_json(bytes)?)?)),
+            MERGE => Ok(Self::Merge(object(body::parse_json_with(bytes, reader)?)?)),
+            STRATEGIC => match body::parse_json(bytes)? {
+                Value::Null => Ok(Self::Strategic(serde_json::json!({}))),
+                patch => Ok(Self::Strategic(object(patch)?)),
+            },
             _ => Err(ApiError::unsupported_media_type(&[JSON, MERGE, STRATEGIC, APPLY])),
         }
     }
@@ -151,7 +155,10 @@ impl Patch {
                 let operations = operations.as_array().into_iter().flatten().enumerate();
                 let unknown = operations.flat_map(|operation| -> Vec<String> { at(operation) });
                 let repeated = repeated.iter().map(|path| duplicate_field(path));
-                repeated.chain(unknown).map(|problem| format!("json patch {problem}")).collect()
+                repeated
+                    .chain(unknown.take(MAX_REPORTED))
+                    .map(|problem| format!("json patch {problem}"))
+                    .collect()
             }
             Self::Merge(_) | Self::Strategic(_) => {
                 repeated.iter().map(|path| duplicate_field(path)).collect()
@@ -205,6 +212,8 @@ fn invalid_patch(patched: &str, why: &str) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use skiff_api::patch::MAX_OPERATIONS;
+
     use super::*;
 
     #[test]
@@ -212,7 +221,9 @@ mod tests {
         let parse = |media: &str, body: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(http::header::CONTENT_TYPE, media.parse().unwrap());
-            Patch::parse(&headers, body.as_bytes()).map(|_| ()).map_err(|err| err.code.as_u16())
+            Patch::parse(&headers, body.as_bytes(), skiff_json::read)
+                .map(|_| ())
+                .map_err(|err| err.code.as_u16())
         };
         let cases = [
             (JSON, "[]", Ok(())),

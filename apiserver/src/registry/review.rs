@@ -4,6 +4,7 @@ use axum::body::Body;
 use http::{Response, StatusCode};
 use serde_json::Value;
 
+use super::create::set_namespace;
 use super::view::{ListMeta, View};
 use super::{Call, Registry, body, components, view};
 use crate::authn::token_review;
@@ -18,7 +19,7 @@ impl Registry {
             (_, "create") if matches!(call.output.form, Form::Table(_)) => {
                 return Err(ApiError::not_acceptable(OFFERED));
             }
-            ("bindings", "create") => return self.bind_named(call, body).await,
+            ("bindings", "create") => return self.bind(call, body).await,
             (_, "create") => {}
             (_, "list") => {
                 call.recorder.warn(components::WARNING);
@@ -36,9 +37,19 @@ impl Registry {
         }
         let bytes = body::read(body).await?;
         let mut warnings = Vec::new();
-        let review = self.decode_body(call, &bytes, &mut warnings)?;
+        let mut review = self.decode_body(call, &bytes, &mut warnings)?;
+        call.warn(warnings);
+        set_namespace(call, &mut review)?;
+        if call.stored.kind.ends_with("AccessReview") {
+            call.refuse_invalid(&review, call.stored.behaviour.validate_create(&review))?;
+        }
         let review = self.review_sent(call, review).await?;
         let mut answer: Value = match call.info.resource.as_str() {
+            "tokenreviews" if review["spec"]["token"].is_null() => {
+                return Err(ApiError::bad_request(
+                    "token is required for TokenReview in authentication",
+                ));
+            }
             "tokenreviews" => self.authenticator.review_token(review),
             "selfsubjectreviews" => token_review::review_self(&call.user, review),
             "selfsubjectaccessreviews" => self.authorizer.review_self(&call.user, review).await?,

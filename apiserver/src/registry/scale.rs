@@ -4,11 +4,11 @@ use axum::body::Body;
 use http::Response;
 use serde_json::Value;
 use skiff_api::catalogue::{Part, ScalePaths};
-use skiff_api::shape::Struct;
-use skiff_store::Entry;
 
 use super::apply::Configuration;
-use super::{Call, Registry, body, managed, patch, typed, view};
+use super::decode::SCALE;
+use super::patch::PatchRequest;
+use super::{Call, Registry, body, managed, view};
 use crate::error::ApiError;
 use crate::stored::object;
 use crate::stored::scale::{apply_to, paths, scale_of};
@@ -36,51 +36,34 @@ impl Registry {
         body: Body,
     ) -> Result<Value, ApiError> {
         let bytes = body::read(body).await?;
-        if managed::is_apply(call) {
-            let config = Configuration::of_scale(call, paths, &bytes)?;
-            let make = |old: &Value, _: &Entry| config.apply_to(call, old);
-            let bytes = self.replace(call, &call.info.name, Part::Other("scale"), make).await?;
-            return scale_of(call.stored, paths, &object::decode(&bytes)?);
-        }
-        let shape = Struct::named("autoscaling.v1.Scale");
-        let (put, patch) = match call.info.verb {
-            "patch" => (None, Some(patch::Patch::parse(&call.headers, &bytes)?)),
-            _ => (Some(typed::SCALE.parse(call, &bytes)?), None),
-        };
-        let stored = call.stored;
-        let make = |old: &Value, _: &Entry| {
-            let wanted = match (&put, &patch) {
-                (Some(put), _) => put.clone(),
-                // `read` ignores the kind in the patch.
-                (None, Some(patch)) => {
-                    let current = scale_of(stored, paths, old)?;
-                    typed::SCALE.read(patch.apply(current, shape)?)?
-                }
-                (None, None) => scale_of(stored, paths, old)?,
+        let (name, part) = (call.info.name.as_str(), Part::Other("scale"));
+        let mut warnings = Vec::new();
+        let written = if managed::is_apply(call) {
+            let config = Configuration::of_scale(call, paths, &bytes, &mut warnings)?;
+            self.replace(call, name, part, |old, _| config.apply_to(call, old)).await?
+        } else if call.info.verb == "patch" {
+            let patch = PatchRequest::read(call, SCALE, &bytes)?;
+            let make = |old: &Value, _: &_| {
+                let wanted =
+                    patch.apply_to(call, scale_of(call.stored, paths, old)?, &mut warnings)?;
+                plan_scale(old, &wanted, paths)
             };
-            let mut new = old.clone();
-            // Without a resourceVersion in the Scale the write is unconditional.
-            let version = object::meta(&wanted, "resourceVersion");
-            object::meta_mut(&mut new)?.insert("resourceVersion".into(), version.into());
-            apply_to(&wanted, paths, &mut new)?;
-            Ok(new)
+            self.replace(call, name, part, make).await?
+        } else {
+            let wanted = SCALE.parse(call, &bytes)?;
+            self.replace(call, name, part, |old, _| plan_scale(old, &wanted, paths)).await?
         };
-        let bytes = self.replace(call, &call.info.name, Part::Other("scale"), make).await?;
-        scale_of(stored, paths, &object::decode(&bytes)?)
+        call.warn(warnings);
+        scale_of(call.stored, paths, &object::decode(&written)?)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn replicas_of_another_type_are_refused() {
-        for replicas in [json!("4"), json!(1i64 << 40)] {
-            let read = typed::SCALE.read(json!({"spec": {"replicas": replicas}}));
-            assert_eq!(read.unwrap_err().code.as_u16(), 400);
-        }
+/// The object with the replicas and the preconditions of a Scale.
+fn plan_scale(old: &Value, scale: &Value, paths: &ScalePaths) -> Result<Value, ApiError> {
+    let mut new = old.clone();
+    for field in ["uid", "resourceVersion"] {
+        object::meta_mut(&mut new)?.insert(field.into(), object::meta(scale, field).into());
     }
+    apply_to(scale, paths, &mut new)?;
+    Ok(new)
 }

@@ -1,18 +1,14 @@
-//! Serves subresources: status, binding, tokens, and streams to agents. `scale` and
-//! `eviction` have their own files.
+//! Serves subresources: status, tokens, and streams to agents. `binding`, `eviction` and
+//! `scale` have their own files.
 
 use axum::body::Body;
-use bytes::Bytes;
 use http::{Request, Response, StatusCode};
-use jiff::Timestamp;
 use serde_json::{Value, json};
-use skiff_api::catalogue::{self, FieldError, FieldReason};
-use skiff_api::conditions;
+use skiff_api::field::{Errors, Path};
 use skiff_api::untyped::{Place as _, truthy};
 
-use super::update::{BINDING, check_uid};
-use super::{Call, Registry, body, typed, view};
-use super::{delete, managed};
+use super::update::check_uid;
+use super::{Call, Registry, body, decode, delete, managed, view};
 use crate::admission::Operation;
 use crate::error::ApiError;
 use crate::stored::object;
@@ -33,12 +29,12 @@ impl Registry {
             return Err(ApiError::method_not_allowed());
         }
         if !is_stream {
-            managed::check_options(&call)?;
+            call.options.check(call.info.verb, managed::is_apply(&call))?;
         }
         match (name, call.info.verb) {
             _ if is_stream => self.stream(call, parts, body).await,
             ("scale", _) => self.scale(&call, body).await,
-            ("binding", _) => self.bind(&call, &call.info.name, body).await,
+            ("binding", _) => self.bind(&call, body).await,
             ("eviction", _) => self.evict(&call, body).await,
             ("token", _) => self.token(&call, body).await,
             (_, "get") => self.get(&call).await,
@@ -87,51 +83,27 @@ impl Registry {
         self.admission.review(&attributes, object).await
     }
 
-    /// POST of a Binding, by which the scheduler assigns a pod to a node.
-    pub(super) async fn bind(
-        &self,
-        call: &Call,
-        pod: &str,
-        body: Body,
-    ) -> Result<Response<Body>, ApiError> {
-        let bytes = body::read(body).await?;
-        self.bind_bytes(call, pod, &bytes).await
-    }
-
-    async fn bind_bytes(
-        &self,
-        call: &Call,
-        pod: &str,
-        bytes: &Bytes,
-    ) -> Result<Response<Body>, ApiError> {
-        let binding = typed::BINDING.parse(call, bytes)?;
-        let pods = catalogue::find("", "v1", "pods").ok_or_else(ApiError::no_such_resource)?;
-        let binding = self.review_sent(&call.with_name(pod), binding).await?;
-        let call = Call { reviewed: true, ..call.with_object(pods, pod) };
-        let at = object::timestamp(Timestamp::now());
-        self.replace(&call, pod, BINDING, |old, _| plan_bind(&call, old, &binding, &at)).await?;
-        view::value(&call, StatusCode::CREATED, &created())
-    }
-
-    /// POST of a Binding to the collection. The pod's name is in the body.
-    pub(super) async fn bind_named(
-        &self,
-        call: &Call,
-        body: Body,
-    ) -> Result<Response<Body>, ApiError> {
-        let bytes = body::read(body).await?;
-        let binding = typed::BINDING.parse(call, &bytes)?;
-        let pod = object::meta(&binding, "name").to_owned();
-        if pod.is_empty() {
-            return Err(ApiError::bad_request("metadata.name: Required value: the pod to bind"));
-        }
-        self.bind_bytes(call, &pod, &bytes).await
-    }
-
     /// POST of a TokenRequest.
     async fn token(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
         let bytes = body::read(body).await?;
-        let request = typed::TOKEN_REQUEST.parse(call, &bytes)?;
+        let request = decode::TOKEN_REQUEST.parse(call, &bytes)?;
+        let (name, given) = (call.info.name.as_str(), object::meta(&request, "name"));
+        if !given.is_empty() && given != name {
+            let mut errors = Errors::new();
+            let why = "must match the service account name if specified";
+            errors.invalid(&Path::root("metadata.name"), given, why);
+            return Err(ApiError::invalid(
+                "authentication.k8s.io",
+                "TokenRequest",
+                name,
+                errors.into_vec(),
+            ));
+        }
+        let uid = object::meta(&request, "uid");
+        if !uid.is_empty() {
+            let account = object::decode_entry(&*self.entry(call, name).await?)?;
+            check_uid(call, name, uid, object::meta(&account, "uid"))?;
+        }
         // A node only gets tokens for its own pods.
         let info = Self::admission_info(call, &call.info.name);
         let attributes = self.attributes(call, &info, Operation::Create, None);
@@ -178,67 +150,4 @@ pub(super) fn created() -> Value {
     let mut status = delete::success(Value::Null);
     status.put(&["code"], json!(201));
     status
-}
-
-/// Assigns a pod to its node.
-fn plan_bind(call: &Call, old: &Value, binding: &Value, at: &str) -> Result<Value, ApiError> {
-    let name = call.info.name.as_str();
-    let refuse = |why: String| ApiError::conflict("", "pods/binding", name, &why);
-    let target = binding.get("target").unwrap_or(&Value::Null);
-    if let Some(kind) = target.get("kind").and_then(Value::as_str)
-        && !matches!(kind, "" | "Node" | "Minion")
-    {
-        return Err(invalid_binding(
-            name,
-            "target.kind",
-            FieldReason::NotSupported,
-            json!(kind),
-            "supported values: \"Node\", \"<empty>\"",
-        ));
-    }
-    let node = target.get("name").and_then(Value::as_str).unwrap_or_default();
-    if node.is_empty() {
-        return Err(invalid_binding(name, "target.name", FieldReason::Required, Value::Null, ""));
-    }
-    check_uid(call, name, object::meta(binding, "uid"), object::meta(old, "uid"))?;
-    if object::is_deleting(old) {
-        return Err(refuse(format!("pod {name} is being deleted, cannot be assigned to a host")));
-    }
-    if let Some(taken) = old["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) {
-        return Err(refuse(format!("pod {name} is already assigned to node {taken:?}")));
-    }
-    if old["spec"]["schedulingGates"].as_array().is_some_and(|gates| !gates.is_empty()) {
-        return Err(refuse(format!("pod {name} has non-empty .spec.schedulingGates")));
-    }
-    let mut new = old.clone();
-    let metadata = object::meta_mut(&mut new)?;
-    metadata.insert("resourceVersion".into(), json!(object::meta(binding, "resourceVersion")));
-    if let Some(annotations) = binding["metadata"]["annotations"].as_object() {
-        let own = metadata.entry("annotations").or_insert_with(|| json!({}));
-        if let Some(own) = own.as_object_mut() {
-            own.extend(annotations.clone());
-        }
-    }
-    new.put(&["spec", "nodeName"], json!(node));
-    // Room was made for the pod; whoever still looks at it would be misled.
-    if let Some(status) = new.get_mut("status").and_then(Value::as_object_mut) {
-        status.remove("nominatedNodeName");
-    }
-    let condition = json!({
-        "type": "PodScheduled", "status": "True", "lastTransitionTime": at,
-        "observedGeneration": old["metadata"]["generation"],
-    });
-    conditions::set_last(conditions::of_mut(new.place(&["status"])), condition);
-    Ok(new)
-}
-
-fn invalid_binding(
-    name: &str,
-    field: &str,
-    reason: FieldReason,
-    value: Value,
-    detail: &str,
-) -> ApiError {
-    let error = FieldError { field: field.to_owned(), reason, value, detail: detail.to_owned() };
-    ApiError::invalid("", "Binding", name, vec![error])
 }

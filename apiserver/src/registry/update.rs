@@ -33,17 +33,6 @@ impl Registry {
         let bytes = body::read(body).await?;
         let mut warnings = Vec::new();
         let mut new = self.decode_body(call, &bytes, &mut warnings)?;
-        match object::meta(&new, "name") {
-            "" => {
-                object::meta_mut(&mut new)?.insert("name".into(), name.into());
-            }
-            same if same == name => {}
-            other => {
-                return Err(ApiError::bad_request(format!(
-                    "the name of the object ({other}) does not match the name on the URL ({name})"
-                )));
-            }
-        }
         set_namespace(call, &mut new)?;
         remove_zero_version(&mut new);
         let part = part_of(call);
@@ -167,12 +156,7 @@ impl Registry {
         let behaviour = call.stored.behaviour;
         let metadata = object::meta_mut(new)?;
         metadata.remove("selfLink");
-        for field in ["uid", "generateName"] {
-            match old.get("metadata").and_then(|m| m.get(field)) {
-                Some(value) => metadata.insert(field.into(), value.clone()),
-                None => metadata.remove(field),
-            };
-        }
+        metadata.insert("uid".into(), object::meta(old, "uid").into());
         if part == Part::Main && Allocator::serves(call.stored) {
             carry_over(new, old);
         }

@@ -1,6 +1,8 @@
 //! authorization.k8s.io: reviews of a client's permissions. The response to a
 //! create answers them; they are never stored.
 
+mod validate;
+
 use k8s_openapi::api::authorization::v1 as k;
 
 use crate::catalogue::{Resource, Typed};
@@ -19,7 +21,7 @@ pub(crate) const ENTRIES: &[Resource] = &[
         plural: "localsubjectaccessreviews",
         singular: "localsubjectaccessreview",
         verbs: &["create"],
-        behaviour: &Typed::<k::LocalSubjectAccessReview>::PLAIN,
+        behaviour: &Typed { validate: Some(validate::local), ..Typed::PLAIN },
         ..AUTHORIZATION
     },
     Resource {
@@ -28,7 +30,7 @@ pub(crate) const ENTRIES: &[Resource] = &[
         singular: "selfsubjectaccessreview",
         namespaced: false,
         verbs: &["create"],
-        behaviour: &Typed::<k::SelfSubjectAccessReview>::PLAIN,
+        behaviour: &Typed { validate: Some(validate::own), ..Typed::PLAIN },
         ..AUTHORIZATION
     },
     Resource {
@@ -46,7 +48,7 @@ pub(crate) const ENTRIES: &[Resource] = &[
         singular: "subjectaccessreview",
         namespaced: false,
         verbs: &["create"],
-        behaviour: &Typed::<k::SubjectAccessReview>::PLAIN,
+        behaviour: &Typed { validate: Some(validate::subject), ..Typed::PLAIN },
         ..AUTHORIZATION
     },
 ];
