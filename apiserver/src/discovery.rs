@@ -20,6 +20,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use skiff_api::catalogue::{Catalogue, Resource};
+use skiff_api::untyped::Place as _;
 
 use crate::definitions::Kinds;
 use crate::error::ApiError;
@@ -102,8 +103,8 @@ impl Discovery {
                     shown = versions(&catalogue, name, Shown::All);
                 }
                 let mut group = group(name, &shown);
-                group["kind"] = json!("APIGroup");
-                group["apiVersion"] = json!("v1");
+                group.put(&["kind"], "APIGroup");
+                group.put(&["apiVersion"], "v1");
                 group
             }
             ["apis", group, version] => resources(&catalogue, group, version)?,
@@ -201,7 +202,7 @@ fn resources(catalogue: &Catalogue, group: &str, version: &str) -> Result<Value,
         });
         add_short_names(resource, &mut entry);
         if resource.is_stored() {
-            entry["storageVersionHash"] = json!(storage_hash(resource.stored()));
+            entry.put(&["storageVersionHash"], json!(storage_hash(resource.stored())));
         }
         list.push(entry);
         for sub in resource.subresources {
@@ -213,8 +214,8 @@ fn resources(catalogue: &Catalogue, group: &str, version: &str) -> Result<Value,
                 "verbs": sub.verbs,
             });
             if (sub.group, sub.version) != (resource.group, resource.version) {
-                entry["group"] = json!(sub.group);
-                entry["version"] = json!(sub.version);
+                entry.put(&["group"], json!(sub.group));
+                entry.put(&["version"], json!(sub.version));
             }
             list.push(entry);
         }
@@ -236,10 +237,10 @@ fn add_short_names(resource: &Resource, entry: &mut Value) {
         return;
     }
     if !resource.short_names.is_empty() {
-        entry["shortNames"] = json!(resource.short_names);
+        entry.put(&["shortNames"], json!(resource.short_names));
     }
     if !resource.categories.is_empty() {
-        entry["categories"] = json!(resource.categories);
+        entry.put(&["categories"], json!(resource.categories));
     }
 }
 
@@ -282,7 +283,7 @@ impl Aggregated {
             response
         } else {
             let mut value = self.value.clone();
-            value["apiVersion"] = json!(format!("apidiscovery.k8s.io/{version}"));
+            value.put(&["apiVersion"], json!(format!("apidiscovery.k8s.io/{version}")));
             json_response(StatusCode::OK, Body::from(value.to_string()))
         };
         let media =
@@ -330,7 +331,7 @@ fn aggregated_version(catalogue: &Catalogue, group: &str, version: &str) -> Valu
             })
             .collect();
         if !subresources.is_empty() {
-            entry["subresources"] = json!(subresources);
+            entry.put(&["subresources"], json!(subresources));
         }
         entry
     });

@@ -37,7 +37,10 @@ pub(crate) fn of(pod: &Value) -> Value {
     let mut spec = pick(&pod["spec"], &["nodeName", "hostNetwork"]);
     for list in ["containers", "initContainers"] {
         let containers = pod["spec"][list].as_array().into_iter().flatten();
-        spec[list] = containers.map(|container| pick(container, &["ports"])).collect();
+        spec.put(
+            &[list],
+            containers.map(|container| pick(container, &["ports"])).collect::<Value>(),
+        );
     }
     json!({
         "kind": "PodIdentity",

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVo
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Client, Resource};
 use serde_json::json;
+use skiff_api::untyped::Place as _;
 use skiff_api::volume::{BOUND_BY_CONTROLLER, SELECTED_NODE};
 use skiff_client::{Api, Event, Recorder, Severity, chain};
 use tracing::warn;
@@ -223,14 +224,14 @@ fn refusal(pod: &PodInfo, refused: &Refused, now: jiff::Timestamp) -> serde_json
             "message": refused.message, "observedGeneration": pod.generation, "lastProbeTime": null,
         });
         if report == Report::First {
-            condition["lastTransitionTime"] = time(now).into();
+            condition.put(&["lastTransitionTime"], time(now));
         }
-        status["conditions"] = json!([condition]);
+        status.put(&["conditions"], json!([condition]));
     }
     match &refused.nomination {
         Nomination::Keep => {}
-        Nomination::Set(node) => status["nominatedNodeName"] = json!(node),
-        Nomination::Clear => status["nominatedNodeName"] = json!(null),
+        Nomination::Set(node) => status.put(&["nominatedNodeName"], json!(node)),
+        Nomination::Clear => status.put(&["nominatedNodeName"], json!(null)),
     }
     json!({"status": status})
 }

@@ -32,6 +32,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::watcher;
 use serde_json::json;
+use skiff_api::untyped::Place as _;
 use skiff_client::{Api, Change, Reflector};
 use skiff_clock::after;
 use tokio::sync::{Notify, watch};
@@ -408,10 +409,10 @@ impl NodeAgent {
         let nodes: Api<Node> = Api::all(self.client.clone());
         let mut patch = json!({"status": status});
         for name in withdrawn {
-            patch["status"]["allocatable"][name] = json!(null);
+            patch.put(&["status", "allocatable", name], json!(null));
         }
         // Addresses are merged by type, but a dual-stack node has two InternalIPs.
-        if let Some(addresses) = patch["status"]["addresses"].as_array_mut() {
+        if let Some(addresses) = patch.place(&["status", "addresses"]).as_array_mut() {
             addresses.push(json!({"$patch": "replace"}));
         }
         let patch = Patch::Strategic(patch);

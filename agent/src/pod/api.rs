@@ -15,6 +15,7 @@ use kube::Client;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use serde_json::{Value, json};
 use skiff_api::conditions;
+use skiff_api::untyped::Place as _;
 
 use super::apply::find_image;
 use super::context::Context;
@@ -89,7 +90,7 @@ fn status_patch(pod: &Pod, status: &PodStatus) -> Result<Value, String> {
     // Removed fields must be null in a patch.
     for key in ["reason", "message", "podIP", "podIPs"] {
         if body.get(key).is_none() {
-            body[key] = Value::Null;
+            body.put(&[key], Value::Null);
         }
     }
     // Addresses are merged by value, so the old list must be replaced.
@@ -111,7 +112,7 @@ fn status_patch(pod: &Pod, status: &PodStatus) -> Result<Value, String> {
         for condition in conditions.iter_mut() {
             for key in ["reason", "message"] {
                 if condition.get(key).is_none() {
-                    condition[key] = Value::Null;
+                    condition.put(&[key], Value::Null);
                 }
             }
         }

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use skiff_api::catalogue;
 use skiff_api::pod::{CONFIG_MIRROR, CONFIG_SOURCE, uid};
+use skiff_api::untyped::Place as _;
 use tokio::net::unix::pipe;
 use tracing::warn;
 
@@ -125,20 +126,20 @@ fn complete(mut pod: Value, node: &str, hash: &str) -> Result<Pod, String> {
         return Err(format!("unknown field {field:?}"));
     }
     let name = pod["metadata"]["name"].as_str().ok_or("it has no name")?;
-    pod["metadata"]["name"] = json!(format!("{name}-{node}"));
+    pod.put(&["metadata", "name"], json!(format!("{name}-{node}")));
     if !pod["metadata"]["namespace"].is_string() {
-        pod["metadata"]["namespace"] = json!("default");
+        pod.put(&["metadata", "namespace"], "default");
     }
-    pod["spec"]["nodeName"] = json!(node);
-    pod["metadata"]["annotations"][CONFIG_SOURCE] = json!("file");
-    pod["metadata"]["annotations"][HASH] = json!(hash);
+    pod.put(&["spec", "nodeName"], json!(node));
+    pod.put(&["metadata", "annotations", CONFIG_SOURCE], "file");
+    pod.put(&["metadata", "annotations", HASH], json!(hash));
     kind.behaviour.default(&mut pod);
     kind.behaviour.prepare_create(&mut pod);
     let errors = kind.validate_derived(&pod);
     if let Some(error) = errors.first() {
         return Err(format!("{}: {}", error.field, error.detail));
     }
-    pod["metadata"]["uid"] = json!(hash);
+    pod.put(&["metadata", "uid"], json!(hash));
     skiff_codec::decode(&pod).map_err(|error| error.to_string())
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::{Json, extract::State};
 use k8s_openapi::api::core::v1::Taint;
 use serde_json::{Map, Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::backend::Backend;
 use crate::config::Config;
@@ -62,7 +63,7 @@ pub fn kubelet_configuration(config: &Config) -> Value {
             .collect::<Map<String, Value>>(),
     });
     if let Some(dir) = &config.static_pods {
-        told["staticPodPath"] = json!(dir);
+        told.put(&["staticPodPath"], json!(dir));
     }
     told
 }

@@ -18,6 +18,7 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use nix::sys::statvfs::statvfs;
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 use skiff_metrics::Family;
 use tokio::sync::Mutex;
 
@@ -269,7 +270,7 @@ fn summary(node: &str, earlier: &[Reading], now: &Reading, disk: Value) -> Value
     let first = earlier.first().unwrap_or(now);
     let rate = nano_cores(first.node.cpu_nanos, now.node.cpu_nanos, first.at, now.at);
     let mut node_memory = memory(now.at, now.node.working_set());
-    node_memory["availableBytes"] = json!(now.node.memory_available);
+    node_memory.put(&["availableBytes"], json!(now.node.memory_available));
     json!({
         "node": {
             "nodeName": node,

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use serde_json::{Map, Value, json};
 
 use super::Kind;
+use crate::untyped::Place as _;
 
 /// Schemas of `apiVersion`, `kind` and `metadata`, which are those of built-in kinds.
 static COMMON_FIELDS: LazyLock<[(&str, Value); 3]> = LazyLock::new(|| {
@@ -25,10 +26,12 @@ pub(super) fn schema(kind: &Kind) -> Value {
     let selectable = &kind.version().selectable_fields;
     if !selectable.is_empty() {
         let paths = selectable.iter().map(|field| field.json_path.trim_start_matches('.'));
-        schema["x-kubernetes-selectable-fields"] =
-            paths.map(|path| json!({"fieldPath": path})).collect();
+        schema.put(
+            &["x-kubernetes-selectable-fields"],
+            paths.map(|path| json!({"fieldPath": path})).collect::<Value>(),
+        );
     }
-    schema["$defs"] = json!({});
+    schema.put(&["$defs"], json!({}));
     schema
 }
 
@@ -47,7 +50,7 @@ fn add_metadata(schema: &mut Value) {
         *properties = json!({});
     }
     for (name, schema) in &*COMMON_FIELDS {
-        properties[name] = schema.clone();
+        properties.put(&[name], schema.clone());
     }
 }
 

@@ -11,6 +11,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::catalogue::Resource;
+use crate::untyped::Place as _;
 
 /// Differences of a removed version, in the kind and the types below it.
 struct Difference {
@@ -133,25 +134,31 @@ fn refer(schema: &mut Value, names: &[(String, String)]) {
 /// accepted and dropped.
 fn workload(name: &str, schema: &mut Value) {
     optional(schema, "selector");
-    let properties = &mut schema["properties"];
+    let properties = schema.place(&["properties"]);
     match name {
         "DeploymentSpec" => {
-            properties["rollbackTo"] = json!({
-                "description": "Ignored. Rolling back is a change of the template.",
-                "type": "object",
-                "properties": {"revision": {
-                    "description": "The revision to roll back to.",
-                    "type": "integer",
-                    "format": "int64",
-                }},
-            });
+            properties.put(
+                &["rollbackTo"],
+                json!({
+                    "description": "Ignored. Rolling back is a change of the template.",
+                    "type": "object",
+                    "properties": {"revision": {
+                        "description": "The revision to roll back to.",
+                        "type": "integer",
+                        "format": "int64",
+                    }},
+                }),
+            );
         }
         "DaemonSetSpec" => {
-            properties["templateGeneration"] = json!({
-                "description": "Ignored. ControllerRevisions count the templates.",
-                "type": "integer",
-                "format": "int64",
-            });
+            properties.put(
+                &["templateGeneration"],
+                json!({
+                    "description": "Ignored. ControllerRevisions count the templates.",
+                    "type": "integer",
+                    "format": "int64",
+                }),
+            );
         }
         _ => {}
     }
@@ -161,20 +168,22 @@ fn workload(name: &str, schema: &mut Value) {
 fn ingress(name: &str, schema: &mut Value) {
     match name {
         "IngressSpec" => {
-            if let Some(properties) = schema["properties"].as_object_mut()
+            if let Some(properties) = schema.place(&["properties"]).as_object_mut()
                 && let Some(mut backend) = properties.remove("defaultBackend")
             {
-                backend["description"] = json!("The backend for requests that match no rule.");
+                backend.put(&["description"], "The backend for requests that match no rule.");
                 properties.insert("backend".into(), backend);
             }
         }
         "HTTPIngressPath" => optional(schema, "pathType"),
         "IngressBackend" => {
-            if let Some(properties) = schema["properties"].as_object_mut() {
+            if let Some(properties) = schema.place(&["properties"]).as_object_mut() {
                 properties.remove("service");
                 if let Some(resource) = properties.get_mut("resource") {
-                    resource["description"] =
-                        json!("An object of the same namespace, in place of a service.");
+                    resource.put(
+                        &["description"],
+                        "An object of the same namespace, in place of a service.",
+                    );
                 }
                 let name = json!({
                     "description": "Name of the service.",
@@ -198,8 +207,8 @@ fn autoscaler(name: &str, schema: &mut Value) {
         for field in ["behavior", "metrics", "scaleTargetRef"] {
             remove(schema, field);
         }
-        schema["properties"]["scaleRef"] = json!({"type": "object"});
-        schema["properties"]["cpuUtilization"] = json!({"type": "object"});
+        schema.put(&["properties", "scaleRef"], json!({"type": "object"}));
+        schema.put(&["properties", "cpuUtilization"], json!({"type": "object"}));
     }
 }
 
@@ -207,7 +216,7 @@ fn autoscaler(name: &str, schema: &mut Value) {
 fn metrics(name: &str, schema: &mut Value) {
     if matches!(name, "MetricSpec" | "MetricStatus") {
         for source in ["containerResource", "external", "object", "pods", "resource"] {
-            schema["properties"][source] = json!({"type": "object"});
+            schema.put(&["properties", source], json!({"type": "object"}));
         }
     }
 }
@@ -235,7 +244,7 @@ fn added(name: &str, schema: &mut Value) {
         }
         _ => return,
     };
-    schema["properties"][field] = shape;
+    schema.put(&["properties", field], shape);
 }
 
 /// Events with other field names than core events.
@@ -244,14 +253,14 @@ fn event(_: &str, schema: &mut Value) {
         remove(schema, field);
     }
     for field in ["deprecatedSource", "regarding"] {
-        schema["properties"][field] = json!({"type": "object"});
+        schema.put(&["properties", field], json!({"type": "object"}));
     }
     for field in
         ["deprecatedFirstTimestamp", "deprecatedLastTimestamp", "note", "reportingController"]
     {
-        schema["properties"][field] = json!({"type": "string"});
+        schema.put(&["properties", field], json!({"type": "string"}));
     }
-    schema["properties"]["deprecatedCount"] = json!({"type": "integer", "format": "int32"});
+    schema.put(&["properties", "deprecatedCount"], json!({"type": "integer", "format": "int32"}));
 }
 
 /// RuntimeClasses with a `spec`.
@@ -259,12 +268,12 @@ fn runtime_class(_: &str, schema: &mut Value) {
     for field in ["handler", "overhead", "scheduling"] {
         remove(schema, field);
     }
-    schema["properties"]["spec"] = json!({"type": "object"});
+    schema.put(&["properties", "spec"], json!({"type": "object"}));
 }
 
 fn remove(schema: &mut Value, field: &str) {
     optional(schema, field);
-    if let Some(properties) = schema["properties"].as_object_mut() {
+    if let Some(properties) = schema.place(&["properties"]).as_object_mut() {
         properties.remove(field);
     }
 }

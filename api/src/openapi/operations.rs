@@ -6,6 +6,7 @@ use serde_json::{Map, Value, json};
 use super::schemas::{DELETE_OPTIONS, PATCH, STATUS, name_of, name_of_kind};
 use super::{Dialect, root};
 use crate::catalogue::{Resource, Subresource};
+use crate::untyped::Place as _;
 
 /// Adds the paths of a resource and its subresources.
 pub(super) fn add(paths: &mut Map<String, Value>, resource: &Resource, dialect: Dialect) {
@@ -192,11 +193,15 @@ impl Writer<'_> {
         }
         match self.dialect {
             Dialect::V2 => {
-                operation["consumes"] =
-                    if action == "patch" { json!(patch_types) } else { json!(["*/*"]) };
-                operation["produces"] =
-                    if answer.is_empty() { json!(["*/*"]) } else { json!(content) };
-                operation["schemes"] = json!(["https"]);
+                operation.put(
+                    &["consumes"],
+                    if action == "patch" { json!(patch_types) } else { json!(["*/*"]) },
+                );
+                operation.put(
+                    &["produces"],
+                    if answer.is_empty() { json!(["*/*"]) } else { json!(content) },
+                );
+                operation.put(&["schemes"], json!(["https"]));
                 if let Some(body) = body {
                     let required = body != DELETE_OPTIONS;
                     parameters.push(json!({
@@ -208,33 +213,41 @@ impl Writer<'_> {
                 } else {
                     self.dialect.refer(answer)
                 };
-                operation["responses"] = json!({
-                    "200": {"description": "OK", "schema": schema},
-                    "401": {"description": "Unauthorized"},
-                });
+                operation.put(
+                    &["responses"],
+                    json!({
+                        "200": {"description": "OK", "schema": schema},
+                        "401": {"description": "Unauthorized"},
+                    }),
+                );
             }
             Dialect::V3 => {
                 if let Some(body) = body {
                     let types = if action == "patch" { &patch_types[..] } else { &["*/*"] };
-                    operation["requestBody"] =
-                        json!({"content": self.content(types, self.dialect.refer(body))});
+                    operation.put(
+                        &["requestBody"],
+                        json!({"content": self.content(types, self.dialect.refer(body))}),
+                    );
                     // As upstream, only required bodies have this field.
                     if body != DELETE_OPTIONS {
-                        operation["requestBody"]["required"] = json!(true);
+                        operation.put(&["requestBody", "required"], true);
                     }
                 }
                 let answer = match answer {
                     "" => self.content(&["*/*"], json!({"type": "string"})),
                     answer => self.content(&content, self.dialect.refer(answer)),
                 };
-                operation["responses"] = json!({
-                    "200": {"description": "OK", "content": answer},
-                    "401": {"description": "Unauthorized"},
-                });
+                operation.put(
+                    &["responses"],
+                    json!({
+                        "200": {"description": "OK", "content": answer},
+                        "401": {"description": "Unauthorized"},
+                    }),
+                );
             }
         }
         if !parameters.is_empty() {
-            operation["parameters"] = Value::Array(parameters);
+            operation.put(&["parameters"], Value::Array(parameters));
         }
         operation
     }
@@ -247,14 +260,14 @@ impl Writer<'_> {
         let mut parameter = json!({"name": name, "in": place, "description": description});
         let schema = json!({"type": r#type, "uniqueItems": true});
         match self.dialect {
-            Dialect::V3 => parameter["schema"] = schema,
+            Dialect::V3 => parameter.put(&["schema"], schema),
             Dialect::V2 => {
-                parameter["type"] = schema["type"].clone();
-                parameter["uniqueItems"] = json!(true);
+                parameter.put(&["type"], schema["type"].clone());
+                parameter.put(&["uniqueItems"], true);
             }
         }
         if place == "path" {
-            parameter["required"] = json!(true);
+            parameter.put(&["required"], true);
         }
         parameter
     }

@@ -17,6 +17,7 @@ use crate::field::FieldError;
 use crate::shape::{Element, Shape, Struct};
 use crate::table;
 use crate::table::Column;
+use crate::untyped::Place as _;
 
 pub(crate) const ENTRIES: &[Resource] = &[
     Resource {
@@ -101,8 +102,8 @@ impl Behaviour for Kept {
         let Some(shape) = self.shape() else { return json!({"type": "object"}) };
         let mut definitions = metadata();
         let mut schema = describe(shape, &mut definitions);
-        schema["title"] = json!(shape.full_name());
-        schema["$defs"] = json!(definitions);
+        schema.put(&["title"], json!(shape.full_name()));
+        schema.put(&["$defs"], json!(definitions));
         schema
     }
 }
@@ -121,7 +122,7 @@ fn describe(shape: &'static Struct, definitions: &mut BTreeMap<String, Value>) -
     let mut schema = json!({"type": "object", "properties": properties});
     let required: Vec<&str> = shape.fields.iter().filter(|f| f.required).map(|f| f.name).collect();
     if !required.is_empty() {
-        schema["required"] = json!(required);
+        schema.put(&["required"], json!(required));
     }
     schema
 }

@@ -14,6 +14,7 @@ use jiff::Timestamp;
 use kube::Client;
 use serde_json::{Value, json};
 use skiff_api::custom::{CLEANUP, Definition, TERMINATING, conditions};
+use skiff_api::untyped::Place as _;
 use skiff_store::{Key, StoreError, Txn, Write};
 
 use super::{GROUP, Kinds, PLURAL};
@@ -146,7 +147,7 @@ async fn try_clean_up(
     let finalizers: Vec<&str> =
         skiff_api::meta::finalizers(&stored).filter(|known| *known != CLEANUP).collect();
     let finalizers = json!(finalizers);
-    let mut status = stored["status"].take();
+    let mut status = stored.place(&["status"]).take();
     let now = timestamp(Timestamp::now());
     conditions::set(&mut status, TERMINATING, "False", reason, message, &now);
     let version = skiff_api::meta::resource_version(&stored);

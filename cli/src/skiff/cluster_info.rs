@@ -18,6 +18,7 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::runtime::watcher;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 use skiff_client::{Api, Change, Reflector};
 use skiff_files::Access;
 use skiff_ip::Cidrs;
@@ -83,7 +84,7 @@ where
         Err(kube::Error::Api(status)) if status.is_not_found() => {}
         patched => return patched.map(drop).context("cannot publish the cluster's settings"),
     }
-    desired["metadata"] = json!({"name": NAME});
+    desired.put(&["metadata"], json!({"name": NAME}));
     let object = skiff_codec::decode::<K>(&desired)?;
     api.create(&PostParams::default(), &object)
         .await

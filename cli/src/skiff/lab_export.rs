@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::ListParams;
 use serde_json::{Map, Value, json};
+use skiff_api::untyped::Place as _;
 use skiff_client::Api;
 use skiff_lab::{Lab, Role};
 
@@ -166,9 +167,9 @@ async fn list(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
         Err(kube::Error::Api(status)) if status.is_not_found() => return Ok(Vec::new()),
         list => list.with_context(|| format!("cannot read {path}"))?,
     };
-    let version = list["apiVersion"].take();
+    let version = list.place(&["apiVersion"]).take();
     let kind = list["kind"].as_str().unwrap_or_default().trim_end_matches("List").to_owned();
-    let Value::Array(mut items) = list["items"].take() else { return Ok(Vec::new()) };
+    let Value::Array(mut items) = list.place(&["items"]).take() else { return Ok(Vec::new()) };
     for item in items.iter_mut().filter_map(Value::as_object_mut) {
         item.entry("apiVersion").or_insert_with(|| version.clone());
         item.entry("kind").or_insert_with(|| kind.as_str().into());
@@ -191,7 +192,7 @@ fn is_chosen_node_label(key: &str) -> bool {
 /// The object as a manifest for another cluster; `None` if that makes it itself.
 fn portable(mut object: Value) -> Option<Value> {
     let kind = &*object["kind"].as_str()?.to_owned();
-    let meta = object["metadata"].take();
+    let meta = object.place(&["metadata"]).take();
     let text = |field: &str| meta[field].as_str().unwrap_or_default();
     let (name, namespace) = (text("name"), text("namespace"));
     let secret_type = object["type"].as_str().unwrap_or_default();
@@ -258,7 +259,7 @@ fn forget_choices(kind: &str, spec: &mut Map<String, Value>) {
     }
     if kind == "Job"
         && let Some(labels) =
-            spec.get_mut("template").map(|template| &mut template["metadata"]["labels"])
+            spec.get_mut("template").map(|template| template.place(&["metadata", "labels"]))
         && let Some(labels) = labels.as_object_mut()
     {
         labels.retain(|key, _| !is_own(key));
@@ -273,7 +274,7 @@ fn forget_choices(kind: &str, spec: &mut Map<String, Value>) {
         for containers in ["containers", "initContainers"] {
             let containers = spec.get_mut(containers).and_then(Value::as_array_mut);
             for container in containers.into_iter().flatten() {
-                if let Some(mounts) = container["volumeMounts"].as_array_mut() {
+                if let Some(mounts) = container.place(&["volumeMounts"]).as_array_mut() {
                     mounts.retain(|mount| !is_token(mount));
                 }
             }

@@ -6,6 +6,7 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use http::Method;
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::connect::{Session, warn};
 use super::describe::rules;
@@ -114,10 +115,10 @@ async fn attributes(
     let mut subresource = subresource.unwrap_or_default();
     match session.kinds().await?.find(resource) {
         Ok(kind) => {
-            attributes["group"] = kind.group.clone().into();
-            attributes["resource"] = kind.plural.clone().into();
+            attributes.put(&["group"], kind.group.clone());
+            attributes.put(&["resource"], kind.plural.clone());
             if !kind.namespaced {
-                attributes["namespace"] = "".into();
+                attributes.put(&["namespace"], "");
                 if !namespace.is_empty() {
                     warn(&format!("resource '{}' is not namespace scoped", kind.plural));
                 }
@@ -131,8 +132,8 @@ async fn attributes(
         }
         Err(_) => warn(&format!("the server doesn't have a resource type '{resource}'")),
     }
-    attributes["name"] = name.into();
-    attributes["subresource"] = subresource.into();
+    attributes.put(&["name"], name);
+    attributes.put(&["subresource"], subresource);
     Ok(json!({"resourceAttributes": attributes}))
 }
 

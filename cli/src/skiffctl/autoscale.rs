@@ -3,6 +3,7 @@
 use anyhow::bail;
 use clap::Args;
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::args::WriteArgs;
 use super::connect::Session;
@@ -85,7 +86,7 @@ fn plan(args: &AutoscaleArgs, reference: Value, name: &str) -> anyhow::Result<Va
     let mut spec =
         json!({"scaleTargetRef": reference, "maxReplicas": args.max, "metrics": metrics});
     if let Some(min) = args.min.filter(|min| *min >= 0) {
-        spec["minReplicas"] = min.into();
+        spec.put(&["minReplicas"], min);
     }
     Ok(json!({
         "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",

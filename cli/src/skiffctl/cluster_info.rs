@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde_json::Value;
+use skiff_api::untyped::Place as _;
 
 use super::connect::Session;
 use super::output::{hide_managed_fields, json_text};
@@ -100,7 +101,7 @@ async fn dump(
         std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
     };
     let tidy = |mut list: Value| {
-        list["items"].as_array_mut().into_iter().flatten().for_each(hide_managed_fields);
+        list.place(&["items"]).as_array_mut().into_iter().flatten().for_each(hide_managed_fields);
         json_text(list)
     };
     if all {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::args::GlobalArgs;
 use super::connect::{Session, kubeconfig_paths};
@@ -186,9 +187,9 @@ impl Files {
         }
         let (path, file) = self.place(list, name)?;
         if !file[list.0].is_array() {
-            file[list.0] = json!([]);
+            file.put(&[list.0], json!([]));
         }
-        let entries = file[list.0].as_array_mut().context("the kubeconfig is damaged")?;
+        let entries = file.place(&[list.0]).as_array_mut().context("the kubeconfig is damaged")?;
         let exists = entries.iter().any(|entry| entry["name"] == name);
         if !exists {
             entries.push(json!({"name": name, list.1: {}}));
@@ -197,11 +198,11 @@ impl Files {
             for (field, value) in fields {
                 match value {
                     Some(value) if value.is_null() || *value == "" || *value == false => {
-                        if let Some(content) = entry[list.1].as_object_mut() {
+                        if let Some(content) = entry.place(&[list.1]).as_object_mut() {
                             content.remove(*field);
                         }
                     }
-                    Some(value) => entry[list.1][*field] = value.clone(),
+                    Some(value) => entry.put(&[list.1, *field], value.clone()),
                     None => {}
                 }
             }
@@ -219,7 +220,7 @@ impl Files {
             );
         }
         let (path, file) = self.place(list, name)?;
-        if let Some(entries) = file[list.0].as_array_mut() {
+        if let Some(entries) = file.place(&[list.0]).as_array_mut() {
             entries.retain(|entry| entry["name"] != name);
         }
         save(path, file)?;
@@ -232,7 +233,7 @@ impl Files {
             |file: &Value| file["current-context"].as_str().is_some_and(|name| !name.is_empty());
         let place = self.0.iter().position(|(_, file)| has(file)).unwrap_or(0);
         let (path, file) = self.0.get_mut(place).context("there is no kubeconfig")?;
-        file["current-context"] = name.into();
+        file.put(&["current-context"], name);
         save(path, file)
     }
 }
@@ -362,9 +363,9 @@ fn rename(files: &mut Files, from: &str, to: &str) -> anyhow::Result<()> {
     }
     let is_current = files.current().as_deref() == Some(from);
     let (path, file) = files.place(CONTEXTS, from)?;
-    for entry in file["contexts"].as_array_mut().into_iter().flatten() {
+    for entry in file.place(&["contexts"]).as_array_mut().into_iter().flatten() {
         if entry["name"] == from {
-            entry["name"] = to.into();
+            entry.put(&["name"], to);
         }
     }
     save(path, file)?;
@@ -443,7 +444,7 @@ fn view(
     let current = session.global.context.clone().or(files.current());
     let mut merged = json!({"apiVersion": "v1", "kind": "Config", "preferences": {}, "current-context": current.clone().unwrap_or_default()});
     for list in [CONTEXTS, CLUSTERS, USERS] {
-        merged[list.0] = files.list(list).into_iter().cloned().collect::<Vec<_>>().into();
+        merged.put(&[list.0], files.list(list).into_iter().cloned().collect::<Vec<_>>());
     }
     if minify {
         let current = current.context("current-context must exist in order to minify")?;
@@ -455,7 +456,7 @@ fn view(
             (USERS, context["user"].clone()),
         ];
         for (list, name) in keep {
-            if let Some(entries) = merged[list.0].as_array_mut() {
+            if let Some(entries) = merged.place(&[list.0]).as_array_mut() {
                 entries.retain(|entry| entry["name"] == name);
             }
         }
@@ -468,9 +469,9 @@ fn view(
         "password",
     ];
     for list in [CLUSTERS, USERS] {
-        for entry in merged[list.0].as_array_mut().into_iter().flatten() {
+        for entry in merged.place(&[list.0]).as_array_mut().into_iter().flatten() {
             let (file, _) = files.place(list, entry["name"].as_str().unwrap_or_default())?;
-            let Some(content) = entry[list.1].as_object_mut() else { continue };
+            let Some(content) = entry.place(&[list.1]).as_object_mut() else { continue };
             if flatten {
                 embed(content, file)?;
             }

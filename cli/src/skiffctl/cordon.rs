@@ -2,6 +2,7 @@
 
 use anyhow::bail;
 use clap::Args;
+use skiff_api::untyped::Place as _;
 
 use super::args::{DryRun, WriteArgs};
 use super::connect::Session;
@@ -84,8 +85,8 @@ pub(super) async fn close(
     }
     let mut after = node.object.clone();
     if closed {
-        after["spec"]["unschedulable"] = true.into();
-    } else if let Some(spec) = after["spec"].as_object_mut() {
+        after.put(&["spec", "unschedulable"], true);
+    } else if let Some(spec) = after.place(&["spec"]).as_object_mut() {
         spec.remove("unschedulable");
     }
     let write = WriteArgs { dry_run, ..WriteArgs::default() };

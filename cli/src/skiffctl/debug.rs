@@ -8,6 +8,7 @@ use clap::Args;
 use http::Method;
 use serde_json::{Value, json};
 use skiff_api::patch::apply_merge;
+use skiff_api::untyped::Place as _;
 
 use super::connect::Session;
 use super::discover::Kind;
@@ -188,7 +189,7 @@ fn grant(profile: &str, container: &mut Value) {
         added.splice(..0, own.into_iter().flatten().cloned());
     }
     if !rights.is_null() {
-        apply_merge(&mut container["securityContext"], &rights);
+        apply_merge(container.place(&["securityContext"]), &rights);
     }
 }
 
@@ -213,7 +214,7 @@ fn configure(args: &DebugArgs, container: &mut Value) -> anyhow::Result<()> {
     ];
     for (field, value) in fields {
         if let Some(value) = value {
-            container[field] = value;
+            container.put(&[field], value);
         }
     }
     grant(&args.profile, container);
@@ -224,7 +225,7 @@ fn configure(args: &DebugArgs, container: &mut Value) -> anyhow::Result<()> {
     });
     let env = env.collect::<anyhow::Result<Vec<Value>>>()?;
     if !env.is_empty() {
-        container["env"] = env.into();
+        container.put(&["env"], env);
     }
     Ok(())
 }
@@ -235,13 +236,13 @@ fn plan_node(args: &DebugArgs, node: &str, suffix: &str) -> anyhow::Result<Value
         bail!("--copy-to and --target are for pods, and {node} is a node");
     }
     let mut container = plan_container(args, suffix)?;
-    container["name"] = args.container.as_deref().unwrap_or("debugger").into();
+    container.put(&["name"], args.container.as_deref().unwrap_or("debugger"));
     if let Some(fields) = container.as_object_mut() {
         fields.remove("securityContext");
     }
     let rights = rights(&args.profile, true);
     if !rights.is_null() {
-        container["securityContext"] = rights;
+        container.put(&["securityContext"], rights);
     }
     let shares = args.profile != "restricted" && args.profile != "baseline";
     let mut pod = json!({
@@ -254,8 +255,8 @@ fn plan_node(args: &DebugArgs, node: &str, suffix: &str) -> anyhow::Result<Value
         }
     });
     if shares && args.profile != "netadmin" {
-        let spec = &mut pod["spec"];
-        spec["volumes"] = json!([{"name": "host-root", "hostPath": {"path": "/"}}]);
+        let spec = pod.place(&["spec"]);
+        spec.put(&["volumes"], json!([{"name": "host-root", "hostPath": {"path": "/"}}]));
         spec["containers"][0]["volumeMounts"] =
             json!([{"name": "host-root", "mountPath": "/host"}]);
     }
@@ -276,8 +277,9 @@ fn plan_copy(
             fields.remove("nodeName");
         }
     }
-    spec["shareProcessNamespace"] = args.share_processes.into();
-    let containers = spec["containers"].as_array_mut().context("the pod has no containers")?;
+    spec.put(&["shareProcessNamespace"], args.share_processes);
+    let containers =
+        spec.place(&["containers"]).as_array_mut().context("the pod has no containers")?;
     for container in containers.iter_mut() {
         // A container's name wins over `*`.
         let (all, named): (Vec<_>, Vec<_>) =
@@ -287,7 +289,7 @@ fn plan_copy(
                 .split_once('=')
                 .with_context(|| format!("{change:?} is not CONTAINER=IMAGE"))?;
             if name == "*" || container["name"] == name {
-                container["image"] = image.into();
+                container.put(&["image"], image);
             }
         }
     }
@@ -298,10 +300,10 @@ fn plan_copy(
     let name = match existing {
         Some(container) => {
             if let Some(image) = &args.image {
-                container["image"] = image.clone().into();
+                container.put(&["image"], image.clone());
             }
             if !args.command.is_empty() {
-                container["args"] = json!([]);
+                container.put(&["args"], json!([]));
             }
             configure(args, container)?;
             // Probes would restart a container that is debugged.
@@ -329,7 +331,7 @@ fn plan_copy(
     let mut metadata = json!({"name": copy});
     // With the annotation of `apply`, the next `--prune` would delete the copy.
     if annotations.is_object() && args.profile == "legacy" {
-        metadata["annotations"] = annotations.clone();
+        metadata.put(&["annotations"], annotations.clone());
     }
     // Without labels, no controller and no service takes the copy for its own.
     Ok((json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}), name))

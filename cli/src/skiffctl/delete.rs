@@ -6,6 +6,7 @@ use anyhow::bail;
 use clap::Args;
 use http::Method;
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::args::DryRun;
 use super::connect::{Session, warn};
@@ -164,7 +165,7 @@ fn options(args: &DeleteArgs) -> Value {
     let grace = args.grace_period.filter(|seconds| *seconds >= 0);
     if let Some(seconds) = grace.or(args.now.then_some(1)).or(args.force.then_some(0)) {
         // Without --force a pod needs a moment to end.
-        options["gracePeriodSeconds"] = if args.force { seconds } else { seconds.max(1) }.into();
+        options.put(&["gracePeriodSeconds"], if args.force { seconds } else { seconds.max(1) });
     }
     options
 }

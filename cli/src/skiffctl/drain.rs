@@ -12,6 +12,7 @@ use http::Method;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skiff_api::pod::is_terminal_phase;
+use skiff_api::untyped::Place as _;
 
 use super::args::DryRun;
 use super::connect::{Session, warn};
@@ -201,7 +202,7 @@ async fn evict(session: &Session, args: &DrainArgs, pod: &Value) -> anyhow::Resu
     let mut options =
         json!({"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": text("uid")}});
     if args.grace_period >= 0 {
-        options["gracePeriodSeconds"] = args.grace_period.into();
+        options.put(&["gracePeriodSeconds"], args.grace_period);
     }
     let pods = session.kinds().await?.find("pods")?;
     let path = pods.object_path(namespace, name);

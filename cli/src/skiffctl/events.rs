@@ -6,6 +6,7 @@ use futures::{AsyncBufReadExt, TryStreamExt};
 use jiff::Timestamp;
 use serde_json::Value;
 use skiff_api::table::human_duration;
+use skiff_api::untyped::Place as _;
 
 use super::connect::Session;
 use super::discover::encode;
@@ -71,8 +72,8 @@ pub(super) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
     let format = args.output.as_deref().map(Format::parse).transpose()?;
     if let Some(format) = &format {
         for event in &mut events {
-            event["apiVersion"] = "v1".into();
-            event["kind"] = "Event".into();
+            event.put(&["apiVersion"], "v1");
+            event.put(&["kind"], "Event");
         }
         let events = events.into_iter().map(|event| (kind.clone(), event)).collect();
         format.print(events, false)?;

@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Map, Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::args::{FileArgs, WriteArgs};
 use super::connect::Session;
@@ -103,7 +104,7 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
             };
             let mut entry = json!({"port": port, "protocol": args.protocol, "targetPort": target});
             if several {
-                entry["name"] = format!("port-{}", place + 1).into();
+                entry.put(&["name"], format!("port-{}", place + 1));
             }
             entry
         })
@@ -114,24 +115,24 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
         "spec": {"selector": selector, "ports": ports}
     });
     if let Some(text) = &args.labels {
-        service["metadata"]["labels"] = labels(text)?.into();
+        service.put(&["metadata", "labels"], labels(text)?);
     } else if let Some(own) = object["metadata"]["labels"].as_object() {
-        service["metadata"]["labels"] = json!(own);
+        service.put(&["metadata", "labels"], json!(own));
     }
     if let Some(kind) = &args.service_type {
-        service["spec"]["type"] = kind.clone().into();
+        service.put(&["spec", "type"], kind.clone());
     }
     if let Some(address) = &args.cluster_ip {
-        service["spec"]["clusterIP"] = address.clone().into();
+        service.put(&["spec", "clusterIP"], address.clone());
     }
     if let Some(address) = &args.external_ip {
-        service["spec"]["externalIPs"] = json!([address]);
+        service.put(&["spec", "externalIPs"], json!([address]));
     }
     let optional =
         [("loadBalancerIP", &args.load_balancer_ip), ("sessionAffinity", &args.session_affinity)];
     for (field, value) in optional {
         if let Some(value) = value {
-            service["spec"][field] = value.clone().into();
+            service.put(&["spec", field], value.clone());
         }
     }
     Ok(service)

@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Map, Value};
+use skiff_api::untyped::Place as _;
 
 use super::args::WriteArgs;
 use super::connect::Session;
@@ -94,8 +95,8 @@ pub(super) async fn write(
         }
         if let Some(version) = version {
             // The patch has to carry the version even if it is the one that was read.
-            found.object["metadata"]["resourceVersion"] = Value::Null;
-            after["metadata"]["resourceVersion"] = version.into();
+            found.object.put(&["metadata", "resourceVersion"], Value::Null);
+            after.put(&["metadata", "resourceVersion"], version);
         }
         let sent = if args.local {
             Ok(after)
@@ -177,7 +178,7 @@ fn change(
 }
 
 fn set_map(object: &mut Value, field: &str, map: Map<String, Value>) {
-    if let Some(metadata) = object["metadata"].as_object_mut() {
+    if let Some(metadata) = object.place(&["metadata"]).as_object_mut() {
         if map.is_empty() {
             metadata.remove(field);
         } else {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use serde_json::Value;
+use skiff_api::untyped::Place as _;
 
 use super::args::FileArgs;
 use super::connect::{download, warn};
@@ -154,7 +155,7 @@ fn flatten(mut object: Value, objects: &mut Vec<Value>) -> anyhow::Result<()> {
         bail!("an object has no {}", if kind.is_empty() { "kind" } else { "apiVersion" });
     }
     if kind.ends_with("List") && object["items"].is_array() {
-        let Value::Array(items) = object["items"].take() else { return Ok(()) };
+        let Value::Array(items) = object.place(&["items"]).take() else { return Ok(()) };
         return items.into_iter().try_for_each(|item| flatten(item, objects));
     }
     objects.push(object);

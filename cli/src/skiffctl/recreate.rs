@@ -9,6 +9,7 @@ use anyhow::bail;
 use http::Method;
 use serde_json::{Value, json};
 use skiff_api::quantity::Quantity;
+use skiff_api::untyped::Place as _;
 use tokio::time::{Instant, timeout_at};
 
 use super::connect::{Session, warn};
@@ -135,7 +136,7 @@ async fn create_or_restore(
 async fn create(session: &Session, found: &Found, query: &str) -> anyhow::Result<Value> {
     let path = found.kind.path(Some(&found.namespace)) + query;
     let mut object = found.object.clone();
-    if let Some(metadata) = object["metadata"].as_object_mut() {
+    if let Some(metadata) = object.place(&["metadata"]).as_object_mut() {
         metadata.remove("resourceVersion");
         metadata.remove("uid");
     }

@@ -4,6 +4,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use http::Method;
 use serde_json::Value;
+use skiff_api::untyped::Place as _;
 
 use super::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use super::connect::Session;
@@ -66,7 +67,7 @@ pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
             bail!("an object of {} has no metadata.name", manifest.source);
         }
         if kind.namespaced {
-            object["metadata"]["namespace"] = namespace.clone().into();
+            object.put(&["metadata", "namespace"], namespace.clone());
         }
         if args.save_config {
             super::apply::annotate(&mut object)?;

@@ -6,6 +6,7 @@
 use anyhow::bail;
 use http::{Method, Request};
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::args::DryRun;
 
@@ -43,7 +44,7 @@ pub(super) fn enforce(dry_run: DryRun, request: &mut Request<Vec<u8>>) -> anyhow
     // Kubernetes ignores the query of a deletion that has a body.
     if request.method() == Method::DELETE && !request.body().is_empty() {
         let mut options: Value = serde_json::from_slice(request.body())?;
-        options["dryRun"] = json!(["All"]);
+        options.put(&["dryRun"], json!(["All"]));
         *request.body_mut() = serde_json::to_vec(&options)?;
     }
     Ok(())

@@ -7,6 +7,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Map, Value, json};
 use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
+use skiff_api::untyped::Place as _;
 
 use super::args::{DryRun, WriteArgs};
 use super::connect::Session;
@@ -105,7 +106,7 @@ pub(super) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
         change(&mut pod, text, &args.override_type)?;
     }
     if let Some(namespace) = session.global.given_namespace() {
-        pod["metadata"]["namespace"] = namespace.into();
+        pod.put(&["metadata", "namespace"], namespace);
     }
     let kind = session.kind_of(&pod, true).await?;
     let report = Report::new(&args.write)?;
@@ -227,7 +228,7 @@ fn plan_service(args: &RunArgs, pod: &Value) -> Value {
             "ports": [{"port": args.port, "targetPort": args.port, "protocol": "TCP"}]}
     });
     if args.labels.is_some() {
-        service["metadata"]["labels"] = labels.clone();
+        service.put(&["metadata", "labels"], labels.clone());
     }
     service
 }
@@ -260,31 +261,31 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
         })
         .collect::<anyhow::Result<Vec<_>>>()?;
     if !env.is_empty() {
-        container["env"] = env.into();
+        container.put(&["env"], env);
     }
     if let Some(port) = args.port {
-        container["ports"] = json!([{"containerPort": port}]);
+        container.put(&["ports"], json!([{"containerPort": port}]));
     }
     if !args.words.is_empty() {
-        container[if args.command { "command" } else { "args" }] = json!(args.words);
+        container.put(&[if args.command { "command" } else { "args" }], json!(args.words));
     }
     if let Some(policy) = &args.image_pull_policy {
-        container["imagePullPolicy"] = policy.clone().into();
+        container.put(&["imagePullPolicy"], policy.clone());
     }
     if args.privileged {
-        container["securityContext"] = json!({"privileged": true});
+        container.put(&["securityContext"], json!({"privileged": true}));
     }
     if args.stdin {
-        container["stdin"] = true.into();
+        container.put(&["stdin"], true);
         // The process ends with the session, unless somebody may come back.
-        container["stdinOnce"] = (args.restart != "Always" || args.rm).into();
+        container.put(&["stdinOnce"], args.restart != "Always" || args.rm);
     }
     if args.tty {
-        container["tty"] = true.into();
+        container.put(&["tty"], true);
     }
     let mut metadata = json!({"name": args.name, "labels": labels});
     if !args.annotations.is_empty() {
-        metadata["annotations"] = map(&mut args.annotations.iter().map(String::as_str))?.into();
+        metadata.put(&["annotations"], map(&mut args.annotations.iter().map(String::as_str))?);
     }
     Ok(json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": metadata,

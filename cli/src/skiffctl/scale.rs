@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::json;
+use skiff_api::untyped::Place as _;
 
 use super::args::{DryRun, WriteArgs};
 use super::connect::Session;
@@ -106,10 +107,13 @@ async fn scale(
             if now != expected {
                 bail!("Expected replicas to be {expected}, was {now}: {}", found.shown());
             }
-            patch["metadata"]["resourceVersion"] = scale["metadata"]["resourceVersion"].clone();
+            patch.put(
+                &["metadata", "resourceVersion"],
+                scale["metadata"]["resourceVersion"].clone(),
+            );
         }
         if let Some(version) = version {
-            patch["metadata"]["resourceVersion"] = version.into();
+            patch.put(&["metadata", "resourceVersion"], version);
         }
         if args.write.dry_run == DryRun::Client {
             return Ok(());

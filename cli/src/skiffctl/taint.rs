@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::args::WriteArgs;
 use super::connect::Session;
@@ -88,7 +89,7 @@ fn parse(words: &[String]) -> anyhow::Result<Changes> {
         } else {
             let mut taint = json!({"key": key, "effect": effect.with_context(wrong)?});
             if !value.is_empty() {
-                taint["value"] = value.into();
+                taint.put(&["value"], value);
             }
             changes.set.push(taint);
         }
@@ -141,7 +142,7 @@ fn plan(node: &Value, changes: &Changes, overwrite: bool) -> anyhow::Result<(Val
         () => "tainted",
     };
     let mut after = node.clone();
-    after["spec"]["taints"] = taints.into();
+    after.put(&["spec", "taints"], taints);
     Ok((after, done))
 }
 

@@ -5,6 +5,7 @@ use anyhow::{Context, bail};
 use jiff::Timestamp;
 use serde_json::Value;
 use skiff_api::conditions;
+use skiff_api::untyped::Place as _;
 
 use super::connect::Session;
 use super::discover::{Kind, encode};
@@ -102,8 +103,8 @@ pub(super) async fn list(
     let path = select.list_path(kind, namespace);
     let typed = |mut object: Value| {
         // Items of a typed list have no `apiVersion` and `kind`.
-        object["apiVersion"] = kind.api_version().into();
-        object["kind"] = kind.kind.clone().into();
+        object.put(&["apiVersion"], kind.api_version());
+        object.put(&["kind"], kind.kind.clone());
         let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default().to_owned();
         Found { kind: kind.clone(), namespace, object }
     };

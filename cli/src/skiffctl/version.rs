@@ -2,6 +2,7 @@
 
 use clap::Args;
 use serde_json::json;
+use skiff_api::untyped::Place as _;
 
 use super::connect::Session;
 use super::output::json_text;
@@ -36,7 +37,7 @@ pub(super) async fn run(session: &Session, args: VersionArgs) -> anyhow::Result<
             return Ok(());
         }
         (None, None) => return Ok(()),
-        (Some(server), _) => versions["serverVersion"] = server,
+        (Some(server), _) => versions.put(&["serverVersion"], server),
         (None, _) => {}
     }
     if args.output.as_deref() == Some("json") {

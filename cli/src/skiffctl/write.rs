@@ -5,6 +5,7 @@ use http::Method;
 use serde_json::{Value, json};
 use skiff_api::catalogue;
 use skiff_api::patch::three_way;
+use skiff_api::untyped::Place as _;
 
 use super::args::{DryRun, WriteArgs};
 use super::connect::Session;
@@ -112,7 +113,7 @@ pub(super) async fn delete(
     let mut options = json!({"kind": "DeleteOptions", "apiVersion": "v1",
         "propagationPolicy": "Background", "preconditions": {"uid": found.object["metadata"]["uid"]}});
     if let Some(seconds) = grace_seconds {
-        options["gracePeriodSeconds"] = seconds.into();
+        options.put(&["gracePeriodSeconds"], seconds);
     }
     match session.call(Method::DELETE, &found.path(), Some(&options)).await {
         Err(error) if !is_not_found(&error) => Err(error),

@@ -4,6 +4,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::field::FieldError;
+use crate::untyped::Place as _;
 
 /// Fields that v1 has in each version.
 const SHARED: [(&str, &str); 3] = [
@@ -46,7 +47,7 @@ pub(crate) fn to_v1(definition: &mut Value) {
         let reviewed = reviewed.filter(Value::is_array).unwrap_or_else(|| json!(["v1beta1"]));
         let mut webhook = json!({"conversionReviewVersions": reviewed});
         if let Some(config) = config {
-            webhook["clientConfig"] = config;
+            webhook.put(&["clientConfig"], config);
         }
         conversion.insert("webhook".into(), webhook);
     }

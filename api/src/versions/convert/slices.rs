@@ -1,6 +1,7 @@
 //! EndpointSlices of `discovery.k8s.io/v1beta1`, where the zone and the node of
 //! an endpoint stood in a map of labels.
 
+use crate::untyped::Place as _;
 use serde_json::{Map, Value, json};
 
 const ZONE: &str = "topology.kubernetes.io/zone";
@@ -27,10 +28,10 @@ pub(crate) fn from_v1(slice: &mut Value) {
     for endpoint in endpoints(slice) {
         let mut topology = endpoint.remove("deprecatedTopology").unwrap_or_else(|| json!({}));
         if let Some(zone) = endpoint.remove("zone") {
-            topology[ZONE] = zone;
+            topology.put(&[ZONE], zone);
         }
         if let Some(node) = endpoint.get("nodeName") {
-            topology[HOST] = node.clone();
+            topology.put(&[HOST], node.clone());
         }
         if topology.as_object().is_some_and(|topology| !topology.is_empty()) {
             endpoint.insert("topology".into(), topology);

@@ -13,6 +13,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use http::Method;
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use super::connect::{Session, warn};
@@ -186,7 +187,7 @@ pub(super) async fn apply(
 ) -> anyhow::Result<(&'static str, Value)> {
     let name = wanted["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     if kind.namespaced && wanted["metadata"]["namespace"].is_null() {
-        wanted["metadata"]["namespace"] = namespace.into();
+        wanted.put(&["metadata", "namespace"], namespace);
     }
     let path = kind.object_path(namespace, &name);
     if args.server_side {
@@ -219,7 +220,7 @@ pub(super) async fn apply(
             }
         }
         if is_local {
-            wanted["metadata"]["uid"] = live["metadata"]["uid"].clone();
+            wanted.put(&["metadata", "uid"], live["metadata"]["uid"].clone());
             return Ok(("configured", wanted));
         }
         // Patch. After a conflict read again; with `--force` replace what cannot be patched.
@@ -258,7 +259,8 @@ fn options(args: &ApplyArgs, manager: &str) -> String {
 /// Adds the manifest as an annotation, exactly as `kubectl` does, so that
 /// applying with the other program changes nothing.
 pub(super) fn annotate(wanted: &mut Value) -> anyhow::Result<()> {
-    let metadata = wanted["metadata"].as_object_mut().context("metadata is not a mapping")?;
+    let metadata =
+        wanted.place(&["metadata"]).as_object_mut().context("metadata is not a mapping")?;
     let annotations = metadata.entry("annotations").or_insert(Value::Null);
     if annotations.is_null() {
         *annotations = json!({});
@@ -267,7 +269,7 @@ pub(super) fn annotate(wanted: &mut Value) -> anyhow::Result<()> {
         annotations.as_object_mut().context("metadata.annotations is not a mapping")?;
     annotations.remove(LAST_APPLIED);
     let text = go_json(wanted)? + "\n";
-    wanted["metadata"]["annotations"][LAST_APPLIED] = text.into();
+    wanted.put(&["metadata", "annotations", LAST_APPLIED], text);
     Ok(())
 }
 

@@ -8,6 +8,7 @@
 use serde_json::{Value, json};
 use skiff_api::managed::LAST_APPLIED;
 use skiff_api::patch::apply_merge;
+use skiff_api::untyped::Place as _;
 
 use super::super::args::DryRun;
 use super::super::connect::Session;
@@ -98,19 +99,21 @@ fn plan_transfer(live: &Value, manager: &str) -> Option<Value> {
     let newest = ours.last()?.clone();
     let at = kept.iter().position(is_appliers);
     let mut entry = at.map_or(newest, |at| kept.remove(at));
-    entry["manager"] = json!(manager);
-    entry["operation"] = json!("Apply");
+    entry.put(&["manager"], json!(manager));
+    entry.put(&["operation"], "Apply");
     for other in &ours {
         // Sets of fields are nested objects, so merging them gives their union.
-        apply_merge(&mut entry["fieldsV1"], &other["fieldsV1"]);
+        apply_merge(entry.place(&["fieldsV1"]), &other["fieldsV1"]);
     }
     // With an owner of its own the annotation outlives the apply. `--prune` needs it, and
     // the server keeps it current for the default manager.
     if manager == MANAGER && live["metadata"]["annotations"][LAST_APPLIED].is_string() {
         let mut keeper = entry.clone();
-        keeper["manager"] = json!(ANNOTATION_MANAGER);
-        keeper["fieldsV1"] =
-            json!({"f:metadata": {"f:annotations": {format!("f:{LAST_APPLIED}"): {}}}});
+        keeper.put(&["manager"], json!(ANNOTATION_MANAGER));
+        keeper.put(
+            &["fieldsV1"],
+            json!({"f:metadata": {"f:annotations": {format!("f:{LAST_APPLIED}"): {}}}}),
+        );
         kept.retain(|known| known["manager"] != ANNOTATION_MANAGER);
         kept.push(keeper);
     }

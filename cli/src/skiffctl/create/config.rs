@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::super::connect::Session;
 use super::super::kustomize::append_hash;
@@ -101,7 +102,7 @@ pub(in super::super) fn config_map(values: Vec<(String, Vec<u8>)>) -> Value {
     let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap"});
     for (field, values) in [("data", data), ("binaryData", binary)] {
         if !values.is_empty() {
-            map[field] = values.into();
+            map.put(&[field], values);
         }
     }
     map
@@ -113,7 +114,7 @@ pub(in super::super) fn secret(kind: &str, values: Vec<(String, Vec<u8>)>) -> Va
         values.into_iter().map(|(key, value)| (key, to_base64(&value).into())).collect();
     let mut secret = json!({"apiVersion": "v1", "kind": "Secret", "type": kind});
     if !data.is_empty() {
-        secret["data"] = data.into();
+        secret.put(&["data"], data);
     }
     secret
 }
@@ -128,7 +129,7 @@ pub(super) struct ConfigMap {
 }
 
 fn named(mut object: Value, name: &str, hashed: bool) -> anyhow::Result<Value> {
-    object["metadata"] = json!({"name": name});
+    object.put(&["metadata"], json!({"name": name}));
     if hashed {
         append_hash(&mut object, true)?;
     }
@@ -235,7 +236,7 @@ impl Generator for DockerRegistry {
                 let auth = to_base64(format!("{user}:{password}").as_bytes());
                 let mut entry = json!({"username": user, "password": password, "auth": auth});
                 if let Some(email) = &self.docker_email {
-                    entry["email"] = email.clone().into();
+                    entry.put(&["email"], email.clone());
                 }
                 serde_json::to_vec(&json!({"auths": {&self.docker_server: entry}}))?
             }

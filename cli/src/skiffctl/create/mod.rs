@@ -12,6 +12,7 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use http::Method;
 use serde_json::{Map, Value};
+use skiff_api::untyped::Place as _;
 
 use super::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use super::connect::Session;
@@ -146,7 +147,7 @@ async fn make<T: Args + Generator>(session: &Session, named: &Named<T>) -> anyho
     let mut object = named.flags.object(session, &named.name).await?;
     let kind = session.kind_of(&object, true).await?;
     if let Some(namespace) = session.global.given_namespace().filter(|_| kind.namespaced) {
-        object["metadata"]["namespace"] = namespace.into();
+        object.put(&["metadata", "namespace"], namespace);
     }
     if named.save_config {
         super::apply::annotate(&mut object)?;

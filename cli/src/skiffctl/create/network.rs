@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::super::connect::Session;
 use super::{Generator, Named, make, pairs};
@@ -70,7 +71,7 @@ fn service(name: &str, kind: &str, tcp: &[String]) -> anyhow::Result<Value> {
         "spec": {"type": kind, "selector": labels}
     });
     if !ports.is_empty() {
-        service["spec"]["ports"] = ports.into();
+        service.put(&["spec", "ports"], ports);
     }
     Ok(service)
 }
@@ -92,7 +93,7 @@ impl Generator for ClusterIp {
         }
         let mut service = service(name, "ClusterIP", &self.tcp)?;
         if let Some(address) = &self.cluster_ip {
-            service["spec"]["clusterIP"] = address.clone().into();
+            service.put(&["spec", "clusterIP"], address.clone());
         }
         Ok(service)
     }
@@ -111,8 +112,10 @@ struct NodePort {
 impl Generator for NodePort {
     async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let mut service = service(name, "NodePort", &self.tcp)?;
-        if let Some(port) = self.node_port {
-            service["spec"]["ports"][0]["nodePort"] = port.into();
+        if let Some(port) = self.node_port
+            && let Some(first) = service.pointer_mut("/spec/ports/0")
+        {
+            first.put(&["nodePort"], port);
         }
         Ok(service)
     }
@@ -144,7 +147,7 @@ struct ExternalName {
 impl Generator for ExternalName {
     async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let mut service = service(name, "ExternalName", &self.tcp)?;
-        service["spec"]["externalName"] = self.external_name.clone().into();
+        service.put(&["spec", "externalName"], self.external_name.clone());
         Ok(service)
     }
 }
@@ -192,13 +195,16 @@ impl Generator for Ingress {
             let path =
                 json!({"path": format!("/{path}"), "pathType": kind, "backend": backend(target)?});
             let same = |rule: &&mut Value| rule["host"].as_str().unwrap_or_default() == host;
-            match rules.iter_mut().find(same).and_then(|rule| rule["http"]["paths"].as_array_mut())
+            match rules
+                .iter_mut()
+                .find(same)
+                .and_then(|rule| rule.place(&["http", "paths"]).as_array_mut())
             {
                 Some(paths) => paths.push(path),
                 None => {
                     let mut rule = json!({"http": {"paths": [path]}});
                     if !host.is_empty() {
-                        rule["host"] = host.into();
+                        rule.put(&["host"], host);
                     }
                     rules.push(rule);
                 }
@@ -206,10 +212,10 @@ impl Generator for Ingress {
             if let Some(tls) = tls {
                 let mut entry = json!({});
                 if !host.is_empty() {
-                    entry["hosts"] = json!([host]);
+                    entry.put(&["hosts"], json!([host]));
                 }
                 match tls.split_once('=') {
-                    Some(("tls", secret)) => entry["secretName"] = secret.into(),
+                    Some(("tls", secret)) => entry.put(&["secretName"], secret),
                     None if tls == "tls" => {}
                     _ => bail!(wrong()),
                 }
@@ -220,18 +226,18 @@ impl Generator for Ingress {
         }
         let mut ingress = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": name}, "spec": {}});
         if !self.annotation.is_empty() {
-            ingress["metadata"]["annotations"] = pairs(&self.annotation)?.into();
+            ingress.put(&["metadata", "annotations"], pairs(&self.annotation)?);
         }
-        let spec = &mut ingress["spec"];
+        let spec = ingress.place(&["spec"]);
         if let Some(class) = &self.class {
-            spec["ingressClassName"] = class.clone().into();
+            spec.put(&["ingressClassName"], class.clone());
         }
         if let Some(target) = &self.default_backend {
-            spec["defaultBackend"] = backend(target)?;
+            spec.put(&["defaultBackend"], backend(target)?);
         }
         for (field, list) in [("rules", rules), ("tls", certificates)] {
             if !list.is_empty() {
-                spec[field] = list.into();
+                spec.put(&[field], list);
             }
         }
         Ok(ingress)

@@ -4,6 +4,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use http::Method;
 use serde_json::{Map, Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::super::connect::Session;
 use super::super::duration;
@@ -60,18 +61,18 @@ impl TokenArgs {
             if seconds == 0 {
                 bail!("--duration must be greater than 0");
             }
-            spec["expirationSeconds"] = seconds.into();
+            spec.put(&["expirationSeconds"], seconds);
         }
         if !self.audience.is_empty() {
-            spec["audiences"] = json!(self.audience);
+            spec.put(&["audiences"], json!(self.audience));
         }
         if let Some(kind) = &self.bound_object_kind {
             let mut reference =
                 json!({"kind": kind, "apiVersion": "v1", "name": self.bound_object_name});
             if let Some(uid) = &self.bound_object_uid {
-                reference["uid"] = uid.clone().into();
+                reference.put(&["uid"], uid.clone());
             }
-            spec["boundObjectRef"] = reference;
+            spec.put(&["boundObjectRef"], reference);
         }
         let accounts = session.kinds().await?.find("serviceaccounts")?;
         let path = format!("{}/token", accounts.object_path(&session.namespace, &self.account));
@@ -100,7 +101,7 @@ impl Generator for Quota {
     async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let mut quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": name}, "spec": {"hard": pairs(&self.hard)?}});
         if !self.scopes.is_empty() {
-            quota["spec"]["scopes"] = json!(self.scopes);
+            quota.put(&["spec", "scopes"], json!(self.scopes));
         }
         Ok(quota)
     }
@@ -161,10 +162,10 @@ impl Generator for PriorityClass {
             "value": self.value, "preemptionPolicy": self.preemption_policy
         });
         if self.global_default {
-            class["globalDefault"] = true.into();
+            class.put(&["globalDefault"], true);
         }
         if !self.description.is_empty() {
-            class["description"] = self.description.clone().into();
+            class.put(&["description"], self.description.clone());
         }
         Ok(class)
     }

@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Map, Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::super::connect::Session;
 use super::{Generator, pairs};
@@ -51,7 +52,7 @@ async fn rules(
     let rule = |(group, resources): (String, Vec<String>)| {
         let mut rule = json!({"apiGroups": [group], "resources": resources, "verbs": verbs});
         if !names.is_empty() {
-            rule["resourceNames"] = json!(names);
+            rule.put(&["resourceNames"], json!(names));
         }
         rule
     };
@@ -95,8 +96,11 @@ impl Generator for ClusterRole {
         }
         if !self.aggregation_rule.is_empty() {
             let labels: Map<String, Value> = pairs(&self.aggregation_rule)?;
-            role["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": labels}]});
-            role["rules"] = json!([]);
+            role.put(
+                &["aggregationRule"],
+                json!({"clusterRoleSelectors": [{"matchLabels": labels}]}),
+            );
+            role.put(&["rules"], json!([]));
             return Ok(role);
         }
         if self.verb.is_empty() || (self.resource.is_empty() && self.url.is_empty()) {
@@ -111,7 +115,7 @@ impl Generator for ClusterRole {
         if !self.url.is_empty() {
             all.push(json!({"nonResourceURLs": self.url, "verbs": self.verb}));
         }
-        role["rules"] = all.into();
+        role.put(&["rules"], all);
         Ok(role)
     }
 }

@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::super::connect::Session;
 use super::Generator;
@@ -37,7 +38,7 @@ impl Generator for Deployment {
             containers.push(container(&name, image, &self.command));
         }
         if let Some(port) = self.port {
-            containers[0]["ports"] = json!([{"containerPort": port}]);
+            containers[0].put(&["ports"], json!([{"containerPort": port}]));
         }
         let labels = json!({"app": name});
         Ok(json!({
@@ -62,7 +63,7 @@ fn container_name(image: &str) -> String {
 fn container(name: &str, image: &str, command: &[String]) -> Value {
     let mut container = json!({"name": name, "image": image});
     if !command.is_empty() {
-        container["command"] = json!(command);
+        container.put(&["command"], json!(command));
     }
     container
 }
@@ -105,15 +106,18 @@ async fn job_of_cron_job(session: &Session, from: &str, name: &str) -> anyhow::R
     let mut metadata =
         json!({"name": name, "annotations": {"cronjob.kubernetes.io/instantiate": "manual"}});
     for (key, value) in template["metadata"]["annotations"].as_object().into_iter().flatten() {
-        metadata["annotations"][key] = value.clone();
+        metadata.put(&["annotations", key], value.clone());
     }
     if template["metadata"]["labels"].is_object() {
-        metadata["labels"] = template["metadata"]["labels"].clone();
+        metadata.put(&["labels"], template["metadata"]["labels"].clone());
     }
-    metadata["ownerReferences"] = json!([{
-        "apiVersion": kind.api_version(), "kind": kind.kind, "name": source,
-        "uid": cron_job["metadata"]["uid"], "controller": true
-    }]);
+    metadata.put(
+        &["ownerReferences"],
+        json!([{
+            "apiVersion": kind.api_version(), "kind": kind.kind, "name": source,
+            "uid": cron_job["metadata"]["uid"], "controller": true
+        }]),
+    );
     Ok(
         json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": template["spec"]}),
     )

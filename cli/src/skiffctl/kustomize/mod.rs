@@ -18,7 +18,7 @@ use clap::Args;
 use ring::digest;
 use serde_json::{Map, Value, json};
 use skiff_api::patch::apply_merge;
-use skiff_api::untyped::items;
+use skiff_api::untyped::{Place as _, items};
 
 use super::connect::Session;
 use super::create::{Sources, config_map, secret};
@@ -211,7 +211,7 @@ fn apply_fields(
             if ["Deployment", "StatefulSet", "ReplicaSet", "ReplicationController"]
                 .contains(&text(&object["kind"]).as_str())
             {
-                object["spec"]["replicas"] = wanted["count"].clone();
+                object.put(&["spec", "replicas"], wanted["count"].clone());
                 found = true;
             }
         }
@@ -247,25 +247,25 @@ fn generate(
         "Secret" => secret(generator["type"].as_str().unwrap_or("Opaque"), values),
         _ => config_map(values),
     };
-    object["metadata"]["name"] = name.clone().into();
+    object.put(&["metadata", "name"], name.clone());
     if let Some(namespace) = generator["namespace"].as_str() {
-        object["metadata"]["namespace"] = namespace.into();
+        object.put(&["metadata", "namespace"], namespace);
     }
     let options = &generator["options"];
     for field in ["labels", "annotations"] {
         for source in [&common[field], &options[field]] {
             for (key, value) in source.as_object().into_iter().flatten() {
-                object["metadata"][field][key] = value.clone();
+                object.put(&["metadata", field, key], value.clone());
             }
         }
     }
     if options["immutable"] == true || common["immutable"] == true {
-        object["immutable"] = true.into();
+        object.put(&["immutable"], true);
     }
     let hashes =
         !(options["disableNameSuffixHash"] == true || common["disableNameSuffixHash"] == true);
     if hashes {
-        object["metadata"]["annotations"][HASHED] = "true".into();
+        object.put(&["metadata", "annotations", HASHED], "true");
     }
     let existing = references::find(objects, &object);
     match (generator["behavior"].as_str().unwrap_or("create"), existing) {
@@ -276,11 +276,11 @@ fn generate(
         (_, None) => bail!("generator {name}: there is no {kind} to merge with or replace"),
         (behavior @ ("merge" | "replace"), Some(place)) => {
             let old = &mut objects[place];
-            let mut metadata = old["metadata"].take();
+            let mut metadata = old.place(&["metadata"]).take();
             for field in ["labels", "annotations"] {
                 let added = object["metadata"][field].as_object().into_iter().flatten();
                 for (key, value) in added.filter(|(key, _)| *key != HASHED) {
-                    metadata[field][key] = value.clone();
+                    metadata.put(&[field, key], value.clone());
                 }
             }
             if let (false, Some(Value::Object(marks))) = (hashes, metadata.get_mut("annotations")) {
@@ -291,7 +291,7 @@ fn generate(
             } else {
                 *old = object;
             }
-            old["metadata"] = metadata;
+            old.put(&["metadata"], metadata);
         }
         (other, _) => bail!("generator {name}: behavior {other:?} is not create, merge or replace"),
     }
@@ -317,8 +317,10 @@ fn rename(object: &mut Value, kustomization: &Value) {
     let (prefix, suffix) = (text(&kustomization["namePrefix"]), text(&kustomization["nameSuffix"]));
     if !prefix.is_empty() || !suffix.is_empty() {
         references::remember_name(object);
-        object["metadata"]["name"] =
-            format!("{prefix}{}{suffix}", text(&object["metadata"]["name"])).into();
+        object.put(
+            &["metadata", "name"],
+            format!("{prefix}{}{suffix}", text(&object["metadata"]["name"])),
+        );
     }
 }
 
@@ -326,7 +328,7 @@ fn rename(object: &mut Value, kustomization: &Value) {
 fn label(object: &mut Value, kustomization: &Value) -> anyhow::Result<()> {
     let set = |target: &mut Value, pairs: &Value| {
         for (key, value) in pairs.as_object().into_iter().flatten() {
-            target[key] = value.clone();
+            target.put(&[key], value.clone());
         }
     };
     let mut all = vec![(kustomization["commonLabels"].clone(), true, true)];
@@ -338,26 +340,26 @@ fn label(object: &mut Value, kustomization: &Value) -> anyhow::Result<()> {
         if !pairs.is_object() {
             continue;
         }
-        set(&mut object["metadata"]["labels"], &pairs);
+        set(object.place(&["metadata", "labels"]), &pairs);
         places::for_each_template(object, &mut |template| {
             if templates {
-                set(&mut template["metadata"]["labels"], &pairs);
+                set(template.place(&["metadata", "labels"]), &pairs);
             }
         });
         if selects {
             places::for_each_selector(object, &mut |selector| set(selector, &pairs));
             if object["kind"] == "StatefulSet" {
                 places::visit(object, "spec/volumeClaimTemplates", &mut |template| {
-                    set(&mut template["metadata"]["labels"], &pairs);
+                    set(template.place(&["metadata", "labels"]), &pairs);
                 });
             }
         }
     }
     let annotations = &kustomization["commonAnnotations"];
     if annotations.is_object() {
-        set(&mut object["metadata"]["annotations"], annotations);
+        set(object.place(&["metadata", "annotations"]), annotations);
         places::for_each_template(object, &mut |template| {
-            set(&mut template["metadata"]["annotations"], annotations);
+            set(template.place(&["metadata", "annotations"]), annotations);
         });
     }
     Ok(())
@@ -378,14 +380,16 @@ fn set_image(container: &mut Value, images: &[Value]) {
     let Some(change) = images.iter().find(|change| text(&change["name"]) == name) else { return };
     let name = change["newName"].as_str().unwrap_or(name);
     let value = |field: &str| change[field].as_str();
-    container["image"] = match (value("digest"), value("newTag"), digest, tag) {
-        (Some(digest), ..) => format!("{name}@{digest}"),
-        (_, Some(tag), ..) => format!("{name}:{tag}"),
-        (_, _, Some(digest), _) => format!("{name}@{digest}"),
-        (_, _, _, Some(tag)) => format!("{name}:{tag}"),
-        _ => name.to_owned(),
-    }
-    .into();
+    container.put(
+        &["image"],
+        match (value("digest"), value("newTag"), digest, tag) {
+            (Some(digest), ..) => format!("{name}@{digest}"),
+            (_, Some(tag), ..) => format!("{name}:{tag}"),
+            (_, _, Some(digest), _) => format!("{name}@{digest}"),
+            (_, _, _, Some(tag)) => format!("{name}:{tag}"),
+            _ => name.to_owned(),
+        },
+    );
 }
 
 /// Ends the name of a ConfigMap or Secret with a hash of its content, as Kustomize
@@ -421,7 +425,7 @@ pub(super) fn append_hash(object: &mut Value, with_name: bool) -> anyhow::Result
     };
     let hash: String = hex.chars().take(10).map(letter).collect();
     let name = self::text(&object["metadata"]["name"]);
-    object["metadata"]["name"] = format!("{name}-{hash}").into();
+    object.put(&["metadata", "name"], format!("{name}-{hash}"));
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::super::discover::Kind;
 use super::fields::WAY_OUT;
@@ -22,7 +23,7 @@ fn items<'a>(value: &'a mut Value, path: &str) -> impl Iterator<Item = &'a mut V
 
 /// Keeps the present name, before it changes.
 pub(super) fn remember_name(object: &mut Value) {
-    object["metadata"]["annotations"][ORIGINAL] = all_names(object).join("/").into();
+    object.put(&["metadata", "annotations", ORIGINAL], all_names(object).join("/"));
 }
 
 /// The name from the file, those that bases gave, and the present one.
@@ -108,7 +109,7 @@ pub(super) fn finish_names(objects: &mut [Value]) -> anyhow::Result<()> {
 }
 
 fn remove_marks(object: &mut Value) {
-    if let Some(metadata) = object["metadata"].as_object_mut()
+    if let Some(metadata) = object.place(&["metadata"]).as_object_mut()
         && let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut)
     {
         annotations.retain(|key, _| ![HASHED, ORIGINAL, ORIGINAL_NAMESPACE].contains(&&**key));
@@ -157,7 +158,7 @@ fn follow_moved_accounts(objects: &mut [Value]) -> anyhow::Result<()> {
         homes.dedup();
         match homes[..] {
             [] => {}
-            [home] => subject["namespace"] = home.into(),
+            [home] => subject.put(&["namespace"], home),
             _ if homes.iter().any(|home| subject["namespace"] == *home) => {}
             _ => anyhow::bail!("the subject {name} fits several ServiceAccounts; {WAY_OUT}"),
         }
@@ -187,16 +188,17 @@ pub(super) fn set_namespace(objects: &mut [Value], namespace: &str) {
     let accounts = accounts_among(objects);
     for object in objects {
         if object["kind"] == "Namespace" {
-            object["metadata"]["name"] = namespace.into();
+            object.put(&["metadata", "name"], namespace);
         } else if is_namespaced(object) {
-            object["metadata"]["annotations"][ORIGINAL_NAMESPACE] = namespaces(object)[1].into();
-            object["metadata"]["namespace"] = namespace.into();
+            let original = namespaces(object)[1].to_owned();
+            object.put(&["metadata", "annotations", ORIGINAL_NAMESPACE], original);
+            object.put(&["metadata", "namespace"], namespace);
         }
         for subject in items(object, "/subjects").filter(|one| one["kind"] == "ServiceAccount") {
             let account =
                 json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": subject});
             if subject["name"] == "default" || find(&accounts, &account).is_some() {
-                subject["namespace"] = namespace.into();
+                subject.put(&["namespace"], namespace);
             }
         }
     }

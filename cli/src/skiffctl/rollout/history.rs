@@ -5,6 +5,7 @@
 
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::super::apply::LAST_APPLIED;
 use super::super::args::{DryRun, WriteArgs};
@@ -144,7 +145,7 @@ async fn undo_one(
         session.patch(&path, STRATEGIC, &wanted["data"]).await?
     } else {
         let mut template = template(wanted);
-        if let Some(labels) = template["metadata"]["labels"].as_object_mut() {
+        if let Some(labels) = template.place(&["metadata", "labels"]).as_object_mut() {
             labels.remove(TEMPLATE_HASH);
         }
         if template == object["spec"]["template"] {

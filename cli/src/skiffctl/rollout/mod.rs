@@ -7,6 +7,7 @@ mod status;
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::args::WriteArgs;
 use super::connect::Session;
@@ -173,11 +174,11 @@ fn restart(found: &Found) -> anyhow::Result<Value> {
     }
     let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
     let mut after = found.object.clone();
-    let metadata = &mut after["spec"]["template"]["metadata"];
+    let metadata = after.place(&["spec", "template", "metadata"]);
     if !metadata["annotations"].is_object() {
-        metadata["annotations"] = json!({});
+        metadata.put(&["annotations"], json!({}));
     }
-    metadata["annotations"]["kubectl.kubernetes.io/restartedAt"] = now.into();
+    metadata.put(&["annotations", "kubectl.kubernetes.io/restartedAt"], now);
     Ok(after)
 }
 
@@ -191,8 +192,8 @@ fn pause(found: &Found, wanted: bool) -> anyhow::Result<Value> {
     }
     let mut after = found.object.clone();
     if wanted {
-        after["spec"]["paused"] = true.into();
-    } else if let Some(spec) = after["spec"].as_object_mut() {
+        after.put(&["spec", "paused"], true);
+    } else if let Some(spec) = after.place(&["spec"]).as_object_mut() {
         spec.remove("paused");
     }
     Ok(after)

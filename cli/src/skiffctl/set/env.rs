@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::super::connect::Session;
 use super::super::target;
@@ -159,7 +160,7 @@ fn edit(
                 fields.remove("env");
             }
         } else {
-            container["env"] = variables.into();
+            container.put(&["env"], variables);
         }
     }
     if !found {

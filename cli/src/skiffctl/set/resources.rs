@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::Value;
+use skiff_api::untyped::Place as _;
 
 use super::super::connect::Session;
 use super::{Common, change, containers, pod_spec};
@@ -62,7 +63,7 @@ fn edit(container: &mut Value, list: &str, amounts: &[(String, String)]) {
                 list.remove(resource);
             }
         } else {
-            container["resources"][list][resource] = amount.clone().into();
+            container.put(&["resources", list, resource], amount.clone());
         }
     }
 }

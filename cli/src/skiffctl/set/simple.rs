@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Map, Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::super::connect::Session;
 use super::super::create::subjects;
@@ -28,7 +29,7 @@ pub(super) fn set_images(object: &mut Value, images: &[(String, String)]) -> any
     for (container, image) in images {
         let mut found = false;
         for existing in containers(spec, container) {
-            existing["image"] = image.clone().into();
+            existing.put(&["image"], image.clone());
             found = true;
         }
         if !found {
@@ -58,7 +59,7 @@ pub(super) fn set_selector(object: &mut Value, labels: &Map<String, Value>) -> a
     if object["kind"] != "Service" {
         bail!("setting a selector is only supported for Services");
     }
-    object["spec"]["selector"] = labels.clone().into();
+    object.put(&["spec", "selector"], labels.clone());
     Ok(())
 }
 
@@ -102,7 +103,7 @@ fn add_subjects(object: &mut Value, added: &[Value]) -> anyhow::Result<()> {
             subjects.push(subject.clone());
         }
     }
-    object["subjects"] = json!(subjects);
+    object.put(&["subjects"], json!(subjects));
     Ok(())
 }
 
