@@ -126,8 +126,8 @@ impl Shared {
         }
     }
 
-    // A panic while a guard is held ends the store anyway (the driver is the
-    // only writer). Readers may still use the last published state.
+    // A panic of a writer ends the process: no guard confines the driver, and `compact`
+    // is fatal on any task. Readers change nothing, and any subset of the pins is valid.
 
     pub(crate) fn view(&self) -> RwLockReadGuard<'_, View> {
         self.view.read().unwrap_or_else(PoisonError::into_inner)
@@ -168,7 +168,7 @@ impl Shared {
     pub(crate) fn compact(&self, revision: Revision) -> Result<(), StoreError> {
         let mut view = self.view_mut();
         view.history.check(revision)?;
-        view.history.drop_through(revision);
+        skiff_panics::fatal(|| view.history.drop_through(revision));
         Ok(())
     }
 

@@ -152,7 +152,8 @@ impl Streams {
             first.await.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))??;
         let greeting = Greeting::decode(&first).map_err(|e| PeerError::Message(e.to_string()))?;
         let from = greeting.from;
-        let (requests, replaced) = self.greeted(greeting)?;
+        // This changes the driver's address book on the caller's task.
+        let (requests, replaced) = skiff_panics::fatal(|| self.greeted(greeting))?;
         let serve = async {
             loop {
                 let frame = read_frame(&mut stream).await?;
