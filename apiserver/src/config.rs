@@ -59,6 +59,23 @@ pub struct Config {
     pub otlp_endpoint: Option<http::Uri>,
 }
 
+/// Limits on what users can make a master hold.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct Limits {
+    /// Quota for the store's live keys and values. Default none: 2 GiB, or more for a store
+    /// that is large already.
+    pub store_bytes: Option<u64>,
+    /// Open watches of one user; more get a 429. Default 10,000.
+    pub watches_per_user: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { store_bytes: None, watches_per_user: 10_000 }
+    }
+}
+
 /// An invalid configuration.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ConfigError {

@@ -37,7 +37,7 @@ pub(crate) struct ClassLimits {
 /// A limited amount that requests take from, with a smaller limit for each user.
 pub(crate) struct Pool {
     limit: usize,
-    share: usize,
+    pub(crate) share: usize,
     taken: Mutex<Taken>,
 }
 
@@ -70,9 +70,13 @@ impl InFlightLimits {
         if user.in_group(MASTERS) {
             return None;
         }
-        let system = node::node_name(user).is_some() || user.name.starts_with(CONTROL_PLANE);
-        Some(if system { &self.system } else { &self.others })
+        Some(if is_system(user) { &self.system } else { &self.others })
     }
+}
+
+/// Whether a user is a node or a part of the control plane.
+pub(crate) fn is_system(user: &UserInfo) -> bool {
+    node::node_name(user).is_some() || user.name.starts_with(CONTROL_PLANE) || user.is_loopback()
 }
 
 impl Pool {

@@ -31,9 +31,11 @@ mod aggregation;
 mod allocate;
 pub mod backup;
 mod bootstrap;
+pub mod key_rotation;
 pub mod members;
 pub mod object_keys;
 mod registry;
+mod store_quota;
 mod stored;
 
 mod client;
@@ -59,7 +61,8 @@ mod resource_metrics;
 pub mod scheduling;
 mod service_client;
 pub mod stream;
+mod watch_limit;
 
 pub use config::Config;
 pub use discovery::KUBERNETES_VERSION;
-pub use start::{ApiServer, StartError, open_pki, serve, start};
+pub use start::{ApiServer, StartError, open_pki, serve, serve_with, start};

@@ -26,6 +26,7 @@ use skiff_store::{Change, Contact, MemberStatus, Store, StoreError};
 
 use crate::config::Config;
 use crate::error::ApiError;
+use crate::pki::encryption_key::HISTORY;
 use crate::pki::{self, files};
 use crate::response::json_response;
 
@@ -194,9 +195,12 @@ async fn join(body: Body, store: &Store, config: &Config) -> Result<Response<Bod
     if request.address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
         return Err(ApiError::bad_request("the address of a master is HOST:PORT"));
     }
-    let keys = shared_keys(&config.data_dir)?;
+    // A master without its keys adds no member.
+    shared_keys(&config.data_dir)?;
     let contact = Contact { address: request.address, name: request.name, promote: true };
     let id = apply(store, Change::AddLearner { id: 0, contact }).await?;
+    // Read now, they include the key of any rotation that did not wait for the new member.
+    let keys = shared_keys(&config.data_dir)?;
     let (cluster_cidr, service_cidr) = (config.cluster_cidr, config.service_cidr);
     json(&JoinAnswer { id, keys, cluster_cidr, service_cidr })
 }
@@ -208,7 +212,8 @@ fn shared_keys(data_dir: &Path) -> Result<Vec<(String, String)>, ApiError> {
         Ok(None) => Err(ApiError::internal(format!("this master has no {name}"))),
         Err(error) => Err(ApiError::internal(error.to_string())),
     };
-    SHARED_KEYS.into_iter().map(read).collect()
+    let history = [HISTORY].into_iter().filter(|name| dir.join(name).exists());
+    SHARED_KEYS.into_iter().chain(history).map(read).collect()
 }
 
 /// Writes the received keys to the key store of a new master.
@@ -219,7 +224,7 @@ pub fn save_keys(data_dir: &Path, keys: &[(String, String)]) -> Result<(), pki::
     let (certificates, secrets): (Vec<_>, Vec<_>) =
         keys.iter().partition(|(name, _)| name.ends_with(".crt"));
     for (name, text) in secrets.into_iter().chain(certificates) {
-        if !SHARED_KEYS.contains(&name.as_str()) {
+        if !SHARED_KEYS.contains(&name.as_str()) && name != HISTORY {
             continue;
         }
         let public = name.ends_with(".crt");

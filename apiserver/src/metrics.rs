@@ -142,12 +142,18 @@ impl Metrics {
     }
 
     /// `/metrics`.
-    pub(crate) fn page(&self, source: &Store) -> Response<Body> {
+    pub(crate) fn page(&self, source: &Store, quota_bytes: u64) -> Response<Body> {
         let mut text = skiff_metrics::registered(&self.registry);
         // The scheduler and the controllers run in this process.
         text += &skiff_metrics::registered(prometheus::default_registry());
-        let computed =
-            [self.in_flight(), objects(&source.snapshot()), skiff_panics::metric()].into_iter();
+        let quota = Family::gauge("skiff_store_quota_bytes", "Quota for live keys and values.");
+        let computed = [
+            self.in_flight(),
+            quota.with(&[], quota_bytes),
+            objects(&source.snapshot()),
+            skiff_panics::metric(),
+        ]
+        .into_iter();
         text += &skiff_metrics::page(computed.chain(store(&source.stats())).chain(process()));
         let mut response = Response::new(Body::from(text));
         let media = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");

@@ -21,12 +21,13 @@ use crate::authn::Authenticator;
 use crate::authz::policy_cache::PolicyCache;
 use crate::authz::{self, Authorizer, aggregation as role_aggregation};
 use crate::bootstrap::attempt;
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, Limits};
 use crate::definitions::{self, Kinds};
 use crate::discovery::Discovery;
 use crate::error::ApiError;
 use crate::health::Health;
 use crate::in_flight::InFlightLimits;
+use crate::key_rotation::master::Master;
 use crate::leader_tasks::while_leading;
 use crate::metrics::Metrics;
 use crate::observability::{self, Observability};
@@ -40,9 +41,11 @@ use crate::request_handler::{ApiService, LARGE_AT_ONCE, State};
 use crate::scheduling::{Explain, Scheduling};
 use crate::server::{Shutdown, Timeouts};
 use crate::service_client::ServiceClient;
+use crate::store_quota::StoreQuota;
 use crate::stored::Objects;
 use crate::stream::Streams;
 use crate::user::UserInfo;
+use crate::watch_limit::WatchLimit;
 use crate::{bootstrap, server};
 
 /// Time that the start waits for the rules of aggregated roles.
@@ -132,6 +135,16 @@ pub async fn serve(
     pki: Arc<Pki>,
     store: skiff_store::Store,
 ) -> Result<ApiServer, StartError> {
+    serve_with(config, Limits::default(), pki, store).await
+}
+
+/// Like [`serve`], with other limits than the default ones.
+pub async fn serve_with(
+    config: Config,
+    limits: Limits,
+    pki: Arc<Pki>,
+    store: skiff_store::Store,
+) -> Result<ApiServer, StartError> {
     config.validate()?;
     let audit = match (&config.audit_policy_file, &config.audit_log_path) {
         (Some(policy), Some(log)) => Some(Arc::new(Audit::open(policy, log)?)),
@@ -166,6 +179,8 @@ pub async fn serve(
     let kinds = Arc::new(Kinds::new(store.clone()));
     let registry = Arc::new(Registry {
         kinds: Arc::clone(&kinds),
+        store_quota: StoreQuota::new(store.clone(), limits.store_bytes),
+        watch_limit: WatchLimit::new(limits.watches_per_user),
         pod_nodes: PodNodes::new(store.clone()),
         store,
         authenticator: Arc::clone(&authenticator),
@@ -239,6 +254,9 @@ pub async fn serve(
     tasks.spawn(while_leading(client_of.clone(), control, leads, until.clone()));
     tasks.spawn(while_leading(client_of, sign, leadership, until));
     tasks.spawn(server::run(listener, tls, service.clone(), Arc::clone(&pki), timeouts, shutdown));
+    let rotating =
+        Master::new(service.0.registry.store.clone(), &service.0.config.data_dir, advertise);
+    tasks.spawn(cancel.clone().run_until_cancelled_owned(rotating.run()));
     let (fresh, renewing) = (Arc::clone(&pki), cancel.clone());
     tasks.spawn(async move { fresh.keep_fresh(local_addr, renewing).await });
 

@@ -30,6 +30,9 @@ pub struct UserInfo {
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
+/// User of the API server itself.
+const LOOPBACK: &str = "system:apiserver";
+
 /// Attribute of a user whose writes are bound to a leader's term.
 const TERM: &str = "skiff.io/term";
 
@@ -45,7 +48,12 @@ impl UserInfo {
 
     /// The user of the API server itself: bootstrap and loopback work.
     pub fn loopback() -> Self {
-        Self::new("system:apiserver", [MASTERS, AUTHENTICATED])
+        Self::new(LOOPBACK, [MASTERS, AUTHENTICATED])
+    }
+
+    /// Whether this is [`UserInfo::loopback`].
+    pub(crate) fn is_loopback(&self) -> bool {
+        self.name == LOOPBACK && self.in_group(MASTERS)
     }
 
     /// Binds the user's writes to a leader's `term`: they are refused once another

@@ -15,6 +15,7 @@ mod custom;
 mod decoding;
 mod deletions;
 mod lagging;
+mod limits;
 mod policies;
 mod protocol;
 mod reads;

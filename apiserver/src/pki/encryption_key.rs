@@ -2,6 +2,9 @@
 //!
 //! It is in `DATA/pki/sealing.key`, apart from [`super::Pki`], because the store opens before
 //! the API server. The encryption itself is part of the store.
+//!
+//! A rotation adds `sealing.history`: every key that this master has had, one to a line,
+//! oldest first. Older backups need them, and so does the store until the rotation ends.
 
 use std::path::Path;
 
@@ -11,6 +14,7 @@ use super::PkiError;
 use super::files::{self, Access};
 
 const FILE: &str = "sealing.key";
+pub(crate) const HISTORY: &str = "sealing.history";
 
 /// The encryption key of a data directory. The first call creates it.
 pub fn encryption_key(data_dir: &Path) -> Result<[u8; 32], PkiError> {
@@ -20,25 +24,76 @@ pub fn encryption_key(data_dir: &Path) -> Result<[u8; 32], PkiError> {
         return Ok(key);
     }
     let key: [u8; 32] = rand::random();
-    let text = format!("{}\n", BASE64.encode(key));
-    files::write(&dir.join(FILE), text.as_bytes(), Access::Private)?;
+    write(&dir.join(FILE), &[key])?;
     Ok(key)
 }
 
 /// Reads the encryption key from a directory of keys; `None` if it is missing.
 pub fn read_encryption_key(dir: &Path) -> Result<Option<[u8; 32]>, PkiError> {
     let path = dir.join(FILE);
-    let Some(text) = files::read(&path)? else { return Ok(None) };
+    files::read(&path)?.map(|text| parse(&path, &text)).transpose()
+}
+
+/// Reads the keys of all rotations from a directory of keys, oldest first.
+pub fn read_key_history(dir: &Path) -> Result<Vec<[u8; 32]>, PkiError> {
+    let path = dir.join(HISTORY);
+    let text = files::read(&path)?.unwrap_or_default();
+    text.split_whitespace().map(|line| parse(&path, line)).collect()
+}
+
+/// Adds a new key to the history, after the current one.
+pub(crate) fn add(dir: &Path, new: &[u8; 32]) -> Result<(), PkiError> {
+    let mut keys = read_key_history(dir)?;
+    for key in read_encryption_key(dir)?.iter().chain([new]) {
+        if !keys.contains(key) {
+            keys.push(*key);
+        }
+    }
+    write(&dir.join(HISTORY), &keys)
+}
+
+/// Makes the key with the fingerprint `id` the current one, and returns it. `None` if it is
+/// unknown, or older than the current one.
+pub(crate) fn switch(dir: &Path, id: &str) -> Result<Option<[u8; 32]>, PkiError> {
+    let current = read_encryption_key(dir)?;
+    let mut newer =
+        read_key_history(dir)?.into_iter().skip_while(|key| current.is_some_and(|own| own != *key));
+    let key = newer.find(|key| skiff_store::key_id(key) == id);
+    key.map(|key| write(&dir.join(FILE), &[key]).map(|()| key)).transpose()
+}
+
+fn write(path: &Path, keys: &[[u8; 32]]) -> Result<(), PkiError> {
+    let text = String::from_iter(keys.iter().flat_map(|key| [BASE64.encode(key), "\n".into()]));
+    files::write(path, text.as_bytes(), Access::Private)
+}
+
+fn parse(path: &Path, text: &str) -> Result<[u8; 32], PkiError> {
     let key = BASE64.decode(text.trim()).ok().and_then(|bytes| bytes.try_into().ok());
     match key {
-        Some(key) => Ok(Some(key)),
-        None => Err(PkiError::Damaged { path, why: "it is not a 32-byte key".to_owned() }),
+        Some(key) => Ok(key),
+        None => {
+            Err(PkiError::Damaged { path: path.into(), why: "it is not a 32-byte key".to_owned() })
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_switch_keeps_former_keys_and_never_returns_to_one() {
+        let data = tempfile::tempdir().unwrap();
+        let (first, dir) = (encryption_key(data.path()).unwrap(), crate::pki::dir(data.path()));
+        add(&dir, &[2; 32]).unwrap();
+        assert_eq!(read_encryption_key(&dir).unwrap(), Some(first));
+        for (key, switches) in [([2; 32], true), ([2; 32], true), (first, false), ([3; 32], false)]
+        {
+            assert_eq!(switch(&dir, &skiff_store::key_id(&key)).unwrap(), switches.then_some(key));
+            assert_eq!(read_encryption_key(&dir).unwrap(), Some([2; 32]));
+        }
+        assert_eq!(read_key_history(&dir).unwrap(), [first, [2; 32]]);
+    }
 
     #[test]
     fn the_key_is_created_once_and_never_replaced() {

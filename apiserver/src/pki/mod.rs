@@ -10,6 +10,7 @@
 //! | `admin.crt`, `.key` | group `system:masters`, for `DATA/admin.kubeconfig` |
 //! | `sa.key` | signs ServiceAccount tokens |
 //! | `sealing.key` | encrypts Secrets in the store, see [`encryption_key()`] |
+//! | `sealing.history` | all such keys, after a rotation |
 //!
 //! Leaf certificates are checked at start, twice a day and when the clock is set. They are
 //! renewed when their names have changed, when less than a third of their validity is left,
@@ -17,7 +18,7 @@
 //! a renewal needs no restart.
 
 pub mod ca;
-mod encryption_key;
+pub(crate) mod encryption_key;
 pub mod files;
 pub mod front_proxy;
 pub mod kubeconfig;
@@ -39,7 +40,7 @@ use skiff_client::{Credentials, RemoteError};
 use tokio_util::sync::CancellationToken;
 
 pub use ca::{CertificateAuthority, Issued, Leaf};
-pub use encryption_key::{encryption_key, read_encryption_key};
+pub use encryption_key::{encryption_key, read_encryption_key, read_key_history};
 use files::Access;
 pub use service_account::ServiceAccountKey;
 use tls::CurrentCertificate;

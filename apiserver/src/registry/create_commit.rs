@@ -99,6 +99,10 @@ impl Registry {
         // Write: the object comes first, so that its entry is the first result.
         let draft = call.converter.draft(complete).await?;
         txn.writes.insert(0, Write::Put(keys.own.clone(), draft));
+        if let Err(full) = self.store_quota.admit(call.change(None, complete), &txn).await {
+            // Clients that ensure an object rely on `AlreadyExists`.
+            return keys.obstacle_in(&self.store.snapshot()).map(Attempt::Blocked).ok_or(full);
+        }
         match self.commit(call, txn).await {
             Ok(committed) => Ok(Attempt::Created(written(&committed)?)),
             Err(StoreError::Conflict { key, .. }) => Ok(Attempt::Blocked(keys.obstacle_at(&key))),

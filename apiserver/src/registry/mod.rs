@@ -53,9 +53,11 @@ use crate::negotiate::Output;
 use crate::request_info::RequestInfo;
 use crate::request_options::Options;
 use crate::service_client::ServiceClient;
+use crate::store_quota::{Change, StoreQuota};
 use crate::stored::object;
 use crate::stream::Streams;
 use crate::user::UserInfo;
+use crate::watch_limit::WatchLimit;
 
 pub(crate) use body::{peek as peek_body, read as read_body, read_within as read_body_within};
 pub(crate) use convert::Converter;
@@ -90,6 +92,8 @@ pub(crate) mod fuzzing {
 /// The registry and everything that it uses.
 pub(crate) struct Registry {
     pub(crate) store: Store,
+    pub(crate) store_quota: StoreQuota,
+    pub(crate) watch_limit: WatchLimit,
     pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) admission: Chain,
@@ -313,6 +317,17 @@ impl Call {
 
     fn warn(&self, warnings: Vec<String>) {
         warnings.into_iter().for_each(|warning| self.recorder.warn(warning));
+    }
+
+    /// The write of this call, for the store's quota.
+    fn change<'a>(&'a self, old: Option<&'a Value>, new: &'a Value) -> Change<'a> {
+        Change {
+            user: &self.user,
+            resource: self.stored,
+            subresource: &self.info.subresource,
+            old,
+            new,
+        }
     }
 
     fn key(&self, name: &str) -> String {

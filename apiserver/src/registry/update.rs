@@ -235,6 +235,7 @@ impl Registry {
         };
         // The object is the first write, so that its entry is the first result.
         txn.writes.insert(0, write);
+        self.store_quota.admit(call.change(Some(old), new), &txn).await?;
         match self.commit(call, txn).await {
             Ok(committed) if gone => {
                 let revision = committed.revision.to_string();

@@ -19,11 +19,29 @@ use crate::request_options::Options;
 use crate::response::{self, json_response};
 use crate::scheduling::Scheduling;
 use crate::user::UserInfo;
-use crate::{backup, members, pod_identity, resource_metrics};
+use crate::{backup, key_rotation, members, pod_identity, resource_metrics, watch_limit};
 
 impl State {
-    /// Finds the part that serves a path. For most resources that is the registry.
+    /// Answers an authorized request. A watch counts against its user's limit while it lasts.
     pub(super) async fn dispatch(
+        &self,
+        info: RequestInfo,
+        user: UserInfo,
+        parts: Parts,
+        body: Body,
+        recorder: &Arc<Recorder>,
+    ) -> Result<Response<Body>, ApiError> {
+        let permit = (info.verb == "watch").then(|| self.registry.watch_limit.permit(&user));
+        let permit = permit.transpose().inspect_err(|_| self.metrics.rejected.inc())?;
+        let response = self.route(info, user, parts, body, recorder).await?;
+        Ok(match permit {
+            Some(permit) => watch_limit::hold(permit, response),
+            None => response,
+        })
+    }
+
+    /// Finds the part that serves a path. For most resources that is the registry.
+    async fn route(
         &self,
         mut info: RequestInfo,
         user: UserInfo,
@@ -120,12 +138,15 @@ impl State {
         {
             return answer;
         }
+        let query = parts.uri.query().unwrap_or_default();
+        if path == key_rotation::PATH {
+            return Box::pin(key_rotation::answer(&parts.method, query, store)).await;
+        }
         if !matches!(parts.method, Method::GET | Method::HEAD) {
             return Err(ApiError::method_not_allowed());
         }
-        let query = parts.uri.query().unwrap_or_default();
         match path {
-            "/metrics" => return Ok(self.metrics.page(store)),
+            "/metrics" => return Ok(self.metrics.page(store, self.registry.store_quota.bytes())),
             backup::PATH => return backup::answer(&self.registry.store).await,
             "/.well-known/openid-configuration" => {
                 return Ok(json(&self.authenticator.openid_configuration()));

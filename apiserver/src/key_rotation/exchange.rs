@@ -1,0 +1,67 @@
+//! Passes a new key to one master through the store: X25519, HKDF and AES-256-GCM.
+//!
+//! Both private keys serve one message and exist only in memory. So the message in a log or
+//! backup opens with no file of the cluster, neither the former key nor the CA's.
+//!
+//! Left out: authentication of the public keys. The API cannot write the record, and direct
+//! write access to the store includes every right anyway.
+
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};
+use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
+use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::rand::SystemRandom;
+
+/// A key pair for one message.
+pub(super) struct OneTimeKey {
+    private: EphemeralPrivateKey,
+    pub(super) public: Vec<u8>,
+}
+
+/// Encrypts `key` for the owner of the public key `recipient`.
+pub(super) fn wrap(key: &[u8; 32], recipient: &[u8]) -> Option<Vec<u8>> {
+    let sender = OneTimeKey::generate()?;
+    let (public, mut body) = (sender.public.clone(), key.to_vec());
+    let parties = Aad::from([&public, recipient].concat());
+    sender.agree(recipient)?.seal_in_place_append_tag(nonce(), parties, &mut body).ok()?;
+    Some([public, body].concat())
+}
+
+impl OneTimeKey {
+    pub(super) fn generate() -> Option<Self> {
+        let private = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
+        Some(Self { public: private.compute_public_key().ok()?.as_ref().to_vec(), private })
+    }
+
+    /// Decrypts the result of [`wrap`].
+    pub(super) fn open(self, wrapped: &[u8]) -> Option<[u8; 32]> {
+        let (sender, body) = wrapped.split_at_checked(self.public.len())?;
+        let (parties, mut body) = (Aad::from([sender, &self.public].concat()), body.to_vec());
+        self.agree(sender)?.open_in_place(nonce(), parties, &mut body).ok()?.try_into().ok()
+    }
+
+    fn agree(self, other: &[u8]) -> Option<LessSafeKey> {
+        let extract = |shared: &[u8]| Salt::new(HKDF_SHA256, b"skiff key rotation").extract(shared);
+        let secret =
+            agree_ephemeral(self.private, &UnparsedPublicKey::new(&X25519, other), extract);
+        Some(LessSafeKey::new(secret.ok()?.expand(&[], &AES_256_GCM).ok()?.into()))
+    }
+}
+
+/// A constant is unique, because each agreed key encrypts once.
+fn nonce() -> Nonce {
+    Nonce::assume_unique_for_key([0; NONCE_LEN])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_recipient_gets_the_key() {
+        let [recipient, other] = [(); 2].map(|()| OneTimeKey::generate().unwrap());
+        let wrapped = wrap(&[7; 32], &recipient.public).unwrap();
+        assert_eq!(other.open(&wrapped), None);
+        assert_eq!(recipient.open(&wrapped), Some([7; 32]));
+        assert_eq!(wrap(&[7; 32], b"short"), None);
+    }
+}

@@ -1,0 +1,122 @@
+//! One master's part in a key rotation: takes each step that the record allows, and reports it.
+//!
+//! A step is durable before its report and safe to repeat, so a master continues after a crash.
+//! Only its one-time key is lost then, and that ends an undecided rotation.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use skiff_client::chain;
+use skiff_store::{Store, StoreError};
+
+use super::exchange::OneTimeKey;
+use super::record::{self, Observed, Rotation, Step};
+use crate::pki::{self, PkiError, encryption_key};
+
+/// Pause after a failed step. It doubles with each further failure.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(16);
+
+pub(crate) struct Master {
+    store: Store,
+    /// Directory of the keys.
+    dir: PathBuf,
+    address: SocketAddr,
+    one_time_key: Option<OneTimeKey>,
+    /// The last step taken, with its rotation's id. Its report may need several attempts.
+    taken: Option<(u64, Step)>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Keys(#[from] PkiError),
+}
+
+impl Master {
+    pub(crate) fn new(store: Store, data_dir: &Path, address: SocketAddr) -> Self {
+        Self { store, dir: pki::dir(data_dir), address, one_time_key: None, taken: None }
+    }
+
+    /// Follows the record until the store closes.
+    pub(crate) async fn run(mut self) {
+        let (mut members, mut pause) = (self.store.members_changed(), FIRST_PAUSE);
+        loop {
+            let revision = self.store.revision();
+            let is_rotating = self.store.snapshot().get(record::KEY).is_some();
+            if is_rotating && let Err(error) = self.pass().await {
+                tracing::warn!(
+                    error = chain(&error),
+                    "the key rotation is held up, will try again"
+                );
+                tokio::time::sleep(pause).await;
+                pause = pause.saturating_mul(2).min(LONGEST_PAUSE);
+                continue;
+            }
+            pause = FIRST_PAUSE;
+            tokio::select! {
+                changed = record::changed(&self.store, revision) => if changed.is_err() { return },
+                // The rotation may have waited for a member that is removed now.
+                Ok(()) = members.changed() => {}
+            }
+        }
+    }
+
+    /// Takes and reports one step. Its own write, or the one that wins, causes the next pass.
+    async fn pass(&mut self) -> Result<(), Error> {
+        let store = self.store.clone();
+        let observed = Observed::read(&store).await?;
+        let Some(mut rotation) = observed.rotation.clone() else { return Ok(()) };
+        let own = match observed.members.is_empty() {
+            true => self.address.to_string(),
+            false => store.stats().member.to_string(),
+        };
+        if let Some(step) = rotation.plan_step(&own, &observed.members) {
+            let taken = Some((rotation.id, step));
+            if self.taken == taken || self.apply_step(step, &rotation, &own).await? {
+                self.taken = taken;
+                let part = rotation.part(&own);
+                part.step = step;
+                part.public_key =
+                    self.one_time_key.as_ref().map_or(Vec::new(), |key| key.public.clone());
+                observed.replace(Some(rotation)).await?;
+            }
+        } else if rotation.missing(Step::Reencrypted, &observed.members).is_none() {
+            observed.replace(None).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns false if this master can never take the step.
+    async fn apply_step(
+        &mut self,
+        step: Step,
+        rotation: &Rotation,
+        own: &str,
+    ) -> Result<bool, Error> {
+        match step {
+            Step::Answered => self.one_time_key = OneTimeKey::generate(),
+            Step::Saved => {
+                let wrapped = rotation.masters.get(own).and_then(|part| part.wrapped_key.as_ref());
+                let key = self.one_time_key.take().and_then(|private| private.open(wrapped?));
+                let Some(key) = key else { return Ok(false) };
+                encryption_key::add(&self.dir, &key)?;
+                self.store.add_key(&key)?;
+            }
+            Step::Switched => {
+                let id = rotation.decided.as_deref().unwrap_or_default();
+                match encryption_key::switch(&self.dir, id)? {
+                    Some(key) => self.store.use_key(&key).await?,
+                    // A restored backup has brought the record of a rotation of its time.
+                    None => tracing::warn!(id, "the rotation's key is outdated or unknown here"),
+                }
+            }
+            Step::Reencrypted => self.store.reencrypt().await?,
+        }
+        tracing::info!(?step, key = self.store.key_id(), "rotating the encryption key");
+        Ok(true)
+    }
+}

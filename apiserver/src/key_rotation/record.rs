@@ -1,0 +1,178 @@
+//! The record of a key rotation in the store. It exists only while one is under way.
+//!
+//! Every write requires that the record is unchanged, so all masters see one sequence of states.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use skiff_store::{Compare, Draft, KeyRange, Revision, Store, StoreError, Txn, Write};
+
+/// Key of the record. No API group begins with `~`.
+pub(super) const KEY: &str = "/~store/key-rotation";
+
+/// A rotation that is under way.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Rotation {
+    /// A random number, by which the coordinator knows its rotation.
+    pub(super) id: u64,
+    /// Number of masters on an etcd, which has no list of them.
+    pub(super) count: usize,
+    /// Fingerprint of the new key, once all masters have saved it.
+    pub(super) decided: Option<String>,
+    /// By member id; on etcd by address.
+    pub(super) masters: BTreeMap<String, Part>,
+}
+
+/// One master's part of the record.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Part {
+    pub(super) step: Step,
+    pub(super) public_key: Vec<u8>,
+    /// The new key, readable only with the private key to `public_key`.
+    pub(super) wrapped_key: Option<Vec<u8>>,
+}
+
+/// The last step that a master has taken.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Step {
+    #[default]
+    Answered,
+    Saved,
+    Switched,
+    Reencrypted,
+}
+
+/// Names of the store's members by id; empty on etcd.
+pub(super) type Members = BTreeMap<String, String>;
+
+impl Rotation {
+    /// The masters that have not taken `step`, in words; `None` if all have.
+    pub(super) fn missing(&self, step: Step, members: &Members) -> Option<String> {
+        let has_taken = |id: &String| self.masters.get(id).is_some_and(|part| part.step >= step);
+        if members.is_empty() {
+            let (taken, all) = (self.masters.keys().filter(|id| has_taken(id)).count(), self.count);
+            return (taken < all).then(|| format!("{} of {all} masters", all - taken));
+        }
+        let missing = members.iter().filter(|(id, _)| !has_taken(id));
+        let names = Vec::from_iter(missing.map(|(id, name)| format!("master {id} ({name})")));
+        (!names.is_empty()).then(|| names.join(", "))
+    }
+
+    /// The step that the master `own` can take now.
+    pub(super) fn plan_step(&self, own: &str, members: &Members) -> Option<Step> {
+        let part = self.masters.get(own);
+        match (self.decided.is_some(), part.map(|part| part.step)) {
+            (false, None) => Some(Step::Answered),
+            (false, Some(Step::Answered)) => part?.wrapped_key.as_ref().map(|_| Step::Saved),
+            // A master without a part got the key when it joined.
+            (true, None | Some(Step::Answered | Step::Saved)) => Some(Step::Switched),
+            // Until all have switched, values under the former key may arrive.
+            (true, Some(Step::Switched)) => {
+                self.missing(Step::Switched, members).is_none().then_some(Step::Reencrypted)
+            }
+            (false, Some(_)) | (true, Some(Step::Reencrypted)) => None,
+        }
+    }
+
+    /// The part of the master `own`. An unexpected master counts from now on.
+    pub(super) fn part(&mut self, own: &str) -> &mut Part {
+        if self.count > 0 && !self.masters.contains_key(own) {
+            self.count = self.count.max(self.masters.len() + 1);
+        }
+        self.masters.entry(own.to_owned()).or_default()
+    }
+}
+
+/// The newest record, and the members at its time or later.
+pub(super) struct Observed<'a> {
+    pub(super) rotation: Option<Rotation>,
+    pub(super) members: Members,
+    store: &'a Store,
+    revision: Revision,
+    unchanged: Compare,
+}
+
+impl<'a> Observed<'a> {
+    pub(super) async fn read(store: &'a Store) -> Result<Self, StoreError> {
+        let snapshot = store.snapshot_latest().await?;
+        let entry = snapshot.get(KEY);
+        let rotation = entry.as_ref().map(|entry| serde_json::from_slice(&entry.value)).transpose();
+        let members = store.members().into_iter();
+        Ok(Self {
+            rotation: rotation.map_err(|error| StoreError::Invalid(format!("{KEY}: {error}")))?,
+            members: members.map(|member| (member.id.to_string(), member.contact.name)).collect(),
+            store,
+            revision: snapshot.revision(),
+            unchanged: match entry {
+                Some(entry) => Compare::Unchanged(KEY.into(), entry.modified),
+                None => Compare::Absent(KEY.into()),
+            },
+        })
+    }
+
+    /// Replaces or deletes the record. Returns false if another master was faster.
+    pub(super) async fn replace(&self, rotation: Option<Rotation>) -> Result<bool, StoreError> {
+        let write = rotation.map_or(Write::Delete(KEY.into()), |rotation| {
+            let bytes = serde_json::json!(rotation).to_string().into();
+            Write::Put(KEY.into(), Draft { bytes, revision_at: None, encrypted: false })
+        });
+        match self.store.commit(Txn::default().when(self.unchanged.clone()).write(write)).await {
+            Ok(_) => Ok(true),
+            Err(StoreError::Conflict { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Waits until the record may have changed.
+    pub(super) async fn changed(&self) {
+        // The next read reports the error.
+        let _ = changed(self.store, self.revision).await;
+    }
+}
+
+/// Waits until the record may have changed after `revision`.
+pub(super) async fn changed(store: &Store, revision: Revision) -> Result<(), StoreError> {
+    match async { store.watch(KeyRange::one(KEY), revision)?.next().await }.await {
+        Ok(_) | Err(StoreError::Compacted { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Step::*;
+    use super::*;
+
+    #[test]
+    fn no_master_runs_ahead_of_the_others() {
+        let members = Members::from(["1", "2"].map(|id| (id.to_owned(), String::new())));
+        let cases = [
+            ("a new record", false, [None, None], Some(Answered)),
+            ("no key is offered", false, [Some(Answered), Some(Answered)], None),
+            ("only the coordinator decides", false, [Some(Saved), Some(Saved)], None),
+            ("decided", true, [Some(Saved), Some(Saved)], Some(Switched)),
+            ("joined meanwhile", true, [None, Some(Reencrypted)], Some(Switched)),
+            ("the other is down", true, [Some(Switched), Some(Saved)], None),
+            ("the other has just joined", true, [Some(Switched), None], None),
+            ("all have switched", true, [Some(Switched), Some(Switched)], Some(Reencrypted)),
+            ("finished", true, [Some(Reencrypted), Some(Switched)], None),
+        ];
+        for (name, decided, steps, expected) in cases {
+            let mut rotation =
+                Rotation { count: 2, decided: decided.then(String::new), ..Rotation::default() };
+            for (id, step) in members.keys().zip(steps) {
+                step.into_iter().for_each(|step| rotation.part(id).step = step);
+            }
+            assert_eq!(rotation.plan_step("1", &members), expected, "{name}");
+            assert_eq!(rotation.plan_step("1", &Members::new()), expected, "{name}, on etcd");
+        }
+    }
+
+    #[test]
+    fn an_uncounted_master_is_waited_for() {
+        let mut rotation = Rotation { count: 1, ..Rotation::default() };
+        rotation.part("a").step = Saved;
+        rotation.part("b").step = Answered;
+        assert_eq!(rotation.missing(Saved, &Members::new()).unwrap(), "1 of 2 masters");
+    }
+}

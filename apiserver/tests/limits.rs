@@ -1,0 +1,116 @@
+//! The store's quota and the limit of watches.
+
+use std::net::Ipv4Addr;
+
+use http::Method;
+use serde_json::{Value, json};
+use skiff_apiserver::config::Limits;
+use skiff_apiserver::user::UserInfo;
+
+use crate::common::{self, Server, configmap, pod};
+
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const PODS: &str = "/api/v1/namespaces/default/pods";
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+
+/// Starts the server again with other limits.
+async fn restart(mut api: Server, change: impl FnOnce(&mut Limits)) -> Server {
+    let dir = api.server.kubeconfig().parent().unwrap();
+    let config = skiff_apiserver::Config::new(
+        dir,
+        (Ipv4Addr::LOCALHOST, 0).into(),
+        common::ADVERTISED.into(),
+    );
+    let (pki, mut limits) = (api.server.pki().clone(), Limits::default());
+    change(&mut limits);
+    api.server.shutdown().await;
+    api.server = skiff_apiserver::serve_with(config, limits, pki, api.store.clone()).await.unwrap();
+    api.server.bootstrap().await.unwrap();
+    api
+}
+
+fn large(name: &str) -> Value {
+    json!({"metadata": {"name": name}, "data": {"k": "v".repeat(600_000)}})
+}
+
+fn node() -> UserInfo {
+    UserInfo::new("system:node:n", ["system:nodes", "system:authenticated"])
+}
+
+#[tokio::test]
+async fn writes_stop_at_the_quota_and_resume_after_a_deletion() {
+    let api = common::start().await;
+    api.post(MAPS, large("a")).await.expect(201);
+    let quota = api.store.bytes() - 10_000;
+    let api = restart(api, |limits| limits.store_bytes = Some(quota)).await;
+
+    let refusal = api.post(MAPS, configmap("b")).await.expect(507);
+    assert!(refusal["message"].as_str().unwrap().contains("--store-quota"), "{refusal}");
+    let (a, more) = (format!("{MAPS}/a"), |bytes| json!({"data": {"more": "v".repeat(bytes)}}));
+    api.patch(&a, "merge-patch", more(5_000)).await.expect(507);
+    api.patch(&a, "merge-patch", more(5)).await.expect(200);
+    let metrics = api.get("/metrics").await.expect(200);
+    assert!(metrics.as_str().unwrap().contains(&format!("skiff_store_quota_bytes {quota}\n")));
+
+    api.delete(&a, Value::Null).await.expect(200);
+    api.post(MAPS, configmap("b")).await.expect(201);
+}
+
+#[tokio::test]
+async fn a_store_beyond_its_reserve_deletes_and_renews_leases() {
+    let api = common::start().await;
+    for name in ["a", "b"] {
+        api.post(MAPS, large(name)).await.expect(201);
+        let mut pod = pod(name);
+        pod["spec"]["nodeName"] = json!("n");
+        pod["metadata"]["finalizers"] = json!(["example.com/a", "example.com/b"]);
+        api.post(PODS, pod).await.expect(201);
+    }
+    let api = restart(api, |limits| limits.store_bytes = Some(1)).await;
+    let (a, label) = (format!("{PODS}/a"), json!({"metadata": {"labels": {"x": "y"}}}));
+    api.patch(&a, "merge-patch", label).await.expect(507);
+    api.patch(&format!("{MAPS}/a"), "merge-patch", json!({"data": {"k": "v".repeat(590_000)}}))
+        .await
+        .expect(200);
+
+    let eviction =
+        json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "b"}});
+    api.post(&format!("{PODS}/b/eviction"), eviction).await.expect(201);
+    api.delete(&a, Value::Null).await.expect(200);
+    for left in [json!(["example.com/b"]), json!([])] {
+        let patch = json!({"metadata": {"finalizers": left}});
+        api.patch(&format!("{a}?fieldManager=other"), "merge-patch", patch).await.expect(200);
+    }
+    api.delete(&a, json!({"gracePeriodSeconds": 0})).await.expect(200);
+    api.get(&a).await.expect(404);
+
+    let (headers, lease) =
+        ([("content-type", "application/json")], json!({"metadata": {"name": "n"}}));
+    api.send_as(node(), Method::POST, LEASES, &headers, lease.to_string()).await.expect(201);
+    let holder = json!({"spec": {"holderIdentity": "another"}});
+    api.patch(&format!("{LEASES}/n"), "merge-patch", holder).await.expect(200);
+}
+
+#[tokio::test]
+async fn watches_are_limited_for_each_user() {
+    const WATCH: &str = "/api/v1/services?watch=true";
+    let api = restart(common::start().await, |limits| limits.watches_per_user = 1).await;
+    let first = api.watch(WATCH).await;
+    for path in [WATCH, "/api/v1/watch/pods"] {
+        let refusal = api.get(path).await.expect(429);
+        assert!(refusal["message"].as_str().unwrap().contains("\"admin\" has 1 open"), "{refusal}");
+    }
+    let mut others = Vec::new();
+    for user in [
+        UserInfo::new("ada", ["system:masters"]),
+        node(),
+        node(),
+        UserInfo::loopback(),
+        UserInfo::loopback(),
+    ] {
+        others.push(api.watch_by(user, WATCH).await);
+    }
+    drop(first);
+    api.get("/api/v1/nothing?watch=true").await.expect(404);
+    api.watch(WATCH).await;
+}
