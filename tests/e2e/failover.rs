@@ -1,5 +1,5 @@
-//! Failover between three masters: a killed leader, a removed member, and a master
-//! without quorum.
+//! Failover between three masters: a killed leader, a removed member, a rotated key,
+//! and a master without quorum.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -146,6 +146,62 @@ fn a_removed_master_can_join_again() {
     let voters: Vec<_> = members(&lab).unwrap();
     assert!(voters.iter().all(|member| member["voter"] == true), "{voters:?}");
     assert!(voters.len() == 3 && voters.iter().all(|member| member["id"] != id), "{voters:?}");
+}
+
+#[test]
+fn the_encryption_key_is_rotated_on_all_masters() {
+    const MASTERS: [&str; 3] = ["master-1", "master-2", "master-3"];
+    let lab = Lab::up_with(3, 0);
+    let scratch = tempfile::tempdir().unwrap();
+    let path = |name: &str| scratch.path().join(name).to_str().unwrap().to_owned();
+    let on = |master: &str, words: &[&str]| {
+        let dir = lab.path().join(master);
+        lab.exec(master, &[&[&*program()], words, &["--data-dir", dir.to_str().unwrap()]].concat())
+    };
+    let keys = || {
+        MASTERS.map(|name| std::fs::read(lab.path().join(name).join("pki/sealing.key")).unwrap())
+    };
+    lab.kubectl(&["create", "secret", "generic", "s", "--from-literal=k=kept"]).ok();
+    on("master-1", &["backup", &path("before")]).ok();
+    let first = keys();
+
+    step("nothing changes while a master is down");
+    lab.lab(&["stop", "master-3"]).ok();
+    eventually("a refusal", LIMIT, || {
+        let said = on("master-1", &["key", "rotate"]).refused();
+        if said.contains("(master-3) did not answer") { Ok(()) } else { Err(said) }
+    });
+    assert_eq!(keys(), first);
+
+    step("any master rotates the key of all");
+    lab.lab(&["start", "master-3"]).ok();
+    for master in ["master-3", "master-1"] {
+        let old = keys();
+        eventually("a rotation", LIMIT, || on(master, &["key", "rotate"]).result());
+        let new = keys();
+        assert!(new != old && new.iter().all(|key| *key == new[0]));
+    }
+
+    step("the new keys restore an old backup; the old key restores no new one");
+    let restore = |file, pki: &str| {
+        let target = path(&format!("{file}.restored"));
+        run(skiff(&["restore", &path(file), "--pki", pki, "--data-dir", &target]), None)
+    };
+    restore("before", lab.path().join("master-2/pki").to_str().unwrap()).ok();
+    on("master-2", &["backup", &path("after")]).ok();
+    std::fs::create_dir(path("old")).unwrap();
+    std::fs::write(path("old/sealing.key"), &first[0]).unwrap();
+    assert!(restore("after", &path("old")).refused().contains("another sealing key"));
+
+    step("killed masters start with the new key alone");
+    for master in MASTERS {
+        lab.lab(&["kill", master]).ok();
+        std::fs::remove_file(lab.path().join(master).join("pki/sealing.history")).unwrap();
+        lab.lab(&["start", master]).ok();
+        eventually("its start", LIMIT, || on(master, &["key", "status"]).result());
+    }
+    let value = ["get", "secret", "s", "-o", "jsonpath={.data.k}"];
+    lab.wait("the Secret", LIMIT, &value, |said| said.contains("a2VwdA=="));
 }
 
 fn program() -> String {

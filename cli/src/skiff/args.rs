@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use skiff_ip::{Cidrs, Ips};
 
 use super::etcd_url::EtcdUrl;
@@ -19,6 +19,7 @@ pub(super) const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// A small Kubernetes in one program.
 #[derive(Debug, Parser)]
 #[command(name = "skiff", version, disable_help_subcommand = true, args_override_self = true)]
+#[command(subcommands = [super::key::KeyArgs::command()])]
 pub struct Cli {
     /// The command.
     #[command(subcommand)]
@@ -111,6 +112,7 @@ pub struct CommonArgs {
 
 /// Settings of a cluster, given to its masters.
 #[derive(Debug, Clone, Args)]
+#[command(args = super::limit_args::flags())]
 pub struct ClusterArgs {
     /// Port of the API server
     #[arg(long, value_name = "PORT", env = "SKIFF_API_PORT", default_value_t = 6443)]
@@ -599,8 +601,6 @@ fn http_url(text: &str) -> Result<http::Uri, &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

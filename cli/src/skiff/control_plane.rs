@@ -10,6 +10,7 @@ use kube::Client;
 use skiff_agent::address;
 use skiff_apiserver::ApiServer;
 use skiff_apiserver::authn::secret_token;
+use skiff_apiserver::config::Limits;
 use skiff_apiserver::user::UserInfo;
 use skiff_ip::{Family, Ips};
 use skiff_store::{Contact, Leadership, PeerConfig, Store, StoreConfig};
@@ -69,6 +70,7 @@ impl ControlPlane {
         address: IpAddr,
         identity: Identity,
         cluster: &ClusterArgs,
+        limits: Limits,
         supervisor: &mut Supervisor,
     ) -> anyhow::Result<Self> {
         let ranges = Ranges::plan(cluster.ranges, None, address)?;
@@ -92,6 +94,10 @@ impl ControlPlane {
         let marker = store_marker::check(data_dir, backend, &hint)?;
         let encryption_key = skiff_apiserver::pki::encryption_key(data_dir)
             .context("cannot read the key that encrypts secrets")?;
+        let other_keys = skiff_apiserver::pki::read_key_history(&skiff_apiserver::pki::dir(
+            data_dir,
+        ))
+        .context("cannot read the former keys of secrets; copy the file from another master")?;
         let mut pki = skiff_apiserver::open_pki(&config)?;
         let contact = Contact {
             address: SocketAddr::new(address, cluster.api_port).to_string(),
@@ -108,7 +114,7 @@ impl ControlPlane {
             force_new_group: identity.force_new_group,
             ..StoreConfig::new(store_dir(data_dir), encryption_key)
         };
-        let opened = open_store(store, &cluster.store, marker.is_some()).await;
+        let opened = open_store(store, &other_keys, &cluster.store, marker.is_some()).await;
         let store = opened.map_err(|error| hint.add_to(error))?;
         if let Some(Err(error)) = marker.map(|own| own.check_cluster(data_dir, backend, &store)) {
             // The refusal is the useful error.
@@ -153,7 +159,7 @@ impl ControlPlane {
             masters: Vec::new(),
         };
         config.bundled = skiff_gateway_control::bundled;
-        let api = skiff_apiserver::serve(config, pki, store.clone()).await?;
+        let api = skiff_apiserver::serve_with(config, limits, pki, store.clone()).await?;
         Ok(Self { api: Arc::new(api), info, store, backend, data_dir: data_dir.to_owned() })
     }
 

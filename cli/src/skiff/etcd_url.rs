@@ -48,11 +48,12 @@ fn endpoint(text: &str) -> Option<String> {
 /// Opens the store in the data directory, or the etcd cluster in `args`.
 pub(super) async fn open_store(
     config: StoreConfig,
+    other_keys: &[[u8; 32]],
     args: &StoreArgs,
     has_cluster: bool,
 ) -> anyhow::Result<Store> {
     let Some(EtcdUrl(endpoints)) = &args.store else {
-        return Ok(Store::open(config).await?);
+        return Ok(Store::open_with_keys(config, other_keys).await?);
     };
     let read = |path: &Path| {
         std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))
@@ -65,8 +66,7 @@ pub(super) async fn open_store(
         (Some(ca), ..) => Some(EtcdTls { ca: read(ca)?, identity: None }),
     };
     let config = EtcdConfig { tls, ..EtcdConfig::new(endpoints.clone(), config.encryption_key) };
-    let opened =
-        if has_cluster { Store::existing_etcd(config).await } else { Store::etcd(config).await };
+    let opened = Store::etcd_with_keys(config, other_keys, !has_cluster).await;
     opened.with_context(|| {
         format!("cannot use etcd at {}; is it there, and does it want TLS?", endpoints.join(","))
     })
@@ -105,7 +105,7 @@ mod tests {
             ..StoreArgs::default()
         };
         let config = StoreConfig::new(dir.path(), [0; 32]);
-        let error = format!("{:#}", open_store(config, &args, false).await.unwrap_err());
+        let error = format!("{:#}", open_store(config, &[], &args, false).await.unwrap_err());
         assert!(error.contains("cannot use etcd at 127.0.0.1:1"), "{error}");
         assert!(!error.contains('\n'), "{error}");
     }

@@ -4,11 +4,12 @@
 //! In reading order: [`args`], [`resource_args`] and [`shutdown_args`] define
 //! the command line, [`config_file`] reads flags from a file. `up`, `server`
 //! and `agent` start the parts that `control_plane` and `node` provide.
-//! `backup`, `restore`, `down`, `token`, `member`, `lab`, `check` and `install`
+//! `backup`, `restore`, `down`, `token`, `key`, `member`, `lab`, `check` and `install`
 //! implement the commands of these names.
 
 pub mod args;
 pub mod config_file;
+mod limit_args;
 pub mod resource_args;
 pub mod shutdown_args;
 
@@ -43,6 +44,7 @@ mod down;
 pub mod gateway;
 mod hollow;
 mod install;
+mod key;
 mod lab;
 mod lab_export;
 mod member;
@@ -55,7 +57,7 @@ use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::{CommandFactory, Parser};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -79,11 +81,8 @@ pub fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(error) => return fail(&error, USAGE),
     };
-    let cli = Cli::parse_from(arguments);
-    if let Err(error) = cli.check() {
-        return fail(&anyhow::Error::msg(error), USAGE);
-    }
-    match run(cli) {
+    let matches = Cli::command().get_matches_from(arguments);
+    match run(&matches) {
         Ok(code) => code,
         Err(error) => fail(&error, FAILED),
     }
@@ -94,10 +93,21 @@ fn fail(error: &anyhow::Error, code: u8) -> ExitCode {
     ExitCode::from(code)
 }
 
-fn run(cli: Cli) -> anyhow::Result<ExitCode> {
+fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
+    if let Some(matches) = matches.subcommand_matches("key") {
+        wait_for("warn", key::run(key::KeyArgs::from_arg_matches(matches)?))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let cli = Cli::from_arg_matches(matches)?;
+    if let Err(error) = cli.check() {
+        return Ok(fail(&anyhow::Error::msg(error), USAGE));
+    }
+    let limits = || limit_args::limits(matches);
     match cli.command {
-        Command::Up(args) => daemon(&args.common.clone(), up::run(args)).and_then(follow),
-        Command::Server(args) => daemon(&args.common.clone(), server::run(args)).and_then(follow),
+        Command::Up(args) => daemon(&args.common.clone(), up::run(args, limits())).and_then(follow),
+        Command::Server(args) => {
+            daemon(&args.common.clone(), server::run(args, limits())).and_then(follow)
+        }
         Command::Agent(args) => daemon(&args.common.clone(), agent::run(args)).and_then(follow),
         Command::Gateway(args) => wait_for(&args.log.clone(), gateway::run(args)),
         Command::Down(args) => wait_for("warn", down::run(args)),

@@ -36,6 +36,7 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
             keys.display()
         );
     };
+    let other_keys = pki::read_key_history(keys)?;
     // Marker, keys, store: a start with only the keys would serve an empty cluster that
     // nodes trust, and one with only the store would create new keys.
     let is_new = !store_marker::has_cluster(&data_dir);
@@ -46,8 +47,12 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         copy_keys(keys, &own).with_context(|| format!("cannot copy {}", keys.display()))?;
     }
     let config = StoreConfig::new(store_dir(&data_dir), encryption_key);
-    let restored =
-        skiff_store::restore_after(&config, file, store_marker::used_revision(&data_dir));
+    let restored = skiff_store::restore_with_keys(
+        &config,
+        &other_keys,
+        file,
+        store_marker::used_revision(&data_dir),
+    );
     if restored.is_err() && keys != &own {
         skiff_files::remove_tree(&own)
             .with_context(|| format!("cannot remove {}", own.display()))?;
@@ -62,7 +67,8 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
             dir.display()
         ),
         BackupError::Key => anyhow::anyhow!(
-            "{} was made under another sealing key than {}",
+            "{} was made under another sealing key than {}; use a copy of pki from its cluster that \
+             is newer than the last `skiff key rotate` before the backup",
             file.display(),
             keys.join("sealing.key").display()
         ),

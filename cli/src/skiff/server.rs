@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use skiff_agent::address;
+use skiff_apiserver::config::Limits;
 use skiff_ip::Family;
 
 use super::args::ServerArgs;
@@ -12,7 +13,7 @@ use super::supervise::{Next, Supervisor};
 use super::{preflight, ready};
 
 /// Runs a master until it is stopped.
-pub(super) async fn run(mut args: ServerArgs) -> anyhow::Result<Next> {
+pub(super) async fn run(mut args: ServerArgs, limits: Limits) -> anyhow::Result<Next> {
     // All checks come before the first change.
     preflight::need_unused(&args.common.data_dir)?;
     preflight::need_free_port(args.cluster.api_port)?;
@@ -34,9 +35,15 @@ pub(super) async fn run(mut args: ServerArgs) -> anyhow::Result<Next> {
         moved: args.peer.clone(),
     };
     let mut supervisor = Supervisor::new();
-    let control_plane =
-        ControlPlane::start(&data_dir.path, address, identity, &args.cluster, &mut supervisor)
-            .await?;
+    let control_plane = ControlPlane::start(
+        &data_dir.path,
+        address,
+        identity,
+        &args.cluster,
+        limits,
+        &mut supervisor,
+    )
+    .await?;
     let ended = match control_plane.ready(&args.common, &mut supervisor).await {
         Ok(Some(())) => {
             ready::announce(&format!(

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use anyhow::Context;
 use skiff_agent::address;
+use skiff_apiserver::config::Limits;
 use skiff_apiserver::user::UserInfo;
 
 use super::args::UpArgs;
@@ -13,7 +14,7 @@ use super::{node, node_name, preflight, ready};
 
 /// Runs a master and a node until it is stopped. Pods keep running, and the
 /// next start adopts them.
-pub(super) async fn run(args: UpArgs) -> anyhow::Result<Next> {
+pub(super) async fn run(args: UpArgs, limits: Limits) -> anyhow::Result<Next> {
     let started = Instant::now();
     // All checks come before the first change.
     preflight::need_root("skiff up")?;
@@ -30,9 +31,15 @@ pub(super) async fn run(args: UpArgs) -> anyhow::Result<Next> {
     let mut supervisor = Supervisor::new();
     let identity =
         Identity { name: name.clone(), joined_as: None, force_new_group: false, moved: Vec::new() };
-    let control_plane =
-        ControlPlane::start(&data_dir.path, address, identity, &args.cluster, &mut supervisor)
-            .await?;
+    let control_plane = ControlPlane::start(
+        &data_dir.path,
+        address,
+        identity,
+        &args.cluster,
+        limits,
+        &mut supervisor,
+    )
+    .await?;
     match control_plane.ready(&args.common, &mut supervisor).await {
         Ok(Some(())) => {}
         ended => {

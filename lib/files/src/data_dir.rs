@@ -26,7 +26,8 @@ network/agent-former-settings network/agent-former-settings-ipv6 network/proxy-f
 agent/pki agent/serving agent/images.json agent/node-name agent/pod-cidr agent/instance.json
 store/log store/snapshot store/state store/state.sums store/state.busy store/state.tmp store/LOCK
 store/FORMAT store/MEMBER store/FORCED store/RESTORING store.restoring pki.restoring
-pki/ca.crt pki/ca.key pki/sa.key pki/sealing.key pki/admin.crt pki/admin.key pki/peer.crt pki/peer.key
+pki/ca.crt pki/ca.key pki/sa.key pki/sealing.key pki/sealing.history
+pki/admin.crt pki/admin.key pki/peer.crt pki/peer.key
 pki/apiserver.crt pki/apiserver.key pki/apiserver-agent.crt pki/apiserver-agent.key
 pki/front-proxy-client.crt pki/front-proxy-client.key
 admin.kubeconfig cluster.json master.json master.new primary-ipv6 store.json store.new store.known
