@@ -10,8 +10,16 @@ use super::typed::{change, read};
 use super::{FieldError, Part, Resource, Validate};
 use crate::field::Errors;
 use crate::kinds::core::{node, persistent_volume_claim, pod, service};
+use crate::kinds::{apps, certificates, resource};
 use crate::meta::rfc3339;
 use crate::untyped::Place as _;
+
+/// Sets the fields of a new object that [`prepare_update`] maintains.
+pub(super) fn prepare_create(kind: (&str, &str), new: &mut Value) {
+    if kind == ("apps", "DaemonSet") {
+        apps::daemon_set::count_templates(new, None);
+    }
+}
 
 /// Sets the fields of an update that depend on the stored object. It runs again after
 /// mutating admission.
@@ -25,13 +33,20 @@ pub(super) fn prepare_update(kind: (&str, &str), new: &mut Value, old: &Value, p
         (("", "Pod"), Part::Status) => pod::status::prepare(new, old),
         (("", "Service"), Part::Main) => change(new, Some(service::prepare_update)),
         // Its annotations are desired state: the controller copies them to ReplicaSets.
-        (("apps", "Deployment"), Part::Main)
-            if new["metadata"]["annotations"] != old["metadata"]["annotations"] =>
-        {
-            let generation = old["metadata"]["generation"].as_i64().unwrap_or(0);
-            new.put(&["metadata", "generation"], generation + 1);
-        }
+        (("apps", "Deployment"), Part::Main) => count_as_desired("annotations", new, old),
+        (("apps", "DaemonSet"), Part::Main) => apps::daemon_set::count_templates(new, Some(old)),
+        ((_, "EndpointSlice"), _) => count_as_desired("labels", new, old),
+        ((_, "CertificateSigningRequest"), Part::Status) => certificates::keep_decision(new, old),
+        ((_, "ResourceClaim"), Part::Status) => resource::claim_status::drop_released(new, old),
         _ => {}
+    }
+}
+
+/// Raises the generation if a field of the metadata changes.
+fn count_as_desired(field: &str, new: &mut Value, old: &Value) {
+    if new["metadata"][field] != old["metadata"][field] {
+        let generation = old["metadata"]["generation"].as_i64().unwrap_or(0);
+        new.put(&["metadata", "generation"], generation + 1);
     }
 }
 

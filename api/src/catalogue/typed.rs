@@ -16,6 +16,7 @@ use skiff_codec::{decode, encode, schemas};
 use super::prepare::{self, Rules};
 use super::{Behaviour, Column, FieldError, FieldReason, Part, strategy};
 use crate::field::Errors;
+use crate::kinds::disabled;
 use crate::shape::{self, Shape, Struct, WrongType};
 use crate::table::{self, Printer};
 use crate::untyped::Place as _;
@@ -138,7 +139,9 @@ where
     }
 
     fn prepare_create(&self, object: &mut Value) {
+        disabled::drop_fields(T::KIND, object, None);
         prepare::create(object, &self.rules);
+        strategy::prepare_create((T::GROUP, T::KIND), object);
         change(object, self.prepare);
         if let Some(status) = self.status
             && let Ok(typed) = decode(object)
@@ -150,6 +153,7 @@ where
     }
 
     fn prepare_update(&self, object: &mut Value, old: &Value, part: Part) {
+        disabled::drop_fields(T::KIND, object, Some(old));
         prepare::update(object, old, part, &self.rules, self.shape());
         strategy::prepare_update((T::GROUP, T::KIND), object, old, part);
     }

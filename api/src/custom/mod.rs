@@ -13,8 +13,9 @@ pub mod schema;
 
 mod default;
 mod embedded;
-mod format;
+pub(crate) mod format;
 mod keyed;
+pub(crate) mod nested;
 mod prune;
 pub mod validate;
 

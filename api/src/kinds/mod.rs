@@ -33,8 +33,11 @@ pub(crate) mod resource;
 pub(crate) mod scheduling;
 pub(crate) mod storage;
 
+pub(crate) mod disabled;
 #[cfg(test)]
 pub(crate) mod testing;
+#[cfg(test)]
+mod tests;
 
 use crate::catalogue::Resource;
 

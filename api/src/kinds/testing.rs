@@ -63,7 +63,7 @@ impl<T: DeserializeOwned + Validate> Kind<T> {
     }
 }
 
-fn set(object: &mut Value, pointer: &str, value: Value) {
+pub(super) fn set(object: &mut Value, pointer: &str, value: Value) {
     let (parent, key) = pointer.rsplit_once('/').unwrap();
     let key = key.replace("~1", "/");
     match object.pointer_mut(parent).unwrap_or_else(|| panic!("no {parent}")) {
@@ -86,7 +86,7 @@ fn set(object: &mut Value, pointer: &str, value: Value) {
     }
 }
 
-fn assert_lines(what: &str, errors: &[FieldError], expected: &[&str]) {
+pub(super) fn assert_lines(what: &str, errors: &[FieldError], expected: &[&str]) {
     let mut lines: Vec<String> = errors
         .iter()
         .map(|error| format!("{}: {:?}: {}", error.field, error.reason, error.detail))

@@ -31,7 +31,9 @@ fn walk_struct(value: &mut Value, shape: &'static Struct) -> Result<(), Refusal>
         if let Err((path, message)) = walk(value, field.shape()) {
             failed.get_or_insert((join(name, &path), message));
         }
-        field.required || !is_empty(value, field)
+        // The one list that gets a default if it is missing, and is refused if it is empty.
+        let is_kept = field.name == "policies" && shape.name.ends_with(".HPAScalingRules");
+        field.required || is_kept || !is_empty(value, field)
     });
     failed.map_or(Ok(()), Err)
 }

@@ -6,11 +6,14 @@
 //!
 //! Rules that need other objects, such as quotas, are admission plug-ins.
 
+pub(crate) mod condition;
 pub(crate) mod count;
 pub mod cron;
+pub(crate) mod lists;
 pub mod meta;
 pub mod names;
 pub(crate) mod ratchet;
+pub(crate) mod webhook;
 
 #[cfg(test)]
 mod tests;

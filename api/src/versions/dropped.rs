@@ -98,7 +98,7 @@ const fn workload(plural: &'static str) -> Moved {
 
 const fn autoscaler(to_current: fn(&mut Value), from_current: fn(&mut Value)) -> Moved {
     let moved = reshaped("autoscaling", "horizontalpodautoscalers", to_current, from_current);
-    Moved { version: "v2", ..moved }
+    Moved { version: "v2", allows: hpa::allows, ..moved }
 }
 
 const fn webhook(plural: &'static str) -> Moved {
@@ -172,8 +172,11 @@ pub(super) const DROPPED: &[Dropped] = &[
         jobs::to_batch,
         jobs::from_batch,
     )]),
-    dropped("autoscaling", "v2beta2", "v1.23".."v1.26")
-        .with(&[Moved { version: "v2", ..renamed("autoscaling", "horizontalpodautoscalers") }]),
+    dropped("autoscaling", "v2beta2", "v1.23".."v1.26").with(&[Moved {
+        version: "v2",
+        allows: hpa::allows,
+        ..renamed("autoscaling", "horizontalpodautoscalers")
+    }]),
     dropped("autoscaling", "v2beta1", "v1.22".."v1.25")
         .with(&[autoscaler(hpa::v2beta1_to_v2, hpa::v2_to_v2beta1)]),
     dropped("batch", "v1beta1", "v1.21".."v1.25").with(&[CRON_JOBS]),
@@ -254,6 +257,7 @@ pub(super) const DROPPED: &[Dropped] = &[
     ]),
     dropped("certificates.k8s.io", "v1beta1", "v1.19".."v1.22").with(&[Moved {
         to_current: certificates::to_v1,
+        allows: certificates::allows,
         ..renamed("certificates.k8s.io", "certificatesigningrequests")
     }]),
     dropped("coordination.k8s.io", "v1beta1", "v1.19".."v1.22")

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{Warnings, items};
+use super::{Warnings, address, items};
 use crate::untyped::text;
 
 /// Upstream's message about a deprecated node label.
@@ -19,7 +19,7 @@ pub(super) fn renamed(label: &str) -> Option<&'static str> {
         "beta.kubernetes.io/instance-type" => {
             r#"deprecated since v1.17; use "node.kubernetes.io/instance-type" instead"#
         }
-        "app.kubernetes.io/created-by" => "deprecated since v1.19",
+        "app.kubernetes.io/created-by" => "deprecated since v1.9",
         "scheduler.alpha.kubernetes.io/preferAvoidPods" => {
             "deprecated since v1.22; use Taints and Tolerations instead"
         }
@@ -83,10 +83,13 @@ pub fn csi_storage_capacity(capacity: &Value, warnings: &mut Warnings) {
 /// Warnings about a Node.
 pub fn node(node: &Value, warnings: &mut Warnings) {
     if node["spec"].get("configSource").is_some() {
-        warnings.at("spec.configSource", "the feature is no longer supported");
+        warnings.at("spec.configSource", "the feature is removed");
     }
     if !text(&node["spec"]["externalID"]).is_empty() {
         let warning = "this field is deprecated, and is unused by Kubernetes";
         warnings.at("spec.externalID", warning);
+    }
+    for (at, range) in items(&node["spec"]["podCIDRs"], "spec.podCIDRs") {
+        address::range(warnings, &at, text(range));
     }
 }

@@ -1,4 +1,5 @@
-//! Warnings about valid objects with deprecated fields or probable mistakes.
+//! Warnings about valid objects with deprecated fields, probable mistakes, or fields
+//! without effect.
 //!
 //! The catalogue names the function for each kind. These functions read
 //! defaulted, valid objects as JSON, since most writes cause no warning and then
@@ -6,28 +7,47 @@
 //! them.
 
 mod address;
+mod definition;
 mod labels;
 mod network;
 mod pod;
 mod ports;
+mod quota;
 mod storage;
 mod virtual_paths;
+mod without_effect;
 mod workload;
 
 use serde_json::Value;
 
+use crate::catalogue::Resource;
 use crate::quantity::Quantity;
 
+pub(crate) use self::definition::definition;
 pub use self::labels::{csi_storage_capacity, node, runtime_class, storage_class};
 pub use self::network::{
     api_service, endpoint_slice, endpoints, ingress, network_policy, service, service_account,
 };
 pub use self::pod::pod;
+pub(crate) use self::quota::resource_quota;
+pub(crate) use self::storage::csi_driver;
 pub use self::storage::{persistent_volume, persistent_volume_claim};
 pub use self::workload::{cron_job, job, template, workload};
+pub(crate) use self::workload::{daemon_set, stateful_set};
 
 /// Maximum number of warnings in a response.
 const MOST: usize = 100;
+
+/// Kinds whose updates get only new warnings.
+const WARNED_ONCE: &[&str] = &[
+    "CSIDriver",
+    "CustomResourceDefinition",
+    "EndpointSlice",
+    "Ingress",
+    "Pod",
+    "ResourceQuota",
+    "ServiceAccount",
+];
 
 /// Adds the warnings about an object.
 pub type Warn = fn(&Value, &mut Warnings);
@@ -42,6 +62,30 @@ impl Warnings {
         let mut warnings = Self::default();
         warn(object, &mut warnings);
         warnings.0
+    }
+
+    /// All warnings about a create or an update of a built-in kind.
+    ///
+    /// An update repeats those of the `old` object only if it changes more than the
+    /// metadata, and only for the kinds for which upstream does.
+    pub fn about_write(kind: &Resource, object: &Value, old: Option<&Value>) -> Vec<String> {
+        let all = |object| {
+            let mut warnings = Self::default();
+            without_effect::warn(kind, object, &mut warnings);
+            if let Some(warn) = kind.warn {
+                warn(object, &mut warnings);
+            }
+            warnings.0
+        };
+        let mut warnings = all(object);
+        let Some(old) = old.filter(|_| !warnings.is_empty()) else { return warnings };
+        let known = if WARNED_ONCE.contains(&kind.kind) || same_spec(old, object) {
+            all(old)
+        } else {
+            Vec::new()
+        };
+        warnings.retain(|it| !known.contains(it) && !it.starts_with("metadata.name:"));
+        warnings
     }
 
     fn add(&mut self, warning: String) {
@@ -73,6 +117,12 @@ impl Warnings {
             }
         }
     }
+}
+
+/// Whether two objects differ in nothing but metadata and status.
+fn same_spec(old: &Value, new: &Value) -> bool {
+    let mut fields = [old, new].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys());
+    fields.all(|field| matches!(field.as_str(), "metadata" | "status") || old[field] == new[field])
 }
 
 /// The items of a list that may be missing, with their paths.

@@ -36,6 +36,10 @@ pub fn service(service: &Value, warnings: &mut Warnings) {
     for (path, value) in items(&spec["loadBalancerSourceRanges"], "spec.loadBalancerSourceRanges") {
         address::range(warnings, &path, value.as_str().unwrap_or_default());
     }
+    if spec["trafficDistribution"] == "PreferClose" {
+        let warning = r#""PreferClose" is deprecated; use "PreferSameZone""#;
+        warnings.at("spec.trafficDistribution", warning);
+    }
     let by_name = text(&spec["type"]) == "ExternalName";
     if by_name && external {
         let warning = r#"spec.externalIPs is ignored when spec.type is "ExternalName""#;
@@ -65,7 +69,10 @@ pub fn endpoints(endpoints: &Value, warnings: &mut Warnings) {
 pub fn endpoint_slice(slice: &Value, warnings: &mut Warnings) {
     let labels = &slice["metadata"]["labels"];
     let by_controller = text(&labels["endpointslice.kubernetes.io/managed-by"]);
-    if by_controller.ends_with(".k8s.io") || text(&slice["addressType"]) == "FQDN" {
+    if slice["addressType"] == "FQDN" {
+        return warnings.at("spec.addressType", "FQDN endpoints are deprecated");
+    }
+    if by_controller.ends_with(".k8s.io") {
         return;
     }
     for (at, endpoint) in items(&slice["endpoints"], "endpoints") {
@@ -115,8 +122,7 @@ pub fn api_service(service: &Value, warnings: &mut Warnings) {
     let spec = &service["spec"];
     let (group, version) = (text(&spec["group"]), text(&spec["version"]));
     let mut served = catalogue::groups().iter();
-    let is_served = group == "metrics.k8s.io"
-        || served.any(|(name, versions)| *name == group && versions.contains(&version));
+    let is_served = served.any(|(name, versions)| *name == group && versions.contains(&version));
     if let Some(behind) = spec.get("service").filter(|service| service.is_object() && is_served) {
         warnings.add(format!(
             "the cluster serves {group}/{version} itself; requests are not forwarded to the service {}/{}",

@@ -95,6 +95,13 @@ fn placement(warnings: &mut Warnings, at: &str, spec: &Value) {
         for (at, term) in items(&nodes[preferred], &format!("{path}.{preferred}")) {
             let at = format!("{at}.preference.matchExpressions");
             labels::expressions(warnings, &at, &term["preference"]["matchExpressions"]);
+            for (at, expression) in items(&term["preference"]["matchExpressions"], &at) {
+                for (at, value) in items(&expression["values"], &format!("{at}.values")) {
+                    for why in names::label_value(text(value)) {
+                        warnings.at(&at, &format!("{} is invalid, {why}", text(value)));
+                    }
+                }
+            }
         }
     }
     for kind in ["podAffinity", "podAntiAffinity"] {

@@ -27,7 +27,10 @@ const PLUGINS: &[(&str, &str)] = &[
 /// Warns about a volume source with such a plug-in.
 pub(super) fn source(warnings: &mut Warnings, path: &str, volume: &Value) {
     for (plugin, warning) in PLUGINS {
-        if volume.get(plugin).is_some() {
+        // Upstream spells one name differently, and omits two for PersistentVolumes.
+        let is_omitted = path == "spec" && matches!(*plugin, "flocker" | "quobyte");
+        if volume.get(plugin).is_some() && !is_omitted {
+            let plugin = plugin.replace("storageos", "storageOS");
             warnings.at(&format!("{path}.{plugin}"), warning);
         }
     }
@@ -63,5 +66,15 @@ pub(super) fn claim_spec(warnings: &mut Warnings, path: &str, spec: &Value) {
     for amounts in ["requests", "limits"] {
         let path = format!("{path}.resources.{amounts}");
         warnings.whole_bytes(&path, &spec["resources"][amounts], "storage");
+    }
+}
+
+/// Warnings about a CSIDriver.
+pub(crate) fn csi_driver(driver: &Value, warnings: &mut Warnings) {
+    let spec = &driver["spec"];
+    if spec.get("tokenRequests").is_some() && spec.get("serviceAccountTokenInSecrets").is_none() {
+        let warning = "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI \
+                       driver, set to true to prevent possible logging of tokens in volume attributes";
+        warnings.add(warning.to_owned());
     }
 }

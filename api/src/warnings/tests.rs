@@ -170,8 +170,8 @@ fn other_kinds_have_warnings_of_their_own() {
         ),
         (
             api_service,
-            json!({"spec": {"group": "metrics.k8s.io", "version": "v1beta1", "service": {"namespace": "n", "name": "s"}}}),
-            "the cluster serves metrics.k8s.io/v1beta1 itself; requests are not forwarded to the service n/s",
+            json!({"spec": {"group": "apps", "version": "v1", "service": {"namespace": "n", "name": "s"}}}),
+            "the cluster serves apps/v1 itself; requests are not forwarded to the service n/s",
         ),
         (
             cron_job,

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use super::Warnings;
 use super::pod::pod_or_template;
+use super::{Warnings, items, storage};
 use crate::untyped::text;
 use crate::validation::names;
 
@@ -17,6 +17,25 @@ const MUCH_PARALLELISM: i64 = 10_000;
 pub fn workload(object: &Value, warnings: &mut Warnings) {
     name(warnings, object);
     pod_or_template(warnings, "spec.template.", &object["spec"]["template"]);
+}
+
+/// Warnings about a DaemonSet.
+pub(crate) fn daemon_set(object: &Value, warnings: &mut Warnings) {
+    pod_or_template(warnings, "spec.template.", &object["spec"]["template"]);
+}
+
+/// Warnings about a StatefulSet.
+pub(crate) fn stateful_set(object: &Value, warnings: &mut Warnings) {
+    let spec = &object["spec"];
+    pod_or_template(warnings, "spec.template.", &spec["template"]);
+    for (at, claim) in items(&spec["volumeClaimTemplates"], "spec.volumeClaimTemplates") {
+        storage::claim_spec(warnings, &at, &claim["spec"]);
+    }
+    if spec["revisionHistoryLimit"].as_i64().is_some_and(|limit| limit < 0) {
+        let warning =
+            "a negative value retains all historical revisions; a value >= 0 is recommended";
+        warnings.at("spec.revisionHistoryLimit", warning);
+    }
 }
 
 /// Warnings about a PodTemplate.

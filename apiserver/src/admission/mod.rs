@@ -23,6 +23,8 @@ pub(crate) mod cel_policy;
 mod certificates;
 pub(crate) mod conditions;
 mod conversion;
+mod device_admin_access;
+mod endpoint_topology;
 mod expressions;
 mod external_ips;
 mod gateway_restriction;
@@ -80,6 +82,8 @@ static PLUGINS: &[&dyn Plugin] = &[
     &affinity_keys::AffinityKeys,
     &storage::DefaultStorageClass,
     &storage::StorageObjectInUseProtection,
+    &endpoint_topology::EndpointTopology,
+    &device_admin_access::DeviceAdminAccess,
     &runtime_class::RuntimeClass,
     &pod_topology::PodTopologyLabels,
     &certificates::CertificateRequester,

@@ -3,13 +3,17 @@
 use std::cell::LazyCell;
 use std::collections::HashSet;
 
-use k8s_openapi::api::admissionregistration::v1::{MatchCondition, MatchResources, Variable};
+use k8s_openapi::api::admissionregistration::v1::{
+    MatchCondition, MatchResources, NamedRuleWithOperations, ParamKind, Variable,
+};
 
 use skiff_cel::{Env, Type};
 
 use crate::expressions::admission::Options;
 use crate::expressions::{self, admission};
-use crate::field::{Errors, Path, SPEC, fill, fill_text, json, list};
+use crate::field::{Errors, Path, SPEC, fill, json, list, text};
+use crate::meta::split_api_version;
+use crate::validation::lists::{distinct, each, lone_wildcard};
 use crate::validation::meta::label_selector;
 use crate::validation::names;
 
@@ -29,12 +33,12 @@ pub(super) fn expression(
 }
 
 pub(super) fn default_match_resources(resources: &mut MatchResources) {
-    fill_text(&mut resources.match_policy, "Equivalent");
+    fill(&mut resources.match_policy, "Equivalent".to_owned());
     fill(&mut resources.namespace_selector, Default::default());
     fill(&mut resources.object_selector, Default::default());
     let rules = resources.resource_rules.iter_mut().flatten();
     for rule in rules.chain(resources.exclude_resource_rules.iter_mut().flatten()) {
-        fill_text(&mut rule.scope, "*");
+        fill(&mut rule.scope, "*".to_owned());
     }
 }
 
@@ -44,51 +48,118 @@ pub(super) fn match_resources(errors: &mut Errors, resources: &MatchResources, p
     label_selector(errors, namespaces, &path.child("namespaceSelector"));
     let policy = resources.match_policy.as_deref();
     errors.one_of(&path.child("matchPolicy"), policy, &["Equivalent", "Exact"]);
-    rules(errors, &json(list(&resources.resource_rules)), &path.child("resourceRules"));
-    let excluded = json(list(&resources.exclude_resource_rules));
-    rules(errors, &excluded, &path.child("excludeResourceRules"));
+    each(errors, list(&resources.resource_rules), &path.child("resourceRules"), rule);
+    each(
+        errors,
+        list(&resources.exclude_resource_rules),
+        &path.child("excludeResourceRules"),
+        rule,
+    );
 }
 
-/// Checks rules as JSON, since webhooks and policies have different Rust types
-/// for the same fields.
-pub(super) fn rules(errors: &mut Errors, rules: &serde_json::Value, path: &Path<'_>) {
-    for (index, rule) in rules.as_array().into_iter().flatten().enumerate() {
-        let path = path.index(index);
-        let texts = |field: &str| -> Vec<&str> {
-            let values = rule.get(field).and_then(serde_json::Value::as_array);
-            values.into_iter().flatten().filter_map(serde_json::Value::as_str).collect()
-        };
-        for field in ["operations", "apiGroups", "apiVersions", "resources"] {
-            let values = texts(field);
-            let path = path.child(field);
-            if values.is_empty() {
-                errors.required(&path, "");
-            }
-            // `resources` may list subresources beside `*`.
-            if field != "resources" && values.len() > 1 && values.contains(&"*") {
-                let detail = format!("if '*' is present, must not specify other {field}");
-                errors.invalid(&path, json(&values), detail);
-            }
+/// Checks a rule. Those of webhooks are rules without names.
+pub(super) fn rule(errors: &mut Errors, rule: &NamedRuleWithOperations, path: &Path<'_>) {
+    let (objects, at) = (list(&rule.resource_names), path.child("resourceNames"));
+    each(errors, objects, &at, |errors, name, path| {
+        errors.format(path, name, names::path_segment);
+    });
+    distinct(errors, objects, &at, None);
+    for (field, values, noun) in [
+        ("operations", &rule.operations, "operations"),
+        ("apiGroups", &rule.api_groups, "API groups"),
+        ("apiVersions", &rule.api_versions, "API versions"),
+    ] {
+        if list(values).is_empty() {
+            errors.required(&path.child(field), "");
         }
-        for (at, operation) in texts("operations").into_iter().enumerate() {
-            let path = path.child("operations");
-            errors.one_of(&path.index(at), Some(operation), &OPERATIONS);
-        }
-        let scope = rule.get("scope").and_then(serde_json::Value::as_str);
-        errors.one_of(&path.child("scope"), scope, &["*", "Cluster", "Namespaced"]);
+        lone_wildcard(errors, list(values), &path.child(field), noun);
     }
+    each(errors, list(&rule.operations), &path.child("operations"), |errors, it, path| {
+        errors.one_of(path, Some(it), &OPERATIONS);
+    });
+    each(errors, list(&rule.api_versions), &path.child("apiVersions"), |errors, it, path| {
+        errors.non_empty(it, path);
+    });
+    resources(errors, list(&rule.resources), &path.child("resources"));
+    errors.one_of(&path.child("scope"), rule.scope.as_deref(), &["*", "Cluster", "Namespaced"]);
+}
+
+/// Refuses resources that a wildcard covers. As upstream, the order matters.
+fn resources(errors: &mut Errors, resources: &[String], path: &Path<'_>) {
+    if resources.is_empty() {
+        errors.required(path, "");
+    }
+    let mut listed = HashSet::new();
+    each(errors, resources, path, |errors, name, path| {
+        errors.non_empty(name, path);
+        if let Some((resource, subresource)) = name.split_once('/') {
+            for wildcard in [format!("{resource}/*"), format!("*/{subresource}")] {
+                if listed.contains(wildcard.as_str()) {
+                    let detail = format!("if '{wildcard}' is present, must not specify {name}");
+                    errors.invalid(path, name.as_str(), detail);
+                }
+            }
+        }
+        listed.insert(name.as_str());
+    });
+    if listed.contains("*/*") && resources.len() > 1 {
+        let detail = "if '*/*' is present, must not specify other resources";
+        errors.invalid(path, json(resources), detail);
+    }
+    let last = resources.iter().rfind(|name| !name.is_empty() && !name.contains('/'));
+    if listed.contains("*") && last.is_some_and(|name| name != "*") {
+        let detail = "if '*' is present, must not specify other resources without subresources";
+        errors.invalid(path, json(resources), detail);
+    }
+}
+
+/// As [`match_resources`], for mutations: a deletion has no object to change.
+pub(super) fn mutated_resources(errors: &mut Errors, resources: &MatchResources, path: &Path<'_>) {
+    match_resources(errors, resources, path);
+    let path = path.child("resourceRules.operations");
+    for operation in list(&resources.resource_rules).iter().flat_map(|rule| list(&rule.operations))
+    {
+        errors.one_of(&path, Some(operation), &["*", "CONNECT", "CREATE", "UPDATE"]);
+    }
+}
+
+/// Checks the kind of a policy's parameters.
+pub(super) fn param_kind(errors: &mut Errors, kind: &ParamKind) {
+    let path = SPEC.child("paramKind");
+    errors.required_format(&path.child("apiVersion"), text(&kind.api_version), |value| {
+        match split_api_version(value) {
+            ("", version) => names::dns1035_label(version),
+            (group, version) => {
+                [names::dns1123_subdomain(group), names::dns1035_label(version)].concat()
+            }
+        }
+    });
+    errors.required_format(&path.child("kind"), text(&kind.kind), |value| {
+        names::dns1035_label(&value.to_lowercase())
+    });
+}
+
+fn is_identifier(name: &str) -> bool {
+    const RESERVED: &str = "as break const continue else false for function if import in let \
+                            loop namespace null package return true var void while";
+    !name.starts_with(|first: char| first.is_ascii_digit())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && !RESERVED.split(' ').any(|word| word == name)
 }
 
 /// Checks the variables of a policy, and declares them for its expressions.
 pub(super) fn variables(errors: &mut Errors, variables: &[Variable], options: &mut Options) {
     let path = SPEC.child("variables");
-    let mut seen = HashSet::new();
     for (index, variable) in variables.iter().enumerate() {
         let path = path.index(index);
         if variable.name.is_empty() {
             errors.required(&path.child("name"), "name is not specified");
-        } else if !seen.insert(&variable.name) {
-            errors.duplicate(&path.child("name"), variable.name.as_str());
+        } else if !is_identifier(&variable.name) {
+            errors.invalid(
+                &path.child("name"),
+                variable.name.as_str(),
+                "must be a valid CEL identifier",
+            );
         }
         if variable.expression.trim().is_empty() {
             errors.required(&path.child("expression"), "expression is not specified");
@@ -107,7 +178,7 @@ pub(super) fn match_conditions(
 ) {
     let options = Options { params: has_params, authorizer: true, ..Options::default() };
     let env = LazyCell::new(|| admission::env(&options));
-    let mut seen = HashSet::new();
+    let mut listed = HashSet::new();
     if conditions.len() > 64 {
         errors.too_many(path, conditions.len(), 64);
     }
@@ -123,7 +194,7 @@ pub(super) fn match_conditions(
         } else {
             let messages = names::qualified_name(&condition.name);
             errors.invalid_each(&path.child("name"), &condition.name, messages);
-            if !seen.insert(&condition.name) {
+            if !listed.insert(&condition.name) {
                 errors.duplicate(&path.child("name"), condition.name.as_str());
             }
         }

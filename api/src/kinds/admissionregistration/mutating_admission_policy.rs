@@ -9,9 +9,9 @@ use super::ADMISSION;
 use crate::catalogue::{Resource, Rules, Typed, Validate};
 use crate::expressions::admission;
 use crate::expressions::admission::Options;
-use crate::field::{Errors, Path, SPEC, fill_text, json, list, or_default, text};
+use crate::field::{Errors, Path, SPEC, fill, json, list, or_default, text};
 use crate::kinds::admissionregistration::matching::{
-    default_match_resources, expression, match_conditions, match_resources, variables,
+    default_match_resources, expression, match_conditions, mutated_resources, param_kind, variables,
 };
 use crate::validation::MetaRules;
 
@@ -37,7 +37,7 @@ pub(super) fn as_v1<T: DeserializeOwned + Default>(part: &impl Serialize) -> T {
 
 fn default(policy: &mut MutatingAdmissionPolicy) {
     if let Some(spec) = &mut policy.spec {
-        fill_text(&mut spec.failure_policy, "Fail");
+        fill(&mut spec.failure_policy, "Fail".to_owned());
         if let Some(constraints) = &mut spec.match_constraints {
             let mut filled = as_v1(constraints);
             default_match_resources(&mut filled);
@@ -52,21 +52,18 @@ impl Validate for MutatingAdmissionPolicy {
     fn validate(errors: &mut Errors, policy: &Self) {
         let spec = or_default(&policy.spec);
         let failure = spec.failure_policy.as_deref();
-        errors.required_one_of(&SPEC.child("failurePolicy"), failure, &["Fail", "Ignore"]);
+        errors.one_of(&SPEC.child("failurePolicy"), failure, &["Fail", "Ignore"]);
         let reinvocation = spec.reinvocation_policy.as_deref();
         let path = SPEC.child("reinvocationPolicy");
         errors.required_one_of(&path, reinvocation, &["IfNeeded", "Never"]);
         if let Some(kind) = &spec.param_kind {
-            let path = SPEC.child("paramKind");
-            for (field, value) in [("apiVersion", &kind.api_version), ("kind", &kind.kind)] {
-                errors.non_empty(text(value), &path.child(field));
-            }
+            param_kind(errors, &as_v1(kind));
         }
         match &spec.match_constraints {
             None => errors.required(&SPEC.child("matchConstraints"), ""),
             Some(constraints) => {
                 let path = SPEC.child("matchConstraints");
-                match_resources(errors, &as_v1(constraints), &path);
+                mutated_resources(errors, &as_v1(constraints), &path);
                 if list(&constraints.resource_rules).is_empty() {
                     errors.required(&path.child("resourceRules"), "");
                 }

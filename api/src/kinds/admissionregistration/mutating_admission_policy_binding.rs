@@ -7,7 +7,7 @@ use super::mutating_admission_policy::as_v1;
 use super::validating_admission_policy_binding::param_ref;
 use crate::catalogue::{Resource, Rules, Typed, Validate};
 use crate::field::{Errors, SPEC, or_default, text};
-use crate::kinds::admissionregistration::matching::{default_match_resources, match_resources};
+use crate::kinds::admissionregistration::matching::{default_match_resources, mutated_resources};
 use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -39,16 +39,12 @@ impl Validate for MutatingAdmissionPolicyBinding {
     fn validate(errors: &mut Errors, binding: &Self) {
         let spec = or_default(&binding.spec);
         let (name, path) = (text(&spec.policy_name), SPEC.child("policyName"));
-        if name.is_empty() {
-            errors.required(&path, "");
-        } else {
-            errors.invalid_each(&path, name, names::dns1123_subdomain(name));
-        }
+        errors.required_format(&path, name, names::dns1123_subdomain);
         if let Some(parameters) = &spec.param_ref {
             param_ref(errors, &as_v1(parameters), &SPEC.child("paramRef"));
         }
         if let Some(resources) = &spec.match_resources {
-            match_resources(errors, &as_v1(resources), &SPEC.child("matchResources"));
+            mutated_resources(errors, &as_v1(resources), &SPEC.child("matchResources"));
         }
     }
 }

@@ -2,22 +2,24 @@
 //!
 //! `skiff-apiserver` enforces them; see its `admission/cel_policy/`.
 
-use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
+use k8s_openapi::api::admissionregistration::v1::{AuditAnnotation, ValidatingAdmissionPolicy};
 use serde_json::Value;
-use skiff_cel::Type;
+use skiff_cel::{Env, Type};
 
 use super::ADMISSION;
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::expressions::admission::Options;
 use crate::expressions::{self, admission};
-use crate::field::{Errors, SPEC, fill_text, list, or_default, text};
+use crate::field::{Errors, SPEC, STATUS, fill, list, or_default, text};
 use crate::kinds::admissionregistration::matching::{
-    default_match_resources, expression, match_conditions, match_resources, variables,
+    default_match_resources, expression, match_conditions, match_resources, param_kind, variables,
 };
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::untyped::items;
-use crate::validation::MetaRules;
+use crate::validation::lists::{distinct, each};
+use crate::validation::meta::label_key;
+use crate::validation::{MetaRules, condition};
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "ValidatingAdmissionPolicy",
@@ -37,7 +39,7 @@ pub(crate) const ENTRY: Resource = Resource {
 
 fn default(policy: &mut ValidatingAdmissionPolicy) {
     if let Some(spec) = &mut policy.spec {
-        fill_text(&mut spec.failure_policy, "Fail");
+        fill(&mut spec.failure_policy, "Fail".to_owned());
         if let Some(constraints) = &mut spec.match_constraints {
             default_match_resources(constraints);
         }
@@ -50,12 +52,9 @@ impl Validate for ValidatingAdmissionPolicy {
     fn validate(errors: &mut Errors, policy: &Self) {
         let spec = or_default(&policy.spec);
         let failure = spec.failure_policy.as_deref();
-        errors.required_one_of(&SPEC.child("failurePolicy"), failure, &["Fail", "Ignore"]);
+        errors.one_of(&SPEC.child("failurePolicy"), failure, &["Fail", "Ignore"]);
         if let Some(kind) = &spec.param_kind {
-            let path = SPEC.child("paramKind");
-            for (field, value) in [("apiVersion", &kind.api_version), ("kind", &kind.kind)] {
-                errors.non_empty(text(value), &path.child(field));
-            }
+            param_kind(errors, kind);
         }
         match &spec.match_constraints {
             None => errors.required(&SPEC.child("matchConstraints"), ""),
@@ -70,10 +69,10 @@ impl Validate for ValidatingAdmissionPolicy {
         let params = spec.param_kind.is_some();
         let path = SPEC.child("matchConditions");
         match_conditions(errors, list(&spec.match_conditions), params, &path);
-        let mut options = Options { params, ..Options::default() };
+        let mut options = Options { params, authorizer: true, ..Options::default() };
         variables(errors, list(&spec.variables), &mut options);
-        let messages = admission::env(&options);
-        let env = admission::env(&Options { authorizer: true, ..options });
+        let env = admission::env(&options);
+        let messages = admission::env(&Options { authorizer: false, ..options });
         let (validations, annotations) = (list(&spec.validations), list(&spec.audit_annotations));
         if validations.is_empty() && annotations.is_empty() {
             let detail = "validations or auditAnnotations must contain at least one item";
@@ -94,7 +93,14 @@ impl Validate for ValidatingAdmissionPolicy {
             {
                 errors.invalid(&path.child("messageExpression"), source, err);
             }
-            if text(&validation.message).contains('\n') {
+            for (field, value) in
+                [("message", text(&validation.message)), ("messageExpression", source)]
+            {
+                if !value.is_empty() && value.trim().is_empty() {
+                    errors.invalid(&path.child(field), value, "must be non-empty if specified");
+                }
+            }
+            if text(&validation.message).trim().contains(['\n', '\r']) {
                 let value = text(&validation.message);
                 errors.invalid(
                     &path.child("message"),
@@ -105,29 +111,50 @@ impl Validate for ValidatingAdmissionPolicy {
             errors.one_of(
                 &path.child("reason"),
                 validation.reason.as_deref(),
-                &["Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized"],
+                &["Forbidden", "Invalid", "RequestEntityTooLarge"],
             );
         }
-        let path = SPEC.child("auditAnnotations");
-        for (index, annotation) in annotations.iter().enumerate() {
-            let path = path.index(index);
-            errors.non_empty(&annotation.key, &path.child("key"));
-            if annotation.value_expression.trim().is_empty() {
-                errors.required(&path.child("valueExpression"), "valueExpression is not specified");
-            } else if let Err(err) =
-                expressions::compile(&env, &annotation.value_expression, &[Type::Text, Type::Null])
-            {
-                let source = annotation.value_expression.as_str();
-                errors.invalid(&path.child("valueExpression"), source, err);
-            }
-        }
+        audit_annotations(errors, annotations, text(&policy.metadata.name), &env);
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part == Part::Main {
-            Self::validate(errors, new);
+            return Self::validate(errors, new);
         }
+        let status = or_default(&new.status);
+        condition::conditions(errors, list(&status.conditions), &STATUS.child("conditions"));
+        let (checked, path) =
+            (or_default(&status.type_checking), STATUS.child("typeChecking.expressionWarnings"));
+        each(errors, list(&checked.expression_warnings), &path, |errors, it, path| {
+            errors.non_empty(&it.warning, &path.child("warning"));
+            errors.non_empty(it.field_ref.trim(), &path.child("fieldRef"));
+        });
     }
+}
+
+fn audit_annotations(
+    errors: &mut Errors,
+    annotations: &[AuditAnnotation],
+    policy: &str,
+    env: &Env,
+) {
+    const MAX_BYTES: usize = 5 << 10;
+    let path = SPEC.child("auditAnnotations");
+    if annotations.len() > 20 {
+        errors.invalid(&path, annotations.len(), "must not have more than 20 auditAnnotations");
+    }
+    distinct(errors, annotations.iter().map(|it| &it.key), &path, Some("key"));
+    each(errors, annotations, &path, |errors, annotation, path| {
+        label_key(errors, &format!("{policy}/{}", annotation.key), &path.child("key"));
+        let (source, path) = (annotation.value_expression.trim(), path.child("valueExpression"));
+        if source.is_empty() {
+            errors.required(&path, "valueExpression is not specified");
+        } else if source.len() > MAX_BYTES {
+            errors.required(&path, format!("must not exceed {MAX_BYTES} bytes in length"));
+        } else if let Err(err) = expressions::compile(env, source, &[Type::Text, Type::Null]) {
+            errors.invalid(&path, source, err);
+        }
+    });
 }
 
 static PRINTER: Printer = Printer {

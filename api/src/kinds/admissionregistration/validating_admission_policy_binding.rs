@@ -40,11 +40,7 @@ impl Validate for ValidatingAdmissionPolicyBinding {
     fn validate(errors: &mut Errors, binding: &Self) {
         let spec = or_default(&binding.spec);
         let (name, path) = (text(&spec.policy_name), SPEC.child("policyName"));
-        if name.is_empty() {
-            errors.required(&path, "");
-        } else {
-            errors.invalid_each(&path, name, names::dns1123_subdomain(name));
-        }
+        errors.required_format(&path, name, names::dns1123_subdomain);
         if let Some(parameters) = &spec.param_ref {
             param_ref(errors, parameters, &SPEC.child("paramRef"));
         }
@@ -80,8 +76,9 @@ pub(super) fn param_ref(errors: &mut Errors, parameters: &ParamRef, path: &Path<
         (_, Some(_)) => {
             let detail = "name and selector are mutually exclusive";
             errors.forbidden(&path.child("name"), detail);
+            errors.forbidden(&path.child("selector"), detail);
         }
-        (_, None) => {}
+        (name, None) => errors.format(&path.child("name"), name, names::path_segment),
     }
     let action = parameters.parameter_not_found_action.as_deref();
     let path = path.child("parameterNotFoundAction");

@@ -4,17 +4,20 @@
 use std::collections::HashSet;
 
 use k8s_openapi::api::admissionregistration::v1::{
-    MatchCondition, MutatingWebhookConfiguration, RuleWithOperations,
+    MatchCondition, MutatingWebhookConfiguration, NamedRuleWithOperations, RuleWithOperations,
     ValidatingWebhookConfiguration, WebhookClientConfig,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::field::{Errors, Path, fill, fill_nonzero, fill_text, json, list, text};
-use crate::kinds::admissionregistration::matching::{match_conditions, rules};
+use super::mutating_admission_policy::as_v1;
+use crate::field::{Errors, Path, fill, list};
+use crate::kinds::admissionregistration::matching::{match_conditions, rule};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
+use crate::validation::lists::each;
+use crate::validation::meta::label_selector;
 use crate::validation::names;
-
-const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
+use crate::validation::webhook::{client_config, review_versions};
 
 const WEBHOOKS: Path<'static> = Path::root("webhooks");
 
@@ -28,8 +31,8 @@ const ANY_EFFECTS: &[&str] = &["None", "NoneOnDryRun", "Some", "Unknown"];
 /// field names but no trait.
 macro_rules! default_webhook {
     ($webhook:expr) => {
-        fill_text(&mut $webhook.failure_policy, "Fail");
-        fill_text(&mut $webhook.match_policy, "Equivalent");
+        fill(&mut $webhook.failure_policy, "Fail".to_owned());
+        fill(&mut $webhook.match_policy, "Equivalent".to_owned());
         fill(&mut $webhook.namespace_selector, Default::default());
         fill(&mut $webhook.object_selector, Default::default());
         fill(&mut $webhook.timeout_seconds, 10);
@@ -48,16 +51,16 @@ pub(super) fn default_validating(configuration: &mut ValidatingWebhookConfigurat
 pub(super) fn default_mutating(configuration: &mut MutatingWebhookConfiguration) {
     for webhook in configuration.webhooks.iter_mut().flatten() {
         default_webhook!(webhook);
-        fill_text(&mut webhook.reinvocation_policy, "Never");
+        fill(&mut webhook.reinvocation_policy, "Never".to_owned());
     }
 }
 
 fn client_and_rules(client: &mut WebhookClientConfig, rules: &mut Option<Vec<RuleWithOperations>>) {
     if let Some(service) = &mut client.service {
-        fill_nonzero(&mut service.port, 443);
+        fill(&mut service.port, 443);
     }
     for rule in rules.iter_mut().flatten() {
-        fill_text(&mut rule.scope, "*");
+        fill(&mut rule.scope, "*".to_owned());
     }
 }
 
@@ -71,7 +74,9 @@ struct Webhook<'a> {
     match_policy: Option<&'a str>,
     timeout: Option<i32>,
     conditions: &'a [MatchCondition],
-    rules: serde_json::Value,
+    rules: Vec<NamedRuleWithOperations>,
+    namespaces: Option<&'a LabelSelector>,
+    objects: Option<&'a LabelSelector>,
 }
 
 /// Converts either webhook type to [`Webhook`].
@@ -86,7 +91,9 @@ macro_rules! shared {
             match_policy: $hook.match_policy.as_deref(),
             timeout: $hook.timeout_seconds,
             conditions: list(&$hook.match_conditions),
-            rules: json(list(&$hook.rules)),
+            rules: as_v1(&list(&$hook.rules)),
+            namespaces: $hook.namespace_selector.as_ref(),
+            objects: $hook.object_selector.as_ref(),
         }
     };
 }
@@ -133,7 +140,7 @@ fn webhook<'a>(
     if hook.name.is_empty() {
         errors.required(&name, "");
     } else {
-        errors.invalid_each(&name, hook.name, names::dns1123_subdomain(hook.name));
+        errors.format(&name, hook.name, names::dns1123_subdomain);
         if hook.name.split('.').count() < 3 {
             let detail = "should be a domain with at least three segments separated by dots";
             errors.invalid(&name, hook.name, detail);
@@ -142,13 +149,9 @@ fn webhook<'a>(
             errors.duplicate(&name, hook.name);
         }
     }
-    let versions = path.child("admissionReviewVersions");
-    if hook.review_versions.is_empty() {
-        errors.required(&versions, "must specify one of v1, v1beta1");
-    } else if !hook.review_versions.iter().any(|v| REVIEW_VERSIONS.contains(&v.as_str())) {
-        let detail = "must include at least one of v1, v1beta1";
-        errors.invalid(&versions, json(hook.review_versions), detail);
-    }
+    review_versions(errors, hook.review_versions, &path.child("admissionReviewVersions"));
+    label_selector(errors, hook.namespaces, &path.child("namespaceSelector"));
+    label_selector(errors, hook.objects, &path.child("objectSelector"));
     let effects = path.child("sideEffects");
     errors.required_one_of(&effects, Some(hook.side_effects), allowed_effects);
     errors.one_of(&path.child("failurePolicy"), hook.failure_policy, &["Fail", "Ignore"]);
@@ -160,53 +163,8 @@ fn webhook<'a>(
         errors.invalid(&path.child("timeoutSeconds"), seconds, detail);
     }
     client_config(errors, hook.client, &path.child("clientConfig"));
-    rules(errors, &hook.rules, &path.child("rules"));
+    each(errors, &hook.rules, &path.child("rules"), rule);
     match_conditions(errors, hook.conditions, false, &path.child("matchConditions"));
-}
-
-fn client_config(errors: &mut Errors, client: &WebhookClientConfig, path: &Path<'_>) {
-    match (&client.url, &client.service) {
-        (Some(url), None) => webhook_url(errors, url, &path.child("url")),
-        (None, Some(service)) => {
-            let path = path.child("service");
-            if service.name.is_empty() {
-                errors.required(&path.child("name"), "service name is required");
-            }
-            if service.namespace.is_empty() {
-                errors.required(&path.child("namespace"), "service namespace is required");
-            }
-            let port = i64::from(service.port.unwrap_or(443));
-            for message in names::port_number(port) {
-                errors.invalid(&path.child("port"), port, format!("port is not valid: {message}"));
-            }
-            if service.path.as_deref().is_some_and(|path| !path.starts_with('/')) {
-                let value = text(&service.path);
-                errors.invalid(&path.child("path"), value, "must start with a '/'");
-            }
-        }
-        _ => errors.required(path, "exactly one of url or service is required"),
-    }
-}
-
-fn webhook_url(errors: &mut Errors, url: &str, path: &Path<'_>) {
-    const FORM: &str = "; desired format: https://host[/path]";
-    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
-    if scheme != "https" {
-        errors.invalid(path, scheme, format!("'https' is the only allowed URL scheme{FORM}"));
-    }
-    let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    if host.is_empty() {
-        errors.invalid(path, host, format!("host must be specified{FORM}"));
-    }
-    if let Some((user, _)) = host.rsplit_once('@') {
-        errors.invalid(path, user, "user information is not permitted in the URL");
-    }
-    if let Some((_, fragment)) = rest.split_once('#') {
-        errors.invalid(path, fragment, "fragments are not permitted in the URL");
-    }
-    if let Some((_, query)) = rest.split('#').next().and_then(|rest| rest.split_once('?')) {
-        errors.invalid(path, query, "query parameters are not permitted in the URL");
-    }
 }
 
 pub(super) static PRINTER: Printer = Printer {

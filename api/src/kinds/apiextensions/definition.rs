@@ -15,8 +15,8 @@ use crate::catalogue::{Behaviour, Column, FieldError, Part, Resource, shaped};
 use crate::custom::{CLEANUP, conditions};
 use crate::meta::metadata_mut;
 use crate::shape::{self, Struct};
-use crate::table;
 use crate::untyped::Place as _;
+use crate::{table, warnings};
 
 const GROUP: &str = "apiextensions.k8s.io";
 
@@ -30,6 +30,7 @@ pub(super) const ENTRY: Resource = Resource {
     categories: &["api-extensions"],
     namespaced: false,
     needs_version: true,
+    warn: Some(warnings::definition),
     subresources: &[status("CustomResourceDefinition", GROUP, "v1")],
     behaviour: &Definitions,
     ..Resource::BASE
@@ -137,6 +138,13 @@ fn default(object: &mut Value) {
         fill("singular", kind.to_lowercase());
         fill("listKind", format!("{kind}List"));
     }
+    for version in spec.get_mut("versions").and_then(Value::as_array_mut).into_iter().flatten() {
+        // The type has no fields.
+        if let Some(Value::Object(status)) = version.pointer_mut("/subresources/status") {
+            status.clear();
+        }
+        version.pointer_mut("/schema/openAPIV3Schema").into_iter().for_each(drop_scalar_items);
+    }
     let conversion = spec.entry("conversion").or_insert_with(|| json!({"strategy": "None"}));
     if let Some(Value::Object(service)) = conversion.pointer_mut("/webhook/clientConfig/service") {
         fill_port(service);
@@ -150,5 +158,18 @@ fn default(object: &mut Value) {
 fn fill_port(service: &mut Map<String, Value>) {
     if service.get("port").is_none_or(Value::is_null) {
         service.insert("port".to_owned(), json!(443));
+    }
+}
+
+/// Removes `items` that are neither a schema nor a list, as Go's decoder does.
+fn drop_scalar_items(schema: &mut Value) {
+    let Value::Object(schema) = schema else { return };
+    schema.retain(|key, value| key != "items" || value.is_object() || value.is_array());
+    for (key, value) in schema {
+        match (key.as_str(), value) {
+            ("properties", Value::Object(map)) => map.values_mut().for_each(drop_scalar_items),
+            ("items" | "additionalProperties", value) => drop_scalar_items(value),
+            _ => {}
+        }
     }
 }

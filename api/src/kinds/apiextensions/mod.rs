@@ -1,5 +1,6 @@
 //! The group `apiextensions.k8s.io`.
 
+mod conversion;
 mod definition;
 mod validate;
 

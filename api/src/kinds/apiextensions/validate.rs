@@ -9,15 +9,15 @@ use std::collections::HashSet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 
+use super::conversion;
 use crate::catalogue::Part;
 use crate::catalogue::typed::update_meta;
 use crate::custom::conditions::{APPROVED, holds, is_protected};
-use crate::custom::{ESTABLISHED, schema, structural};
+use crate::custom::{ESTABLISHED, nested, structural};
 use crate::field::{Errors, FieldError, IMMUTABLE, Path, SPEC};
-use crate::jsonpath::Template;
 use crate::meta;
 use crate::untyped::{items, text};
-use crate::validation::{MetaRules, generic_create, names};
+use crate::validation::{MetaRules, generic_create, names, ratchet};
 
 /// Greatest number of selectable fields of a version.
 const MAX_SELECTABLE: usize = 8;
@@ -50,7 +50,7 @@ pub(super) fn update(object: &Value, old: &Value, part: Part) -> Vec<FieldError>
         errors.extend(own.into_vec());
         return errors;
     }
-    errors.extend(common(object, Some(old)));
+    errors.extend(ratchet::new_errors(common(object, Some(old)), || common(old, Some(old))));
     let mut own = Errors::new();
     let established = holds(&old["status"], ESTABLISHED);
     for (pointer, path, only_established) in [
@@ -93,7 +93,7 @@ fn common(object: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let mut found = errors.into_vec();
     found.extend(versions(spec, old.map(|old| &old["spec"])));
     let mut errors = Errors::new();
-    conversion(spec, &mut errors);
+    conversion::validate(&mut errors, spec);
     stored_versions(object, &mut errors);
     approval(object, old, &mut errors);
     let preserves = |object: &Value| object["spec"]["preserveUnknownFields"] == true;
@@ -178,6 +178,16 @@ fn versions(spec: &Value, old: Option<&Value>) -> Vec<FieldError> {
                 let path = top("schema", "validation");
                 let path = path.child("openAPIV3Schema");
                 found.extend(structural::check(schema, &path, has_status));
+                for extra in nested::schemas(schema).filter_map(|it| it.get("additionalProperties"))
+                {
+                    if !extra.is_object() && !extra.is_boolean() {
+                        errors.invalid(
+                            &path,
+                            extra.clone(),
+                            "additionalProperties: boolean or JSON schema expected",
+                        );
+                    }
+                }
             }
         }
         if !is_checked("subresources") {
@@ -293,10 +303,8 @@ fn printer_column(column: &Value, path: &Path<'_>, errors: &mut Errors) {
     let (json_path, path) = (text(&column["jsonPath"]), path.child("JSONPath"));
     if json_path.is_empty() {
         errors.required(&path, "");
-    } else if simple_path(json_path, &path, errors)
-        && let Err(why) = Template::parse(&format!("{{{json_path}}}"))
-    {
-        errors.invalid(&path, json_path, why.to_string());
+    } else {
+        simple_path(json_path, &path, errors);
     }
 }
 
@@ -305,8 +313,7 @@ fn selectable(version: &Value, path: &Path<'_>, errors: &mut Errors) {
     if fields.is_empty() {
         return;
     }
-    let schema = version.pointer("/schema/openAPIV3Schema").cloned().unwrap_or_default();
-    let schema = schema::Schema::read(&schema);
+    let schema = &version["schema"]["openAPIV3Schema"];
     let mut seen = HashSet::new();
     for (at, field) in fields.iter().enumerate() {
         let path = path.index(at);
@@ -316,7 +323,9 @@ fn selectable(version: &Value, path: &Path<'_>, errors: &mut Errors) {
             continue;
         }
         let names = value.strip_prefix('.').unwrap_or_default().split('.');
-        let found = names.clone().try_fold(&schema, |schema, name| schema.property(name));
+        let found = names.clone().try_fold(schema, |schema, name| {
+            schema["properties"].get(name).or_else(|| schema.get("additionalProperties"))
+        });
         let Some(found) = found.filter(|_| value.starts_with('.')) else {
             let why = "is an invalid path: does not refer to a valid field";
             errors.invalid(&path, value, why);
@@ -325,8 +334,8 @@ fn selectable(version: &Value, path: &Path<'_>, errors: &mut Errors) {
         if names.clone().next() == Some("metadata") {
             errors.invalid(&path, value, "must not point to fields in metadata");
         }
-        use schema::Type::{Boolean, Integer, String};
-        if !matches!(found.kind, String | Boolean | Integer) {
+
+        if !matches!(text(&found["type"]), "string" | "boolean" | "integer") {
             let why = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.";
             errors.invalid(&path, value, why);
         }
@@ -336,72 +345,6 @@ fn selectable(version: &Value, path: &Path<'_>, errors: &mut Errors) {
     }
     if seen.len() > MAX_SELECTABLE {
         errors.too_many(path, seen.len(), MAX_SELECTABLE);
-    }
-}
-
-fn conversion(spec: &Value, errors: &mut Errors) {
-    let conversion = &spec["conversion"];
-    if !conversion.is_object() {
-        return;
-    }
-    let path = SPEC.child("conversion");
-    let strategy = text(&conversion["strategy"]);
-    let strategy_path = path.child("strategy");
-    errors.required_one_of(&strategy_path, Some(strategy), &["None", "Webhook"]);
-    let config_path = path.child("webhookClientConfig");
-    let webhook = &conversion["webhook"];
-    if strategy != "Webhook" {
-        if webhook.is_object() {
-            let why = "should not be set when strategy is not set to Webhook";
-            errors.forbidden(&config_path, why);
-        }
-        return;
-    }
-    if spec["preserveUnknownFields"] == true {
-        let why = "must be None if spec.preserveUnknownFields is true";
-        errors.invalid(&strategy_path, strategy, why);
-    }
-    let config = &webhook["clientConfig"];
-    let (url, service) = (config.get("url"), config.get("service"));
-    match (url, service) {
-        _ if !config.is_object() => {
-            errors.required(&config_path, "required when strategy is set to Webhook");
-        }
-        (Some(_), Some(_)) | (None, None) => {
-            errors.required(&config_path, "exactly one of url or service is required");
-        }
-        (Some(url), None) => {
-            let url = url.as_str().unwrap_or_default();
-            if !url.starts_with("https://") {
-                let why =
-                    "'https' is the only allowed URL scheme; desired format: https://host[/path]";
-                errors.invalid(&config_path.child("url"), url, why);
-            }
-        }
-        (None, Some(service)) => {
-            let path = config_path.child("service");
-            for (name, why) in [
-                ("name", "service name is required"),
-                ("namespace", "service namespace is required"),
-            ] {
-                if text(&service[name]).is_empty() {
-                    errors.required(&path.child(name), why);
-                }
-            }
-            if let Some(port) = service.get("port").and_then(Value::as_i64)
-                && !names::port_number(port).is_empty()
-            {
-                let why = "port is not valid: must be between 1 and 65535, inclusive";
-                errors.invalid(&path.child("port"), port, why);
-            }
-        }
-    }
-    let path = path.child("conversionReviewVersions");
-    let versions = items(&webhook["conversionReviewVersions"]);
-    if versions.is_empty() {
-        errors.required(&path, "");
-    } else if !versions.iter().any(|version| *version == "v1" || *version == "v1beta1") {
-        errors.invalid(&path, json!(versions), "must include at least one of v1, v1beta1");
     }
 }
 

@@ -7,12 +7,14 @@
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
     APIService, APIServiceCondition, APIServiceSpec,
 };
+use serde_json::Value;
 
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, or_default, text};
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::field::{Errors, Path, SPEC, STATUS, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::{MetaRules, names};
+use crate::validation::lists::each;
+use crate::validation::{MetaRules, condition, names};
 use crate::warnings;
 
 const GROUP: &str = "apiregistration.k8s.io";
@@ -74,9 +76,11 @@ impl Validate for APIService {
             errors.invalid(&Path::root("metadata.name"), name, detail);
         }
         if !group.is_empty() {
-            errors.invalid_each(&SPEC.child("group"), group, names::dns1123_subdomain(group));
+            errors.format(&SPEC.child("group"), group, names::dns1123_subdomain);
+        } else if version != "v1" {
+            errors.required(&SPEC.child("group"), "only v1 may have an empty group");
         }
-        errors.invalid_each(&SPEC.child("version"), version, names::dns1035_label(version));
+        errors.format(&SPEC.child("version"), version, names::dns1035_label);
         let priorities = [
             ("groupPriorityMinimum", spec.group_priority_minimum, 20_000),
             ("versionPriority", spec.version_priority, 1000),
@@ -89,6 +93,16 @@ impl Validate for APIService {
         }
         backend(errors, &spec);
     }
+
+    fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
+        if part != Part::Status {
+            return Self::validate(errors, new);
+        }
+        let status = or_default(&new.status);
+        each(errors, list(&status.conditions), &STATUS.child("conditions"), |errors, it, path| {
+            errors.one_of(&path.child("status"), Some(&it.status), condition::STATUSES);
+        });
+    }
 }
 
 fn backend(errors: &mut Errors, spec: &APIServiceSpec) {
@@ -100,7 +114,11 @@ fn backend(errors: &mut Errors, spec: &APIServiceSpec) {
             errors.invalid(&SPEC.child("insecureSkipTLSVerify"), true, detail);
         }
         if has_ca {
-            errors.forbidden(&SPEC.child("caBundle"), "local APIServices may not have a caBundle");
+            errors.invalid(
+                &SPEC.child("caBundle"),
+                Value::Null,
+                "local APIServices may not have a caBundle",
+            );
         }
         return;
     };

@@ -20,8 +20,10 @@ pub(crate) const ENTRY: Resource = Resource {
 
 impl Validate for ControllerRevision {
     fn validate(errors: &mut Errors, revision: &Self) {
-        if revision.data.is_none() {
-            errors.required(&Path::root("data"), "data is mandatory");
+        match &revision.data {
+            None => errors.required(&Path::root("data"), "data is mandatory"),
+            Some(data) if data.0.is_object() => {}
+            Some(_) => errors.required(&Path::root("data"), "data must be a valid JSON object"),
         }
         errors.non_negative(&Path::root("revision"), revision.revision);
     }

@@ -2,14 +2,18 @@
 
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, RollingUpdateDaemonSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde_json::Value;
 
-use super::{APPS, replica_template, required_selector};
+use super::{APPS, progress, selected_template};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, fill, fill_text, json, or_default};
 use crate::kinds::core::pod::defaults;
+use crate::meta::annotation;
+use crate::shape::{self, Shape, Struct};
 use crate::table::template::{templated, with_template};
 use crate::table::{self, Column, Printer};
+use crate::untyped::Place as _;
 use crate::validation::count::{at_most_all, count_or_percent, is_zero};
 use crate::warnings;
 
@@ -17,7 +21,7 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "DaemonSet",
     plural: "daemonsets",
     singular: "daemonset",
-    warn: Some(warnings::workload),
+    warn: Some(warnings::daemon_set),
     short_names: &["ds"],
     categories: &["all"],
     subresources: &[status("DaemonSet", "apps", "v1")],
@@ -31,7 +35,7 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 fn default(set: &mut DaemonSet) {
-    let Some(spec) = &mut set.spec else { return };
+    let spec = set.spec.get_or_insert_default();
     fill(&mut spec.revision_history_limit, 10);
     let strategy = spec.update_strategy.get_or_insert_default();
     fill_text(&mut strategy.type_, "RollingUpdate");
@@ -40,7 +44,22 @@ fn default(set: &mut DaemonSet) {
         fill(&mut rolling.max_unavailable, IntOrString::Int(1));
         fill(&mut rolling.max_surge, IntOrString::Int(0));
     }
+    if let Some(rolling) = &mut strategy.rolling_update {
+        fill(&mut rolling.max_unavailable, IntOrString::Int(0));
+        fill(&mut rolling.max_surge, IntOrString::Int(0));
+    }
     defaults::pod_template(&mut spec.template);
+}
+
+/// Counts the changes of the template in an annotation, which pods get as a label.
+pub(crate) fn count_templates(new: &mut Value, old: Option<&Value>) {
+    const KEY: &str = "deprecated.daemonset.template.generation";
+    let count = annotation(old.unwrap_or(new), KEY).and_then(|count| count.parse::<i64>().ok());
+    let of = Struct::named("core.v1.PodTemplateSpec").map_or(Shape::Any, Shape::Struct);
+    let differs =
+        |old: &Value| !shape::same(&old["spec"]["template"], &new["spec"]["template"], of);
+    let count = count.unwrap_or(1).max(1).saturating_add(old.is_some_and(differs).into());
+    new.put(&["metadata", "annotations", KEY], count.to_string());
 }
 
 impl Validate for DaemonSet {
@@ -63,7 +82,8 @@ impl Validate for DaemonSet {
                     ("numberUnavailable", status.number_unavailable),
                 ],
             );
-            return;
+            let before = or_default(&old.status).collision_count;
+            return progress(errors, status.observed_generation, status.collision_count, before);
         }
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         spec_rules(errors, &new);
@@ -72,13 +92,12 @@ impl Validate for DaemonSet {
 }
 
 fn spec_rules(errors: &mut Errors, spec: &DaemonSetSpec) {
-    required_selector(errors, &spec.selector);
-    replica_template(errors, &spec.template, &spec.selector, None);
+    selected_template(errors, &spec.template, &spec.selector, "DaemonSet");
     errors.counts(&SPEC, &[("minReadySeconds", spec.min_ready_seconds)]);
     let strategy = or_default(&spec.update_strategy);
     let path = SPEC.child("updateStrategy");
     let kind = strategy.type_.as_deref();
-    errors.required_one_of(&path.child("type"), kind, &["OnDelete", "RollingUpdate"]);
+    errors.one_of(&path, kind, &["OnDelete", "RollingUpdate"]);
     if kind == Some("RollingUpdate") {
         let path = path.child("rollingUpdate");
         match &strategy.rolling_update {
@@ -102,8 +121,7 @@ fn rolling_update(errors: &mut Errors, rolling: &RollingUpdateDaemonSet, path: &
     }
     match (is_zero(unavailable), is_zero(surge)) {
         (true, true) => {
-            let detail = "cannot be 0 when maxSurge is 0";
-            errors.invalid(&unavailable_path, json(unavailable), detail);
+            errors.required(&unavailable_path, "cannot be 0 when maxSurge is 0");
         }
         (false, false) => {
             let detail = "may not be set when maxUnavailable is non-zero";
@@ -154,7 +172,7 @@ mod tests {
             (
                 "/spec/updateStrategy",
                 json!({"rollingUpdate": {"maxUnavailable": 0}}),
-                &["spec.updateStrategy.rollingUpdate.maxUnavailable: Invalid: cannot be 0 when maxSurge is 0"],
+                &["spec.updateStrategy.rollingUpdate.maxUnavailable: Required: cannot be 0 when maxSurge is 0"],
             ),
             (
                 "/spec/updateStrategy",

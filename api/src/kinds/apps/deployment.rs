@@ -4,7 +4,7 @@
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{APPS, ready_of_wanted, replica_template, required_selector};
+use super::{APPS, progress, ready_of_wanted, replica_status, selected_template};
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, fill, fill_text, json, or_default};
@@ -33,7 +33,7 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 fn default(deployment: &mut Deployment) {
-    let Some(spec) = &mut deployment.spec else { return };
+    let spec = deployment.spec.get_or_insert_default();
     fill(&mut spec.replicas, 1);
     fill(&mut spec.revision_history_limit, 10);
     fill(&mut spec.progress_deadline_seconds, 600);
@@ -55,18 +55,21 @@ impl Validate for Deployment {
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part == Part::Status {
             let status = or_default(&new.status);
+            let parts = [
+                ("updatedReplicas", status.updated_replicas),
+                ("readyReplicas", status.ready_replicas),
+                ("availableReplicas", status.available_replicas),
+            ];
+            replica_status(errors, status.replicas.unwrap_or_default(), &parts);
             errors.counts(
                 &STATUS,
                 &[
-                    ("replicas", status.replicas),
-                    ("updatedReplicas", status.updated_replicas),
-                    ("readyReplicas", status.ready_replicas),
-                    ("availableReplicas", status.available_replicas),
                     ("unavailableReplicas", status.unavailable_replicas),
                     ("terminatingReplicas", status.terminating_replicas),
                 ],
             );
-            return;
+            let before = or_default(&old.status).collision_count;
+            return progress(errors, status.observed_generation, status.collision_count, before);
         }
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         spec_rules(errors, &new);
@@ -76,12 +79,11 @@ impl Validate for Deployment {
 
 fn spec_rules(errors: &mut Errors, spec: &DeploymentSpec) {
     errors.counts(&SPEC, &[("replicas", spec.replicas)]);
-    required_selector(errors, &spec.selector);
-    replica_template(errors, &spec.template, &spec.selector, spec.replicas);
+    selected_template(errors, &spec.template, &spec.selector, "ReplicaSet");
     let strategy = or_default(&spec.strategy);
     let path = SPEC.child("strategy");
     let kind = strategy.type_.as_deref();
-    errors.required_one_of(&path.child("type"), kind, &["Recreate", "RollingUpdate"]);
+    errors.one_of(&path, kind, &["Recreate", "RollingUpdate"]);
     match (kind, &strategy.rolling_update) {
         (Some("Recreate"), Some(_)) => {
             let detail = "may not be specified when strategy `type` is 'Recreate'";
@@ -201,7 +203,7 @@ mod tests {
             "spec.template.metadata.labels: Invalid: `selector` does not match template `labels`";
         kind.creates(&[
             ("/spec/replicas", json!(-1), &["spec.replicas: Invalid: must be greater than or equal to 0"]),
-            ("/spec/selector", json!(null), &["spec.selector: Required"]),
+            ("/spec/selector", json!(null), &["spec.selector: Required", mismatch]),
             ("/spec/selector", OTHER_SELECTOR(), &[mismatch]),
             (
                 "/spec/selector/matchExpressions",
@@ -210,7 +212,7 @@ mod tests {
                     "spec.selector.matchExpressions[0].values: Required: must be specified when `operator` is 'In' or 'NotIn'",
                     "spec.selector.matchExpressions[1].operator: Invalid: not a valid selector operator",
                     "spec.selector.matchExpressions[1].values[0]: Invalid",
-                    mismatch,
+                    "spec.selector: Invalid: invalid label selector",
                 ],
             ),
             ("/spec/template/metadata/labels", json!(null), &[mismatch]),
@@ -221,7 +223,7 @@ mod tests {
                 json!({"type": "Recreate", "rollingUpdate": {"maxSurge": 1}}),
                 &["spec.strategy.rollingUpdate: Forbidden: may not be specified when strategy `type` is 'Recreate'"],
             ),
-            ("/spec/strategy", json!({"type": "x"}), &["spec.strategy.type: NotSupported"]),
+            ("/spec/strategy", json!({"type": "x"}), &["spec.strategy: NotSupported"]),
             (
                 "/spec/strategy",
                 json!({"rollingUpdate": {"maxSurge": "0%", "maxUnavailable": 0}}),
@@ -250,7 +252,11 @@ mod tests {
         );
         kind.updates(
             Part::Status,
-            &[("/status", json!({"replicas": -1}), &["status.replicas: Invalid"])],
+            &[(
+                "/status",
+                json!({"unavailableReplicas": -1}),
+                &["status.unavailableReplicas: Invalid"],
+            )],
         );
     }
 

@@ -2,7 +2,7 @@
 //! share, for selectors, pod templates and replicas.
 
 mod controller_revision;
-mod daemon_set;
+pub(crate) mod daemon_set;
 mod deployment;
 pub(crate) mod replica_set;
 mod stateful_set;
@@ -14,10 +14,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::Value;
 
 use crate::catalogue::Resource;
-use crate::field::{Errors, Path, SPEC, STATUS, json, list, text};
+use crate::field::{Errors, Path, SPEC, STATUS, json, text};
 use crate::kinds::core::pod::spec;
 use crate::table;
 use crate::validation::meta::{label_selector, selector_is_empty, selector_matches};
+
+const MISMATCH: &str = "`selector` does not match template `labels`";
 
 /// Fields that all entries of the group share.
 const APPS: Resource = Resource { group: "apps", ..Resource::BASE };
@@ -30,17 +32,29 @@ pub(crate) const ENTRIES: &[Resource] = &[
     stateful_set::ENTRY,
 ];
 
-/// Checks the selector of a workload. An empty one is refused, as it would
+/// Checks selector and template of a workload. An empty selector is refused, as it would
 /// select every pod of the namespace.
-fn required_selector(errors: &mut Errors, selector: &LabelSelector) {
-    let path = SPEC.child("selector");
+fn selected_template(
+    errors: &mut Errors,
+    template: &PodTemplateSpec,
+    selector: &LabelSelector,
+    kind: &str,
+) {
+    let (path, before) = (SPEC.child("selector"), errors.len());
+    label_selector(errors, Some(selector), &path);
+    if errors.len() > before && kind != "DaemonSet" {
+        errors.invalid(&path, json(selector), "invalid label selector");
+    }
+    let all = LabelSelector::default();
+    let readable = if errors.len() > before { &all } else { selector };
     if selector_is_empty(selector) {
         // Upstream tells a missing selector from an empty one; here both
         // arrive as an empty one.
         errors.required(&path, "");
-    } else {
-        label_selector(errors, Some(selector), &path);
+        let labels = template.metadata.as_ref().map(|meta| &meta.labels);
+        errors.invalid(&SPEC.child("template.metadata.labels"), json(&labels), MISMATCH);
     }
+    replica_template(errors, template, readable, kind);
 }
 
 /// Checks the template of a workload whose pods always restart. The selector has
@@ -49,51 +63,32 @@ fn replica_template(
     errors: &mut Errors,
     template: &PodTemplateSpec,
     selector: &LabelSelector,
-    replicas: Option<i32>,
+    kind: &str,
 ) {
     let path = SPEC.child("template");
     let none = BTreeMap::new();
     let labels = template.metadata.as_ref().and_then(|meta| meta.labels.as_ref()).unwrap_or(&none);
     if !selector_is_empty(selector) && !selector_matches(selector, labels) {
-        let detail = "`selector` does not match template `labels`";
-        errors.invalid(&path.child("metadata.labels"), json(labels), detail);
+        errors.invalid(&path.child("metadata.labels"), json(labels), MISMATCH);
     }
     spec::validate_template(errors, template, &path);
-    always_restarts(errors, template, &path);
-    if replicas.unwrap_or_default() > 1 {
-        only_reads_disks(errors, template, &path);
-    }
+    always_restarts(errors, template, kind, &path);
 }
 
-/// Refuses writable GCE disks: only one pod can write to such a disk.
-fn only_reads_disks(errors: &mut Errors, template: &PodTemplateSpec, path: &Path<'_>) {
-    let volumes = template.spec.as_ref().map(|spec| list(&spec.volumes)).unwrap_or_default();
-    let path = path.child("spec.volumes");
-    for (index, volume) in volumes.iter().enumerate() {
-        if let Some(disk) = &volume.gce_persistent_disk
-            && disk.read_only != Some(true)
-        {
-            let detail = "must be read-only for replicated pods > 1; GCE PD can only be mounted \
-                          on multiple machines if it is read-only";
-            let path = path.index(index);
-            errors.invalid(&path.child("gcePersistentDisk.readOnly"), false, detail);
-        }
-    }
-}
-
-fn always_restarts(errors: &mut Errors, template: &PodTemplateSpec, path: &Path<'_>) {
+fn always_restarts(errors: &mut Errors, template: &PodTemplateSpec, kind: &str, path: &Path<'_>) {
     let spec = template.spec.as_ref();
     let policy = spec.map(|spec| text(&spec.restart_policy)).unwrap_or_default();
     if policy != "Always" {
         errors.not_supported(&path.child("spec.restartPolicy"), policy, &["Always"]);
     }
     if spec.is_some_and(|spec| spec.active_deadline_seconds.is_some()) {
-        let detail = "activeDeadlineSeconds in ReplicaSet is not Supported";
+        let detail = format!("activeDeadlineSeconds in {kind} is not Supported");
         errors.forbidden(&path.child("spec.activeDeadlineSeconds"), detail);
     }
 }
 
-/// Checks the replica counts of a status. None may exceed `replicas`.
+/// Checks the replica counts of a status. None may exceed `replicas`, and only ready
+/// pods are available.
 fn replica_status(errors: &mut Errors, replicas: i32, parts: &[(&str, Option<i32>)]) {
     errors.counts(&STATUS, &[("replicas", Some(replicas))]);
     errors.counts(&STATUS, parts);
@@ -102,6 +97,31 @@ fn replica_status(errors: &mut Errors, replicas: i32, parts: &[(&str, Option<i32
         if count > replicas {
             errors.invalid(&STATUS.child(field), count, "cannot be greater than status.replicas");
         }
+    }
+    let count =
+        |name| parts.iter().find(|part| part.0 == name).and_then(|part| part.1).unwrap_or(0);
+    let available = count("availableReplicas");
+    if available > count("readyReplicas") {
+        let detail = "cannot be greater than readyReplicas";
+        errors.invalid(&STATUS.child("availableReplicas"), available, detail);
+    }
+}
+
+/// Checks the observed generation of a status, and the new and old count of hash collisions.
+fn progress(
+    errors: &mut Errors,
+    generation: Option<i64>,
+    collisions: Option<i32>,
+    before: Option<i32>,
+) {
+    errors.non_negative(&STATUS.child("observedGeneration"), generation.unwrap_or_default());
+    errors.counts(&STATUS, &[("collisionCount", collisions)]);
+    if collisions < before {
+        errors.invalid(
+            &STATUS.child("collisionCount"),
+            collisions.unwrap_or_default(),
+            "cannot be decremented",
+        );
     }
 }
 

@@ -6,10 +6,10 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::Value;
 
-use super::{APPS, replica_status, replica_template, required_selector, wanted};
+use super::{APPS, progress, replica_status, replica_template, selected_template, wanted};
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, SPEC, fill, or_default};
+use crate::field::{Errors, SPEC, STATUS, fill, or_default};
 use crate::kinds::core::pod::defaults;
 use crate::table::template::{templated, with_template_and};
 use crate::table::{self, Column, Printer};
@@ -35,11 +35,9 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 fn default(set: &mut ReplicaSet) {
-    let Some(spec) = &mut set.spec else { return };
+    let spec = set.spec.get_or_insert_default();
     fill(&mut spec.replicas, 1);
-    if let Some(template) = &mut spec.template {
-        defaults::pod_template(template);
-    }
+    defaults::pod_template(spec.template.get_or_insert_default());
 }
 
 impl Validate for ReplicaSet {
@@ -51,7 +49,8 @@ impl Validate for ReplicaSet {
         if part == Part::Status {
             let of = or_default(&new.status);
             let parts = [of.fully_labeled_replicas, of.ready_replicas, of.available_replicas];
-            status_counts(errors, of.replicas, parts);
+            status_counts(errors, of.observed_generation, of.replicas, parts);
+            errors.counts(&STATUS, &[("terminatingReplicas", of.terminating_replicas)]);
             return;
         }
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
@@ -63,8 +62,7 @@ impl Validate for ReplicaSet {
 fn replica_set_spec(errors: &mut Errors, spec: &ReplicaSetSpec) {
     errors
         .counts(&SPEC, &[("replicas", spec.replicas), ("minReadySeconds", spec.min_ready_seconds)]);
-    required_selector(errors, &spec.selector);
-    required_template(errors, spec.template.as_ref(), &spec.selector, spec.replicas);
+    selected_template(errors, &or_default(&spec.template), &spec.selector, "ReplicaSet");
 }
 
 /// Checks a template that is required although its type is optional.
@@ -72,11 +70,10 @@ pub(crate) fn required_template(
     errors: &mut Errors,
     template: Option<&PodTemplateSpec>,
     selector: &LabelSelector,
-    replicas: Option<i32>,
 ) {
     match template {
         None => errors.required(&SPEC.child("template"), ""),
-        Some(template) => replica_template(errors, template, selector, replicas),
+        Some(template) => replica_template(errors, template, selector, "ReplicationController"),
     }
 }
 
@@ -84,6 +81,7 @@ pub(crate) fn required_template(
 /// ReplicationController.
 pub(crate) fn status_counts(
     errors: &mut Errors,
+    generation: Option<i64>,
     replicas: i32,
     [fully_labeled, ready, available]: [Option<i32>; 3],
 ) {
@@ -93,6 +91,7 @@ pub(crate) fn status_counts(
         ("availableReplicas", available),
     ];
     replica_status(errors, replicas, &parts);
+    progress(errors, generation, None, None);
 }
 
 pub(crate) static PRINTER: Printer = Printer {
@@ -129,9 +128,20 @@ mod tests {
     fn validation() {
         let kind = Kind::<ReplicaSet> { minimal: minimal(), default };
         kind.creates(&[
-            ("/spec/template", json!(null), &["spec.template: Required"]),
+            (
+                "/spec/template",
+                json!(null),
+                &[
+                    "spec.template.metadata.labels: Invalid",
+                    "spec.template.spec.containers: Required",
+                ],
+            ),
             ("/spec/minReadySeconds", json!(-1), &["spec.minReadySeconds: Invalid"]),
-            ("/spec", json!({}), &["spec.selector: Required", "spec.template: Required"]),
+            (
+                "/spec/selector",
+                json!(null),
+                &["spec.selector: Required", "spec.template.metadata.labels"],
+            ),
         ]);
         kind.updates(
             Part::Status,

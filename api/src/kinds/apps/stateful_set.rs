@@ -1,11 +1,12 @@
 //! StatefulSet: pods with stable names and volume claims of their own.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Volume};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{APPS, ready_of_wanted, replica_status, replica_template, required_selector};
+use super::{APPS, progress, ready_of_wanted, replica_status, selected_template};
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, fill_text, json, list, or_default, text};
@@ -21,7 +22,7 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "StatefulSet",
     plural: "statefulsets",
     singular: "statefulset",
-    warn: Some(warnings::workload),
+    warn: Some(warnings::stateful_set),
     short_names: &["sts"],
     categories: &["all"],
     subresources: &[SCALE, status("StatefulSet", "apps", "v1")],
@@ -36,14 +37,19 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 fn default(set: &mut StatefulSet) {
-    let Some(spec) = &mut set.spec else { return };
+    let spec = set.spec.get_or_insert_default();
     fill(&mut spec.replicas, 1);
     fill(&mut spec.revision_history_limit, 10);
     fill_text(&mut spec.pod_management_policy, "OrderedReady");
     let strategy = spec.update_strategy.get_or_insert_default();
-    fill_text(&mut strategy.type_, "RollingUpdate");
-    if strategy.type_.as_deref() == Some("RollingUpdate") {
-        fill(&mut strategy.rolling_update.get_or_insert_default().partition, 0);
+    if text(&strategy.type_).is_empty() {
+        strategy.type_ = Some("RollingUpdate".to_owned());
+        strategy.rolling_update.get_or_insert_default();
+    }
+    if let ("RollingUpdate", Some(rolling)) = (text(&strategy.type_), &mut strategy.rolling_update)
+    {
+        fill(&mut rolling.partition, 0);
+        fill(&mut rolling.max_unavailable, IntOrString::Int(1));
     }
     let retention = spec.persistent_volume_claim_retention_policy.get_or_insert_default();
     fill_text(&mut retention.when_deleted, "Retain");
@@ -61,6 +67,8 @@ impl Validate for StatefulSet {
     fn validate(errors: &mut Errors, set: &Self) {
         let spec = or_default(&set.spec);
         spec_rules(errors, &spec);
+        let service = text(&spec.service_name);
+        errors.optional_format(&SPEC.child("serviceName"), service, names::dns1123_label);
         let path = SPEC.child("volumeClaimTemplates");
         for (index, claim) in list(&spec.volume_claim_templates).iter().enumerate() {
             let path = path.index(index);
@@ -85,7 +93,8 @@ impl Validate for StatefulSet {
                     ("availableReplicas", status.available_replicas),
                 ],
             );
-            return;
+            let before = or_default(&old.status).collision_count;
+            return progress(errors, status.observed_generation, status.collision_count, before);
         }
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         spec_rules(errors, &new);
@@ -145,12 +154,7 @@ fn spec_rules(errors: &mut Errors, spec: &StatefulSetSpec) {
             ("ordinals.start", first),
         ],
     );
-    let service = text(&spec.service_name);
-    if !service.is_empty() {
-        let messages = names::dns1123_subdomain(service);
-        errors.invalid_each(&SPEC.child("serviceName"), service, messages);
-    }
-    required_selector(errors, &spec.selector);
+
     template(errors, spec);
 }
 
@@ -180,22 +184,19 @@ fn update_strategy(errors: &mut Errors, strategy: &StatefulSetUpdateStrategy, pa
     }
 }
 
-/// Checks the pod template. Its mounts may name claim templates, so these count
-/// as volumes.
+/// Checks the pod template as the controller completes it: claim templates replace the
+/// volumes of their names, and each pod gets its own host name.
 fn template(errors: &mut Errors, spec: &StatefulSetSpec) {
     let mut template = spec.template.clone();
     if let Some(pod) = &mut template.spec {
-        let claims = list(&spec.volume_claim_templates);
-        let volumes = pod.volumes.get_or_insert_default();
-        let mut known: HashSet<String> = volumes.iter().map(|volume| volume.name.clone()).collect();
-        for claim in claims {
-            let name = text(&claim.metadata.name);
-            if !name.is_empty() && known.insert(name.to_owned()) {
-                volumes.push(claim_volume(name));
-            }
-        }
+        (pod.hostname, pod.subdomain) = (None, None);
+        let claims = list(&spec.volume_claim_templates).iter();
+        let claims: BTreeSet<&str> = claims.map(|claim| text(&claim.metadata.name)).collect();
+        let own = pod.volumes.take().into_iter().flatten();
+        let own = own.filter(|volume| !claims.contains(volume.name.as_str()));
+        pod.volumes = Some(claims.iter().copied().map(claim_volume).chain(own).collect());
     }
-    replica_template(errors, &template, &spec.selector, None);
+    selected_template(errors, &template, &spec.selector, "StatefulSet");
 }
 
 fn claim_volume(name: &str) -> Volume {
@@ -245,7 +246,7 @@ mod tests {
         let spec = serde_json::to_value(object.spec).unwrap();
         assert_eq!(
             spec["updateStrategy"],
-            json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}})
+            json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0, "maxUnavailable": 1}})
         );
         assert_eq!(spec["podManagementPolicy"], "OrderedReady");
         assert_eq!(
@@ -260,7 +261,7 @@ mod tests {
     fn validation() {
         let kind = Kind::<StatefulSet> { minimal: minimal(), default };
         kind.creates(&[
-            ("/metadata/name", json!("a.b"), &["metadata.name: Invalid: a lowercase RFC 1123 label"]),
+            ("/metadata/name", json!("a.b"), &["metadata.name: Invalid: must not contain dots"]),
             ("/spec/podManagementPolicy", json!("x"), &["spec.podManagementPolicy: Invalid: must be 'OrderedReady' or 'Parallel'"]),
             ("/spec/updateStrategy", json!({"type": "x"}), &["spec.updateStrategy: Invalid: must be 'RollingUpdate' or 'OnDelete'"]),
             ("/spec/updateStrategy", json!({"rollingUpdate": {"partition": -1}}), &["spec.updateStrategy.rollingUpdate.partition: Invalid"]),
@@ -270,7 +271,7 @@ mod tests {
                 json!([{"metadata": {"name": "data"}, "spec": {}}]),
                 &[
                     "spec.volumeClaimTemplates[0].spec.accessModes: Required: at least 1 access mode is required",
-                    "spec.volumeClaimTemplates[0].spec.resources.requests[storage]: Required",
+                    "spec.volumeClaimTemplates[0].spec.resources[storage]: Required",
                 ],
             ),
         ]);

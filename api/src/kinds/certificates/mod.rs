@@ -16,10 +16,13 @@ use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::conditions;
 use crate::field::{Errors, IMMUTABLE, Path, SPEC, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
-use crate::validation::{MetaRules, names};
+use crate::validation::{MetaRules, condition, names};
 
 /// Shortest lifetime of a certificate that can be requested, in seconds.
 const SHORTEST_SECONDS: i32 = 600;
+
+/// Longest name of a signer: `DOMAIN/NAMESPACE.NAME`.
+const MAX_SIGNER: usize = 571;
 
 pub(crate) const ENTRIES: &[Resource] = &[ENTRY];
 
@@ -43,8 +46,18 @@ const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
+/// Keeps an approval or denial as it is: a signer that writes the status cannot reword it.
+pub(crate) fn keep_decision(new: &mut Value, old: &Value) {
+    let given = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
+    let is_decision = |it: &&Value| it["type"] == "Approved" || it["type"] == "Denied";
+    let Some(decision) = conditions::of(&old["status"]).iter().find(is_decision) else { return };
+    if let Some(same) = given.into_iter().flatten().find(|it| it["type"] == decision["type"]) {
+        same.clone_from(decision);
+    }
+}
+
 impl Validate for CertificateSigningRequest {
-    const META: MetaRules = MetaRules::cluster(names::subdomain_name);
+    const META: MetaRules = MetaRules::cluster(names::path_segment_name);
 
     fn validate(errors: &mut Errors, request: &Self) {
         spec_rules(errors, &request.spec);
@@ -68,9 +81,8 @@ impl Validate for CertificateSigningRequest {
 }
 
 fn spec_rules(errors: &mut Errors, spec: &CertificateSigningRequestSpec) {
-    // The signer validates the rest of the request.
-    let pem = std::str::from_utf8(&spec.request.0).unwrap_or_default();
-    if !pem.trim_start().starts_with("-----BEGIN CERTIFICATE REQUEST-----") {
+    // The API server parses the request and verifies its signature.
+    if !String::from_utf8_lossy(&spec.request.0).contains("-----BEGIN CERTIFICATE REQUEST-----") {
         let detail = "PEM block type must be CERTIFICATE REQUEST";
         errors.invalid(&SPEC.child("request"), json(&spec.request), detail);
     }
@@ -127,14 +139,26 @@ fn signer_name(errors: &mut Errors, signer: &str, path: &Path<'_>) {
     if signer.is_empty() {
         return errors.required(path, "");
     }
-    match signer.split_once('/') {
-        None | Some((_, "")) => {
+    if signer == "kubernetes.io/legacy-unknown" {
+        let detail = "the legacy signerName is not allowed via this API version";
+        return errors.invalid(path, signer, detail);
+    }
+    if signer.len() > MAX_SIGNER {
+        return errors.too_long(path, MAX_SIGNER);
+    }
+    match signer.split_once('/').filter(|(_, name)| !name.contains('/')) {
+        None => {
             let detail = "must be a fully qualified domain and path of the form \
                           'example.com/signer-name'";
             errors.invalid(path, signer, detail);
         }
-        Some((domain, _)) => {
-            errors.invalid_each(path, signer, names::dns1123_subdomain(domain));
+        Some((domain, name)) => {
+            if domain.len() > 253 {
+                errors.too_long(path, 253);
+            }
+            let labels = domain.split('.').flat_map(names::dns1123_label);
+            let broken = labels.chain(name.split('.').flat_map(names::dns1123_subdomain));
+            errors.invalid_each(path, signer, broken.take(1).collect());
             if !domain.contains('.') {
                 let detail = "should be a domain with at least two segments separated by dots";
                 errors.invalid(path, signer, detail);
@@ -183,6 +207,8 @@ fn conditions(errors: &mut Errors, conditions: &[CertificateSigningRequestCondit
             errors.required(&path.child("status"), "");
         } else if matches!(condition.type_.as_str(), "Approved" | "Denied" | "Failed") {
             errors.one_of(&path.child("status"), Some(status), &["True"]);
+        } else {
+            errors.one_of(&path.child("status"), Some(status), condition::STATUSES);
         }
         if !seen.insert(&condition.type_) {
             errors.duplicate(&path.child("type"), condition.type_.as_str());

@@ -59,7 +59,7 @@ impl Validate for ReplicationController {
         if part == Part::Status {
             let of = or_default(&new.status);
             let parts = [of.fully_labeled_replicas, of.ready_replicas, of.available_replicas];
-            status_counts(errors, of.replicas, parts);
+            status_counts(errors, of.observed_generation, of.replicas, parts);
         } else {
             replication_controller_spec(errors, &or_default(&new.spec));
         }
@@ -73,7 +73,7 @@ fn replication_controller_spec(errors: &mut Errors, spec: &ReplicationController
     if selector_is_empty(&selector) {
         errors.required(&SPEC.child("selector"), "");
     }
-    required_template(errors, spec.template.as_ref(), &selector, spec.replicas);
+    required_template(errors, spec.template.as_ref(), &selector);
 }
 
 static PRINTER: Printer = Printer {

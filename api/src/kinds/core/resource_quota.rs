@@ -15,6 +15,7 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "ResourceQuota",
     plural: "resourcequotas",
     singular: "resourcequota",
+    warn: Some(crate::warnings::resource_quota),
     returns_deleted: true,
     short_names: &["quota"],
     subresources: &[status("ResourceQuota", "", "v1")],

@@ -6,10 +6,12 @@ use std::net::IpAddr;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::Value;
 
+use super::networking::canonical_ip;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, fill, fill_text, json, list, text};
+use crate::field::{Errors, Path, fill, json, list, text};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::untyped::items;
+use crate::validation::lists::{at_most, distinct};
 use crate::validation::meta::label_key;
 use crate::validation::names;
 use crate::warnings;
@@ -19,6 +21,8 @@ const MAX_ENDPOINTS: usize = 1000;
 const MAX_PORTS: usize = 20_000;
 
 const MAX_ADDRESSES: usize = 100;
+
+const MAX_HINTS: usize = 8;
 
 pub(crate) const ENTRIES: &[Resource] = &[ENTRY];
 
@@ -40,7 +44,7 @@ const ENTRY: Resource = Resource {
 fn default(slice: &mut EndpointSlice) {
     for port in slice.ports.iter_mut().flatten() {
         fill(&mut port.name, String::new());
-        fill_text(&mut port.protocol, "TCP");
+        fill(&mut port.protocol, "TCP".to_owned());
     }
 }
 
@@ -77,36 +81,42 @@ fn slice_endpoints(errors: &mut Errors, slice: &EndpointSlice, kind: &str) {
             slice_address(errors, address, kind, &addresses.index(index));
         }
         if let Some(node) = &endpoint.node_name {
-            errors.invalid_each(&path.child("nodeName"), node, names::dns1123_subdomain(node));
+            errors.format(&path.child("nodeName"), node, names::dns1123_subdomain);
         }
         let topology = path.child("deprecatedTopology");
         for (key, value) in endpoint.deprecated_topology.iter().flatten() {
             label_key(errors, key, &topology);
-            errors.invalid_each(&topology, value, names::label_value(value));
+            errors.format(&topology, value, names::label_value);
         }
         if let Some(hostname) = &endpoint.hostname {
-            errors.invalid_each(&path.child("hostname"), hostname, names::dns1123_label(hostname));
+            errors.format(&path.child("hostname"), hostname, names::dns1123_label);
         }
-        for (field, zones) in
-            endpoint.hints.iter().map(|hints| ("hints.forZones", &hints.for_zones))
-        {
-            let path = path.child(field);
-            for (index, zone) in list(zones).iter().enumerate() {
-                let path = path.index(index);
-                label_key(errors, &zone.name, &path.child("name"));
-            }
+        if let Some(given) = &endpoint.hints {
+            let zones: Vec<_> = list(&given.for_zones).iter().map(|zone| &zone.name).collect();
+            hints(errors, &zones, &path.child("hints.forZones"), names::label_value);
+            let nodes: Vec<_> = list(&given.for_nodes).iter().map(|node| &node.name).collect();
+            hints(errors, &nodes, &path.child("hints.forNodes"), names::dns1123_subdomain);
         }
     }
 }
 
+fn hints(errors: &mut Errors, hints: &[&String], path: &Path<'_>, format: fn(&str) -> Vec<String>) {
+    at_most(errors, MAX_HINTS, hints, path, |errors, name, path| {
+        errors.format(&path.child("name"), name, format);
+    });
+    distinct(errors, hints, path, Some("name"));
+}
+
 fn slice_address(errors: &mut Errors, value: &str, kind: &str, path: &Path<'_>) {
     match (kind, value.parse::<IpAddr>()) {
-        ("IPv4", Ok(IpAddr::V4(_))) | ("IPv6", Ok(IpAddr::V6(_))) => {
+        ("IPv4", Ok(IpAddr::V4(_))) => reachable_ip(errors, value, path),
+        ("IPv6", Ok(IpAddr::V6(_))) => {
+            errors.format(path, value, canonical_ip);
             reachable_ip(errors, value, path);
         }
         ("IPv4", Ok(_)) => errors.invalid(path, value, "must be an IPv4 address"),
         ("IPv6", Ok(_)) => errors.invalid(path, value, "must be an IPv6 address"),
-        ("IPv4" | "IPv6", Err(_)) => errors.invalid_each(path, value, names::ip(value)),
+        ("IPv4" | "IPv6", Err(_)) => errors.format(path, value, names::ip),
         ("FQDN", _) => {
             let bare = value.strip_suffix('.').unwrap_or(value);
             errors.invalid_each(path, value, names::dns1123_subdomain(bare));
@@ -133,19 +143,15 @@ fn slice_ports(errors: &mut Errors, slice: &EndpointSlice) {
     for (index, port) in ports.iter().enumerate() {
         let path = path.index(index);
         let name = text(&port.name);
-        if !name.is_empty() {
-            errors.invalid_each(&path.child("name"), name, names::dns1123_label(name));
-        }
+        errors.optional_format(&path.child("name"), name, names::dns1123_label);
         if !seen.insert(name) {
             errors.duplicate(&path.child("name"), json(&port.name));
         }
-        if let Some(number) = port.port {
-            errors.in_range(&path.child("port"), number, 1, 65535);
-        }
+
         let protocol = port.protocol.as_deref();
-        errors.required_one_of(&path.child("protocol"), protocol, &["SCTP", "TCP", "UDP"]);
+        errors.one_of(&path.child("protocol"), protocol, &["SCTP", "TCP", "UDP"]);
         if let Some(name) = port.app_protocol.as_deref() {
-            errors.invalid_each(&path.child("appProtocol"), name, names::qualified_name(name));
+            errors.format(&path.child("appProtocol"), name, names::qualified_name);
         }
     }
 }
@@ -154,7 +160,7 @@ fn slice_ports(errors: &mut Errors, slice: &EndpointSlice) {
 /// They would expose local ports of the node to the author of an endpoint.
 pub(crate) fn reachable_ip(errors: &mut Errors, value: &str, path: &Path<'_>) {
     let Ok(address) = value.parse::<IpAddr>() else {
-        errors.invalid_each(path, value, names::ip(value));
+        errors.format(path, value, names::ip);
         return;
     };
     if address.is_unspecified() {

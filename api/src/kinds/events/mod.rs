@@ -1,15 +1,16 @@
 //! Event of `events.k8s.io`: a second view of core events, which are stored in
 //! the shape of the core group.
 
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::EventSource;
 use k8s_openapi::api::events::v1::Event;
+use serde_json::Value;
 
 use crate::catalogue::{Legacy, Part, Resource, Typed, Validate};
-use crate::field::{Errors, Path, text};
-use crate::validation::names;
+use crate::field::{Errors, Path, json, or_default, text};
+use crate::validation::condition;
 use crate::versions::convert::events;
-
-/// Maximum length of a note, in characters.
-const NOTE_MAX: usize = 1024;
 
 /// Fields by which events can be selected in this view.
 const FIELDS: &[&str] = &[
@@ -50,57 +51,57 @@ const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
+/// The rules that this view adds to those of core events. Errors name the core fields.
 impl Validate for Event {
-    /// Checks a new Event of `events.k8s.io`, which asks for more than the old one.
     fn validate(errors: &mut Errors, event: &Self) {
-        let about = event.regarding.as_ref().map(|object| text(&object.namespace));
-        let namespace = text(&event.metadata.namespace);
-        let home = ["default", "kube-system"];
-        beside_its_object(errors, namespace, about.unwrap_or_default(), &home);
+        series(errors, event);
         if event.event_time.is_none() {
             errors.required(&Path::root("eventTime"), "");
         }
-        reporter(errors, event);
-        let note = text(&event.note);
-        if note.len() > NOTE_MAX {
-            let detail = format!("can have at most {NOTE_MAX} characters");
-            errors.invalid(&Path::root("message"), note, detail);
+        let kind = text(&event.type_);
+        if !matches!(kind, "Normal" | "Warning") {
+            errors.invalid(&Path::root("type"), "", format!("has invalid value: {kind}"));
         }
-        errors.one_of(&Path::root("type"), Some(text(&event.type_)), &["Normal", "Warning"]);
+        for (field, is_set) in [
+            ("firstTimestamp", event.deprecated_first_timestamp.is_some()),
+            ("lastTimestamp", event.deprecated_last_timestamp.is_some()),
+            ("count", event.deprecated_count.unwrap_or_default() != 0),
+            ("source", *or_default(&event.deprecated_source) != EventSource::default()),
+        ] {
+            if is_set {
+                errors.invalid(&Path::root(field), "", "needs to be unset");
+            }
+        }
     }
 
-    /// An update may change any field.
-    fn validate_update(_: &mut Errors, _: &Self, _: &Self, _: Part) {}
-}
-
-/// Checks that an event is in the namespace of its object (`about`). Events about
-/// cluster-scoped objects must be in one of the namespaces in `home`.
-pub(crate) fn beside_its_object(errors: &mut Errors, namespace: &str, about: &str, home: &[&str]) {
-    let beside = if about.is_empty() { home.contains(&namespace) } else { about == namespace };
-    if !beside {
-        let path = Path::root("involvedObject.namespace");
-        errors.invalid(&path, about, "does not match event.namespace");
+    /// Only the series and the metadata can change.
+    fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        if new.series != old.series {
+            series(errors, new);
+        }
+        let (mut new, mut old) = (json(new), json(old));
+        events::to_core(&mut new);
+        events::to_core(&mut old);
+        let fields =
+            [&new, &old].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys());
+        for field in fields.collect::<BTreeSet<_>>() {
+            let shown = match field.as_str() {
+                "metadata" | "series" => continue,
+                "reportingComponent" => "reportingController",
+                other => other,
+            };
+            errors.immutable(&Path::root(shown), &new[field], &old[field]);
+        }
     }
 }
 
-/// Checks reporter, action and reason, which are required and limited in length.
-fn reporter(errors: &mut Errors, event: &Event) {
-    for (field, value, max) in [
-        ("reportingController", &event.reporting_controller, 253),
-        ("reportingInstance", &event.reporting_instance, 128),
-        ("action", &event.action, 128),
-        ("reason", &event.reason, 128),
-    ] {
-        let path = Path::root(field);
-        let value = text(value);
-        if value.is_empty() {
-            errors.required(&path, "");
-        } else if field == "reportingController" {
-            errors.invalid_each(&path, value, names::qualified_name(value));
-        }
-        if value.len() > max {
-            errors.invalid(&path, value, format!("can have at most {max} characters"));
-        }
+fn series(errors: &mut Errors, event: &Event) {
+    let Some(series) = &event.series else { return };
+    if series.count < 2 {
+        errors.invalid(&Path::root("series.count"), "", "should be at least 2");
+    }
+    if series.last_observed_time.0.as_second() == condition::UNSET_TIME {
+        errors.required(&Path::root("series.lastObservedTime"), "");
     }
 }
 
@@ -128,12 +129,7 @@ mod tests {
         };
         kind.creates(&[
             ("/eventTime", json!(null), &["eventTime: Required"]),
-            ("/type", json!("x"), &["type: NotSupported"]),
-            (
-                "/reason",
-                json!("x".repeat(129)),
-                &["reason: Invalid: can have at most 128 characters"],
-            ),
+            ("/type", json!("x"), &["type: Invalid"]),
         ]);
     }
 }

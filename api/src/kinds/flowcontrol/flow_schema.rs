@@ -4,11 +4,12 @@ use k8s_openapi::api::flowcontrol::v1::{
     FlowSchema, PolicyRulesWithSubjects, ResourcePolicyRule, Subject,
 };
 
-use super::{EXEMPT, FLOWCONTROL};
+use super::{EXEMPT, FLOWCONTROL, condition_types};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill_nonzero, list, or_default};
+use crate::field::{Errors, Path, SPEC, fill_nonzero, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
+use crate::validation::lists::{each, lone_wildcard};
 use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -28,9 +29,7 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 fn default(schema: &mut FlowSchema) {
-    if let Some(spec) = &mut schema.spec {
-        fill_nonzero(&mut spec.matching_precedence, 1000);
-    }
+    fill_nonzero(&mut schema.spec.get_or_insert_default().matching_precedence, 1000);
 }
 
 impl Validate for FlowSchema {
@@ -52,7 +51,7 @@ impl Validate for FlowSchema {
         if level.is_empty() {
             errors.required(&path, "must reference a priority level");
         } else {
-            errors.invalid_each(&path, level, names::dns1123_subdomain(level));
+            errors.format(&path, level, names::dns1123_subdomain);
         }
         if let Some(method) = &spec.distinguisher_method {
             let path = SPEC.child("distinguisherMethod.type");
@@ -66,8 +65,10 @@ impl Validate for FlowSchema {
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part == Part::Main {
-            Self::validate(errors, new);
+            return Self::validate(errors, new);
         }
+        let status = or_default(&new.status);
+        condition_types(errors, list(&status.conditions).iter().map(|it| text(&it.type_)));
     }
 }
 
@@ -91,18 +92,14 @@ fn policy_rules(errors: &mut Errors, rule: &PolicyRulesWithSubjects, path: &Path
     let rules = path.child("nonResourceRules");
     for (index, rule) in others.iter().enumerate() {
         let path = rules.index(index);
-        if rule.verbs.is_empty() {
-            errors.required(&path.child("verbs"), "verbs must contain at least one value");
-        }
+        verbs(errors, &rule.verbs, &path.child("verbs"));
         if rule.non_resource_urls.is_empty() {
             let detail = "nonResourceURLs must contain at least one value";
             errors.required(&path.child("nonResourceURLs"), detail);
         }
         let path = path.child("nonResourceURLs");
-        for (index, url) in rule.non_resource_urls.iter().enumerate() {
-            if url != "*" && !url.starts_with('/') {
-                errors.invalid(&path.index(index), url.as_str(), "must start with a '/'");
-            }
+        if !lone_wildcard(errors, &rule.non_resource_urls, &path, "non-resource URLs") {
+            each(errors, &rule.non_resource_urls, &path, |errors, it, path| url(errors, it, path));
         }
     }
 }
@@ -127,14 +124,35 @@ fn subject(errors: &mut Errors, subject: &Subject, path: &Path<'_>) {
             errors.forbidden(&path.child(field), detail);
         }
     }
+    match (kind, &subject.user, &subject.group, &subject.service_account) {
+        ("User", Some(user), ..) => errors.non_empty(&user.name, &path.child("user.name")),
+        ("Group", _, Some(group), _) => errors.non_empty(&group.name, &path.child("group.name")),
+        ("ServiceAccount", .., Some(account)) => {
+            let path = path.child("serviceAccount");
+            if account.name != "*" {
+                errors.required_format(
+                    &path.child("name"),
+                    &account.name,
+                    names::dns1123_subdomain,
+                );
+            }
+            errors.required_format(
+                &path.child("namespace"),
+                &account.namespace,
+                names::dns1123_label,
+            );
+        }
+        _ => {}
+    }
 }
 
 fn resource_rule(errors: &mut Errors, rule: &ResourcePolicyRule, path: &Path<'_>) {
+    verbs(errors, &rule.verbs, &path.child("verbs"));
     for (field, values, detail) in [
-        ("verbs", &rule.verbs, "verbs must contain at least one value"),
         ("apiGroups", &rule.api_groups, "resource rules must supply at least one api group"),
         ("resources", &rule.resources, "resource rules must supply at least one resource"),
     ] {
+        lone_wildcard(errors, values, &path.child(field), field);
         if values.is_empty() {
             errors.required(&path.child(field), detail);
         }
@@ -143,6 +161,49 @@ fn resource_rule(errors: &mut Errors, rule: &ResourcePolicyRule, path: &Path<'_>
         let detail =
             "resource rules that are not cluster scoped must supply at least one namespace";
         errors.required(&path.child("namespaces"), detail);
+    }
+    let (namespaces, path) = (list(&rule.namespaces), path.child("namespaces"));
+    if !lone_wildcard(errors, namespaces, &path, "namespaces") {
+        each(errors, namespaces, &path, |errors, name, path| {
+            errors.format(path, name, names::dns1123_label);
+        });
+    }
+}
+
+fn verbs(errors: &mut Errors, verbs: &[String], path: &Path<'_>) {
+    const KNOWN: &[&str] = &[
+        "create",
+        "delete",
+        "deletecollection",
+        "get",
+        "list",
+        "patch",
+        "proxy",
+        "update",
+        "watch",
+    ];
+    if verbs.is_empty() {
+        errors.required(path, "verbs must contain at least one value");
+    }
+    if !lone_wildcard(errors, verbs, path, "verbs")
+        && !verbs.iter().all(|verb| KNOWN.contains(&verb.as_str()))
+    {
+        errors.not_supported(path, json(verbs), KNOWN);
+    }
+}
+
+fn url(errors: &mut Errors, url: &str, path: &Path<'_>) {
+    let rules = [
+        (!url.starts_with('/'), "must start with slash"),
+        (url.contains(' '), "must not contain white-space"),
+        (url.contains("//"), "must not contain double slash"),
+        (
+            url.strip_suffix("/*").unwrap_or(url).contains('*'),
+            "wildcard can only do suffix matching",
+        ),
+    ];
+    if let Some((_, detail)) = rules.into_iter().find(|(is_broken, _)| *is_broken) {
+        errors.invalid(path, url, detail);
     }
 }
 

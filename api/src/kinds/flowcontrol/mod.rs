@@ -6,6 +6,8 @@ mod priority_level_configuration;
 use k8s_openapi::api::flowcontrol::v1 as k;
 
 use crate::catalogue::{Resource, Typed};
+use crate::field::{Errors, STATUS};
+use crate::validation::lists::{distinct, each};
 use crate::validation::{MetaRules, names};
 
 const META: MetaRules = MetaRules::cluster(names::subdomain_name);
@@ -22,3 +24,10 @@ const FLOWCONTROL: Resource = Resource {
 };
 
 pub(crate) const ENTRIES: &[Resource] = &[flow_schema::ENTRY, priority_level_configuration::ENTRY];
+
+/// Checks the types of the conditions in a status.
+fn condition_types<'a>(errors: &mut Errors, types: impl Iterator<Item = &'a str>) {
+    let (types, path) = (Vec::from_iter(types), STATUS.child("conditions"));
+    distinct(errors, &types, &path, Some("type"));
+    each(errors, &types, &path, |errors, name, path| errors.non_empty(name, &path.child("type")));
+}

@@ -5,10 +5,10 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 use serde_json::Value;
 
-use super::{EXEMPT, FLOWCONTROL};
+use super::{EXEMPT, FLOWCONTROL, condition_types};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill, fill_nonzero, or_default};
+use crate::field::{Errors, Path, SPEC, fill, fill_nonzero, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::validation::MetaRules;
 
@@ -30,8 +30,7 @@ pub(crate) const ENTRY: Resource = Resource {
 
 fn default(level: &mut PriorityLevelConfiguration) {
     let Some(spec) = &mut level.spec else { return };
-    if spec.type_ == "Exempt" {
-        let exempt = spec.exempt.get_or_insert_default();
+    if let Some(exempt) = &mut spec.exempt {
         fill(&mut exempt.nominal_concurrency_shares, 0);
         fill(&mut exempt.lendable_percent, 0);
     }
@@ -63,7 +62,19 @@ impl Validate for PriorityLevelConfiguration {
                 let detail = "must be nil if the type is not Limited";
                 errors.forbidden(&SPEC.child("limited"), detail);
             }
-            ("Exempt", None) => {}
+            ("Exempt", None) => {
+                let (exempt, path) = (or_default(&spec.exempt), SPEC.child("exempt"));
+                errors.counts(
+                    &path,
+                    &[("nominalConcurrencyShares", exempt.nominal_concurrency_shares)],
+                );
+                errors.in_range(
+                    &path.child("lendablePercent"),
+                    exempt.lendable_percent.unwrap_or_default(),
+                    0,
+                    100,
+                );
+            }
             ("Limited", limited) => {
                 if spec.exempt.is_some() {
                     let detail = "must be nil if the type is Limited";
@@ -83,8 +94,10 @@ impl Validate for PriorityLevelConfiguration {
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part == Part::Main {
-            Self::validate(errors, new);
+            return Self::validate(errors, new);
         }
+        let status = or_default(&new.status);
+        condition_types(errors, list(&status.conditions).iter().map(|it| text(&it.type_)));
     }
 }
 
@@ -134,6 +147,14 @@ fn queues(errors: &mut Errors, queuing: &QueuingConfiguration, path: &Path<'_>) 
     if hand > queues {
         let detail = format!("should not be greater than queues ({queues})");
         errors.invalid(&path.child("handSize"), hand, detail);
+    } else if f64::from(queues).log2() * f64::from(hand) > 60.0 {
+        let detail = format!(
+            "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than 60"
+        );
+        errors.invalid(&path.child("handSize"), hand, detail);
+    }
+    if queues > 10_000_000 {
+        errors.invalid(&path.child("queues"), queues, "must not be greater than 10000000");
     }
 }
 

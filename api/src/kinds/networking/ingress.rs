@@ -2,12 +2,13 @@
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressSpec};
 
-use super::NETWORKING;
+use super::{NETWORKING, typed_reference};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, json, list, or_default, text};
+use crate::field::{Errors, Path, SPEC, STATUS, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::untyped::items;
+use crate::validation::lists::each;
 use crate::validation::names;
 use crate::warnings;
 
@@ -29,17 +30,32 @@ impl Validate for Ingress {
         let annotation = "kubernetes.io/ingress.class";
         let annotated =
             ingress.metadata.annotations.as_ref().and_then(|given| given.get(annotation));
-        if let (Some(value), Some(_)) = (annotated, &spec.ingress_class_name) {
+        if let (Some(value), Some(class)) = (annotated, &spec.ingress_class_name)
+            && value != class
+        {
             let path = Path::root("annotations");
-            let detail = "can not be set when the class field is also set";
+            let detail = "must match `ingressClassName` when both are specified";
             errors.invalid(&path.child(annotation), value.as_str(), detail);
         }
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part != Part::Status {
-            ingress_spec(errors, &or_default(&new.spec));
+            return ingress_spec(errors, &or_default(&new.spec));
         }
+        let status = or_default(&new.status);
+        let balancer = or_default(&status.load_balancer);
+        let path = STATUS.child("loadBalancer.ingress");
+        each(errors, list(&balancer.ingress), &path, |errors, address, path| {
+            let (ip, host) = (text(&address.ip), text(&address.hostname));
+            errors.optional_format(&path.child("ip"), ip, names::ip);
+            let path = path.child("hostname");
+            if names::ip(host).is_empty() {
+                errors.invalid(&path, host, "must be a DNS name, not an IP address");
+            } else if !host.is_empty() {
+                errors.format(&path, host, names::dns1123_subdomain);
+            }
+        });
     }
 }
 
@@ -96,9 +112,9 @@ fn ingress_host(errors: &mut Errors, host: &str, path: &Path<'_>) {
     if host.parse::<std::net::IpAddr>().is_ok() {
         errors.invalid(path, host, "must be a DNS name, not an IP address");
     } else if host.contains('*') {
-        errors.invalid_each(path, host, names::wildcard_subdomain(host));
+        errors.format(path, host, names::wildcard_subdomain);
     } else {
-        errors.invalid_each(path, host, names::dns1123_subdomain(host));
+        errors.format(path, host, names::dns1123_subdomain);
     }
 }
 
@@ -106,7 +122,7 @@ fn ingress_path(errors: &mut Errors, http: &HTTPIngressPath, path: &Path<'_>) {
     let value = text(&http.path);
     let path_path = path.child("path");
     match http.path_type.as_str() {
-        "" => errors.required(&path.child("pathType"), "pathType must be specified"),
+        "" => return errors.required(&path.child("pathType"), "pathType must be specified"),
         "Exact" | "Prefix" => {
             if !value.starts_with('/') {
                 errors.invalid(&path_path, value, "must be an absolute path");
@@ -143,32 +159,33 @@ fn ingress_backend(errors: &mut Errors, backend: &IngressBackend, path: &Path<'_
             let detail = "cannot set both resource and service backends";
             errors.invalid(path, "", detail);
         }
-        (None, None) => errors.required(path, "resource or service backend is required"),
+        (None, None) => errors.invalid(path, "", "resource or service backend is required"),
         (Some(resource), None) => {
-            let path = path.child("resource");
-            for (field, value) in [("kind", &resource.kind), ("name", &resource.name)] {
-                errors.non_empty(value, &path.child(field));
-            }
+            typed_reference(
+                errors,
+                resource.api_group.as_deref(),
+                &resource.kind,
+                &resource.name,
+                &path.child("resource"),
+            );
         }
         (None, Some(service)) => {
-            let path = path.child("service");
-            if service.name.is_empty() {
-                errors.required(&path.child("name"), "");
-            } else {
-                let messages = names::dns1035_label(&service.name);
-                errors.invalid_each(&path.child("name"), &service.name, messages);
-            }
+            errors.required_format(
+                &path.child("service.name"),
+                &service.name,
+                names::dns1035_label,
+            );
             let port = or_default(&service.port);
             let (name, number) = (text(&port.name), port.number.unwrap_or_default());
-            let path = path.child("port");
+
             if !name.is_empty() && number != 0 {
-                errors.invalid(&path, "", "cannot set both port name & port number");
+                errors.invalid(path, "", "cannot set both port name & port number");
             } else if !name.is_empty() {
-                errors.invalid_each(&path.child("name"), name, names::port_name(name));
+                errors.format(&path.child("service.port.name"), name, names::port_name);
             } else if number != 0 {
-                errors.in_range(&path.child("number"), number, 1, 65535);
+                errors.in_range(&path.child("service.port.number"), number, 1, 65535);
             } else {
-                errors.required(&path, "port name or number is required");
+                errors.required(path, "port name or number is required");
             }
         }
     }
@@ -231,8 +248,8 @@ mod tests {
             (&format!("{paths}/pathType"), json!(null), &["spec.rules[0].http.paths[0].pathType: Required: pathType must be specified"]),
             (&format!("{paths}/path"), json!("a"), &["spec.rules[0].http.paths[0].path: Invalid: must be an absolute path"]),
             (&format!("{paths}/path"), json!("/a//b"), &["spec.rules[0].http.paths[0].path: Invalid: must not contain '//'"]),
-            (&format!("{paths}/backend"), json!({}), &["spec.rules[0].http.paths[0].backend: Required: resource or service backend is required"]),
-            (&format!("{paths}/backend/service/port"), json!({}), &["spec.rules[0].http.paths[0].backend.service.port: Required: port name or number is required"]),
+            (&format!("{paths}/backend"), json!({}), &["spec.rules[0].http.paths[0].backend: Invalid: resource or service backend is required"]),
+            (&format!("{paths}/backend/service/port"), json!({}), &["spec.rules[0].http.paths[0].backend: Required: port name or number is required"]),
             (&format!("{paths}/backend/service/name"), json!("1"), &["spec.rules[0].http.paths[0].backend.service.name: Invalid: a DNS-1035 label"]),
             ("/spec/ingressClassName", json!("A"), &["spec.ingressClassName: Invalid"]),
             ("/spec/tls", json!([{"hosts": ["A"], "secretName": "B"}]), &["spec.tls[0].hosts[0]: Invalid", "spec.tls[0].secretName: Invalid"]),

@@ -3,9 +3,9 @@
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::Value;
 
-use super::NETWORKING;
+use super::{NETWORKING, typed_reference};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, SPEC, fill_text, or_default, text};
+use crate::field::{Errors, SPEC, fill, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::validation::{MetaRules, names};
 
@@ -25,7 +25,7 @@ pub(crate) const ENTRY: Resource = Resource {
 
 fn default(class: &mut IngressClass) {
     if let Some(parameters) = class.spec.as_mut().and_then(|spec| spec.parameters.as_mut()) {
-        fill_text(&mut parameters.scope, "Cluster");
+        fill(&mut parameters.scope, "Cluster".to_owned());
     }
 }
 
@@ -39,21 +39,26 @@ impl Validate for IngressClass {
         if controller.len() > 250 {
             errors.too_long(&path, 250);
         }
-        errors.invalid_each(&path, controller, names::domain_prefixed(controller));
+        errors.required_format(&path, controller, names::domain_prefixed);
         let Some(parameters) = &spec.parameters else { return };
         let path = SPEC.child("parameters");
-        for (field, value) in [("kind", &parameters.kind), ("name", &parameters.name)] {
-            errors.non_empty(value, &path.child(field));
-        }
+        typed_reference(
+            errors,
+            parameters.api_group.as_deref(),
+            &parameters.kind,
+            &parameters.name,
+            &path,
+        );
         let scope = parameters.scope.as_deref();
-        errors.required_one_of(&path.child("scope"), scope, &["Cluster", "Namespace"]);
-        let namespace = text(&parameters.namespace);
+        errors.one_of(&path.child("scope"), scope, &["Cluster", "Namespace"]);
+
         let path = path.child("namespace");
-        match (scope, namespace.is_empty()) {
-            (Some("Namespace"), true) => {
+        match (scope, &parameters.namespace) {
+            (Some("Namespace"), Some(name)) => errors.format(&path, name, names::dns1123_label),
+            (Some("Namespace"), None) => {
                 errors.required(&path, "`parameters.scope` is set to 'Namespace'");
             }
-            (Some("Cluster"), false) => {
+            (Some("Cluster"), Some(_)) => {
                 errors.forbidden(&path, "`parameters.scope` is set to 'Cluster'");
             }
             _ => {}

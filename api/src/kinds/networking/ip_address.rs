@@ -3,8 +3,8 @@
 use k8s_openapi::api::networking::v1::IPAddress;
 
 use super::NETWORKING;
-use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, SPEC, or_default};
+use crate::catalogue::{Part, Resource, Typed, Validate};
+use crate::field::{Errors, SPEC, or_default, text};
 use crate::table::{self, Column, NAME, NONE, Printer};
 use crate::validation::{MetaRules, names};
 
@@ -16,7 +16,6 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["ip"],
     namespaced: false,
     behaviour: &Typed::<IPAddress> {
-        rules: Rules::GENERATION,
         printer: &PRINTER,
         selectable: &["spec.parentRef.group", "spec.parentRef.resource"],
         ..Typed::validated()
@@ -25,21 +24,23 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 impl Validate for IPAddress {
-    const META: MetaRules = MetaRules::cluster(|name, _| names::ip(name));
+    const META: MetaRules = MetaRules::cluster(|name, _| super::canonical_ip(name));
 
     /// Checks a new IPAddress, whose name is the address.
     fn validate(errors: &mut Errors, address: &Self) {
         let path = SPEC.child("parentRef");
         let spec = or_default(&address.spec);
-        for (field, value) in
-            [("resource", &spec.parent_ref.resource), ("name", &spec.parent_ref.name)]
-        {
-            errors.non_empty(value, &path.child(field));
-        }
+        let parent = &spec.parent_ref;
+        let (group, namespace) = (text(&parent.group), text(&parent.namespace));
+        errors.optional_format(&path.child("group"), group, names::dns1123_subdomain);
+        errors.required_format(&path.child("resource"), &parent.resource, names::path_segment);
+        errors.required_format(&path.child("name"), &parent.name, names::path_segment);
+        errors.format(&path.child("namespace"), namespace, names::path_segment);
     }
 
     /// Checks an update of an IPAddress: the owner is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        Self::validate(errors, new);
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
         errors.immutable(&SPEC.child("parentRef"), &new.parent_ref, &old.parent_ref);
     }

@@ -6,9 +6,12 @@ mod ip_address;
 mod network_policy;
 mod service_cidr;
 
+use std::net::IpAddr;
+
 use k8s_openapi::api::networking::v1 as k;
 
 use crate::catalogue::{Resource, Typed};
+use crate::field::{Errors, Path};
 use crate::validation::{MetaRules, names};
 
 const CLUSTER_META: MetaRules = MetaRules::cluster(names::subdomain_name);
@@ -28,3 +31,27 @@ pub(crate) const ENTRIES: &[Resource] = &[
     network_policy::ENTRY,
     service_cidr::ENTRY,
 ];
+
+/// Checks a reference to an object of any kind.
+fn typed_reference(
+    errors: &mut Errors,
+    group: Option<&str>,
+    kind: &str,
+    name: &str,
+    path: &Path<'_>,
+) {
+    if let Some(group) = group {
+        errors.format(&path.child("apiGroup"), group, names::dns1123_subdomain);
+    }
+    errors.required_format(&path.child("kind"), kind, names::path_segment);
+    errors.required_format(&path.child("name"), name, names::path_segment);
+}
+
+/// An address in its only accepted spelling, which the newer fields demand.
+pub(super) fn canonical_ip(value: &str) -> Vec<String> {
+    match value.parse::<IpAddr>().map(|address| address.to_canonical().to_string()) {
+        Ok(canonical) if canonical == value => Vec::new(),
+        Ok(canonical) => vec![format!("must be in canonical form ({canonical:?})")],
+        Err(_) => vec!["must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)".to_owned()],
+    }
+}

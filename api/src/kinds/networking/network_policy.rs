@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::NETWORKING;
 use crate::catalogue::{Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill_text, json, list, or_default};
+use crate::field::{Errors, Path, SPEC, fill, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::validation::meta::label_selector;
 use crate::validation::names;
@@ -47,7 +47,7 @@ fn default(policy: &mut NetworkPolicy) {
     let ingress = spec.ingress.iter_mut().flatten().filter_map(|rule| rule.ports.as_mut());
     let egress = spec.egress.iter_mut().flatten().filter_map(|rule| rule.ports.as_mut());
     for port in ingress.chain(egress).flatten() {
-        fill_text(&mut port.protocol, "TCP");
+        fill(&mut port.protocol, "TCP".to_owned());
     }
 }
 
@@ -107,11 +107,11 @@ fn policy_ports(errors: &mut Errors, ports: &[NetworkPolicyPort], path: &Path<'_
         errors.one_of(&path.child("protocol"), protocol, &["SCTP", "TCP", "UDP"]);
         let end_path = path.child("endPort");
         match (&port.port, port.end_port) {
-            (None, Some(_)) => {
-                errors.required(&path.child("port"), "must be specified when `endPort` is set");
+            (None, Some(end)) => {
+                errors.invalid(&end_path, end, "may not be specified when `port` is not specified");
             }
             (Some(IntOrString::String(name)), end) => {
-                errors.invalid_each(&path.child("port"), name, names::port_name(name));
+                errors.format(&path.child("port"), name, names::port_name);
                 if let Some(end) = end {
                     let detail = "may not be specified when `port` is non-numeric";
                     errors.invalid(&end_path, end, detail);
@@ -141,7 +141,7 @@ fn policy_peers(errors: &mut Errors, peers: &[NetworkPolicyPeer], path: &Path<'_
         if let Some(block) = &peer.ip_block {
             ip_block(errors, block, &path.child("ipBlock"));
             if selects {
-                let detail = "may not be specified when both ipBlock and other selectors are set";
+                let detail = "may not specify both ipBlock and another peer";
                 errors.forbidden(&path, detail);
             }
         } else if !selects {
@@ -156,12 +156,12 @@ fn ip_block(errors: &mut Errors, block: &IPBlock, path: &Path<'_>) {
         errors.required(&cidr_path, "");
         return;
     }
-    errors.invalid_each(&cidr_path, &block.cidr, names::cidr(&block.cidr));
+    errors.format(&cidr_path, &block.cidr, names::cidr);
     let Some(outer) = names::parse_cidr(&block.cidr) else { return };
     let path = path.child("except");
     for (index, except) in list(&block.except).iter().enumerate() {
         let path = path.index(index);
-        errors.invalid_each(&path, except, names::cidr(except));
+        errors.format(&path, except, names::cidr);
         let within = names::parse_cidr(except).is_none_or(|inner| {
             inner.1 > outer.1
                 && names::parse_cidr(&format!("{}/{}", inner.0, outer.1)) == Some(outer)
@@ -226,7 +226,7 @@ mod tests {
                 "/spec/ingress/0/from",
                 json!([{"podSelector": {}, "ipBlock": {"cidr": "10.0.0.0/8", "except": ["11.0.0.0/16", "10.0.0.0/8"]}}]),
                 &[
-                    "spec.ingress[0].from[0]: Forbidden: may not be specified when both ipBlock",
+                    "spec.ingress[0].from[0]: Forbidden: may not specify both ipBlock",
                     "spec.ingress[0].from[0].ipBlock.except[0]: Invalid: must be a strict subset of `cidr` 10.0.0.0/8",
                     "spec.ingress[0].from[0].ipBlock.except[1]: Invalid: must be a strict subset",
                 ],
@@ -236,7 +236,7 @@ mod tests {
                 json!([{"ports": [{"port": 80, "endPort": 70}, {"endPort": 1}, {"port": "x", "endPort": 1}]}]),
                 &[
                     "spec.egress[0].ports[0].endPort: Invalid: must be greater than or equal to `port`",
-                    "spec.egress[0].ports[1].port: Required: must be specified when `endPort` is set",
+                    "spec.egress[0].ports[1].endPort: Invalid: may not be specified when `port` is not",
                     "spec.egress[0].ports[2].endPort: Invalid: may not be specified when `port` is non-numeric",
                 ],
             ),

@@ -24,7 +24,7 @@ pub(crate) const ENTRY: Resource = Resource {
     subresources: &[status("ServiceCIDR", "networking.k8s.io", "v1")],
     behaviour: &Typed::<ServiceCIDR> {
         prepare: Some(prepare),
-        rules: Rules::FULL,
+        rules: Rules { status_keeps_labels: true, ..Rules::STATUS },
         printer: &PRINTER,
         ..Typed::validated()
     },
@@ -79,7 +79,15 @@ fn service_ranges(errors: &mut Errors, spec: &ServiceCIDRSpec) {
         errors.invalid(&path, json(cidrs), "may only hold up to 2 values");
     }
     for (index, cidr) in cidrs.iter().enumerate() {
-        errors.invalid_each(&path.index(index), cidr, names::cidr(cidr));
+        let messages = match names::parse_cidr(cidr)
+            .map(|(first, bits)| format!("{}/{bits}", first.to_canonical()))
+        {
+            Some(canonical) if canonical != *cidr => {
+                vec![format!("must be in canonical form ({canonical:?})")]
+            }
+            _ => names::cidr(cidr),
+        };
+        errors.invalid_each(&path.index(index), cidr, messages);
     }
     if let [first, second] = cidrs
         && first.contains(':') == second.contains(':')

@@ -6,6 +6,7 @@ use crate::catalogue::{Part, Resource, Typed, Validate};
 use crate::field::{Errors, Path, list};
 use crate::kinds::core::pod::{resources, scheduling};
 use crate::table::{self, AGE, Column, NAME, Printer};
+use crate::validation::lists::distinct;
 use crate::validation::meta::labels;
 use crate::validation::{MetaRules, names};
 use crate::warnings;
@@ -33,12 +34,15 @@ impl Validate for RuntimeClass {
         if let Some(overhead) =
             class.overhead.as_ref().and_then(|overhead| overhead.pod_fixed.as_ref())
         {
-            resources::overhead(errors, overhead, &Path::root("overhead.podFixed"));
+            resources::overhead(errors, overhead, &Path::root("overhead"));
         }
         if let Some(rules) = &class.scheduling {
             let path = Path::root("scheduling");
             labels(errors, rules.node_selector.as_ref(), &path.child("nodeSelector"));
-            scheduling::tolerations(errors, list(&rules.tolerations), &path.child("tolerations"));
+            let (tolerations, path) = (list(&rules.tolerations), path.child("tolerations"));
+            scheduling::tolerations(errors, tolerations, &path);
+            let keys = tolerations.iter().map(|it| [&it.key, &it.operator, &it.value, &it.effect]);
+            distinct(errors, keys, &path, None);
         }
     }
 
@@ -71,7 +75,7 @@ mod tests {
         };
         kind.creates(&[
             ("/handler", json!("A"), &["handler: Invalid"]),
-            ("/overhead", json!({"podFixed": {"cpu": "-1"}}), &["overhead.podFixed[cpu]: Invalid"]),
+            ("/overhead", json!({"podFixed": {"cpu": "-1"}}), &["overhead.limits[cpu]: Invalid"]),
         ]);
         kind.updates(
             Part::Main,

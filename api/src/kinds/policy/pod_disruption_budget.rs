@@ -5,10 +5,11 @@ use serde_json::Value;
 
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, json, or_default};
+use crate::field::{Errors, Path, SPEC, STATUS, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::count::count_or_percent;
+use crate::validation::count::{at_most_all, count_or_percent};
 use crate::validation::meta::label_selector;
+use crate::validation::{MetaRules, condition, names};
 
 pub(crate) const ENTRY: Resource = Resource {
     group: "policy",
@@ -26,6 +27,8 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 impl Validate for PodDisruptionBudget {
+    const META: MetaRules = MetaRules::namespaced(names::path_segment_name);
+
     fn validate(errors: &mut Errors, budget: &Self) {
         disruption_budget(errors, &or_default(&budget.spec));
     }
@@ -33,6 +36,7 @@ impl Validate for PodDisruptionBudget {
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
         if part == Part::Status {
             let status = or_default(&new.status);
+            condition::conditions(errors, list(&status.conditions), &STATUS.child("conditions"));
             errors.counts(
                 &Path::root("status"),
                 &[
@@ -58,6 +62,7 @@ fn disruption_budget(errors: &mut Errors, spec: &PodDisruptionBudgetSpec) {
     {
         if let Some(bound) = bound {
             count_or_percent(errors, bound, &SPEC.child(field));
+            at_most_all(errors, bound, &SPEC.child(field));
         }
     }
     label_selector(errors, spec.selector.as_ref(), &SPEC.child("selector"));

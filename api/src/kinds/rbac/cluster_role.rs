@@ -6,7 +6,7 @@ use k8s_openapi::api::rbac::v1::ClusterRole;
 use super::RBAC;
 use super::role::rules;
 use crate::catalogue::{Resource, Typed, Validate};
-use crate::field::{Errors, Path, list};
+use crate::field::{Errors, Path, json, list};
 use crate::table;
 use crate::validation::MetaRules;
 use crate::validation::meta::label_selector;
@@ -36,7 +36,11 @@ impl Validate for ClusterRole {
                 );
             }
             for (index, selector) in selectors.iter().enumerate() {
+                let before = errors.len();
                 label_selector(errors, Some(selector), &path.index(index));
+                if errors.len() > before {
+                    errors.invalid(&path.index(index), json(selector), "invalid label selector.");
+                }
             }
         }
     }

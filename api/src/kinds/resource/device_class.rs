@@ -2,10 +2,11 @@
 
 use k8s_openapi::api::resource::v1::DeviceClass;
 
-use super::{RESOURCE, selectors};
+use super::{MAX_ITEMS, RESOURCE, opaque, selectors};
 use crate::catalogue::{Resource, Rules, Typed, Validate};
 use crate::field::{Errors, SPEC, list};
 use crate::validation::MetaRules;
+use crate::validation::lists::at_most;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "DeviceClass",
@@ -22,6 +23,10 @@ impl Validate for DeviceClass {
 
     fn validate(errors: &mut Errors, class: &Self) {
         selectors(errors, list(&class.spec.selectors), &SPEC);
+        let (config, path) = (list(&class.spec.config), SPEC.child("config"));
+        at_most(errors, MAX_ITEMS, config, &path, |errors, config, path| {
+            opaque(errors, config.opaque.as_ref(), path);
+        });
     }
 }
 
@@ -43,7 +48,7 @@ mod tests {
             (
                 "/spec/selectors/0/cel/expression",
                 json!(""),
-                &["spec.selectors[0].cel.expression: Required"],
+                &["spec.selectors[0].cel.expression: Invalid"],
             ),
         ]);
     }

@@ -1,20 +1,28 @@
 //! resource.k8s.io: devices and claims to them.
 
+pub(crate) mod claim_status;
 mod device_class;
 mod resource_claim;
 mod resource_claim_template;
 mod resource_slice;
 
-use std::collections::HashSet;
-
 use k8s_openapi::api::resource::v1 as k;
-use k8s_openapi::api::resource::v1::DeviceSelector;
+use k8s_openapi::api::resource::v1::{DeviceSelector, OpaqueDeviceConfiguration};
+use serde_json::Value;
 use skiff_cel::Type;
 
 use crate::catalogue::{Resource, Typed};
 use crate::expressions;
 use crate::field::{Errors, Path};
+use crate::kinds::core::pod::volume::csi_driver;
+use crate::validation::lists::at_most;
 use crate::validation::{MetaRules, names};
+
+/// Limit of most lists in this group.
+const MAX_ITEMS: usize = 32;
+
+/// Limit of expressions and of data for drivers.
+const MAX_BYTES: usize = 10 << 10;
 
 const CLUSTER_META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
@@ -34,39 +42,70 @@ pub(crate) const ENTRIES: &[Resource] = &[
     resource_slice::ENTRY,
 ];
 
-fn device_name<'a>(
-    errors: &mut Errors,
-    name: &'a str,
-    seen: &mut HashSet<&'a str>,
-    path: &Path<'_>,
-) {
-    if name.is_empty() {
-        return errors.required(path, "");
+/// Checks the name of a device or a request.
+fn label(errors: &mut Errors, name: &str, path: &Path<'_>) {
+    errors.format(path, name, names::dns1123_label);
+}
+
+fn pool_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
+    if name.len() > 253 {
+        return errors.too_long(path, 253);
     }
-    errors.invalid_each(path, name, names::dns1123_label(name));
-    if !seen.insert(name) {
-        errors.duplicate(path, name);
+    errors.required_format(path, name, |name| {
+        name.split('/').flat_map(names::dns1123_subdomain).collect()
+    });
+}
+
+/// Checks the name of an attribute or a capacity: `[DRIVER/]IDENTIFIER`.
+fn attribute_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
+    let id = match name.split_once('/') {
+        None => name,
+        // Upstream has no rule for more slashes.
+        Some((_, id)) if id.contains('/') => return,
+        Some((driver, id)) => {
+            csi_driver(errors, driver, path);
+            id
+        }
+    };
+    if id.len() > 32 {
+        errors.too_long(path, 32);
+    }
+    if id.bytes().next().is_none_or(|first| first.is_ascii_digit())
+        || !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+    {
+        let detail = "a valid C identifier must start with alphabetic character or '_', followed \
+                      by a string of alphanumeric characters or '_'";
+        errors.invalid(path, id, detail);
+    }
+}
+
+/// Checks the configuration for a driver in the field `opaque` of `path`.
+fn opaque(errors: &mut Errors, config: Option<&OpaqueDeviceConfiguration>, path: &Path<'_>) {
+    let path = path.child("opaque");
+    let Some(config) = config else { return errors.required(&path, "") };
+    csi_driver(errors, &config.driver, &path.child("driver"));
+    driver_data(errors, &config.parameters.0, &path.child("parameters"));
+}
+
+fn driver_data(errors: &mut Errors, data: &Value, path: &Path<'_>) {
+    match data {
+        Value::Null => errors.required(path, ""),
+        _ if data.to_string().len() > MAX_BYTES => errors.too_long(path, MAX_BYTES),
+        Value::Object(_) => {}
+        _ => errors.invalid(path, "<value omitted>", "must be a valid JSON object"),
     }
 }
 
 fn selectors(errors: &mut Errors, selectors: &[DeviceSelector], path: &Path<'_>) {
-    let path = path.child("selectors");
-    if selectors.len() > 32 {
-        errors.too_many(&path, selectors.len(), 32);
-    }
-    for (index, selector) in selectors.iter().enumerate() {
-        let path = path.index(index);
-        match &selector.cel {
-            None => errors.required(&path.child("cel"), ""),
-            Some(cel) if cel.expression.trim().is_empty() => {
-                errors.required(&path.child("cel.expression"), "");
-            }
-            Some(cel) => {
-                let (env, source) = (expressions::device_env(), cel.expression.as_str());
-                if let Err(err) = expressions::compile(&env, source, &[Type::Bool]) {
-                    errors.invalid(&path.child("cel.expression"), source, err);
-                }
-            }
+    at_most(errors, MAX_ITEMS, selectors, &path.child("selectors"), |errors, selector, path| {
+        let Some(cel) = &selector.cel else { return errors.required(&path.child("cel"), "") };
+        let (source, path) = (cel.expression.as_str(), path.child("cel.expression"));
+        if source.len() > MAX_BYTES {
+            errors.too_long(&path, MAX_BYTES);
+        } else if let Err(err) =
+            expressions::compile(&expressions::device_env(), source, &[Type::Bool])
+        {
+            errors.invalid(&path, source, err);
         }
-    }
+    });
 }

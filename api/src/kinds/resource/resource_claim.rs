@@ -1,22 +1,18 @@
 //! ResourceClaim: a request for devices.
 
-use std::collections::HashSet;
-
 use k8s_openapi::api::resource::v1::{DeviceClaim, DeviceRequest, ResourceClaim};
 
-use super::{RESOURCE, device_name, selectors};
+use super::{MAX_ITEMS, RESOURCE, attribute_name, claim_status, label, opaque, selectors};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill_text, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
+use crate::validation::lists::{at_most, distinct};
 use crate::validation::names;
 
-/// Maximum number of requests in a claim.
-const MAX_REQUESTS: usize = 32;
-
-/// Maximum number of consumers of a claim.
-const MAX_CONSUMERS: usize = 256;
+/// Maximum number of alternatives in a request.
+const MAX_ALTERNATIVES: usize = 8;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "ResourceClaim",
@@ -65,46 +61,67 @@ impl Validate for ResourceClaim {
 
     /// Checks an update of a ResourceClaim: the spec is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
-        if part == Part::Main {
-            errors.immutable(&SPEC, &new.spec, &old.spec);
-            return;
-        }
-        let status = or_default(&new.status);
-        let (consumers, path) = (list(&status.reserved_for), Path::root("status.reservedFor"));
-        if consumers.len() > MAX_CONSUMERS {
-            errors.too_many(&path, consumers.len(), MAX_CONSUMERS);
-        }
-        let mut seen = HashSet::new();
-        for (index, consumer) in consumers.iter().enumerate() {
-            if !seen.insert(&consumer.uid) {
-                errors.duplicate(&path.index(index), json(consumer));
-            }
-        }
-        if !consumers.is_empty() && status.allocation.is_none() {
-            errors.forbidden(&path, "may not be specified when `allocated` is not set");
-        }
-        let before = or_default(&old.status);
-        if let (Some(_), Some(_)) = (&before.allocation, &status.allocation) {
-            let path = Path::root("status.allocation");
-            errors.immutable(&path, &status.allocation, &before.allocation);
+        match part {
+            Part::Main => errors.immutable(&SPEC, &new.spec, &old.spec),
+            _ => claim_status::validate_update(errors, new, old),
         }
     }
 }
 
 pub(super) fn device_claim(errors: &mut Errors, claim: &DeviceClaim, path: &Path<'_>) {
-    let (requests, path) = (list(&claim.requests), path.child("requests"));
-    if requests.len() > MAX_REQUESTS {
-        errors.too_many(&path, requests.len(), MAX_REQUESTS);
-    }
-    let mut seen = HashSet::new();
-    for (index, one) in requests.iter().enumerate() {
-        let path = path.index(index);
-        device_name(errors, &one.name, &mut seen, &path.child("name"));
-        request(errors, one, &path);
+    let (requests, at) = (list(&claim.requests), path.child("requests"));
+    at_most(errors, MAX_ITEMS, requests, &at, request);
+    distinct(errors, requests.iter().map(|request| &request.name), &at, None);
+    let (constraints, at) = (list(&claim.constraints), path.child("constraints"));
+    at_most(errors, MAX_ITEMS, constraints, &at, |errors, constraint, path| {
+        request_names(errors, list(&constraint.requests), claim, path);
+        let path = path.child("matchAttribute");
+        let Some(name) = &constraint.match_attribute else { return errors.required(&path, "") };
+        attribute_name(errors, name, &path);
+        if !name.contains('/') {
+            let detail = "a fully qualified name must be a domain and a name separated by a slash";
+            errors.invalid(&path, name.as_str(), detail);
+        }
+    });
+    at_most(errors, MAX_ITEMS, list(&claim.config), &path.child("config"), |errors, it, path| {
+        request_names(errors, list(&it.requests), claim, path);
+        opaque(errors, it.opaque.as_ref(), path);
+    });
+}
+
+/// Checks the references to requests in the field `requests` of `path`.
+pub(super) fn request_names(
+    errors: &mut Errors,
+    given: &[String],
+    claim: &DeviceClaim,
+    path: &Path<'_>,
+) {
+    let path = path.child("requests");
+    at_most(errors, MAX_ITEMS, given, &path, |errors, name, path| {
+        request_name(errors, name, claim, path);
+    });
+    distinct(errors, given, &path, None);
+}
+
+/// Checks a reference to a request of the claim: `REQUEST[/ALTERNATIVE]`.
+pub(super) fn request_name(errors: &mut Errors, name: &str, claim: &DeviceClaim, path: &Path<'_>) {
+    let parts = name.split_once('/');
+    let is_named = |request: &DeviceRequest| match parts {
+        None => request.name == name,
+        Some((outer, inner)) => {
+            request.name == outer
+                && list(&request.first_available).iter().any(|it| it.name == inner)
+        }
+    };
+    if !list(&claim.requests).iter().take(MAX_ITEMS).any(is_named) {
+        let detail = "must be the name of a request in the claim or the name of a request and a \
+                      subrequest separated by '/'";
+        errors.invalid(path, name, detail);
     }
 }
 
 fn request(errors: &mut Errors, request: &DeviceRequest, path: &Path<'_>) {
+    label(errors, &request.name, &path.child("name"));
     match (&request.exactly, list(&request.first_available)) {
         (Some(exactly), []) => {
             let path = path.child("exactly");
@@ -112,16 +129,15 @@ fn request(errors: &mut Errors, request: &DeviceRequest, path: &Path<'_>) {
             count(errors, exactly.allocation_mode.as_deref(), exactly.count, &path);
             selectors(errors, list(&exactly.selectors), &path);
         }
-        (None, [_, ..]) => {
+        (None, alternatives @ [_, ..]) => {
             let path = path.child("firstAvailable");
-            let mut seen = HashSet::new();
-            for (index, one) in list(&request.first_available).iter().enumerate() {
-                let path = path.index(index);
-                device_name(errors, &one.name, &mut seen, &path.child("name"));
-                class(errors, &one.device_class_name, &path);
-                count(errors, one.allocation_mode.as_deref(), one.count, &path);
-                selectors(errors, list(&one.selectors), &path);
-            }
+            at_most(errors, MAX_ALTERNATIVES, alternatives, &path, |errors, one, path| {
+                label(errors, &one.name, &path.child("name"));
+                class(errors, &one.device_class_name, path);
+                count(errors, one.allocation_mode.as_deref(), one.count, path);
+                selectors(errors, list(&one.selectors), path);
+            });
+            distinct(errors, alternatives.iter().map(|one| &one.name), &path, None);
         }
         (Some(_), _) => {
             let detail = "exactly one of `exactly` or `firstAvailable` is required, but multiple \
@@ -135,12 +151,7 @@ fn request(errors: &mut Errors, request: &DeviceRequest, path: &Path<'_>) {
 }
 
 fn class(errors: &mut Errors, name: &str, path: &Path<'_>) {
-    let path = path.child("deviceClassName");
-    if name.is_empty() {
-        errors.required(&path, "");
-    } else {
-        errors.invalid_each(&path, name, names::dns1123_subdomain(name));
-    }
+    errors.required_format(&path.child("deviceClassName"), name, names::dns1123_subdomain);
 }
 
 fn count(errors: &mut Errors, mode: Option<&str>, count: Option<i64>, path: &Path<'_>) {

@@ -6,6 +6,7 @@ use super::RESOURCE;
 use crate::catalogue::{Part, Resource, Typed, Validate};
 use crate::field::{Errors, SPEC, or_default};
 use crate::kinds::resource::resource_claim::{default_devices, device_claim};
+use crate::validation::meta::claim_template_meta;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "ResourceClaimTemplate",
@@ -24,6 +25,7 @@ fn default(template: &mut ResourceClaimTemplate) {
 
 impl Validate for ResourceClaimTemplate {
     fn validate(errors: &mut Errors, template: &Self) {
+        claim_template_meta(errors, template.spec.metadata.as_ref(), &SPEC.child("metadata"));
         let path = SPEC.child("spec.devices");
         device_claim(errors, &or_default(&template.spec.spec.devices), &path);
     }

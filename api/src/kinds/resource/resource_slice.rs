@@ -1,14 +1,14 @@
 //! ResourceSlice: devices that a driver offers.
 
-use std::collections::HashSet;
+use k8s_openapi::api::resource::v1::{Device, ResourceSlice, ResourceSliceSpec};
+use serde_json::Value;
 
-use k8s_openapi::api::resource::v1::ResourceSlice;
-
-use super::{RESOURCE, device_name};
+use super::{MAX_ITEMS, RESOURCE, attribute_name, label, pool_name};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, SPEC, list, text};
-use crate::kinds::core::pod::scheduling;
+use crate::field::{Errors, Path, SPEC, json, list, or_default, text};
+use crate::kinds::core::pod::{scheduling, volume};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
+use crate::validation::lists::{at_most, distinct};
 use crate::validation::{MetaRules, names};
 
 /// Maximum number of devices in a slice.
@@ -34,42 +34,18 @@ impl Validate for ResourceSlice {
 
     fn validate(errors: &mut Errors, slice: &Self) {
         let spec = &slice.spec;
-        let path = SPEC.child("driver");
-        if spec.driver.is_empty() {
-            errors.required(&path, "");
-        } else {
-            let messages = names::dns1123_subdomain(&spec.driver.to_lowercase());
-            errors.invalid_each(&path, &spec.driver, messages);
-        }
+        volume::csi_driver(errors, &spec.driver, &SPEC.child("driver"));
         let pool = SPEC.child("pool");
-        errors.non_empty(&spec.pool.name, &pool.child("name"));
+        pool_name(errors, &spec.pool.name, &pool.child("name"));
         if spec.pool.resource_slice_count <= 0 {
             let (path, given) = (pool.child("resourceSliceCount"), spec.pool.resource_slice_count);
             errors.invalid(&path, given, "must be greater than zero");
         }
         errors.non_negative(&pool.child("generation"), spec.pool.generation);
-        let placed = [
-            !text(&spec.node_name).is_empty(),
-            spec.node_selector.is_some(),
-            spec.all_nodes == Some(true),
-            spec.per_device_node_selection == Some(true),
-        ];
-        if placed.into_iter().filter(|set| *set).count() != 1 {
-            let detail = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
-                      `perDeviceNodeSelection` is required";
-            errors.required(&SPEC, detail);
-        }
-        if let Some(selector) = &spec.node_selector {
-            scheduling::node_selector(errors, selector, &SPEC.child("nodeSelector"));
-        }
+        nodes(errors, spec);
         let (devices, path) = (list(&spec.devices), SPEC.child("devices"));
-        if devices.len() > MAX_DEVICES {
-            errors.too_many(&path, devices.len(), MAX_DEVICES);
-        }
-        let mut seen = HashSet::new();
-        for (index, device) in devices.iter().enumerate() {
-            device_name(errors, &device.name, &mut seen, &path.index(index).child("name"));
-        }
+        at_most(errors, MAX_DEVICES, devices, &path, device);
+        distinct(errors, devices.iter().map(|device| &device.name), &path, None);
     }
 
     /// Checks an update of a ResourceSlice: driver, node and pool are immutable.
@@ -79,6 +55,76 @@ impl Validate for ResourceSlice {
         errors.immutable(&SPEC.child("driver"), &new.driver, &old.driver);
         errors.immutable(&SPEC.child("nodeName"), &new.node_name, &old.node_name);
         errors.immutable(&SPEC.child("pool.name"), &new.pool.name, &old.pool.name);
+    }
+}
+
+/// Checks the choice of the nodes that reach the devices.
+fn nodes(errors: &mut Errors, spec: &ResourceSliceSpec) {
+    if let Some(name) = &spec.node_name {
+        errors.format(&SPEC.child("nodeName"), name, names::dns1123_subdomain);
+    }
+    if let Some(selector) = &spec.node_selector {
+        let (terms, path) = (&selector.node_selector_terms, SPEC.child("nodeSelector"));
+        scheduling::node_selector(errors, selector, &path);
+        if terms.len() != 1 {
+            let detail = "must have exactly one node selector term";
+            errors.invalid(&path.child("nodeSelectorTerms"), json(terms), detail);
+        }
+    }
+    if spec.all_nodes == Some(false) {
+        errors.invalid(&SPEC.child("allNodes"), false, "must be either unset or set to true");
+    }
+    let choices = [
+        !text(&spec.node_name).is_empty(),
+        spec.node_selector.is_some(),
+        spec.all_nodes == Some(true),
+        spec.per_device_node_selection == Some(true),
+    ];
+    let detail = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
+                  `perDeviceNodeSelection` is required";
+    match choices.into_iter().filter(|is_set| *is_set).count() {
+        0 => errors.required(&SPEC, detail),
+        1 => {}
+        _ => errors.invalid(&SPEC, Value::Null, format!("{detail}, but multiple fields are set")),
+    }
+}
+
+fn device(errors: &mut Errors, device: &Device, path: &Path<'_>) {
+    label(errors, &device.name, &path.child("name"));
+    let (attributes, capacity) = (or_default(&device.attributes), or_default(&device.capacity));
+    let total = attributes.len() + capacity.len();
+    if total > MAX_ITEMS {
+        let detail =
+            format!("the total number of attributes and capacities must not exceed {MAX_ITEMS}");
+        errors.invalid(path, total, detail);
+    }
+    for name in capacity.keys() {
+        attribute_name(errors, name, &path.child("capacity").key(name));
+    }
+    let path = path.child("attributes");
+    for (name, value) in attributes.iter() {
+        let path = path.key(name);
+        attribute_name(errors, name, &path);
+        let types = [
+            value.bool.is_some(),
+            value.int.is_some(),
+            value.string.is_some(),
+            value.version.is_some(),
+        ];
+        if types.into_iter().filter(|is_set| *is_set).count() != 1 {
+            errors.invalid(&path, json(value), "exactly one value must be specified");
+        }
+        for (field, value) in [("string", &value.string), ("version", &value.version)] {
+            if text(value).len() > 64 {
+                errors.too_long(&path.child(field), 64);
+            }
+        }
+        if let Some(version) = value.version.as_deref()
+            && semver::Version::parse(version).is_err()
+        {
+            let detail = "must be a string compatible with semver.org spec 2.0.0";
+            errors.invalid(&path.child("version"), version, detail);
+        }
     }
 }
 
@@ -121,9 +167,9 @@ mod tests {
         };
         kind.creates(&[
             ("/spec/driver", json!(""), &["spec.driver: Required"]),
-            ("/spec/allNodes", json!(true), &["spec: Required: exactly one of `nodeName`"]),
+            ("/spec/allNodes", json!(true), &["spec: Invalid: exactly one of `nodeName`"]),
             ("/spec/pool/resourceSliceCount", json!(0), &["spec.pool.resourceSliceCount: Invalid"]),
-            ("/spec/devices/-", json!({"name": "d"}), &["spec.devices[1].name: Duplicate"]),
+            ("/spec/devices/-", json!({"name": "d"}), &["spec.devices[1]: Duplicate"]),
         ]);
         kind.updates(
             Part::Main,

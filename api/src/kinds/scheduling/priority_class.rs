@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
-use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
+use crate::catalogue::{Part, Resource, Typed, Validate};
 use crate::field::{Errors, Path, fill};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::validation::{MetaRules, names};
@@ -16,7 +16,8 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     behaviour: &Typed::<PriorityClass> {
         default: Some(default),
-        rules: Rules::GENERATION,
+        // As upstream, the generation stays 1.
+        prepare: Some(|class| class.metadata.generation = Some(1)),
         printer: &PRINTER,
         ..Typed::validated()
     },
@@ -41,7 +42,7 @@ impl Validate for PriorityClass {
             _ => None,
         };
         if name.starts_with("system-") {
-            let expected = system == Some(class.value);
+            let expected = system == Some(class.value) && class.global_default != Some(true);
             if !expected {
                 let detail = "priority class names with 'system-' prefix are reserved for system use \
                               only. error: the name or value is not one of the known system classes";
@@ -69,7 +70,7 @@ impl Validate for PriorityClass {
 fn preemption_policy(errors: &mut Errors, class: &PriorityClass) {
     let path = Path::root("preemptionPolicy");
     let supported = ["Never", "PreemptLowerPriority"];
-    errors.one_of(&path, class.preemption_policy.as_deref(), &supported);
+    errors.required_one_of(&path, class.preemption_policy.as_deref(), &supported);
 }
 
 static PRINTER: Printer = Printer {

@@ -1,6 +1,6 @@
 //! CSIDriver: properties of a CSI driver.
 
-use k8s_openapi::api::storage::v1::CSIDriver;
+use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
 use serde_json::Value;
 
 use super::STORAGE;
@@ -9,15 +9,20 @@ use crate::field::{Errors, SPEC, fill, list};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer, UNSET};
 use crate::untyped::items;
 use crate::validation::MetaRules;
+use crate::validation::lists::{distinct, each};
+use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "CSIDriver",
     plural: "csidrivers",
     singular: "csidriver",
     inert: true,
+    warn: Some(warnings::csi_driver),
     namespaced: false,
     behaviour: &Typed::<CSIDriver> {
         default: Some(default),
+        // As upstream, the first change of the spec is generation 1.
+        prepare: Some(|driver| driver.metadata.generation = None),
         rules: Rules::GENERATION,
         printer: &PRINTER,
         ..Typed::validated()
@@ -47,6 +52,11 @@ impl Validate for CSIDriver {
             driver.spec.fs_group_policy.as_deref(),
             &["File", "None", "ReadWriteOnceWithFSType"],
         );
+        token_requests(errors, &driver.spec);
+        if let Some(seconds @ ..10) = driver.spec.node_allocatable_update_period_seconds {
+            let path = SPEC.child("nodeAllocatableUpdatePeriodSeconds");
+            errors.invalid(&path, seconds, "must be greater than or equal to 10 seconds");
+        }
         for mode in list(&driver.spec.volume_lifecycle_modes) {
             let path = SPEC.child("volumeLifecycleModes");
             errors.one_of(&path, Some(mode), &["Ephemeral", "Persistent"]);
@@ -55,10 +65,30 @@ impl Validate for CSIDriver {
 
     /// Checks an update of a CSIDriver: properties of attached volumes are immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
+        Self::validate(errors, new);
         let (new, old) = (&new.spec, &old.spec);
         errors.immutable(&SPEC.child("attachRequired"), &new.attach_required, &old.attach_required);
         let path = SPEC.child("volumeLifecycleModes");
         errors.immutable(&path, &new.volume_lifecycle_modes, &old.volume_lifecycle_modes);
+    }
+}
+
+fn token_requests(errors: &mut Errors, spec: &CSIDriverSpec) {
+    let (requests, path) = (list(&spec.token_requests), SPEC.child("tokenRequests"));
+    distinct(errors, requests.iter().map(|it| &it.audience), &path, Some("audience"));
+    each(errors, requests, &path, |errors, request, path| {
+        let detail = match request.expiration_seconds {
+            Some(..600) => "may not specify a duration less than 10 minutes",
+            Some(seconds) if seconds > 1 << 32 => {
+                "may not specify a duration larger than 2^32 seconds"
+            }
+            _ => return,
+        };
+        errors.invalid(&path.child("expirationSeconds"), request.expiration_seconds, detail);
+    });
+    if let (Some(value), []) = (spec.service_account_token_in_secrets, requests) {
+        let detail = "serviceAccountTokenInSecrets is set but no tokenRequests are specified";
+        errors.invalid(&SPEC.child("serviceAccountTokenInSecrets"), value, detail);
     }
 }
 

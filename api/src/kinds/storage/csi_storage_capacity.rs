@@ -26,31 +26,19 @@ pub(crate) const ENTRY: Resource = Resource {
 impl Validate for CSIStorageCapacity {
     fn validate(errors: &mut Errors, capacity: &Self) {
         let (class, path) = (capacity.storage_class_name.as_str(), Path::root("storageClassName"));
-        if class.is_empty() {
-            errors.required(&path, "");
-        } else {
-            errors.invalid_each(&path, class, names::dns1123_subdomain(class));
-        }
+        errors.format(&path, class, names::dns1123_subdomain);
         label_selector(errors, capacity.node_topology.as_ref(), &Path::root("nodeTopology"));
-        sizes(errors, capacity);
+        if let Some(size) = &capacity.capacity {
+            resources::non_negative(errors, size, &Path::root("capacity"));
+        }
     }
 
     /// Checks an update of a CSIStorageCapacity: only the sizes may change.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
-        sizes(errors, new);
+        Self::validate(errors, new);
         errors.immutable(&Path::root("nodeTopology"), &new.node_topology, &old.node_topology);
         let (new, old) = (&new.storage_class_name, &old.storage_class_name);
         errors.immutable(&Path::root("storageClassName"), new, old);
-    }
-}
-
-fn sizes(errors: &mut Errors, capacity: &CSIStorageCapacity) {
-    for (field, size) in
-        [("capacity", &capacity.capacity), ("maximumVolumeSize", &capacity.maximum_volume_size)]
-    {
-        if let Some(size) = size {
-            resources::non_negative(errors, size, &Path::root(field));
-        }
     }
 }
 
@@ -83,7 +71,7 @@ mod tests {
             default: |_| {},
         };
         kind.creates(&[
-            ("/storageClassName", json!(""), &["storageClassName: Required"]),
+            ("/storageClassName", json!(""), &["storageClassName: Invalid"]),
             ("/capacity", json!("-1"), &["capacity: Invalid"]),
         ]);
         kind.updates(

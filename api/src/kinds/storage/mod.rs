@@ -7,9 +7,12 @@ mod storage_class;
 mod volume_attachment;
 mod volume_attributes_class;
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::storage::v1 as k;
 
 use crate::catalogue::{Resource, Typed};
+use crate::field::{Errors, Path};
 use crate::validation::{MetaRules, names};
 
 const META: MetaRules = MetaRules::cluster(names::subdomain_name);
@@ -31,3 +34,36 @@ pub(crate) const ENTRIES: &[Resource] = &[
     volume_attachment::ENTRY,
     volume_attributes_class::ENTRY,
 ];
+
+/// Checks the name of a provisioner or driver in `field`, and the parameters for it.
+fn driver_and_parameters(
+    errors: &mut Errors,
+    field: &str,
+    driver: &str,
+    parameters: &BTreeMap<String, String>,
+) {
+    const MAX_PARAMETERS: usize = 512;
+    errors.required_format(&Path::root(field), &driver.to_lowercase(), names::qualified_name);
+    let path = Path::root("parameters");
+    if parameters.len() > MAX_PARAMETERS {
+        errors.too_long(&path, MAX_PARAMETERS);
+    }
+    if parameters.contains_key("") {
+        errors.invalid(&path, "", "field can not be empty.");
+    }
+    map_size(errors, parameters, &path);
+}
+
+fn map_size(errors: &mut Errors, map: &BTreeMap<String, String>, path: &Path<'_>) {
+    const MAX_BYTES: usize = 256 << 10;
+    if map.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > MAX_BYTES {
+        errors.too_long(path, MAX_BYTES);
+    }
+}
+
+/// Refuses a change to a field of a class.
+fn unchanged<T: PartialEq>(errors: &mut Errors, field: &str, new: &T, old: &T) {
+    if new != old {
+        errors.forbidden(&Path::root(field), format!("updates to {field} are forbidden."));
+    }
+}

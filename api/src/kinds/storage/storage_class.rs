@@ -1,12 +1,17 @@
 //! StorageClass: the provisioner and parameters of new volumes.
 
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use k8s_openapi::api::core::v1::TopologySelectorTerm;
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use super::STORAGE;
+use super::{STORAGE, driver_and_parameters, unchanged};
 use crate::catalogue::{Part, Resource, Typed, Validate};
-use crate::field::{Errors, Path, fill};
+use crate::field::{Errors, Path, fill, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::{MetaRules, names};
+use crate::validation::MetaRules;
+use crate::validation::lists::{distinct, each};
+use crate::validation::meta::label_key;
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -33,43 +38,53 @@ impl Validate for StorageClass {
     const META: MetaRules = super::META;
 
     fn validate(errors: &mut Errors, class: &Self) {
-        let path = Path::root("provisioner");
-        if class.provisioner.is_empty() {
-            errors.required(&path, "");
-        } else {
-            let messages = names::qualified_name(&class.provisioner.to_lowercase());
-            errors.invalid_each(&path, &class.provisioner, messages);
-        }
-        let reclaim = class.reclaim_policy.as_deref();
+        driver_and_parameters(
+            errors,
+            "provisioner",
+            &class.provisioner,
+            &or_default(&class.parameters),
+        );
+        let reclaim = class.reclaim_policy.as_deref().filter(|policy| !policy.is_empty());
         errors.one_of(&Path::root("reclaimPolicy"), reclaim, &["Delete", "Retain"]);
-        errors.required_one_of(
+        errors.one_of(
             &Path::root("volumeBindingMode"),
             class.volume_binding_mode.as_deref(),
             &["Immediate", "WaitForFirstConsumer"],
         );
-        let parameters = class.parameters.iter().flatten();
-        for (key, _) in parameters {
-            if key.is_empty() {
-                errors.invalid(&Path::root("parameters"), key.as_str(), "field can not be empty.");
-            }
-        }
+        topologies(errors, list(&class.allowed_topologies));
     }
 
     /// Checks an update of a StorageClass: settings of existing volumes are immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
-        if new.parameters != old.parameters {
-            errors.forbidden(&Path::root("parameters"), "updates to parameters are forbidden.");
-        }
-        if new.provisioner != old.provisioner {
-            errors.forbidden(&Path::root("provisioner"), "updates to provisioner are forbidden.");
-        }
-        if new.reclaim_policy != old.reclaim_policy {
-            errors
-                .forbidden(&Path::root("reclaimPolicy"), "updates to reclaimPolicy are forbidden.");
-        }
+        Self::validate(errors, new);
+        unchanged(errors, "parameters", &new.parameters, &old.parameters);
+        unchanged(errors, "provisioner", &new.provisioner, &old.provisioner);
+        unchanged(errors, "reclaimPolicy", &new.reclaim_policy, &old.reclaim_policy);
         let (new, old) = (&new.volume_binding_mode, &old.volume_binding_mode);
         errors.immutable(&Path::root("volumeBindingMode"), new, old);
     }
+}
+
+fn topologies(errors: &mut Errors, terms: &[TopologySelectorTerm]) {
+    let mut seen = HashSet::new();
+    each(errors, terms, &Path::root("allowedTopologies"), |errors, term, path| {
+        let (labels, path) =
+            (list(&term.match_label_expressions), path.child("matchLabelExpressions"));
+        each(errors, labels, &path, |errors, label, path| {
+            if label.values.is_empty() {
+                errors.required(&path.child("values"), "");
+            }
+            distinct(errors, &label.values, &path.child("values"), None);
+            label_key(errors, &label.key, &path.child("key"));
+        });
+        distinct(errors, labels.iter().map(|label| &label.key), &path, Some("key"));
+        let unordered: BTreeMap<_, BTreeSet<_>> =
+            labels.iter().map(|label| (&label.key, label.values.iter().collect())).collect();
+        // As upstream, an empty term counts as a duplicate.
+        if labels.is_empty() || !seen.insert(unordered) {
+            errors.duplicate(&path, "");
+        }
+    });
 }
 
 static PRINTER: Printer = Printer {

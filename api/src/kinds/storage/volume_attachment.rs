@@ -2,13 +2,14 @@
 
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 
-use super::STORAGE;
+use super::{STORAGE, map_size};
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, SPEC, text};
+use crate::field::{Errors, SPEC, STATUS, or_default, text};
+use crate::kinds::core::persistent_volume;
 use crate::kinds::core::pod::volume;
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::MetaRules;
+use crate::validation::{MetaRules, names};
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "VolumeAttachment",
@@ -18,13 +19,20 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     subresources: &[status("VolumeAttachment", "storage.k8s.io", "v1")],
     behaviour: &Typed::<VolumeAttachment> {
+        default: Some(default),
         prepare: Some(prepare),
-        rules: Rules::STATUS,
+        rules: Rules { status_keeps_labels: true, ..Rules::STATUS },
         printer: &PRINTER,
         ..Typed::validated()
     },
     ..STORAGE
 };
+
+fn default(attachment: &mut VolumeAttachment) {
+    if let Some(volume) = &mut attachment.spec.source.inline_volume_spec {
+        persistent_volume::default_spec(volume);
+    }
+}
 
 /// Adds the status of a new VolumeAttachment, which starts detached.
 fn prepare(attachment: &mut VolumeAttachment) {
@@ -37,25 +45,41 @@ impl Validate for VolumeAttachment {
     fn validate(errors: &mut Errors, attachment: &Self) {
         let spec = &attachment.spec;
         volume::csi_driver(errors, &spec.attacher, &SPEC.child("attacher"));
-        errors.non_empty(&spec.node_name, &SPEC.child("nodeName"));
+        errors.format(&SPEC.child("nodeName"), &spec.node_name, names::dns1123_subdomain);
         let path = SPEC.child("source");
-        let named = !text(&spec.source.persistent_volume_name).is_empty();
-        match (named, spec.source.inline_volume_spec.is_some()) {
-            (false, false) => errors.required(
-                &path,
-                "must specify exactly one of inlineVolumeSpec and persistentVolumeName",
+        let detail = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
+        match (&spec.source.persistent_volume_name, &spec.source.inline_volume_spec) {
+            (None, None) => errors.required(&path, detail),
+            (Some(_), Some(_)) => errors.forbidden(&path, detail),
+            (Some(name), None) => errors.required_format(
+                &path.child("persistentVolumeName"),
+                name,
+                names::dns1123_subdomain,
             ),
-            (true, true) => errors.forbidden(
-                &path,
-                "must specify exactly one of inlineVolumeSpec and persistentVolumeName",
-            ),
-            _ => {}
+            (None, Some(volume)) => {
+                persistent_volume::inline_spec(errors, volume, &path.child("inlineVolumeSpec"))
+            }
         }
     }
 
     /// Checks an update of a VolumeAttachment: the spec is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         errors.immutable(&SPEC, &new.spec, &old.spec);
+        let status = or_default(&new.status);
+        map_size(
+            errors,
+            &or_default(&status.attachment_metadata),
+            &STATUS.child("attachmentMetadata"),
+        );
+        for (field, error) in
+            [("attachError", &status.attach_error), ("detachError", &status.detach_error)]
+        {
+            let (error, path) = (or_default(error), STATUS.child(field));
+            if text(&error.message).len() > 1024 {
+                errors.too_long(&path.child("message"), 1024);
+            }
+            errors.counts(&path, &[("errorCode", error.error_code)]);
+        }
     }
 }
 
@@ -98,7 +122,7 @@ mod tests {
         };
         kind.creates(&[
             ("/spec/attacher", json!(""), &["spec.attacher: Required"]),
-            ("/spec/nodeName", json!(""), &["spec.nodeName: Required"]),
+            ("/spec/nodeName", json!(""), &["spec.nodeName: Invalid"]),
             ("/spec/source", json!({}), &["spec.source: Required"]),
         ]);
         kind.updates(

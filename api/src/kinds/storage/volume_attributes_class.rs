@@ -3,11 +3,11 @@
 
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 
-use super::STORAGE;
+use super::{STORAGE, driver_and_parameters, unchanged};
 use crate::catalogue::{Part, Resource, Typed, Validate};
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
-use crate::validation::{MetaRules, names};
+use crate::validation::MetaRules;
 
 pub(crate) const ENTRY: Resource = Resource {
     kind: "VolumeAttributesClass",
@@ -24,26 +24,23 @@ impl Validate for VolumeAttributesClass {
     const META: MetaRules = super::META;
 
     fn validate(errors: &mut Errors, class: &Self) {
-        let path = Path::root("driverName");
-        if class.driver_name.is_empty() {
-            errors.required(&path, "");
-        } else {
-            let messages = names::qualified_name(&class.driver_name.to_lowercase());
-            errors.invalid_each(&path, &class.driver_name, messages);
-        }
+        driver_and_parameters(
+            errors,
+            "driverName",
+            &class.driver_name,
+            &or_default(&class.parameters),
+        );
         let path = Path::root("parameters");
         if class.parameters.as_ref().is_none_or(|parameters| parameters.is_empty()) {
             errors.required(&path, "must contain at least one key/value pair");
-        }
-        if class.parameters.iter().flatten().any(|(key, _)| key.is_empty()) {
-            errors.invalid(&path, "", "field can not be empty.");
         }
     }
 
     /// Checks an update of a VolumeAttributesClass: all fields are immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
-        errors.immutable(&Path::root("driverName"), &new.driver_name, &old.driver_name);
-        errors.immutable(&Path::root("parameters"), &new.parameters, &old.parameters);
+        Self::validate(errors, new);
+        unchanged(errors, "driverName", &new.driver_name, &old.driver_name);
+        unchanged(errors, "parameters", &new.parameters, &old.parameters);
     }
 }
 
@@ -71,9 +68,6 @@ mod tests {
             ("/driverName", json!(""), &["driverName: Required"]),
             ("/parameters", json!({}), &["parameters: Required"]),
         ]);
-        kind.updates(
-            Part::Main,
-            &[("/parameters/a", json!("c"), &["parameters: Invalid: field is immutable"])],
-        );
+        kind.updates(Part::Main, &[("/parameters/a", json!("c"), &["parameters: Forbidden"])]);
     }
 }

@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 
 use super::items;
+use crate::field::FieldError;
 
 /// Default signer.
 const UNNAMED_SIGNER: &str = "kubernetes.io/legacy-unknown";
@@ -25,6 +26,11 @@ pub(crate) fn to_v1(request: &mut Value) {
     for condition in items(request, "/status/conditions") {
         condition.entry("status").or_insert_with(|| json!("True"));
     }
+}
+
+/// Only v1beta1 accepts its default signer.
+pub(crate) fn allows(error: &FieldError) -> bool {
+    error.field == "spec.signerName" && error.value == UNNAMED_SIGNER
 }
 
 #[cfg(test)]

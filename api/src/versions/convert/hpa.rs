@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::metrics::{self, Number};
 use super::{annotate, part, remove_annotation, rename};
+use crate::field::FieldError;
 use crate::meta::annotation;
 
 /// A field that an old version keeps in an annotation.
@@ -109,7 +110,7 @@ impl Carried {
     fn pack(&self, hpa: &mut Value) {
         let part = hpa.get_mut(self.part).and_then(Value::as_object_mut);
         let Some(mut value) = part.and_then(|part| part.remove(self.field)) else { return };
-        if value.as_array().is_some_and(Vec::is_empty) {
+        if value.is_null() || value.as_array().is_some_and(Vec::is_empty) {
             return;
         }
         match self.field {
@@ -191,6 +192,11 @@ fn metric_to_cpu(hpa: &mut Value, part: &str, field: &str, list: &str, value: &s
     if let Some(percent) = percent(&metrics.remove(at)) {
         part.insert(field.into(), percent);
     }
+}
+
+/// The dropped versions accepted a target without an API group.
+pub(crate) fn allows(error: &FieldError) -> bool {
+    error.field == "spec.scaleTargetRef.apiVersion"
 }
 
 #[cfg(test)]

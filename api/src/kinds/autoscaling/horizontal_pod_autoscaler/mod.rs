@@ -6,14 +6,15 @@ mod columns;
 
 use k8s_openapi::api::autoscaling::v1;
 use k8s_openapi::api::autoscaling::v2::{
-    self, HPAScalingPolicy, HPAScalingRules, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec,
-    MetricIdentifier, MetricSpec, MetricTarget, ResourceMetricSource,
+    self, CrossVersionObjectReference, HPAScalingPolicy, HPAScalingRules, HorizontalPodAutoscaler,
+    HorizontalPodAutoscalerSpec, MetricIdentifier, MetricSpec, MetricTarget, ResourceMetricSource,
 };
 
 use crate::catalogue::subresources::status;
 use crate::catalogue::{Legacy, Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill, list, or_default};
+use crate::field::{Errors, Path, SPEC, fill, list, or_default, text};
 use crate::kinds::core::pod::resources;
+use crate::meta::split_api_version;
 use crate::validation::names;
 use crate::versions::convert::hpa;
 
@@ -57,7 +58,7 @@ pub(super) const V1: Resource = Resource {
 /// Fills in a HorizontalPodAutoscaler. The default metric is 80% of the requested
 /// CPU.
 fn default(autoscaler: &mut HorizontalPodAutoscaler) {
-    let Some(spec) = &mut autoscaler.spec else { return };
+    let spec = autoscaler.spec.get_or_insert_default();
     fill(&mut spec.min_replicas, 1);
     if spec.metrics.as_ref().is_none_or(Vec::is_empty) {
         spec.metrics = Some(vec![cpu_metric(80)]);
@@ -120,7 +121,12 @@ impl Validate for HorizontalPodAutoscaler {
 fn spec(errors: &mut Errors, spec: &HorizontalPodAutoscalerSpec) {
     bounds(errors, spec.min_replicas, spec.max_replicas);
     let target = &spec.scale_target_ref;
-    reference(errors, &target.kind, &target.name, &SPEC.child("scaleTargetRef"));
+    reference(errors, target, &SPEC.child("scaleTargetRef"));
+    let version = text(&target.api_version);
+    if split_api_version(version).0.is_empty() && target.kind != "ReplicationController" {
+        let detail = "apiVersion must specify API group";
+        errors.invalid(&SPEC.child("scaleTargetRef.apiVersion"), version, detail);
+    }
     let path = SPEC.child("metrics");
     for (index, metric) in list(&spec.metrics).iter().enumerate() {
         metric_spec(errors, metric, &path.index(index));
@@ -152,13 +158,13 @@ fn bounds(errors: &mut Errors, min: Option<i32>, max: i32) {
     }
 }
 
-fn reference(errors: &mut Errors, kind: &str, name: &str, path: &Path<'_>) {
-    for (field, value) in [("kind", kind), ("name", name)] {
-        if value.is_empty() {
-            errors.required(&path.child(field), "");
-        } else {
-            errors.invalid_each(&path.child(field), value, names::path_segment(value));
-        }
+fn reference(errors: &mut Errors, object: &CrossVersionObjectReference, path: &Path<'_>) {
+    errors.required_format(&path.child("kind"), &object.kind, names::path_segment);
+    errors.required_format(&path.child("name"), &object.name, names::path_segment);
+    let version = text(&object.api_version);
+    if version.matches('/').count() > 1 {
+        let detail = format!("unexpected GroupVersion string: {version}");
+        errors.invalid(&path.child("apiVersion"), version, detail);
     }
 }
 
@@ -167,69 +173,54 @@ fn metric_spec(errors: &mut Errors, metric: &MetricSpec, path: &Path<'_>) {
     let kind = metric.type_.as_str();
     if kind.is_empty() {
         errors.required(&path.child("type"), "must specify a metric source type");
-    } else {
-        errors.one_of(&path.child("type"), Some(kind), &kinds);
     }
+    errors.one_of(&path.child("type"), Some(kind), &kinds);
+
     let sources = [
+        ("Object", "object", metric.object.as_ref().map(|source| &source.target)),
+        ("External", "external", metric.external.as_ref().map(|source| &source.target)),
+        ("Pods", "pods", metric.pods.as_ref().map(|source| &source.target)),
         ("Resource", "resource", metric.resource.as_ref().map(|source| &source.target)),
         (
             "ContainerResource",
             "containerResource",
             metric.container_resource.as_ref().map(|source| &source.target),
         ),
-        ("Pods", "pods", metric.pods.as_ref().map(|source| &source.target)),
-        ("Object", "object", metric.object.as_ref().map(|source| &source.target)),
-        ("External", "external", metric.external.as_ref().map(|source| &source.target)),
     ];
+    let mut given = sources.into_iter().filter_map(|(kind, field, it)| Some((kind, field, it?)));
+    if let Some((kind, field, target)) = given.next() {
+        let path = path.child(field);
+        first_source(errors, metric, &path);
+        metric_target(errors, target, kind, &path.child("target"));
+    }
+    let several = given.next().is_some();
     for (source_kind, field, target) in sources {
         let path = path.child(field);
-        match target {
-            None if source_kind == kind => {
-                let detail = "must populate information for the given metric source";
-                errors.required(&path, detail);
-            }
-            Some(target) if source_kind == kind => {
-                metric_target(errors, target, kind, &path.child("target"));
-            }
-            Some(_) if !kind.is_empty() => {
-                let detail = "must populate the given metric source only";
-                errors.forbidden(&path, detail);
-            }
-            _ => {}
+        if source_kind == kind && target.is_none() {
+            errors.required(&path, "must populate information for the given metric source");
+        } else if source_kind != kind && target.is_some() && several {
+            errors.forbidden(&path, "must populate the given metric source only");
         }
     }
-    let container = metric.container_resource.as_ref();
-    for (field, name, detail) in [
-        (
-            "resource.name",
-            metric.resource.as_ref().map(|source| &source.name),
-            "must specify a resource name",
-        ),
-        (
-            "containerResource.name",
-            container.map(|source| &source.name),
-            "must specify a resource name",
-        ),
-        (
-            "containerResource.container",
-            container.map(|source| &source.container),
-            "must specify a container",
-        ),
-    ] {
-        if name.is_some_and(String::is_empty) {
-            errors.required(&path.child(field), detail);
-        }
-    }
+}
+
+/// Checks the names in the first source that a metric has.
+fn first_source(errors: &mut Errors, metric: &MetricSpec, path: &Path<'_>) {
     if let Some(source) = &metric.object {
-        let (path, object) = (path.child("object"), &source.described_object);
-        reference(errors, &object.kind, &object.name, &path.child("describedObject"));
-        metric_name(errors, &source.metric, &path);
-    }
-    if let Some(source) = &metric.pods {
-        metric_name(errors, &source.metric, &path.child("pods"));
-    }
-    if let Some(source) = &metric.external {
-        metric_name(errors, &source.metric, &path.child("external"));
+        reference(errors, &source.described_object, &path.child("describedObject"));
+        metric_name(errors, &source.metric, path);
+    } else if let Some(source) = &metric.external {
+        metric_name(errors, &source.metric, path);
+    } else if let Some(source) = &metric.pods {
+        metric_name(errors, &source.metric, path);
+    } else if let Some(source) = &metric.resource {
+        errors.non_empty(&source.name, &path.child("name"));
+    } else if let Some(source) = &metric.container_resource {
+        match source.name.as_str() {
+            "" => errors.required(&path.child("name"), "must specify a resource name"),
+            name => resources::container_resource(errors, name, &path.child("name")),
+        }
+        errors.required_format(&path.child("container"), &source.container, names::dns1123_label);
     }
 }
 
@@ -239,7 +230,7 @@ fn metric_name(errors: &mut Errors, metric: &MetricIdentifier, path: &Path<'_>) 
     if metric.name.is_empty() {
         errors.required(&path, "must specify a metric name");
     } else {
-        errors.invalid_each(&path, &metric.name, names::path_segment(&metric.name));
+        errors.format(&path, &metric.name, names::path_segment);
     }
 }
 
@@ -339,12 +330,12 @@ mod tests {
     #[test]
     fn validation() {
         let kind = Kind::<HorizontalPodAutoscaler> {
-            minimal: json!({"metadata": {"name": "h", "namespace": "dev"}, "spec": {"maxReplicas": 5, "scaleTargetRef": {"kind": "Deployment", "name": "web"}}}),
+            minimal: json!({"metadata": {"name": "h", "namespace": "dev"}, "spec": {"maxReplicas": 5, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}}}),
             default,
         };
         kind.creates(&[
             ("/spec/maxReplicas", json!(0), &["spec.maxReplicas: Invalid: must be greater than 0", "spec.maxReplicas: Invalid: must be greater than or equal to `minReplicas`"]),
-            ("/spec/scaleTargetRef", json!({}), &["spec.scaleTargetRef.kind: Required", "spec.scaleTargetRef.name: Required"]),
+            ("/spec/scaleTargetRef", json!({"apiVersion": "a/v1"}), &["spec.scaleTargetRef.kind: Required", "spec.scaleTargetRef.name: Required"]),
             ("/spec/metrics", json!([{"type": "Pods"}]), &["spec.metrics[0].pods: Required: must populate information for the given metric source"]),
             (
                 "/spec/metrics",

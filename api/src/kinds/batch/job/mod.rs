@@ -7,18 +7,18 @@ mod tests;
 
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
+use k8s_openapi::api::core::v1::{Affinity, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::Value;
 
 use super::BATCH;
-use crate::catalogue::{Part, Resource, Rules, Typed};
-use crate::catalogue::{Validate, subresources};
-use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, fill_text, json, or_default, text};
-use crate::kinds::core::pod::defaults;
+use crate::catalogue::{Part, Resource, Rules, Typed, Validate, subresources};
+use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, json, or_default, text};
 use crate::meta::{is_deleting, parse_time};
 use crate::table::template::{templated, with_template};
 use crate::table::{self, Column, Printer};
-use crate::validation::meta::{label_selector, selector_is_empty, selector_matches};
+use crate::validation::meta::{label_selector, selector_matches};
+use crate::validation::names;
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -41,7 +41,7 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 fn default(job: &mut Job) {
-    let Some(spec) = &mut job.spec else { return };
+    let spec = job.spec.get_or_insert_default();
     // A job without both runs one pod; one with a parallelism only is a work
     // queue, which ends when any pod succeeds.
     if spec.completions.is_none() && spec.parallelism.is_none() {
@@ -50,17 +50,12 @@ fn default(job: &mut Job) {
     fill(&mut spec.parallelism, 1);
     let retries = if spec.backoff_limit_per_index.is_some() { i32::MAX } else { 6 };
     fill(&mut spec.backoff_limit, retries);
-    fill_text(&mut spec.completion_mode, "NonIndexed");
+    fill(&mut spec.completion_mode, "NonIndexed".to_owned());
     fill(&mut spec.suspend, false);
     fill(&mut spec.manual_selector, false);
     let replace = if spec.pod_failure_policy.is_some() { "Failed" } else { "TerminatingOrFailed" };
-    fill_text(&mut spec.pod_replacement_policy, replace);
-    for rule in spec.pod_failure_policy.iter_mut().flat_map(|policy| &mut policy.rules) {
-        for pattern in rule.on_pod_conditions.iter_mut().flatten() {
-            fill_text(&mut pattern.status, "True");
-        }
-    }
-    defaults::pod_template(&mut spec.template);
+    fill(&mut spec.pod_replacement_policy, replace.to_owned());
+    spec::default(spec);
     let labels = spec.template.metadata.as_ref().and_then(|meta| meta.labels.clone());
     if job.metadata.labels.as_ref().is_none_or(|labels| labels.is_empty()) && labels.is_some() {
         job.metadata.labels = labels;
@@ -77,22 +72,14 @@ fn prepare(job: &mut Job) {
         return;
     };
     let labels = spec.template.metadata.get_or_insert_default().labels.get_or_insert_default();
-    for (key, value) in [
-        ("controller-uid", &uid),
-        ("batch.kubernetes.io/controller-uid", &uid),
-        ("job-name", &name),
-        ("batch.kubernetes.io/job-name", &name),
-    ] {
-        labels.entry(key.to_owned()).or_insert_with(|| value.clone());
+    for (key, value) in generated_labels(&name, &uid) {
+        labels.entry(key.to_owned()).or_insert_with(|| value.to_owned());
     }
     let selector = spec.selector.get_or_insert_with(LabelSelector::default);
     let wanted = selector.match_labels.get_or_insert_default();
     let labels = labels.clone();
-    // The spelling of old still serves, as in jobs restored from a backup.
-    if !wanted.contains_key("controller-uid") {
-        wanted.entry("batch.kubernetes.io/controller-uid".to_owned()).or_insert(uid);
-    }
-    // As [`job`] does, which ran before these labels were there.
+    wanted.entry("batch.kubernetes.io/controller-uid".to_owned()).or_insert(uid);
+    // As `default` does, which ran before these labels were there.
     if job.metadata.labels.as_ref().is_none_or(|labels| labels.is_empty()) {
         job.metadata.labels = Some(labels);
     }
@@ -103,17 +90,20 @@ impl Validate for Job {
         let spec = or_default(&job.spec);
         spec::validate(errors, &spec, &SPEC);
         selector(errors, &spec);
+        if spec.manual_selector != Some(true) {
+            errors.portability(|errors| generated_selector(errors, job, &spec));
+        }
         if spec.completion_mode.as_deref() == Some("Indexed")
-            && let Some(completions) = spec.completions
+            && let Some(completions @ 1..) = spec.completions
         {
             // The name of a pod's host is the job's with the index.
-            let host = format!("{}-{}", text(&job.metadata.name), (completions - 1).max(0));
+            let host = format!("{}-{}", text(&job.metadata.name), completions - 1);
             let name = Path::root("metadata.name");
-            if host.len() > 63 {
-                let detail = format!(
-                    "will not able to create pod with invalid DNS label (caused by the Job name): {host}"
-                );
-                errors.invalid(&name, text(&job.metadata.name), detail);
+            if !names::dns1123_label(&host).is_empty() {
+                let detail = format!("will not able to create pod with invalid DNS label: {host}");
+                errors.portability(|errors| {
+                    errors.invalid(&name, text(&job.metadata.name), detail);
+                });
             }
         }
     }
@@ -124,15 +114,19 @@ impl Validate for Job {
         if part == Part::Status {
             return status::validate_update(errors, new, old);
         }
+        Self::validate(errors, new);
         let was_suspended = old.spec.as_ref().is_some_and(|spec| spec.suspend == Some(true));
         let started = old.status.as_ref().is_some_and(|status| status.start_time.is_some());
         let (new, old) = (or_default(&new.spec), or_default(&old.spec));
-        spec::validate(errors, &new, &SPEC);
+
         // An indexed job may grow or shrink, pods and indexes together.
         let path = SPEC.child("completions");
         if new.completion_mode.as_deref() != Some("Indexed") {
             errors.immutable(&path, &new.completions, &old.completions);
-        } else if new.completions != old.completions && new.completions != new.parallelism {
+        } else if new.completions.is_some()
+            && new.completions != old.completions
+            && new.completions != new.parallelism
+        {
             let detail = "can only be modified in tandem with spec.parallelism";
             errors.invalid(&path, json(&new.completions), detail);
         }
@@ -158,12 +152,15 @@ fn schedules_alike(new: &JobSpec, old: &JobSpec) -> bool {
     let mut rest = new.template.clone();
     if let (Some(rest), Some(old)) = (&mut rest.spec, &old.template.spec) {
         rest.node_selector.clone_from(&old.node_selector);
-        rest.affinity.clone_from(&old.affinity);
+        let of_pods = |spec: &PodSpec| Affinity {
+            node_affinity: None,
+            ..spec.affinity.clone().unwrap_or_default()
+        };
+        if of_pods(rest) == of_pods(old) {
+            rest.affinity.clone_from(&old.affinity);
+        }
         rest.tolerations.clone_from(&old.tolerations);
         rest.scheduling_gates.clone_from(&old.scheduling_gates);
-        for (new, old) in rest.containers.iter_mut().zip(&old.containers) {
-            new.resources.clone_from(&old.resources);
-        }
     }
     if let (Some(rest), Some(old)) = (&mut rest.metadata, &old.template.metadata) {
         rest.labels.clone_from(&old.labels);
@@ -179,12 +176,44 @@ fn selector(errors: &mut Errors, spec: &JobSpec) {
         errors.required(&path, "");
         return;
     };
+    let before = errors.len();
     label_selector(errors, Some(selector), &path);
     let labels = spec.template.metadata.as_ref().map(|meta| or_default(&meta.labels));
     let labels = labels.unwrap_or_default();
-    if !selector_is_empty(selector) && !selector_matches(selector, &labels) {
+    if errors.len() == before && !selector_matches(selector, &labels) {
         let path = SPEC.child("template.metadata.labels");
         errors.invalid(&path, json(&*labels), "`selector` does not match template `labels`");
+    }
+}
+
+fn generated_labels<'a>(name: &'a str, uid: &'a str) -> [(&'static str, &'a str); 4] {
+    [
+        ("controller-uid", uid),
+        ("job-name", name),
+        ("batch.kubernetes.io/controller-uid", uid),
+        ("batch.kubernetes.io/job-name", name),
+    ]
+}
+
+/// Refuses labels and selectors that contradict the generated ones, as those of an exported
+/// Job do. They would select the pods of another Job.
+fn generated_selector(errors: &mut Errors, job: &Job, spec: &JobSpec) {
+    let (Some(selector), Some(uid)) = (&spec.selector, &job.metadata.uid) else { return };
+    let generated = generated_labels(text(&job.metadata.name), uid);
+    let meta = or_default(&spec.template.metadata);
+    let (labels, path) = (or_default(&meta.labels), SPEC.child("template.metadata.labels"));
+    for (key, value) in generated {
+        match labels.get(key) {
+            Some(given) if given == value => {}
+            Some(given) => {
+                errors.invalid(&path.key(key), given.as_str(), format!("must be '{value}'"))
+            }
+            None => errors.required(&path.key(key), format!("must be '{value}'")),
+        }
+    }
+    let generated = generated.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    if !selector_matches(selector, &generated.into()) {
+        errors.invalid(&SPEC.child("selector"), json(selector), "`selector` not auto-generated");
     }
 }
 

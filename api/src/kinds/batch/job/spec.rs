@@ -4,9 +4,9 @@ use std::collections::HashSet;
 
 use k8s_openapi::api::batch::v1::{JobSpec, PodFailurePolicy, PodFailurePolicyRule, SuccessPolicy};
 
-use crate::field::{Errors, Path, json, list, or_default, text};
+use crate::field::{Errors, Path, fill_text, json, list, or_default, text};
 use crate::indexes;
-use crate::kinds::core::pod::spec;
+use crate::kinds::core::pod::{defaults, spec};
 use crate::validation::names;
 
 /// Limits of an indexed job, whose status lists indexes.
@@ -15,6 +15,16 @@ const MAX_FAILED_INDEXES: i32 = 100_000;
 /// Number of completions above which a job with limits per index has lower ones.
 const MANY_COMPLETIONS: i32 = 100_000;
 const MAX_OF_MANY: i32 = 10_000;
+
+/// Sets the defaults that Jobs and their templates share.
+pub(crate) fn default(spec: &mut JobSpec) {
+    for rule in spec.pod_failure_policy.iter_mut().flat_map(|policy| &mut policy.rules) {
+        for pattern in rule.on_pod_conditions.iter_mut().flatten() {
+            fill_text(&mut pattern.status, "True");
+        }
+    }
+    defaults::pod_template(&mut spec.template);
+}
 
 pub(crate) fn validate(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
     numbers(errors, spec, path);
@@ -29,7 +39,7 @@ pub(crate) fn validate(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
     errors.one_of(&path.child("podReplacementPolicy"), replacement, replaced);
     if mode == Some("Indexed") {
         indexed(errors, spec, path);
-    } else {
+    } else if matches!(mode, None | Some("NonIndexed")) {
         for (field, limit) in [
             ("backoffLimitPerIndex", spec.backoff_limit_per_index),
             ("maxFailedIndexes", spec.max_failed_indexes),
@@ -48,7 +58,7 @@ pub(crate) fn validate(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {
         if controller.len() > 63 {
             errors.too_long(&path, 63);
         }
-        errors.invalid_each(&path, controller, names::domain_prefixed(controller));
+        errors.required_format(&path, controller, names::domain_prefixed);
     }
     let template_path = path.child("template");
     spec::validate_template(errors, &spec.template, &template_path);
@@ -203,7 +213,7 @@ fn failure_rule(errors: &mut Errors, spec: &JobSpec, rule: &PodFailurePolicyRule
     for (index, pattern) in conditions.iter().enumerate() {
         let path = path.index(index);
         let kind = pattern.type_.as_str();
-        errors.invalid_each(&path.child("type"), kind, names::qualified_name(kind));
+        errors.format(&path.child("type"), kind, names::qualified_name);
         let status = pattern.status.as_deref();
         errors.required_one_of(&path.child("status"), status, &["False", "True", "Unknown"]);
     }

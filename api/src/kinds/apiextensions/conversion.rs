@@ -1,0 +1,47 @@
+//! Validation of the conversion between the versions of a definition.
+
+use k8s_openapi::api::admissionregistration::v1::WebhookClientConfig;
+use serde_json::Value;
+use skiff_codec::decode;
+
+use crate::field::{Errors, SPEC};
+use crate::untyped::text;
+use crate::validation::webhook::{client_config, review_versions};
+
+/// Checks `spec.conversion`. The API server reads the `caBundle`.
+pub(super) fn validate(errors: &mut Errors, spec: &Value) {
+    let (conversion, path) = (&spec["conversion"], SPEC.child("conversion"));
+    if !conversion.is_object() {
+        return;
+    }
+    let strategy = text(&conversion["strategy"]);
+    errors.required_one_of(&path.child("strategy"), Some(strategy), &["None", "Webhook"]);
+    let versions: Vec<String> =
+        decode(&conversion["webhook"]["conversionReviewVersions"]).unwrap_or_default();
+    let (client_path, versions_path) =
+        (path.child("webhookClientConfig"), path.child("conversionReviewVersions"));
+    if strategy != "Webhook" {
+        for (path, is_set) in
+            [(client_path, client(spec).is_some()), (versions_path, !versions.is_empty())]
+        {
+            if is_set {
+                errors.forbidden(&path, "should not be set when strategy is not set to Webhook");
+            }
+        }
+        return;
+    }
+    if spec["preserveUnknownFields"] == true {
+        let why = "must be None if spec.preserveUnknownFields is true";
+        errors.invalid(&path.child("strategy"), strategy, why);
+    }
+    match client(spec) {
+        None => errors.required(&client_path, "required when strategy is set to Webhook"),
+        Some(client) => client_config(errors, &client, &client_path),
+    }
+
+    review_versions(errors, &versions, &versions_path);
+}
+
+fn client(spec: &Value) -> Option<WebhookClientConfig> {
+    decode(&spec["conversion"]["webhook"]["clientConfig"]).ok()
+}

@@ -1,0 +1,79 @@
+//! The cases of `verdicts.yaml`, through all steps of a write.
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::testing::{assert_lines, set};
+use crate::catalogue::{Behaviour, Part};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Table {
+    object: Value,
+    #[serde(default)]
+    create: Vec<Case>,
+    #[serde(default)]
+    update: Vec<Case>,
+}
+
+type Case = (String, Value, Vec<String>);
+
+fn behaviour(object: &Value) -> &'static dyn Behaviour {
+    // The last Event is that of `events.k8s.io`.
+    let mut kinds = super::ALL.iter().rev().copied().flatten();
+    kinds.find(|kind| object["kind"] == kind.kind).unwrap().behaviour
+}
+
+fn write(mut object: Value, old: Option<&Value>, part: Part) -> Value {
+    let kind = behaviour(&object);
+    kind.normalize(&mut object).unwrap();
+    kind.default(&mut object);
+    match old {
+        None => kind.prepare_create(&mut object),
+        Some(old) => kind.prepare_update(&mut object, old, part),
+    }
+    object
+}
+
+#[test]
+fn verdicts() {
+    let tables: Vec<Table> = serde_yaml::from_str(include_str!("verdicts.yaml")).unwrap();
+    for Table { object, create, update } in tables {
+        let (kind, stored) = (behaviour(&object), write(object.clone(), None, Part::Main));
+        assert_eq!(kind.validate_create(&stored), [], "{object}");
+        for (cases, old) in [(create, None), (update, Some(&stored))] {
+            for (pointer, value, expected) in cases {
+                let part = if pointer == "/status" { Part::Status } else { Part::Main };
+                let mut new = old.unwrap_or(&object).clone();
+                set(&mut new, &pointer, value);
+                let new = write(new, old, part);
+                let errors = match old {
+                    None => kind.validate_create(&new),
+                    Some(old) => kind.validate_update(&new, old, part),
+                };
+                assert_lines(
+                    &new.to_string(),
+                    &errors,
+                    &Vec::from_iter(expected.iter().map(String::as_str)),
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_daemon_set_counts_only_changes_of_its_template() {
+    const COUNT: &str = "/metadata/annotations/deprecated.daemonset.template.generation";
+    let old = write(json!({"kind": "DaemonSet"}), None, Part::Main);
+    for (pointer, value, expected) in [
+        ("/spec/minReadySeconds", json!(5), "1"),
+        (COUNT, json!("9"), "1"),
+        ("/spec/template/metadata", json!({"labels": {"a": "b"}}), "2"),
+    ] {
+        let mut new = old.clone();
+        set(&mut new, pointer, value);
+        // Mutating admission repeats the step.
+        let new = write(write(new, Some(&old), Part::Main), Some(&old), Part::Main);
+        assert_eq!(new.pointer(COUNT).unwrap(), expected, "{pointer}");
+    }
+}

@@ -1,0 +1,48 @@
+//! Rules for conditions of the standard type, `meta/v1`.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+
+use crate::field::{Errors, Path};
+use crate::validation::lists::{distinct, each};
+use crate::validation::meta::label_key;
+
+/// Values of a condition's `status`.
+pub(crate) const STATUSES: &[&str] = &["False", "True", "Unknown"];
+
+/// Go's zero time in Unix seconds. Decoding writes it for a missing time.
+pub(crate) const UNSET_TIME: i64 = -62_135_596_800;
+
+/// Checks a list of conditions.
+pub(crate) fn conditions(errors: &mut Errors, conditions: &[Condition], path: &Path<'_>) {
+    distinct(errors, conditions.iter().map(|it| &it.type_), path, Some("type"));
+    each(errors, conditions, path, |errors, condition, path| {
+        label_key(errors, &condition.type_, &path.child("type"));
+        errors.one_of(&path.child("status"), Some(&condition.status), STATUSES);
+        let generation = condition.observed_generation.unwrap_or_default();
+        errors.non_negative(&path.child("observedGeneration"), generation);
+        if condition.last_transition_time.0.as_second() == UNSET_TIME {
+            errors.required(&path.child("lastTransitionTime"), "");
+        }
+        errors.required_format(&path.child("reason"), &condition.reason, reason);
+        for (field, value, max) in
+            [("reason", &condition.reason, 1024), ("message", &condition.message, 32 << 10)]
+        {
+            if value.len() > max {
+                errors.too_long(&path.child(field), max);
+            }
+        }
+    });
+}
+
+fn reason(value: &str) -> Vec<String> {
+    if value.starts_with(|first: char| first.is_ascii_alphabetic())
+        && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_,:".contains(&byte))
+        && !value.ends_with([',', ':'])
+    {
+        return Vec::new();
+    }
+    let message = "a condition reason must start with alphabetic character, optionally followed \
+                   by a string of alphanumeric characters or '_,:', and must end with an \
+                   alphanumeric character or '_'";
+    vec![message.to_owned()]
+}

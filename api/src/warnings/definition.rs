@@ -1,0 +1,29 @@
+//! Warnings about CustomResourceDefinitions.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::Warnings;
+use crate::custom::format::Format;
+use crate::custom::nested;
+use crate::untyped::{items, text};
+
+/// Warns about formats of strings that validation does not know, and so does not check.
+pub(crate) fn definition(definition: &Value, warnings: &mut Warnings) {
+    let versions = items(&definition["spec"]["versions"]).iter();
+
+    let mut unknown = BTreeSet::new();
+    for schema in versions.flat_map(|it| nested::schemas(&it["schema"]["openAPIV3Schema"])) {
+        let name = text(&schema["format"]);
+        if schema["type"] == "string"
+            && !matches!(name, "" | "password")
+            && Format::named(name).is_none()
+        {
+            unknown.insert(name);
+        }
+    }
+    for name in unknown {
+        warnings.add(format!("unrecognized format {name:?}"));
+    }
+}

@@ -1,0 +1,162 @@
+//! The fields that Skiff stores and does not obey. `docs/api.md` shows the same rows.
+//!
+//! A change that implements a field removes it here.
+
+/// Kinds or parts, their fields without effect, and the outcome for the user.
+pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
+    (
+        &["volume", "PersistentVolume spec"],
+        &[
+            "awsElasticBlockStore",
+            "azureDisk",
+            "azureFile",
+            "cephfs",
+            "cinder",
+            "csi",
+            "fc",
+            "flexVolume",
+            "flocker",
+            "gcePersistentDisk",
+            "glusterfs",
+            "iscsi",
+            "nfs",
+            "photonPersistentDisk",
+            "portworxVolume",
+            "quobyte",
+            "rbd",
+            "scaleIO",
+            "storageos",
+            "vsphereVolume",
+        ],
+        "a pod with this volume does not start; use a claim of a local class",
+    ),
+    (
+        &["volume"],
+        &["gitRepo"],
+        "the pod does not start; clone into an emptyDir in an init container",
+    ),
+    (
+        &["volume"],
+        &["projected.sources[].clusterTrustBundle", "projected.sources[].podCertificate"],
+        "the pod gets no such file; project a ConfigMap or a Secret",
+    ),
+    (
+        &["Pod"],
+        &["spec.hostUsers: false"],
+        "Docker has no user namespaces for single pods, so the pod does not start",
+    ),
+    (&["Pod"], &["spec.os.name: windows"], "nodes run Linux and refuse the pod"),
+    (
+        &["Pod"],
+        &["spec.resourceClaims"],
+        "the pod gets no devices; request GPUs in resources.limits",
+    ),
+    (&["Pod"], &["spec.workloadRef"], "pods are scheduled one by one"),
+    (
+        &["Pod"],
+        &["spec.securityContext.seLinuxChangePolicy", "spec.securityContext.windowsOptions"],
+        "the pod runs without the setting",
+    ),
+    (
+        &["Pod"],
+        &[
+            "metadata.annotations[kubernetes.io/ingress-bandwidth]",
+            "metadata.annotations[kubernetes.io/egress-bandwidth]",
+        ],
+        "traffic is not limited",
+    ),
+    (&["container"], &["securityContext.windowsOptions"], "the container runs without the setting"),
+    (&["container"], &["resources.claims", "volumeDevices"], "the container gets no device"),
+    (
+        &["container"],
+        &["lifecycle.postStart.tcpSocket", "lifecycle.preStop.tcpSocket"],
+        "hooks need exec, httpGet or sleep",
+    ),
+    (
+        &["claim spec"],
+        &["dataSource", "dataSourceRef"],
+        "local volumes cannot be cloned or restored, so the claim needs another provisioner",
+    ),
+    (
+        &["claim spec", "PersistentVolume spec"],
+        &["volumeMode: Block"],
+        "volumes are directories; use Filesystem",
+    ),
+    (
+        &["claim spec", "PersistentVolume spec"],
+        &["volumeAttributesClassName"],
+        "the volume keeps its attributes",
+    ),
+    (
+        &["PersistentVolume spec"],
+        &["mountOptions", "local.fsType"],
+        "the directory is mounted as it is",
+    ),
+    (
+        &["PersistentVolume spec"],
+        &["persistentVolumeReclaimPolicy: Recycle"],
+        "a released volume fails and keeps its files; use Retain",
+    ),
+    (&["StorageClass"], &["mountOptions"], "directories are mounted as they are"),
+    (
+        &["StorageClass of Skiff"],
+        &["parameters", "allowVolumeExpansion: true"],
+        "local volumes have no settings and no size limit",
+    ),
+    (
+        &["ResourceQuota"],
+        &[
+            "spec.scopes[]: VolumeAttributesClass",
+            "spec.scopeSelector.matchExpressions[].scopeName: VolumeAttributesClass",
+        ],
+        "the quota selects nothing",
+    ),
+    (
+        &["bootstrap token Secret"],
+        &["data[usage-bootstrap-signing]: dHJ1ZQ=="],
+        "the ConfigMap cluster-info is not signed",
+    ),
+    (
+        &["ServiceAccount"],
+        &["metadata.annotations[kubernetes.io/enforce-mountable-secrets]: true"],
+        "pods can mount every Secret of the namespace",
+    ),
+    (&["Node"], &["spec.configSource", "spec.externalID"], "agents take their settings from flags"),
+    (&["EndpointSlice"], &["addressType: FQDN"], "Services forward only to IP addresses"),
+    (
+        &["Ingress"],
+        &["spec.defaultBackend.resource", "spec.rules[].http.paths[].backend.resource"],
+        "Skiff's gateway forwards only to Services",
+    ),
+    (
+        &["IngressClass of Skiff"],
+        &["spec.parameters"],
+        "the gateway takes its settings from annotations",
+    ),
+];
+
+/// Parts that several kinds share: name, the kinds or parts that have it, and its field there.
+pub(super) const PARTS: &[(&str, &[&str], &str)] = &[
+    ("Pod", &["PodTemplate"], "template"),
+    (
+        "Pod",
+        &["DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet"],
+        "spec.template",
+    ),
+    ("Pod", &["CronJob"], "spec.jobTemplate.spec.template"),
+    ("container", &["Pod"], "spec.initContainers[]"),
+    ("container", &["Pod"], "spec.containers[]"),
+    ("container", &["Pod"], "spec.ephemeralContainers[]"),
+    ("volume", &["Pod"], "spec.volumes[]"),
+    ("claim spec", &["PersistentVolumeClaim"], "spec"),
+    ("claim spec", &["StatefulSet"], "spec.volumeClaimTemplates[].spec"),
+    ("claim spec", &["volume"], "ephemeral.volumeClaimTemplate.spec"),
+    ("PersistentVolume spec", &["PersistentVolume"], "spec"),
+];
+
+/// Subsets of a kind: name, kind, and the JSON pointer and value that select them.
+pub(super) const VARIANTS: &[(&str, &str, &str, &str)] = &[
+    ("StorageClass of Skiff", "StorageClass", "/provisioner", "skiff.dev/local"),
+    ("IngressClass of Skiff", "IngressClass", "/spec/controller", crate::gateway::CONTROLLER),
+    ("bootstrap token Secret", "Secret", "/type", "bootstrap.kubernetes.io/token"),
+];

@@ -1,0 +1,107 @@
+//! The list against the schemas and the manual, and its warnings.
+
+use serde_json::json;
+
+use super::*;
+use crate::kinds::ALL;
+use crate::shape::Shape;
+
+fn kinds() -> impl Iterator<Item = &'static Resource> {
+    ALL.iter().copied().flatten()
+}
+
+fn kind(name: &str) -> &'static Resource {
+    kinds().find(|kind| kind.kind == name).expect(name)
+}
+
+fn shapes_of(place: &str) -> Vec<Shape> {
+    let mut shapes = Vec::new();
+    for (_, within, field) in PARTS.iter().filter(|(part, ..)| *part == place) {
+        shapes.extend(within.iter().flat_map(|it| shapes_of(it)).map(|it| shape_at(it, field)));
+    }
+    if shapes.is_empty() {
+        let name = VARIANTS.iter().find(|it| it.0 == place).map_or(place, |it| it.1);
+        shapes.push(Shape::Struct(kind(name).behaviour.shape().unwrap()));
+    }
+    shapes
+}
+
+fn shape_at(shape: Shape, field: &str) -> Shape {
+    if field.is_empty() {
+        return shape;
+    }
+    let Shape::Struct(shape) = shape else { panic!("no struct has {field}") };
+    let (name, key, rest) = split_step(field);
+    match (shape.field(name).expect(field).shape(), key) {
+        (Shape::List(item), Some("")) | (Shape::Map(item), Some(_)) => shape_at(item.shape(), rest),
+        (shape, None) => shape_at(shape, rest),
+        _ => panic!("wrong brackets in {field}"),
+    }
+}
+
+#[test]
+fn every_field_is_in_the_schema() {
+    for (places, fields, _) in FIELDS {
+        for shape in places.iter().flat_map(|place| shapes_of(place)) {
+            for field in *fields {
+                shape_at(shape, split_value(field).0);
+            }
+        }
+    }
+}
+
+#[test]
+fn the_manual_shows_the_list() {
+    let page = include_str!("../../../../docs/api.md");
+    let rows = FIELDS.iter().map(|(places, fields, outcome)| {
+        format!("| {} | `{}` | {outcome} |\n", places.join(", "), fields.join("`, `"))
+    });
+    let table = format!("|---|---|---|\n{}\n", rows.collect::<String>());
+    assert!(page.contains(&table), "docs/api.md needs this table:\n{table}");
+    let stored_only = page.split("**Stored only.**").nth(1).unwrap().split("\n#").next().unwrap();
+    for kind in kinds() {
+        let is_shown = stored_only.split([' ', ',']).any(|word| word == kind.kind);
+        assert_eq!(is_shown, kind.inert, "{}", kind.kind);
+    }
+}
+
+#[test]
+fn use_draws_a_warning_and_defaults_do_not() {
+    let pod = json!({"spec": {"containers": [{"name": "c"}], "volumes": [{"name": "a"}, {"name": "b", "nfs": {}}]}});
+    let cases = [
+        ("Pod", pod.clone(), "spec.volumes[1].nfs"),
+        (
+            "CronJob",
+            json!({"spec": {"jobTemplate": {"spec": {"template": pod}}}}),
+            "spec.jobTemplate.spec.template.spec.volumes[1].nfs",
+        ),
+        ("Pod", json!({"spec": {"hostUsers": false}}), "spec.hostUsers=false"),
+        ("Pod", json!({"spec": {"hostUsers": true, "os": {"name": "linux"}}}), ""),
+        (
+            "Pod",
+            json!({"metadata": {"annotations": {"kubernetes.io/egress-bandwidth": "1M"}}}),
+            "metadata.annotations[kubernetes.io/egress-bandwidth]",
+        ),
+        (
+            "StatefulSet",
+            json!({"spec": {"volumeClaimTemplates": [{"spec": {}}, {"spec": {"volumeMode": "Block"}}]}}),
+            "spec.volumeClaimTemplates[1].spec.volumeMode=Block",
+        ),
+        ("PersistentVolume", json!({"spec": {"local": {"path": "/a"}}}), ""),
+        ("PersistentVolume", json!({"spec": {"csi": {}}}), "spec.csi"),
+        (
+            "StorageClass",
+            json!({"provisioner": "skiff.dev/local", "parameters": {"a": "b"}}),
+            "parameters",
+        ),
+        ("StorageClass", json!({"provisioner": "example.com/x", "parameters": {"a": "b"}}), ""),
+    ];
+    for (name, mut object, expected) in cases {
+        kind(name).behaviour.default(&mut object);
+        let warnings = Warnings::about_write(kind(name), &object, None);
+        let fields =
+            warnings.iter().filter_map(|it| it.strip_prefix("nothing acts on ")?.split(':').next());
+        assert_eq!(fields.collect::<String>(), expected, "{object}");
+        assert!(Warnings::about_write(kind(name), &object, Some(&object)).is_empty());
+    }
+}
