@@ -15,6 +15,7 @@ use super::{Dialect, legacy};
 use crate::catalogue::Resource;
 use crate::custom;
 use crate::shape::{Field, ListType, Merge, Shape, Struct};
+use crate::untyped::Place as _;
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
 pub(super) const PATCH: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Patch";
@@ -165,10 +166,9 @@ fn gvk(group: &str, version: &str, kind: &str) -> Value {
 /// Turns a generated schema into one of the document. `name` is the current
 /// type, which has the merge strategies.
 fn finish(name: &str, schema: &mut Value, dialect: Dialect) {
-    if let Some(special) = special(name, dialect) {
-        let description = schema["description"].take();
+    if let Some(mut special) = special(name, dialect) {
+        special.put(&["description"], schema["description"].clone());
         *schema = special;
-        schema["description"] = description;
         return;
     }
     rewrite_references(schema, dialect);
@@ -183,6 +183,11 @@ fn finish(name: &str, schema: &mut Value, dialect: Dialect) {
         if required.is_empty() {
             map.remove("required");
         }
+    }
+    match required(name) {
+        Some([]) => _ = map.remove("required"),
+        Some(fields) => _ = map.insert("required".into(), json!(fields)),
+        None => {}
     }
     let Some(shape) = Struct::named(name) else { return };
     if shape.atomic {
@@ -201,8 +206,28 @@ fn finish(name: &str, schema: &mut Value, dialect: Dialect) {
     }
 }
 
+/// The required fields of types for which `k8s-openapi` differs from upstream's document.
+fn required(name: &str) -> Option<&'static [&'static str]> {
+    Some(match name.strip_prefix("io.k8s.api.")? {
+        "core.v1.ConfigMapEnvSource"
+        | "core.v1.ConfigMapProjection"
+        | "core.v1.ConfigMapVolumeSource"
+        | "core.v1.LocalObjectReference"
+        | "core.v1.SecretEnvSource"
+        | "core.v1.SecretProjection" => &[],
+        "core.v1.ConfigMapKeySelector" | "core.v1.SecretKeySelector" => &["key"],
+        "core.v1.Event" => &["metadata", "involvedObject"],
+        "events.v1.Event" => &["eventTime"],
+        _ => return None,
+    })
+}
+
 /// Types with more than one JSON representation.
 fn special(name: &str, dialect: Dialect) -> Option<Value> {
+    if let Some(name) = name.strip_prefix("io.k8s.apiextensions-apiserver.pkg.apis.") {
+        // Without a type they take any value.
+        return (name.ends_with(".JSON") || name.contains(".JSONSchemaPropsOr")).then(|| json!({}));
+    }
     let v3 = dialect == Dialect::V3;
     Some(match name.strip_prefix("io.k8s.apimachinery.pkg.")? {
         "api.resource.Quantity" if v3 => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),

@@ -236,3 +236,17 @@ fn removed_versions_have_schemas_with_their_own_fields() {
     let hook = &definitions["io.k8s.api.admissionregistration.v1beta1.ValidatingWebhook"];
     assert_eq!(hook["required"], json!(["clientConfig", "name"]));
 }
+
+#[test]
+fn clients_may_send_what_upstreams_schemas_allow() {
+    for dialect in [Dialect::V2, Dialect::V3] {
+        let kinds = ["CustomResourceDefinition", "Pod"];
+        let all = schemas::of(catalogue::all().filter(|one| kinds.contains(&one.kind)), dialect);
+        for end in ["", "SchemaPropsOrArray", "SchemaPropsOrBool", "SchemaPropsOrStringArray"] {
+            let name =
+                format!("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSON{end}");
+            assert_eq!(Vec::from_iter(all[&name].as_object().unwrap().keys()), ["description"]);
+        }
+        assert_eq!(all["io.k8s.api.core.v1.LocalObjectReference"].get("required"), None);
+    }
+}
