@@ -28,6 +28,7 @@ mod endpoint_topology;
 mod expressions;
 mod external_ips;
 mod gateway_restriction;
+mod ingress_class;
 mod limit_ranger;
 pub(crate) mod matching;
 mod namespace_lifecycle;
@@ -86,6 +87,7 @@ static PLUGINS: &[&dyn Plugin] = &[
     &device_admin_access::DeviceAdminAccess,
     &runtime_class::RuntimeClass,
     &pod_topology::PodTopologyLabels,
+    &ingress_class::DefaultIngressClass,
     &certificates::CertificateRequester,
     &limit_ranger::LimitRanger,
     &certificates::CertificateApproval,

@@ -279,7 +279,10 @@ async fn certificate_requests_record_the_real_requester() {
     let jane = UserInfo::new("jane", ["dev"]);
     let create =
         info(http::Method::POST, "/apis/certificates.k8s.io/v1/certificatesigningrequests", "c");
-    let forged = json!({ "spec": { "signerName": "example.com/x", "username": "system:node:n1", "groups": ["system:nodes"] } });
+    let key = rcgen::KeyPair::generate().unwrap();
+    let pem = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
+    let request = k8s_openapi::ByteString(pem.into());
+    let forged = json!({ "spec": { "request": request, "signerName": "example.com/x", "username": "system:node:n1", "groups": ["system:nodes"] } });
     let stored = admit(&chain, &jane, &create, None, forged).await.unwrap();
     assert_eq!(stored["spec"]["username"], "jane");
     assert_eq!(stored["spec"]["groups"], json!(["dev"]));
@@ -290,6 +293,34 @@ async fn certificate_requests_record_the_real_requester() {
     );
     let refused = admit(&chain, &jane, &approve, Some(&stored), stored.clone()).await;
     assert!(refused.unwrap_err().contains("not permitted to approve"));
+}
+
+#[tokio::test]
+async fn new_ingresses_get_the_newest_default_class() {
+    let class = |name: &str, default: &str, year: u32| {
+        let annotations = json!({ "ingressclass.kubernetes.io/is-default-class": default });
+        let made = format!("{year}-01-01T00:00:00Z");
+        let meta = json!({ "name": name, "annotations": annotations, "creationTimestamp": made });
+        ("networking.k8s.io", "ingressclasses", json!({ "metadata": meta }))
+    };
+    let chain = chain(&[
+        namespace("a", false),
+        class("a", "true", 2020),
+        class("b", "true", 2021),
+        class("c", "true", 2021),
+        class("d", "false", 2022),
+    ])
+    .await;
+    let user = UserInfo::new("u", ["system:authenticated"]);
+    let info = info(http::Method::POST, "/apis/networking.k8s.io/v1/namespaces/a/ingresses", "i");
+    for (ingress, expected) in [
+        (json!({}), Some("b")),
+        (json!({ "spec": { "ingressClassName": "own" } }), Some("own")),
+        (json!({ "metadata": { "annotations": { "kubernetes.io/ingress.class": "" } } }), None),
+    ] {
+        let ingress = admit(&chain, &user, &info, None, ingress).await.unwrap();
+        assert_eq!(ingress["spec"]["ingressClassName"].as_str(), expected);
+    }
 }
 
 #[tokio::test]
