@@ -1,5 +1,5 @@
 //! The ConfigMap `kube-system/extension-apiserver-authentication`, from which aggregated API
-//! servers learn whom to trust, and the role that lets them read it.
+//! servers learn whom to trust.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,6 @@ use crate::pki::Pki;
 use crate::pki::front_proxy::FRONT_PROXY_CLIENT;
 
 const NAME: &str = "extension-apiserver-authentication";
-const ROLE: &str = "extension-apiserver-authentication-reader";
 
 /// The objects, each with the path of its collection.
 pub(crate) fn objects(pki: &Pki) -> Vec<(&'static str, Value)> {
@@ -24,15 +23,5 @@ pub(crate) fn objects(pki: &Pki) -> Vec<(&'static str, Value)> {
             "requestheader-extra-headers-prefix": list(&["X-Remote-Extra-"]),
         },
     });
-    let role = json!({
-        "metadata": {"name": ROLE},
-        "rules": [{
-            "apiGroups": [""], "resources": ["configmaps"], "resourceNames": [NAME],
-            "verbs": ["get", "list", "watch"],
-        }],
-    });
-    vec![
-        ("/api/v1/namespaces/kube-system/configmaps", trust),
-        ("/apis/rbac.authorization.k8s.io/v1/namespaces/kube-system/roles", role),
-    ]
+    vec![("/api/v1/namespaces/kube-system/configmaps", trust)]
 }

@@ -1,82 +1,94 @@
 //! Creates the default roles and bindings, and repairs changed ones.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
-use futures::{StreamExt, TryStreamExt, stream};
-use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
+use futures::future::{join_all, try_join_all};
+use http::Method;
 use kube::Client;
-use kube::api::{ListParams, PostParams};
-use kube::core::ClusterResourceScope;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use skiff_api::untyped::Place as _;
-use skiff_client::Api;
+use skiff_api::meta;
+use skiff_api::untyped::{Place as _, items, text};
 
-use super::spec::{AUTOUPDATE, BindingSpec, RoleSpec};
-use super::{gateway, policy};
+use super::spec::{AUTOUPDATE, BindingSpec, GROUP, RoleSpec};
+use super::{gateway, namespaced, policy, retired};
 use crate::authz::coverage::uncovered;
 use crate::authz::rbac::{Rule, read_rules};
-
-/// Number of concurrent writes, so that the store syncs them together.
-const CONCURRENCY: usize = 64;
+use crate::client::send;
 
 /// Creates and repairs all default roles and bindings. Safe to repeat.
 pub async fn ensure(client: &Client) -> Result<(), kube::Error> {
     let (roles, bindings) = policy();
-    let roles = roles.iter().map(RoleSpec::to_value).collect();
-    let bindings = bindings.iter().map(BindingSpec::to_value).collect();
-    ensure_kind::<ClusterRole>(client, roles, plan_role).await?;
-    ensure_kind::<ClusterRoleBinding>(client, bindings, plan_binding).await
+    let mut desired = Vec::from_iter(roles.iter().map(RoleSpec::to_value));
+    desired.extend(bindings.iter().map(BindingSpec::to_value).chain(namespaced::objects()));
+
+    let paths = BTreeSet::from_iter(desired.iter().map(collection));
+    let lists = Vec::from_iter(paths.iter().map(|path| send(client, Method::GET, path, None)));
+    let lists = try_join_all(lists).await?;
+    let mut observed = HashMap::new();
+    for (path, list) in paths.iter().zip(&lists) {
+        for object in items(&list["items"]) {
+            observed.insert(format!("{path}/{}", meta::name(object)), object);
+        }
+    }
+
+    let (mut missing, mut changed) = (Vec::new(), Vec::new());
+    for desired in desired {
+        let path = format!("{}/{}", collection(&desired), meta::name(&desired));
+        match observed.get(&path) {
+            None => missing.push((collection(&desired), desired)),
+            Some(observed) => changed.extend(plan(&desired, observed).map(|new| (path, new))),
+        }
+    }
+    // Creations come first: a repair may remove a rule that a new role has instead.
+    write_all(client, Method::POST, missing).await?;
+    write_all(client, Method::PUT, changed).await
 }
 
-/// Creates and repairs the objects of one cluster-scoped kind.
-async fn ensure_kind<K>(
+/// Sends objects to their paths at once, so that the store syncs them together.
+async fn write_all(
     client: &Client,
-    desired: Vec<Value>,
-    plan: fn(&Value, &Value) -> Option<Value>,
-) -> Result<(), kube::Error>
-where
-    K: kube::Resource<DynamicType = (), Scope = ClusterResourceScope>
-        + DeserializeOwned
-        + Serialize,
-{
-    let api: Api<K> = Api::all(client.clone());
-    let mut observed = HashMap::new();
-    for object in api.list(&ListParams::default()).await? {
-        let value = skiff_codec::encode(&object).map_err(kube::Error::SerdeError)?;
-        observed.insert(value["metadata"]["name"].as_str().unwrap_or_default().to_owned(), value);
+    method: Method,
+    writes: Vec<(String, Value)>,
+) -> Result<(), kube::Error> {
+    let sent = Vec::from_iter(
+        writes.iter().map(|(path, object)| send(client, method.clone(), path, Some(object))),
+    );
+    join_all(sent).await.into_iter().try_for_each(|written| match written {
+        // Another master or client was first; the next start checks the object again.
+        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+        written => written.map(drop),
+    })
+}
+
+/// The path of an object's collection.
+fn collection(object: &Value) -> String {
+    let kind = text(&object["kind"]).to_ascii_lowercase();
+    match meta::namespace(object) {
+        "" => format!("/apis/{GROUP}/v1/{kind}s"),
+        namespace => format!("/apis/{GROUP}/v1/namespaces/{namespace}/{kind}s"),
     }
-    let api = &api;
-    let observed = &observed;
-    stream::iter(desired)
-        .map(Ok::<_, kube::Error>)
-        .try_for_each_concurrent(CONCURRENCY, |desired| async move {
-            let name = desired["metadata"]["name"].as_str().unwrap_or_default();
-            let read =
-                |value: &Value| skiff_codec::decode::<K>(value).map_err(kube::Error::SerdeError);
-            let Some(observed) = observed.get(name) else {
-                return match api.create(&PostParams::default(), &read(&desired)?).await {
-                    // Another master has created it.
-                    Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
-                    created => created.map(drop),
-                };
-            };
-            let Some(repaired) = plan(&desired, observed) else { return Ok(()) };
-            match api.replace(name, &PostParams::default(), &read(&repaired)?).await {
-                // Another client is changing it; the next start checks it again.
-                Err(kube::Error::Api(status)) if status.is_conflict() => Ok(()),
-                replaced => replaced.map(drop),
+}
+
+/// The repaired object, with its missing labels and annotations; `None` if it is complete.
+fn plan(desired: &Value, observed: &Value) -> Option<Value> {
+    let plan_kind = if desired["roleRef"].is_object() { plan_binding } else { plan_role };
+    let mut repaired = plan_kind(desired, observed);
+    for field in ["labels", "annotations"] {
+        for (key, value) in desired["metadata"][field].as_object().into_iter().flatten() {
+            if observed["metadata"][field][key].is_null() && !is_unmanaged(observed) {
+                let repaired = repaired.get_or_insert_with(|| observed.clone());
+                repaired.put(&["metadata", field, key], value.clone());
             }
-        })
-        .await
+        }
+    }
+    repaired
 }
 
 fn is_unmanaged(observed: &Value) -> bool {
     observed["metadata"]["annotations"][AUTOUPDATE] == "false"
 }
 
-/// The observed role with its missing rules added; `None` if it is complete.
+/// The observed role with its missing rules and without retired ones; `None` if it is complete.
 fn plan_role(desired: &Value, observed: &Value) -> Option<Value> {
     // Every node can act with this role, so it keeps no rule beyond the desired ones.
     if desired["metadata"]["name"] == gateway::ROLE {
@@ -93,17 +105,20 @@ fn plan_role(desired: &Value, observed: &Value) -> Option<Value> {
         repaired.put(&["aggregationRule"], desired["aggregationRule"].clone());
         return (repaired != *observed).then_some(repaired);
     }
-    let held = read_rules(observed);
-    let lost: Vec<Rule> = read_rules(desired)
-        .into_iter()
-        .filter(|rule| !uncovered(&held, std::slice::from_ref(rule)).is_empty())
-        .collect();
-    if lost.is_empty() {
-        return None;
-    }
-    let mut repaired = observed.clone();
-    repaired.put(&["rules"], json!([held, lost].concat()));
-    Some(repaired)
+    let (wanted, before) = (read_rules(desired), read_rules(observed));
+    let retired = retired::rules(meta::name(desired));
+    let mut held = before.clone();
+    held.retain(|rule| wanted.contains(rule) || !retired.contains(rule));
+    let is_lost = |rule: &Rule| {
+        !held.contains(rule) && !uncovered(&held, std::slice::from_ref(rule)).is_empty()
+    };
+    let lost: Vec<Rule> = wanted.into_iter().filter(is_lost).collect();
+    held.extend(lost);
+    (held != before).then(|| {
+        let mut repaired = observed.clone();
+        repaired.put(&["rules"], json!(held));
+        repaired
+    })
 }
 
 /// The observed binding with its missing subjects added; `None` if it is complete.
@@ -129,6 +144,20 @@ fn plan_binding(desired: &Value, observed: &Value) -> Option<Value> {
 mod tests {
     use super::super::spec::{Subject, bind, role, rule};
     use super::*;
+
+    #[test]
+    fn retired_rules_go_and_additions_stay() {
+        let dns = |rules: &[Rule]| role("system:kube-dns", rules.to_vec()).to_value();
+        let rules = [
+            rule("list watch", "core", "endpoints services"),
+            rule("list", "discovery.k8s.io", "endpointslices"),
+            rule("list watch", "discovery.k8s.io", "endpointslices"),
+        ];
+        assert_eq!(plan(&dns(&rules[..1]), &dns(&rules)), Some(dns(&rules[..2])));
+        for role in policy().0.iter().map(RoleSpec::to_value).chain(namespaced::objects()) {
+            assert_eq!(plan(&role, &role), None, "a restart writes nothing");
+        }
+    }
 
     #[test]
     fn only_missing_parts_are_repaired() {

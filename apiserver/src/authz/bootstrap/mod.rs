@@ -1,15 +1,19 @@
 //! Default RBAC roles and bindings.
 //!
-//! [`policy`] is the table. Names, rules and subjects are upstream's, so that
-//! manifests which refer to them work. [`ensure`] creates missing objects, and
+//! [`policy`] and `namespaced` are the tables. Names, permissions and subjects are upstream's,
+//! so that manifests which refer to them work; `make compare` checks that. Skiff's own
+//! permissions are in roles named `skiff:…`. [`ensure`] creates missing objects, and
 //! restores missing rules of roles and missing subjects of bindings; additions stay.
 //! Objects with `rbac.authorization.kubernetes.io/autoupdate: "false"` are not
 //! changed. The gateway's role is the exception: it is always reset.
 
+mod controller_accounts;
 mod controllers;
 mod ensure;
 mod gateway;
+mod namespaced;
 mod nodes;
+mod retired;
 mod spec;
 mod user_roles;
 
@@ -22,9 +26,9 @@ pub use self::spec::{BindingSpec, RoleSpec, Subject};
 use self::spec::{bind, paths, role, rule};
 use crate::user::{AUTHENTICATED, JOINING_MASTERS, MASTERS, UNAUTHENTICATED};
 
-/// All default roles and bindings.
+/// All default ClusterRoles and their bindings.
 pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
-    use Subject::{Group, User};
+    use Subject::{Account, Group, User};
     let health = "/healthz /livez /readyz /version /version/";
     let issuer = "/.well-known/openid-configuration /.well-known/openid-configuration/ \
                   /openid/v1/jwks /openid/v1/jwks/";
@@ -45,10 +49,13 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         role("skiff:master", vec![rule("get", "core", "pods/scheduling")]),
         role(
             "system:monitoring",
-            vec![paths(
-                "get",
-                "/healthz /healthz/* /livez /livez/* /readyz /readyz/* /metrics /metrics/slis",
-            )],
+            vec![
+                paths(
+                    "get",
+                    "/healthz /healthz/* /livez /livez/* /readyz /readyz/* /metrics /metrics/slis",
+                ),
+                rule("get", "core", "nodes/metrics"),
+            ],
         ),
         role(
             "system:basic-user",
@@ -75,6 +82,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
                 rule("get list watch", "core", "nodes"),
                 rule("proxy", "core", "nodes"),
                 rule("*", "core", "nodes/log nodes/metrics nodes/proxy nodes/stats"),
+                rule("*", "core", "nodes/configz nodes/healthz nodes/pods"),
             ],
         ),
     ];
@@ -82,6 +90,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
     roles.extend(nodes::roles());
     roles.extend(user_roles::roles());
     roles.extend(controllers::roles());
+    roles.extend(controller_accounts::roles());
 
     let mut bindings = vec![
         bind("cluster-admin", &[Group(MASTERS)]),
@@ -98,8 +107,12 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         bind("system:kube-scheduler", &[User("system:kube-scheduler")]),
         bind("system:volume-scheduler", &[User("system:kube-scheduler")]),
         bind("system:kube-controller-manager", &[User("system:kube-controller-manager")]),
+        bind("skiff:controllers", &[User("system:kube-controller-manager")]),
+        bind("skiff:scheduler", &[User("system:kube-scheduler")]),
+        bind("system:kube-dns", &[Account("kube-dns")]),
+        bind("system:node", &[]),
     ];
     bindings.push(gateway::binding());
-    bindings.extend(controllers::bindings());
+    bindings.extend(controller_accounts::bindings());
     (roles, bindings)
 }

@@ -1,32 +1,38 @@
 //! Roles of nodes and of the components that run on them. Nodes get their permissions
 //! from the Node authorizer; `system:node` is only for reference and manual bindings.
 
-use super::spec::{RoleSpec, events, role, rule};
+use super::spec::{READ, RoleSpec, events, role, rule};
 
 pub(super) fn roles() -> Vec<RoleSpec> {
-    let read = "get list watch";
     vec![
         role(
             "system:node",
             vec![
-                rule("create get list watch", "core", "nodes"),
-                rule("patch update", "core", "nodes nodes/status"),
-                rule(read, "core", "services"),
+                rule(READ, "core", "configmaps secrets services"),
+                rule(
+                    "get",
+                    "core",
+                    "endpoints persistentvolumeclaims persistentvolumes serviceaccounts",
+                ),
+                rule("create get list patch update watch", "core", "nodes"),
+                rule("patch update", "core", "nodes/status pods/status"),
+                rule("get patch update", "core", "persistentvolumeclaims/status"),
                 rule("create delete get list watch", "core", "pods"),
-                rule("patch update", "core", "pods/status"),
                 rule("create", "core", "pods/eviction serviceaccounts/token"),
-                rule(read, "core", "configmaps secrets"),
-                rule("get", "core", "persistentvolumeclaims persistentvolumes"),
-                rule("create get list watch", "certificates.k8s.io", "certificatesigningrequests"),
-                rule("create delete get patch update", "coordination.k8s.io", "leases"),
                 rule("create", "authentication.k8s.io", "tokenreviews"),
                 rule(
                     "create",
                     "authorization.k8s.io",
                     "localsubjectaccessreviews subjectaccessreviews",
                 ),
-                rule(read, "node.k8s.io", "runtimeclasses"),
-                rule(read, "discovery.k8s.io", "endpointslices"),
+                rule("create get list watch", "certificates.k8s.io", "certificatesigningrequests"),
+                rule("create delete get patch update", "coordination.k8s.io", "leases"),
+                rule(READ, "node.k8s.io", "runtimeclasses"),
+                rule("get", "resource.k8s.io", "resourceclaims"),
+                rule("deletecollection", "resource.k8s.io", "resourceslices"),
+                rule(READ, "storage.k8s.io", "csidrivers"),
+                rule("create delete get patch update", "storage.k8s.io", "csinodes"),
+                rule("get", "storage.k8s.io", "volumeattachments"),
                 events(),
             ],
         ),
@@ -42,16 +48,22 @@ pub(super) fn roles() -> Vec<RoleSpec> {
             "system:node-proxier",
             vec![
                 rule("list watch", "core", "endpoints services"),
-                rule(read, "core", "nodes"),
+                rule(READ, "core", "nodes"),
                 rule("list watch", "discovery.k8s.io", "endpointslices"),
+                rule("list watch", "networking.k8s.io", "servicecidrs"),
                 events(),
             ],
         ),
         role(
-            "system:kube-dns",
+            "system:node-problem-detector",
+            vec![rule("get", "core", "nodes"), rule("patch", "core", "nodes/status"), events()],
+        ),
+        role("system:kube-dns", vec![rule("list watch", "core", "endpoints services")]),
+        role(
+            "system:heapster",
             vec![
-                rule("list watch", "core", "endpoints services"),
-                rule("list watch", "discovery.k8s.io", "endpointslices"),
+                rule(READ, "core", "events namespaces nodes pods"),
+                rule(READ, "extensions", "deployments"),
             ],
         ),
     ]

@@ -7,7 +7,8 @@ use crate::authz::rbac::Rule;
 
 /// Annotation that excludes an object from automatic repair with the value `false`.
 pub(super) const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
-const GROUP: &str = "rbac.authorization.k8s.io";
+pub(super) const GROUP: &str = "rbac.authorization.k8s.io";
+pub(super) const READ: &str = "get list watch";
 
 /// One ClusterRole of the table.
 #[derive(Debug, Clone)]
@@ -55,9 +56,9 @@ pub(super) fn rule(verbs: &str, groups: &str, resources: &str) -> Rule {
     }
 }
 
-/// A rule for objects with one name.
-pub(super) fn named(verbs: &str, groups: &str, resources: &str, name: &str) -> Rule {
-    Rule { resource_names: vec![name.to_owned()], ..rule(verbs, groups, resources) }
+/// A rule for objects with these names.
+pub(super) fn named(verbs: &str, groups: &str, resources: &str, names: &str) -> Rule {
+    Rule { resource_names: words(names), ..rule(verbs, groups, resources) }
 }
 
 /// A rule for non-resource paths.
@@ -88,7 +89,7 @@ impl RoleSpec {
     pub(super) fn to_value(&self) -> Value {
         let mut metadata = metadata(&self.name);
         for label in &self.labels {
-            metadata["labels"][*label] = json!("true");
+            metadata.put(&["labels", label], "true");
         }
         let mut value = json!({
             "apiVersion": format!("{GROUP}/v1"),

@@ -1,7 +1,5 @@
 //! Tests of the permissions that anonymous clients, nodes and users get by default.
 
-use serde_json::json;
-
 use super::policy;
 use super::spec::rule;
 use crate::authz::Attributes;
@@ -19,10 +17,7 @@ fn loaded() -> Policy {
     for spec in bindings {
         loaded.apply("clusterrolebindings", "", &spec.name, Some(&spec.to_value()));
     }
-    for (name, rules) in loaded.plan_aggregation() {
-        let role = json!({ "rules": rules });
-        loaded.apply("clusterroles", "", &name, Some(&role));
-    }
+    assert_eq!(loaded.plan_aggregation(), [], "the first start aggregates nothing");
     loaded
 }
 

@@ -1,7 +1,7 @@
 //! The user-facing roles `admin`, `edit` and `view`. Each aggregates the rules of all
 //! roles with its label, so that add-ons can extend them.
 
-use super::spec::{RoleSpec, role, rule};
+use super::spec::{READ, RoleSpec, role, rule};
 use crate::authz::rbac::Rule;
 
 const TO_ADMIN: &str = "rbac.authorization.k8s.io/aggregate-to-admin";
@@ -24,20 +24,19 @@ pub(super) fn roles() -> Vec<RoleSpec> {
         part("system:aggregate-to-admin", TO_ADMIN, admin()),
         part("system:aggregate-to-edit", TO_EDIT, edit()),
         part("system:aggregate-to-view", TO_VIEW, view()),
+        part("skiff:aggregate-to-edit", TO_EDIT, own_edit()),
+        part("skiff:aggregate-to-view", TO_VIEW, own_view()),
     ]
 }
 
-/// The initial rules; [`crate::authz::aggregation`] updates them later.
+/// The initial rules, in the order of [`crate::authz::aggregation`]. That saves its writes at
+/// the first start.
 fn aggregated(label: &str) -> Vec<Rule> {
-    let mut rules = Vec::new();
-    if label == TO_ADMIN {
-        rules.extend(admin());
+    match label {
+        TO_ADMIN => [aggregated(TO_EDIT), admin()].concat(),
+        TO_EDIT => [own_edit(), edit(), aggregated(TO_VIEW)].concat(),
+        _ => [own_view(), view()].concat(),
     }
-    if label != TO_VIEW {
-        rules.extend(edit());
-    }
-    rules.extend(view());
-    rules
 }
 
 const WRITE: &str = "create delete deletecollection patch update";
@@ -55,8 +54,7 @@ fn admin() -> Vec<Rule> {
 
 /// The rules of `edit`, without writes to Endpoints and EndpointSlices, as upstream
 /// since 1.22: with them a user could direct a Service to pods of other namespaces
-/// (CVE-2021-25740). Existing clusters with this permission keep it, because rules
-/// are never removed.
+/// (CVE-2021-25740). Existing clusters with this permission keep it.
 fn edit() -> Vec<Rule> {
     let streams = "pods/attach pods/exec pods/portforward pods/proxy secrets services/proxy";
     vec![
@@ -86,13 +84,8 @@ fn edit() -> Vec<Rule> {
         ),
         rule(WRITE, "policy", "poddisruptionbudgets"),
         rule(WRITE, "networking.k8s.io", "ingresses networkpolicies"),
-        // Not Gateways and ListenerSets: they take ports of the nodes.
-        rule(
-            WRITE,
-            "gateway.networking.k8s.io",
-            "backendtlspolicies grpcroutes httproutes referencegrants tcproutes tlsroutes udproutes",
-        ),
-        rule(WRITE, "gateway.skiff.dev", "*"),
+        rule(WRITE, "events.k8s.io", "events"),
+        rule(WRITE, "resource.k8s.io", "resourceclaims resourceclaimtemplates"),
         rule(
             "create delete deletecollection get list patch update watch",
             "coordination.k8s.io",
@@ -102,38 +95,62 @@ fn edit() -> Vec<Rule> {
 }
 
 fn view() -> Vec<Rule> {
-    let read = "get list watch";
     vec![
         rule(
-            read,
+            READ,
             "core",
             "bindings configmaps endpoints events limitranges namespaces namespaces/status \
              persistentvolumeclaims persistentvolumeclaims/status pods pods/log pods/status \
              replicationcontrollers replicationcontrollers/scale replicationcontrollers/status \
              resourcequotas resourcequotas/status serviceaccounts services services/status",
         ),
-        rule(read, "discovery.k8s.io", "endpointslices"),
-        rule("get list", "metrics.k8s.io", "nodes pods"),
-        // Skiff's own: why a pod has its node, or none.
-        rule("get", "core", "pods/scheduling"),
+        rule(READ, "discovery.k8s.io", "endpointslices"),
         rule(
-            read,
+            READ,
             "apps",
             "controllerrevisions daemonsets daemonsets/status deployments deployments/scale \
              deployments/status replicasets replicasets/scale replicasets/status statefulsets \
              statefulsets/scale statefulsets/status",
         ),
-        rule(read, "autoscaling", "horizontalpodautoscalers horizontalpodautoscalers/status"),
-        rule(read, "batch", "cronjobs cronjobs/status jobs jobs/status"),
+        rule(READ, "autoscaling", "horizontalpodautoscalers horizontalpodautoscalers/status"),
+        rule(READ, "batch", "cronjobs cronjobs/status jobs jobs/status"),
         rule(
-            read,
+            READ,
             "extensions",
             "daemonsets daemonsets/status deployments deployments/scale deployments/status \
              ingresses ingresses/status networkpolicies replicasets replicasets/scale \
              replicasets/status replicationcontrollers/scale",
         ),
-        rule(read, "policy", "poddisruptionbudgets poddisruptionbudgets/status"),
-        rule(read, "networking.k8s.io", "ingresses ingresses/status networkpolicies"),
-        rule(read, "gateway.networking.k8s.io gateway.skiff.dev", "*"),
+        rule(READ, "policy", "poddisruptionbudgets poddisruptionbudgets/status"),
+        rule(READ, "networking.k8s.io", "ingresses ingresses/status networkpolicies"),
+        rule(READ, "events.k8s.io", "events"),
+        rule(
+            READ,
+            "resource.k8s.io",
+            "resourceclaims resourceclaims/status resourceclaimtemplates",
+        ),
+    ]
+}
+
+/// Writes to the kinds that Skiff adds.
+pub(super) fn own_edit() -> Vec<Rule> {
+    vec![
+        // Not Gateways and ListenerSets: they take ports of the nodes.
+        rule(
+            WRITE,
+            "gateway.networking.k8s.io",
+            "backendtlspolicies grpcroutes httproutes referencegrants tcproutes tlsroutes udproutes",
+        ),
+        rule(WRITE, "gateway.skiff.dev", "*"),
+    ]
+}
+
+/// Reads of the kinds that Skiff adds.
+pub(super) fn own_view() -> Vec<Rule> {
+    vec![
+        rule("get list", "metrics.k8s.io", "nodes pods"),
+        // Tells why a pod has its node, or none.
+        rule("get", "core", "pods/scheduling"),
+        rule(READ, "gateway.networking.k8s.io gateway.skiff.dev", "*"),
     ]
 }

@@ -1,0 +1,241 @@
+//! Roles of upstream's single controllers, each bound to its ServiceAccount.
+//!
+//! Skiff's controllers do not use them; kube-controller-manager and add-ons do.
+
+use super::spec::{BindingSpec, READ, RoleSpec, Subject, bind, events, named, role, rule};
+use crate::authz::rbac::Rule;
+
+pub(super) fn roles() -> Vec<RoleSpec> {
+    table().into_iter().map(|(name, rules)| role(&prefixed(name), rules)).collect()
+}
+
+pub(super) fn bindings() -> Vec<BindingSpec> {
+    table().into_iter().map(|(name, _)| bind(&prefixed(name), &[Subject::Account(name)])).collect()
+}
+
+fn prefixed(name: &str) -> String {
+    format!("system:controller:{name}")
+}
+
+/// Controllers by the name of their ServiceAccount in kube-system.
+#[rustfmt::skip]
+fn table() -> Vec<(&'static str, Vec<Rule>)> {
+    vec![
+        ("attachdetach-controller", vec![
+            rule(READ, "core", "nodes"),
+            rule("patch update", "core", "nodes/status"),
+            rule("list watch", "core", "persistentvolumeclaims persistentvolumes pods"),
+            rule(READ, "storage.k8s.io", "csidrivers csinodes"),
+            rule("create delete get list watch", "storage.k8s.io", "volumeattachments"),
+            events(),
+        ]),
+        ("certificate-controller", vec![
+            rule("create", "authorization.k8s.io", "subjectaccessreviews"),
+            rule("delete get list watch", "certificates.k8s.io", "certificatesigningrequests"),
+            rule("update", "certificates.k8s.io", "certificatesigningrequests/approval certificatesigningrequests/status"),
+            named("sign", "certificates.k8s.io", "signers", "kubernetes.io/kube-apiserver-client \
+                kubernetes.io/kubelet-serving \
+                kubernetes.io/legacy-unknown"),
+            named("approve sign", "certificates.k8s.io", "signers", "kubernetes.io/kube-apiserver-client-kubelet"),
+            events(),
+        ]),
+        ("clusterrole-aggregation-controller", vec![
+            rule("escalate get list patch update watch", "rbac.authorization.k8s.io", "clusterroles"),
+        ]),
+        ("cronjob-controller", vec![
+            rule("delete list watch", "core", "pods"),
+            rule("get list update watch", "batch", "cronjobs"),
+            rule("update", "batch", "cronjobs/finalizers cronjobs/status"),
+            rule("create delete get list patch update watch", "batch", "jobs"),
+            events(),
+        ]),
+        ("daemon-set-controller", vec![
+            rule("list watch", "core", "nodes"),
+            rule("create delete list patch watch", "core", "pods"),
+            rule("create", "core", "pods/binding"),
+            rule("create delete get list patch update watch", "apps", "controllerrevisions"),
+            rule(READ, "apps extensions", "daemonsets"),
+            rule("update", "apps extensions", "daemonsets/finalizers daemonsets/status"),
+            events(),
+        ]),
+        ("deployment-controller", vec![
+            rule("get list update watch", "core", "pods"),
+            rule("get list update watch", "apps extensions", "deployments"),
+            rule("update", "apps extensions", "deployments/finalizers deployments/status"),
+            rule("create delete get list patch update watch", "apps extensions", "replicasets"),
+            events(),
+        ]),
+        ("disruption-controller", vec![
+            rule("patch update", "core", "pods/status"),
+            rule(READ, "core", "replicationcontrollers"),
+            rule("get", "*", "*/scale"),
+            rule(READ, "apps", "deployments replicasets statefulsets"),
+            rule(READ, "extensions", "deployments replicasets"),
+            rule(READ, "policy", "poddisruptionbudgets"),
+            rule("update", "policy", "poddisruptionbudgets/status"),
+            events(),
+        ]),
+        ("endpoint-controller", vec![
+            rule("create delete get list update watch", "core", "endpoints"),
+            rule("create", "core", "endpoints/restricted"),
+            rule(READ, "core", "pods services"),
+            events(),
+        ]),
+        ("endpointslice-controller", vec![
+            rule(READ, "core", "nodes pods services"),
+            rule("update", "core", "services/finalizers"),
+            rule("create delete get list update watch", "discovery.k8s.io", "endpointslices"),
+            events(),
+        ]),
+        ("endpointslicemirroring-controller", vec![
+            rule(READ, "core", "endpoints services"),
+            rule("update", "core", "endpoints/finalizers services/finalizers"),
+            rule("create delete get list update watch", "discovery.k8s.io", "endpointslices"),
+            events(),
+        ]),
+        ("ephemeral-volume-controller", vec![
+            rule("create get list watch", "core", "persistentvolumeclaims"),
+            rule(READ, "core", "pods"),
+            rule("update", "core", "pods/finalizers"),
+            events(),
+        ]),
+        ("expand-controller", vec![
+            rule(READ, "core", "persistentvolumeclaims"),
+            rule("patch update", "core", "persistentvolumeclaims/status"),
+            rule("get list patch update watch", "core", "persistentvolumes"),
+            rule("get", "core", "services"),
+            events(),
+        ]),
+        ("generic-garbage-collector", vec![
+            rule("delete get list patch update watch", "*", "*"),
+            events(),
+        ]),
+        ("horizontal-pod-autoscaler", vec![
+            rule("list watch", "core metrics.k8s.io", "pods"),
+            rule("get update", "*", "*/scale"),
+            rule(READ, "autoscaling", "horizontalpodautoscalers"),
+            rule("update", "autoscaling", "horizontalpodautoscalers/status"),
+            rule(READ, "custom.metrics.k8s.io external.metrics.k8s.io", "*"),
+            events(),
+        ]),
+        ("job-controller", vec![
+            rule("create delete list patch watch", "core", "pods"),
+            rule("get list patch update watch", "batch", "jobs"),
+            rule("update", "batch", "jobs/finalizers jobs/status"),
+            events(),
+        ]),
+        ("legacy-service-account-token-cleaner", vec![
+            named("get", "core", "configmaps", "kube-apiserver-legacy-service-account-token-tracking"),
+            rule("delete patch", "core", "secrets"),
+        ]),
+        ("namespace-controller", vec![
+            rule("delete get list watch", "core", "namespaces"),
+            rule("update", "core", "namespaces/finalize namespaces/status"),
+            rule("delete deletecollection get list watch", "*", "*"),
+        ]),
+        ("node-controller", vec![
+            rule("delete get list patch update watch", "core", "nodes"),
+            rule("patch update", "core", "nodes/status pods/status"),
+            rule("delete get list watch", "core", "pods"),
+            events(),
+        ]),
+        ("persistent-volume-binder", vec![
+            rule("watch", "core", "events"),
+            rule("list watch", "core", "nodes"),
+            rule("get list update watch", "core", "persistentvolumeclaims"),
+            rule("update", "core", "persistentvolumeclaims/status persistentvolumes/status"),
+            rule("create delete get list update watch", "core", "persistentvolumes"),
+            rule("create delete get list watch", "core", "pods"),
+            rule("get", "core", "services"),
+            rule(READ, "storage.k8s.io", "storageclasses"),
+            events(),
+        ]),
+        ("pod-garbage-collector", vec![
+            rule(READ, "core", "nodes"),
+            rule("delete list watch", "core", "pods"),
+            rule("patch", "core", "pods/status"),
+        ]),
+        ("pv-protection-controller", vec![
+            rule("get list update watch", "core", "persistentvolumes"),
+            events(),
+        ]),
+        ("pvc-protection-controller", vec![
+            rule("get list update watch", "core", "persistentvolumeclaims"),
+            rule(READ, "core", "pods"),
+            events(),
+        ]),
+        ("replicaset-controller", vec![
+            rule("create delete list patch watch", "core", "pods"),
+            rule("get list update watch", "apps extensions", "replicasets"),
+            rule("update", "apps extensions", "replicasets/finalizers replicasets/status"),
+            events(),
+        ]),
+        ("replication-controller", vec![
+            rule("create delete list patch watch", "core", "pods"),
+            rule("get list update watch", "core", "replicationcontrollers"),
+            rule("update", "core", "replicationcontrollers/finalizers replicationcontrollers/status"),
+            events(),
+        ]),
+        ("resource-claim-controller", vec![
+            rule(READ, "core", "pods"),
+            rule("update", "core", "pods/finalizers"),
+            rule("patch update", "core", "pods/status"),
+            rule("create delete get list patch update watch", "resource.k8s.io", "resourceclaims"),
+            rule("patch update", "resource.k8s.io", "resourceclaims/status"),
+            events(),
+        ]),
+        ("resourcequota-controller", vec![
+            rule("update", "core", "resourcequotas/status"),
+            rule("list watch", "*", "*"),
+            events(),
+        ]),
+        ("root-ca-cert-publisher", vec![rule("create update", "core", "configmaps"), events()]),
+        ("route-controller", vec![
+            rule("list watch", "core", "nodes"),
+            rule("patch", "core", "nodes/status"),
+            events(),
+        ]),
+        ("selinux-warning-controller", vec![
+            rule(READ, "core", "persistentvolumeclaims persistentvolumes pods"),
+            rule(READ, "storage.k8s.io", "csidrivers"),
+            events(),
+        ]),
+        ("service-account-controller", vec![rule("create", "core", "serviceaccounts"), events()]),
+        ("service-cidrs-controller", vec![
+            rule(READ, "networking.k8s.io", "ipaddresses"),
+            rule("get list patch update watch", "networking.k8s.io", "servicecidrs"),
+            rule("patch update", "networking.k8s.io", "servicecidrs/finalizers servicecidrs/status"),
+            events(),
+        ]),
+        ("service-controller", vec![
+            rule("list watch", "core", "nodes"),
+            rule(READ, "core", "services"),
+            rule("patch update", "core", "services/status"),
+            events(),
+        ]),
+        ("statefulset-controller", vec![
+            rule("create delete get list update watch", "core", "persistentvolumeclaims"),
+            rule("create delete get list patch update watch", "core", "pods"),
+            rule("update", "core", "pods/finalizers"),
+            rule("create delete get list patch update watch", "apps", "controllerrevisions"),
+            rule(READ, "apps", "statefulsets"),
+            rule("update", "apps", "statefulsets/finalizers statefulsets/status"),
+            events(),
+        ]),
+        ("ttl-after-finished-controller", vec![
+            rule("delete get list watch", "batch", "jobs"),
+            events(),
+        ]),
+        ("ttl-controller", vec![rule("list patch update watch", "core", "nodes"), events()]),
+        ("validatingadmissionpolicy-status-controller", vec![
+            rule(READ, "admissionregistration.k8s.io", "validatingadmissionpolicies"),
+            rule("get patch update", "admissionregistration.k8s.io", "validatingadmissionpolicies/status"),
+            events(),
+        ]),
+        ("volumeattributesclass-protection-controller", vec![
+            rule(READ, "core", "persistentvolumeclaims persistentvolumes"),
+            rule("get list update watch", "storage.k8s.io", "volumeattributesclasses"),
+            events(),
+        ]),
+    ]
+}

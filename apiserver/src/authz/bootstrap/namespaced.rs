@@ -1,0 +1,104 @@
+//! Roles and RoleBindings in `kube-system` and `kube-public`.
+
+use serde_json::Value;
+use skiff_api::untyped::Place as _;
+
+use super::spec::Subject::{Account, User};
+use super::spec::{BindingSpec, READ, RoleSpec, bind, events, named, role, rule};
+
+/// Each Role, followed by its binding.
+pub(super) fn objects() -> impl Iterator<Item = Value> {
+    table().into_iter().flat_map(|(namespace, role, binding)| {
+        let mut binding = binding.to_value();
+        binding.put(&["roleRef", "kind"], "Role");
+        binding.put(&["roleRef", "name"], role.name.as_str());
+        [("Role", role.to_value()), ("RoleBinding", binding)].map(|(kind, mut object)| {
+            object.put(&["kind"], kind);
+            object.put(&["metadata", "namespace"], namespace);
+            object
+        })
+    })
+}
+
+fn table() -> Vec<(&'static str, RoleSpec, BindingSpec)> {
+    vec![
+        (
+            "kube-public",
+            role(
+                "system:controller:bootstrap-signer",
+                vec![
+                    rule(READ, "core", "configmaps"),
+                    named("update", "core", "configmaps", "cluster-info"),
+                    events(),
+                ],
+            ),
+            bind("system:controller:bootstrap-signer", &[Account("bootstrap-signer")]),
+        ),
+        (
+            "kube-system",
+            role(
+                "extension-apiserver-authentication-reader",
+                vec![named(READ, "core", "configmaps", "extension-apiserver-authentication")],
+            ),
+            bind(
+                "system::extension-apiserver-authentication-reader",
+                &[User("system:kube-controller-manager"), User("system:kube-scheduler")],
+            ),
+        ),
+        (
+            "kube-system",
+            role(
+                "system::leader-locking-kube-controller-manager",
+                vec![rule(
+                    "create get list update watch",
+                    "coordination.k8s.io",
+                    "leasecandidates leases",
+                )],
+            ),
+            bind(
+                "system::leader-locking-kube-controller-manager",
+                &[
+                    User("system:kube-controller-manager"),
+                    Account("kube-controller-manager"),
+                    Account("leader-election-controller"),
+                ],
+            ),
+        ),
+        (
+            "kube-system",
+            role(
+                "system::leader-locking-kube-scheduler",
+                vec![rule(
+                    "create get list update watch",
+                    "coordination.k8s.io",
+                    "leasecandidates leases",
+                )],
+            ),
+            bind(
+                "system::leader-locking-kube-scheduler",
+                &[User("system:kube-scheduler"), Account("kube-scheduler")],
+            ),
+        ),
+        (
+            "kube-system",
+            role("system:controller:bootstrap-signer", vec![rule(READ, "core", "secrets")]),
+            bind("system:controller:bootstrap-signer", &[Account("bootstrap-signer")]),
+        ),
+        (
+            "kube-system",
+            role(
+                "system:controller:cloud-provider",
+                vec![rule("create get list watch", "core", "configmaps")],
+            ),
+            bind("system:controller:cloud-provider", &[Account("cloud-provider")]),
+        ),
+        (
+            "kube-system",
+            role(
+                "system:controller:token-cleaner",
+                vec![rule("delete get list watch", "core", "secrets"), events()],
+            ),
+            bind("system:controller:token-cleaner", &[Account("token-cleaner")]),
+        ),
+    ]
+}
