@@ -7,11 +7,11 @@ use std::sync::{Arc, PoisonError, RwLock};
 use rustls::{
     ClientConfig, ServerConfig,
     crypto::ring,
-    server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier},
+    server::{ClientHello, ResolvesServerCert},
     sign::{CertifiedKey, SingleCertAndKey},
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject};
-use skiff_http::{PemError, Trust, read_identity, read_roots};
+use skiff_http::{KnownClient, PemError, Trust, read_identity, read_roots};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 /// Name and group in the API server's client certificate for agents.
@@ -78,9 +78,7 @@ pub(crate) fn server_config(
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let provider = Arc::new(ring::default_provider());
     let roots = Arc::new(read_roots(ca_pem.as_bytes())?);
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
-        .allow_unauthenticated()
-        .build()?;
+    let verifier = Arc::new(KnownClient::new(roots)?.or_anonymous());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(verifier)

@@ -10,10 +10,11 @@ use std::time::Duration;
 use http::header::{AUTHORIZATION, HeaderValue, InvalidHeaderValue, USER_AGENT};
 use hyper_util::client::legacy::connect::HttpConnector;
 use kube::Client;
-use kube::client::Body;
 use kube::client::middleware::BaseUriLayer;
+use kube::client::{Body, ConfigExt as _};
 use rustls::RootCertStore;
 use rustls::client::ResolvesClientCert;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::CertificateDer;
 use skiff_http::Trust;
 use tower::ServiceBuilder;
@@ -83,6 +84,31 @@ pub fn connect(
         .layer(BaseUriLayer::new(server))
         .service(skiff_http::pool(https));
     Ok(Client::new(service, "default"))
+}
+
+/// Makes the client of a kubeconfig, with an `identity` that `kube` cannot load itself, such as
+/// a version 1 certificate.
+pub fn connect_as(mut config: kube::Config, identity: CertifiedKey) -> kube::Result<Client> {
+    let user = &mut config.auth_info;
+    (user.client_certificate, user.client_certificate_data) = (None, None);
+    (user.client_key, user.client_key_data) = (None, None);
+    let mut tls = config.rustls_client_config()?;
+    tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
+    let mut https = hyper_rustls::HttpsConnectorBuilder::new().with_tls_config(tls).https_only();
+    if let Some(name) = &config.tls_server_name {
+        let name = skiff_http::server_name(name).map_err(|why| kube::Error::Service(why.into()))?;
+        https = https.with_server_name_resolver(hyper_rustls::FixedServerNameResolver::new(name));
+    }
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_connect_timeout(config.connect_timeout);
+    let service = ServiceBuilder::new()
+        .layer(config.base_uri_layer())
+        .option_layer(config.auth_layer()?)
+        .layer(config.extra_headers_layer()?)
+        .map_err(tower::BoxError::from)
+        .service(skiff_http::pool::<_, Body>(https.enable_http1().wrap_connector(tcp)));
+    Ok(Client::new(service, config.default_namespace))
 }
 
 #[cfg(test)]

@@ -63,19 +63,58 @@ where
     K: DeserializeOwned + Send + 'static,
 {
     let events = watch_with(api, config, backoff).flat_map(|event| match event {
-        Err(
-            Error::InitialListFailed(kube::Error::Api(status))
-            | Error::WatchStartFailed(kube::Error::Api(status))
-            | Error::WatchFailed(kube::Error::Api(status)),
-        ) if status.code == 404 => {
-            // Every new list resets the backoff, so the pause is made here.
-            let pause = futures::stream::once(tokio::time::sleep(MISSING_PAUSE));
-            let empty = futures::stream::iter([Ok(Event::Init), Ok(Event::InitDone)]);
-            empty.chain(pause.filter_map(|()| ready(None))).boxed()
-        }
+        event if is_not_served(&event) => no_objects(),
         event => futures::stream::iter([event]).boxed(),
     });
     events.boxed()
+}
+
+/// [`watch_optional`] for the first of a kind's `versions` that is served. A change of the
+/// version is one more list, so the objects never seem to be gone.
+pub fn watch_any_version<K>(
+    versions: Vec<Api<K>>,
+    config: Config,
+    backoff: impl Backoff + Clone + 'static,
+) -> BoxStream<'static, Result<Event<K>>>
+where
+    K: DeserializeOwned + Send + 'static,
+{
+    let round = move || {
+        let (config, backoff) = (config.clone(), backoff.clone());
+        let served = futures::stream::iter(versions.clone()).flat_map(move |api| {
+            let events = watch_with(api, config.clone(), backoff.clone());
+            events.take_while(|event| ready(!is_not_served(event)))
+        });
+        // The kind is missing only if a whole round has listed nothing.
+        let mut has_listed = false;
+        served.map(Some).chain(futures::stream::iter([None])).flat_map(move |event| {
+            has_listed |= matches!(event, Some(Ok(Event::InitDone)));
+            match event {
+                None if !has_listed => no_objects(),
+                event => futures::stream::iter(event).boxed(),
+            }
+        })
+    };
+    futures::stream::repeat_with(round).flatten().boxed()
+}
+
+fn is_not_served<K>(event: &Result<Event<K>>) -> bool {
+    let Err(
+        Error::InitialListFailed(error)
+        | Error::WatchStartFailed(error)
+        | Error::WatchFailed(error),
+    ) = event
+    else {
+        return false;
+    };
+    matches!(error, kube::Error::Api(status) if status.code == 404)
+}
+
+/// An empty list. Every new list resets the backoff, so a pause follows it.
+fn no_objects<K: Send + 'static>() -> Events<K> {
+    let pause = futures::stream::once(tokio::time::sleep(MISSING_PAUSE));
+    let empty = futures::stream::iter([Ok(Event::Init), Ok(Event::InitDone)]);
+    empty.chain(pause.filter_map(|()| ready(None))).boxed()
 }
 
 /// Runs a watch over untyped objects. Not generic, so it is compiled once.
@@ -149,4 +188,46 @@ fn read<K: DeserializeOwned>(object: Object) -> Option<K> {
     let name = object.name();
     let read = skiff_codec::decode(&object.into_value());
     read.inspect_err(|error| error!(?name, %error, "an object is not of its type")).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::Delays;
+
+    #[tokio::test(start_paused = true)]
+    async fn objects_stay_when_another_version_is_served() {
+        // The definition changes from `old` to `new` between the first list and its watch.
+        static IS_REPLACED: AtomicBool = AtomicBool::new(false);
+        let service = tower::service_fn(|request: http::Request<kube::client::Body>| {
+            let is_served = match request.uri().path().contains("/old/") {
+                true => !IS_REPLACED.swap(true, Ordering::Relaxed),
+                false => IS_REPLACED.load(Ordering::Relaxed),
+            };
+            let metadata = json!({"name": "a", "resourceVersion": "1"});
+            let (code, body) = match is_served {
+                true => (200, json!({"metadata": metadata, "items": [{"metadata": metadata}]})),
+                false => (404, json!({"status": "Failure", "code": 404})),
+            };
+            ready(http::Response::builder().status(code).body(body.to_string()))
+        });
+        let client = kube::Client::new(service, "default");
+        let apis = ["new", "old"]
+            .map(|version| Api::of_resource(client.clone(), "g", version, "routes", ""));
+        let mut events =
+            watch_any_version::<Value>(apis.into(), Config::default(), Delays::ONE_SECOND);
+        let mut seen = Vec::new();
+        while seen.len() < 4 {
+            match events.next().await.unwrap().unwrap() {
+                Event::InitApply(_) => seen.push("object"),
+                Event::InitDone => seen.push("end"),
+                _ => {}
+            }
+        }
+        assert_eq!(seen, ["object", "end", "object", "end"]);
+    }
 }

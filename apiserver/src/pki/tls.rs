@@ -10,11 +10,11 @@ use rustls::{
     ClientConfig, RootCertStore, ServerConfig, SignatureScheme,
     client::ResolvesClientCert,
     crypto::{CryptoProvider, ring},
-    server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier, danger::ClientCertVerifier},
+    server::{ClientHello, ResolvesServerCert, danger::ClientCertVerifier},
     sign::CertifiedKey,
 };
 use rustls_pki_types::{CertificateDer, UnixTime};
-use skiff_http::{AnyClient, PemError, Trust};
+use skiff_http::{AnyClient, KnownClient, PemError, Trust};
 
 use super::{CertificateAuthority, Issued, PkiError};
 
@@ -58,13 +58,12 @@ impl ResolvesClientCert for CurrentCertificate {
 
 /// Verifies client certificates after the handshake.
 #[derive(Debug)]
-pub struct ClientVerifier(Arc<dyn ClientCertVerifier>);
+pub struct ClientVerifier(KnownClient);
 
 impl ClientVerifier {
     /// Trusts only certificates of `ca`.
     pub fn new(ca: &CertificateAuthority) -> Result<Self, PkiError> {
-        WebPkiClientVerifier::builder_with_provider(Arc::new(roots(ca)?), provider())
-            .build()
+        KnownClient::new(Arc::new(roots(ca)?))
             .map(Self)
             .map_err(|error| PkiError::Certificate(error.to_string()))
     }

@@ -5,7 +5,6 @@ use std::sync::{Arc, LazyLock};
 
 use rustls::{CertificateError, ClientConfig};
 use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject as _;
 use skiff_http::HandshakeFailure;
 
 use crate::pki::tls::CurrentCertificate;
@@ -41,7 +40,7 @@ pub(super) fn client_config(
     let trust = match trust {
         Trust::Anything => skiff_http::Trust::Unchecked,
         Trust::Bundle(pem) => {
-            let own: Vec<_> = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
+            let own = skiff_http::x509::read_certificates(pem);
             if own.is_empty() {
                 return Err("unable to load root certificates: unable to parse bytes as PEM block"
                     .to_owned());

@@ -317,7 +317,25 @@ async fn connect(global: &GlobalArgs) -> anyhow::Result<(String, Client, http::U
     config.read_timeout = None;
     config.write_timeout = None;
     let (namespace, server) = (config.default_namespace.clone(), config.cluster_url.clone());
-    Ok((namespace, Client::try_from(config)?, server))
+    let client =
+        Client::try_from(config.clone()).or_else(|error| match (&error, identity(&config)) {
+            (kube::Error::RustlsTls(_), Some(identity)) if config.proxy_url.is_none() => {
+                skiff_client::connect_as(config, identity)
+            }
+            _ => Err(error),
+        })?;
+    Ok((namespace, client, server))
+}
+
+/// Reads the user's certificate and key as kubectl does, which is more lenient than `kube`.
+fn identity(config: &kube::Config) -> Option<rustls::sign::CertifiedKey> {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
+    let user = serde_json::to_value(&config.auth_info).ok()?;
+    let read = |field: &str| match user[format!("{field}-data")].as_str() {
+        Some(data) => BASE64_STANDARD.decode(data).ok(),
+        None => std::fs::read(user[field].as_str()?).ok(),
+    };
+    skiff_http::read_identity(&read("client-certificate")?, &read("client-key")?).ok()
 }
 
 /// Applies the flags that replace entries of the kubeconfig.

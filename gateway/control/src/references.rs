@@ -1,7 +1,5 @@
 //! References to other objects: ReferenceGrants, certificates and CA bundles.
 
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject as _;
 use serde_json::Value;
 use skiff_api::gateway::references::permits;
 use skiff_gateway::table::Certificate;
@@ -81,8 +79,7 @@ pub(crate) fn ca_bundle(
         let key = permitted(reader, from, reference, &[Kind::ConfigMap, Kind::Secret], wrong_kind)?;
         let invalid = |message| Problem::new("InvalidCACertificateRef", message);
         let pem = reader.entry(&key, "ca.crt").map_err(invalid)?;
-        let first = CertificateDer::from_pem_slice(&pem);
-        if first.is_ok_and(|first| rustls::RootCertStore::empty().add(first).is_ok()) {
+        if skiff_gateway::table::has_authority(&pem) {
             Ok(pem)
         } else {
             Err(invalid(format!("ca.crt of {key} is not a PEM certificate")))

@@ -10,17 +10,17 @@
 mod tls;
 mod trust;
 
-mod any_client;
+mod clients;
 mod connection;
 mod executor;
-mod pem;
+pub mod x509;
 
 #[cfg(test)]
 mod tests;
 
-pub use any_client::AnyClient;
+pub use clients::{AnyClient, KnownClient};
 pub use connection::{Http2Sender, IDLE, Pool, Stream, connect_http2, pool, send_once};
 pub use executor::Executor;
-pub use pem::{PemError, read_identity, read_roots};
 pub use tls::{HandshakeFailure, TlsStream, client_config, connect_tls, server_name, unchecked};
 pub use trust::{Trust, system_certificates};
+pub use x509::pem::{PemError, read_identity, read_roots};

@@ -30,7 +30,7 @@ async fn connects(
     server: &CertifiedKey,
     version: &'static SupportedProtocolVersion,
 ) -> bool {
-    let server = ServerConfig::builder_with_provider(trust::PROVIDER.clone())
+    let server = ServerConfig::builder_with_provider(x509::PROVIDER.clone())
         .with_protocol_versions(&[version])
         .unwrap()
         .with_no_client_auth()
@@ -59,9 +59,12 @@ async fn each_trust_accepts_only_its_servers() {
     let config = |trust| Arc::new(client_config(trust, None, &[]));
     let pin = ca.der().to_vec();
     for (client, expected) in [
-        (config(Trust::Roots(roots(&ca.pem()))), "good"),
+        (config(Trust::Roots(roots(&ca.pem()))), "good itself"),
         (config(Trust::Roots(roots(""))), ""),
-        (config(Trust::RootsAndNames(roots(&ca.pem()), Box::new(|_| true))), "good misnamed"),
+        (
+            config(Trust::RootsAndNames(roots(&ca.pem()), Box::new(|_| true))),
+            "good misnamed itself",
+        ),
         (config(Trust::RootsAndNames(roots(&ca.pem()), Box::new(|_| false))), ""),
         (config(Trust::bundle(vec![ca.der().clone()])), "good itself"),
         (

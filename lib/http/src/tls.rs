@@ -10,7 +10,8 @@ use tokio_rustls::TlsConnector;
 pub use tokio_rustls::client::TlsStream;
 
 use crate::connection::Stream;
-use crate::trust::{PROVIDER, Trust};
+use crate::trust::Trust;
+use crate::x509::PROVIDER;
 
 /// Makes the settings of a client. It presents `identity` to servers that ask for a
 /// certificate, and offers `protocols` by ALPN.

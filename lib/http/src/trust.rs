@@ -1,17 +1,16 @@
 //! Verification of servers' certificates.
 
 use std::fmt;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(ring::default_provider()));
+use crate::x509::chain::{self, Purpose};
+use crate::x509::{self, algorithms, handshake};
 
 /// A test of a certificate in DER format.
 type Predicate = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
@@ -30,7 +29,7 @@ pub enum Trust {
     Pinned(Predicate),
     /// Any certificate, if the server has its key.
     AnyCertificate,
-    /// Any server, even with a version 1 certificate, which rustls cannot parse. For servers
+    /// Any server, even with a key that ring cannot check. For servers
     /// in pods, whose names and authorities are unknown.
     Unchecked,
 }
@@ -43,9 +42,7 @@ pub fn system_certificates() -> Vec<CertificateDer<'static>> {
 impl Trust {
     /// Makes a [`Trust::Bundle`].
     pub fn bundle(certificates: Vec<CertificateDer<'static>>) -> Self {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates.iter().cloned());
-        Self::Bundle(Arc::new(roots), certificates)
+        Self::Bundle(Arc::new(authorities(certificates.iter())), certificates)
     }
 }
 
@@ -58,13 +55,21 @@ impl ServerCertVerifier for Trust {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let check_name = || verify_server_name(&ParsedCertificate::try_from(leaf)?, name);
+        let check_name = || chain::check_name(leaf, name);
         match self {
             Self::Bundle(_, listed) if listed.contains(leaf) => {
                 check_name()?;
-                check_time(leaf, now)?;
+                chain::check_one(&x509::parse(leaf)?, Purpose::Server, now)?;
             }
-            Self::Roots(roots) | Self::Bundle(roots, _) => {
+            Self::Bundle(roots, listed) => {
+                check_chain(leaf, intermediates, roots, now)?;
+                if let Some(current) = without_expired(listed, now) {
+                    check_chain(leaf, intermediates, &current, now)
+                        .map_err(|_| CertificateError::Expired)?;
+                }
+                check_name()?;
+            }
+            Self::Roots(roots) => {
                 check_chain(leaf, intermediates, roots, now)?;
                 check_name()?;
             }
@@ -95,7 +100,7 @@ impl ServerCertVerifier for Trust {
         if let Self::Unchecked = self {
             return Ok(HandshakeSignatureValid::assertion());
         }
-        verify_tls12_signature(message, leaf, signature, algorithms())
+        handshake::verify_tls12(message, leaf, signature)
     }
 
     fn verify_tls13_signature(
@@ -107,16 +112,12 @@ impl ServerCertVerifier for Trust {
         if let Self::Unchecked = self {
             return Ok(HandshakeSignatureValid::assertion());
         }
-        verify_tls13_signature(message, leaf, signature, algorithms())
+        handshake::verify_tls13(message, leaf, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         algorithms().supported_schemes()
     }
-}
-
-pub(crate) fn algorithms() -> &'static rustls::crypto::WebPkiSupportedAlgorithms {
-    &PROVIDER.signature_verification_algorithms
 }
 
 impl fmt::Debug for Trust {
@@ -136,19 +137,28 @@ fn check_chain(
     if roots.is_empty() {
         return Err(CertificateError::UnknownIssuer.into());
     }
-    let (leaf, algorithms) = (ParsedCertificate::try_from(leaf)?, algorithms().all);
-    verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, algorithms)
+    let all = algorithms().all;
+    ParsedCertificate::try_from(leaf)
+        .and_then(|leaf| {
+            verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, all)
+        })
+        .or_else(|error| chain::reconsider(error, leaf, intermediates, roots, Purpose::Server, now))
 }
 
-fn check_time(leaf: &CertificateDer<'_>, now: UnixTime) -> Result<(), CertificateError> {
-    let (_, parsed) =
-        x509_parser::parse_x509_certificate(leaf).map_err(|_| CertificateError::BadEncoding)?;
-    let (validity, now) = (parsed.validity(), i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
-    if now < validity.not_before.timestamp() {
-        Err(CertificateError::NotValidYet)
-    } else if now > validity.not_after.timestamp() {
-        Err(CertificateError::Expired)
-    } else {
-        Ok(())
-    }
+/// The certificates that may sign others.
+fn authorities<'a>(listed: impl Iterator<Item = &'a CertificateDer<'static>>) -> RootCertStore {
+    let signers = listed.filter(|der| x509::parse(der).is_ok_and(|one| chain::may_issue(&one, 0)));
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(signers.cloned());
+    roots
+}
+
+/// The current authorities, unless all are current. rustls ignores the times of roots.
+fn without_expired(listed: &[CertificateDer<'static>], now: UnixTime) -> Option<RootCertStore> {
+    let current = Vec::from_iter(
+        listed
+            .iter()
+            .filter(|der| x509::parse(der).is_ok_and(|one| chain::check_time(&one, now).is_ok())),
+    );
+    (current.len() < listed.len()).then(|| authorities(current.into_iter()))
 }

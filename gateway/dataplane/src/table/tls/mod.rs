@@ -12,6 +12,7 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 pub use server::{ClientValidation, ServerTls};
+use skiff_http::x509::{read_certificates, read_key};
 use x509_parser::extensions::GeneralName;
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> =
@@ -39,8 +40,9 @@ impl Certificate {
                 leaf.subject().iter_common_name().filter_map(|name| name.as_str().ok());
             names.extend(common_names.map(|name| AltName::Dns(name.to_ascii_lowercase())));
         }
-        let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|_| "the private key is not in PEM format")?;
+        let key = read_key(key)
+            .or_else(|| PrivateKeyDer::from_pem_slice(key).ok())
+            .ok_or("the private key is not in PEM format")?;
         let key = PROVIDER
             .key_provider
             .load_private_key(key)
@@ -65,17 +67,21 @@ impl Certificate {
     }
 }
 
+/// Tests whether a PEM text begins with a usable authority.
+pub fn has_authority(pem: &[u8]) -> bool {
+    certificates(pem).is_ok_and(|mut all| RootCertStore::empty().add(all.swap_remove(0)).is_ok())
+}
+
 /// A wildcard in a certificate stands for one label.
 fn covers(name: &str, host: &str) -> bool {
     name == host
         || host.split_once('.').is_some_and(|(_, domain)| name.strip_prefix("*.") == Some(domain))
 }
 
-/// Parses at least one certificate.
+/// Parses at least one certificate. Secrets may be in the dialect of rustls or of Go.
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    parsed
-        .ok()
+    Some(parsed.unwrap_or_else(|_| read_certificates(pem)))
         .filter(|list| !list.is_empty())
         .ok_or_else(|| "no certificate in PEM format".to_owned())
 }

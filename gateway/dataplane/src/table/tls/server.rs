@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rustls::ServerConfig;
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
-use skiff_http::AnyClient;
+use skiff_http::{AnyClient, KnownClient};
 
 use super::{Certificate, PROVIDER, roots};
 use crate::table::host_patterns;
@@ -46,9 +46,7 @@ impl ServerTls {
                 Arc::new(AnyClient(roots(ca_pem)?.subjects()))
             }
             Some(ClientValidation { ca_pem, optional: false }) => {
-                let builder =
-                    WebPkiClientVerifier::builder_with_provider(roots(ca_pem)?, PROVIDER.clone());
-                builder.build().map_err(|err| err.to_string())?
+                Arc::new(KnownClient::new(roots(ca_pem)?).map_err(|err| err.to_string())?)
             }
         };
         let stream = ServerConfig::builder_with_provider(PROVIDER.clone())

@@ -1,0 +1,123 @@
+//! Verification of clients' certificates.
+
+use std::sync::Arc;
+
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+
+use crate::x509::chain::{self, Purpose};
+use crate::x509::{PROVIDER, algorithms, handshake};
+
+/// Asks a client for a certificate of these authorities, and accepts any or none. The
+/// handshake only proves that the client has the certificate's key.
+#[derive(Debug)]
+pub struct AnyClient(pub Vec<DistinguishedName>);
+
+impl ClientCertVerifier for AnyClient {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.0
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        handshake::verify_tls12(message, leaf, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        handshake::verify_tls13(message, leaf, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        algorithms().supported_schemes()
+    }
+}
+
+/// Accepts the client certificates of some authorities.
+#[derive(Debug)]
+pub struct KnownClient {
+    strict: Arc<dyn ClientCertVerifier>,
+    roots: Arc<RootCertStore>,
+    is_mandatory: bool,
+}
+
+impl KnownClient {
+    /// Requires a certificate of one of `roots`. Fails if there are none.
+    pub fn new(roots: Arc<RootCertStore>) -> Result<Self, VerifierBuilderError> {
+        let strict = WebPkiClientVerifier::builder_with_provider(roots.clone(), PROVIDER.clone());
+        Ok(Self { strict: strict.build()?, roots, is_mandatory: true })
+    }
+
+    /// Also accepts clients without a certificate.
+    pub fn or_anonymous(self) -> Self {
+        Self { is_mandatory: false, ..self }
+    }
+}
+
+impl ClientCertVerifier for KnownClient {
+    fn client_auth_mandatory(&self) -> bool {
+        self.is_mandatory
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.strict.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.strict.verify_client_cert(leaf, intermediates, now).or_else(|error| {
+            chain::reconsider(error, leaf, intermediates, &self.roots, Purpose::Client, now)?;
+            Ok(ClientCertVerified::assertion())
+        })
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        handshake::verify_tls12(message, leaf, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        handshake::verify_tls13(message, leaf, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        algorithms().supported_schemes()
+    }
+}

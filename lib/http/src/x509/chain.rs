@@ -1,0 +1,171 @@
+//! Checks a chain by Go's rules after rustls has refused the form of a certificate.
+//!
+//! The check is narrower than Go's: it follows only the first issuer that fits, and refuses
+//! constraints on names and policies instead of evaluating them.
+
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, Error, RootCertStore};
+use x509_parser::asn1_rs::BitString;
+use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
+use x509_parser::prelude::{
+    AlgorithmIdentifier, FromDer as _, ParsedExtension, SubjectPublicKeyInfo, X509Certificate,
+    X509Version,
+};
+
+use super::handshake::content;
+use super::{AltName, parse};
+
+/// Intermediates that are considered. It bounds the signatures that a peer can have checked.
+const MAX_INTERMEDIATES: usize = 6;
+
+/// The role of a certificate's owner.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Purpose {
+    Client,
+    Server,
+}
+
+/// Decides about a chain that rustls has refused with `refusal`.
+pub(crate) fn reconsider(
+    refusal: Error,
+    leaf: &[u8],
+    intermediates: &[CertificateDer<'_>],
+    roots: &RootCertStore,
+    purpose: Purpose,
+    now: UnixTime,
+) -> Result<(), Error> {
+    use CertificateError::{InvalidPurposeContext, Other, UnknownIssuer};
+    if !matches!(refusal, Error::InvalidCertificate(Other(_) | InvalidPurposeContext { .. })) {
+        return Err(refusal);
+    }
+    let unused = intermediates.iter().take(MAX_INTERMEDIATES).map(|der| parse(der));
+    let mut unused: Vec<_> = unused.collect::<Result<_, _>>()?;
+    let (mut current, mut below) = (parse(leaf)?, 0);
+    loop {
+        check_one(&current, purpose, now)?;
+        if let Some(root) = roots.roots.iter().find(|root| is_issued_by_root(&current, root)) {
+            return if root.name_constraints.is_some() { Err(refusal) } else { Ok(()) };
+        }
+        let issuer = unused.iter().position(|issuer| {
+            // Any user's version 1 certificate would otherwise count as an authority.
+            issuer.version() == X509Version::V3
+                && may_issue(issuer, below)
+                && issuer.subject().as_raw() == current.issuer().as_raw()
+                && is_signed_by(&current, issuer.public_key())
+        });
+        current = unused.swap_remove(issuer.ok_or(UnknownIssuer)?);
+        below += 1;
+    }
+}
+
+/// Checks the time, purpose and extensions of one certificate.
+pub(crate) fn check_one(
+    certificate: &X509Certificate<'_>,
+    purpose: Purpose,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
+    use ParsedExtension as Is;
+    check_time(certificate, now)?;
+    let is_negative = certificate.raw_serial().first().is_none_or(|byte| *byte >= 0x80);
+    if is_negative
+        || certificate.version() != X509Version::V3 && !certificate.extensions().is_empty()
+    {
+        return Err(CertificateError::BadEncoding);
+    }
+    certificate.extensions().iter().try_for_each(|extension| match extension.parsed_extension() {
+        Is::ExtendedKeyUsage(usage) => {
+            let own =
+                if purpose == Purpose::Client { usage.client_auth } else { usage.server_auth };
+            (own || usage.any).then_some(()).ok_or(CertificateError::InvalidPurpose)
+        }
+        Is::BasicConstraints(_)
+        | Is::KeyUsage(_)
+        | Is::SubjectAlternativeName(_)
+        | Is::CertificatePolicies(_)
+        | Is::CRLDistributionPoints(_) => Ok(()),
+        Is::ParseError { .. } => Err(CertificateError::BadEncoding),
+        Is::NameConstraints(_) | Is::PolicyConstraints(_) | Is::PolicyMappings(_) => {
+            Err(CertificateError::UnhandledCriticalExtension)
+        }
+        _ if extension.critical => Err(CertificateError::UnhandledCriticalExtension),
+        _ => Ok(()),
+    })
+}
+
+pub(crate) fn check_time(
+    certificate: &X509Certificate<'_>,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
+    let (validity, now) =
+        (certificate.validity(), i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+    if now < validity.not_before.timestamp() {
+        Err(CertificateError::NotValidYet)
+    } else if now > validity.not_after.timestamp() {
+        Err(CertificateError::Expired)
+    } else {
+        Ok(())
+    }
+}
+
+/// Checks that a server's certificate has its name. The common name does not count.
+pub(crate) fn check_name(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
+    let refusal =
+        match ParsedCertificate::try_from(leaf).map(|leaf| verify_server_name(&leaf, name)) {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(refusal)) => refusal,
+            Err(_) => CertificateError::NotValidForName.into(),
+        };
+    let leaf = parse(leaf)?;
+    let names = leaf.subject_alternative_name().ok().flatten();
+    let mut names = names.iter().flat_map(|all| &all.value.general_names);
+    let has_name = names.any(|own| match (AltName::read(own), name) {
+        (Ok(Some(AltName::Address(own))), ServerName::IpAddress(ip)) => {
+            own == std::net::IpAddr::from(*ip).to_canonical()
+        }
+        (Ok(Some(AltName::Dns(own))), ServerName::DnsName(host)) => {
+            let host = host.as_ref().trim_end_matches('.');
+            match (own.strip_prefix("*."), host.split_once('.')) {
+                (Some(own), Some((_, domain))) => own.eq_ignore_ascii_case(domain),
+                _ => own.eq_ignore_ascii_case(host),
+            }
+        }
+        _ => false,
+    });
+    has_name.then_some(()).ok_or(refusal)
+}
+
+/// Whether a certificate may sign a chain with `below` intermediates.
+pub(crate) fn may_issue(issuer: &X509Certificate<'_>, below: u32) -> bool {
+    let is_authority = match issuer.basic_constraints() {
+        Ok(Some(is)) => {
+            is.value.ca && is.value.path_len_constraint.is_none_or(|most| below <= most)
+        }
+        Ok(None) => issuer.version() != X509Version::V3,
+        Err(_) => false,
+    };
+    is_authority
+        && issuer
+            .key_usage()
+            .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
+}
+
+/// A root keeps its name and key without their outer headers.
+fn is_issued_by_root(certificate: &X509Certificate<'_>, root: &TrustAnchor<'_>) -> bool {
+    let key = || {
+        let (rest, algorithm) =
+            AlgorithmIdentifier::from_der(&root.subject_public_key_info).ok()?;
+        let (_, subject_public_key) = BitString::from_der(rest).ok()?;
+        Some(SubjectPublicKeyInfo { algorithm, subject_public_key, raw: &[] })
+    };
+    content(certificate.issuer().as_raw()) == Some(root.subject.as_ref())
+        && key().is_some_and(|key| is_signed_by(certificate, &key))
+}
+
+fn is_signed_by(certificate: &X509Certificate<'_>, key: &SubjectPublicKeyInfo<'_>) -> bool {
+    let algorithm = &certificate.signature_algorithm.algorithm;
+    *algorithm != OID_PKCS1_SHA1WITHRSA
+        && *algorithm != OID_SHA1_WITH_RSA
+        && certificate.verify_signature(Some(key)).is_ok()
+}

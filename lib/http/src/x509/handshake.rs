@@ -1,0 +1,47 @@
+//! Verifies that a peer has the key of its certificate, whatever the certificate's version.
+
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::verify_tls13_signature_with_raw_key;
+use rustls::{CertificateError, DigitallySignedStruct, Error};
+use x509_parser::asn1_rs::{Any, FromDer as _};
+
+use super::algorithms;
+use super::parse;
+
+pub(crate) fn verify_tls13(
+    message: &[u8],
+    leaf: &[u8],
+    signed: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let leaf = parse(leaf)?;
+    verify_tls13_signature_with_raw_key(
+        message,
+        &leaf.public_key().raw.into(),
+        signed,
+        algorithms(),
+    )
+}
+
+/// A scheme of TLS 1.2 names no curve, so the key selects among its algorithms.
+pub(crate) fn verify_tls12(
+    message: &[u8],
+    leaf: &[u8],
+    signed: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let leaf = parse(leaf)?;
+    let key = leaf.public_key();
+    let key_algorithm = content(key.raw).and_then(content);
+    let schemes = algorithms().mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+    schemes
+        .flat_map(|(_, algorithms)| *algorithms)
+        .find(|algorithm| key_algorithm == Some(algorithm.public_key_alg_id().as_ref()))
+        .ok_or(CertificateError::BadSignature)?
+        .verify_signature(&key.subject_public_key.data, message, signed.signature())
+        .map_err(|_| CertificateError::BadSignature)?;
+    Ok(HandshakeSignatureValid::assertion())
+}
+
+/// The content of the first value in `der`.
+pub(super) fn content(der: &[u8]) -> Option<&[u8]> {
+    Any::from_der(der).ok().map(|(_, value)| value.data)
+}

@@ -1,0 +1,122 @@
+//! Reads signing requests (PKCS #10). Extensions other than alternative names are ignored.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+
+use x509_parser::cri_attributes::ParsedCriAttribute;
+use x509_parser::oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME;
+use x509_parser::prelude::{
+    FromDer as _, GeneralName, ParsedExtension, X509CertificationRequest, X509Error,
+};
+use x509_parser::public_key::PublicKey;
+
+use super::Subject;
+use super::pem::read_blocks;
+
+/// The contents of a request whose signature is right.
+#[derive(Debug, Clone)]
+pub struct SigningRequest {
+    /// User, groups and other attributes.
+    pub subject: Subject,
+    /// Alternative names.
+    pub names: Vec<AltName>,
+    /// The key with its algorithm, as DER.
+    pub public_key: Vec<u8>,
+}
+
+/// An alternative name of a type that Kubernetes issues.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AltName {
+    /// A host name.
+    Dns(String),
+    /// An IP address.
+    Address(IpAddr),
+    /// An e-mail address.
+    Email(String),
+    /// A URI.
+    Uri(String),
+}
+
+/// Errors from reading a request.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// The first block is missing, or is something else.
+    #[error("PEM block type must be CERTIFICATE REQUEST")]
+    NotARequest,
+    /// Its content or signature is wrong.
+    #[error("x509: {0}")]
+    Invalid(#[from] X509Error),
+    /// The request may be valid, and another signer may serve it.
+    #[error(
+        "the request's algorithm is not supported; use RSA with 2048 to 8192 bits, Ed25519, or P-256 or P-384 with SHA-256"
+    )]
+    Unsupported,
+}
+
+impl SigningRequest {
+    /// Reads the first block of `pem`, and verifies its signature.
+    pub fn from_pem(pem: &[u8]) -> Result<Self, RequestError> {
+        let blocks = read_blocks(pem);
+        let block = blocks.first().filter(|block| block.label == "CERTIFICATE REQUEST");
+        let der = &block.ok_or(RequestError::NotARequest)?.der;
+        let ([], request) = X509CertificationRequest::from_der(der).map_err(X509Error::from)?
+        else {
+            return Err(X509Error::InvalidCertificate.into());
+        };
+        let info = &request.certification_request_info;
+        let subject = Subject::read(&info.subject).ok_or(X509Error::InvalidX509Name)?;
+        let names = names(&request)?;
+        match (request.verify_signature(), info.subject_pki.parsed()?) {
+            (Ok(()), _) => Ok(Self { subject, names, public_key: info.subject_pki.raw.to_vec() }),
+            (Err(X509Error::SignatureUnsupportedAlgorithm), PublicKey::EC(_)) => {
+                Err(RequestError::Unsupported)
+            }
+            (_, PublicKey::RSA(key)) if matches!(key.key_size(), 1024..2048 | 8193..) => {
+                Err(RequestError::Unsupported)
+            }
+            (Err(error), _) => Err(error.into()),
+        }
+    }
+}
+
+impl AltName {
+    /// `None` for other types.
+    pub(super) fn read(name: &GeneralName<'_>) -> Result<Option<Self>, X509Error> {
+        let ascii = |text: &str| text.is_ascii().then(|| text.to_owned());
+        let read = match *name {
+            GeneralName::DNSName(name) => ascii(name).map(Self::Dns),
+            GeneralName::RFC822Name(name) => ascii(name).map(Self::Email),
+            GeneralName::URI(name) => ascii(name).map(Self::Uri),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+                let any = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+                any.ok().map(|address| Self::Address(address.to_canonical()))
+            }
+            GeneralName::Invalid(..) => None,
+            _ => return Ok(None),
+        };
+        read.map(Some).ok_or(X509Error::InvalidExtensions)
+    }
+}
+
+fn names(request: &X509CertificationRequest<'_>) -> Result<Vec<AltName>, X509Error> {
+    let (mut names, mut seen) = (Vec::new(), HashSet::new());
+    for attribute in request.certification_request_info.attributes() {
+        let ParsedCriAttribute::ExtensionRequest(asked) = attribute.parsed_attribute() else {
+            continue;
+        };
+        for extension in &asked.extensions {
+            if !seen.insert(extension.oid.as_bytes()) {
+                return Err(X509Error::DuplicateExtensions);
+            }
+            if let ParsedExtension::SubjectAlternativeName(all) = extension.parsed_extension() {
+                for name in &all.general_names {
+                    names.extend(AltName::read(name)?);
+                }
+            } else if extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME {
+                return Err(X509Error::InvalidExtensions);
+            }
+        }
+    }
+    Ok(names)
+}

@@ -1,0 +1,70 @@
+//! Reads the subject of a certificate or a signing request.
+
+use x509_parser::asn1_rs::{Any, Tag};
+use x509_parser::x509::X509Name;
+
+/// Attribute types, by the last number of their identifiers 2.5.4.N.
+const COMMON_NAME: u8 = 3;
+const SERIAL_NUMBER: u8 = 5;
+const ORGANIZATION: u8 = 10;
+/// Country, province, locality, street, postal code, organization, unit, name and number.
+const TYPES: [u8; 9] = [6, 8, 7, 9, 17, ORGANIZATION, 11, COMMON_NAME, SERIAL_NUMBER];
+
+/// The attributes that Kubernetes reads and issues, in its order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Subject(Vec<(u8, Vec<String>)>);
+
+impl Subject {
+    /// `None` if an attribute is not text. Of several common names the last counts.
+    pub fn read(name: &X509Name<'_>) -> Option<Self> {
+        let mut attributes = Vec::new();
+        for kind in TYPES {
+            let all =
+                name.iter_attributes().filter(|one| one.attr_type().as_bytes() == [0x55, 4, kind]);
+            let mut values: Vec<_> =
+                all.map(|one| text(one.attr_value())).collect::<Option<_>>()?;
+            if matches!(kind, COMMON_NAME | SERIAL_NUMBER) {
+                values = Vec::from_iter(values.pop());
+            }
+            attributes.extend((!values.is_empty()).then_some((kind, values)));
+        }
+        Some(Self(attributes))
+    }
+
+    /// The user; empty if there is none.
+    pub fn common_name(&self) -> &str {
+        self.values(COMMON_NAME).first().map_or("", String::as_str)
+    }
+
+    /// The groups.
+    pub fn organizations(&self) -> &[String] {
+        self.values(ORGANIZATION)
+    }
+
+    /// The identifier and the values of each attribute type.
+    pub fn attributes(&self) -> impl Iterator<Item = ([u64; 4], &[String])> {
+        self.0.iter().map(|(kind, values)| ([2, 5, 4, u64::from(*kind)], values.as_slice()))
+    }
+
+    fn values(&self, wanted: u8) -> &[String] {
+        self.0.iter().find(|(kind, _)| *kind == wanted).map_or(&[], |(_, values)| values)
+    }
+}
+
+fn text(value: &Any<'_>) -> Option<String> {
+    let latin1 = || value.data.iter().copied().map(char::from).collect();
+    match value.tag() {
+        Tag::Utf8String => String::from_utf8(value.data.to_vec()).ok(),
+        Tag::PrintableString | Tag::Ia5String | Tag::NumericString => {
+            value.data.is_ascii().then(latin1)
+        }
+        Tag::T61String => Some(latin1()),
+        Tag::BmpString => {
+            let units = value.data.strip_suffix(&[0, 0]).unwrap_or(value.data).chunks(2);
+            units
+                .map(|unit| char::from_u32(u16::from_be_bytes(unit.try_into().ok()?).into()))
+                .collect()
+        }
+        _ => None,
+    }
+}
