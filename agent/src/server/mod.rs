@@ -45,6 +45,7 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use serde_json::Value;
+use skiff_client::Delays;
 use skiff_panics::{Work, guard};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -67,6 +68,8 @@ const GRACE: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(2);
 /// Retry delay for renewals, which start months before the certificate expires.
 const RENEWAL_RETRY: Duration = Duration::from_secs(600);
+/// Longest pause between requests for missing addresses.
+const LONGEST_ADDRESS_RETRY: Duration = Duration::from_secs(3600);
 
 type Node = Arc<dyn Backend>;
 
@@ -101,7 +104,7 @@ pub async fn run(
     let reviewer = Arc::new(ApiReviewer::new(client.clone(), &settings.node_name));
     tokio::join!(
         serve(listener, tls, backend, reviewer, cancel.clone()),
-        keep_fresh(&settings, &client, &certificate, identity, &cancel),
+        cancel.run_until_cancelled(keep_fresh(&settings, &client, &certificate, identity)),
         cancel.run_until_cancelled(skiff_hostnet::packet_counts::expire()),
     );
     Ok(())
@@ -144,28 +147,35 @@ async fn keep_fresh(
     client: &kube::Client,
     certificate: &ServingCertificate,
     mut identity: Identity,
-    cancel: &CancellationToken,
 ) {
-    if !covers(&identity.certificate_pem, &settings.addresses)
-        && let Ok(complete) = renew(settings, &settings.addresses, client).await
-        && certificate.replace(&complete.certificate_pem, &complete.key_pem).is_ok()
-    {
-        identity = complete;
-    }
+    // Missing addresses are requested again, ever more rarely, unless the signer refuses them.
+    let mut pauses = Delays::new(RETRY, LONGEST_ADDRESS_RETRY);
+    let mut address_retry = Some(Duration::ZERO);
     loop {
         // The certificate was parsed before; if that fails now, renew at once.
         let due = renewal_at(&identity.certificate_pem).unwrap_or(Timestamp::MIN);
-        let wait = Duration::try_from(due.duration_since(Timestamp::now())).unwrap_or_default();
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            () = tokio::time::sleep(wait) => {}
+        let left = Duration::try_from(due.duration_since(Timestamp::now())).unwrap_or_default();
+        let early = address_retry.filter(|pause| {
+            *pause < left && !covers(&identity.certificate_pem, &settings.addresses)
+        });
+        tokio::time::sleep(early.unwrap_or(left)).await;
+        let mut renewed = renew(settings, &settings.addresses, client).await;
+        address_retry = pauses.next();
+        if let Some(error) =
+            renewed.as_ref().err().and_then(|error| error.downcast_ref::<RequestError>())
+        {
+            if let RequestError::Denied(why) = error {
+                // Usual on a master, whose address no node gets.
+                tracing::debug!(why, "the serving certificate gets no addresses");
+                address_retry = None;
+            } else {
+                tracing::warn!(%error, "the serving certificate lacks addresses, will ask again");
+            }
+            if early.is_some() {
+                continue;
+            }
+            renewed = renew(settings, &[], client).await;
         }
-        let renewed = match renew(settings, &settings.addresses, client).await {
-            // The address of a control-plane node is refused: request the certificate
-            // without addresses.
-            Err(error) if error.is::<RequestError>() => renew(settings, &[], client).await,
-            other => other,
-        };
         let renewed = renewed.and_then(|identity| {
             certificate.replace(&identity.certificate_pem, &identity.key_pem)?;
             Ok(identity)
@@ -177,10 +187,7 @@ async fn keep_fresh(
                     error = format!("{error:#}"),
                     "cannot renew the serving certificate"
                 );
-                tokio::select! {
-                    () = cancel.cancelled() => return,
-                    () = tokio::time::sleep(RENEWAL_RETRY) => {}
-                }
+                tokio::time::sleep(RENEWAL_RETRY).await;
             }
         }
     }

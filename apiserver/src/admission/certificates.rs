@@ -1,10 +1,14 @@
-//! CertificateSigningRequests: records the requester, and requires a permission
-//! on the signer to approve or sign.
+//! CertificateSubjectRestriction, CertificateApproval and CertificateSigning.
+//!
+//! Also records the requester of a signing request, and validates its X.509 contents, which
+//! the catalogue of kinds cannot read.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use skiff_api::catalogue::{FieldError, FieldReason};
 use skiff_api::conditions;
 use skiff_api::untyped::Place as _;
+use skiff_http::x509::{self, RequestError, SigningRequest};
 
 use super::{Attributes, Operation, Plugin};
 use crate::{error::ApiError, user::MASTERS};
@@ -40,11 +44,22 @@ impl Plugin for CertificateRequester {
     }
 
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        if !request.creates(GROUP, RESOURCE) || object["spec"]["signerName"] != USER_CLIENT {
+        if !request.creates(GROUP, RESOURCE) {
             return Ok(());
         }
+        let pem = &object["spec"]["request"];
+        let subject = match SigningRequest::from_pem(&bytes(pem)) {
+            Ok(parsed) => parsed.subject,
+            // Our signers refuse it; another one may not.
+            Err(RequestError::Unsupported) => return Ok(()),
+            Err(error) => {
+                return Err(invalid(request, "spec.request", pem.clone(), error.to_string()));
+            }
+        };
         // The signer would refuse it too, but only after the client has its 201.
-        if asks_for_masters(&object["spec"]["request"]) {
+        if object["spec"]["signerName"] == USER_CLIENT
+            && subject.organizations().iter().any(|group| group == MASTERS)
+        {
             return Err(request.forbidden(format!(
                 "use of {USER_CLIENT} signer with {MASTERS} group is not allowed"
             )));
@@ -53,20 +68,31 @@ impl Plugin for CertificateRequester {
     }
 }
 
-fn asks_for_masters(request: &Value) -> bool {
-    skiff_json::bytes(request)
-        .and_then(|bytes| String::from_utf8(bytes).ok())
-        .and_then(|pem| rcgen::CertificateSigningRequestParams::from_pem(&pem).ok())
-        .is_some_and(|parsed| {
-            parsed.params.distinguished_name.iter().any(|(_, value)| match value {
-                rcgen::DnValue::Utf8String(text) => text == MASTERS,
-                rcgen::DnValue::PrintableString(text) => text.as_str() == MASTERS,
-                _ => false,
-            })
-        })
+fn bytes(field: &Value) -> Vec<u8> {
+    skiff_json::bytes(field).unwrap_or_default()
 }
 
-/// Requires `approve` on the signer to approve or deny, and `sign` to sign.
+fn invalid(request: &Attributes<'_>, field: &str, value: Value, detail: String) -> ApiError {
+    let error = FieldError { field: field.to_owned(), reason: FieldReason::Invalid, value, detail };
+    ApiError::invalid(GROUP, request.resource.kind, &request.info.name, vec![error])
+}
+
+/// Checks the certificates that a signer has issued.
+fn check_issued(pem: &[u8]) -> Result<(), String> {
+    let blocks = x509::read_blocks(pem);
+    if blocks.is_empty() && !pem.is_empty() {
+        return Err("must contain at least one CERTIFICATE PEM block".to_owned());
+    }
+    blocks.iter().try_for_each(|block| match block.label.as_str() {
+        "CERTIFICATE" if block.has_headers => Err("no PEM block headers are permitted".to_owned()),
+        "CERTIFICATE" => {
+            x509::parse(&block.der).map(drop).map_err(|_| "x509: malformed certificate".to_owned())
+        }
+        other => Err(format!("only CERTIFICATE PEM blocks are allowed, found {other:?}")),
+    })
+}
+
+/// Requires `approve` on the signer to approve or deny, and `sign` to change the status.
 pub(super) struct CertificateApproval;
 
 impl Plugin for CertificateApproval {
@@ -84,9 +110,15 @@ impl Plugin for CertificateApproval {
             return Ok(());
         }
         let old = request.old.unwrap_or(&Value::Null);
+        let changes = |field: &str| object["status"][field] != old["status"][field];
+        if changes("certificate") {
+            check_issued(&bytes(&object["status"]["certificate"])).map_err(|why| {
+                invalid(request, "status.certificate", json!("<certificate data>"), why)
+            })?;
+        }
         let verb = match request.info.subresource.as_str() {
             "approval" => "approve",
-            "status" if object["status"]["certificate"] != old["status"]["certificate"] => "sign",
+            "status" if changes("certificate") || changes("conditions") => "sign",
             _ => return Ok(()),
         };
         let signer = old["spec"]["signerName"].as_str().unwrap_or_default();

@@ -16,6 +16,7 @@ use rcgen::{
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use skiff_clock::{earlier, later};
+use skiff_http::x509;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::{
@@ -99,7 +100,7 @@ pub struct Issued {
 pub struct CertificateAuthority {
     certificate_pem: String,
     certificate: CertificateDer<'static>,
-    issuer: Issuer<'static, KeyPair>,
+    pub(super) issuer: Issuer<'static, KeyPair>,
 }
 
 impl CertificateAuthority {
@@ -296,16 +297,11 @@ pub struct Subject {
 
 /// Reads a certificate's subject.
 pub fn subject(certificate: &X509Certificate<'_>) -> Result<Subject, PkiError> {
-    let text = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| {
-        attribute
-            .as_str()
-            .map(str::to_owned)
-            .map_err(|_| PkiError::Certificate("its subject is not text".to_owned()))
-    };
-    let subject = certificate.subject();
+    let subject = x509::Subject::read(certificate.subject())
+        .ok_or_else(|| PkiError::Certificate("its subject is not text".to_owned()))?;
     Ok(Subject {
-        common_name: subject.iter_common_name().next().map(text).transpose()?.unwrap_or_default(),
-        organizations: subject.iter_organization().map(text).collect::<Result<_, _>>()?,
+        common_name: subject.common_name().to_owned(),
+        organizations: subject.organizations().to_vec(),
     })
 }
 
@@ -320,7 +316,7 @@ pub fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Pki
     }
 }
 
-fn params(leaf: &Leaf, now: Timestamp) -> Result<CertificateParams, PkiError> {
+pub(super) fn params(leaf: &Leaf, now: Timestamp) -> Result<CertificateParams, PkiError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     // rcgen keeps only one value for each type of attribute, so the other groups would be

@@ -3,11 +3,13 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use kube::client::Body;
-use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 
+use super::plan::{MIN_VALIDITY, NODE_CLIENT, USER_CLIENT};
 use super::*;
-use crate::pki::PkiConfig;
-use crate::pki::ca::CertificateAuthority;
+use crate::pki::ca::{CertificateAuthority, LEAF_VALIDITY};
+use crate::pki::{AGENT_CLIENT_USER, Leaf, PEER_USER, PkiConfig};
+use crate::user::{MASTERS, NODES};
 use tokio::sync::mpsc;
 
 fn names(name: &str, organization: &str, dns_names: &[&str], addresses: &[&str]) -> Requested {
@@ -65,7 +67,7 @@ fn requests_are_checked_by_signer() {
         ("a client with names", NODE_CLIENT, boot, serving(&["n1"], &[]), "client auth", "fail"),
         ("own name and address", NODE_SERVING, n1, serving(&["n1"], &["192.0.2.1"]), "server auth", "approve"),
         ("another's name", NODE_SERVING, n1, serving(&["n2"], &[]), "server auth", "wait"),
-        ("another's address", NODE_SERVING, n1, serving(&["n1"], &["192.0.2.2"]), "server auth", "wait"),
+        ("another's address", NODE_SERVING, n1, serving(&["n1"], &["192.0.2.2"]), "server auth", "await node"),
         ("the API server's name", NODE_SERVING, n1, serving(&["kubernetes"], &[]), "server auth", "fail"),
         ("the API server's address", NODE_SERVING, n1, serving(&["n1"], &["192.0.2.10"]), "server auth", "fail"),
         ("that name in capitals", NODE_SERVING, n1, serving(&["Kubernetes"], &[]), "server auth", "fail"),
@@ -79,14 +81,20 @@ fn requests_are_checked_by_signer() {
         ("no name", NODE_SERVING, n1, serving(&[], &[]), "server auth", "fail"),
         ("a bootstrapper serves", NODE_SERVING, boot, serving(&["n1"], &[]), "server auth", "wait"),
         ("a user without approval", USER_CLIENT, jane, names("jane", "dev", &[], &[]), "client auth", "wait"),
-        ("a user in system:masters", USER_CLIENT, jane, names("jane", MASTERS, &[], &[]), "client auth", "fail"),
-        ("a user named as the API server", USER_CLIENT, jane, names(AGENT_CLIENT_USER, "dev", &[], &[]), "client auth", "fail"),
-        ("a user named as a master's store", USER_CLIENT, jane, names(PEER_USER, "dev", &[], &[]), "client auth", "fail"),
+        ("a user in system:masters", USER_CLIENT, jane, names("jane", MASTERS, &[], &[]), "client auth", "fail if approved"),
+        ("a user named as the API server", USER_CLIENT, jane, names(AGENT_CLIENT_USER, "dev", &[], &[]), "client auth", "fail if approved"),
+        ("a user named as a master's store", USER_CLIENT, jane, names(PEER_USER, "dev", &[], &[]), "client auth", "fail if approved"),
+        ("a user that serves", USER_CLIENT, jane, names("jane", "dev", &[], &[]), "server auth", "fail if approved"),
         ("another signer", "example.com/mine", jane, names("jane", "dev", &[], &[]), "client auth", "wait"),
     ];
     for (name, signer, (user, group), requested, usage, expected) in cases {
-        let request = request(signer, user, group, usage, &[]);
-        let step = match plan_request(&request, Ok(requested), &own, &reserved) {
+        let plan = |conditions: &[&str]| {
+            let request = request(signer, user, group, usage, conditions);
+            plan_request(&request, Ok(requested.clone()), &own, &reserved)
+        };
+        let step = match plan(&[]) {
+            Step::Wait if matches!(plan(&["Approved"]), Step::Fail(_)) => "fail if approved",
+            Step::AwaitNode(_) => "await node",
             Step::Wait => "wait",
             Step::Approve(_) => "approve",
             Step::Sign(_) => "sign",
@@ -99,13 +107,13 @@ fn requests_are_checked_by_signer() {
 #[test]
 fn only_approved_requests_are_signed() {
     let none = NodeNames::default();
-    let requested = names("jane", "dev", &["ignored.example"], &[]);
+    let requested = names("jane", "dev", &[], &[]);
     let plan = |conditions: &[&str]| {
         let request = request(USER_CLIENT, "jane", "dev", "client auth", conditions);
         plan_request(&request, Ok(requested.clone()), &none, &none)
     };
     let Step::Sign(leaf) = plan(&["Approved"]) else { panic!("not signed") };
-    assert_eq!(leaf, Leaf::client("jane", &["dev"]), "names of the request are dropped");
+    assert_eq!(leaf, Leaf::client("jane", &["dev"]));
     for conditions in [&["Denied"][..], &["Approved", "Denied"], &["Approved", "Failed"], &[]] {
         assert_eq!(plan(conditions), Step::Wait, "{conditions:?}");
     }
@@ -138,15 +146,14 @@ fn requests_are_parsed_and_signed() {
     params.distinguished_name.push(DnType::OrganizationName, NODES);
     params.distinguished_name.push(DnType::CommonName, "system:node:n1");
     let pem = params.serialize_request(&key).unwrap().pem().unwrap();
-    let parsed = parse(pem.as_bytes()).unwrap();
+    let parsed = SigningRequest::from_pem(pem.as_bytes()).unwrap();
     assert_eq!(requested(&parsed), names("system:node:n1", NODES, &["n1"], &[]));
 
     let made = CertificateAuthority::generate(Timestamp::now()).unwrap();
     let ca = CertificateAuthority::from_pem(&made.certificate_pem, &made.key_pem).unwrap();
-    let leaf = Leaf::client("system:node:n1", &[NODES]);
-    let signed = ca.sign(parsed, &leaf, Timestamp::now()).unwrap();
+    let leaf = Leaf { dns_names: vec!["n1".into()], ..Leaf::client("system:node:n1", &[NODES]) };
+    let signed = issue::issue(&ca, &parsed, &leaf, &[]).unwrap();
     assert_eq!(ca.renewal_reason(&signed, &leaf, Timestamp::now()), None);
-    assert!(parse(b"no request").is_err());
 }
 
 fn pki_in(dir: &tempfile::TempDir) -> Arc<Pki> {

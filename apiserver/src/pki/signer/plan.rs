@@ -1,0 +1,236 @@
+//! Decides the next step for a signing request, by the rules of its signer.
+
+use std::collections::{BTreeSet, HashSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use skiff_api::conditions;
+use skiff_api::validation::names::dns1123_subdomain;
+use skiff_http::x509::{AltName, SigningRequest};
+
+use crate::pki::{AGENT_CLIENT_USER, Leaf, PEER_USER, ca::LEAF_VALIDITY};
+use crate::user::{BOOTSTRAPPERS, MASTERS, NODES};
+
+pub(super) const NODE_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+pub(super) const NODE_SERVING: &str = "kubernetes.io/kubelet-serving";
+pub(super) const USER_CLIENT: &str = "kubernetes.io/kube-apiserver-client";
+
+pub(super) const MIN_VALIDITY: Duration = Duration::from_secs(600);
+const NODE_PREFIX: &str = "system:node:";
+
+/// The next step for a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Nothing: the request is finished, waits for a user, or has another signer.
+    Wait,
+    /// Nothing, until the node alone reports these addresses or a user approves.
+    AwaitNode(Vec<IpAddr>),
+    /// Approve the request, with this reason.
+    Approve(&'static str),
+    /// Sign the approved request with these contents.
+    Sign(Leaf),
+    /// Refuse the request, with this reason.
+    Fail(String),
+}
+
+/// Subject and names in a request.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct Requested {
+    pub(super) common_name: String,
+    pub(super) organizations: Vec<String>,
+    pub(super) dns_names: Vec<String>,
+    pub(super) addresses: Vec<IpAddr>,
+    /// Whether there are names of other types, which nodes do not get.
+    pub(super) other_names: bool,
+}
+
+/// Names and addresses for a node's serving certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct NodeNames {
+    pub(super) dns_names: HashSet<String>,
+    pub(super) addresses: HashSet<IpAddr>,
+}
+
+/// Decides the next step for a request. `own` are the names of the requesting node, and
+/// `reserved` those of the API server, which no node can get.
+pub(super) fn plan_request(
+    request: &CertificateSigningRequest,
+    requested: Result<Requested, String>,
+    own: &NodeNames,
+    reserved: &NodeNames,
+) -> Step {
+    let spec = &request.spec;
+    let signer = spec.signer_name.as_str();
+    if !is_open(request) {
+        return Step::Wait;
+    }
+    let approved = has_condition(request, "Approved");
+    let user = spec.username.as_deref().unwrap_or_default();
+    let in_group = |group: &str| spec.groups.iter().flatten().any(|one| one == group);
+    let is_from_machine = signer != USER_CLIENT && (in_group(NODES) || in_group(BOOTSTRAPPERS));
+    let usages: BTreeSet<&str> = spec.usages.iter().flatten().map(String::as_str).collect();
+    let checked = requested.and_then(|requested| {
+        let leaf = match signer {
+            NODE_CLIENT => node_client(&requested, &usages),
+            NODE_SERVING => node_serving(&requested, &usages, reserved),
+            _ => user_client(&requested, &usages),
+        };
+        leaf.map(|leaf| (requested, leaf))
+    });
+    let (requested, leaf) = match checked {
+        Ok(checked) => checked,
+        // No user approves for a machine, and its agent shows the reason.
+        Err(why) if approved || is_from_machine => return Step::Fail(why),
+        Err(_) => return Step::Wait,
+    };
+    if approved {
+        let asked = spec.expiration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
+        let validity =
+            asked.map_or(LEAF_VALIDITY, Duration::from_secs).clamp(MIN_VALIDITY, LEAF_VALIDITY);
+        return Step::Sign(Leaf { validity, ..leaf });
+    }
+    let is_node = in_group(NODES) && user == requested.common_name;
+    match signer {
+        NODE_CLIENT if in_group(BOOTSTRAPPERS) => {
+            Step::Approve("a bootstrap token asks for a node's client certificate")
+        }
+        NODE_CLIENT if is_node => Step::Approve("a node renews its client certificate"),
+        NODE_SERVING if is_node => {
+            let is_own = |name: &String| own.dns_names.contains(name) && !names_service(name);
+            if !requested.dns_names.iter().all(is_own) {
+                Step::Wait
+            } else if requested.addresses.iter().all(|address| own.addresses.contains(address)) {
+                Step::Approve("a node asks for its own names")
+            } else {
+                Step::AwaitNode(requested.addresses)
+            }
+        }
+        _ => Step::Wait,
+    }
+}
+
+/// Whether a request is for one of our signers, and not finished.
+pub(super) fn is_open(request: &CertificateSigningRequest) -> bool {
+    matches!(request.spec.signer_name.as_str(), NODE_CLIENT | NODE_SERVING | USER_CLIENT)
+        && request.status.as_ref().is_none_or(|status| status.certificate.is_none())
+        && !has_condition(request, "Denied")
+        && !has_condition(request, "Failed")
+}
+
+fn has_condition(request: &CertificateSigningRequest, kind: &str) -> bool {
+    let all = request.status.as_ref().and_then(|status| status.conditions.as_deref());
+    conditions::find(all.unwrap_or_default(), kind).is_some()
+}
+
+fn node_client(requested: &Requested, usages: &BTreeSet<&str>) -> Result<Leaf, String> {
+    let name = check_node_subject(requested)?;
+    if !requested.dns_names.is_empty() || !requested.addresses.is_empty() || requested.other_names {
+        return Err("a node's client certificate has no alternative names".to_owned());
+    }
+    check_usages(usages, "client auth")?;
+    Ok(Leaf::client(&format!("{NODE_PREFIX}{name}"), &[NODES]))
+}
+
+fn node_serving(
+    requested: &Requested,
+    usages: &BTreeSet<&str>,
+    reserved: &NodeNames,
+) -> Result<Leaf, String> {
+    check_node_subject(requested)?;
+    if requested.dns_names.is_empty() && requested.addresses.is_empty() {
+        return Err("a serving certificate needs a DNS name or an address".to_owned());
+    }
+    if requested.other_names {
+        return Err("only DNS names and addresses are allowed".to_owned());
+    }
+    // With such a certificate a node could impersonate the API server.
+    for name in &requested.dns_names {
+        if reserved.dns_names.iter().any(|reserved| is_valid_for(name, reserved)) {
+            return Err(format!("{name} is a name of the API server"));
+        }
+    }
+    let mut addresses = requested.addresses.iter().map(IpAddr::to_canonical);
+    if let Some(address) = addresses.find(|address| reserved.addresses.contains(address)) {
+        return Err(format!("{address} is an address of the API server"));
+    }
+    check_usages(usages, "server auth")?;
+    let leaf = Leaf::server(
+        &requested.common_name,
+        requested.dns_names.clone(),
+        requested.addresses.clone(),
+    );
+    Ok(Leaf { organizations: vec![NODES.to_owned()], ..leaf })
+}
+
+/// Whether TLS clients accept a certificate with `name` for `host`. They ignore case and a
+/// final dot, and `*` stands for the first label.
+fn is_valid_for(name: &str, host: &str) -> bool {
+    let [name, host] = [name, host].map(|text| text.trim_end_matches('.').to_ascii_lowercase());
+    name == host || host.split_once('.').is_some_and(|(_, domain)| name == format!("*.{domain}"))
+}
+
+/// Whether a name has the form of a Service's, as that of a webhook: `NAME.NAMESPACE.svc…`.
+fn names_service(name: &str) -> bool {
+    name.split('.').nth(2) == Some("svc")
+}
+
+fn user_client(requested: &Requested, usages: &BTreeSet<&str>) -> Result<Leaf, String> {
+    if requested.organizations.iter().any(|group| group == MASTERS) {
+        return Err(format!("the group {MASTERS} is not given out"));
+    }
+    // Agents trust the first name, and masters' stores the second.
+    if [AGENT_CLIENT_USER, PEER_USER].contains(&requested.common_name.as_str()) {
+        return Err(format!("the name {} is the API server's", requested.common_name));
+    }
+    check_usages(usages, "client auth")?;
+    let groups: Vec<&str> = requested.organizations.iter().map(String::as_str).collect();
+    Ok(Leaf::client(&requested.common_name, &groups))
+}
+
+/// The node's name from the subject. Fails if the subject is not a node's.
+fn check_node_subject(requested: &Requested) -> Result<&str, String> {
+    if requested.organizations != [NODES] {
+        return Err(format!("the subject's organization must be {NODES}"));
+    }
+    match node_of(&requested.common_name) {
+        Some(name) if dns1123_subdomain(name).is_empty() => Ok(name),
+        Some(name) => Err(format!(
+            "{name:?} is not a valid node name; use lower-case letters, digits, '-' and '.'"
+        )),
+        None => Err(format!("the subject's common name must start with {NODE_PREFIX}")),
+    }
+}
+
+fn check_usages(usages: &BTreeSet<&str>, required: &str) -> Result<(), String> {
+    let allowed = |usage: &&str| {
+        *usage == required || matches!(*usage, "digital signature" | "key encipherment")
+    };
+    if !usages.contains(required) || !usages.iter().all(allowed) {
+        return Err(format!(
+            "usages must be digital signature and {required}, and may be key encipherment"
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn node_of(user: &str) -> Option<&str> {
+    user.strip_prefix(NODE_PREFIX).filter(|name| !name.is_empty())
+}
+
+/// Reads subject and names from a request.
+pub(super) fn requested(request: &SigningRequest) -> Requested {
+    let mut requested = Requested {
+        common_name: request.subject.common_name().to_owned(),
+        organizations: request.subject.organizations().to_vec(),
+        ..Requested::default()
+    };
+    for name in &request.names {
+        match name {
+            AltName::Dns(name) => requested.dns_names.push(name.clone()),
+            AltName::Address(address) => requested.addresses.push(*address),
+            AltName::Email(_) | AltName::Uri(_) => requested.other_names = true,
+        }
+    }
+    requested
+}

@@ -1,0 +1,67 @@
+//! Wakes serving requests that wait for the addresses of nodes.
+//!
+//! Nodes are watched only while a request waits.
+
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::Node;
+use kube::ResourceExt as _;
+use kube::runtime::watcher::Config;
+use skiff_client::{Api, Change, Reflector};
+
+/// The waiting requests.
+#[derive(Default)]
+pub(super) struct Waiting {
+    /// The addresses that each request asks for.
+    pub(super) requests: HashMap<String, Vec<IpAddr>>,
+    /// Requests that are to be served again.
+    due: Vec<String>,
+    nodes: Option<Reflector<Node>>,
+    /// The addresses that each node reports.
+    reported: HashMap<String, HashSet<IpAddr>>,
+}
+
+impl Waiting {
+    /// Returns a request after a node has gained or lost one of its addresses. Cancel-safe.
+    pub(super) async fn next(&mut self, api: &Api<Node>) -> String {
+        if self.requests.is_empty() {
+            *self = Self::default();
+            return std::future::pending().await;
+        }
+        let nodes =
+            self.nodes.get_or_insert_with(|| Reflector::new(api.clone(), Config::default()));
+        loop {
+            if let Some(name) = self.due.pop() {
+                return name;
+            }
+            let changed = match nodes.next().await {
+                Change::Put(node) => {
+                    let new: HashSet<_> = reported(&node).collect();
+                    &self.reported.insert(node.name_any(), new.clone()).unwrap_or_default() ^ &new
+                }
+                Change::Delete(node) => self.reported.remove(&node.name_any()).unwrap_or_default(),
+                Change::Listing => {
+                    self.reported.clear();
+                    continue;
+                }
+                // Anything may have happened before the list.
+                Change::Listed(_) => self.requests.values().flatten().copied().collect(),
+            };
+            for (name, asked) in &self.requests {
+                if !nodes.is_listing() && asked.iter().any(|address| changed.contains(address)) {
+                    self.due.push(name.clone());
+                }
+            }
+        }
+    }
+}
+
+/// The addresses in a Node's status.
+pub(super) fn reported(node: &Node) -> impl Iterator<Item = IpAddr> {
+    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    addresses
+        .filter(|address| address.type_.ends_with("IP"))
+        .filter_map(|address| address.address.parse().ok())
+        .map(|address: IpAddr| address.to_canonical())
+}
