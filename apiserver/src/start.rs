@@ -281,7 +281,7 @@ impl ApiServer {
             attempt::until_accepted(|| bootstrap::ensure_local_class(&client)).await;
         });
         let _ = tokio::time::timeout(ADMISSION_TIMEOUT, class).await;
-        self.install_bundled().await;
+        self.keep_stand_ins(self.install_bundled().await);
         // Until then, users with the roles `admin`, `edit` and `view` may be refused.
         role_aggregation::settled(self.service.0.authorizer.policy_cache(), AGGREGATION_TIMEOUT)
             .await;
@@ -302,10 +302,14 @@ impl ApiServer {
     }
 
     /// Installs the bundled objects. The cluster works without them, so a failure is logged.
-    async fn install_bundled(&self) {
+    /// Returns the keys of the definitions.
+    async fn install_bundled(&self) -> Vec<skiff_store::Key> {
+        let mut keys = Vec::new();
         let Registry { store, kinds, .. } = &*self.service.0.registry;
         for batch in (self.service.0.config.bundled)() {
-            while let Err(error) = bootstrap::bundled::ensure(store, kinds, &batch).await {
+            while let Err(error) =
+                bootstrap::bundled::ensure(store, kinds, &batch).await.map(|more| keys.extend(more))
+            {
                 tracing::warn!(error = error.message, "cannot install the bundled definitions");
                 let mut leadership = store.leadership();
                 // Only a change of the leader is worth another attempt.
@@ -313,10 +317,22 @@ impl ApiServer {
                     || leadership.has_changed().is_err()
                     || leadership.wait_for(|now| now.leader.is_some()).await.is_err()
                 {
-                    return;
+                    return keys;
                 }
             }
         }
+        keys
+    }
+
+    /// Restores the stand-ins for add-ons whenever they are deleted, while this master leads.
+    fn keep_stand_ins(&self, keys: Vec<skiff_store::Key>) {
+        let (leader, registry) = (self.service.clone(), Arc::clone(&self.service.0.registry));
+        let (bundle, leadership) = (leader.0.config.bundled, registry.store.leadership());
+        let client_of = move |term| leader.unreviewed_client(UserInfo::loopback().in_term(term));
+        let work = move |client| {
+            bootstrap::restore::keep(Arc::clone(&registry), bundle, keys.clone(), client)
+        };
+        self.tasks.spawn(while_leading(client_of, work, leadership, self.cancel.clone()));
     }
 
     /// Restores the Service `default/kubernetes` and its endpoints whenever they are

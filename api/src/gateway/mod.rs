@@ -70,6 +70,14 @@ pub fn serves_ingress(class: Option<&str>, classes: &[IngressClass<'_>]) -> bool
     }
 }
 
+/// The versions to try for a kind, `preferred` first. Older releases of the Gateway API's
+/// definitions serve only older versions.
+pub fn versions(group: &str, preferred: &'static str) -> Vec<&'static str> {
+    let all = ["v1", "v1beta1", "v1alpha3", "v1alpha2"].into_iter();
+    let others = all.filter(|version| group == GROUP && *version != preferred);
+    std::iter::once(preferred).chain(others).collect()
+}
+
 /// The name of a Gateway's Service.
 pub fn service_name(gateway: &str) -> String {
     if gateway.len() <= 57 && !gateway.contains('.') && gateway.starts_with(char::is_alphabetic) {

@@ -7,7 +7,8 @@
 //! (`authentication`). `availability` checks the servers, and `documents` adds their kinds to
 //! discovery and OpenAPI.
 //!
-//! Group versions of this server are never forwarded, whatever an APIService says.
+//! Group versions of this server are never forwarded, whatever an APIService says. The
+//! exception are requests for resource metrics while metrics-server is available.
 
 mod authentication;
 mod availability;
@@ -46,7 +47,7 @@ pub(crate) struct Remote {
     group_priority: i64,
     version_priority: i64,
     server: Server,
-    available: bool,
+    pub(crate) available: bool,
 }
 
 impl Aggregation {
@@ -60,6 +61,9 @@ impl Aggregation {
         let registered = self.registered.read(&self.objects.store().snapshot());
         let remotes = registered.iter().filter_map(|service| service.as_ref().as_ref());
         let mut remotes: Vec<Remote> = remotes.cloned().collect();
+        // Our own documents have the metrics, whoever answers for them.
+        let metrics = (resource_metrics::GROUP, resource_metrics::VERSION);
+        remotes.retain(|remote| (&*remote.group, &*remote.version) != metrics);
         remotes.sort_by(|a, b| {
             let priority = |remote: &Remote| (remote.group_priority, remote.version_priority);
             priority(b).cmp(&priority(a)).then_with(|| a.group.cmp(&b.group))
@@ -117,9 +121,6 @@ impl Remote {
 
 /// Whether a group version is one of this server's own.
 fn is_served_here(group: &str, version: &str) -> bool {
-    if (group, version) == (resource_metrics::GROUP, resource_metrics::VERSION) {
-        return true;
-    }
     let mut groups = catalogue::groups().iter();
     groups.any(|(name, versions)| *name == group && versions.contains(&version))
 }
@@ -138,7 +139,7 @@ mod tests {
             (service("wardle.example.com", "v1", behind.clone()), true),
             (service("wardle.example.com", "v1", Value::Null), false),
             (service("apps", "v1", behind.clone()), false),
-            (service("metrics.k8s.io", "v1beta1", behind.clone()), false),
+            (service("metrics.k8s.io", "v1beta1", behind.clone()), true),
             (service("custom.metrics.k8s.io", "v1beta1", behind), true),
         ];
         for (service, expected) in cases {

@@ -11,11 +11,9 @@ use skiff_api::catalogue::Catalogue;
 
 use crate::client::send;
 use crate::discovery::{self, Shown};
+use crate::registry::takeover::AUTOMANAGED;
 
 const COLLECTION: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
-
-/// Label of objects that the server manages.
-const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
 /// Number of concurrent writes, so that the store syncs them together.
 const CONCURRENCY: usize = 64;

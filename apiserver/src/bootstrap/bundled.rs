@@ -15,20 +15,38 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
-use skiff_store::{Compare, Key, Store, StoreError, Txn, Write};
+use skiff_store::{Compare, Key, Snapshot, Store, StoreError, Txn, Write};
 
-use crate::definitions::{Kinds, is_definition};
+use crate::definitions::{self, Kinds, is_definition};
 use crate::error::ApiError;
 use crate::object_keys;
+use crate::registry::takeover::{BOOTSTRAPPING, INSTALLED, installed_hash};
 use crate::stored::object;
 
-/// Annotation `GENERATION/HASH` of the object as it was installed.
-const INSTALLED: &str = "skiff.dev/bundled";
+/// Installs cluster-scoped objects, given as JSON, in one transaction. Returns the keys of the
+/// definitions among them.
+pub(crate) async fn ensure(
+    store: &Store,
+    kinds: &Kinds,
+    texts: &[String],
+) -> Result<Vec<Key>, ApiError> {
+    let mut snapshot = store.snapshot();
+    loop {
+        kinds.refresh(&snapshot);
+        let (txn, keys) = plan(&snapshot, kinds, texts)?;
+        if txn.writes.is_empty() {
+            return Ok(keys);
+        }
+        match store.commit(txn).await {
+            // Another master or an installer has written one of them.
+            Err(StoreError::Conflict { .. }) => snapshot = store.snapshot_latest().await?,
+            committed => return Ok(committed.map(|_| keys)?),
+        }
+    }
+}
 
-/// Installs cluster-scoped objects, given as JSON, in one transaction.
-pub(crate) async fn ensure(store: &Store, kinds: &Kinds, texts: &[String]) -> Result<(), ApiError> {
-    let snapshot = store.snapshot();
-    kinds.refresh(&snapshot);
+fn plan(snapshot: &Snapshot, kinds: &Kinds, texts: &[String]) -> Result<(Txn, Vec<Key>), ApiError> {
+    let mut keys = Vec::new();
     let now = object::timestamp(Timestamp::now());
     let mut txn = Txn::default();
     for text in texts {
@@ -39,11 +57,21 @@ pub(crate) async fn ensure(store: &Store, kinds: &Kinds, texts: &[String]) -> Re
         let Some(kind) = kind else { continue };
         let key: Key =
             Arc::from(object_keys::object(kind.group, kind.plural, "", meta::name(&desired)));
+        keys.extend(is_definition(kind).then(|| key.clone()));
         let entry = snapshot.get(&key);
         let observed = entry.as_ref().map(|entry| object::decode_entry(entry)).transpose()?;
         let hash = BASE64_URL_SAFE_NO_PAD.encode(&digest(&SHA256, text.as_bytes()).as_ref()[..9]);
         if observed.as_ref().is_some_and(|observed| !is_outdated(observed, &hash)) {
             continue;
+        }
+        if let Some(custom) = kind.behaviour.custom() {
+            // A new object would hold up the deletion of its definition.
+            let definition = custom.definition();
+            if definition.terminating {
+                continue;
+            }
+            let revision = skiff_store::Revision(definition.revision);
+            txn.compares.push(Compare::Unchanged(definitions::key(&definition.name), revision));
         }
         set_metadata(&mut desired, observed.as_ref(), &hash, &now);
         if is_definition(kind) {
@@ -57,22 +85,12 @@ pub(crate) async fn ensure(store: &Store, kinds: &Kinds, texts: &[String]) -> Re
         });
         txn.writes.push(Write::Put(key, object::draft(kind, &desired)?));
     }
-    if txn.writes.is_empty() {
-        return Ok(());
-    }
-    match store.commit(txn).await {
-        // After a conflict, another master has installed them.
-        Ok(_) | Err(StoreError::Conflict { .. }) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
+    Ok((txn, keys))
 }
 
 /// Whether another release of Skiff installed the object, and its spec is unchanged since.
 fn is_outdated(observed: &Value, hash: &str) -> bool {
-    let installed = meta::annotation(observed, INSTALLED).and_then(|text| text.split_once('/'));
-    !meta::is_deleting(observed)
-        && installed
-            .is_some_and(|(at, known)| at.parse() == Ok(generation(observed)) && known != hash)
+    installed_hash(observed).is_some_and(|known| known != hash)
 }
 
 fn generation(object: &Value) -> i64 {
@@ -86,7 +104,7 @@ fn set_metadata(desired: &mut Value, observed: Option<&Value>, hash: &str, now: 
             "name": meta::name(desired),
             "uid": uuid::Uuid::new_v4().to_string(),
             "creationTimestamp": now,
-            "labels": {"kubernetes.io/bootstrapping": "skiff"},
+            "labels": {BOOTSTRAPPING: "skiff"},
             // Without any manager, the first apply would attribute all fields to one.
             "managedFields": [{
                 "manager": "skiff", "operation": "Update", "time": now,

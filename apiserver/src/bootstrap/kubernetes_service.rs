@@ -34,24 +34,25 @@ pub(crate) async fn keep<E>(
             tokio::time::sleep(PAUSE).await;
             continue;
         }
-        // Other errors mean that the watch has lagged too far, so changes are possible.
-        if let Err(StoreError::Closed | StoreError::Removed) = changed(&store, seen).await {
-            // The server's shutdown cancels this task.
-            std::future::pending::<()>().await;
-        }
+        changed(&store, seen, KEYS).await;
     }
 }
 
-/// Waits until one of the objects is written or deleted after `seen`.
-async fn changed(store: &Store, seen: Revision) -> Result<(), StoreError> {
-    let [mut service, mut endpoints, mut slice] = [
-        store.watch(KeyRange::one(KEYS[0]), seen)?,
-        store.watch(KeyRange::one(KEYS[1]), seen)?,
-        store.watch(KeyRange::one(KEYS[2]), seen)?,
-    ];
-    tokio::select! {
-        event = service.next() => event.map(drop),
-        event = endpoints.next() => event.map(drop),
-        event = slice.next() => event.map(drop),
+/// Waits until one of `keys` may have been written or deleted after `seen`.
+pub(super) async fn changed(
+    store: &Store,
+    seen: Revision,
+    keys: impl IntoIterator<Item: AsRef<str>>,
+) {
+    let next = async |range| store.watch(range, seen)?.next().await.map(drop);
+    let mut all = Vec::new();
+    for key in keys {
+        all.push(Box::pin(next(KeyRange::one(key.as_ref()))));
+    }
+    // Other errors mean that the watch has lagged too far, so changes are possible.
+    if let Err(StoreError::Closed | StoreError::Removed) = futures::future::select_all(all).await.0
+    {
+        // The server's shutdown cancels this task.
+        std::future::pending::<()>().await;
     }
 }

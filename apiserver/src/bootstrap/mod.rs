@@ -12,6 +12,7 @@ mod api_services;
 pub(crate) mod attempt;
 pub(crate) mod bundled;
 pub(crate) mod kubernetes_service;
+pub(crate) mod restore;
 
 use std::net::SocketAddr;
 

@@ -41,7 +41,10 @@ impl Registry {
         let bytes = body::read(body).await?;
         let mut warnings = Vec::new();
         let object = self.decode_body(call, &bytes, &mut warnings)?;
-        let bytes = self.create_object(call, object, None).await?;
+        let bytes = match self.create_object(call, object, None).await {
+            Ok(created) => created,
+            Err(refused) => Box::pin(self.create_over_stand_in(call, &bytes, refused)).await?,
+        };
         Ok(Reply { code: StatusCode::CREATED, bytes, warnings })
     }
 

@@ -11,9 +11,9 @@ use skiff_api::catalogue::Resource;
 use skiff_api::selector::{FieldSelector, LabelSelector};
 use skiff_store::Entry;
 
-use super::Call;
 use super::field_cache::FieldCache;
 use super::pod_nodes::{self, PodNodes};
+use super::{Call, takeover};
 use crate::error::ApiError;
 use crate::stored::object;
 use crate::stored::object::Wanted;
@@ -29,6 +29,7 @@ pub(crate) struct Filter {
     view: Option<&'static Resource>,
     /// Cached field values, for watches.
     cache: Option<FieldCache>,
+    hides_stand_ins: bool,
 }
 
 /// The part of an object that label selectors need, borrowed from its bytes.
@@ -86,7 +87,8 @@ impl Filter {
             && call.stored.plural == "pods"
             && fields.requirements.iter().any(|requirement| requirement.field == pod_nodes::FIELD);
         let nodes = of_node.then(|| nodes.clone());
-        Ok(Self { stored: call.stored, labels, fields, nodes, view, cache: None })
+        let hides_stand_ins = takeover::hides_stand_ins(call);
+        Ok(Self { stored: call.stored, labels, fields, nodes, view, cache: None, hides_stand_ins })
     }
 
     /// Uses a cache of field values, for a watch.
@@ -106,7 +108,7 @@ impl Filter {
 
     /// Whether all objects match.
     pub(crate) fn is_everything(&self) -> bool {
-        self.labels.is_empty() && self.fields.is_empty()
+        self.labels.is_empty() && self.fields.is_empty() && !self.hides_stand_ins
     }
 
     /// Whether an object matches. An unreadable object does not, so that it cannot block
@@ -114,6 +116,9 @@ impl Filter {
     pub(crate) fn matches(&self, entry: &Entry) -> bool {
         if self.is_everything() {
             return true;
+        }
+        if self.hides_stand_ins && takeover::holds_stand_in(entry) {
+            return false;
         }
         let (namespace, name) = names(self.stored, &entry.key);
         let node = self.nodes.as_ref().and_then(|nodes| nodes.get(entry));

@@ -29,6 +29,7 @@ mod read;
 mod review;
 mod scale;
 mod subresource;
+pub(crate) mod takeover;
 mod update;
 mod view;
 mod watch;
@@ -227,6 +228,7 @@ impl Registry {
         if !call.resource.is_stored() {
             return self.review(&call, body).await;
         }
+        self.hide_stand_in(&call).await?;
         match call.info.verb {
             "get" => self.get(&call).await,
             "list" => self.list(&call).await,

@@ -12,7 +12,7 @@ use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 
 use super::create::{set_namespace, warn_of_finalizers};
 use super::managed::{self, ManagedFields};
-use super::{Call, Registry, Reply, body, convert, written};
+use super::{Call, Registry, Reply, body, convert, takeover, written};
 use crate::admission::{self, Operation, cel_policy, resource_quota};
 use crate::allocate::{Allocator, Plan, carry_over};
 use crate::authz::Attributes;
@@ -116,6 +116,7 @@ impl Registry {
         let entry = snapshot.get(key).ok_or_else(|| call.not_found(&call.info.name))?;
         let kind = call.stored.behaviour.custom();
         let mut old = read_old(call, &entry).await?;
+        takeover::release_fields(call, &mut old);
         let (mut new, lists) = make_new(call, part, &entry, &mut old, make)?;
 
         // Default: fill in what the client left out, and note the fields that it manages.
@@ -130,6 +131,7 @@ impl Registry {
         }
 
         // Validate: the rules of the kind, and then admission, may refuse the change.
+        takeover::complete(call, snapshot, &mut new, &old)?;
         self.check_update(call, part, &mut new, &old)?;
         self.admission.validate(&attributes, &new).await?;
         if is_unchanged(&new, &old) && managers.is_unchanged() {

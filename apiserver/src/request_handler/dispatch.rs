@@ -53,6 +53,10 @@ impl State {
             return self.page(&info, &user, parts, body).await;
         }
         if info.api_group == resource_metrics::GROUP {
+            let original = self.aggregation.find(&info.api_group, &info.api_version);
+            if let Some(original) = original.filter(|original| original.available) {
+                return self.forward(&original, &user, parts, body).await;
+            }
             let (registry, query) = (&self.registry, parts.uri.query().unwrap_or_default());
             let objects = &registry.admission.objects;
             return resource_metrics::answer(&registry.streams, objects, &info, query).await;

@@ -20,7 +20,7 @@ use skiff_api::gateway::{
     CLASS_ANNOTATION, CONTROLLER, DEFAULT_CLASS_ANNOTATION, GROUP, HOST_PORTS, IngressClass, NAME,
     NAMESPACE, serves_ingress,
 };
-use skiff_client::{Api, watch_optional};
+use skiff_client::{Api, watch_any_version};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -91,8 +91,10 @@ impl Gateways {
     /// Feeds the caches until cancelled.
     pub(crate) async fn watch(self: Arc<Self>, cancel: CancellationToken) -> anyhow::Result<()> {
         let feeds = self.caches().map(|(group, plural, cache)| {
-            let api = Api::of_resource(self.context.client.clone(), group, "v1", plural, "");
-            let events = watch_optional(api, watcher::Config::default(), RECONNECT);
+            let api =
+                |version| Api::of_resource(self.context.client.clone(), group, version, plural, "");
+            let apis = skiff_api::gateway::versions(group, "v1").into_iter().map(api).collect();
+            let events = watch_any_version(apis, watcher::Config::default(), RECONNECT);
             cache.clone().feed(plural, events, cancel.clone())
         });
         futures::future::join_all(feeds).await;
@@ -200,9 +202,20 @@ impl Controller for Gateways {
         for class in classes {
             let Some(status) = class::plan_status(&class, jiff::Timestamp::now()) else { continue };
             let (name, patch) = (class.name_any(), json!({"status": status}));
-            let api = self.api(GROUP, "gatewayclasses", "");
-            let written =
-                api.patch_status(&name, &PatchParams::default(), &Patch::Merge(&patch)).await;
+            let (params, mut written) = (PatchParams::default(), Ok(Value::Null));
+            for version in skiff_api::gateway::versions(GROUP, "v1") {
+                let api = Api::<Value>::of_resource(
+                    self.context.client.clone(),
+                    GROUP,
+                    version,
+                    "gatewayclasses",
+                    "",
+                );
+                written = api.patch_status(&name, &params, &Patch::Merge(&patch)).await;
+                if !matches!(&written, Err(kube::Error::Api(status)) if status.code == 404) {
+                    break;
+                }
+            }
             written.doing(|| format!("write the status of gateway class {name}"))?;
         }
         if is_used {

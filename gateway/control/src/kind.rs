@@ -7,7 +7,7 @@ use kube::Client;
 use kube::runtime::watcher::Config;
 use serde_json::Value;
 use skiff_api::gateway::{
-    GROUP, NAME, NAMESPACE, POD_LABEL, POLICY_GROUP, SECRET_SELECTOR, references,
+    GROUP, NAME, NAMESPACE, POD_LABEL, POLICY_GROUP, SECRET_SELECTOR, references, versions,
 };
 use skiff_client::Api;
 use skiff_gateway::table::Source;
@@ -72,6 +72,13 @@ impl Kind {
     pub(crate) fn api(self, client: &Client, namespace: &str) -> Api<Value> {
         let [_, group, version, plural] = self.names();
         Api::of_resource(client.clone(), group, version, plural, namespace)
+    }
+
+    /// [`Self::api`], and then the other versions that the kind's definition may serve.
+    pub(crate) fn apis(self, client: &Client, namespace: &str) -> Vec<Api<Value>> {
+        let [_, group, preferred, plural] = self.names();
+        let api = |version| Api::of_resource(client.clone(), group, version, plural, namespace);
+        versions(group, preferred).into_iter().map(api).collect()
     }
 
     /// The namespace and selectors of the kind's watch. The API server allows pods, Secrets and

@@ -9,7 +9,7 @@ use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
 use kube::Client;
 use skiff_api::gateway::ADMIN_PORT;
-use skiff_client::{Delays, Reflector, warnings, watch_optional};
+use skiff_client::{Delays, Reflector, warnings, watch_any_version};
 use skiff_gateway::server::{Options, Proxy};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -77,7 +77,8 @@ pub async fn run(
     tasks.spawn(crate::scale::run(client.clone(), scale_rx));
     let watches = stream::select_all(Kind::ALL.iter().map(|&kind| {
         let (namespace, selection) = kind.selection();
-        let events = watch_optional(kind.api(&client, namespace), selection, Delays::ONE_SECOND);
+        let events =
+            watch_any_version(kind.apis(&client, namespace), selection, Delays::ONE_SECOND);
         let reflector =
             Reflector::over(kind.name(), events).keyed(move |object| Key::of(kind, object));
         reflector.logging(warnings!()).into_stream().map(move |change| (kind, change))

@@ -129,7 +129,13 @@ async fn send(client: &Client, write: &Write) -> kube::Result<()> {
         }
         Write::Delete(key) => api(key).delete(&key.name, &DeleteParams::default()).await,
         Write::Status(key, patch) => {
-            api(key).patch_status(&key.name, &params, &Patch::Merge(patch)).await.map(drop)
+            for api in key.kind.apis(client, &key.namespace) {
+                match api.patch_status(&key.name, &params, &Patch::Merge(patch)).await {
+                    Err(kube::Error::Api(status)) if status.code == 404 => {}
+                    written => return written.map(drop),
+                }
+            }
+            Ok(())
         }
         Write::Event(event) => {
             let events = Api::<Value>::of_resource(
