@@ -53,7 +53,10 @@ pub(super) fn of<'a>(
             schema.as_object_mut().and_then(|s| s.remove("$defs"))
         {
             current.extend(legacy::set_apart(resource, &name, &mut schema, &mut definitions));
-            schemas.extend(definitions);
+            // The core group comes first. Dropped kinds bring only outlines of its types.
+            for (name, definition) in definitions {
+                schemas.entry(name).or_insert(definition);
+            }
         }
         kinds.entry(name.clone()).or_default().push(gvk(
             resource.group,

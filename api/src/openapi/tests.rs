@@ -240,7 +240,7 @@ fn removed_versions_have_schemas_with_their_own_fields() {
 #[test]
 fn clients_may_send_what_upstreams_schemas_allow() {
     for dialect in [Dialect::V2, Dialect::V3] {
-        let kinds = ["CustomResourceDefinition", "Pod"];
+        let kinds = ["CustomResourceDefinition", "Pod", "PodPreset"];
         let all = schemas::of(catalogue::all().filter(|one| kinds.contains(&one.kind)), dialect);
         for end in ["", "SchemaPropsOrArray", "SchemaPropsOrBool", "SchemaPropsOrStringArray"] {
             let name =
@@ -248,5 +248,6 @@ fn clients_may_send_what_upstreams_schemas_allow() {
             assert_eq!(Vec::from_iter(all[&name].as_object().unwrap().keys()), ["description"]);
         }
         assert_eq!(all["io.k8s.api.core.v1.LocalObjectReference"].get("required"), None);
+        assert!(all["io.k8s.api.core.v1.EmptyDirVolumeSource"].to_string().contains(".Quantity"));
     }
 }
