@@ -329,10 +329,9 @@ async fn connect(global: &GlobalArgs) -> anyhow::Result<(String, Client, http::U
 
 /// Reads the user's certificate and key as kubectl does, which is more lenient than `kube`.
 fn identity(config: &kube::Config) -> Option<rustls::sign::CertifiedKey> {
-    use base64::prelude::{BASE64_STANDARD, Engine as _};
     let user = serde_json::to_value(&config.auth_info).ok()?;
     let read = |field: &str| match user[format!("{field}-data")].as_str() {
-        Some(data) => BASE64_STANDARD.decode(data).ok(),
+        Some(data) => skiff_json::base64(data),
         None => std::fs::read(user[field].as_str()?).ok(),
     };
     skiff_http::read_identity(&read("client-certificate")?, &read("client-key")?).ok()

@@ -1,7 +1,5 @@
 //! Reads authorities and identities from PEM. Like Go, it skips text and damaged blocks.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::{GeneralPurpose, PAD};
 use rustls::pki_types::pem;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -36,8 +34,6 @@ pub struct PemBlock {
 
 /// Reads all intact blocks.
 pub fn read_blocks(pem: &[u8]) -> Vec<PemBlock> {
-    const BASE64: GeneralPurpose =
-        GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
     let text = String::from_utf8_lossy(pem);
     let (mut blocks, mut label, mut body) = (Vec::new(), None, Vec::<&str>::new());
     for line in text.lines().map(|line| line.trim_end_matches([' ', '\t'])) {
@@ -50,7 +46,8 @@ pub fn read_blocks(pem: &[u8]) -> Vec<PemBlock> {
                 continue;
             };
             let headers = body.iter().take_while(|line| line.contains(':')).count();
-            if let Ok(der) = BASE64.decode(body[headers..].concat().replace([' ', '\t', '\r'], ""))
+            if let Some(der) =
+                skiff_json::base64(&body[headers..].concat().replace([' ', '\t'], ""))
             {
                 blocks.push(PemBlock { label: label.to_owned(), has_headers: headers > 0, der });
             }
