@@ -119,7 +119,7 @@ fn of_members(
             visit(name, None, Some(value));
         }
     }
-    for field in implied.into_iter().flat_map(Struct::always).filter(|it| zero(it).is_some()) {
+    for field in implied.into_iter().flat_map(Struct::always) {
         if before.or(after).is_none_or(|map| !map.contains_key(field.name)) {
             visit(field.name, None, None);
         }

@@ -5,7 +5,7 @@
 //! the annotation without a conflict. It also updates an existing annotation,
 //! so that users can return to client-side apply.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{Conflict, Type, compare, fields};
 
@@ -55,9 +55,6 @@ pub fn sync_last_applied(object: &mut Value, config: &Value) {
     let mut config = config.clone();
     if let Some(Value::Object(annotations)) = config.pointer_mut("/metadata/annotations") {
         annotations.remove(LAST_APPLIED);
-    }
-    if let Some(metadata) = config.get_mut("metadata").and_then(Value::as_object_mut) {
-        metadata.entry("annotations").or_insert_with(|| Value::Object(Map::new()));
     }
     let text = format!("{config}\n");
     let Some(Value::Object(annotations)) = object.pointer_mut("/metadata/annotations") else {

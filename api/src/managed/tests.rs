@@ -331,9 +331,7 @@ fn server_side_apply_takes_over_from_client_side_apply() {
     let mut object = changed.clone();
     sync_last_applied(&mut object, &config);
     let text = object["metadata"]["annotations"][LAST_APPLIED].as_str().unwrap();
-    let mut expected = config.clone();
-    expected["metadata"]["annotations"] = json!({});
-    assert_eq!(text, format!("{expected}\n"));
+    assert_eq!(text, format!("{config}\n"));
     let mut plain = applied.clone();
     sync_last_applied(&mut plain, &config);
     assert_eq!(plain, applied, "no annotation is made");

@@ -144,7 +144,8 @@ impl BodyType {
             )));
         }
         if let Some(given) = text("kind")?.filter(|given| *given != kind) {
-            return Err(self.refuse(&format!("no kind {given:?} is registered for this resource")));
+            let why = format!("no kind {given:?} is registered for this resource");
+            return Err(self.refuse_kind(given, &why));
         }
         self.name_type(object);
         Ok(())
@@ -165,10 +166,14 @@ impl BodyType {
     }
 
     fn refuse(self, why: &str) -> ApiError {
+        self.refuse_kind(self.names().1, why)
+    }
+
+    fn refuse_kind(self, given: &str, why: &str) -> ApiError {
         let (api_version, kind) = self.names();
         let version = api_version.rsplit('/').next().unwrap_or_default();
         ApiError::bad_request(format!(
-            "{kind} in version {version:?} cannot be handled as a {kind}: {why}"
+            "{given} in version {version:?} cannot be handled as a {kind}: {why}"
         ))
     }
 }

@@ -321,11 +321,13 @@ fn begun_at(object: &Value) -> Option<Timestamp> {
 fn mark(object: &mut Value, begun: Timestamp, grace: i64) {
     // A grace period beyond the calendar counts as none.
     let at = begun.checked_add(SignedDuration::from_secs(grace)).unwrap_or(begun);
+    let is_first = !object::is_deleting(object);
     let metadata = object.place(&["metadata"]);
     metadata.put(&["deletionTimestamp"], json!(object::timestamp(at)));
     metadata.put(&["deletionGracePeriodSeconds"], json!(grace));
     if let Some(generation) = metadata["generation"].as_i64()
         && generation > 0
+        && is_first
     {
         metadata.put(&["generation"], json!(generation + 1));
     }

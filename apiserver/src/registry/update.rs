@@ -8,6 +8,7 @@ use http::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 use skiff_api::catalogue::{Part, Resource};
+use skiff_api::field::{Errors, Path};
 use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 
 use super::create::{set_namespace, warn_of_finalizers};
@@ -294,6 +295,11 @@ fn make_new(
         return Err(call.modified(name));
     }
     check_uid(call, name, object::meta(&new, "uid"), object::meta(old, "uid"))?;
+    if part == Part::Main && object::is_deleting(&new) && !object::is_deleting(old) {
+        let (mut errors, path) = (Errors::new(), Path::root("metadata.deletionTimestamp"));
+        errors.invalid(&path, object::meta(&new, "deletionTimestamp"), "field is immutable");
+        call.refuse_invalid(&new, errors.into_vec())?;
+    }
     Ok((new, lists))
 }
 
