@@ -271,13 +271,21 @@ async fn configurations_that_make_no_sense_are_refused() {
 #[tokio::test]
 async fn conflict_messages_have_a_maximum_length() {
     let server = start().await;
-    let uri = "/apis/apps/v1/namespaces/default/controllerrevisions/r";
+    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    let definition = json!({"metadata": {"name": "revisions.a.example"}, "spec": {
+        "group": "a.example", "scope": "Cluster", "names": {"kind": "Revision", "plural": "revisions"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}});
+    server
+        .post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
+        .await
+        .expect(201);
+    let uri = "/apis/a.example/v1/revisions/r";
     // A name as long as a body may be, above very many fields.
     let revision = |value: &str| {
         let fields: serde_json::Map<String, Value> =
             (0..20_000).map(|at| (at.to_string(), json!(value))).collect();
-        json!({"apiVersion": "apps/v1", "kind": "ControllerRevision", "metadata": {"name": "r"},
-            "revision": 1, "data": {"x".repeat(200_000): fields}})
+        json!({"apiVersion": "a.example/v1", "kind": "Revision", "metadata": {"name": "r"},
+            "data": {"x".repeat(200_000): fields}})
     };
     apply(&server, uri, "one", revision("1")).await.expect(201);
     let status = apply(&server, uri, "two", revision("2")).await.expect(409);

@@ -18,6 +18,7 @@ POST configmaps? 400 {"metadata": {"name": "b"}, "kind": 1}
 POST secrets? 201 {"metadata": {"name": "b"}, "data": {"a": [104], "b": "aGl="}}
 PUT configmaps/a? 400 {}
 merge configmaps/a? 400 {"metadata": {"name": null}}
+merge configmaps/a? 422 {"metadata": {"deletionTimestamp": "2020-01-01T00:00:00Z"}}
 merge configmaps/a? 200 {"kind": null}
 merge configmaps/a? 422 {"kind": "Pod"}
 merge deployments/a? 422 {"spec": {"replicas": 3.0}}
@@ -97,8 +98,11 @@ async fn managed_fields_have_the_version_and_the_fields_of_the_request() {
     let server = start().await;
     let owned = |object: Value| {
         let entry = &object["metadata"]["managedFields"][0];
-        let fields = entry["fieldsV1"]["f:spec"].to_string().replace(['"', '{', '}'], "");
-        format!("{} {}", entry["apiVersion"], fields.replace("f:", "").replace(':', ""))
+        let fields = entry["fieldsV1"]["f:spec"]
+            .to_string()
+            .replace("\"f:", "")
+            .replace([':', '"', '{', '}'], "");
+        format!("{} {fields}", entry["apiVersion"])
     };
     let uri = |version| {
         format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers")

@@ -302,7 +302,8 @@ async fn custom_kinds_are_matched_and_can_be_parameters() {
     let limits = kind("limits", "Limit", json!({ "most": integer }));
     server.post(definitions, limits).await.expect(201);
     let base = "/apis/a.example/v1/namespaces/default";
-    let limit = json!({ "metadata": { "name": "few" }, "spec": { "most": 3 } });
+    let limit = json!({ "apiVersion": "a.example/v1", "kind": "Limit",
+        "metadata": { "name": "few" }, "spec": { "most": 3 } });
     server.post(&format!("{base}/limits"), limit).await.expect(201);
 
     let rules = json!({
@@ -325,7 +326,10 @@ async fn custom_kinds_are_matched_and_can_be_parameters() {
 
     let tag = "Object{spec: Object.spec{tags: ['new']}}";
     mutating(&server, "tag", &["widgets"], tag, json!({})).await;
-    let widget = |name: &str, size: u32| json!({ "metadata": { "name": name }, "spec": { "size": size, "tags": ["old"] } });
+    let widget = |name: &str, size: u32| {
+        json!({ "apiVersion": "a.example/v1", "kind": "Widget",
+            "metadata": { "name": name }, "spec": { "size": size, "tags": ["old"] } })
+    };
     let path = format!("{base}/widgets");
     let made = server.post(&path, widget("a", 3)).await.expect(201);
     assert_eq!(made["spec"]["tags"], json!(["old", "new"]));
@@ -349,7 +353,8 @@ async fn policies_see_webhook_configurations_but_no_reviews_or_policies() {
         ("authorization.k8s.io/v1/selfsubjectaccessreviews", 201),
         ("authorization.k8s.io/v1beta1/subjectaccessreviews", 201),
     ] {
-        let object = json!({ "metadata": { "name": "a" }, "spec": spec });
+        let name = if path.ends_with("reviews") { "" } else { "a" };
+        let object = json!({ "metadata": { "name": name }, "spec": spec });
         let answer = server.post(&format!("/apis/{path}"), object).await;
         assert_eq!(answer.code, code, "{path}: {}", answer.body);
         assert_eq!(answer.body.to_string().contains("denied request"), code == 422, "{path}");

@@ -109,7 +109,7 @@ async fn all_writes_report_duplicate_fields() {
         (
             Method::PUT,
             "application/yaml",
-            "data: {a: '1', a: '2'}\nextra: {}\n",
+            "data: {a: '1', a: '2'}\nextra: {}\nmetadata: {name: m}\n",
             400,
             "yaml: unmarshal errors:\n  line 1: key \"a\" already set in map, unknown field \"extra\"",
         ),

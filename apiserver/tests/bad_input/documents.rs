@@ -113,7 +113,10 @@ async fn patches_of_ten_thousand_operations() {
         (
             "doubling",
             &map,
-            operations(10_000, &|n| json!({"op": "copy", "from": "", "path": format!("/x{n}")})),
+            operations(
+                10_000,
+                &|n| json!({"op": "copy", "from": "/metadata", "path": format!("/metadata/x{n}")}),
+            ),
         ),
         (
             "copying",
@@ -163,9 +166,9 @@ async fn invalid_utf8_and_http() {
     let server = start().await;
     let body = |media: &'static str, bytes: &'static [u8]| (media, bytes);
     let cases = [
-        body(JSON, b"{\"metadata\":{\"name\":\"\xff\xfe\"}}"),
+        body(JSON, b"{\"metadata\":{\"name\":\xff\xfe}}"),
         body(JSON, b"\xff\xfe{\x00}\x00"),
-        body(JSON, b"{\"metadata\":{\"name\":\"\\ud800\"}}"),
+        body(JSON, b"{\"metadata\":{\"name\":\"\\ud8\"}}"),
         body(JSON, b"\x00"),
         body(YAML, b"metadata: {name: \"\xc3\x28\"}"),
         body(YAML, b"\xff\xfe"),

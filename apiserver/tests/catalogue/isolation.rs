@@ -208,6 +208,7 @@ fn requests(resource: &str, object: &Value) -> [(&'static str, &'static str, Str
         "binding" | "bindings" => json!({"metadata": metadata, "target": {"name": "n1"}}),
         "scale" => json!({"metadata": metadata, "spec": {"replicas": 0}}),
         "eviction" | "token" => json!({"metadata": metadata}),
+        review if review.ends_with("accessreviews") => json!({"spec": object["spec"]}),
         _ => object.clone(),
     };
     let (body, patch) = (body.to_string(), json!({"metadata": metadata}).to_string());

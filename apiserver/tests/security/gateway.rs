@@ -12,6 +12,14 @@ const SECRETS: &str = "/api/v1/secrets?fieldSelector=type!%3Dhelm.sh%2Frelease.v
 const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
 const GATEWAY_API: &str = "/apis/gateway.networking.k8s.io/v1";
 
+/// Group, kind, plural and scope.
+const KINDS: [(&str, &str, &str, &str); 4] = [
+    (GROUP, "GatewayClass", "gatewayclasses", "Cluster"),
+    (GROUP, "Gateway", "gateways", "Namespaced"),
+    (GROUP, "ReferenceGrant", "referencegrants", "Namespaced"),
+    (POLICY_GROUP, "TrafficPolicy", "trafficpolicies", "Namespaced"),
+];
+
 fn account() -> UserInfo {
     UserInfo::new(USER, [])
 }
@@ -19,12 +27,7 @@ fn account() -> UserInfo {
 /// A server with the gateway's kinds, the class `skiff`, and the Secrets `a` to `c`.
 async fn start() -> Server {
     let server = common::start().await;
-    for (group, kind, plural, scope) in [
-        (GROUP, "GatewayClass", "gatewayclasses", "Cluster"),
-        (GROUP, "Gateway", "gateways", "Namespaced"),
-        (GROUP, "ReferenceGrant", "referencegrants", "Namespaced"),
-        (POLICY_GROUP, "TrafficPolicy", "trafficpolicies", "Namespaced"),
-    ] {
+    for (group, kind, plural, scope) in KINDS {
         let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
         let definition = json!({
             "metadata": {
@@ -50,6 +53,10 @@ async fn start() -> Server {
 async fn create(server: &Server, collection: &str, name: &str, yaml: &str) {
     let mut object: Value = serde_yaml::from_str(yaml).unwrap();
     object["metadata"]["name"] = json!(name);
+    if let Some((group, kind, ..)) = KINDS.iter().find(|it| collection.ends_with(it.2)) {
+        object["apiVersion"] = json!(format!("{group}/v1"));
+        object["kind"] = json!(kind);
+    }
     server.post(collection, object).await.expect(201);
 }
 

@@ -22,7 +22,7 @@ fn check(object: &Value, case: &Value) {
     let kind = find_kind("", "v1", text(&object["kind"])).unwrap();
     let patched = |object: &Value, patch: &Value| {
         let mut object = object.clone();
-        json_patch::merge(&mut object, patch);
+        crate::patch::apply_merge(&mut object, patch);
         assert_eq!(kind.decode(&mut object), Ok(Vec::new()), "{case}");
         kind.behaviour.default(&mut object);
         object
