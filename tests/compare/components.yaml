@@ -14,7 +14,7 @@ admission:
   NamespaceLifecycle: apiserver/src/admission/namespace_lifecycle.rs
   PersistentVolumeClaimResize: apiserver/src/admission/storage.rs
   PodSecurity: apiserver/src/admission/pod_security.rs
-  PodTopologyLabels: apiserver/src/registry/subresource.rs
+  PodTopologyLabels: apiserver/src/admission/pod_topology.rs
   Priority: apiserver/src/admission/priority.rs
   ResourceQuota: apiserver/src/admission/resource_quota.rs
   RuntimeClass: apiserver/src/admission/runtime_class.rs

@@ -39,3 +39,48 @@ fn nothing_is_written_a_second_time() {
     assert!(found.is_empty(), "{}", found.join("\n"));
     assert!(!at_home.contains(&false), "each text still marks its original: {at_home:?}");
 }
+
+/// Readers that follow a standard where Kubernetes is more lenient.
+const STRICT: &[&str] = &[
+    "serde_json::from_slice",
+    "serde_json::from_str",
+    "STANDARD.decode",
+    "BASE64.decode",
+    "json_patch::",
+];
+
+/// Code that reads the text of clients, webhooks and manifests.
+const READERS: &[&str] = &[
+    "api/cel/src/value/",
+    "api/src/custom/format.rs",
+    "api/src/jsonpath/",
+    "api/src/patch/",
+    "api/src/shape/",
+    "apiserver/src/admission/",
+    "apiserver/src/conversion_webhook.rs",
+    "apiserver/src/protobuf/",
+    "apiserver/src/registry/",
+    "apiserver/src/service_client/",
+    "cli/src/skiffctl/kustomize/",
+    "cli/src/skiffctl/output.rs",
+    "cli/src/skiffctl/patch.rs",
+    "lib/yaml/",
+];
+
+/// Files among these that read only Skiff's own output.
+const OWN_OUTPUT: &[&str] = &["registry/continue_token.rs", "registry/filter.rs"];
+
+#[test]
+fn input_is_read_as_kubernetes_reads_it() {
+    assert!(READERS.iter().all(|path| crate::repository().join(path).exists()));
+    for file in crate::files(|name| name.ends_with(".rs") && name != "tests.rs") {
+        let path = file.strip_prefix(crate::repository()).unwrap();
+        if READERS.iter().any(|reader| path.starts_with(reader))
+            && !OWN_OUTPUT.iter().any(|own| path.ends_with(own))
+        {
+            let code = crate::code(&file);
+            let strict = STRICT.iter().find(|text| code.contains(**text));
+            assert_eq!(strict, None, "{}: use skiff_json or skiff_api::patch", path.display());
+        }
+    }
+}

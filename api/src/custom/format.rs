@@ -5,8 +5,6 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use base64::Engine as _;
-
 use crate::validation::names;
 
 /// A format that strings are checked against.
@@ -107,7 +105,11 @@ impl Format {
                 matches!(digits.len(), 3 | 6) && is_hex(digits)
             }
             Self::RgbColor => is_rgb(text),
-            Self::Byte => base64::engine::general_purpose::STANDARD.decode(text).is_ok(),
+            Self::Byte => {
+                !text.is_empty()
+                    && !text.contains(['\r', '\n'])
+                    && skiff_json::base64(text).is_some()
+            }
             Self::Date => text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok(),
             Self::Duration => is_duration(text),
             Self::DateTime => is_date_time(text),
@@ -346,7 +348,7 @@ mod tests {
             ("creditcard", &["4111 1111 1111 1111"], &["4111 1111 1111 1112"]),
             ("hexcolor", &["#fff", "#A0B1C2"], &["#ff", "red"]),
             ("rgbcolor", &["rgb(1, 2,255)"], &["rgb(1,2,256)", "rgb(1,2)"]),
-            ("byte", &["aGVsbG8=", ""], &["a", "%%%%"]),
+            ("byte", &["aGVsbG8=", "aGl="], &["", "aGk=\n", "a", "%%%%"]),
             ("date", &["2026-01-31"], &["2026-02-30", "2026-1-3"]),
             (
                 "duration",

@@ -57,6 +57,7 @@ fn elements<'a>(values: impl Iterator<Item = &'a mut Value>, shape: Shape) -> bo
             return repair(value, shape) | remove_type(value, shape) | changed;
         }
         *value = zero(shape);
+        repair(value, shape);
         !value.is_null() | changed
     })
 }

@@ -1,7 +1,6 @@
 //! Bootstrap tokens, with which a machine joins as a node. Each is a Secret
 //! `bootstrap-token-ID` in kube-system.
 
-use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use jiff::Timestamp;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
@@ -34,7 +33,7 @@ fn split(token: &str) -> Option<(&str, &str)> {
 fn check(object: &Value, id: &str, secret: &str, now: Timestamp) -> Option<UserInfo> {
     let field = |key: &str| {
         let text = object["data"][key].as_str()?;
-        String::from_utf8(BASE64.decode(text).ok()?).ok()
+        String::from_utf8(skiff_json::base64(text)?).ok()
     };
     if object["type"] != SECRET_TYPE || !object["metadata"]["deletionTimestamp"].is_null() {
         return None;
@@ -77,6 +76,7 @@ fn check(object: &Value, id: &str, secret: &str, now: Timestamp) -> Option<UserI
 
 #[cfg(test)]
 mod tests {
+    use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
     use serde_json::json;
 
     use super::*;

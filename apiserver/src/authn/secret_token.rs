@@ -9,7 +9,6 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use jiff::{Timestamp, civil::Date, tz::Offset};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use serde::{Deserialize, Serialize};
@@ -83,7 +82,7 @@ impl Authenticator {
         let secret = live("secrets", &claims.secret)?;
         let account = live("serviceaccounts", &claims.name)?;
         let user = account_user(&claims.namespace, &claims.name, meta::uid(&account));
-        let held = BASE64.decode(secret["data"]["token"].as_str()?).ok()?;
+        let held = skiff_json::base64(secret["data"]["token"].as_str()?)?;
         // Comparing digests prevents timing attacks on the token.
         let is_held = Sha256::digest(held) == Sha256::digest(token);
         if !is_held || claims.iss != ISSUER || claims.sub != user.name || claims.uid != user.uid {

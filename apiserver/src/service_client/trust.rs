@@ -23,10 +23,8 @@ pub(crate) enum Trust {
 impl Trust {
     /// Reads a `caBundle` in base64. Without one the system's authorities count.
     pub(crate) fn of_bundle(bundle: &serde_json::Value) -> Self {
-        use base64::Engine as _;
-        let text = bundle.as_str().unwrap_or_default();
-        match base64::engine::general_purpose::STANDARD.decode(text) {
-            Ok(pem) if !pem.is_empty() => Self::Bundle(pem),
+        match skiff_json::bytes(bundle) {
+            Some(pem) if !pem.is_empty() => Self::Bundle(pem),
             _ => Self::System,
         }
     }

@@ -62,7 +62,8 @@ impl<'de> Visitor<'de> for Merging {
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
-        Ok(value.into())
+        // `serde_json` reads the integer `-0` as a float.
+        Ok(if value == 0.0 && value.is_sign_negative() { 0.into() } else { value.into() })
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Value, E> {

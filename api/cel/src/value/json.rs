@@ -123,7 +123,7 @@ fn from_number<'a>(number: &Number, decl: &Decl) -> Value<'a> {
 fn from_text<'a>(text: &'a str, decl: &Decl) -> Value<'a> {
     let converted = match decl.kind {
         DeclKind::Bytes => {
-            STANDARD.decode(text).ok().map(|bytes| Value::Bytes(Shared::Owned(bytes.into())))
+            skiff_json::base64(text).map(|bytes| Value::Bytes(Shared::Owned(bytes.into())))
         }
         DeclKind::Duration => time::parse_duration(text).map(Value::Duration),
         DeclKind::Timestamp => time::parse_timestamp(text).map(Value::Timestamp),

@@ -250,7 +250,7 @@ async fn rewrite(
     change: impl AsyncFnOnce(&mut Value),
 ) -> Result<Response<Body>, ApiError> {
     let (mut parts, body) = own.into_parts();
-    let mut value: Value = serde_json::from_slice(&collect(body).await?)
+    let mut value = skiff_json::read(&collect(body).await?)
         .map_err(|error| ApiError::internal(error.to_string()))?;
     change(&mut value).await;
     parts.headers.remove(header::CONTENT_LENGTH);
