@@ -107,6 +107,8 @@ pub(crate) fn update(
     unique_owners(fresh);
     for field in SYSTEM_METADATA {
         match old_metadata.and_then(|old| old.get(*field)) {
+            // Only a deletion sets these. Validation tells a client that tries.
+            None if part == Part::Main && field.starts_with("deletion") => None,
             Some(value) => fresh.insert((*field).into(), value.clone()),
             None => fresh.remove(*field),
         };

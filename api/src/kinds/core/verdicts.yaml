@@ -100,3 +100,4 @@ cases:
 - {create: {metadata: {finalizers: [finalizers.fluxcd.io]}}, refused: "metadata.finalizers[0]"}
 - create: {metadata: {ownerReferences: [&owner {apiVersion: v1, kind: Pod, name: p, uid: u, controller: true}, *owner]}}
   has: {/metadata/ownerReferences/1: null}
+- {update: {metadata: {deletionTimestamp: "2020-01-01T00:00:00Z"}}, refused: metadata.deletionTimestamp}

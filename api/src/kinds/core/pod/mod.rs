@@ -102,7 +102,7 @@ fn default(pod: &mut Pod) {
     if let Some(status) = &mut pod.status {
         status::default(status);
     }
-    let Some(spec) = &mut pod.spec else { return };
+    let spec = pod.spec.get_or_insert_default();
     defaults::pod_spec(spec);
     // Upstream reads a negative period as one second.
     spec.termination_grace_period_seconds =

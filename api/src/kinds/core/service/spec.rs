@@ -117,7 +117,7 @@ fn port_rules<'a>(
         Some(IntOrString::String(name)) => {
             errors.invalid_each(&target_path, name, names::port_name(name));
         }
-        None => {}
+        None => errors.in_range(&target_path, 0, 1, 65535),
     }
     if let Some(name) = port.app_protocol.as_deref() {
         errors.invalid_each(&path.child("appProtocol"), name, names::qualified_name(name));
@@ -127,8 +127,9 @@ fn port_rules<'a>(
         let path = path.child("nodePort");
         if text(&spec.type_) == "ClusterIP" {
             errors.forbidden(&path, "may not be used when `type` is 'ClusterIP'");
+        } else {
+            errors.in_range(&path, node_port, 1, 65535);
         }
-        errors.in_range(&path, node_port, 1, 65535);
     }
 }
 
@@ -247,7 +248,8 @@ fn load_balancer(errors: &mut Errors, spec: &ServiceSpec) {
         let path = SPEC.child("loadBalancerClass");
         if !is {
             errors.forbidden(&path, "may only be used when `type` is 'LoadBalancer'");
+        } else {
+            errors.format(&path, class, names::qualified_name);
         }
-        errors.invalid_each(&path, class, names::qualified_name(class));
     }
 }
