@@ -181,7 +181,7 @@ where
             };
             Ok(validate(&read::<T>(new)?, &read::<T>(&old)?, part))
         };
-        if check(object, old).is_ok_and(|errors| errors.is_empty()) {
+        if check(object, old).is_ok_and(|errors| errors.is_empty() || object == old) {
             return Vec::new();
         }
         // The stored object may be older than a default or a rule.

@@ -125,6 +125,8 @@ async fn change(server: &Server, sample: &Sample, made: Value, findings: &mut Fi
     let changed = server.patch(&one, "merge-patch", sample.change.clone()).await;
     let changed = findings.code("merge patch", changed, 200);
     findings.holds("merge patch", &changed, &sample.change);
+    // The annotation has raised a Deployment's generation.
+    let generation = generation.map(|n| n + i64::from(sample.resource.kind == "Deployment"));
     let only_metadata = sample.change.as_object().unwrap().keys().all(|key| key == "metadata");
     let expected = generation.map(|n| if only_metadata { n } else { n + 1 });
     findings.same(

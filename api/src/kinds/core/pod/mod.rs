@@ -160,20 +160,16 @@ impl Validate for Pod {
         let new_spec = new.spec.as_ref().unwrap_or(&none);
         let old_spec = old.spec.as_ref().unwrap_or(&none);
         annotations::kept(errors, &new.metadata, &old.metadata);
-        // The errors of an unchanged specification would be excused anyway.
-        if new_spec == old_spec {
+        if part == Part::Status && new_spec == old_spec {
             annotations::validate(errors, &new.metadata, new_spec, &annotations::PATH);
-            if part == Part::Status {
-                status::validate(
-                    errors,
-                    &or_default(&new.status),
-                    &or_default(&old.status),
-                    old_spec,
-                );
-            }
+            let (new, old) = (or_default(&new.status), or_default(&old.status));
+            return status::validate(errors, &new, &old, old_spec);
+        }
+        // Also without a change: that is how the errors of a stored pod are found and excused.
+        whole(errors, new, new_spec);
+        if new_spec == old_spec {
             return;
         }
-        whole(errors, new, new_spec);
         let (is_mirror, root) = (annotations::is_mirror(&old.metadata), Path::root(""));
         match part {
             Part::Status => {
