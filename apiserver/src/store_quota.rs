@@ -152,7 +152,11 @@ impl Change<'_> {
         let finalizers =
             |object: &Value| object["metadata"]["finalizers"].as_array().map_or(0, Vec::len);
         let is_terminating = !old["metadata"]["deletionTimestamp"].is_null();
-        matches!(self.subresource, "eviction" | "finalize")
+        // An eviction notes its pod in the budget's status.
+        let is_budget =
+            (self.resource.group, self.resource.plural) == ("policy", "poddisruptionbudgets");
+        self.subresource == "finalize"
+            || (is_budget && self.subresource == "status")
             || (is_terminating
                 && (self.subresource == "status" || finalizers(self.new) < finalizers(old)))
     }

@@ -11,6 +11,7 @@ use crate::common::{self, Server, configmap, pod};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
+const BUDGETS: &str = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
 /// Starts the server again with other limits.
@@ -66,6 +67,15 @@ async fn a_store_beyond_its_reserve_deletes_and_renews_leases() {
         pod["metadata"]["finalizers"] = json!(["example.com/a", "example.com/b"]);
         api.post(PODS, pod).await.expect(201);
     }
+    let budget = json!({"metadata": {"name": "b"}, "spec": {"minAvailable": 0, "selector": {}}});
+    api.post(BUDGETS, budget).await.expect(201);
+    let allows = json!({"status": {
+        "observedGeneration": 1, "disruptionsAllowed": 1,
+        "currentHealthy": 1, "desiredHealthy": 0, "expectedPods": 1,
+    }});
+    api.patch(&format!("{BUDGETS}/b/status"), "merge-patch", allows).await.expect(200);
+    let running = json!({"status": {"phase": "Running"}});
+    api.patch(&format!("{PODS}/b/status"), "merge-patch", running).await.expect(200);
     let api = restart(api, |limits| limits.store_bytes = Some(1)).await;
     let (a, label) = (format!("{PODS}/a"), json!({"metadata": {"labels": {"x": "y"}}}));
     api.patch(&a, "merge-patch", label).await.expect(507);
