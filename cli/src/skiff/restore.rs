@@ -36,7 +36,11 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
             keys.display()
         );
     };
-    let other_keys = pki::read_key_history(keys)?;
+    let mut other_keys = pki::read_key_history(keys)?;
+    // A copy may have former keys that the master has destroyed.
+    if let Some(given) = &args.pki {
+        other_keys.extend(pki::read_key_history(given)?);
+    }
     // Marker, keys, store: a start with only the keys would serve an empty cluster that
     // nodes trust, and one with only the store would create new keys.
     let is_new = !store_marker::has_cluster(&data_dir);
@@ -138,6 +142,17 @@ mod tests {
             data_dir: data_dir.to_path_buf(),
             pki: pki.map(Path::to_path_buf),
         }
+    }
+
+    #[tokio::test]
+    async fn former_keys_may_be_in_the_copy_alone() {
+        let [old, master, copy] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let backup = cluster(old.path()).await;
+        pki::encryption_key(master.path()).unwrap();
+        for (from, to) in [(&master, "sealing.key"), (&old, "sealing.history")] {
+            std::fs::copy(from.path().join("pki/sealing.key"), copy.path().join(to)).unwrap();
+        }
+        run(&args(&backup, master.path(), Some(copy.path()))).unwrap();
     }
 
     #[tokio::test]
