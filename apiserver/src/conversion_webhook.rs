@@ -98,7 +98,7 @@ struct Outcome {
 
 /// The objects in an answer to the review `uid`. Answers in `v1beta1` are checked less
 /// strictly, as upstream.
-fn read(answer: Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
+pub(crate) fn read(answer: Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
     let review: Review = serde_json::from_value(answer).map_err(|error| error.to_string())?;
     let response = review.response.ok_or("no response provided")?;
     if version == "v1" {
@@ -123,7 +123,7 @@ fn read(answer: Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
 }
 
 /// Checks one converted object, and restores its metadata.
-fn check(mut new: Value, old: &Value, desired: &str) -> Result<Value, String> {
+pub(crate) fn check(mut new: Value, old: &Value, desired: &str) -> Result<Value, String> {
     let (version, kind) = (text(&new["apiVersion"]), text(&new["kind"]));
     if version != desired {
         return Err(format!("invalid groupVersion (expected {desired}, received {version})"));

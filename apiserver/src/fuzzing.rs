@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use http::{HeaderMap, HeaderValue, Method, Uri, header};
 use jiff::Timestamp;
-use serde_json::Value;
+use serde_json::{Value, json};
 use skiff_api::catalogue::{self, Part, Resource};
 use skiff_api::managed::{Managers, Writer};
 use skiff_api::pod_security::{self, Level, Policy, Version};
@@ -16,9 +16,14 @@ use skiff_api::quota;
 use skiff_api::selector::{FieldSelector, LabelSelector};
 use skiff_api::warnings::Warnings;
 
+use crate::admission::webhook;
+pub use crate::aggregation::fuzzing::aggregated_answer;
+use crate::conversion_webhook;
 use crate::registry::fuzzing::{self, ContinueToken};
 use crate::request_info::RequestInfo;
 use crate::request_options::Options;
+use crate::stored::object::check_limits;
+use skiff_api::untyped::Place as _;
 
 const BODIES: [&str; 3] =
     ["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];
@@ -153,6 +158,36 @@ pub fn patch(data: &[u8]) {
     let headers = typed(PATCHES[usize::from(*media) % PATCHES.len()]);
     if let Ok(patched) = fuzzing::patch(&headers, patch, target) {
         assert!(depth(&patched) <= TOO_DEEP, "a patch nests without end");
+    }
+}
+
+/// An admission webhook's answer about a pod. Behind a zero byte its patch may follow in
+/// plain text, as a fuzzer hardly gets through base64.
+pub fn admission_answer(data: &[u8]) {
+    let mut parts = data.splitn(2, |byte| *byte == 0);
+    let Some(Ok(mut answer)) = parts.next().map(skiff_json::read) else { return };
+    if let Some(patch) = parts.next() {
+        answer.put(&["response", "patch"], patch);
+    }
+    let Some(patch) = webhook::fuzzing::read(&answer) else { return };
+    let Some(pods) = catalogue::find("", "v1", "pods") else { return };
+    let mut pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}});
+    let is_patched = skiff_api::patch::apply_json(&mut pod, &patch).is_ok();
+    if is_patched && check_limits(&pod).is_ok() && read(pods, &mut pod) {
+        keep(pods, pod);
+    }
+}
+
+/// A conversion webhook's answer: the objects keep their identity.
+pub fn conversion_answer(data: &[u8]) {
+    let Ok(answer) = skiff_json::read(data) else { return };
+    let old =
+        json!({"apiVersion": "a/v1", "kind": "K", "metadata": {"name": "n", "generation": 1}});
+    for version in ["v1", "v1beta1"] {
+        for new in conversion_webhook::read(answer.clone(), version, "u").unwrap_or_default() {
+            let Ok(new) = conversion_webhook::check(new, &old, "a/v2") else { continue };
+            assert!(new["metadata"]["name"] == "n" && new["metadata"]["generation"] == 1);
+        }
     }
 }
 

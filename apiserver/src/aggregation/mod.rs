@@ -27,6 +27,8 @@ use crate::stored::parsed::ParsedObjects;
 
 pub(crate) use authentication::objects as authentication_objects;
 pub(crate) use availability::keep as keep_conditions;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) use documents::fuzzing;
 
 pub(crate) const GROUP: &str = "apiregistration.k8s.io";
 

@@ -1,15 +1,15 @@
-#![no_main]
+#![cfg_attr(not(test), no_main)]
 
-use skiff_cel::{ANY, Budget, Env, OBJECT_LIMIT, Type, Value};
+use skiff_api::expressions::admission::{Data, Options, Scope};
 
-// An expression of an admission policy.
-libfuzzer_sys::fuzz_target!(|source: &str| {
-    let env = Env::new().with_variable("object", Type::Dyn).with_messages();
-    let Ok(program) = env.compile(source) else { return };
+// Expressions of a policy, apart by zero bytes: the variables `v0`, `v1` and so on.
+libfuzzer_sys::fuzz_target!(|sources: &str| {
+    let mut options = Options { messages: true, ..Options::default() };
+    let declare =
+        |(index, source)| (format!("v{index}"), options.declare(&format!("v{index}"), source));
+    let variables = Vec::from_iter(sources.split('\0').enumerate().map(declare));
+    let Some((_, Ok(last))) = variables.last() else { return };
     let object = serde_json::json!({"name": "wéb", "replicas": 3, "items": [{"k": "a"}, null]});
-    if let Ok(value) =
-        program.evaluate(&[Value::json(&object, &ANY)], &mut Budget::new(OBJECT_LIMIT))
-    {
-        let _ = value.to_json();
-    }
+    let data = Data { object: Some(&object), variables: &variables, ..Data::default() };
+    let _ = Scope::new(data, skiff_cel::CALL_LIMIT).evaluate(last).map(|value| value.to_json());
 });

@@ -1,5 +1,4 @@
-#![no_main]
-
+#![cfg_attr(not(test), no_main)]
 
 use hickory_proto::op::Message;
 use hickory_proto::serialize::binary::{BinDecodable, BinEncodable};

@@ -1,4 +1,4 @@
-#![no_main]
+#![cfg_attr(not(test), no_main)]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     skiff_gateway_control::fuzzing::routes(data);

@@ -1,4 +1,4 @@
-#![no_main]
+#![cfg_attr(not(test), no_main)]
 
 use bytes::BytesMut;
 use skiff_agent::server::spdy::frame::{self, Frame};

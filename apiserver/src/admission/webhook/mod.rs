@@ -6,6 +6,8 @@
 //! are none, that is all that happens.
 
 mod answer;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzzing;
 mod hook;
 
 use std::sync::Arc;

@@ -6,6 +6,8 @@
 //! minute. A server that does not answer leaves its group version without resources, marked
 //! as stale, as upstream.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzzing;
 mod merge;
 
 use std::collections::HashMap;

@@ -1,0 +1,147 @@
+//! Calls of CEL's functions, generated from their table. Most arguments have the type that
+//! the function wants, some have another; `dyn` takes them past the type checker.
+
+#![cfg_attr(not(test), no_main)]
+
+use std::rc::Rc;
+use std::sync::LazyLock;
+
+use skiff_api::expressions::admission::{self, Data, Options, Scope};
+use skiff_api::expressions::authorizer::{Access, Authorizer};
+use skiff_cel::{CALL_LIMIT, Env, Overload, Sig};
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| {
+    let source = Choices(data.iter()).call(3, |_| true);
+    let program = match ENV.compile(&source) {
+        Ok(program) => program,
+        Err(error) => return assert!(error.to_string().contains("limit"), "{error}"),
+    };
+    let data = Data { authorizer: Some((Rc::new(Allow), Access::default())), ..Data::default() };
+    let _ = Scope::new(data, CALL_LIMIT).evaluate(&program).map(|value| value.to_json());
+});
+
+static ENV: LazyLock<Env> =
+    LazyLock::new(|| admission::env(&Options { authorizer: true, ..Options::default() }));
+
+static OVERLOADS: LazyLock<Vec<(&str, &Overload)>> = LazyLock::new(|| {
+    ENV.all_functions().flat_map(|it| it.overloads.iter().map(|one| (it.name, one))).collect()
+});
+
+const TYPES: [Sig; 12] = [
+    Sig::Int,
+    Sig::Double,
+    Sig::Uint,
+    Sig::Text,
+    Sig::Bytes,
+    Sig::Bool,
+    Sig::Duration,
+    Sig::Timestamp,
+    Sig::Type,
+    Sig::List(&Sig::Dyn),
+    Sig::Map(&Sig::Text, &Sig::Dyn),
+    Sig::Optional(&Sig::Dyn),
+];
+
+const TEXTS: &str = " a wéb 😀 -1 1.5Gi 9e18 1.2.3-a.1 v1 10.0.0.1 10.0.0.0/8 ::1 ::/0 \
+    https://u@[::1]:80/a%20?k=v#f %s%d %.3f%e%x (a|é)* UTC -23:59 1h 2026-01-01T00:00:00Z uri";
+
+const MACROS: &str = "sortBy(x,x) map(x,[x,x]) filter(x,x<$) all(x,x==$) existsOne(k,v,v>$) \
+    transformMap(k,v,$) transformMapEntry(k,v,{v:k}) map(x,x[$]) map(x,x.?a.orValue($))";
+
+#[derive(Debug)]
+struct Allow;
+
+impl Authorizer for Allow {
+    fn decide(&self, _: &Access) -> Result<(bool, String), String> {
+        Ok((true, String::new()))
+    }
+}
+
+/// The input as a series of decisions. Behind its end each is 0, the simplest.
+struct Choices<'a>(std::slice::Iter<'a, u8>);
+
+impl Choices<'_> {
+    fn byte(&mut self) -> u8 {
+        self.0.next().copied().unwrap_or(0)
+    }
+
+    fn pick<T: Copy>(&mut self, all: &[T]) -> T {
+        all[usize::from(u16::from_le_bytes([self.byte(), self.byte()])) % all.len()]
+    }
+
+    fn word(&mut self, words: &str) -> String {
+        self.pick(&Vec::from_iter(words.split(' '))).to_owned()
+    }
+
+    /// A call of a function whose result is `wanted`.
+    fn call(&mut self, depth: i8, wanted: impl Fn(Sig) -> bool) -> String {
+        let fitting = Vec::from_iter(OVERLOADS.iter().filter(|(_, one)| wanted(one.result)));
+        let (name, overload) = *self.pick(&fitting);
+        let args = Vec::from_iter(overload.args.iter().map(|sig| self.argument(depth - 1, *sig)));
+        let operator = name.trim_matches(['_', '@']);
+        match &args[..] {
+            [a, b] if operator != name => format!("{a} {operator} {b}"),
+            [a, rest @ ..] if overload.method => format!("{a}.{name}({})", rest.join(", ")),
+            _ => format!("{operator}({})", args.join(", ")),
+        }
+    }
+
+    fn argument(&mut self, depth: i8, sig: Sig) -> String {
+        let source = match self.byte() {
+            216..232 => self.value(depth, Sig::Dyn),
+            232..244 if depth > 0 => self.call(depth, |_| true),
+            244.. if depth > 0 => {
+                let step = self.word(MACROS).replace('$', &self.argument(0, Sig::Dyn));
+                format!("{}.{step}", self.argument(depth - 1, Sig::List(&Sig::Dyn)))
+            }
+            _ => self.value(depth, sig),
+        };
+        format!("dyn({source})")
+    }
+
+    fn value(&mut self, depth: i8, sig: Sig) -> String {
+        let small = self.byte();
+        match sig {
+            _ if depth < -4 => "null".to_owned(),
+            Sig::Int if small < 160 => (i32::from(small % 32) - 2).to_string(),
+            Sig::Int => self.word("0 1 -1 4294967296 9223372036854775807 -9223372036854775808"),
+            Sig::Uint => self.word("0u 1u 7u 9223372036854775808u 18446744073709551615u"),
+            Sig::Double if small < 160 => format!("{}.5", small % 32),
+            Sig::Double => self.word("0.0 -0.0 2.0 1e308 5e-324 9.3e18 0.0/0.0 1.0/0.0 -1.0/0.0"),
+            Sig::Text if small < 200 => format!("'{}'", self.word(TEXTS)),
+            Sig::Text => {
+                let text = (200..small).map(|_| format!("\\u{:04x}", self.byte()));
+                format!("'{}'", String::from_iter(text))
+            }
+            Sig::Bytes => self.word(r"b'' b'a' b'\xff\x00'"),
+            Sig::Bool => self.word("true false"),
+            Sig::Type => self.word("null int list"),
+            Sig::Duration => format!("duration('{}')", self.word("0s 1ns -1h 2562047h -2562047h")),
+            Sig::Timestamp => format!("timestamp({})", self.word("0 -62135596800 253402000000")),
+            // Sorting notices a broken order only from about 20 items.
+            Sig::List(item) => {
+                let length = small % if depth > 0 { 64 } else { 3 };
+                let items =
+                    Vec::from_iter((0..length).map(|_| self.argument(depth.min(1) - 1, *item)));
+                format!("[{}]", items.join(", "))
+            }
+            Sig::Map(key, value) => {
+                format!(
+                    "{{{}: {}}}",
+                    self.argument(depth - 1, *key),
+                    self.argument(depth - 1, *value)
+                )
+            }
+            Sig::Optional(inner) => {
+                format!("optional.ofNonZeroValue({})", self.argument(depth - 1, *inner))
+            }
+            Sig::Opaque(name) if name.ends_with("Authorizer") => "authorizer".to_owned(),
+            Sig::Opaque(name) => {
+                self.call(depth, |sig| matches!(sig, Sig::Opaque(it) if it == name))
+            }
+            Sig::Dyn | Sig::A | Sig::B => {
+                self.value(depth, TYPES[usize::from(small) % TYPES.len()])
+            }
+        }
+    }
+}
