@@ -28,14 +28,23 @@ pub struct Outcome {
 impl Rules {
     /// Checks an object. `old` is the stored one before an update.
     pub fn check(&self, new: &Value, old: Option<&Value>) -> Outcome {
-        let mut check = Check {
-            outcome: Outcome::default(),
-            budget: Budget::new(OBJECT_LIMIT),
-            path: String::new(),
-        };
+        self.check_at("", new, old, &mut Budget::new(OBJECT_LIMIT))
+    }
+
+    /// Checks the value at `path`, with a budget that it may share.
+    pub(super) fn check_at(
+        &self,
+        path: &str,
+        new: &Value,
+        old: Option<&Value>,
+        budget: &mut Budget,
+    ) -> Outcome {
+        let mut check =
+            Check { outcome: Outcome::default(), budget: *budget, path: path.to_owned() };
         let outside = Place { old: None, is_unchanged: &|| false };
         // An error means that the check ended early, with a reason to refuse.
         let _ = check.enter(self, new, old, outside);
+        *budget = check.budget;
         check.outcome
     }
 }

@@ -1,7 +1,9 @@
 //! Checks the rules of a schema before it is stored: each has to compile, and may not
-//! become too expensive for the largest object that the schema allows.
+//! become too expensive for the largest object that the schema allows. Defaults have to
+//! pass the rules.
 
 use serde_json::{Value, json};
+use skiff_cel::{Budget, OBJECT_LIMIT};
 
 use super::schema::Schema;
 use super::{Rules, decl};
@@ -26,6 +28,9 @@ pub fn check_schema(schema: &Value, path: &str) -> Vec<FieldError> {
     let schema = Schema(schema);
     check.node(schema, schema, &rules, &Place { cardinality: Some(1), uncorrelated: None });
     check.total(path);
+    if check.errors.is_empty() {
+        check.defaults(schema, &rules, &mut Budget::new(OBJECT_LIMIT));
+    }
     check.errors
 }
 
@@ -142,6 +147,30 @@ impl Check {
             let Some(branch) = schema.list("allOf").get(*index).map(Schema) else { continue };
             self.below(&format!(".allOf[{index}]"), |check| {
                 check.node(branch, node, rules, place);
+            });
+        }
+    }
+
+    /// Checks each default as a new value and as an unchanged one.
+    fn defaults(&mut self, schema: Schema<'_>, rules: &Rules, budget: &mut Budget) {
+        if self.errors.len() >= MAX_REPORTED {
+            return;
+        }
+        if let Some(default) = schema.0.get("default") {
+            let path = format!("{}.default", self.path);
+            let mut errors = rules.check_at(&path, default, None, budget).errors;
+            if errors.is_empty() {
+                errors = rules.check_at(&path, default, Some(default), budget).errors;
+            }
+            self.errors.extend(errors);
+        }
+        if let (Some(schema), Some(rules)) = (schema.inner("items"), &rules.items) {
+            self.below(".items", |check| check.defaults(schema, rules, budget));
+        }
+        for (name, rules) in &rules.properties {
+            let Some(schema) = schema.property(name) else { continue };
+            self.below(&format!(".properties[{name}]"), |check| {
+                check.defaults(schema, rules, budget)
             });
         }
     }

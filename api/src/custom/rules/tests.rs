@@ -180,3 +180,20 @@ fn the_budget_of_an_object_is_shared() {
     assert_eq!(found.len(), 1);
     assert!(found[0].detail.contains("running out of cost budget"), "{}", found[0].detail);
 }
+
+#[test]
+fn defaults_pass_the_rules() {
+    for (rule, errors) in [
+        ("self == 0", 0),
+        ("self == oldSelf", 0),
+        ("self > 0", 1),
+        ("1 / self > 0", 1),
+        ("self > oldSelf", 1),
+    ] {
+        let size =
+            json!({"type": "integer", "default": 0, "x-kubernetes-validations": [{"rule": rule}]});
+        let found = check_schema(&json!({"type": "object", "properties": {"size": size}}), "s");
+        let fields = Vec::from_iter(found.iter().map(|error| error.field.as_str()));
+        assert_eq!(fields, vec!["s.properties[size].default"; errors], "{rule}");
+    }
+}
