@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -51,7 +51,8 @@ fn count_as_desired(field: &str, new: &mut Value, old: &Value) {
 }
 
 impl Resource {
-    /// Validates a new object that comes from a stored template or a static pod's file.
+    /// Validates a new object that comes from a stored template, a static pod's file or
+    /// a node's settings.
     ///
     /// Those may be older than a rule. So this skips the portability rules, which only
     /// keep manifests fit for Kubernetes, and applies all that components rely on.
@@ -64,6 +65,7 @@ impl Resource {
         }
         match (self.group, self.plural) {
             ("", "pods") => check::<Pod>(object),
+            ("", "persistentvolumes") => check::<PersistentVolume>(object),
             ("", "persistentvolumeclaims") => check::<PersistentVolumeClaim>(object),
             ("apps", "replicasets") => check::<ReplicaSet>(object),
             ("batch", "jobs") => check::<Job>(object),

@@ -250,7 +250,8 @@ fn volume_sources(errors: &mut Errors, spec: &PersistentVolumeSpec, name: &str, 
     }
     if let Some(source) = &spec.local {
         errors.non_empty(&source.path, &path.child("local.path"));
-        no_backsteps(errors, &source.path, &path.child("local.path"));
+        // The provisioner's paths start with a node's data directory, which may contain `..`.
+        errors.portability(|errors| no_backsteps(errors, &source.path, &path.child("local.path")));
     }
     if let Some(secret) = spec.iscsi.as_ref().and_then(|source| source.secret_ref.as_ref()) {
         errors.non_empty(text(&secret.name), &path.child("iscsi.secretRef.name"));
@@ -309,6 +310,21 @@ mod tests {
 
     use super::*;
     use crate::kinds::testing::Kind;
+
+    #[test]
+    fn only_provisioned_local_paths_may_step_back() {
+        let term = json!({"matchExpressions": [{"key": "a", "operator": "Exists"}]});
+        let volume = json!({
+            "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "pv1"},
+            "spec": {
+                "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
+                "persistentVolumeReclaimPolicy": "Delete", "local": {"path": "/a/../data/pv1"},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+            },
+        });
+        assert_eq!(ENTRY.validate_derived(&volume), []);
+        assert_eq!(ENTRY.behaviour.validate_create(&volume).len(), 1);
+    }
 
     #[test]
     fn volumes() {
