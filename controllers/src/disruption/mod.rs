@@ -21,12 +21,14 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::Resource;
 use kube::core::SelectorExt;
 use skiff_api::conditions;
 use skiff_api::shape::equal;
 
 use self::replicas::wanted_pods;
 pub(crate) use self::stale::StaleDisruptions;
+use crate::cache::Cache;
 use crate::context::Context;
 use crate::deployment::{Rounding, scaled};
 use crate::error::Error;
@@ -59,18 +61,24 @@ impl Disruptions {
         queue.reconciles(&caches.disruption_budgets);
         let budgets = caches.disruption_budgets.clone();
         queue.watches(&caches.pods, move |old, new| selecting(&budgets, old, new, covers));
-        // Scaling a workload changes the base of percentages.
-        let budgets = caches.disruption_budgets.clone();
-        queue.watches(&caches.deployments, move |_, new| {
-            selecting(&budgets, None, new, |_, _| true)
-        });
-        let budgets = caches.disruption_budgets.clone();
-        queue.watches(&caches.stateful_sets, move |_, new| {
-            selecting(&budgets, None, new, |_, _| true)
-        });
+        watch_scale(&queue, &caches.disruption_budgets, &caches.deployments);
+        watch_scale(&queue, &caches.disruption_budgets, &caches.stateful_sets);
+        watch_scale(&queue, &caches.disruption_budgets, &caches.replica_sets);
+        watch_scale(&queue, &caches.disruption_budgets, &caches.replication_controllers);
         let (own, targets) = (Expectations::new(), Targets::new(context.client.clone()));
         (Arc::new(Self { context: context.clone(), own, targets }), queue)
     }
+}
+
+/// Queues the budgets that may depend on the replicas of a changed workload.
+fn watch_scale<W>(queue: &Queue<Key>, budgets: &Cache<PodDisruptionBudget>, workloads: &Cache<W>)
+where
+    W: Resource + Clone + Send + Sync + 'static,
+{
+    let budgets = budgets.clone();
+    queue.watches(workloads, move |_, new| {
+        selecting(&budgets, None, new, |budget, _| is_relative(budget))
+    });
 }
 
 impl Controller for Disruptions {
