@@ -21,7 +21,7 @@ impl Changes {
     /// A node was added or removed, or a property changed that placement
     /// depends on.
     pub(crate) const NODE: Self = Self(4);
-    /// A claim, a volume or a storage class changed.
+    /// A claim, a volume or a storage class changed, or a ResourceClaim is new.
     pub(crate) const STORAGE: Self = Self(8);
     /// All kinds.
     pub(crate) const ALL: Self = Self(15);

@@ -17,6 +17,7 @@ use crate::affinity::Term;
 use crate::budgets::Budgets;
 pub use crate::node_info::{NodeInfo, Properties};
 pub use crate::pod_info::{Labels, PodInfo};
+use crate::resource_claims::ResourceClaims;
 use crate::volumes::{Volumes, Wants};
 
 /// Nodes, their pods, labels of namespaces, volumes and disruption budgets.
@@ -41,6 +42,7 @@ pub struct Cluster {
     anti_affinity_keys: BTreeSet<String>,
     namespaces: BTreeMap<String, Labels>,
     volumes: Volumes,
+    pub(crate) resource_claims: ResourceClaims,
     budgets: Budgets,
 }
 
@@ -117,6 +119,7 @@ impl Cluster {
 
     /// The requirements of the pod's claims, or the reason why no node can meet them.
     pub(crate) fn wants(&self, pod: &PodInfo) -> Result<Wants<'_>, String> {
+        self.resource_claims.check(pod)?;
         self.volumes.wants_among(pod, self.pods.values())
     }
 

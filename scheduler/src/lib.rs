@@ -34,6 +34,7 @@ mod sampling;
 mod topology;
 
 pub mod affinity;
+mod resource_claims;
 pub mod spread;
 pub mod volumes;
 

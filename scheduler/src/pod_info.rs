@@ -138,6 +138,7 @@ fn spec_for_placement(spec: &PodSpec) -> PodSpec {
         init_containers: (spec.init_containers.as_ref())
             .map(|containers| containers.iter().map(container).collect()),
         node_selector: spec.node_selector.clone(),
+        resource_claims: spec.resource_claims.clone(),
         scheduler_name: spec.scheduler_name.clone(),
         tolerations: spec.tolerations.clone(),
         topology_spread_constraints: spec.topology_spread_constraints.clone(),

@@ -14,6 +14,7 @@ mod long_names;
 mod nodes;
 mod preemption;
 mod quota;
+mod resource_claims;
 mod statefulsets;
 mod token_secrets;
 mod workloads;

@@ -101,6 +101,16 @@ impl Scheduler {
             Update::Volume(change) => self.handle_storage(*change, &VOLUMES),
             Update::Class(change) => self.handle_storage(*change, &CLASSES),
             Update::Budget(change) => self.handle_budget(*change),
+            Update::ResourceClaim(change) => {
+                if self.cluster.resource_claims.claims.apply(*change) {
+                    self.changes = self.changes | Changes::STORAGE;
+                }
+            }
+            Update::ClaimTemplate(change) => {
+                if self.cluster.resource_claims.templates.apply(*change) {
+                    self.changes = self.changes | Changes::STORAGE;
+                }
+            }
             Update::Question(Question { pod, answer_tx }) => {
                 let uid = pod.metadata.uid.as_deref().unwrap_or_default();
                 let reported = self.queue.reported(uid).map(str::to_owned);

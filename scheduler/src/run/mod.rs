@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::Client;
 use skiff_api::scheduling::Explanation;
@@ -68,6 +69,8 @@ enum Update {
     Volume(Box<Change<PersistentVolume>>),
     Class(Box<Change<StorageClass>>),
     Budget(Box<Change<PodDisruptionBudget>>),
+    ResourceClaim(Box<Change<ResourceClaim>>),
+    ClaimTemplate(Box<Change<ResourceClaimTemplate>>),
     /// Somebody asks about a pod.
     Question(Question),
     /// The choice for a pod's claims was not written.

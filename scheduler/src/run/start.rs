@@ -46,6 +46,8 @@ async fn run_once(client: Client, questions: &mut Questions, quarantine: &Quaran
     tasks.spawn(forward(client.clone(), all(), Update::Volume, updates_tx.clone()));
     tasks.spawn(forward(client.clone(), all(), Update::Class, updates_tx.clone()));
     tasks.spawn(forward(client.clone(), all(), Update::Budget, updates_tx.clone()));
+    tasks.spawn(forward(client.clone(), all(), Update::ResourceClaim, updates_tx.clone()));
+    tasks.spawn(forward(client.clone(), all(), Update::ClaimTemplate, updates_tx.clone()));
     let asked_tx = updates_tx.clone();
     let questions = async {
         while let Some(question) = questions.0.recv().await {

@@ -1,0 +1,51 @@
+//! ResourceClaims and their templates: a pod waits until those that it names exist.
+//!
+//! Left out: allocating devices.
+
+use std::collections::HashSet;
+
+use kube::Resource;
+use skiff_client::{Change, Key};
+
+use crate::pod_info::PodInfo;
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ResourceClaims {
+    pub(crate) claims: Names,
+    pub(crate) templates: Names,
+}
+
+impl ResourceClaims {
+    /// Names the first claim or template of the pod that does not exist.
+    pub(crate) fn check(&self, pod: &PodInfo) -> Result<(), String> {
+        for claim in pod.spec.resource_claims.iter().flatten() {
+            for (kind, known, name) in [
+                ("ResourceClaim", &self.claims, &claim.resource_claim_name),
+                ("ResourceClaimTemplate", &self.templates, &claim.resource_claim_template_name),
+            ] {
+                let key = name.as_ref().map(|name| Key::new(&pod.namespace, name));
+                if let Some(key) = key.filter(|key| !known.0.contains(key)) {
+                    return Err(format!("could not find {kind} \"{key}\""));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The existing objects of one kind. Only pods with claims wait for their list.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Names(HashSet<Key>);
+
+impl Names {
+    /// Returns whether a name is new.
+    pub(crate) fn apply(&mut self, change: Change<impl Resource>) -> bool {
+        match change {
+            Change::Put(object) => return self.0.insert(Key::of(object.meta())),
+            Change::Delete(object) => _ = self.0.remove(&Key::of(object.meta())),
+            Change::Listing => self.0.clear(),
+            Change::Listed(_) => {}
+        }
+        false
+    }
+}
