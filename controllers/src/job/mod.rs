@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
-use k8s_openapi::api::core::v1::{EnvVar, Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::json;
@@ -306,6 +306,11 @@ fn new_pod(job: &Job, key: &Key, new: &NewPod) -> Option<Pod> {
     pod.metadata.labels.get_or_insert_default().insert(INDEX.into(), index.to_string());
     let pod_spec = pod.spec.get_or_insert_default();
     pod_spec.hostname.get_or_insert_with(|| format!("{}-{index}", key.name));
+    let label = ObjectFieldSelector {
+        field_path: format!("metadata.labels['{INDEX}']"),
+        api_version: None,
+    };
+    let source = EnvVarSource { field_ref: Some(label), ..EnvVarSource::default() };
     let containers =
         pod_spec.containers.iter_mut().chain(pod_spec.init_containers.iter_mut().flatten());
     for container in containers {
@@ -313,7 +318,7 @@ fn new_pod(job: &Job, key: &Key, new: &NewPod) -> Option<Pod> {
         if variables.iter().all(|known| known.name != "JOB_COMPLETION_INDEX") {
             variables.push(EnvVar {
                 name: "JOB_COMPLETION_INDEX".into(),
-                value: Some(index.to_string()),
+                value_from: Some(source.clone()),
                 ..EnvVar::default()
             });
         }
