@@ -58,6 +58,7 @@ lint-files:
 lint-rust:
 	$(CARGO) deny check bans licenses sources
 	@scripts/build-tests unit --deny-warnings
+	@scripts/check-json-writes
 	@scripts/build-tests e2e --deny-warnings
 
 unit: ## Unit and integration tests of all crates, or TESTS="store apiserver/lib ..."

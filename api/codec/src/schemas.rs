@@ -20,10 +20,12 @@ static TEXTS: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
 pub fn root(name: &str) -> Value {
     let mut schema = parse(name);
     let definitions = definitions(references(name));
-    if !definitions.is_empty() {
-        schema["$defs"] = definitions.into();
+    if let Some(keywords) = schema.as_object_mut() {
+        if !definitions.is_empty() {
+            keywords.insert("$defs".into(), definitions.into());
+        }
+        keywords.insert("title".into(), name.into());
     }
-    schema["title"] = name.into();
     schema
 }
 

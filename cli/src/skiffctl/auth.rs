@@ -140,7 +140,7 @@ async fn attributes(
 async fn permissions(session: &Session, no_headers: bool) -> anyhow::Result<()> {
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview", "spec": {"namespace": session.namespace}});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
-    let status = session.call(Method::POST, path, Some(&review)).await?["status"].take();
+    let status = session.call(Method::POST, path, Some(&review)).await?.place(&["status"]).take();
     if status["incomplete"] == true {
         warn("the list may be incomplete");
     }

@@ -9,6 +9,7 @@ use http::Request;
 use serde_json::{Value, json};
 use skiff_api::jsonpath::Template;
 use skiff_api::quantity::Quantity;
+use skiff_api::untyped::Place as _;
 use tokio::io::AsyncWriteExt;
 
 use super::connect::{Session, warn};
@@ -176,8 +177,8 @@ async fn objects(
                 let api_version = place.kind.api_version();
                 found.extend(target::items(list).into_iter().map(|mut item| {
                     // Items of a typed list have no `apiVersion` and `kind`.
-                    item["apiVersion"] = api_version.clone().into();
-                    item["kind"] = place.kind.kind.clone().into();
+                    item.put(&["apiVersion"], api_version.clone());
+                    item.put(&["kind"], place.kind.kind.clone());
                     (place.kind.clone(), item)
                 }));
             }
@@ -454,8 +455,8 @@ impl Printer<'_> {
             let objects =
                 if value["items"].is_array() { target::items(value) } else { vec![value] };
             for mut object in objects {
-                object["apiVersion"] = self.kind.api_version().into();
-                object["kind"] = self.kind.kind.clone().into();
+                object.put(&["apiVersion"], self.kind.api_version());
+                object.put(&["kind"], self.kind.kind.clone());
                 if self.args.output_watch_events {
                     object = json!({"type": event, "object": object});
                 }

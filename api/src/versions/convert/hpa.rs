@@ -12,6 +12,7 @@ use super::metrics::{self, Number};
 use super::{annotate, part, remove_annotation, rename};
 use crate::field::FieldError;
 use crate::meta::annotation;
+use crate::untyped::Place as _;
 
 /// A field that an old version keeps in an annotation.
 struct Carried {
@@ -170,7 +171,7 @@ fn cpu_to_metric(hpa: &mut Value, part: &str, field: &str, list: &str, value: &s
     let Some(percent) = part.remove(field) else { return };
     let mut reading = json!({"averageUtilization": percent});
     if value == "target" {
-        reading["type"] = json!("Utilization");
+        reading.put(&["type"], "Utilization");
     }
     let metric = json!({"type": "Resource", "resource": {"name": "cpu", value: reading}});
     if let Value::Array(metrics) = part.entry(list).or_insert_with(|| json!([])) {

@@ -7,6 +7,7 @@ mod simple;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde_json::Value;
+use skiff_api::untyped::Place as _;
 
 use super::args::WriteArgs;
 use super::connect::Session;
@@ -87,7 +88,7 @@ pub(super) async fn run(session: &Session, args: SetArgs) -> anyhow::Result<()> 
                 bail!("name the objects, then the service account");
             };
             change(session, &common, targets, "serviceaccount updated", |object| {
-                pod_spec(object)?["serviceAccountName"] = account.clone().into();
+                pod_spec(object)?.put(&["serviceAccountName"], account.clone());
                 // The older name of the field would win.
                 if let Some(spec) = pod_spec(object)?.as_object_mut() {
                     spec.remove("serviceAccount");

@@ -63,8 +63,10 @@ impl<'a> Table<'a> {
 
     /// `VERB KIND TABLE FIELDS`, such as `add set` with a name and a type.
     pub fn command(self, verb: &str, kind: &str, mut fields: Json) -> Json {
-        fields["family"] = self.family.into();
-        fields["table"] = self.name.into();
+        if let Some(fields) = fields.as_object_mut() {
+            fields.insert("family".into(), self.family.into());
+            fields.insert("table".into(), self.name.into());
+        }
         // `json!` would copy the fields, which may hold thousands of elements.
         Json::from_iter([(verb, Json::from_iter([(kind, fields)]))])
     }
@@ -87,8 +89,8 @@ impl<'a> Table<'a> {
     /// `VERB rule TABLE CHAIN RULE`: `add` appends it, `insert` puts it first.
     pub fn rule(self, verb: &str, chain: &str, rule: &Rule) -> Json {
         let mut fields = json!({"chain": chain, "expr": rule.statements});
-        if let Some(comment) = &rule.comment {
-            fields["comment"] = comment.as_str().into();
+        if let (Some(fields), Some(comment)) = (fields.as_object_mut(), &rule.comment) {
+            fields.insert("comment".into(), comment.as_str().into());
         }
         self.command(verb, "rule", fields)
     }
