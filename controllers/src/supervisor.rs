@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::bail;
-use skiff_panics::{Work, keep_running, subtask};
+use skiff_panics::{Backoff, Work, guard, subtask};
 
 use kube::Client;
 use skiff_client::{Recorder, RecorderOptions};
@@ -58,8 +58,17 @@ pub async fn run_with_tokens(
     {
         bail!("the node CIDR mask is {mask}, it must be from {} to 30", cluster.prefix_len());
     }
-    let start = || run_once(client.clone(), config.clone(), issue.clone(), &cancel);
-    keep_running("all controllers", start).await
+    let mut backoff = Backoff::default();
+    loop {
+        let all = run_once(client.clone(), config.clone(), issue.clone(), &cancel);
+        if let Ok(ended) = guard(Work::Controller, || "all controllers".into(), all).await {
+            return ended;
+        }
+        // A change of the leader waits for this function.
+        if cancel.run_until_cancelled(tokio::time::sleep(backoff.failed())).await.is_none() {
+            return Ok(());
+        }
+    }
 }
 
 async fn run_once(
@@ -81,13 +90,16 @@ async fn run_once(
     let controllers = controllers(&context, issue, &cancel);
     let mut tasks = JoinSet::new();
     let sending = cancel.clone().run_until_cancelled_owned(write_events);
-    tasks.spawn(async move {
+    let name = || "events of controllers".to_owned();
+    tasks.spawn(subtask(Work::Controller, name, async move {
         sending.await;
         Ok(())
-    });
+    }));
     context.caches.start(&context.client, &mut tasks, &cancel);
     tokio::select! {
         () = cancel.cancelled() => {}
+        // A cache that panics in its first list is never filled.
+        Some(Err(err)) = tasks.join_next() => std::panic::resume_unwind(err.try_into_panic()?),
         () = context.caches.synced() => {
             info!(controllers = controllers.len(), "caches are filled, controllers start");
             controllers.into_iter().for_each(|start| start(&mut tasks));
@@ -194,4 +206,20 @@ async fn supervise(
     // Every task watches the token, so this is a matter of milliseconds.
     while tasks.join_next().await.is_some() {}
     ended
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cache_that_panics_before_it_is_filled_starts_again() {
+        skiff_panics::plant(Work::Controller, "cache of jobs");
+        let (client, asked) = crate::testing::server([500]);
+        let running = run(client, Config::default(), CancellationToken::new());
+        assert!(tokio::time::timeout(Duration::from_secs(2), running).await.is_err());
+        assert!(asked.lock().unwrap().iter().any(|request| request.0.ends_with("/jobs")));
+    }
 }
