@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube::core::Status;
+use skiff_panics::keep_running;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
@@ -254,11 +255,13 @@ pub async fn serve_with(
     tasks.spawn(while_leading(client_of.clone(), control, leads, until.clone()));
     tasks.spawn(while_leading(client_of, sign, leadership, until));
     tasks.spawn(server::run(listener, tls, service.clone(), Arc::clone(&pki), timeouts, shutdown));
-    let rotating =
-        Master::new(service.0.registry.store.clone(), &service.0.config.data_dir, advertise);
-    tasks.spawn(cancel.clone().run_until_cancelled_owned(rotating.run()));
+    let (store, dir) = (service.0.registry.store.clone(), service.0.config.data_dir.clone());
+    let rotate = move || Master::new(store.clone(), &dir, advertise).run();
+    tasks.spawn(cancel.clone().run_until_cancelled_owned(keep_running("key rotation", rotate)));
     let (fresh, renewing) = (Arc::clone(&pki), cancel.clone());
-    tasks.spawn(async move { fresh.keep_fresh(local_addr, renewing).await });
+    tasks.spawn(async move {
+        keep_running("certificates", || fresh.keep_fresh(local_addr, renewing.clone())).await;
+    });
 
     Ok(ApiServer { service, pki, local_addr, advertise, kubeconfig, tasks, cancel })
 }
@@ -273,12 +276,16 @@ impl ApiServer {
         match attempt::with_quorum(&self.service.0.registry.store, &ensure).await {
             Ok(()) => {}
             Err(closed) if attempt::lacks_quorum(&closed) => return Err(closed),
-            Err(_) => drop(self.spawn(attempt::until_accepted(ensure))),
+            Err(_) => {
+                let retry = move || attempt::until_accepted(ensure.clone());
+                drop(self.spawn(keep_running("initial objects", retry)));
+            }
         }
         // The cluster works without this class, so its policies and webhooks have a say.
         let client = self.client(UserInfo::loopback());
         let class = self.spawn(async move {
-            attempt::until_accepted(|| bootstrap::ensure_local_class(&client)).await;
+            let write = || bootstrap::ensure_local_class(&client);
+            keep_running("StorageClass local", || attempt::until_accepted(write)).await;
         });
         let _ = tokio::time::timeout(ADMISSION_TIMEOUT, class).await;
         self.keep_stand_ins(self.install_bundled().await);
@@ -287,10 +294,14 @@ impl ApiServer {
             .await;
         // The store has caught up, so new revisions get their true times.
         let registry = Arc::clone(&self.service.0.registry);
-        self.spawn(async move { registry.marks.follow(&registry.store).await });
+        self.spawn(async move {
+            keep_running("times of revisions", || registry.marks.follow(&registry.store)).await;
+        });
         let (authenticator, client) =
             (Arc::clone(&self.service.0.authenticator), self.client(UserInfo::loopback()));
-        self.spawn(async move { authenticator.label_used_tokens(client).await });
+        self.spawn(async move {
+            keep_running("used tokens", || authenticator.label_used_tokens(client.clone())).await;
+        });
         self.service.0.health.set_bootstrapped();
         self.tasks.spawn(self.keep_masters());
         Ok(())

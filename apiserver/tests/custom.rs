@@ -63,6 +63,17 @@ async fn gone(server: &Server, uri: &str) {
 }
 
 #[tokio::test]
+async fn a_definition_that_causes_a_panic_is_read_again() {
+    let server = start().await;
+    skiff_panics::plant(skiff_panics::Work::Controller, "/mishaps.a.example");
+    let versions = json!([version("v1", true, json!({"color": {"type": "string"}}))]);
+    server.post(DEFINITIONS, definition("mishaps", "Mishap", versions)).await.expect(201);
+    server.post(DEFINITIONS, widgets()).await.expect(201);
+    server.get(WIDGETS).await.expect(200);
+    server.get(&WIDGETS.replace("widgets", "mishaps")).await.expect(200);
+}
+
+#[tokio::test]
 async fn an_object_gets_the_defaults_of_the_storage_version() {
     let server = start().await;
     let versions = json!([

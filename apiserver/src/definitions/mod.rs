@@ -16,6 +16,7 @@ use serde_json::Value;
 use skiff_api::catalogue::{self, Catalogue, Resource, version};
 use skiff_api::custom::conditions::{Taken, plan_status};
 use skiff_api::custom::{Definition, Entries};
+use skiff_panics::{Work, catch};
 use skiff_store::{Key, KeyRange, Revision, Snapshot, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -102,7 +103,13 @@ impl Kinds {
     }
 
     /// Applies the definitions of a state, unless a newer one is known.
+    /// After a panic the known kinds stay, and a later state is tried again.
     pub(crate) fn refresh(&self, snapshot: &Snapshot) {
+        let _ = catch(Work::Controller, || "custom kinds".to_owned(), || self.apply(snapshot));
+    }
+
+    /// A definition that causes a panic is left out, so that the others are served.
+    fn apply(&self, snapshot: &Snapshot) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if snapshot.revision() <= state.seen {
             return;
@@ -118,7 +125,9 @@ impl Kinds {
                 continue;
             }
             changed = true;
-            match Definition::read(Arc::new(entry.value.clone()), entry.modified.0) {
+            let read = || Definition::read(Arc::new(entry.value.clone()), entry.modified.0);
+            let name = || format!("definition {}", entry.key);
+            match catch(Work::Controller, name, read).unwrap_or_else(|bug| Err(bug.to_string())) {
                 Ok(read) => _ = definitions.insert(entry.key.clone(), Arc::new(read)),
                 Err(error) => tracing::error!(key = %entry.key, error, "a definition is damaged"),
             }
@@ -127,8 +136,12 @@ impl Kinds {
             return;
         }
         let served = definitions.values().filter(|definition| definition.established);
-        let mut entries: Vec<_> =
-            served.flat_map(|definition| state.entries.of(definition)).collect();
+        let mut entries: Vec<&'static Resource> = Vec::new();
+        for definition in served {
+            let name = || format!("definition {}", definition.name);
+            let own = catch(Work::Controller, name, || state.entries.of(definition));
+            entries.extend(own.unwrap_or_default());
+        }
         // Discovery shows groups and versions in this order, and clients prefer the first.
         entries.sort_by(|a, b| {
             a.group.cmp(b.group).then_with(|| version::compare(a.version, b.version))
