@@ -79,13 +79,13 @@ impl Asked {
         WF: Future<Output = ()> + Send + 'static,
         SF: Future<Output = ()> + Send + 'static,
     {
+        let name = || "a stream to a container".to_owned();
         match self {
-            Self::WebSocket(upgrade, protocol) => {
-                upgrade.on_upgrade(move |socket| web(socket, protocol))
-            }
+            Self::WebSocket(upgrade, protocol) => upgrade.on_upgrade(move |socket| async move {
+                let _ = guard(Work::Connection, name, web(socket, protocol)).await;
+            }),
             Self::Spdy(upgrade, protocol) => {
                 // Ends with the connection, which the server closes.
-                let name = || "a stream to a container".to_owned();
                 tokio::spawn(guard(Work::Connection, name, async move {
                     match upgrade.await {
                         Ok(upgraded) => spdy(TokioIo::new(upgraded)).await,
