@@ -257,8 +257,9 @@ fn plan_node(args: &DebugArgs, node: &str, suffix: &str) -> anyhow::Result<Value
     if shares && args.profile != "netadmin" {
         let spec = pod.place(&["spec"]);
         spec.put(&["volumes"], json!([{"name": "host-root", "hostPath": {"path": "/"}}]));
-        spec["containers"][0]["volumeMounts"] =
-            json!([{"name": "host-root", "mountPath": "/host"}]);
+        if let Some(container) = spec.pointer_mut("/containers/0") {
+            container.put(&["volumeMounts"], json!([{"name": "host-root", "mountPath": "/host"}]));
+        }
     }
     Ok(pod)
 }
