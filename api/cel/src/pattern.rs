@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use regex::{Regex, RegexBuilder};
+use regex_syntax::ast::parse::ParserBuilder;
 
 /// States of the automaton. `[a-z]{1,63}` has 63; each takes some memory, and each
 /// may be visited for every character of a text.
@@ -16,6 +17,9 @@ const MAX_STATES: usize = 20_000;
 
 /// States of a class such as `\pL`.
 const UNICODE_CLASS: usize = 300;
+
+/// Levels of groups, classes and repetitions.
+const MAX_NESTING: u32 = 200;
 
 /// Highest count of a repetition, as in Go.
 const MAX_REPEAT: usize = 1_000;
@@ -51,6 +55,17 @@ impl Pattern {
             Translator::new(source).run().map_err(|reason| failure(source, reason))?;
         let regex = OnceLock::new();
         Ok(Pattern { source: source.into(), translated: translated.into(), states, regex })
+    }
+
+    /// Checks the syntax alone, in time by the length. A request can have a hundred thousand
+    /// literals, and compiling a short one can take milliseconds.
+    pub(crate) fn parsed(source: &str) -> Result<Pattern, String> {
+        let pattern = Pattern::sized(source)?;
+        let mut parser = ParserBuilder::new().nest_limit(MAX_NESTING).build();
+        if let Err(err) = parser.parse(&pattern.translated) {
+            return Err(failure(source, &err.kind().to_string()));
+        }
+        Ok(pattern)
     }
 
     /// Compiles now, for use at once.
@@ -91,7 +106,7 @@ impl Pattern {
         10_000 + self.states * 1_000
     }
 
-    /// `None` is impossible: `new` compiled it.
+    /// `None` if it does not compile, which only `new` rules out.
     pub(crate) fn regex(&self) -> Option<Cow<'_, Regex>> {
         match self.regex.get() {
             Some(kept) => kept.as_ref().map(Cow::Borrowed),
@@ -128,7 +143,11 @@ fn failure(source: &str, reason: &str) -> String {
 }
 
 fn build(pattern: &str) -> Result<Regex, regex::Error> {
-    RegexBuilder::new(pattern).size_limit(4 << 20).dfa_size_limit(1 << 18).nest_limit(200).build()
+    RegexBuilder::new(pattern)
+        .size_limit(4 << 20)
+        .dfa_size_limit(1 << 18)
+        .nest_limit(MAX_NESTING)
+        .build()
 }
 
 /// Copies a pattern and counts its states on the way.
@@ -245,6 +264,9 @@ impl<'s> Translator<'s> {
                 };
                 let Some(end) = end else { return Err("invalid character class range") };
                 let (name, rest) = self.rest.split_at(end);
+                if regex_syntax::parse(&format!("\\p{name}")).is_err() {
+                    return Err("invalid character class range");
+                }
                 self.out.push_str(name);
                 self.rest = rest;
             }
@@ -387,10 +409,12 @@ mod tests {
             (r"\pL{100}", "expression too large"),
             (r"\p{L", "invalid character class"),
             (r"\p", "invalid character class"),
+            (r"\p{Nothing}", "invalid character class"),
             ("(?=a)", "look-around"),
         ] {
             let err = Pattern::new(pattern).unwrap_err();
             assert!(err.contains(reason), "{pattern}: {err}");
+            assert_eq!(Pattern::parsed(pattern).unwrap_err(), err);
         }
     }
 

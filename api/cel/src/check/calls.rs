@@ -132,7 +132,7 @@ impl Checker<'_> {
         self.fail(at, format!("found no matching overload for '{name}' applied to '{types}'"))
     }
 
-    /// Compiles a literal regular expression, and computes conversions of literals. Their
+    /// Checks a literal regular expression, and computes conversions of literals. Their
     /// mistakes are found here, not when an object arrives.
     fn literal_arguments(
         &mut self,
@@ -144,7 +144,7 @@ impl Checker<'_> {
             && let [_, pattern @ Node::Constant(Constant::Text(_)), ..] = nodes
             && let Node::Constant(Constant::Text(source)) = &*pattern
         {
-            match Pattern::new(source) {
+            match Pattern::parsed(source) {
                 Ok(compiled) => *pattern = Node::Constant(Constant::Pattern(Arc::new(compiled))),
                 Err(err) => {
                     self.fail(places[1], format!("invalid {name} argument: {err}"));

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use regex::Regex;
+
 use super::Sig::{Bool, Int, Text};
 use super::{Function, Sig, global, method};
 use crate::estimate::{CHARACTER, PATTERN_CHARACTER, find, matches, scaled};
@@ -27,7 +29,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         body: |run, args| {
             let [text, pattern] = args else { return Err(Fault::NoSuchOverload) };
             apply(run, text, pattern, |run, pattern, text| {
-                let found = pattern.regex().and_then(|regex| regex.find(text));
+                let found = pattern.find(text);
                 Value::new_text(run, found.map_or("", |found| found.as_str()))
             })
         },
@@ -47,7 +49,7 @@ fn apply<'a, T>(
     run: &mut Run,
     text: &Value<'a>,
     pattern: &Value<'a>,
-    body: impl FnOnce(&mut Run, &Pattern, &str) -> Result<T, Fault>,
+    body: impl FnOnce(&mut Run, &Regex, &str) -> Result<T, Fault>,
 ) -> Result<T, Fault> {
     let (Some(text), Some(source)) = (text.as_str(), pattern.as_str()) else {
         return Err(Fault::NoSuchOverload);
@@ -66,7 +68,9 @@ fn apply<'a, T>(
     run.work(pattern.setup_work())?;
     // Mostly a nanosecond a byte; at worst every state is visited for every byte.
     run.work(text.len().saturating_mul(pattern.states().clamp(4, 400) / 4))?;
-    body(run, pattern, text)
+    let too_large = || Fault::new("error parsing regexp: expression too large");
+    let regex = pattern.regex().ok_or_else(too_large)?;
+    body(run, &regex, text)
 }
 
 fn find_all<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
@@ -79,12 +83,36 @@ fn find_all<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     };
     apply(run, text, pattern, |run, pattern, text| {
         let mut items = Vec::new();
-        let regex = pattern.regex();
-        let found = regex.iter().flat_map(|regex| regex.find_iter(text));
-        for found in found.take(most) {
+        for found in pattern.find_iter(text).take(most) {
+            // Each search may read all the rest, as for `a*b|a`. Few do, so a part is counted.
+            run.work((text.len() - found.end()) / 64)?;
             run.allocate(found.len() + 64)?;
             items.push(Value::Text(Shared::Owned(found.as_str().into())));
         }
         Value::list(run, items)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run::CALL_LIMIT;
+
+    fn search(text: &str, pattern: &str) -> Result<(), Fault> {
+        let pattern = Pattern::parsed(pattern).unwrap();
+        let args = [Value::Text(Shared::Owned(text.into())), Value::Pattern(&pattern)];
+        find_all(&mut Run::new(CALL_LIMIT), &args).map(drop)
+    }
+
+    #[test]
+    fn a_literal_that_does_not_compile_fails_at_its_use() {
+        let fault = search("a", &r"\W{1000}".repeat(19)).unwrap_err();
+        assert!(fault.to_string().contains("too large"), "{fault}");
+    }
+
+    #[test]
+    fn each_match_is_charged_for_the_rest_of_the_text() {
+        search(&"word ".repeat(20_000), "[a-z]+").unwrap();
+        assert!(search(&("a".repeat(5_000) + &" ".repeat(1 << 20)), "a").unwrap_err().is_limit());
+    }
 }
