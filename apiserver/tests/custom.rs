@@ -89,6 +89,35 @@ async fn an_object_gets_the_defaults_of_the_storage_version() {
 }
 
 #[tokio::test]
+async fn a_new_object_needs_its_kind_and_gets_the_default_status() {
+    let server = start().await;
+    let (mut definition, status) = (widgets(), json!({"phase": "Pending"}));
+    let schema = &mut definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
+    schema["properties"]["status"]["default"] = status.clone();
+    server.post(DEFINITIONS, definition).await.expect(201);
+    let untyped = json!({"apiVersion": "a.example/v1", "metadata": {"name": "w"}});
+    server.post(WIDGETS, untyped).await.expect(400);
+    assert_eq!(server.post(WIDGETS, widget("w", json!({}))).await.expect(201)["status"], status);
+    assert_eq!(server.get(&format!("{WIDGETS}/w")).await.expect(200)["status"], status);
+}
+
+#[tokio::test]
+async fn apply_refuses_a_null_without_a_default() {
+    let server = start().await;
+    server.post(DEFINITIONS, widgets()).await.expect(201);
+    let apply = async |manager: &str, spec: Value| {
+        let uri = format!("{WIDGETS}/a?fieldManager={manager}");
+        let headers = [("content-type", "application/apply-patch+yaml")];
+        server.send(Method::PATCH, &uri, &headers, widget("a", spec).to_string()).await
+    };
+    apply("one", json!({"color": null})).await.expect(422);
+    assert_eq!(apply("one", json!({"size": null})).await.expect(201)["spec"]["size"], 1);
+    apply("one", json!({"color": null})).await.expect(422);
+    assert_eq!(apply("two", Value::Null).await.expect(200)["spec"]["size"], 1);
+    server.post(WIDGETS, widget("b", json!({"color": null}))).await.expect(201);
+}
+
+#[tokio::test]
 async fn a_kind_is_served_at_once() {
     let server = start().await;
     assert_eq!(server.get(WIDGETS).await.code, 404);

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 
-use super::schema::Schema;
+use super::schema::{Schema, Type};
 
 /// Greatest size of a stored object, in bytes of JSON.
 pub const MAX_OBJECT_BYTES: usize = 4 << 20;
@@ -19,10 +19,16 @@ pub fn default(value: &mut Value, schema: &Schema) {
     Defaulter::default().value(value, schema);
 }
 
+/// As [`default`], but a `null` with a type and without a default stays.
+pub(super) fn default_applied(value: &mut Value, schema: &Schema) {
+    Defaulter { keeps_nulls: true, ..Defaulter::default() }.value(value, schema);
+}
+
 /// Sets defaults, and counts their size.
 #[derive(Default)]
 pub(super) struct Defaulter {
     added_bytes: usize,
+    keeps_nulls: bool,
     /// Indexes of the properties with defaults, by the schema's address. Otherwise each item
     /// of a list would cost as much as its schema has properties.
     with_defaults: HashMap<*const Schema, Vec<usize>>,
@@ -49,7 +55,11 @@ impl Defaulter {
     fn object(&mut self, map: &mut Map<String, Value>, schema: &Schema) {
         map.retain(|name, value| {
             !value.is_null()
-                || schema.field(name).is_none_or(|field| field.nullable || field.default.is_some())
+                || schema.field(name).is_none_or(|field| {
+                    field.nullable
+                        || field.default.is_some()
+                        || (self.keeps_nulls && field.kind != Type::Any)
+                })
         });
         let all = &schema.properties;
         let find = || (0..all.len()).filter(|at| all[*at].1.default.is_some()).collect();

@@ -75,6 +75,14 @@ impl Kind {
         }
     }
 
+    /// Sets the defaults after a server-side apply. As upstream, a `null` does not count as a
+    /// missing field there, so validation refuses it unless admission replaces it.
+    pub fn default_applied(&self, object: &mut Value) {
+        if !self.definition.preserves_unknown {
+            default::default_applied(object, self.schema());
+        }
+    }
+
     /// Gives an object this version, and removes fields that it does not have.
     pub fn take_version(&self, object: &mut Value) {
         self.rename(object, self.version());

@@ -34,10 +34,14 @@ pub(super) fn walk(live: Value, config: &Value, tree: Tree<'_>) -> Value {
             Value::Array(items(live, new, tree))
         }
         // A null for a non-empty object leaves the object as it is.
-        (Tree::Struct(_) | Tree::Map(_), Value::Object(live), Value::Null) if !live.is_empty() => {
+        (Tree::Struct(_) | Tree::Schema(..) | Tree::Map(_), Value::Object(live), Value::Null)
+            if !live.is_empty() =>
+        {
             Value::Object(live)
         }
-        (Tree::Keyed(..) | Tree::Set, Value::Array(live), Value::Null) if !live.is_empty() => {
+        (Tree::Keyed(..) | Tree::Set | Tree::Items(_), Value::Array(live), Value::Null)
+            if !live.is_empty() =>
+        {
             Value::Array(live)
         }
         (_, _, config) => config.clone(),

@@ -63,7 +63,10 @@ impl Registry {
         // Default: fill in what the client left out, and note the fields that it manages.
         let given = managed::take(&mut object);
         let mut name_base = set_metadata(call, &mut object)?;
-        behaviour.default(&mut object);
+        match &kind {
+            Some(kind) if applied.is_some() => kind.default_applied(&mut object),
+            _ => behaviour.default(&mut object),
+        }
         let managers = applied.unwrap_or_else(|| managed::of_created(call, &object, given));
 
         // Mutate: admission may edit the object. Derived fields follow, since a pod's QoS
@@ -81,6 +84,10 @@ impl Registry {
         self.admit_new(&attributes, &object, seen).await?;
 
         // Commit: write it to the store, if its name is still free.
+        if let Some(kind) = &kind {
+            // The status was dropped, and readers expect its default.
+            kind.default_stored(&mut object);
+        }
         managed::attach(&mut object, managers)?;
         self.commit_new(call, &attributes, object, kind, name_base).await
     }

@@ -166,6 +166,8 @@ impl Registry {
         if part == BINDING {
             // It adds nothing that has defaults, and a burst of pods has many.
             object::canonicalize(call.stored, new);
+        } else if let Some(kind) = behaviour.custom().filter(|_| managed::is_apply(call)) {
+            kind.default_applied(new);
         } else {
             behaviour.default(new);
         }
