@@ -65,6 +65,11 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
         ],
         "traffic is not limited",
     ),
+    (
+        &["Pod"],
+        &["metadata.annotations[container.apparmor.security.beta.kubernetes.io/*]"],
+        "the profile is not applied; use securityContext.appArmorProfile",
+    ),
     (&["container"], &["securityContext.windowsOptions"], "the container runs without the setting"),
     (&["container"], &["resources.claims", "volumeDevices"], "the container gets no device"),
     (

@@ -2,7 +2,7 @@
 //!
 //! [`list`] has the fields; the catalogue marks whole kinds as `inert`. A field is a dotted
 //! path in which `[]` stands for each item and `[key]` for an entry of a map. With `: value`
-//! behind it, only that value counts.
+//! behind it, only that value counts. A key may end in `*`.
 
 mod list;
 #[cfg(test)]
@@ -87,6 +87,12 @@ fn find(
                 find(item, rest, Some(&path.index(index)), found);
             }
         }
-        Some(key) => find(&value[key], rest, Some(&path.key(key)), found),
+        Some(wanted) => {
+            for (key, value) in value.as_object().into_iter().flatten() {
+                if wanted.strip_suffix('*').map_or(key == wanted, |start| key.starts_with(start)) {
+                    find(value, rest, Some(&path.key(key)), found);
+                }
+            }
+        }
     }
 }

@@ -69,6 +69,11 @@ fn the_manual_shows_the_list() {
 fn use_draws_a_warning_and_defaults_do_not() {
     let pod = json!({"spec": {"containers": [{"name": "c"}], "volumes": [{"name": "a"}, {"name": "b", "nfs": {}}]}});
     let cases = [
+        (
+            "Pod",
+            json!({"metadata": {"annotations": {"container.apparmor.security.beta.kubernetes.io/c": "unconfined"}}}),
+            "metadata.annotations[container.apparmor.security.beta.kubernetes.io/c]",
+        ),
         ("Pod", pod.clone(), "spec.volumes[1].nfs"),
         (
             "CronJob",
