@@ -33,6 +33,7 @@ mod limit_ranger;
 pub(crate) mod matching;
 mod namespace_lifecycle;
 mod node_restriction;
+mod pem_fields;
 mod pod_cidrs;
 mod pod_defaults;
 mod pod_security;
@@ -94,6 +95,7 @@ static PLUGINS: &[&dyn Plugin] = &[
     &rbac_escalation::RbacEscalation,
     &cel_policy::ParamAccess,
     &storage::PersistentVolumeClaimResize,
+    &pem_fields::PemFields,
     // Last, so that a refused request gets no warnings about the object.
     &warnings::ObjectWarnings,
 ];
