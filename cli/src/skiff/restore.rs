@@ -24,7 +24,11 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         // An interrupted restore has copied them.
         Some(given) if same_keys(given, &own) => &own,
         Some(_) if own.exists() => {
-            bail!("{} exists already; restore without --pki, or remove it", own.display())
+            bail!(
+                "{} exists already, with other keys; restore without --pki, or move it away and \
+                 keep it, because it may hold the only copy of the newest key",
+                own.display()
+            )
         }
         Some(given) => given,
         None => &own,
@@ -178,6 +182,7 @@ mod tests {
         refused(args(&backup, &target, Some(&foreign)), "another sealing key");
         refused(args(&backup, old.path(), None), "holds a store already");
         refused(args(&backup, old.path(), Some(&foreign)), "exists already");
+        refused(args(&backup, old.path(), Some(&foreign)), "move it away and keep it");
         assert!(!store_marker::has_cluster(&target));
 
         run(&args(&backup, &target, Some(&old.path().join("pki")))).unwrap();
