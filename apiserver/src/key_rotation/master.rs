@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use skiff_client::chain;
-use skiff_store::{Store, StoreError};
+use skiff_store::{Store, StoreError, key_id};
 
 use super::exchange::OneTimeKey;
 use super::record::{self, Observed, Rotation, Step};
@@ -24,6 +24,8 @@ pub(crate) struct Master {
     dir: PathBuf,
     address: SocketAddr,
     one_time_key: Option<OneTimeKey>,
+    /// The last key saved, in case its file is lost before the switch.
+    saved: Option<[u8; 32]>,
     /// The last step taken, with its rotation's id. Its report may need several attempts.
     taken: Option<(u64, Step)>,
 }
@@ -34,11 +36,20 @@ enum Error {
     Store(#[from] StoreError),
     #[error(transparent)]
     Keys(#[from] PkiError),
+    #[error("{} lacks the new key {id}; copy that file from another master", path.display())]
+    KeyLost { path: PathBuf, id: String },
 }
 
 impl Master {
     pub(crate) fn new(store: Store, data_dir: &Path, address: SocketAddr) -> Self {
-        Self { store, dir: pki::dir(data_dir), address, one_time_key: None, taken: None }
+        Self {
+            store,
+            dir: pki::dir(data_dir),
+            address,
+            one_time_key: None,
+            saved: None,
+            taken: None,
+        }
     }
 
     /// Follows the record until the store closes.
@@ -105,18 +116,63 @@ impl Master {
                 let Some(key) = key else { return Ok(false) };
                 encryption_key::add(&self.dir, &key)?;
                 self.store.add_key(&key)?;
+                self.saved = Some(key);
             }
             Step::Switched => {
                 let id = rotation.decided.as_deref().unwrap_or_default();
-                match encryption_key::switch(&self.dir, id)? {
-                    Some(key) => self.store.use_key(&key).await?,
-                    // A restored backup has brought the record of a rotation of its time.
-                    None => tracing::warn!(id, "the rotation's key is outdated or unknown here"),
-                }
+                let members = self.store.members().len();
+                let masters = if members == 0 { rotation.count } else { members };
+                self.switch(id, masters).await?;
             }
             Step::Reencrypted => self.store.reencrypt().await?,
         }
         tracing::info!(?step, key = self.store.key_id(), "rotating the encryption key");
         Ok(true)
+    }
+
+    /// Encrypts with the key `id` from now on. Fails if it is lost and other masters may use it.
+    async fn switch(&mut self, id: &str, masters: usize) -> Result<(), Error> {
+        if let Some(key) = self.saved.filter(|key| key_id(key) == id) {
+            encryption_key::add(&self.dir, &key)?;
+        }
+        let switched = encryption_key::switch(&self.dir, id)?;
+        if let Some(key) = switched {
+            self.store.use_key(&key).await?;
+        } else if masters == 1 || encryption_key::is_former(&self.dir, id)? {
+            // A restored backup brings the record of a rotation of its time, which has to end.
+            tracing::warn!(id, "the rotation's key is outdated or unknown, the current one stays");
+        } else {
+            let path = self.dir.join(encryption_key::HISTORY);
+            return Err(Error::KeyLost { path, id: id.to_owned() });
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skiff_store::StoreConfig;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn no_master_of_several_goes_on_without_the_new_key() {
+        let data = tempfile::tempdir().unwrap();
+        let (old, new) = (pki::encryption_key(data.path()).unwrap(), [2_u8; 32]);
+        let store = Store::open(StoreConfig::new(data.path().join("store"), old)).await.unwrap();
+        let mut master = Master::new(store.clone(), data.path(), "127.0.0.1:1".parse().unwrap());
+        for (name, saved, decided, masters, goes_on, current) in [
+            ("the history is lost", None, new, 3, false, old),
+            ("restored with older keys", None, new, 1, true, old),
+            ("the key is current already", None, old, 3, true, old),
+            ("the key is still in memory", Some(new), new, 3, true, new),
+            ("restored with newer keys", None, old, 3, true, new),
+        ] {
+            master.saved = saved;
+            assert_eq!(master.switch(&key_id(&decided), masters).await.is_ok(), goes_on, "{name}");
+            assert_eq!(store.key_id(), key_id(&current), "{name}");
+            assert_eq!(pki::encryption_key(data.path()).unwrap(), current, "{name}");
+        }
+        store.close().await.unwrap();
     }
 }

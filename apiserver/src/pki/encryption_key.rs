@@ -56,10 +56,17 @@ pub(crate) fn add(dir: &Path, new: &[u8; 32]) -> Result<(), PkiError> {
 /// unknown, or older than the current one.
 pub(crate) fn switch(dir: &Path, id: &str) -> Result<Option<[u8; 32]>, PkiError> {
     let current = read_encryption_key(dir)?;
-    let mut newer =
+    let newer =
         read_key_history(dir)?.into_iter().skip_while(|key| current.is_some_and(|own| own != *key));
-    let key = newer.find(|key| skiff_store::key_id(key) == id);
+    let key = newer.chain(current).find(|key| skiff_store::key_id(key) == id);
     key.map(|key| write(&dir.join(FILE), &[key]).map(|()| key)).transpose()
+}
+
+/// Whether the history shows that the current key has replaced the one with this fingerprint.
+pub(crate) fn is_former(dir: &Path, id: &str) -> Result<bool, PkiError> {
+    let current = read_encryption_key(dir)?;
+    let since = read_key_history(dir)?.into_iter().skip_while(|key| skiff_store::key_id(key) != id);
+    Ok(since.skip(1).any(|key| Some(key) == current))
 }
 
 fn write(path: &Path, keys: &[[u8; 32]]) -> Result<(), PkiError> {
