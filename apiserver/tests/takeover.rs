@@ -78,9 +78,35 @@ async fn another_release_takes_over_a_definition_with_its_objects() {
         let server = join_on(first.store, with_bundle).await;
         let route = server.get("/apis/a.example/v1alpha2/routes/r").await.expect(200);
         assert_eq!(route["spec"], json!({"host": "h"}));
-        helm(&server, Method::DELETE, &path).await.expect(200);
+        server.send(Method::DELETE, &path, &[], "").await.expect(200);
         until(&server, DEFINITIONS, ROUTES, |it| it["spec"]["versions"][0]["name"] == "v1").await;
         until(&server, "/apis/a.example/v1/routes", "own", Value::is_object).await;
+        server.get("/apis/a.example/v1/routes/r").await.expect(404);
+    }
+}
+
+#[tokio::test]
+async fn objects_that_are_older_than_a_helm_release_outlive_it() {
+    let (server, path) = (start_with(with_bundle).await, format!("{DEFINITIONS}/{ROUTES}"));
+    let built_in = server.get(&path).await.expect(200);
+    let route = json!({"apiVersion": "a.example/v1", "kind": "Route", "metadata": {"name": "r"}, "spec": {"host": "h"}});
+    let route = server.post("/apis/a.example/v1/routes", route).await.expect(201);
+    for (by_apply, code) in [(false, 201), (true, 200), (false, 201)] {
+        let mut chart = definition("v1alpha2", json!({"host": {"type": "string"}}));
+        chart["metadata"]["annotations"] = json!({"meta.helm.sh/release-name": "c"});
+        install(&server, by_apply, DEFINITIONS, chart).await.expect(code);
+        let forced = json!({"metadata": {"annotations": {"skiff.dev/inherited-objects": null}}});
+        server.patch(&path, "merge-patch", forced).await.expect(200);
+        helm(&server, Method::DELETE, &format!("{path}?dryRun=All")).await.expect(200);
+        helm(&server, Method::DELETE, &path).await.expect(200);
+        helm(&server, Method::GET, &path).await.expect(404);
+
+        until(&server, DEFINITIONS, ROUTES, |it| it["spec"]["versions"][0]["name"] == "v1").await;
+        let restored = server.get(&path).await.expect(200);
+        for part in ["/metadata/uid", "/metadata/labels", "/spec", "/status/storedVersions"] {
+            assert_eq!(restored.pointer(part), built_in.pointer(part), "{part}");
+        }
+        assert_eq!(server.get("/apis/a.example/v1/routes/r").await.expect(200), route);
     }
 }
 

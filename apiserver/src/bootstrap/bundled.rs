@@ -14,13 +14,13 @@ use jiff::Timestamp;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use skiff_api::meta;
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, items};
 use skiff_store::{Compare, Key, Snapshot, Store, StoreError, Txn, Write};
 
 use crate::definitions::{self, Kinds, is_definition};
 use crate::error::ApiError;
 use crate::object_keys;
-use crate::registry::takeover::{BOOTSTRAPPING, INSTALLED, installed_hash};
+use crate::registry::takeover::{BOOTSTRAPPING, INSTALLED, RETURNED, installed_hash};
 use crate::stored::object;
 
 /// Installs cluster-scoped objects, given as JSON, in one transaction. Returns the keys of the
@@ -98,12 +98,16 @@ fn generation(object: &Value) -> i64 {
 }
 
 fn set_metadata(desired: &mut Value, observed: Option<&Value>, hash: &str, now: &str) {
+    let (uid, created) = match observed {
+        Some(old) => (meta::uid(old).to_owned(), meta::text(old, "creationTimestamp")),
+        None => (uuid::Uuid::new_v4().to_string(), now),
+    };
     let mut metadata = match observed {
-        Some(observed) => observed["metadata"].clone(),
-        None => json!({
+        Some(old) if installed_hash(old) != Some(RETURNED) => old["metadata"].clone(),
+        _ => json!({
             "name": meta::name(desired),
-            "uid": uuid::Uuid::new_v4().to_string(),
-            "creationTimestamp": now,
+            "uid": uid,
+            "creationTimestamp": created,
             "labels": {BOOTSTRAPPING: "skiff"},
             // Without any manager, the first apply would attribute all fields to one.
             "managedFields": [{
@@ -124,14 +128,17 @@ fn set_metadata(desired: &mut Value, observed: Option<&Value>, hash: &str, now: 
     desired.put(&["metadata"], metadata);
 }
 
-/// Objects may still be stored in the versions of the replaced definition.
+/// Objects may still be stored in the versions of the replaced definition. A valid status
+/// lists only versions of the spec.
 fn keep_stored_versions(desired: &mut Value, observed: Option<&Value>) {
+    let known = items(&desired["spec"]["versions"]).iter().map(|version| version["name"].clone());
+    let known = Vec::from_iter(known);
     let Some(Value::Array(versions)) = desired.pointer_mut("/status/storedVersions") else {
         return;
     };
     let earlier = observed.and_then(|observed| observed["status"]["storedVersions"].as_array());
     for version in earlier.into_iter().flatten() {
-        if !versions.contains(version) {
+        if known.contains(version) && !versions.contains(version) {
             versions.push(version.clone());
         }
     }

@@ -9,7 +9,7 @@ use skiff_store::Key;
 use super::kubernetes_service::changed;
 use super::{api_services, attempt, bundled};
 use crate::registry::Registry;
-use crate::registry::takeover::METRICS;
+use crate::registry::takeover::{METRICS, is_returned};
 use crate::{aggregation, object_keys};
 
 /// Watches the definitions with these `keys`, which `bundle` has, and the APIService.
@@ -22,7 +22,7 @@ pub(crate) async fn keep(
     let Registry { store, kinds, .. } = &*registry;
     let metrics = Key::from(object_keys::object(aggregation::GROUP, "apiservices", "", METRICS));
     let watched = [keys.clone(), vec![metrics.clone()]].concat();
-    let is_missing = |key: &Key| store.snapshot().get(key).is_none();
+    let is_missing = |key: &Key| store.snapshot().get(key).is_none_or(|it| is_returned(&it));
     loop {
         let seen = store.revision();
         if is_missing(&metrics) {

@@ -19,7 +19,7 @@ use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 
 use super::read::Page;
 use super::update::{check_uid, is_finished, is_namespace};
-use super::{Call, Registry, body, view};
+use super::{Call, Registry, body, takeover, view};
 use crate::admission::{Attributes, Operation};
 use crate::allocate::Allocator;
 use crate::error::ApiError;
@@ -171,7 +171,11 @@ impl Registry {
         self.admission.validate(&attributes, &old).await?;
 
         let mut txn = Txn::default().when(Compare::Unchanged(key.clone(), entry.modified));
-        match plan_delete(call.stored, &old, options, Timestamp::now()) {
+        let plan = match takeover::hand_back(call, &old) {
+            Some(stand_in) => Plan::Mark(stand_in),
+            None => plan_delete(call.stored, &old, options, Timestamp::now()),
+        };
+        match plan {
             Plan::Pending => return Ok(Deleted::Pending(entry.value.clone())),
             Plan::Remove if dry_run => return Ok(Deleted::Removed(entry.value.clone())),
             Plan::Mark(marked) if dry_run => {

@@ -10,7 +10,7 @@ use http::header::USER_AGENT;
 use serde_json::Value;
 use skiff_api::catalogue::Part;
 use skiff_api::meta;
-use skiff_api::untyped::{items, text};
+use skiff_api::untyped::{Place as _, items, text};
 use skiff_store::{Entry, Snapshot};
 
 use super::{Call, Registry};
@@ -22,6 +22,12 @@ use crate::stored::decode;
 
 /// Annotation `GENERATION/HASH` of a bundled object as it was installed.
 pub(crate) const INSTALLED: &str = "skiff.dev/bundled";
+/// The hash in [`INSTALLED`] of a definition that Helm has returned, until it is restored.
+pub(crate) const RETURNED: &str = "returned-by-helm";
+/// Annotation of a definition that took over objects from its stand-in.
+const INHERITED: &str = "skiff.dev/inherited-objects";
+/// Annotation of the objects of a Helm release.
+const RELEASE: &str = "meta.helm.sh/release-name";
 /// Label of bundled objects.
 pub(crate) const BOOTSTRAPPING: &str = "kubernetes.io/bootstrapping";
 /// Label of the APIServices that the server manages.
@@ -123,6 +129,9 @@ pub(super) fn complete(
     new: &mut Value,
     old: &Value,
 ) -> Result<(), ApiError> {
+    if is_definition(call.stored) && meta::annotation(old, INHERITED).is_some() {
+        new.put(&["metadata", "annotations", INHERITED], "true");
+    }
     if !has_stand_ins(call)
         || !is_stand_in(old)
         || new["spec"] == old["spec"] && !hides_stand_ins(call)
@@ -138,6 +147,28 @@ pub(super) fn complete(
     // The new server is not available before its first check.
     remove(new, "/status", "conditions");
     Ok(())
+}
+
+/// The stand-in to store if Helm deletes a definition with inherited objects. Helm believes
+/// that it created the definition, so it cannot know that they are older than its release.
+pub(super) fn hand_back(call: &Call, old: &Value) -> Option<Value> {
+    if !is_definition(call.stored) || !hides_stand_ins(call) || meta::is_deleting(old) {
+        return None;
+    }
+    // A concurrent deletion may have made it a stand-in already.
+    (meta::annotation(old, INHERITED).is_some() || is_stand_in(old)).then(|| {
+        let mut new = old.clone();
+        let installed = format!("{}/{RETURNED}", old["metadata"]["generation"]);
+        new.put(&["metadata", "annotations", INSTALLED], installed);
+        remove(&mut new, "/metadata/annotations", RELEASE);
+        new
+    })
+}
+
+/// Whether the entry is a result of [`hand_back`].
+pub(crate) fn is_returned(entry: &Entry) -> bool {
+    memchr::memmem::find(&entry.value, RETURNED.as_bytes()).is_some()
+        && decode(entry).is_some_and(|it| installed_hash(&it) == Some(RETURNED))
 }
 
 /// Checks that a new definition keeps all objects whole, and forgets needless stored versions.
@@ -166,8 +197,9 @@ fn hand_over_objects(
             return Err(ApiError::forbidden(call.stored.group, call.stored.plural, name, &why));
         }
     }
-    if is_used && hides_stand_ins(call) {
-        call.recorder.warn(format!("{name} replaces the built-in definition; its objects stay, and are deleted if it is uninstalled"));
+    // Bundled objects count: a Gateway stops while its class is gone.
+    if state.range(&range).next().is_some() {
+        new.put(&["metadata", "annotations", INHERITED], "true");
     }
     // Without a webhook an object can be read whatever version it is stored in.
     if new["spec"]["conversion"]["strategy"] != "Webhook" {
@@ -215,7 +247,7 @@ fn is_stand_in(object: &Value) -> bool {
         meta::name(object) == METRICS && meta::label(object, AUTOMANAGED).is_some();
     (is_own_metrics || installed_hash(object).is_some())
         && object["spec"]["service"].is_null()
-        && meta::annotation(object, "meta.helm.sh/release-name").is_none()
+        && meta::annotation(object, RELEASE).is_none()
 }
 
 fn remove(object: &mut Value, pointer: &str, key: &str) {
