@@ -36,6 +36,7 @@ mod functions;
 mod lexer;
 mod parser;
 mod pattern;
+mod pattern_effort;
 mod program;
 mod run;
 mod scope;

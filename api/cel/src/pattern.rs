@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use regex::{Regex, RegexBuilder};
 use regex_syntax::ast::parse::ParserBuilder;
 
+use crate::pattern_effort::Effort;
+
 /// States of the automaton. `[a-z]{1,63}` has 63; each takes some memory, and each
 /// may be visited for every character of a text.
 const MAX_STATES: usize = 20_000;
@@ -18,17 +20,20 @@ const MAX_STATES: usize = 20_000;
 /// States of a class such as `\pL`.
 const UNICODE_CLASS: usize = 300;
 
+/// Bytes of a translated pattern. Its syntax tree is up to 200 times as large.
+const MAX_LENGTH: usize = 512 << 10;
+
 /// Levels of groups, classes and repetitions.
 const MAX_NESTING: u32 = 200;
 
 /// Highest count of a repetition, as in Go.
 const MAX_REPEAT: usize = 1_000;
 
-/// States of all patterns that the process keeps compiled. Ten characters can make an
+/// Weight of all patterns that the process keeps compiled. Ten characters can make an
 /// automaton of megabytes, so further patterns are compiled for each use.
-const MAX_KEPT_STATES: usize = 1_000_000;
+const MAX_KEPT_WEIGHT: usize = 1_000_000;
 
-static KEPT_STATES: AtomicUsize = AtomicUsize::new(0);
+static KEPT_WEIGHT: AtomicUsize = AtomicUsize::new(0);
 
 /// A valid regular expression. It is compiled at its first use.
 #[derive(Debug)]
@@ -36,6 +41,7 @@ pub struct Pattern {
     source: Box<str>,
     translated: Box<str>,
     states: usize,
+    effort: Effort,
     regex: OnceLock<Option<Regex>>,
 }
 
@@ -51,21 +57,28 @@ impl Pattern {
     /// Reads a regular expression without compiling it, which finds its size and some
     /// errors. One with further errors matches nothing.
     pub fn sized(source: &str) -> Result<Pattern, String> {
+        Ok(Pattern::read(source)?.0)
+    }
+
+    /// The pattern and its syntax error, if it has one.
+    fn read(source: &str) -> Result<(Pattern, Option<String>), String> {
         let (translated, states) =
             Translator::new(source).run().map_err(|reason| failure(source, reason))?;
-        let regex = OnceLock::new();
-        Ok(Pattern { source: source.into(), translated: translated.into(), states, regex })
+        if translated.len() > MAX_LENGTH {
+            return Err(failure(source, "expression too large"));
+        }
+        let tree = ParserBuilder::new().nest_limit(MAX_NESTING).build().parse(&translated);
+        let effort = Effort::of(tree.as_ref().ok(), translated.len());
+        let error = tree.err().map(|err| failure(source, &err.kind().to_string()));
+        let (source, translated) = (source.into(), translated.into());
+        Ok((Pattern { source, translated, states, effort, regex: OnceLock::new() }, error))
     }
 
     /// Checks the syntax alone, in time by the length. A request can have a hundred thousand
     /// literals, and compiling a short one can take milliseconds.
     pub(crate) fn parsed(source: &str) -> Result<Pattern, String> {
-        let pattern = Pattern::sized(source)?;
-        let mut parser = ParserBuilder::new().nest_limit(MAX_NESTING).build();
-        if let Err(err) = parser.parse(&pattern.translated) {
-            return Err(failure(source, &err.kind().to_string()));
-        }
-        Ok(pattern)
+        let (pattern, error) = Pattern::read(source)?;
+        error.map_or(Ok(pattern), Err)
     }
 
     /// Compiles now, for use at once.
@@ -97,34 +110,29 @@ impl Pattern {
         self.states
     }
 
-    /// Work of a use beyond the search, in nanoseconds: none if the pattern stays compiled.
+    /// Work of the next use beyond the search, in nanoseconds: none if it is compiled.
     pub fn setup_work(&self) -> usize {
-        if self.is_kept() { 0 } else { self.compile_work() }
-    }
-
-    pub(crate) fn compile_work(&self) -> usize {
-        10_000 + self.states * 1_000
+        if self.regex.get().is_some() { 0 } else { self.effort.work }
     }
 
     /// `None` if it does not compile, which only `new` rules out.
     pub(crate) fn regex(&self) -> Option<Cow<'_, Regex>> {
         match self.regex.get() {
             Some(kept) => kept.as_ref().map(Cow::Borrowed),
-            None if self.is_kept() => self.keep(self.compile().ok()).map(Cow::Borrowed),
+            None if self.has_room() => self.keep(self.compile().ok()).map(Cow::Borrowed),
             None => self.compile().ok().map(Cow::Owned),
         }
     }
 
-    /// Whether the pattern is compiled, or there is room for it. Large patterns leave half
-    /// of the room to ordinary ones.
-    fn is_kept(&self) -> bool {
-        let share = if self.states > MAX_STATES / 10 { 2 } else { 1 };
-        self.regex.get().is_some() || KEPT_STATES.load(Relaxed) < MAX_KEPT_STATES / share
+    /// Whether the pattern can stay compiled. Large ones leave half of the room to the others.
+    fn has_room(&self) -> bool {
+        let share = if self.effort.weight > MAX_KEPT_WEIGHT / 200 { 2 } else { 1 };
+        KEPT_WEIGHT.load(Relaxed) < MAX_KEPT_WEIGHT / share
     }
 
     fn keep(&self, regex: Option<Regex>) -> Option<&Regex> {
         if self.regex.set(regex).is_ok() {
-            KEPT_STATES.fetch_add(self.states, Relaxed);
+            KEPT_WEIGHT.fetch_add(self.effort.weight, Relaxed);
         }
         self.regex.get()?.as_ref()
     }
@@ -133,7 +141,7 @@ impl Pattern {
 impl Drop for Pattern {
     fn drop(&mut self) {
         if self.regex.get().is_some() {
-            KEPT_STATES.fetch_sub(self.states, Relaxed);
+            KEPT_WEIGHT.fetch_sub(self.effort.weight, Relaxed);
         }
     }
 }
@@ -385,15 +393,32 @@ mod tests {
 
     #[test]
     fn compiled_patterns_have_a_limit_together() {
-        let large = || Pattern::sized("^[ab]{1000}$").unwrap();
+        let large = || Pattern::sized("^[abcdef]{1000}$").unwrap();
         let mut others = large();
-        others.states = MAX_KEPT_STATES / 2;
+        others.effort.weight = MAX_KEPT_WEIGHT / 2;
         assert!(!others.is_match(""));
         let late = large();
         assert!(late.is_match(&"a".repeat(1000)) && late.setup_work() > 0);
-        assert_eq!(Pattern::sized("a+").unwrap().setup_work(), 0);
+        let small = Pattern::sized("a+").unwrap();
+        assert!(small.setup_work() > 0);
+        assert!(small.is_match("a") && small.setup_work() == 0);
         drop(others);
-        assert_eq!(late.setup_work(), 0);
+        assert!(!late.is_match("") && late.setup_work() == 0);
+    }
+
+    #[test]
+    fn wide_classes_are_heavy_and_slow_to_fold() {
+        let effort = |source: &str| Pattern::parsed(source).unwrap().effort.work;
+        for source in [r"\W{1000}", ".{1000}", "[^a]{1000}", "[é-𐀀]{1000}", "(^$^$^$^$){1000}"]
+        {
+            assert!(Pattern::parsed(source).unwrap().effort.weight > 10_000, "{source}");
+        }
+        for source in [r"(?i)\p{Any}", r"(?i:[a\S])", r"(?i)[a-\x{10ffff}]", "(?i)[a[:^digit:]]"] {
+            assert!(effort(source) > 5_000_000, "{source}");
+        }
+        for source in [r"\p{Any}", r"(?i)^[^/]+\S.*$", "(?i)^[-a-z0-9]{1,63}$"] {
+            assert!(effort(source) < 1_000_000, "{source}");
+        }
     }
 
     #[test]

@@ -19,6 +19,9 @@ pub const MATCH_CONDITIONS_LIMIT: u64 = 2_500_000;
 
 /// Work of one expression, in estimated nanoseconds.
 const WORK_LIMIT: u64 = 50_000_000;
+/// Work of one expression for compiling patterns. It has its own limit, so that a first
+/// evaluation can do as much else as later ones.
+const SETUP_LIMIT: u64 = 250_000_000;
 /// Memory of one expression.
 const MEMORY_LIMIT: usize = 8 << 20;
 /// Work that a budget has for each unit of cost: a second for an object or a policy.
@@ -108,7 +111,7 @@ impl Budget {
     pub(crate) fn settle<T>(&mut self, run: &Run, result: Result<T, Fault>) -> Result<T, Fault> {
         self.spend(run.cost);
         // A step beyond the limit was counted, but not done.
-        self.work = self.work.saturating_sub(run.work.min(WORK_LIMIT));
+        self.work = self.work.saturating_sub(run.work.min(WORK_LIMIT) + run.setup);
         match result {
             Ok(_) => self.memory = self.memory.saturating_sub(run.memory),
             // The object had less left than an expression may cost.
@@ -132,13 +135,14 @@ pub struct Run {
     cost: u64,
     limit: u64,
     work: u64,
+    setup: u64,
     pub(crate) memory: usize,
     patterns: Vec<(Box<str>, Arc<Pattern>)>,
 }
 
 impl Run {
     pub(crate) fn new(limit: u64) -> Run {
-        Run { cost: 0, limit, work: 0, memory: 0, patterns: Vec::new() }
+        Run { cost: 0, limit, work: 0, setup: 0, memory: 0, patterns: Vec::new() }
     }
 
     /// Cost so far.
@@ -161,6 +165,16 @@ impl Run {
     pub fn work(&mut self, nanoseconds: usize) -> Result<(), Fault> {
         self.work = self.work.saturating_add(nanoseconds as u64);
         if self.work > WORK_LIMIT { Err(Fault::CostLimit) } else { Ok(()) }
+    }
+
+    /// Counts the work of compiling a pattern, if its next use does that.
+    pub(crate) fn set_up(&mut self, pattern: &Pattern) -> Result<(), Fault> {
+        let setup = self.setup.saturating_add(pattern.setup_work() as u64);
+        if setup > SETUP_LIMIT {
+            return Err(Fault::CostLimit);
+        }
+        self.setup = setup;
+        Ok(())
     }
 
     /// Counts memory that is about to be allocated and filled.
@@ -191,7 +205,8 @@ impl Run {
         // Compiling takes much longer than applying.
         self.work(50_000 + source.len() * 2_000)?;
         let pattern = Pattern::sized(source).map_err(Fault::new)?;
-        self.work(pattern.compile_work())?;
+        self.work(pattern.states() * 1_000)?;
+        self.set_up(&pattern)?;
         let pattern = pattern.compiled().map_err(Fault::new)?;
         if self.patterns.len() == KEPT_PATTERNS {
             self.patterns.remove(0);

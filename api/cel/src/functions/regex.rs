@@ -65,7 +65,7 @@ fn apply<'a, T>(
             &kept
         }
     };
-    run.work(pattern.setup_work())?;
+    run.set_up(pattern)?;
     // Mostly a nanosecond a byte; at worst every state is visited for every byte.
     run.work(text.len().saturating_mul(pattern.states().clamp(4, 400) / 4))?;
     let too_large = || Fault::new("error parsing regexp: expression too large");
@@ -108,6 +108,12 @@ mod tests {
     fn a_literal_that_does_not_compile_fails_at_its_use() {
         let fault = search("a", &r"\W{1000}".repeat(19)).unwrap_err();
         assert!(fault.to_string().contains("too large"), "{fault}");
+    }
+
+    #[test]
+    fn the_first_use_of_a_literal_pays_for_compiling() {
+        search("a", r"(?i)^[\s\S]*\pL.{0,253}$").unwrap();
+        assert!(search("a", &r"(?i)[a\S]".repeat(1_000)).unwrap_err().is_limit());
     }
 
     #[test]

@@ -11,12 +11,16 @@ use crate::field::{Errors, Path};
 /// Greatest size of all regular expressions in a schema.
 const MAX_STATES: usize = 500_000;
 
+/// Most work for compiling them, in nanoseconds.
+const MAX_WORK: usize = 3_000_000_000;
+
 /// Regular expressions that are known to be valid, and the sum of their sizes. Generated
 /// schemas have few distinct ones.
 #[derive(Default)]
 pub(super) struct Patterns<'a> {
     valid: HashSet<&'a str>,
     states: usize,
+    work: usize,
 }
 
 impl<'a> Patterns<'a> {
@@ -54,9 +58,10 @@ impl<'a> Patterns<'a> {
     }
 
     fn add(&mut self, pattern: &'a str) -> Result<(), String> {
-        // Compiling takes time by the size.
-        self.states += Pattern::sized(pattern)?.states();
-        if self.states > MAX_STATES {
+        let sized = Pattern::sized(pattern)?;
+        self.states += sized.states();
+        self.work = self.work.saturating_add(sized.setup_work());
+        if self.states > MAX_STATES || self.work > MAX_WORK {
             return Err("all expressions of the schema together are too large".to_owned());
         }
         Pattern::new(pattern)?;
