@@ -8,11 +8,13 @@ use skiff_tests::{Lab, read_back, step};
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// The machine, the kind of work, and a part of its object.
-const PLANTED: [(&str, &str, &str); 6] = [
+const PLANTED: [(&str, &str, &str); 8] = [
     ("master-1", "request", "GET /api/v1/namespaces/default/configmaps/bug"),
     ("master-1", "controller", "unlucky"),
     ("master-1", "controller", "cache of jobs"),
     ("master-1", "scheduling", "placement of Pod default/unlucky"),
+    ("node-1", "controller", "loop of the proxy"),
+    ("node-1", "controller", "loop of the load balancers"),
     ("node-1", "pod", "job of Pod default/unlucky"),
     ("master-1", "connection", "a tunnel to an agent"),
 ];
@@ -49,7 +51,7 @@ fn a_panic_ends_only_its_piece_of_work() {
     for (machine, work, object) in PLANTED {
         let proxy = if machine == "node-1" { "/api/v1/nodes/node-1/proxy" } else { "" };
         let metrics = lab.kubectl_line(&format!("get --raw {proxy}/metrics")).ok();
-        let count = PLANTED.iter().filter(|planted| planted.1 == work).count();
+        let count = PLANTED.iter().filter(|one| (one.0, one.1) == (machine, work)).count();
         let sample = format!("skiff_panics_total{{work=\"{work}\"}} {count}");
         assert!(metrics.contains(&sample), "{machine} lacks {sample}");
         assert!(found.contains(object), "{object} is not in {found}");

@@ -86,11 +86,14 @@ pub(super) fn start(
         "node agent",
         skiff_agent::run(lock, agent, cluster.client.clone(), supervisor.cancel.clone()),
     );
-    let (client, cancel) = (cluster.client.clone(), supervisor.cancel.clone());
-    supervisor.spawn("load balancers", skiff_balancer::run(name, client, ready_rx.clone(), cancel));
-    supervisor.spawn(
-        "proxy",
-        skiff_proxy::run(proxy, cluster.client, ready_tx, supervisor.cancel.clone()),
-    );
+    let (client, proxied_rx) = (cluster.client.clone(), ready_rx.clone());
+    supervisor.spawn_restarting("load balancers", move |cancel| {
+        skiff_balancer::run(name.clone(), client.clone(), proxied_rx.clone(), cancel)
+    });
+    let client = cluster.client;
+    supervisor.spawn_restarting("proxy", move |cancel| {
+        ready_tx.send_replace(false);
+        skiff_proxy::run(proxy.clone(), client.clone(), ready_tx.clone(), cancel)
+    });
     ready_rx
 }

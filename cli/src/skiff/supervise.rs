@@ -7,9 +7,10 @@ use std::time::Duration;
 use anyhow::bail;
 use skiff_agent::address;
 use skiff_ip::{Family, Ips};
+use skiff_panics::{Backoff, Work, guard};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -98,6 +99,28 @@ impl Supervisor {
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         self.tasks.spawn(async move { (name, task.await) });
+    }
+
+    /// Adds a task that builds all its state when it starts, and starts it anew after a panic.
+    pub(super) fn spawn_restarting<F: Future<Output = anyhow::Result<()>> + Send + 'static>(
+        &mut self,
+        name: &'static str,
+        mut start: impl FnMut(CancellationToken) -> F + Send + 'static,
+    ) {
+        let (cancel, mut backoff) = (self.cancel.clone(), Backoff::default());
+        self.spawn(name, async move {
+            loop {
+                let object = move || format!("loop of the {name}");
+                let task = Box::pin(start(cancel.clone()));
+                if let Ok(ended) = guard(Work::Controller, object, task).await {
+                    return ended;
+                }
+                // A stop cuts only the pause short; the task finishes what it has begun.
+                if cancel.run_until_cancelled(sleep(backoff.failed())).await.is_none() {
+                    return Ok(());
+                }
+            }
+        });
     }
 
     /// Waits for `until`. Fails if a task ends first; `None` after a signal.
