@@ -102,6 +102,11 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
         &["persistentVolumeReclaimPolicy: Recycle"],
         "a released volume fails and keeps its files; use Retain",
     ),
+    (
+        &["PersistentVolume"],
+        &["metadata.annotations[pv.beta.kubernetes.io/gid]"],
+        "pods do not get the group; use securityContext.supplementalGroups",
+    ),
     (&["StorageClass"], &["mountOptions"], "directories are mounted as they are"),
     (
         &["StorageClass of Skiff"],

@@ -93,6 +93,11 @@ fn use_draws_a_warning_and_defaults_do_not() {
             "spec.volumeClaimTemplates[1].spec.volumeMode=Block",
         ),
         ("PersistentVolume", json!({"spec": {"local": {"path": "/a"}}}), ""),
+        (
+            "PersistentVolume",
+            json!({"metadata": {"annotations": {"pv.beta.kubernetes.io/gid": "5"}}}),
+            "metadata.annotations[pv.beta.kubernetes.io/gid]",
+        ),
         ("PersistentVolume", json!({"spec": {"csi": {}}}), "spec.csi"),
         (
             "StorageClass",
