@@ -110,7 +110,9 @@ fn take_out(value: &mut Value, gone: &FieldSet, tree: Tree<'_>) {
                 if gone.member {
                     map.remove(&**name);
                 } else if let Some(value) = map.get_mut(&**name) {
-                    take_out(value, gone, tree.below(element));
+                    let below = tree.below(element);
+                    take_out(value, gone, below);
+                    null_if_empty(value, below);
                 }
             }
         }
@@ -125,5 +127,16 @@ fn take_out(value: &mut Value, gone: &FieldSet, tree: Tree<'_>) {
             })
         }
         _ => {}
+    }
+}
+
+/// A nullable field that has lost all its content becomes `null`. That is how an applier's
+/// `null` takes effect.
+fn null_if_empty(value: &mut Value, tree: Tree<'_>) {
+    let (Tree::Schema(schema, _) | Tree::Items(schema)) = tree else { return };
+    let is_empty = value.as_object().is_some_and(|map| map.is_empty())
+        || value.as_array().is_some_and(Vec::is_empty);
+    if schema.nullable && is_empty {
+        *value = Value::Null;
     }
 }

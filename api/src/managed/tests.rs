@@ -51,6 +51,23 @@ fn map(data: Value) -> Value {
 }
 
 #[test]
+fn only_the_owner_sets_a_nullable_field_to_null() {
+    let schema = crate::custom::schema::Schema::read(&json!({"type": "object", "properties": {
+        "o": {"type": "object", "nullable": true, "properties": {"a": {"type": "integer"}}},
+        "l": {"type": "array", "nullable": true, "x-kubernetes-list-type": "set",
+            "items": {"type": "integer"}},
+    }}));
+    let of = Type::Custom(&schema);
+    let (full, nulls) = (json!({"o": {"a": 1}, "l": [1]}), json!({"o": null, "l": null}));
+    for (manager, expected) in [("owner", &nulls), ("other", &full)] {
+        let mut managers = Managers::default();
+        let live = managers.apply(&json!({}), &full, of, &writer("owner", T1), false).unwrap();
+        let applied = managers.apply(&live, &nulls, of, &writer(manager, T2), false).unwrap();
+        assert_eq!(applied, *expected, "{manager}");
+    }
+}
+
+#[test]
 fn the_creator_owns_all_fields() {
     let deployment = json!({
         "apiVersion": "apps/v1", "kind": "Deployment",
