@@ -6,10 +6,13 @@
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
+use skiff_api::catalogue::{self, Part};
 use skiff_api::custom::rules::{Rules, check_schema};
 use skiff_api::custom::schema::Schema;
 use skiff_api::custom::{default, validate};
 use skiff_api::expressions::admission::{self, Data, Options, Scope};
+use skiff_api::managed::{self, Managers, Writer};
+use skiff_api::patch::{apply_strategic, three_way};
 
 fn cpu_time() -> Duration {
     // The kernel updates the counter when the thread leaves the processor.
@@ -73,6 +76,64 @@ fn updates_of_lists() {
             }
         });
     }
+}
+
+/// A Deployment with a variable, a volume and a mount for each number.
+fn deployment(ids: impl Iterator<Item = usize>) -> Value {
+    let names = Vec::from_iter(ids.map(|id| format!("n{id}")));
+    let each = |item: fn(&str) -> Value| Value::from_iter(names.iter().map(|name| item(name)));
+    let env = each(|name| json!({"name": name, "value": "v"}));
+    let volumes = each(|name| json!({"name": name, "emptyDir": {}}));
+    let mounts = each(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+    let container = json!({"name": "c", "image": "i", "env": env, "volumeMounts": mounts});
+    json!({
+        "apiVersion": "apps/v1", "kind": "Deployment",
+        "metadata": {"name": "d", "namespace": "n", "resourceVersion": "1"},
+        "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": {
+            "metadata": {"labels": {"a": "b"}},
+            "spec": {"containers": [container], "volumes": volumes},
+        }},
+    })
+}
+
+#[test]
+fn updates_of_built_in_lists() {
+    let behaviour = catalogue::find("apps", "v1", "deployments").unwrap().behaviour;
+    let shape = behaviour.shape().unwrap();
+    // Half of the items are replaced, and the order is reversed.
+    let versions = |size: usize| (deployment(0..size), deployment((size / 2..size * 3 / 2).rev()));
+    grows_linearly("strategic merge", 200, |size| {
+        let (old, new) = versions(size);
+        let patch = three_way(&old, &new, &old, Some(shape));
+        move || {
+            let mut patched = old.clone();
+            apply_strategic(&mut patched, &patch, shape).unwrap();
+            assert_eq!(patched, new);
+        }
+    });
+    grows_linearly("server-side apply", 200, |size| {
+        let (old, new) = versions(size);
+        let writer = Writer { manager: "m", subresource: "", api_version: "apps/v1", now: "" };
+        let mut managers = Managers::default();
+        managers.apply(&json!({}), &old, shape, &writer, false).unwrap();
+        let stored = json!(managers);
+        move || {
+            managed::check(&new, shape).unwrap();
+            let mut managers = Managers::parse(&stored).unwrap();
+            assert_eq!(managers.apply(&old, &new, shape, &writer, false).unwrap(), new);
+        }
+    });
+    grows_linearly("validation", 200, |size| {
+        let (mut old, sent) = versions(size);
+        behaviour.default(&mut old);
+        move || {
+            let mut new = sent.clone();
+            behaviour.normalize(&mut new).unwrap();
+            behaviour.default(&mut new);
+            assert_eq!(behaviour.validate_create(&new), []);
+            assert_eq!(behaviour.validate_update(&new, &old, Part::Main), []);
+        }
+    });
 }
 
 #[test]
