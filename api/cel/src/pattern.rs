@@ -60,6 +60,18 @@ impl Pattern {
         Ok(Pattern::read(source)?.0)
     }
 
+    /// As [`Pattern::sized`], but one with any error matches nothing. A stored pattern may be
+    /// beyond today's limits, and must not let everything pass.
+    pub fn stored(source: &str) -> Pattern {
+        Pattern::sized(source).unwrap_or_else(|_| Pattern {
+            source: source.into(),
+            translated: "".into(),
+            states: 0,
+            effort: Effort { weight: 0, work: 0 },
+            regex: OnceLock::from(None),
+        })
+    }
+
     /// The pattern and its syntax error, if it has one.
     fn read(source: &str) -> Result<(Pattern, Option<String>), String> {
         let (translated, states) =
@@ -108,6 +120,11 @@ impl Pattern {
     /// Its size: the states of its automaton, about.
     pub fn states(&self) -> usize {
         self.states
+    }
+
+    /// States that a slow search of the text visits, about. A short text reaches few of them.
+    pub fn visits(&self, text: &str) -> usize {
+        text.len().saturating_mul(self.states.min(text.len()))
     }
 
     /// Work of the next use beyond the search, in nanoseconds: none if it is compiled.
@@ -295,6 +312,12 @@ impl<'s> Translator<'s> {
                 self.out.push_str(&format!("\\x{{{code:x}}}"));
                 self.rest = rest;
             }
+            'x' if self.rest.starts_with('{') => {
+                let end = self.rest.find('}').ok_or("invalid escape sequence")?;
+                let (code, rest) = self.rest.split_at(end + 1);
+                self.out.extend(["\\x", code]);
+                self.rest = rest;
+            }
             '<' | '>' => self.out.push(kind),
             _ => self.out.extend(['\\', kind]),
         }
@@ -378,6 +401,7 @@ mod tests {
             (r"^\Qa.b\E$", "axb", false),
             (r"^\<$", "<", true),
             (r"^\101$", "A", true),
+            (r"^\x{1F600}{2}\x{2028}[\x{41}]\x42$", "\u{1F600}\u{1F600}\u{2028}AB", true),
             (r"(?i)^ABC$", "abc", true),
             (r"^\pL+$", "é", true),
             (r"^\p{Greek}[\p{Lu}]$", "αA", true),

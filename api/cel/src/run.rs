@@ -3,8 +3,9 @@
 //! *Cost* is upstream's model, which documents and users know. It counts some slow
 //! operations as cheap, such as comparing two long lists, so a second counter holds an
 //! estimate of the *work* in nanoseconds, and a third the *memory*. All are counted
-//! before anything is spent. Only cost is reported.
+//! before anything is spent, except for decoding a string. Only cost is reported.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use crate::estimate::{CHARACTER, scaled};
@@ -32,6 +33,16 @@ const RESULTS_LIMIT: usize = 32 << 20;
 const MAX_MESSAGE: usize = 1024;
 /// Regular expressions that are not literals and are kept compiled during a run.
 const KEPT_PATTERNS: usize = 4;
+
+thread_local! {
+    /// Work that the evaluation on this thread has done and not yet counted.
+    static OWED: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Notes work where no [`Run`] is at hand, as in iterators. The run's next step counts it.
+pub(crate) fn owe(nanoseconds: usize) {
+    OWED.set(OWED.get().saturating_add(nanoseconds));
+}
 
 /// Reasons for which an evaluation has no value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -142,6 +153,7 @@ pub struct Run {
 
 impl Run {
     pub(crate) fn new(limit: u64) -> Run {
+        OWED.set(0);
         Run { cost: 0, limit, work: 0, setup: 0, memory: 0, patterns: Vec::new() }
     }
 
@@ -163,7 +175,7 @@ impl Run {
 
     /// Counts work, in nanoseconds.
     pub fn work(&mut self, nanoseconds: usize) -> Result<(), Fault> {
-        self.work = self.work.saturating_add(nanoseconds as u64);
+        self.work = self.work.saturating_add(nanoseconds.saturating_add(OWED.take()) as u64);
         if self.work > WORK_LIMIT { Err(Fault::CostLimit) } else { Ok(()) }
     }
 

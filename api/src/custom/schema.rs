@@ -233,9 +233,7 @@ impl Limits {
             multiple_of: schema.get("multipleOf").and_then(Value::as_f64),
             max_length: count("maxLength"),
             min_length: count("minLength"),
-            pattern: text("pattern")
-                .filter(|text| !text.is_empty())
-                .and_then(|text| Pattern::sized(text).ok()),
+            pattern: text("pattern").filter(|text| !text.is_empty()).map(Pattern::stored),
             max_items: count("maxItems"),
             min_items: count("minItems"),
             max_properties: count("maxProperties"),

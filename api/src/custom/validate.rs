@@ -55,7 +55,7 @@ pub(super) fn validate_within(
     visit.value(value, old, schema);
     *left = visit.left;
     if visit.left == 0 {
-        let why = "takes too long to validate: the schema has too many alternatives for an object of this size";
+        let why = "takes too long to validate: the schema has too many alternatives or too large patterns for an object of this size";
         visit.errors.truncate(MAX_REPORTED);
         visit.errors.push(error("<nil>", FieldReason::Invalid, json!(""), why.to_owned()));
     }
@@ -206,7 +206,7 @@ impl Visit {
             self.refuse(FieldReason::Invalid, json!(text), rule);
         }
         if let Some(pattern) = &limits.pattern
-            && self.work(text.len() + pattern.setup_work() / 32)
+            && self.work(text.len().max(pattern.visits(text) / 64) + pattern.setup_work() / 32)
             && !pattern.is_match(text)
         {
             let rule = format!("should match '{}'", pattern.source());
@@ -590,6 +590,18 @@ mod tests {
         assert_eq!(validate(&json!(999_999), None, &schema, "f"), []);
         let found = validate(&json!(-1), None, &schema, "f");
         assert!(found[0].detail.ends_with("and 999900 more"));
+    }
+
+    #[test]
+    fn patterns_beyond_the_limits_refuse() {
+        for (pattern, length, why) in [
+            ("[ab]*a[ab]{1000}c", 1 << 20, "too long to validate"),
+            ("a|(b{1000}){1000}", 1, "should match"),
+        ] {
+            let schema = Schema::read(&json!({"type": "string", "pattern": pattern}));
+            let errors = validate(&json!("a".repeat(length)), None, &schema, "f");
+            assert!(errors[0].detail.contains(why), "{pattern}");
+        }
     }
 
     #[test]

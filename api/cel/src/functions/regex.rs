@@ -67,7 +67,8 @@ fn apply<'a, T>(
     };
     run.set_up(pattern)?;
     // Mostly a nanosecond a byte; at worst every state is visited for every byte.
-    run.work(text.len().saturating_mul(pattern.states().clamp(4, 400) / 4))?;
+    let usual = text.len().saturating_mul(pattern.states().clamp(4, 400) / 4);
+    run.work(usual.max(pattern.visits(text) / 16))?;
     let too_large = || Fault::new("error parsing regexp: expression too large");
     let regex = pattern.regex().ok_or_else(too_large)?;
     body(run, &regex, text)
@@ -114,6 +115,11 @@ mod tests {
     fn the_first_use_of_a_literal_pays_for_compiling() {
         search("a", r"(?i)^[\s\S]*\pL.{0,253}$").unwrap();
         assert!(search("a", &r"(?i)[a\S]".repeat(1_000)).unwrap_err().is_limit());
+    }
+
+    #[test]
+    fn a_large_pattern_cannot_search_a_long_text() {
+        assert!(search(&"ab".repeat(150_000), "[ab]*a[ab]{1000}c").unwrap_err().is_limit());
     }
 
     #[test]

@@ -124,3 +124,17 @@ fn decoded_bytes_count_as_memory() {
         assert_eq!(result.err(), Some(Fault::CostLimit), "{copy}");
     }
 }
+
+#[test]
+fn decoding_counts_as_work() {
+    let list = ListDecl { items: decl(DeclKind::Duration, 0, 2), order: ListOrder::Atomic };
+    let (root, object) = (decl(DeclKind::List(list), 0, 2), json!(["?".repeat(1 << 20)]));
+    let env = Env::new().with_variable("self", root.ty());
+    for (times, fault) in [(200, Some(Fault::CostLimit)), (2, None)] {
+        let source = format!("lists.range({times}).all(n, self.all(d, true))");
+        let program = env.compile(&source).unwrap();
+        let result =
+            program.evaluate(&[Value::json(&object, &root)], &mut Budget::new(OBJECT_LIMIT));
+        assert_eq!(result.err(), fault, "{source}");
+    }
+}

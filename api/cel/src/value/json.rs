@@ -6,7 +6,7 @@ use serde_json::{Number, Value as Json};
 
 use super::built::{MAX_DEPTH, too_deep};
 use super::{Key, List, Map, Shared, Value, time};
-use crate::run::Fault;
+use crate::run::{Fault, owe};
 use crate::types::{Decl, DeclKind};
 
 /// Memory of a value as JSON. The largest objects of real clusters fit.
@@ -127,7 +127,8 @@ fn from_text<'a>(text: &'a str, decl: &Decl) -> Value<'a> {
         }
         DeclKind::Duration => time::parse_duration(text).map(Value::Duration),
         DeclKind::Timestamp => time::parse_timestamp(text).map(Value::Timestamp),
-        _ => None,
+        _ => return Value::text(text),
     };
+    owe(if matches!(decl.kind, DeclKind::Duration) { text.len() * 16 } else { text.len() / 2 });
     converted.unwrap_or(Value::text(text))
 }
