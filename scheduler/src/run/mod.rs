@@ -160,7 +160,7 @@ struct Scheduler {
     queue: Queue,
     synced: Synced,
     binder: Binder,
-    _events: AbortOnDropHandle<()>,
+    event_writer: AbortOnDropHandle<()>,
     permits: Arc<Semaphore>,
     urgent_permits: Arc<Semaphore>,
     writes: JoinSet<()>,
@@ -178,6 +178,7 @@ impl Scheduler {
     fn new(client: Client, updates_tx: mpsc::Sender<Update>) -> Self {
         let options = RecorderOptions { queue: UNWRITTEN_EVENTS, ..RecorderOptions::default() };
         let (recorder, write_events) = Recorder::new(client.clone(), options);
+        let write_events = subtask(Work::Scheduling, || "the Events".into(), write_events);
         Self {
             cluster: Cluster::default(),
             specs: SharedSpecs::default(),
@@ -191,7 +192,7 @@ impl Scheduler {
             queue: Queue::default(),
             synced: Synced::default(),
             binder: Binder::new(client, recorder),
-            _events: AbortOnDropHandle::new(tokio::spawn(write_events)),
+            event_writer: AbortOnDropHandle::new(tokio::spawn(write_events)),
             permits: Arc::new(Semaphore::new(WRITES_AT_ONCE)),
             urgent_permits: Arc::new(Semaphore::new(PREEMPTIONS_AT_ONCE)),
             writes: JoinSet::new(),
@@ -224,6 +225,7 @@ impl Scheduler {
                 () = skiff_clock::sleep_until(quarantine.next_release()), if self.synced.all() => {
                     return Rebuild::WithReleased;
                 }
+                _ = &mut self.event_writer => return Rebuild::AfterPause,
                 Some(finished) = self.writes.join_next(), if !self.writes.is_empty() => {
                     if finished.is_err() {
                         return Rebuild::AfterPause;
