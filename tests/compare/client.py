@@ -40,7 +40,7 @@ class Client:
     def ask(self, method: str, path: str, body: Json = None, media: str = JSON, headers: Json = None) -> Answer:
         """Sends text and bytes unchanged, other bodies as JSON. A connection that breaks twice gives code 0."""
         if body is not None and not isinstance(body, bytes):
-            body = (body if isinstance(body, str) else json.dumps(body, ensure_ascii=False)).encode()
+            body = (body if isinstance(body, str) else json.dumps(body, ensure_ascii=False, separators=(",", ":"))).encode()
         content = {"Content-Type": media} if body is not None and media else {}
         headers = {"User-Agent": "compare", "Accept": JSON} | content | (headers or {})
         broken = 0

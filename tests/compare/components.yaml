@@ -76,12 +76,13 @@ controllers:
 
 # Feature gates that 1.35 turned on. The comparison turns them on in 1.34.
 features:
+  - ClearingNominatedNodeNameAfterBinding
   - ContainerRestartRules
   - DeploymentReplicaSetTerminatingReplicas
   - EnvFiles
   - HPAConfigurableTolerance
   - HostnameOverride
   - ImageVolume
-  - MaxUnavailableStatefulSet
+  - MaxUnavailableStatefulSet  # Beta in 1.35, but off by default; Skiff obeys the field.
   - MutableCSINodeAllocatableCount
   - PodTopologyLabelsAdmission

@@ -30,7 +30,7 @@ lists:
            resourceVersion=$version&resourceVersionMatch=Exact, resourceVersionMatch=Exact, resourceVersion=0&resourceVersionMatch=Exact,
            resourceVersion=1&resourceVersionMatch=x, resourceVersion=x, sendInitialEvents=true, watch=false, limit=1&labelSelector=size]
   - get secrets?labelSelector=$each:
-    each: [name=a, name==a, "name!=a", "name in (a,b)", "name notin (a,)", "name in ()", "!name", "size>4", "size<x", name=, "name=a,", " name = a ", "=a", "a b"]
+    each: [name=a, name==a, "name!=a", "name in (a,b)", "name notin (a,)", "name in ()", "!name", size%3E4, size%3Cx, "size>4", name=, "name=a,", " name = a ", "=a", "a b"]
   - get secrets?fieldSelector=$each:
     each: [metadata.name=a, "metadata.name!=a,type==Opaque", "metadata.name=a,", metadata.name, data.a=b, "metadata.name = a"]
   - get pods?fieldSelector=$each=x:
