@@ -13,13 +13,14 @@ from typing import Any
 from control_planes import PATIENCE_SECONDS, ControlPlane, until
 
 Json = Any
+IMAGE = "skiff-example/busybox:latest"
 # Servers close connections that are idle for long.
 KEEP_ALIVE_SECONDS = 20
 
 
 def pod_spec(**more: Json) -> Json:
     # Without a grace period, a deletion needs no confirmation from the node.
-    container = {"name": "c", "image": "busybox:1", "imagePullPolicy": "Never", "command": ["sleep", "900"],
+    container = {"name": "c", "image": IMAGE, "imagePullPolicy": "Never", "command": ["sleep", "900"],
                  "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}}}
     return {"terminationGracePeriodSeconds": 0, "containers": [container], **more}
 

@@ -8,6 +8,7 @@ import tarfile
 from functools import partial
 from pathlib import Path
 
+from cluster import IMAGE
 from control_planes import SKIFF, Skiff, Upstream, output, until
 
 CNI = os.environ.get("CNI_BIN", "/usr/lib/cni")
@@ -75,8 +76,8 @@ class UpstreamWithKubelet(Upstream):
 
 
 def write_images(path: Path) -> None:
-    """Archives Docker's busybox:1, and the same layers once more as a sandbox that sleeps."""
-    output("docker", "save", "-o", path, "busybox:1")
+    """Archives the image from Docker, and the same layers once more as a sandbox that sleeps."""
+    output("docker", "save", "-o", path, IMAGE)
     with tarfile.open(path) as archive:
         saved = {entry.name: file.read() for entry in archive if (file := archive.extractfile(entry))}
     image = json.loads(saved["manifest.json"])[0]
