@@ -20,7 +20,7 @@ RANDOM = [
     (re.compile(r"10\.(9[6-9]|10\d|11[01]|244)\.\d+\.\d+\b"), "IP"),
     (re.compile(r"kube-api-access-\w{5}"), "kube-api-access-RANDOM"),
     (re.compile(r'"(resourceVersion|continue)": "[^"\\]+"'), r'"\1": "OPAQUE"'),
-    (re.compile(r'"(token|ca\.crt)": "[^"\\]{200,}"'), r'"\1": "OPAQUE"'),
+    (re.compile(r'"(token|ca\.crt)": "[^"]{200,}"'), r'"\1": "OPAQUE"'),
     (re.compile(r'"(nodePort|healthCheckNodePort)": 3\d{4}\b'), r'"\1": "PORT"'),
 ]
 
@@ -42,6 +42,10 @@ class Answer:
     def ok(self) -> bool:
         return 200 <= self.code < 300
 
+    @property
+    def reason(self) -> str:
+        return pick(self.body, "reason") or "Unknown"
+
     @cached_property
     def body(self) -> Json:
         try:
@@ -55,7 +59,7 @@ class Answer:
     def summary(self) -> str:
         if self.ok:
             return str(self.code)
-        return masked(f"{self.code} {pick(self.body, 'reason')} {pick(self.body, 'message') or self.body}"[:1500])
+        return masked(f"{self.code} {self.reason} {pick(self.body, 'message') or self.body}"[:1500])
 
 
 def compare(upstream: Answer, skiff: Answer) -> list[Difference]:
@@ -63,7 +67,7 @@ def compare(upstream: Answer, skiff: Answer) -> list[Difference]:
     if upstream.ok != skiff.ok:
         return [Difference("accepts" if skiff.ok else "refuses", "", *summaries)]
     if not upstream.ok:
-        if (upstream.code, pick(upstream.body, "reason")) != (skiff.code, pick(skiff.body, "reason")):
+        if (upstream.code, upstream.reason) != (skiff.code, skiff.reason):
             return [Difference("code", "", *summaries)]
         if unshared := causes(upstream) ^ causes(skiff):
             return [Difference("causes", ", ".join(sorted(unshared)), *summaries)]

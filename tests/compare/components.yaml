@@ -26,9 +26,9 @@ admission:
   ClusterTrustBundleAttest: {absent: "ClusterTrustBundles are off by default upstream, and Skiff does not serve them."}
 
 controllers:
-  certificatesigningrequest-approving-controller: apiserver/src/pki/signer.rs
+  certificatesigningrequest-approving-controller: apiserver/src/pki/signer/mod.rs
   certificatesigningrequest-cleaner-controller: controllers/src/expiry.rs
-  certificatesigningrequest-signing-controller: apiserver/src/pki/signer.rs
+  certificatesigningrequest-signing-controller: apiserver/src/pki/signer/mod.rs
   clusterrole-aggregation-controller: apiserver/src/authz/aggregation.rs
   cronjob-controller: controllers/src/cronjob/mod.rs
   daemonset-controller: controllers/src/daemonset/mod.rs

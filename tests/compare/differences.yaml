@@ -1,1 +1,332 @@
-{}
+# The known differences between Skiff and Kubernetes, by kind. Each entry has one reason:
+#
+#   meant     Skiff differs on purpose.
+#   version   Skiff is 1.35, and the programs of the comparison are 1.34.
+#   left      Kubernetes is right, and Skiff does not follow it yet.
+#
+# An entry covers a difference of its `class` if all its patterns are found: `case` in the part and name of the case,
+# `where` in the place, `upstream` and `skiff` in the two values. The report prints all of these.
+
+any:
+  - meant: Skiff serves the API versions since 2016 (docs/api.md).
+    class: accepts, code
+    case: ^retired
+    upstream: ^404
+  - meant: Skiff warns about what it stores and does not obey (docs/api.md).
+    class: warnings
+    skiff: nothing acts on
+  - meant: The items of a list keep their kind and version, as those of custom resources do upstream.
+    class: object
+    case: ^(scenes|sequences (lists|rbac))
+    where: ^(\.items\[\])?\.(kind|apiVersion)$
+    upstream: <absent>
+  - left: Go writes an unset time as null, and upstream records an owner for it. Skiff stores no such member.
+    class: managed
+    where: \.f:(last(Transition|Update|Probe|Heartbeat|Observed)Time|series\.\.)$
+    upstream: ^\{\}$
+    skiff: <absent>
+  - meant: A Scale shows the managers of `replicas`, as it does in the released Skiff.
+    class: managed
+    case: ^sequences .*/scale\b
+    where: /autoscaling/v1/(scale)?$
+    upstream: <absent>
+
+openapi:
+  - version: Fields that are new in 1.35.
+    class: object
+    case: \.(PodStatus|NodeStatus|PodSpec|CSIDriverSpec|PodCertificateProjection|CustomResourceDefinition(Status|Condition))$
+    where: ^\.properties\.(allocatedResources|resources|declaredFeatures|workloadRef|serviceAccountTokenInSecrets|userAnnotations|observedGeneration)$
+    upstream: <absent>
+  - version: The field is optional in 1.35.
+    class: object
+    case: PodFailurePolicyOnPodConditionsPattern$
+    where: ^\.required\.status$
+  - left: The mark only states the default.
+    class: object
+    where: x-kubernetes-map-type$
+    upstream: ^granular$
+    skiff: <absent>
+  - left: A list type has no effect on a field that is no list.
+    class: object
+    where: ^\.properties\.(caBundle|certificate|request|details)\.x-kubernetes-list-type$
+  - left: The documents describe objects, but not discovery, the version or watch events.
+    class: object
+    case: \.(API(Group|Resource)(List)?|APIVersions|GroupVersionForDiscovery|ServerAddressByClientCIDR|WatchEvent|version\.Info)$
+    skiff: <absent>
+
+ClusterRole, ClusterRoleBinding, Role, RoleBinding:
+  - meant: Rights of Skiff's own components, and of nodes that join or renew a serving certificate.
+    class: object
+    case: ^tables (skiff:.*|kube-public/skiff-cluster|system:node-bootstrapper|system:certificates\.k8s\.io:.*:selfnodeserver)$
+    where: ^$
+    upstream: <absent>
+  - meant: The users' roles include the APIs that Skiff has built in.
+    class: object
+    case: ^tables (admin|edit|view)$
+    where: ^\.rules\.((gateway\.networking\.k8s\.io|gateway\.skiff\.dev|metrics\.k8s\.io):|pods/scheduling$)
+  - version: 1.35 grants events in both API groups.
+    class: object
+    case: ^tables (admin|edit|view|system:aggregate-to-(edit|view)|system:node)$
+    where: ^\.rules\.events\.k8s\.io:events$
+    upstream: <absent>
+  - version: 1.35 no longer grants ConfigMaps for leader election.
+    class: object
+    case: ^tables kube-system/system::leader-locking-
+    where: ^\.rules\.configmaps
+    skiff: <absent>
+
+ClusterRole, CSINode, EndpointSlice, LimitRange, ResourceClaim, Role:
+  - left: Skiff stores an empty list as an absent one, which has no owner.
+    class: managed
+    where: ^\.compare/Update/[^:]*$
+    upstream: '^(\{"f:(spec|devices)": )*\{"f:(rules|drivers|limits|requests)": \{\}+$'
+    skiff: <absent>
+  - left: The same, beside fields that have an owner.
+    class: managed
+    where: /v1/\.f:(rules|endpoints|ports)$
+    upstream: ^\{\}$
+    skiff: <absent>
+
+DeviceClass, Lease, Node, Pod, Service:
+  - left: Upstream records an owner for a field that it then drops. Skiff drops the field first.
+    class: managed
+    case: extendedResource|preferredHolder|spec\.strategy|configSource|status\.config|Service/external|"ClusterIP"
+    where: \.f:(extendedResource(Name|ClaimStatus)|preferredHolder|strategy|config(Source)?|(in|ex)ternalTrafficPolicy|nodePort)$
+    skiff: <absent>
+
+Namespace, PersistentVolume, PersistentVolumeClaim, Service:
+  - left: A value that the server carries over or fills in during an update belongs to the writer; upstream, to nobody.
+    class: managed
+    case: ^update
+    where: \.f:(spec\.f:(dataSource|clusterIP|ipFamilies)|lastPhaseTransitionTime)$
+    upstream: <absent>
+
+NetworkPolicy, PersistentVolumeClaim, StatefulSet:
+  - left: Go writes these members even when they are unset, so upstream records an owner for them.
+    class: managed
+    where: \.f:spec\.f:(podSelector|dataSourceRef\.f:apiGroup|ordinals\.(\.|f:start))$
+    upstream: ^\{\}$
+    skiff: <absent>
+
+NetworkPolicy, Service:
+  - meant: Programs disagree on whether a leading zero in an address means octal (docs/api.md).
+    class: refuses
+    case: 192\.000\.002\.001|192\.0\.02\.0/24|192\.0\.2\.0/024
+
+Event, Service:
+  - left: Go's zero time is written out, not as null.
+    class: object
+    upstream: ^null$
+    skiff: ^0001-01-01T00:00:00Z$
+  - left: That time then has an owner.
+    class: managed
+    case: 0001-01-01T
+    where: \.f:firstTimestamp$
+
+CertificateSigningRequest:
+  - meant: Skiff records the managers of these requests like any others; upstream answers without managedFields.
+    class: managed
+    case: ^sequences signing-requests
+    where: /v1/(approval)?$
+    upstream: <absent>
+  - left: The library `ring` lacks the curve P-521, so the request fails with that reason.
+    class: object
+    case: get certificatesigningrequests/p521
+    where: ^\.status\.(certificate|conditions)$
+
+ConfigMap:
+  - meant: Upstream drops a second YAML document in silence (docs/yaml.md).
+    class: refuses
+    skiff: expected only one document
+  - meant: The server owns these fields, and does not echo a client's value.
+    class: object
+    case: metadata\.(resourceVersion|selfLink) =
+    where: ^\.metadata\.(resourceVersion|selfLink)$
+  - left: A malformed `timeout` parameter is ignored.
+    class: accepts
+    case: \?timeout=x
+  - left: kube-root-ca.crt has no description.
+    class: object
+    case: ^scenes accounts
+    upstream: '^\{"kubernetes\.io/description": "Contains a CA bundle'
+
+CustomResourceDefinition:
+  - meant: Skiff accepts the names with the write itself; upstream's controllers follow later.
+    class: object
+    where: ^\.status\.acceptedNames\.
+  - meant: So a new definition has its conditions at once.
+    class: object
+    where: ^\.status\.conditions$
+    upstream: ^null$
+  - meant: And no controller manages that status.
+    class: managed
+    case: ^update
+    where: ^\.kube-apiserver/.*/status$|/v1/\.f:status$
+  - meant: CEL's `sign` is a function, as upstream, and stays a method for rules that are stored already.
+    class: accepts
+    case: quantity\('-1'\)\.sign\(\)
+  - version: 1.34 does not yet allow CEL's list extension in new expressions.
+    class: accepts
+    case: self\.list\.sort\(\)
+
+# The custom resource of the sequences.
+Thing:
+  - meant: A whole number is a valid count of replicas, however it is written.
+    class: accepts
+    upstream: 'accessor error: 2 is of the type float64'
+  - left: Integers beyond int64 stay exact; upstream rounds them.
+    class: object
+    skiff: ^9223372036854775808$
+  - left: A field that is null has no owner.
+    class: managed
+    case: '\{"note": null\}$|dryRun=All "~?"$'
+    where: \.f:spec\.(\.|f:a|f:note)$
+    skiff: <absent>
+
+DaemonSet:
+  - left: The annotation with the template's generation belongs to nobody; upstream, to the creator.
+    class: managed
+    upstream: '^(\{"f:annotations": )?\{"\.": \{\}, "f:deprecated\.daemonset\.template\.generation": \{\}+$'
+  - left: The same, beside other annotations or after an update.
+    class: managed
+    where: /apps/v1/\.f:metadata\.f:annotations\.(\.|f:deprecated\.daemonset\.template\.generation)$
+    skiff: <absent>
+
+HorizontalPodAutoscaler:
+  - meant: The JSON in this annotation has its keys in another order, and Skiff's own messages.
+    class: object
+    where: autoscaling\.alpha\.kubernetes\.io/conditions$
+    upstream: FailedGetScale
+    skiff: FailedGetScale
+
+Namespace:
+  - left: The finalizers that the server keeps during an update belong to the writer; upstream, to nobody.
+    class: managed
+    case: ^update
+    skiff: '^\{"f:finalizers": \{\}\}$'
+  - left: "An applied `spec: null` has no owner."
+    class: managed
+    where: ^\.compare/Apply/v1/$
+    upstream: '^\{"f:spec": \{\}\}$'
+
+Node:
+  - meant: Skiff has no TTL controller (components.yaml).
+    class: object, managed
+    upstream: 'node\.alpha\.kubernetes\.io/ttl": ("0"|\{)\}+$'
+    skiff: <absent>
+  - left: The controller's NoSchedule taints have no time; only NoExecute needs one.
+    class: object
+    where: ^\.spec\.taints\[\]\.timeAdded$
+    upstream: ^TIME$
+
+PersistentVolume:
+  - left: The reference names the claim and its uid, without a version.
+    class: object
+    where: ^\.spec\.claimRef\.resourceVersion$
+    case: ^scenes
+
+Pod:
+  - meant: Skiff obeys `stopSignal`, which upstream drops as an alpha feature (docs/api.md).
+    class: object, managed
+    where: lifecycle\.(f:)?stopSignal$
+  - meant: Upstream drops these projections. Skiff warns and keeps them, so that stored templates stay equal to their copies.
+    class: object
+    where: \.projected\.sources\[\]\.(clusterTrustBundle|podCertificate)$
+    upstream: <absent>
+  - meant: AppArmor annotations draw a warning. A copy in the field would stop stored workloads on nodes without AppArmor.
+    class: object
+    upstream: ^\{"appArmorProfile"
+    case: ^sequences validation
+  - meant: Empty pod-level resources do not hide the containers' requests.
+    class: object
+    case: Pod/host spec\.resources = \{\}$
+    where: ^\.status\.qosClass$
+  - meant: A pod that waits for its ResourceClaim says so in a condition; upstream leaves it without one.
+    class: object
+    where: ^\.status\.conditions$
+    case: ^(scenes waiting-pods|update Pod/(container|host) )
+    upstream: <absent>
+  - meant: The scheduler manages that condition.
+    class: managed
+    case: '^update Pod/(container|host) '
+    where: ^\.kube-scheduler/Update/v1/status$
+    upstream: <absent>
+  - version: 1.35 validates the restart rules of init containers.
+    class: refuses
+    case: spec\.initContainers\[\]\.restartPolicyRules =
+  - left: The answer to the final deletion shows the grace period that was stored.
+    class: object
+    case: delete pods/p\?gracePeriodSeconds=0
+    where: ^\.metadata\.deletionGracePeriodSeconds$
+
+Pod, StatefulSet:
+  - meant: >-
+      A Parallel set without a ready pod replaces one pod, as upstream does by default. With the gate
+      MaxUnavailableStatefulSet, upstream replaces none, and the set never recovers.
+    class: object
+    case: '^scenes stateful-unready: changed'
+    where: \.(controller-revision-hash|image|currentReplicas|updatedReplicas)$
+
+PodTemplate:
+  - version: 1.34 closes the connection on a `test` without a value.
+    class: accepts
+    case: '\{"op": "test", "path": "/template/spec/hostname"\}'
+
+ResourceClaim:
+  - version: 1.35 drops the tolerations of a request while their feature gate is off.
+    class: object, accepts
+    case: \.exactly\.tolerations =
+
+ResourceQuota:
+  - left: Skiff writes the canonical form of a quantity where upstream keeps the client's spelling.
+    class: object
+    where: ^\.spec\.hard\.memory$
+    upstream: ^(1E3|\+1|5\.)$
+    skiff: ^(1e3|1|5)$
+  - left: Upstream reads a suffix without a number as zero.
+    class: refuses
+    case: resourcequotas/q "Gi"$
+
+Secret:
+  - left: The HTTP library refuses an unescaped `>` in a URL.
+    class: refuses
+    case: labelSelector=size>4
+
+Service:
+  - meant: Skiff checks the range of a node port in a dry run, too; upstream only in a real write.
+    class: refuses
+    case: ^(create|update|mistakes) .*(nodePort|healthCheckNodePort) (= (-1|7|100001)|negative)$
+  - left: Upstream's answer to an applied status gives an ExternalName Service a traffic policy.
+    class: object
+    case: apply services/s/status
+    where: ^\.spec\.internalTrafficPolicy$
+
+ServiceAccount:
+  - meant: Upstream loses all managedFields when an item of `secrets` has no name.
+    class: managed
+    case: ' secrets\b'
+    where: ^\.compare/Update/v1/$
+    upstream: <absent>
+
+StatefulSet:
+  - meant: The hash of a template is Skiff's own.
+    class: object
+    case: ^update
+    where: ^\.status\.(current|update)Revision$
+    skiff: ^s-\w+$
+
+ValidatingAdmissionPolicy:
+  - meant: Skiff checks the types with the write itself; upstream's controller follows later.
+    class: object, managed
+    where: ^\.status\.(observedGeneration|typeChecking)\b|^\.validatingadmissionpolicy-status/
+
+ValidatingWebhookConfiguration:
+  - meant: An empty bundle equals an absent one, so nothing has changed.
+    class: object
+    case: caBundle = ""$
+    where: ^\.metadata\.generation$
+
+VolumeAttributesClass:
+  - meant: The kind is stored only, and no controller would remove the finalizer.
+    class: object
+    upstream: ^\["kubernetes\.io/vac-protection"\]$

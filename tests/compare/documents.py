@@ -13,6 +13,7 @@ import yaml
 from answers import VERDICTS, compare
 from changes import dotted, mistakes
 from client import APPLY, DEFINITIONS, Client, collection
+from control_planes import until
 from session import Session, in_parallel
 from values import Json, Loader, pick
 
@@ -35,6 +36,10 @@ def run(session: Session, part: str, directory: Path) -> None:
     others = [d for d in documents if path_of(session.upstream, d) != DEFINITIONS]
 
     install(session, part, try_all(session, part, definitions))
+    # Upstream borrows Skiff's bundled definitions only now: other releases of them must meet a cluster that has none.
+    bundled = session.copy_to_upstream(DEFINITIONS)
+    for name in bundled:
+        session.upstream.await_definition(name)
     resources.cache_clear()
     served = [d for d in others if path_of(session.upstream, d)]
     retired = [d for d in others if not path_of(session.upstream, d) and path_of(session.skiff, d)]
@@ -42,6 +47,8 @@ def run(session: Session, part: str, directory: Path) -> None:
           f"Skiff serves, {len(others) - len(served) - len(retired)} of kinds that neither serves", flush=True)
     try_all(session, "retired", retired)
     try_mistakes(session, try_all(session, part, served))
+    for name in bundled:
+        until(f"the deletion of {name}", lambda name=name: session.upstream.ask("DELETE", f"{DEFINITIONS}/{name}").code == 404)
 
 
 def read(directory: Path) -> list[Document]:

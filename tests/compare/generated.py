@@ -6,9 +6,10 @@ import re
 import yaml
 from answers import compare
 from changes import Change, Schemas, dotted
-from client import JSON_PATCH, PROTOBUF, collection
+from client import JSON_PATCH, PROTOBUF, Client, collection
+from control_planes import until
 from session import Session, in_parallel
-from values import HERE, Json, Loader
+from values import HERE, Json, Loader, holds
 
 NAMESPACE = "compare-seeds"
 # Metadata and pod specs are the same in all kinds, and have seeds of their own.
@@ -19,6 +20,24 @@ SHARED = re.compile(
 ZEROS = (0, "", {}, [{}], [""])
 # Updates leave out the values that only try a field's syntax once more.
 MALFORMED = ("Bad_Name!", "a.b/c", "../x", "x" * 64, "lots", 100001, [""], ["Bad_Name!"])
+# The controllers' last writes to a stored seed, which the updates wait for.
+OBSERVED = {"status.observedGeneration": 1}
+SETTLED = {
+    "CustomResourceDefinition": {"status.conditions.Established.status": "True"},
+    "DaemonSet": OBSERVED,
+    "Deployment": {"status.conditions.Progressing.reason": "NewReplicaSetAvailable"},
+    "HorizontalPodAutoscaler": {"status.conditions": "*"},
+    "Job": {"status.uncountedTerminatedPods": {}},
+    "Node": {"spec.taints.1.key": "node.kubernetes.io/unschedulable", "spec.taints.2": None},
+    "PersistentVolume": {"status.phase": "Available"},
+    "Pod": {"status.conditions": "*"},
+    "PodDisruptionBudget": OBSERVED,
+    "ReplicaSet": OBSERVED,
+    "ReplicationController": OBSERVED,
+    "ResourceQuota": {"status.used": "*"},
+    "StatefulSet": OBSERVED,
+    "ValidatingAdmissionPolicy": OBSERVED,
+}
 
 
 class Seed:
@@ -30,6 +49,10 @@ class Seed:
         resource = next(r for r in session.upstream.built_in if all(r[k] == entry[k] for k in ("apiVersion", "kind")))
         self.collection = collection(resource, NAMESPACE)
         self.path = f"{self.collection}/{entry['metadata']['name']}"
+
+    def await_controllers(self, client: Client) -> None:
+        fields = self.entry.get("_settled", SETTLED.get(self.kind, {}))
+        until(f"{fields} in {self.name} of {client.plane.name}", lambda: holds(client.get(self.path), fields))
 
     def changes(self, of_status: bool = False) -> list[Change]:
         def skips(place: str) -> bool:
@@ -95,5 +118,8 @@ def update(session: Session) -> None:
 
     stored = [seed for seed in seeds(session) if not seed.entry.get("_dry")]
     for seed in stored:
-        session.send("update", seed.kind, f"{seed.name} stored", "POST", seed.collection, seed.object)
+        body = seed.object | seed.entry.get("_stored", {})
+        session.send("update", seed.kind, f"{seed.name} stored", "POST", seed.collection, body)
+    for seed in stored:
+        session.both(seed.await_controllers)
     in_parallel(try_seed, stored)

@@ -15,7 +15,7 @@ import report
 import scenes
 import sequences
 import tables
-from client import DEFINITIONS, Client
+from client import Client
 from control_planes import Skiff, Upstream, until
 from session import Session
 from values import HERE, REPOSITORY, load
@@ -44,15 +44,11 @@ def parse_arguments() -> argparse.Namespace:
     return arguments
 
 
-def copy_bundled_objects(session: Session) -> None:
-    """Gives upstream the classes and definitions that Skiff starts with."""
+def copy_default_classes(session: Session) -> None:
+    """Gives upstream the classes that Skiff starts with."""
     session.both(lambda client: client.ensure_namespace("default"))
-    for path in ("/apis/storage.k8s.io/v1/storageclasses", "/apis/networking.k8s.io/v1/ingressclasses", DEFINITIONS):
-        for item in until(f"Skiff's {path}", lambda path=path: session.skiff.get(path)["items"]):
-            metadata = {key: item["metadata"].get(key) for key in ("name", "annotations")}
-            answer = session.upstream.ask("POST", path, item | {"metadata": metadata})
-            if not answer.ok:
-                raise RuntimeError(f"upstream refuses Skiff's {path}/{metadata['name']}: {answer.summary()}")
+    for path in ("/apis/storage.k8s.io/v1/storageclasses", "/apis/networking.k8s.io/v1/ingressclasses"):
+        until(f"Skiff's {path}", lambda path=path: session.copy_to_upstream(path))
 
 
 def main() -> bool:
@@ -76,7 +72,7 @@ def main() -> bool:
             plane.start_api()
             plane.start_controllers()
         session = Session(Client(planes[0]), Client(planes[1]), results, arguments.only)
-        copy_bundled_objects(session)
+        copy_default_classes(session)
         for name, part in parts.items():
             began = time.monotonic()
             part(session)

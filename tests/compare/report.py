@@ -17,7 +17,7 @@ GENERATED = ["create", "protobuf", "update", "mistakes"]
 DOCUMENTS = ["examples", "manifests"]
 PARTS = ["tables", "sequences", "scenes", *GENERATED, *DOCUMENTS, "retired"]
 LEAST_SAME_VERDICTS = 0.998
-REASONS = {"meant", "version", "left", "timing"}
+REASONS = {"meant", "version", "left"}
 PATTERNS = {"case", "where", "upstream", "skiff"}
 
 

@@ -12,8 +12,8 @@ import kubelet
 from answers import FAILING, VERDICTS, Difference, compare, compare_objects, masked
 from report import Listed
 from session import Session, in_parallel
-from steps import PATIENCE_SECONDS, Actor, Step, holds, read_scripts
-from values import Json, pick
+from steps import PATIENCE_SECONDS, Actor, Step, read_scripts
+from values import Json, holds, pick
 
 # Objects by resource.
 State = dict[str, list[Json]]

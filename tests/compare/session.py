@@ -48,3 +48,13 @@ class Session:
         answers = self.both(lambda client: client.ask(method, path, body, media))
         self.record(part, kind, name, compare(*answers), [method, path, body])
         return answers[0]
+
+    def copy_to_upstream(self, path: str) -> list[str]:
+        """Creates the objects of a collection that only Skiff has, and returns their names."""
+        items = [item for item in self.skiff.get(path)["items"] if not self.upstream.has(f"{path}/{item['metadata']['name']}")]
+        for item in items:
+            metadata = {key: item["metadata"].get(key) for key in ("name", "annotations")}
+            answer = self.upstream.ask("POST", path, item | {"metadata": metadata})
+            if not answer.ok:
+                raise RuntimeError(f"upstream refuses Skiff's {path}/{metadata['name']}: {answer.summary()}")
+        return [item["metadata"]["name"] for item in items]

@@ -19,7 +19,7 @@ from client import (
     collection,
 )
 from session import Session
-from values import HERE, Json, load, merged, pick
+from values import HERE, Json, holds, load, merged, pick
 
 VERBS = {
     "get": ("GET", JSON),
@@ -142,8 +142,3 @@ def is_awaited(answer: Answer, condition: Json) -> bool:
     if isinstance(condition, int):
         return answer.code == condition
     return not condition or holds(answer.body, condition)
-
-
-def holds(value: Json, fields: dict[str, Json]) -> bool:
-    """Whether each path has the given value; `*` stands for any."""
-    return all(pick(value, path) if wanted == "*" else pick(value, path) == wanted for path, wanted in fields.items())

@@ -22,7 +22,7 @@ MARKS = ["type", "format", "oneOf"] + [
 
 
 def run(session: Session) -> None:
-    """Each of upstream's rows is a case. Skiff may have further rows."""
+    """Each of upstream's rows is a case. Skiff may have further kinds, but further rights count."""
 
     def check(kind: str, upstream: Table, skiff: Table) -> None:
         if not upstream:
@@ -36,7 +36,8 @@ def run(session: Session) -> None:
     check("openapi", *session.both(lambda client: schemas("v3", client.schemas)))
     check("go-types", *go_fields())
     for kind in ("ClusterRole", "Role", "ClusterRoleBinding", "RoleBinding"):
-        check(kind, *session.both(lambda client, kind=kind: access(client, kind)))
+        theirs, ours = session.both(lambda client, kind=kind: access(client, kind))
+        check(kind, dict.fromkeys(ours, ABSENT) | theirs, ours)
     check_components(session)
 
 
@@ -58,8 +59,7 @@ def schemas(version: str, by_name: Table) -> Table:
         row["properties"] = {key: marks(member) for key, member in schema.get("properties", {}).items()}
         return row
 
-    # Definitions are published some time after they are stored, and are no table.
-    return {f"{version} {name}": marks(schema) for name, schema in by_name.items() if ".gateway." not in name}
+    return {f"{version} {name}": marks(schema) for name, schema in by_name.items()}
 
 
 def go_fields() -> tuple[Table, Table]:

@@ -41,6 +41,11 @@ def pick(value: Json, path: str) -> Json:
     return value
 
 
+def holds(value: Json, fields: dict[str, Json]) -> bool:
+    """Whether each path has the given value; `*` stands for any."""
+    return all(pick(value, path) if wanted == "*" else pick(value, path) == wanted for path, wanted in fields.items())
+
+
 def diff(left: Json, right: Json, path: str = "") -> Iterator[tuple[str, Json, Json]]:
     """Yields each place that differs, with both values."""
     if isinstance(left, dict) and isinstance(right, dict):

@@ -155,3 +155,6 @@ validation:
     each: [basic-auth, ssh-auth, dockercfg, service-account-token, other]
   - try $each/aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa:
     each: [statefulsets, cronjobs, jobs]
+  # Not as dry runs, in which upstream allocates no ports.
+  - post services: {metadata: {name: s}, spec: {type: NodePort, ports: [{port: 80, nodePort: $each}]}}
+    each: [-1, 7, 100001]
