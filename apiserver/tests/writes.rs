@@ -313,7 +313,7 @@ async fn pods_on_a_node_have_a_grace_period() {
     let bound = server.get(&format!("{PODS}/p")).await.expect(200);
     assert_eq!(bound["spec"]["nodeName"], "node-1");
     assert_eq!(bound["status"]["conditions"][0]["type"], "PodScheduled");
-    assert_eq!(bound["status"]["conditions"][0]["observedGeneration"], 1);
+    assert!(bound["status"]["conditions"][0]["observedGeneration"].is_null());
     let twice = server.post(&format!("{PODS}/p/binding"), binding).await.expect(409);
     assert_eq!(
         twice["message"],

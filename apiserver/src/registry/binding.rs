@@ -81,10 +81,7 @@ fn plan_bind(call: &Call, old: &Value, binding: &Value, at: &str) -> Result<Valu
     if let Some(status) = new.get_mut("status").and_then(Value::as_object_mut) {
         status.remove("nominatedNodeName");
     }
-    let condition = json!({
-        "type": "PodScheduled", "status": "True", "lastTransitionTime": at,
-        "observedGeneration": old["metadata"]["generation"],
-    });
+    let condition = json!({"type": "PodScheduled", "status": "True", "lastTransitionTime": at});
     conditions::set_last(conditions::of_mut(new.place(&["status"])), condition);
     Ok(new)
 }

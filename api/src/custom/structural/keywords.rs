@@ -53,6 +53,9 @@ pub(super) fn general(
             errors.forbidden(&path.child(name), format!("{name} is not supported"));
         }
     }
+    if !text(schema, "$schema").is_empty() {
+        errors.forbidden(&path.child("$schema"), "$schema is not supported");
+    }
     if schema.get("items").is_some_and(Value::is_array) {
         let why = "items must be a schema object and not an array";
         errors.forbidden(&path.child("items"), why);

@@ -174,9 +174,11 @@ fn is_any(field: &str) -> bool {
 }
 
 impl Field {
-    /// Reads a list of ranges as a set of bits.
+    /// Reads a list of ranges as a set of bits. Skips empty items, unless all are empty.
     fn parse(&self, text: &str) -> Result<u64, ScheduleError> {
-        text.split(',').try_fold(0, |set, range| Ok(set | self.parse_range(range)?))
+        let mut ranges = text.split(',').filter(|range| !range.is_empty());
+        let first = self.parse_range(ranges.next().unwrap_or(text))?;
+        ranges.try_fold(first, |set, range| Ok(set | self.parse_range(range)?))
     }
 
     /// Reads `*`, `5`, `1-5`, each also with a step behind a slash.
@@ -285,6 +287,12 @@ mod tests {
             assert_eq!(offset(included_time_zone(name)), offset(time_zone(name)), "{name}");
         }
         assert!(time_zone("Mars/Olympus").is_none());
+    }
+
+    #[test]
+    fn lists_may_have_empty_items() {
+        assert!(Schedule::parse("1,,2, * * * *").is_ok());
+        assert!(Schedule::parse(", * * * *").is_err());
     }
 
     #[test]
