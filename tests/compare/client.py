@@ -4,7 +4,6 @@ import http.client
 import json
 import threading
 import time
-from functools import cached_property
 
 from answers import Answer
 from control_planes import ControlPlane, until
@@ -72,11 +71,10 @@ class Client:
         entries = pick(self.get(prefix(api_version)), "resources") or []
         return [entry | {"apiVersion": api_version} for entry in entries]
 
-    @cached_property
-    def schemas(self) -> dict[str, Json]:
-        """The OpenAPI v3 schemas of the built-in kinds."""
+    def schemas(self, versions: list[str]) -> dict[str, Json]:
+        """Returns the OpenAPI v3 schemas of these API versions."""
         found: dict[str, Json] = {}
-        for version in self.versions:
+        for version in versions:
             found |= pick(self.get("/openapi/v3" + prefix(version)), "components.schemas") or {}
         return found
 

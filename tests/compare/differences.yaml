@@ -165,6 +165,10 @@ CustomResourceDefinition:
   - meant: CEL's `sign` is a function, as upstream, and stays a method for rules that are stored already.
     class: accepts
     case: quantity\('-1'\)\.sign\(\)
+  - left: Upstream reads a string in a schema's `items` as no schema; Skiff refuses the type.
+    class: refuses
+    case: \.items = "[^"]*"$
+    skiff: cannot unmarshal string
   - version: 1.34 does not yet allow CEL's list extension in new expressions.
     class: accepts
     case: self\.list\.sort\(\)
@@ -204,7 +208,7 @@ Namespace:
     class: managed
     case: ^update
     skiff: '^\{"f:finalizers": \{\}\}$'
-  - left: "An applied `spec: null` has no owner."
+  - left: "An applied `spec: {}` has no owner."
     class: managed
     where: ^\.compare/Apply/v1/$
     upstream: '^\{"f:spec": \{\}\}$'
@@ -314,6 +318,9 @@ StatefulSet:
     case: ^update
     where: ^\.status\.(current|update)Revision$
     skiff: ^s-\w+$
+  - left: Skiff ignores the kind and version of a claim template, even if they are no strings.
+    class: accepts
+    case: volumeClaimTemplates\[\]\.(apiVersion|kind) wrong type$|statefulsets/typed
 
 ValidatingAdmissionPolicy:
   - meant: Skiff checks the types with the write itself; upstream's controller follows later.

@@ -41,11 +41,11 @@ SETTLED = {
 
 
 class Seed:
-    def __init__(self, session: Session, entry: Json) -> None:
+    def __init__(self, session: Session, schemas: Schemas, entry: Json) -> None:
         self.entry, self.kind = entry, entry["kind"]
         self.object = {key: value for key, value in entry.items() if key[0] != "_" and key != "status"}
         self.name = f"{self.kind}/{entry['metadata']['name']}"
-        self.schemas = Schemas(session.upstream.schemas)
+        self.schemas = schemas
         resource = next(r for r in session.upstream.built_in if all(r[k] == entry[k] for k in ("apiVersion", "kind")))
         self.collection = collection(resource, NAMESPACE)
         self.path = f"{self.collection}/{entry['metadata']['name']}"
@@ -70,7 +70,8 @@ class Seed:
 
 def seeds(session: Session) -> list[Seed]:
     session.both(lambda client: client.ensure_namespace(NAMESPACE))
-    every = [Seed(session, entry) for entry in yaml.load_all((HERE / "seeds.yaml").read_text(), Loader)]
+    schemas = Schemas(session.upstream.schemas(session.upstream.versions))
+    every = [Seed(session, schemas, entry) for entry in yaml.load_all((HERE / "seeds.yaml").read_text(), Loader)]
     return [seed for seed in every if session.wants(seed.name)]
 
 

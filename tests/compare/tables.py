@@ -33,7 +33,7 @@ def run(session: Session) -> None:
 
     check("discovery", *session.both(discovery))
     check("openapi", *session.both(lambda client: schemas("v2", client.get("/openapi/v2")["definitions"])))
-    check("openapi", *session.both(lambda client: schemas("v3", client.schemas)))
+    check("openapi", *session.both(lambda client: schemas("v3", client.schemas(session.upstream.versions))))
     check("go-types", *go_fields())
     for kind in ("ClusterRole", "Role", "ClusterRoleBinding", "RoleBinding"):
         theirs, ours = session.both(lambda client, kind=kind: access(client, kind))

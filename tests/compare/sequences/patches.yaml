@@ -171,6 +171,6 @@ apply-lists:
   - apply services/s?fieldManager=one: {spec: $each}
     each: [{ports: [{port: 80}]}, {type: NodePort, ports: [{port: 80}]}, {ports: [{port: 81}]}, {type: ExternalName, externalName: a.example}]
   - apply services/s/status?fieldManager=two: {status: {conditions: [{type: A, status: "True", reason: R, message: m, lastTransitionTime: "2020-01-01T00:00:00Z"}]}}
-  - apply namespaces/$ns-new?fieldManager=one&dryRun=All: {spec: null}
+  - apply namespaces/$ns-new?fieldManager=one&dryRun=All: {spec: {}}
   - apply secrets/s?fieldManager=one: {stringData: $each}
     each: [{a: b}, {c: d}]

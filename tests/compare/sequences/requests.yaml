@@ -144,6 +144,8 @@ validation:
     each: [runtime/default, unconfined, localhost/p]
   - try deployments/d: {spec: {template: {spec: $each}}}
     each: [{terminationGracePeriodSeconds: -1}, {volumes: [{name: v, projected: {sources: [{}]}}]}, {serviceAccount: old}, {runtimeClassName: ""}]
+  - try statefulsets/typed:
+      spec: {volumeClaimTemplates: [{apiVersion: 5, metadata: {name: v}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]}
   - try events/system:foo.123: {involvedObject: {namespace: $ns}}
   - try cronjobs/c: {spec: {schedule: $each}}
     each: ["@hourly", "@every 90s", "*/5 * * * MON-fri", "0 0 ? * *", "0 0 * * 7", "5/10 * * * *", "* * * * * *", "TZ=UTC 0 0 * * *", "1,,2 * * * *", "*/0 * * * *"]
