@@ -88,6 +88,21 @@ impl Warnings {
         warnings
     }
 
+    /// The fields without effect that a write adds to a custom object.
+    pub fn about_custom_write(object: &Value, old: Option<&Value>) -> Vec<String> {
+        Self::added(object, old, without_effect::custom)
+    }
+
+    /// The fields without effect that a write of `ephemeralcontainers` adds to a pod.
+    pub fn about_ephemeral_containers(pod: &Value, old: Option<&Value>) -> Vec<String> {
+        Self::added(pod, old, without_effect::ephemeral_containers)
+    }
+
+    fn added(object: &Value, old: Option<&Value>, warn: Warn) -> Vec<String> {
+        let known = old.map(|old| Self::about(old, warn)).unwrap_or_default();
+        Self::about(object, warn).into_iter().filter(|it| !known.contains(it)).collect()
+    }
+
     fn add(&mut self, warning: String) {
         if self.0.len() < MOST {
             self.0.push(warning);

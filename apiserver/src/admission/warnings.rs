@@ -15,14 +15,20 @@ pub(super) struct ObjectWarnings;
 
 impl Plugin for ObjectWarnings {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        if !request.is_write() || !request.info.subresource.is_empty() {
+        let is_ephemeral = request.is("", "pods/ephemeralcontainers");
+        let is_checked = is_ephemeral || request.info.subresource.is_empty();
+        if !request.is_write() || !is_checked {
             return Ok(());
         }
 
         let info = request.info;
         let kind = catalogue::find(&info.api_group, &info.api_version, &info.resource);
-        let Some(kind) = kind else { return Ok(()) };
-        for warning in Warnings::about_write(kind, object, request.old) {
+        let warnings = match kind {
+            _ if is_ephemeral => Warnings::about_ephemeral_containers(object, request.old),
+            Some(kind) => Warnings::about_write(kind, object, request.old),
+            None => Warnings::about_custom_write(object, request.old),
+        };
+        for warning in warnings {
             request.recorder.warn(warning);
         }
         Ok(())

@@ -143,6 +143,29 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
         &["spec.parameters"],
         "the gateway takes its settings from annotations",
     ),
+    (
+        &["GRPCRoute", "HTTPRoute", "TCPRoute", "TLSRoute", "UDPRoute"],
+        &["spec.parentRefs[].kind: Service"],
+        "Skiff has no mesh; name a Gateway, unless you installed a mesh",
+    ),
+    (
+        &["Gateway", "ListenerSet"],
+        &["spec.listeners[].tls.options[*]"],
+        "Skiff's gateway has no TLS options",
+    ),
+    (&["BackendTLSPolicy"], &["spec.options[*]"], "Skiff's gateway has no TLS options"),
+];
+
+/// The kinds in [`FIELDS`] that belong to the Gateway API.
+pub(super) const GATEWAY_KINDS: &[&str] = &[
+    "GRPCRoute",
+    "HTTPRoute",
+    "TCPRoute",
+    "TLSRoute",
+    "UDPRoute",
+    "Gateway",
+    "ListenerSet",
+    "BackendTLSPolicy",
 ];
 
 /// Parts that several kinds share: name, the kinds or parts that have it, and its field there.

@@ -10,7 +10,7 @@ mod tests;
 
 use serde_json::Value;
 
-use self::list::{FIELDS, PARTS, VARIANTS};
+use self::list::{FIELDS, GATEWAY_KINDS, PARTS, VARIANTS};
 use super::Warnings;
 use crate::catalogue::Resource;
 use crate::field::Path;
@@ -23,6 +23,24 @@ pub(super) fn warn(kind: &Resource, object: &Value, warnings: &mut Warnings) {
         warnings.add(format!("nothing acts on {name}: the object is stored and has no effect"));
     }
     visit(kind.kind, object, None, warnings);
+}
+
+/// Warns about a custom object, if its kind is one of the Gateway API.
+pub(super) fn custom(object: &Value, warnings: &mut Warnings) {
+    let kind = object["kind"].as_str().unwrap_or_default();
+    let version = object["apiVersion"].as_str().and_then(|it| it.split_once('/'));
+    if version.is_some_and(|(group, _)| group == crate::gateway::GROUP)
+        && GATEWAY_KINDS.contains(&kind)
+    {
+        visit(kind, object, None, warnings);
+    }
+}
+
+/// Warns about the ephemeral containers of a pod.
+pub(super) fn ephemeral_containers(pod: &Value, warnings: &mut Warnings) {
+    find(pod, "spec.ephemeralContainers[]", None, &mut |found, path| {
+        visit("container", found, Some(path), warnings);
+    });
 }
 
 /// Warns about the fields of a kind or a part, and then about the parts within it.

@@ -42,7 +42,8 @@ fn shape_at(shape: Shape, field: &str) -> Shape {
 #[test]
 fn every_field_is_in_the_schema() {
     for (places, fields, _) in FIELDS {
-        for shape in places.iter().flat_map(|place| shapes_of(place)) {
+        let built_in = places.iter().filter(|place| !GATEWAY_KINDS.contains(place));
+        for shape in built_in.flat_map(|place| shapes_of(place)) {
             for field in *fields {
                 shape_at(shape, split_value(field).0);
             }
@@ -114,4 +115,41 @@ fn use_draws_a_warning_and_defaults_do_not() {
         assert_eq!(fields.collect::<String>(), expected, "{object}");
         assert!(Warnings::about_write(kind(name), &object, Some(&object)).is_empty());
     }
+}
+
+#[test]
+fn of_custom_kinds_only_the_gateway_api_draws_warnings() {
+    let spec = json!({
+        "parentRefs": [{"kind": "Gateway"}, {"kind": "Service"}],
+        "listeners": [{"tls": {"options": {}}}, {"tls": {"options": {"a": "b"}}}],
+        "options": {"a": "b"},
+        "hostUsers": false,
+    });
+    let cases = [
+        ("HTTPRoute", "nothing acts on spec.parentRefs[1].kind=Service"),
+        ("Gateway", "nothing acts on spec.listeners[1].tls.options[a]"),
+        ("BackendTLSPolicy", "nothing acts on spec.options[a]"),
+        ("Pod", ""),
+    ];
+    for (name, expected) in cases {
+        let of = |version: &str| json!({"apiVersion": version, "kind": name, "spec": spec});
+        let object = of("gateway.networking.k8s.io/v1");
+        let warnings = Warnings::about_custom_write(&object, None);
+        let starts = warnings.iter().filter_map(|it| it.split(':').next());
+        assert_eq!(starts.collect::<String>(), expected);
+        assert!(Warnings::about_custom_write(&object, Some(&object)).is_empty());
+        assert!(Warnings::about_custom_write(&of("example.com/v1"), None).is_empty());
+    }
+}
+
+#[test]
+fn only_new_ephemeral_containers_draw_warnings() {
+    let container = json!({"volumeDevices": [{"name": "v"}]});
+    let old = json!({"spec": {"ephemeralContainers": [container]}});
+    let new = json!({"spec": {"ephemeralContainers": [container, container]}});
+    let field = "spec.ephemeralContainers[1].volumeDevices";
+    assert_eq!(
+        Warnings::about_ephemeral_containers(&new, Some(&old)),
+        [format!("nothing acts on {field}: the container gets no device")]
+    );
 }
