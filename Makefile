@@ -76,7 +76,7 @@ gateway-conformance: build ## Upstream's Gateway API conformance suite in a lab;
 	@scripts/gateway-conformance
 
 compare: $(if $(SKIFF),,build) ## The same requests to Kubernetes and Skiff; needs micromamba: make compare [MANIFESTS=DIR] [SKIFF=PROGRAM]
-	@scripts/with-upstream python3 tests/compare/main.py $(if $(PARTS),--parts $(PARTS)) $(if $(ONLY),--only '$(ONLY)') \
+	@scripts/with-upstream python3 tests/compare/main.py $(if $(PARTS),--parts $(PARTS)) $(if $(ONLY),--only '$(value ONLY)') \
 		$(if $(MANIFESTS),--manifests $(MANIFESTS)) $(if $(RESULTS),--results $(RESULTS))
 
 etcd: ## The API server's tests on Debian's etcd-server
