@@ -210,7 +210,7 @@ Namespace:
     skiff: '^\{"f:finalizers": \{\}\}$'
   - left: "An applied `spec: {}` has no owner."
     class: managed
-    where: ^\.compare/Apply/v1/$
+    where: /Apply/v1/$
     upstream: '^\{"f:spec": \{\}\}$'
 
 Node:
