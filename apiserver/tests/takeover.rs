@@ -151,3 +151,20 @@ async fn metrics_server_answers_while_it_is_available() {
         until(&server, SERVICES, METRICS, |it| it["spec"]["service"].is_null()).await;
     }
 }
+
+#[tokio::test]
+async fn an_original_needs_an_approval_of_its_own() {
+    fn protected(annotations: Value) -> Value {
+        let mut definition = definition("v1", json!({}));
+        definition["metadata"] = json!({"name": "routes.a.k8s.io", "annotations": annotations});
+        definition["spec"]["group"] = json!("a.k8s.io");
+        definition
+    }
+    fn approved() -> Value {
+        protected(json!({"api-approved.kubernetes.io": "https://a.example/1"}))
+    }
+    let bundled = || vec![vec![approved().to_string()]];
+    let server = start_with(|config| Config { bundled, ..config }).await;
+    install(&server, true, DEFINITIONS, protected(json!({}))).await.expect(422);
+    install(&server, true, DEFINITIONS, approved()).await.expect(200);
+}

@@ -14,7 +14,7 @@ use super::create::set_namespace;
 use super::decode::{SCALE, check_name};
 use super::managed::{self, FieldWriter};
 use super::update::part_of;
-use super::{Call, Registry, Reply};
+use super::{Call, Registry, Reply, takeover};
 use crate::error::ApiError;
 use crate::stored::{object, scale};
 
@@ -53,7 +53,10 @@ impl Registry {
                 }
             }
             // Otherwise merge the configuration into it. Start again if it is gone meanwhile.
-            match self.replace(call, name, part, |old, _| config.apply_to(call, old)).await {
+            let merge = |old: &Value, _: &_| {
+                config.apply_to(call, &takeover::base_of_apply(call, old, &config.stored))
+            };
+            match self.replace(call, name, part, merge).await {
                 Err(gone)
                     if part == Part::Main
                         && gone.code == StatusCode::NOT_FOUND

@@ -5,6 +5,8 @@
 //! A takeover is always an update, so the objects of a definition stay.
 //! `bootstrap::restore` brings a stand-in back when its original is deleted.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use http::header::USER_AGENT;
 use serde_json::Value;
@@ -120,6 +122,16 @@ pub(super) fn release_fields(call: &Call, old: &mut Value) {
             remove(own, "/fieldsV1", "f:spec");
         }
     }
+}
+
+/// The object into which `applied` is merged. An original does not inherit the approval of
+/// its stand-in: Kubernetes would refuse it without one of its own.
+pub(super) fn base_of_apply<'a>(call: &Call, old: &'a Value, applied: &Value) -> Cow<'a, Value> {
+    let mut base = Cow::Borrowed(old);
+    if is_definition(call.stored) && is_stand_in(old) && applied["spec"]["versions"].is_array() {
+        remove(base.to_mut(), "/metadata/annotations", "api-approved.kubernetes.io");
+    }
+    base
 }
 
 /// Completes an update that turns a stand-in into the user's own object.
