@@ -1,6 +1,5 @@
 //! Checks certificates and keys in TLS Secrets and in conversion webhooks, with Go's messages.
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 use skiff_api::custom::{ESTABLISHED, conditions};
 use skiff_api::field::{Errors, Path};
@@ -66,11 +65,12 @@ fn breaks_bundle(new: &Value, old: &Value) -> bool {
 }
 
 fn bytes(value: &Value) -> Vec<u8> {
-    BASE64_STANDARD.decode(text(value)).unwrap_or_default()
+    skiff_json::base64(text(value)).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
     use rcgen::{CertificateParams, KeyPair};
     use serde_json::json;
 
