@@ -197,10 +197,7 @@ fn columns_show_values_by_path() {
         "spec": {"size": 3, "names": ["a", "b"]}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
     let now = "1970-01-01T00:00:09Z".parse().unwrap();
     let cells = widgets.behaviour.row(&object, now);
-    assert_eq!(
-        cells,
-        [json!("w"), json!(3), json!("True"), json!("a,b"), json!("9s"), json!(null)]
-    );
+    assert_eq!(cells, [json!("w"), json!(3), json!("True"), json!("a"), json!("9s"), json!(null)]);
     assert_eq!(widgets.behaviour.selectable(&object, "spec.size").as_deref(), Some("3"));
     assert_eq!(widgets.behaviour.selectable(&object, "spec.names"), None);
 }

@@ -285,7 +285,6 @@ fn malformed_managed_fields_are_ignored_and_an_empty_entry_clears_them() {
         entries
     };
     let kept = [
-        json!([]),
         json!(null),
         entry(|e| e["fieldsType"] = json!("FieldsV2")),
         entry(|e| e["operation"] = json!("Guess")),
@@ -299,6 +298,7 @@ fn malformed_managed_fields_are_ignored_and_an_empty_entry_clears_them() {
     let owned = owners(&Managers::given_or_live(Some(&given), Some(&live)));
     assert_eq!(owned, ["b Update: .data"]);
     assert!(Managers::given_or_live(Some(&json!([{}])), Some(&live)).is_empty());
+    assert!(Managers::given_or_live(Some(&json!([])), Some(&live)).is_empty());
 }
 
 #[test]

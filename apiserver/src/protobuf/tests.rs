@@ -121,12 +121,14 @@ fn invalid_messages_are_refused() {
         decode(&envelope("x/v1", "Thing", b"")),
         Err(DecodeError::UnknownType { .. })
     ));
-    // Deeply nested messages.
-    let mut raw = Vec::new();
-    for _ in 0..200 {
-        raw = bytes(2, &raw);
-    }
-    assert!(decode(&envelope("v1", "Pod", &raw)).is_err());
+    // A definition's `spec.versions.schema.openAPIV3Schema.not.not…`.
+    let nested = |depth| {
+        let path = std::iter::repeat_n(28, depth).chain([1, 4, 7, 2]);
+        let raw = path.fold(Vec::new(), |raw, number| bytes(number, &raw));
+        decode(&envelope("apiextensions.k8s.io/v1", "CustomResourceDefinition", &raw))
+    };
+    assert!(nested(3).is_ok());
+    assert!(matches!(nested(200), Err(Malformed(_))));
 }
 
 #[test]

@@ -171,7 +171,7 @@ async fn invalid_utf8_and_http() {
         body(JSON, b"{\"metadata\":{\"name\":\"\\ud8\"}}"),
         body(JSON, b"\x00"),
         body(YAML, b"metadata: {name: \"\xc3\x28\"}"),
-        body(YAML, b"\xff\xfe"),
+        body(YAML, b"\xff\xfe\x00\xd8a"),
         body("application/vnd.kubernetes.protobuf", b"k8s\x00\xff\xff\xff\xff\xff"),
         body("application/vnd.kubernetes.protobuf", b"k8s\x00"),
     ];

@@ -102,7 +102,10 @@ async fn read(server: &Server, sample: &Sample, made: &Value, findings: &mut Fin
 /// Applies all types of patches, and updates.
 async fn change(server: &Server, sample: &Sample, made: Value, findings: &mut Findings) -> Value {
     let one = format!("{}/{}", Sample::collection(sample.resource), sample.name());
+    let kind = sample.resource.kind;
+    // Labels count for the generation of an EndpointSlice.
     let generation = made["metadata"]["generation"].as_i64();
+    let generation = generation.map(|n| n + i64::from(kind == "EndpointSlice"));
 
     let label = json!({"metadata": {"labels": {"by": "strategic"}}});
     let labelled = server.patch(&one, "strategic-merge-patch", label.clone()).await;
@@ -126,9 +129,13 @@ async fn change(server: &Server, sample: &Sample, made: Value, findings: &mut Fi
     let changed = findings.code("merge patch", changed, 200);
     findings.holds("merge patch", &changed, &sample.change);
     // The annotation has raised a Deployment's generation.
-    let generation = generation.map(|n| n + i64::from(sample.resource.kind == "Deployment"));
+    let generation = generation.map(|n| n + i64::from(kind == "Deployment"));
     let only_metadata = sample.change.as_object().unwrap().keys().all(|key| key == "metadata");
-    let expected = generation.map(|n| if only_metadata { n } else { n + 1 });
+    let expected = match kind {
+        // Upstream sets theirs only at the creation, or only in updates.
+        "PriorityClass" | "CSIDriver" => Some(1),
+        _ => generation.map(|n| if only_metadata { n } else { n + 1 }),
+    };
     findings.same(
         "generation after a change",
         changed["metadata"]["generation"].as_i64(),
@@ -145,7 +152,11 @@ async fn change(server: &Server, sample: &Sample, made: Value, findings: &mut Fi
     let dry = server.put(&format!("{one}?dryRun=All"), updated.clone()).await;
     findings.code("dry update", dry, 200);
     let updated = findings.code("update", server.put(&one, updated).await, 200);
-    findings.same("update", updated["metadata"]["annotations"].clone(), json!({"by": "update"}));
+    let mut annotations = json!({"by": "update"});
+    if kind == "DaemonSet" {
+        annotations["deprecated.daemonset.template.generation"] = json!("1");
+    }
+    findings.same("update", updated["metadata"]["annotations"].clone(), annotations);
     findings.same("get after update", findings_free(server, &one).await, updated.clone());
     let mut other = updated.clone();
     other["metadata"]["uid"] = json!("00000000-0000-0000-0000-000000000000");

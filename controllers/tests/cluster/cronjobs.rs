@@ -47,6 +47,13 @@ async fn a_run_starts_once_though_the_leader_dies_before_it_is_recorded() {
         at.to_string()
     );
 
+    // A leader that ends loses the events that it has not written yet.
+    let events: Api<Event> = Api::namespaced(cluster.client.clone(), "default");
+    let created =
+        ListParams::default().fields("reason=SuccessfulCreate,involvedObject.name=new-year");
+    let starts = async || events.list(&created).await.unwrap().items.len();
+    eventually("the event", || async { (starts().await == 1).then_some(()) }).await;
+
     cluster.stop_controllers().await;
     crons.patch_status("new-year", &params, &patch(long_ago)).await.unwrap();
     let (now, is) = (jiff::Timestamp::now(), |type_| json!({ "type": type_, "status": "True" }));
@@ -61,14 +68,6 @@ async fn a_run_starts_once_though_the_leader_dies_before_it_is_recorded() {
         jobs.list(&ListParams::default()).await.unwrap().items.is_empty().then_some(())
     })
     .await;
-    let events: Api<Event> = Api::namespaced(cluster.client.clone(), "default");
-    let created =
-        ListParams::default().fields("reason=SuccessfulCreate,involvedObject.name=new-year");
-    eventually("the event", || async {
-        let created = events.list(&created).await.unwrap().items;
-        assert!(created.len() <= 1, "the run started twice: {created:?}");
-        (created.len() == 1).then_some(())
-    })
-    .await;
+    assert_eq!(starts().await, 1, "the run started twice");
     cluster.stop().await;
 }

@@ -93,25 +93,13 @@ async fn volumes_follow_labels() {
 }
 
 #[tokio::test]
-async fn after_a_panic_the_next_agent_adopts_the_pods() {
+async fn after_a_panic_the_next_worker_completes_the_sandbox() {
     let mut node = hollow().await;
     node.network.panics.store(1, Ordering::Relaxed);
     node.apply("p", one());
-    let (_cancel, mut tasks) = node.agent.take().unwrap();
-    let panicked = async {
-        while let Some(ended) = tasks.join_next().await {
-            if ended.is_err_and(|error| error.is_panic()) {
-                return;
-            }
-        }
-        panic!("all parts ended without a word");
-    };
-    tokio::time::timeout(Duration::from_secs(10), panicked).await.unwrap();
-    drop(tasks);
-    node.start();
     node.until("Ready", ready).await;
     let found = node.containers().await;
-    assert_eq!(found.len(), 2, "what the first agent made is used: {found:?}");
+    assert_eq!(found.len(), 2, "what the first worker made is used: {found:?}");
     node.stop().await;
 }
 
