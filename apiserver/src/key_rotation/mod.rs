@@ -1,10 +1,10 @@
 //! Serves `/skiff/v1/key`: rotates the key that encrypts Secrets, on all masters.
 //!
-//! The masters talk through one [`record`] in the store, so the same steps work on etcd.
-//! The master that got the request coordinates; each master's own part is in [`master`].
+//! The masters talk through one `record` in the store, so the same steps work on etcd.
+//! The master that got the request coordinates; each master's own part is in `master`.
 //!
 //! 1. The coordinator creates the record. Each master answers with a one-time public key.
-//! 2. The coordinator draws the new key and encrypts it for each master ([`exchange`]).
+//! 2. The coordinator draws the new key and encrypts it for each master (`exchange`).
 //!    Each saves it beside its current key.
 //! 3. The coordinator decides. Each master makes the new key its current one.
 //! 4. When all have, each encrypts its data again. The last one deletes the record.
