@@ -38,9 +38,9 @@ fn value(config: &Value, shape: Shape, list: ListType, path: &str, problems: &mu
         }
     };
     match (shape, config) {
-        (Shape::Any, _) | (_, Value::Null) => {}
-        (Shape::Open(_), value) if !value.is_object() => {}
-        (Shape::Struct(shape) | Shape::Open(shape), Value::Object(map)) => {
+        // A schema's `items` and the like have no type upstream, so nothing in them is checked.
+        (Shape::Any | Shape::Open(_), _) | (_, Value::Null) => {}
+        (Shape::Struct(shape), Value::Object(map)) => {
             for (name, config) in map {
                 let path = format!("{path}.{name}");
                 match shape.field(name) {
@@ -215,6 +215,15 @@ mod tests {
         let schema = json!({"openAPIV3Schema": {"minimum": 1, "multipleOf": 0.5}});
         let config = json!({"spec": {"versions": [{"schema": schema}]}});
         assert_eq!(check(&config, definitions.unwrap().behaviour.shape().unwrap()), Ok(()));
+    }
+
+    /// The HTTPRoute of Gateway API 1.2 repeats a rule.
+    #[test]
+    fn rules_may_repeat_within_items() {
+        let schema = Struct::named("apiextensions.v1.JSONSchemaProps").unwrap();
+        let twice = json!({"x-kubernetes-validations": [{"rule": "true"}, {"rule": "true"}]});
+        assert!(check(&twice, schema).is_err());
+        assert_eq!(check(&json!({"items": twice}), schema), Ok(()));
     }
 
     #[test]
