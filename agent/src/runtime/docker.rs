@@ -15,10 +15,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bollard::auth::DockerCredentials;
 use bollard::container::LogOutput;
 use bollard::errors::Error;
-use bollard::exec::{StartExecOptions, StartExecResults};
+use bollard::exec::StartExecResults;
 use bollard::models::{ContainerUpdateBody, ExecConfig};
 use bollard::query_parameters as query;
 use futures::stream::BoxStream;
@@ -31,11 +30,11 @@ use tracing::{debug, warn};
 use super::archive::{self, Entry};
 use super::docker_convert as convert;
 use super::docker_errors::{from_docker, gone_is_fine};
-use super::image_name;
+use super::docker_pull;
 use super::line_times::LineTimes;
 use super::processes;
 use super::repeated_lines::RepeatedLines;
-use super::terminal_log;
+use super::terminal;
 use super::{
     AttachOptions, Container, ContainerSpec, Credentials, DiskUse, Event, ExecOptions, Image,
     Limits, LogOptions, Output, Progress, Result, Runtime, RuntimeError, Session, State, Stats,
@@ -43,7 +42,7 @@ use super::{
 };
 
 /// Time-out of calls, except those that wait for a container.
-const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Time-out of an image transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -51,10 +50,6 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Longest wait for Docker to report the end of a container before the next one is
 /// removed.
 const SEEN: Duration = Duration::from_secs(10);
-
-/// Time-out of a pull without progress. Docker reports each part that it downloads or
-/// unpacks.
-const PULL_SILENCE: Duration = Duration::from_secs(300);
 
 /// Docker client.
 pub struct Docker {
@@ -93,6 +88,13 @@ impl Docker {
             .map_err(from_docker)?;
         *self.negotiated.lock().unwrap_or_else(PoisonError::into_inner) = Some(client.clone());
         Ok(client)
+    }
+
+    /// Removes the name that a failed load has left.
+    async fn discard(&self, name: &str) {
+        if let Err(error) = self.remove_image(name).await {
+            warn!(image = name, %error, "an incomplete image stays; `docker rmi` removes it");
+        }
     }
 
     /// The containers of all installations that mount files of their pod, newest first.
@@ -250,7 +252,7 @@ impl Runtime for Docker {
 
     async fn image(&self, name: &str) -> Result<Option<Image>> {
         match self.client().await?.inspect_image(name).await {
-            Ok(found) => Ok(Some(convert::image(found))),
+            Ok(found) => Ok(convert::image(found)),
             Err(error) => match from_docker(error) {
                 RuntimeError::NotFound(_) => Ok(None),
                 other => Err(other),
@@ -274,30 +276,7 @@ impl Runtime for Docker {
         credentials: Option<&Credentials>,
         told: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Image> {
-        let client = self.client().await?;
-        let options = query::CreateImageOptions {
-            from_image: Some(name.to_owned()),
-            ..query::CreateImageOptionsBuilder::new().build()
-        };
-        // The containerd image store uses credentials only for the exact host, so a
-        // pattern such as `*.example.com` would not match.
-        let credentials = credentials.map(|credentials| DockerCredentials {
-            username: Some(credentials.username.clone()),
-            password: Some(credentials.password.clone()),
-            serveraddress: Some(image_name::registry(name).to_owned()),
-            ..Default::default()
-        });
-        let mut progress = Box::pin(client.create_image(Some(options), None, credentials));
-        let mut layers = convert::Layers::default();
-        loop {
-            let Ok(said) = timeout(PULL_SILENCE, progress.try_next()).await else {
-                return Err(stalled(name));
-            };
-            let Some(said) = said.map_err(from_docker)? else { break };
-            if let Some(now) = layers.take(said) {
-                told(now);
-            }
-        }
+        docker_pull::pull(self.client().await?, name, credentials, told).await?;
         self.image(name).await?.ok_or_else(|| {
             RuntimeError::NotFound(format!("{name} was pulled but is not among the images"))
         })
@@ -309,8 +288,19 @@ impl Runtime for Docker {
         let mut progress = Box::pin(client.import_image_stream(options, tar, None));
         let mut names = Vec::new();
         while let Some(said) = progress.try_next().await.map_err(from_docker)? {
-            let name = said.stream.as_deref().and_then(convert::loaded_image);
-            names.extend(name);
+            let line = said.stream.unwrap_or_default();
+            names.extend(convert::loaded_image(&line));
+            // The containerd image store reports this as text, and keeps the broken image.
+            if let Some(rest) = line.strip_prefix("Error unpacking image ") {
+                self.discard(rest.split_once(": ").map_or(rest, |(name, _)| name)).await;
+                return Err(RuntimeError::Refused(line.trim().to_owned()));
+            }
+        }
+        for name in &names {
+            if self.image(name).await?.is_none() {
+                self.discard(name).await;
+                return Err(RuntimeError::NotFound(format!("the tar lacks the layers of {name}")));
+            }
         }
         Ok(names)
     }
@@ -333,12 +323,13 @@ impl Runtime for Docker {
     ) -> Result<BoxStream<'static, Result<Output>>> {
         let client = self.client().await?;
         if has_terminal(&client, id).await? {
-            return terminal_log::read(&self.socket, id, options).await;
+            return terminal::log(&self.socket, id, options).await;
         }
         let mut repeats = options.follow.then(|| RepeatedLines::new(options.timestamps));
         let mut times = options.timestamps.then(LineTimes::default);
-        // Docker filters by whole seconds; the caller filters by the lines' times.
-        let since = options.since.map_or(0, |at| i32::try_from(at.as_second()).unwrap_or(i32::MAX));
+        // Docker filters by whole seconds.
+        let since =
+            options.since.map_or(0, |at| i32::try_from(at.as_second().max(0)).unwrap_or(i32::MAX));
         let tail = options.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
         let options = query::LogsOptionsBuilder::new()
             .follow(options.follow)
@@ -366,14 +357,17 @@ impl Runtime for Docker {
         let config = ExecConfig {
             cmd: Some(options.command.clone()),
             tty: Some(options.tty),
+            detach_keys: Some(terminal::DETACH_KEYS.into()),
             attach_stdin: Some(options.stdin),
             attach_stdout: Some(options.stdout),
             attach_stderr: Some(options.stderr),
             ..Default::default()
         };
         let created = client.create_exec(id, config).await.map_err(from_docker)?;
-        let start = StartExecOptions { detach: false, tty: options.tty, output_capacity: None };
-        match client.start_exec(&created.id, Some(start)).await.map_err(from_docker)? {
+        if options.tty {
+            return terminal::exec(&self.socket, &created.id).await;
+        }
+        match client.start_exec(&created.id, None).await.map_err(from_docker)? {
             StartExecResults::Attached { output: pieces, input } => Ok(Session {
                 id: created.id,
                 output: Box::pin(pieces.filter_map(|piece| async { output(piece) })),
@@ -402,14 +396,17 @@ impl Runtime for Docker {
     }
 
     async fn attach(&self, id: &str, options: &AttachOptions) -> Result<Session> {
+        let client = self.client().await?;
+        if has_terminal(&client, id).await? {
+            return terminal::attach(&self.socket, id, options).await;
+        }
         let query = query::AttachContainerOptionsBuilder::new()
             .stream(true)
             .stdin(options.stdin)
             .stdout(options.stdout)
             .stderr(options.stderr)
             .build();
-        let attached =
-            self.client().await?.attach_container(id, Some(query)).await.map_err(from_docker)?;
+        let attached = client.attach_container(id, Some(query)).await.map_err(from_docker)?;
         Ok(Session {
             id: id.to_owned(),
             output: Box::pin(attached.output.filter_map(|piece| async { output(piece) })),
@@ -527,11 +524,6 @@ fn readable(id: &str, inspected: Result<Container>) -> Option<Result<Container>>
         }
         other => Some(other),
     }
-}
-
-fn stalled(name: &str) -> RuntimeError {
-    let minutes = PULL_SILENCE.as_secs() / 60;
-    RuntimeError::Refused(format!("no progress for {minutes} minutes while pulling {name}"))
 }
 
 async fn has_terminal(client: &bollard::Docker, id: &str) -> Result<bool> {

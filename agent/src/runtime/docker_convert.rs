@@ -1,19 +1,18 @@
 //! Converts between runtime types and Docker's JSON. Pure.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum,
-    ContainerStatsResponse, CreateImageInfo, DeviceInfo, EventMessage, HostConfig,
-    HostConfigCgroupnsModeEnum, HostConfigLogConfig, ImageInspect, ImageSummary, MountBindOptions,
+    ContainerStatsResponse, DeviceInfo, EventMessage, HostConfig, HostConfigCgroupnsModeEnum,
+    HostConfigLogConfig, ImageInspect, ImageSummary, MountBindOptions,
     MountBindOptionsPropagationEnum, MountType, SystemInfo, SystemInfoCgroupDriverEnum,
 };
 use jiff::Timestamp;
 
 use super::{
     CgroupDriver, Container, ContainerSpec, DeviceRequest, Event, EventKind, Image, Limits, Mount,
-    Progress, Propagation, State, Stats, User,
+    Propagation, State, Stats, User,
 };
 
 /// The period of CPU quotas.
@@ -56,9 +55,13 @@ fn host_config(spec: &ContainerSpec) -> HostConfig {
         network_mode: Some(spec.network.clone()),
         ipc_mode: Some(spec.ipc.clone()),
         pid_mode: Some(spec.pid.clone()),
-        // Empty selects the engine's default. Engines with cgroup v1 default to the
-        // host's namespace; a private one hides the host's hierarchy.
-        cgroupns_mode: Some(HostConfigCgroupnsModeEnum::EMPTY),
+        // As with containerd, privileged containers see the host's cgroups. Empty selects
+        // the engine's default, a private namespace with cgroup v2.
+        cgroupns_mode: Some(if spec.privileged {
+            HostConfigCgroupnsModeEnum::HOST
+        } else {
+            HostConfigCgroupnsModeEnum::EMPTY
+        }),
         mounts: Some(spec.mounts.iter().map(mount).collect()),
         device_requests: (!spec.devices.is_empty())
             .then(|| spec.devices.iter().map(device_request).collect()),
@@ -226,21 +229,29 @@ fn time(text: &str) -> Option<Timestamp> {
     text.parse::<Timestamp>().ok().filter(|at| at.as_second() > 0)
 }
 
-/// An image from an inspect call.
-pub(super) fn image(found: ImageInspect) -> Image {
+/// An image from an inspect call; `None` for a name without content, which the containerd
+/// image store keeps after it loaded an incomplete tar.
+pub(super) fn image(found: ImageInspect) -> Option<Image> {
     let config = found.config.unwrap_or_default();
     let entrypoint = config.entrypoint.unwrap_or_default();
     let command = config.cmd.unwrap_or_default();
-    Image {
+    let has_command = !entrypoint.is_empty() || !command.is_empty();
+    let layers = found.root_fs.and_then(|root| root.layers).unwrap_or_default();
+    (has_command || !layers.is_empty()).then(|| Image {
         id: found.id.unwrap_or_default(),
-        tags: found.repo_tags.unwrap_or_default(),
+        tags: tags(found.repo_tags.unwrap_or_default()),
         digests: found.repo_digests.unwrap_or_default(),
         size: found.size.unwrap_or_default(),
         user: config.user.unwrap_or_default(),
-        has_command: !entrypoint.is_empty() || !command.is_empty(),
+        has_command,
         entrypoint,
         command,
-    }
+    })
+}
+
+/// The containerd image store lists names with a digest among the tags.
+fn tags(names: Vec<String>) -> Vec<String> {
+    names.into_iter().filter(|name| !name.contains('@')).collect()
 }
 
 /// An image from a list, which lacks its configuration.
@@ -249,31 +260,10 @@ pub(super) fn image_summary(found: ImageSummary) -> Image {
         |names: Vec<String>| names.into_iter().filter(|name| !name.starts_with("<none>")).collect();
     Image {
         id: found.id,
-        tags: named(found.repo_tags),
+        tags: named(tags(found.repo_tags)),
         digests: named(found.repo_digests),
         size: found.size,
         ..Default::default()
-    }
-}
-
-/// Progress of a pull by layer id.
-#[derive(Debug, Default)]
-pub(super) struct Layers(BTreeMap<String, (u64, u64)>);
-
-impl Layers {
-    /// Applies a progress message. Returns the total over all layers if it changed.
-    pub(super) fn take(&mut self, said: CreateImageInfo) -> Option<Progress> {
-        let (id, detail) = (said.id?, said.progress_detail.unwrap_or_default());
-        let number = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok());
-        let known = self.0.get(&id).copied();
-        let now = match said.status.as_deref()? {
-            "Downloading" => (number(detail.current)?, number(detail.total)?),
-            "Download complete" => known.map(|(_, all)| (all, all))?,
-            _ => return None,
-        };
-        self.0.insert(id, now);
-        let sum = |part: fn(&(u64, u64)) -> u64| self.0.values().map(part).sum();
-        (known != Some(now)).then(|| Progress { came: sum(|one| one.0), all: sum(|one| one.1) })
     }
 }
 
@@ -368,28 +358,6 @@ mod tests {
     }
 
     #[test]
-    fn layers_of_a_pull_add_up() {
-        use bollard::models::ProgressDetail;
-        let mut layers = Layers::default();
-        let mut say = |id: &str, status: &str, current: i64, total: i64| {
-            let detail = ProgressDetail { current: Some(current), total: Some(total) };
-            let said = CreateImageInfo {
-                id: Some(id.into()),
-                status: Some(status.into()),
-                progress_detail: Some(detail),
-                ..CreateImageInfo::default()
-            };
-            layers.take(said).map(|now| (now.came, now.all))
-        };
-        assert_eq!(say("latest", "Pulling from library/redis", 0, 0), None);
-        assert_eq!(say("a", "Downloading", 10, 100), Some((10, 100)));
-        assert_eq!(say("b", "Downloading", 5, 50), Some((15, 150)));
-        assert_eq!(say("b", "Downloading", 5, 50), None, "nothing new");
-        assert_eq!(say("a", "Download complete", 0, 0), Some((105, 150)));
-        assert_eq!(say("a", "Extracting", 3, 300), None);
-    }
-
-    #[test]
     fn container_states_are_converted() {
         let created: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let started: Timestamp = "2026-01-01T00:00:01Z".parse().unwrap();
@@ -456,6 +424,26 @@ mod tests {
         ];
         for (name, docker, expected) in cases {
             assert_eq!(state(docker, created), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn images_need_content_and_digests_are_no_tags() {
+        let tags = |layers: &[&str]| {
+            let root = serde_json::json!({"Type": "layers", "Layers": layers});
+            let found = serde_json::json!({"RepoTags": ["a:1", "a@sha256:d"], "RootFS": root});
+            image(serde_json::from_value(found).unwrap()).map(|image| image.tags)
+        };
+        assert_eq!(tags(&["sha256:l"]).unwrap(), ["a:1"]);
+        assert_eq!(tags(&[]), None);
+    }
+
+    #[test]
+    fn only_privileged_containers_get_the_hosts_cgroup_namespace() {
+        for privileged in [true, false] {
+            let mode =
+                host_config(&ContainerSpec { privileged, ..Default::default() }).cgroupns_mode;
+            assert_eq!(mode == Some(HostConfigCgroupnsModeEnum::HOST), privileged);
         }
     }
 }

@@ -12,6 +12,7 @@ pub mod daemon;
 pub mod docker;
 mod docker_convert;
 mod docker_errors;
+mod docker_pull;
 pub mod fake;
 pub mod image_name;
 pub mod labels;
@@ -22,7 +23,7 @@ mod repeated_lines;
 pub mod sandbox_image;
 mod spec;
 mod streams;
-mod terminal_log;
+mod terminal;
 
 #[cfg(test)]
 mod conformance;

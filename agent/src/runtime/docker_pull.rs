@@ -1,0 +1,148 @@
+//! Pulls an image with Docker: credentials, progress and the time-out of a stalled pull.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE;
+use bollard::models::CreateImageInfo;
+use bollard::query_parameters::CreateImageOptionsBuilder;
+use futures::{Stream, TryStreamExt};
+use http::HeaderValue;
+use serde_json::json;
+use tokio::time::{Instant, timeout};
+
+use super::docker_errors::from_docker;
+use super::{Credentials, Progress, Result, RuntimeError, image_name};
+
+/// Time-out of a pull without progress. Docker reports each part that it downloads or
+/// unpacks.
+const SILENCE: Duration = Duration::from_secs(300);
+
+pub(super) async fn pull(
+    mut client: bollard::Docker,
+    name: &str,
+    credentials: Option<&Credentials>,
+    told: &(dyn Fn(Progress) + Send + Sync),
+) -> Result<()> {
+    if let Some(credentials) = credentials {
+        let header = HeaderValue::try_from(registry_auth(name, credentials))
+            .map_err(|error| RuntimeError::Refused(error.to_string()))?;
+        client = client.with_request_modifier(move |mut request| {
+            request.headers_mut().insert("x-registry-auth", header.clone());
+            request
+        });
+    }
+    let options = CreateImageOptionsBuilder::new().from_image(name).build();
+    follow(name, client.create_image(Some(options), None, None).map_err(from_docker), told).await
+}
+
+/// Encodes credentials. Docker ignores them in the library's standard base64.
+fn registry_auth(name: &str, Credentials { username, password, .. }: &Credentials) -> String {
+    // The containerd image store uses credentials only for the exact host, so a
+    // pattern such as `*.example.com` would not match.
+    let host = image_name::registry(name);
+    let auth = json!({"username": username, "password": password, "serveraddress": host});
+    URL_SAFE.encode(auth.to_string())
+}
+
+/// Reads the messages of a pull until it ends or stalls.
+async fn follow(
+    name: &str,
+    messages: impl Stream<Item = Result<CreateImageInfo>>,
+    told: &(dyn Fn(Progress) + Send + Sync),
+) -> Result<()> {
+    let mut messages = pin!(messages);
+    let (mut layers, mut last) = (Layers::default(), BTreeMap::new());
+    let mut moved = Instant::now();
+    while let Ok(said) = timeout(SILENCE.saturating_sub(moved.elapsed()), messages.try_next()).await
+    {
+        let Some(said) = said? else { return Ok(()) };
+        // The containerd image store repeats its messages while nothing arrives.
+        let step = (said.id.clone(), said.status.clone());
+        if last.insert(step, said.clone()).as_ref() != Some(&said) {
+            moved = Instant::now();
+        }
+        if let Some(now) = layers.take(said) {
+            told(now);
+        }
+    }
+    let minutes = SILENCE.as_secs() / 60;
+    Err(RuntimeError::Refused(format!("no progress for {minutes} minutes while pulling {name}")))
+}
+
+/// Progress of a pull by layer id.
+#[derive(Debug, Default)]
+struct Layers(BTreeMap<String, (u64, u64)>);
+
+impl Layers {
+    /// Applies a progress message. Returns the total over all layers if it changed.
+    fn take(&mut self, said: CreateImageInfo) -> Option<Progress> {
+        let (id, detail) = (said.id?, said.progress_detail.unwrap_or_default());
+        let number = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok());
+        let known = self.0.get(&id).copied();
+        let now = match said.status.as_deref()? {
+            "Downloading" => (number(detail.current)?, number(detail.total)?),
+            "Download complete" => known.map(|(_, all)| (all, all))?,
+            _ => return None,
+        };
+        self.0.insert(id, now);
+        let sum = |part: fn(&(u64, u64)) -> u64| self.0.values().map(part).sum();
+        (known != Some(now)).then(|| Progress { came: sum(|one| one.0), all: sum(|one| one.1) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::StreamExt;
+
+    use super::*;
+
+    #[test]
+    fn credentials_use_the_url_alphabet() {
+        let (username, password, registry) = ("u".into(), "???~~~".into(), "*.example".into());
+        let auth = registry_auth("r.example/a:1", &Credentials { username, password, registry });
+        let read: serde_json::Value =
+            serde_json::from_slice(&URL_SAFE.decode(auth).unwrap()).unwrap();
+        assert_eq!(
+            read,
+            json!({"username": "u", "password": "???~~~", "serveraddress": "r.example"})
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_messages_are_no_progress() {
+        for (step, ends) in [(1, true), (0, false)] {
+            let messages = futures::stream::iter(0..20).then(|index| async move {
+                tokio::time::sleep(SILENCE / 7).await;
+                let detail = json!({"current": index * step});
+                let said = json!({"id": "a", "status": "Downloading", "progressDetail": detail});
+                Ok(serde_json::from_value(said).unwrap())
+            });
+            assert_eq!(follow("a:1", messages, &|_| {}).await.is_ok(), ends, "{step}");
+        }
+    }
+
+    #[test]
+    fn layers_of_a_pull_add_up() {
+        use bollard::models::ProgressDetail;
+        let mut layers = Layers::default();
+        let mut say = |id: &str, status: &str, current: i64, total: i64| {
+            let detail = ProgressDetail { current: Some(current), total: Some(total) };
+            let said = CreateImageInfo {
+                id: Some(id.into()),
+                status: Some(status.into()),
+                progress_detail: Some(detail),
+                ..CreateImageInfo::default()
+            };
+            layers.take(said).map(|now| (now.came, now.all))
+        };
+        assert_eq!(say("latest", "Pulling from library/redis", 0, 0), None);
+        assert_eq!(say("a", "Downloading", 10, 100), Some((10, 100)));
+        assert_eq!(say("b", "Downloading", 5, 50), Some((15, 150)));
+        assert_eq!(say("b", "Downloading", 5, 50), None, "nothing new");
+        assert_eq!(say("a", "Download complete", 0, 0), Some((105, 150)));
+        assert_eq!(say("a", "Extracting", 3, 300), None);
+    }
+}

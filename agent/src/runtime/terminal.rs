@@ -1,0 +1,151 @@
+//! Log, exec and attach streams of processes with a terminal.
+//!
+//! Docker sends them without the frames that separate stdout from stderr. The client
+//! library guesses: it takes the bytes 0, 1 and 2 for the start of a frame, and buffers
+//! a log until the end of a line. So these requests do not use the library.
+
+use std::path::Path;
+
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use http::request::Builder;
+use http::{Request, Response, StatusCode, header};
+use http_body_util::{BodyDataStream, BodyExt, Limited};
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+use tokio_util::io::ReaderStream;
+
+use super::docker::CALL_TIMEOUT;
+use super::{AttachOptions, LogOptions, Output, Result, RuntimeError, Session};
+
+/// Keys that end a session. Docker cannot do without, and holds the first one back until
+/// the next key; its default begins with Ctrl-P, which shells need.
+pub(super) const DETACH_KEYS: &str = "ctrl-^,ctrl-_,ctrl-@,ctrl-_,ctrl-],ctrl-@";
+
+/// Bytes of an error response that are read.
+const MESSAGE_BYTES: usize = 64 << 10;
+
+/// The log of container `id`, as the Docker at `socket` sends it.
+pub(super) async fn log(
+    socket: &Path,
+    id: &str,
+    options: &LogOptions,
+) -> Result<BoxStream<'static, Result<Output>>> {
+    let response = send(socket, Request::get(target(id, options)), "").await?;
+    Ok(BodyDataStream::new(response.into_body()).map_ok(Output::Stdout).map_err(down).boxed())
+}
+
+/// Starts the exec session `id`.
+pub(super) async fn exec(socket: &Path, id: &str) -> Result<Session> {
+    session(socket, id, format!("/exec/{id}/start"), r#"{"Tty":true}"#).await
+}
+
+/// Attaches to container `id`.
+pub(super) async fn attach(socket: &Path, id: &str, options: &AttachOptions) -> Result<Session> {
+    let AttachOptions { stdin, stdout, stderr } = options;
+    let keys: String = form_urlencoded::byte_serialize(DETACH_KEYS.as_bytes()).collect();
+    let query = format!("stream=1&stdin={stdin}&stdout={stdout}&stderr={stderr}&detachKeys={keys}");
+    session(socket, id, format!("/containers/{id}/attach?{query}"), "").await
+}
+
+async fn session(socket: &Path, id: &str, target: String, body: &str) -> Result<Session> {
+    let request = Request::post(target)
+        .header(header::CONNECTION, "Upgrade")
+        .header(header::UPGRADE, "tcp")
+        .header(header::CONTENT_TYPE, "application/json");
+    let upgraded = hyper::upgrade::on(send(socket, request, body).await?).await.map_err(down)?;
+    let (output, input) = tokio::io::split(TokioIo::new(upgraded));
+    let output = ReaderStream::new(output).map_ok(Output::Stdout).map_err(down).boxed();
+    Ok(Session { id: id.to_owned(), output, input: Box::pin(input) })
+}
+
+async fn send(socket: &Path, request: Builder, body: &str) -> Result<Response<Incoming>> {
+    let connection = UnixStream::connect(socket).await.map_err(down)?;
+    let request = request
+        .header(header::HOST, "docker")
+        .body(body.to_owned())
+        .map_err(|error| RuntimeError::Refused(error.to_string()))?;
+    let response = timeout(CALL_TIMEOUT, skiff_http::send_once(connection, request)).await;
+    let response = response.map_err(down)?.map_err(down)?;
+    let status = response.status();
+    if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(response);
+    }
+    let body = Limited::new(response.into_body(), MESSAGE_BYTES).collect().await;
+    let body = body.map_err(|error| RuntimeError::Unavailable(error.to_string()))?.to_bytes();
+    let message = serde_json::from_slice::<serde_json::Value>(&body)
+        .ok()
+        .and_then(|body| Some(body["message"].as_str()?.to_owned()))
+        .unwrap_or_else(|| format!("Docker refused the stream with {status}"));
+    Err(match status {
+        StatusCode::NOT_FOUND => RuntimeError::NotFound(message),
+        StatusCode::CONFLICT => RuntimeError::Conflict(message),
+        _ => RuntimeError::Refused(message),
+    })
+}
+
+fn target(id: &str, options: &LogOptions) -> String {
+    let tail = options.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
+    let since = options.since.map_or(0, |at| at.as_second().max(0));
+    let path = format!("/containers/{id}/logs?");
+    let query_begins = path.len();
+    form_urlencoded::Serializer::for_suffix(path, query_begins)
+        .append_pair("stdout", if options.stdout { "1" } else { "0" })
+        .append_pair("stderr", if options.stderr { "1" } else { "0" })
+        .append_pair("follow", if options.follow { "1" } else { "0" })
+        .append_pair("timestamps", if options.timestamps { "1" } else { "0" })
+        .append_pair("tail", &tail)
+        .append_pair("since", &since.to_string())
+        .finish()
+}
+
+fn down(error: impl std::error::Error + 'static) -> RuntimeError {
+    RuntimeError::Unavailable(skiff_client::chain(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_are_encoded_in_the_query() {
+        let options = LogOptions {
+            follow: true,
+            tail: Some(3),
+            since: Some("2026-01-01T00:00:30Z".parse().unwrap()),
+            timestamps: true,
+            stdout: true,
+            stderr: false,
+        };
+        let asked =
+            "/containers/c1/logs?stdout=1&stderr=0&follow=1&timestamps=1&tail=3&since=1767225630";
+        assert_eq!(target("c1", &options), asked);
+        let asked = "/containers/c1/logs?stdout=0&stderr=0&follow=0&timestamps=0&tail=all&since=0";
+        assert_eq!(target("c1", &LogOptions::default()), asked);
+    }
+
+    #[tokio::test]
+    async fn a_missing_socket_means_that_docker_is_down() {
+        let found = log(Path::new("/nowhere/docker.sock"), "c1", &LogOptions::default()).await;
+        assert!(matches!(found.err(), Some(RuntimeError::Unavailable(_))));
+    }
+
+    #[tokio::test]
+    async fn binary_output_is_not_taken_for_a_frame() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("docker.sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let docker = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            while stream.read_u8().await.unwrap() != b'}' {}
+            let answer = b"HTTP/1.1 101 UPGRADED\r\nUpgrade: tcp\r\n\r\n\x01 and then text";
+            stream.write_all(answer).await.unwrap();
+        };
+        let (session, ()) = tokio::join!(exec(&socket, "e1"), docker);
+        let output: Vec<_> = session.unwrap().output.try_collect().await.unwrap();
+        assert_eq!(output, [Output::Stdout("\x01 and then text".into())]);
+    }
+}
