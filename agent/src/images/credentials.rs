@@ -9,40 +9,47 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use k8s_openapi::api::core::v1::Secret;
+use serde_json::Value;
 
 use super::access::PullSecret;
 use crate::runtime::Credentials;
-use crate::runtime::image_name::{DOCKER_HUB, split_registry};
+use crate::runtime::image_name::{DOCKER_HUB, canonical};
 
 /// The entries of `secrets` that match the image, longest path first.
 pub fn pull_secrets(image: &str, secrets: &[Arc<Secret>]) -> Vec<PullSecret> {
-    let (registry, path) = split_registry(image);
-    let registry = registry.unwrap_or(DOCKER_HUB);
     let mut found = Vec::new();
     for secret in secrets {
-        let data = secret.data.as_ref();
-        let configs = [(".dockerconfigjson", true), (".dockercfg", false)];
-        for (key, wrapped) in configs {
-            let Some(bytes) = data.and_then(|data| data.get(key)) else { continue };
-            // A secret without valid JSON holds no credentials.
-            let Ok(config) = serde_json::from_slice::<serde_json::Value>(&bytes.0) else {
-                continue;
-            };
-            let entries = if wrapped { &config["auths"] } else { &config };
-            for (server, entry) in entries.as_object().into_iter().flatten() {
-                let (host, part) = meant_by(server);
-                if is_host(host, registry)
-                    && path.starts_with(part)
-                    && let Some(credentials) = entry_credentials(server, entry)
-                {
-                    let uid = secret.metadata.uid.clone().unwrap_or_default();
-                    found.push((part.len(), PullSecret { uid, credentials }));
-                }
-            }
+        let uid = secret.metadata.uid.clone().unwrap_or_default();
+        for (key, wrapped) in [(".dockerconfigjson", true), (".dockercfg", false)] {
+            let Some(bytes) = secret.data.as_ref().and_then(|data| data.get(key)) else { continue };
+            let entries = matching(image, &bytes.0, wrapped).into_iter();
+            found.extend(entries.map(|credentials| PullSecret { uid: uid.clone(), credentials }));
         }
     }
-    found.sort_by_key(|(part, _)| std::cmp::Reverse(*part));
-    found.into_iter().map(|(_, secret)| secret).collect()
+    found.sort_by_key(|secret| std::cmp::Reverse(meant_by(&secret.credentials.registry).1.len()));
+    found
+}
+
+/// The entries of a Docker configuration that match the image; `wrapped` if they are
+/// below `auths`. Invalid JSON has none.
+pub(super) fn matching(image: &str, config: &[u8], wrapped: bool) -> Vec<Credentials> {
+    let image = canonical(image);
+    let (registry, path) = image.split_once('/').unwrap_or_default();
+    let config: Value = serde_json::from_slice(config).unwrap_or_default();
+    let entries = if wrapped { field(&config, "auths") } else { Some(&config) };
+    let entries = entries.and_then(Value::as_object).into_iter().flatten().filter(|(server, _)| {
+        let (host, part) = meant_by(server);
+        (is_host(host, registry) || host == meant_by(registry).0) && path.starts_with(part)
+    });
+    entries.filter_map(|(server, entry)| entry_credentials(server, entry)).collect()
+}
+
+/// A field by its name in any case, as Go reads JSON.
+fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+    object
+        .as_object()?
+        .iter()
+        .find_map(|(key, value)| key.eq_ignore_ascii_case(name).then_some(value))
 }
 
 /// The host and path of an entry. Docker Hub has several names, and some clients add
@@ -99,11 +106,11 @@ fn fits(pattern: &str, text: &str) -> bool {
 
 /// The credentials of an entry. As in Kubernetes, `auth` takes precedence over separate
 /// user name and password.
-fn entry_credentials(server: &str, entry: &serde_json::Value) -> Option<Credentials> {
-    let text = |key: &str| entry[key].as_str().filter(|text| !text.is_empty());
+fn entry_credentials(server: &str, entry: &Value) -> Option<Credentials> {
+    let text = |key: &str| field(entry, key)?.as_str().filter(|text| !text.is_empty());
     let (username, password) = match text("auth") {
         Some(auth) => decode_auth(auth)?,
-        None => (text("username")?.to_owned(), text("password")?.to_owned()),
+        None => (text("username").unwrap_or_default().to_owned(), text("password")?.to_owned()),
     };
     Some(Credentials { username, password, registry: server.to_owned() })
 }
@@ -136,6 +143,8 @@ mod tests {
             "*.pattern.example": user("any"),
             "eu?.pattern.example": user("eu"),
             "https://old.example/v2/": user("old"),
+            "docker.io/library/nginx": user("official"),
+            "capitals.example": {"Username": "big", "Password": "b"},
             "broken.example": {"auth": "no base64!"},
             // `ab:cd` without padding and with line breaks.
             "unpadded.example": {"auth": "YWI6Y2Q"},
@@ -153,7 +162,11 @@ mod tests {
             ..Secret::default()
         };
         let secrets = [Arc::new(secret)];
-        let cases: [(&str, &[&str]); 13] = [
+        let cases: [(&str, &[&str]); 17] = [
+            ("index.docker.io/me/app:1", &["u"]),
+            ("registry-1.docker.io/me/app:1", &["u"]),
+            ("nginx:1", &["official", "u"]),
+            ("capitals.example/x", &["big"]),
             ("redis", &["u"]),
             ("docker.io/library/redis:7", &["u"]),
             ("reg.example:5000/x:1", &["a"]),

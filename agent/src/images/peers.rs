@@ -30,6 +30,7 @@ use tracing::debug;
 
 use super::access::Access;
 use crate::join::{Identity, obtain_client, renewal_at};
+use crate::runtime::image_name::canonical;
 use crate::runtime::{Result as Answer, RuntimeError, sandbox_image};
 use crate::tls;
 
@@ -160,7 +161,7 @@ fn candidates(nodes: &[Node], me: &str, image: &str, arch: &str) -> Vec<Candidat
             }
             let images = status.images.iter().flatten();
             let names = images.flat_map(|one| one.names.iter().flatten());
-            let has = names.into_iter().any(|name| name == image);
+            let has = names.into_iter().any(|name| canonical(name) == canonical(image));
             let candidate = Candidate { node: name, address: address(node)?, has, ready };
             (ready || has).then_some(candidate)
         })
