@@ -14,6 +14,7 @@ pub mod peers;
 pub mod pull_records;
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ pub use name::{normalized, reference};
 
 use crate::config::GcThresholds;
 use crate::runtime::image_name::canonical;
-use crate::runtime::{Image, Progress, Runtime, RuntimeError, Tar};
+use crate::runtime::{Credentials, Image, Progress, Runtime, RuntimeError, Tar};
 
 /// Lifetime of a cached look-up. Short, because an image may be rebuilt under the same
 /// name at any time; long enough for pods that start together.
@@ -84,6 +85,8 @@ pub struct Images {
     slots: Arc<Mutex<HashMap<String, Arc<Slot>>>>,
     peers: Arc<dyn Peers>,
     records: Arc<PullRecords>,
+    /// Docker configuration with credentials for all pods.
+    logins: Option<PathBuf>,
     marks: GcThresholds,
     /// Notified after a pull, to check the disk.
     came: Arc<Notify>,
@@ -157,6 +160,7 @@ impl Images {
             slots: Arc::default(),
             peers: Arc::new(Alone),
             records: Arc::default(),
+            logins: None,
             marks: GcThresholds::default(),
             came: Arc::default(),
         }
@@ -172,11 +176,19 @@ impl Images {
         Self { peers, records: Arc::new(records), ..self }
     }
 
+    /// Sets the file with the node's own registry credentials.
+    pub(crate) fn with_logins(self, file: PathBuf) -> Self {
+        Self { logins: Some(file), ..self }
+    }
+
     /// The image, if it is local.
     pub async fn local(&self, name: &str) -> Result<Option<Image>, RuntimeError> {
         self.records.used(name, Timestamp::now());
         let slot = self.slot(name);
-        let mut slot = slot.lock().await;
+        // Another pod's pull may take minutes.
+        let Ok(mut slot) = tokio::time::timeout(LOOK_UP_LIFE, slot.lock()).await else {
+            return self.runtime.image(name).await;
+        };
         if let Some(known) = slot.as_ref()
             && known.at.elapsed() < LOOK_UP_LIFE
         {
@@ -192,7 +204,7 @@ impl Images {
         self.records.access(image)
     }
 
-    /// Pulls the image: tries each secret, then the other nodes of the cluster. `told`
+    /// Pulls the image: tries each login, then the other nodes of the cluster. `told`
     /// gets the progress, unless another task is already pulling it.
     pub async fn pull(
         &self,
@@ -223,30 +235,40 @@ impl Images {
         secrets: &[PullSecret],
         told: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Pulled, ImageError> {
-        let mut attempts = secrets.iter().map(Some).collect::<Vec<_>>();
-        if attempts.is_empty() {
-            attempts.push(None);
-        }
-        let before = self.runtime.image(name).await.ok().flatten().map(|image| image.id);
-        let mut message = String::new();
-        for attempt in attempts {
-            let credentials = attempt.map(|secret| &secret.credentials);
-            self.records.begins(name, &Access::given_to(attempt), Timestamp::now());
-            match self.runtime.pull(name, credentials, told).await {
+        let before = self.runtime.image(name).await.ok().flatten();
+        let known = before.as_ref().filter(|image| !self.is_unverified(name, image));
+        let known_id = known.map(|image| &image.id);
+        let mut why = Vec::new();
+        for (credentials, access) in self.attempts(name, secrets).await {
+            let pull = async {
+                self.begin(name, &access)?;
+                self.runtime.pull(name, credentials.as_ref(), told).await
+            };
+            match pull.await {
                 Ok(image) => {
-                    self.note(name, &image, before.as_ref(), Access::given_to(attempt));
+                    self.note(name, &image, known_id, access);
                     return Ok(Pulled { image, node: None });
                 }
-                Err(error) => message = error.to_string(),
+                Err(error) => why.push(error.to_string()),
             }
         }
-        let mut why = vec![message];
-        if let Some((pulled, access)) = self.fetch(name, &Access::of(secrets), &mut why).await {
-            self.note(name, &pulled.image, before.as_ref(), access);
+        why.dedup();
+        let pod = Access::of(secrets);
+        let own = known.filter(|image| self.records.get(name).is_none_or(|one| one.id != image.id));
+        if let Some((pulled, access)) = self.fetch(name, &pod, own, &mut why).await {
+            self.note(name, &pulled.image, known_id, access);
             return Ok(pulled);
         }
-        self.records.failed(name);
-        if before.is_some() {
+        // Docker may have finished a pull whose answer was lost.
+        match self.runtime.image(name).await {
+            Ok(Some(image)) if Some(&image.id) != known_id => why.push(format!(
+                "an image {name} is on this node, perhaps from an interrupted pull with a secret; \
+                 `skiffctl image load` makes it available to all pods"
+            )),
+            Ok(_) => self.records.failed(name),
+            Err(_) => {}
+        }
+        if known.is_some_and(|image| self.access(image).permits(&pod)) {
             // Common with images that were built on this machine.
             why.push(format!(
                 "an image {name} is on this node; to use it, set imagePullPolicy: IfNotPresent"
@@ -255,13 +277,52 @@ impl Images {
         Err(ImageError::Pull { message: why.join("; ") })
     }
 
+    /// Credentials to try, with the access that each gives: the pod's, then the node's.
+    async fn attempts(
+        &self,
+        name: &str,
+        secrets: &[PullSecret],
+    ) -> Vec<(Option<Credentials>, Access)> {
+        let of_pod = secrets.iter().map(|one| (Some(one.credentials.clone()), Access::of([one])));
+        let mut attempts: Vec<_> = of_pod.collect();
+        if let Some(file) = &self.logins
+            && let Ok(config) = tokio::fs::read(file).await
+        {
+            let of_node = credentials::matching(name, &config, true).into_iter();
+            attempts.extend(of_node.map(|one| (Some(one), Access::Everybody)));
+        }
+        if attempts.is_empty() {
+            attempts.push((None, Access::Everybody));
+        }
+        attempts
+    }
+
+    /// Records that a private image may arrive. No pod may use it before the pull has
+    /// succeeded, since nobody has checked the secret yet.
+    fn begin(&self, name: &str, access: &Access) -> Result<(), RuntimeError> {
+        if *access == Access::Everybody {
+            return Ok(());
+        }
+        self.records.begins(name, &Access::of([]), Timestamp::now());
+        let Some(file) = self.records.unsaved() else { return Ok(()) };
+        let file = file.display();
+        Err(RuntimeError::Refused(format!("cannot record the pull in {file}; is its disk full?")))
+    }
+
+    /// Whether the image may have come by a pull whose end was not recorded.
+    fn is_unverified(&self, name: &str, image: &Image) -> bool {
+        self.records.get(name).is_some_and(|one| one.pulling.is_some() && one.id != image.id)
+    }
+
     /// Fetches the image from another node that has it for `pod`, with its access;
     /// appends errors to `why`. Only names with a tag: only registries can resolve a
-    /// digest. After a broken transfer the next node is tried.
+    /// digest. After a broken transfer the next node is tried. The user's `own` image of
+    /// that name is never replaced: the other node's copy may be of an earlier build.
     async fn fetch(
         &self,
         name: &str,
         pod: &Access,
+        own: Option<&Image>,
         why: &mut Vec<String>,
     ) -> Option<(Pulled, Access)> {
         if name.contains('@') {
@@ -276,7 +337,13 @@ impl Images {
                     continue;
                 }
             };
-            self.records.begins(name, &offer.access, Timestamp::now());
+            if let Some(image) = own {
+                return Some((
+                    Pulled { image: image.clone(), node: Some(offer.node) },
+                    Access::of([]),
+                ));
+            }
+            self.begin(name, &offer.access).map_err(|error| why.push(error.to_string())).ok()?;
             let (tar, broken) = watched(offer.tar);
             let loaded = match self.runtime.load_stream(tar).await {
                 Ok(_) => self.runtime.image(name).await,
@@ -287,6 +354,9 @@ impl Images {
                     return Some((Pulled { image, node: Some(offer.node) }, offer.access));
                 }
                 (_, Some(error)) => why.push(format!("from node {}: {error}", offer.node)),
+                (Err(RuntimeError::NotFound(what)), None) => {
+                    why.push(format!("from node {}: {what}", offer.node))
+                }
                 (Err(error), None) => {
                     // A local error, such as a full disk: other nodes would not help.
                     why.push(format!("from node {}: {error}", offer.node));
@@ -301,8 +371,13 @@ impl Images {
 
     /// Records an image that is new here, or that more pods may use now.
     fn note(&self, name: &str, image: &Image, before: Option<&String>, access: Access) {
-        if before == Some(&image.id) {
+        // A digest may outlive the tag by which Skiff pulled the image.
+        let is_new_digest = name.contains('@')
+            && self.records.get(name).is_none_or(|one| one.id != image.id)
+            && self.records.all().values().any(|one| one.id == image.id);
+        if before == Some(&image.id) && !is_new_digest {
             self.records.opened(&image.id, &access);
+            self.records.failed(name);
         } else {
             self.records.brought(name, &image.id, access, Timestamp::now());
             self.came.notify_one();
@@ -349,7 +424,10 @@ impl Images {
 
     /// Removes the image from the cache.
     fn forget(&self, name: &str) {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+        // A look-up or pull in progress replaces the entry itself.
+        if let Ok(mut known) = self.slot(name).try_lock() {
+            *known = None;
+        }
     }
 
     fn slot(&self, name: &str) -> Arc<Slot> {
@@ -358,7 +436,7 @@ impl Images {
         if slots.len() > 256 {
             slots.retain(|_, slot| Arc::strong_count(slot) > 1);
         }
-        slots.entry(name.to_owned()).or_default().clone()
+        slots.entry(canonical(name)).or_default().clone()
     }
 }
 
@@ -378,124 +456,4 @@ fn watched(tar: Tar) -> (Tar, Arc<OnceLock<RuntimeError>>) {
 }
 
 #[cfg(test)]
-mod tests {
-    use futures::stream::{self, BoxStream};
-    use serde_json::json;
-
-    use super::*;
-    use crate::runtime::Credentials;
-    use crate::runtime::fake::FakeRuntime;
-
-    /// Scripted nodes that offer `a:1`, one after the other.
-    struct Others(Vec<(&'static str, Does)>);
-
-    #[derive(Clone, Copy)]
-    enum Does {
-        Refuse,
-        BreakOff,
-        GoSilent,
-        SendAnother,
-        Send,
-    }
-
-    #[async_trait::async_trait]
-    impl Peers for Others {
-        async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<peers::Offer, String>> {
-            let offers = self.0.iter().map(|(node, does)| {
-                let begin = Ok(bytes::Bytes::from_static(b"\0"));
-                let broken = Err(RuntimeError::Refused("cable cut".into()));
-                let tar: Tar = match does {
-                    Does::Refuse => return Err(format!("node {node} is not ready")),
-                    Does::BreakOff => Box::pin(stream::iter([begin, broken])),
-                    Does::GoSilent => Box::pin(stream::iter([begin]).chain(stream::pending())),
-                    Does::SendAnother => archive("b:1"),
-                    Does::Send => archive("a:1"),
-                };
-                let (node, access) = ((*node).to_owned(), Access::of(&[secret("theirs")]));
-                Ok(peers::Offer { node, access, tar })
-            });
-            Box::pin(stream::iter(offers))
-        }
-    }
-
-    fn secret(uid: &str) -> PullSecret {
-        let (username, password, registry) = (uid.into(), "p".into(), "docker.io".into());
-        PullSecret { uid: uid.into(), credentials: Credentials { username, password, registry } }
-    }
-
-    fn archive(name: &str) -> Tar {
-        let manifest = json!([{"RepoTags": [name]}]).to_string();
-        let mut tar = tar::Builder::new(Vec::new());
-        let mut header = tar::Header::new_gnu();
-        header.set_size(manifest.len() as u64);
-        tar.append_data(&mut header, "manifest.json", manifest.as_bytes()).unwrap();
-        Box::pin(stream::iter([Ok(tar.into_inner().unwrap().into())]))
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn after_a_broken_transfer_the_next_node_is_tried() {
-        let all = [("x", Does::Refuse), ("y", Does::BreakOff), ("z", Does::GoSilent)];
-        let cases = [
-            (vec![("n", Does::Send)], Ok("n")),
-            ([&all[..], &[("n", Does::Send)]].concat(), Ok("n")),
-            (vec![("s", Does::SendAnother), ("n", Does::Send)], Ok("n")),
-            (
-                [&all[..], &[("s", Does::SendAnother)]].concat(),
-                Err("manifest for a:1 not found; node x is not ready; from node y: cable cut; \
-                     from node z: it went silent; node s sent another image than a:1"),
-            ),
-            (vec![], Err("manifest for a:1 not found")),
-        ];
-        for (others, expected) in cases {
-            let images = Images::new(Arc::new(FakeRuntime::new()));
-            let images = images.with(Arc::new(Others(others)), PullRecords::default());
-            let pulled = images.pull("a:1", &[], &|_| {}).await;
-            let told = pulled.map(|pulled| pulled.node.unwrap()).map_err(|why| why.to_string());
-            assert_eq!(told, expected.map(str::to_owned).map_err(str::to_owned));
-            let noted = images.records.all().remove("docker.io/library/a:1");
-            let noted = noted.map(|brought| brought.access);
-            assert_eq!(noted, expected.ok().map(|_| Access::of(&[secret("theirs")])));
-        }
-    }
-
-    #[tokio::test]
-    async fn pods_with_the_same_secrets_share_a_pull() {
-        let cases = [
-            ("none", vec![], vec![], 1),
-            ("the same", vec![secret("a")], vec![secret("a")], 1),
-            ("others", vec![secret("a")], vec![secret("b")], 2),
-            ("none for one", vec![secret("a")], vec![], 2),
-        ];
-        for (name, one, other, expected) in cases {
-            let fake = Arc::new(FakeRuntime::new());
-            fake.add_remote_image("a:1");
-            let images = Images::new(fake.clone());
-            // Both wait for a task that only looks the image up.
-            let slot = images.slot("a:1");
-            let held = slot.lock().await;
-            let told = |_| {};
-            let both = async {
-                tokio::join!(images.pull("a:1", &one, &told), images.pull("a:1", &other, &told))
-            };
-            let (both, ()) = tokio::join!(both, async { drop(held) });
-            both.0.unwrap();
-            both.1.unwrap();
-            let pulls = fake.calls().iter().filter(|call| call.starts_with("pull ")).count();
-            assert_eq!(pulls, expected, "{name}");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn pods_that_start_together_share_a_look_up() {
-        let fake = Arc::new(FakeRuntime::new());
-        fake.add_image("a:1");
-        let images = Images::new(fake.clone());
-        for _ in 0..5 {
-            assert!(images.local("a:1").await.unwrap().is_some());
-        }
-        assert_eq!(fake.calls(), ["image a:1"]);
-        tokio::time::advance(LOOK_UP_LIFE).await;
-        assert!(images.local("a:1").await.unwrap().is_some());
-        assert_eq!(fake.calls().len(), 2);
-    }
-}
+mod tests;

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use jiff::Timestamp;
@@ -50,6 +51,8 @@ impl PullRecord {
 pub struct PullRecords {
     file: Option<PathBuf>,
     images: Mutex<BTreeMap<String, PullRecord>>,
+    /// Whether the last write of the file failed.
+    unsaved: AtomicBool,
 }
 
 impl PullRecords {
@@ -66,7 +69,7 @@ impl PullRecords {
         };
         // Early versions stored names as pods spell them.
         let images = images.into_iter().map(|(name, image)| (canonical(&name), image)).collect();
-        Self { file: Some(file), images: Mutex::new(images) }
+        Self { file: Some(file), images: Mutex::new(images), ..Self::default() }
     }
 
     /// Records the start of a pull whose result only these pods may use.
@@ -86,7 +89,17 @@ impl PullRecords {
         });
     }
 
-    /// Records a failed pull.
+    /// The record of a name.
+    pub(super) fn get(&self, name: &str) -> Option<PullRecord> {
+        self.images.lock().unwrap_or_else(PoisonError::into_inner).get(&canonical(name)).cloned()
+    }
+
+    /// The file, if it lacks the last change.
+    pub(super) fn unsaved(&self) -> Option<&Path> {
+        self.file.as_deref().filter(|_| self.unsaved.load(Ordering::Relaxed))
+    }
+
+    /// Records the end of a pull that brought no new image.
     pub fn failed(&self, name: &str) {
         self.change(|images| {
             let name = canonical(name);
@@ -119,7 +132,6 @@ impl PullRecords {
             let mut changed = false;
             for image in images.values_mut().filter(|image| image.id == id) {
                 changed |= image.access.extend(access.clone());
-                changed |= image.pulling.take().is_some();
             }
             changed
         });
@@ -177,9 +189,11 @@ impl PullRecords {
         let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
         if edit(&mut images)
             && let Some(file) = &self.file
-            && let Err(error) = write(file, &images)
         {
-            tracing::warn!(%error, file = %file.display(), "the image pull records were not written");
+            let written = write(file, &images).inspect_err(|error| {
+                tracing::warn!(%error, file = %file.display(), "the image pull records were not written");
+            });
+            self.unsaved.store(written.is_err(), Ordering::Relaxed);
         }
     }
 }

@@ -1,0 +1,178 @@
+//! Tests of look-ups and pulls, on the fake runtime.
+
+use futures::stream::{self, BoxStream};
+use serde_json::json;
+
+use super::*;
+use crate::runtime::fake::FakeRuntime;
+
+/// Scripted nodes that offer `a:1`, one after the other.
+struct Others(Vec<(&'static str, Does)>);
+
+#[derive(Clone, Copy)]
+enum Does {
+    Refuse,
+    BreakOff,
+    GoSilent,
+    SendAnother,
+    Send,
+}
+
+#[async_trait::async_trait]
+impl Peers for Others {
+    async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<peers::Offer, String>> {
+        let offers = self.0.iter().map(|(node, does)| {
+            let begin = Ok(bytes::Bytes::from_static(b"\0"));
+            let broken = Err(RuntimeError::Refused("cable cut".into()));
+            let tar: Tar = match does {
+                Does::Refuse => return Err(format!("node {node} is not ready")),
+                Does::BreakOff => Box::pin(stream::iter([begin, broken])),
+                Does::GoSilent => Box::pin(stream::iter([begin]).chain(stream::pending())),
+                Does::SendAnother => archive("b:1"),
+                Does::Send => archive("a:1"),
+            };
+            let (node, access) = ((*node).to_owned(), Access::of(&[secret("theirs")]));
+            Ok(peers::Offer { node, access, tar })
+        });
+        Box::pin(stream::iter(offers))
+    }
+}
+
+fn secret(uid: &str) -> PullSecret {
+    let (username, password, registry) = (uid.into(), "p".into(), "docker.io".into());
+    PullSecret { uid: uid.into(), credentials: Credentials { username, password, registry } }
+}
+
+fn archive(name: &str) -> Tar {
+    let manifest = json!([{"RepoTags": [name]}]).to_string();
+    let mut tar = tar::Builder::new(Vec::new());
+    let mut header = tar::Header::new_gnu();
+    header.set_size(manifest.len() as u64);
+    tar.append_data(&mut header, "manifest.json", manifest.as_bytes()).unwrap();
+    Box::pin(stream::iter([Ok(tar.into_inner().unwrap().into())]))
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_broken_transfer_the_next_node_is_tried() {
+    let all = [("x", Does::Refuse), ("y", Does::BreakOff), ("z", Does::GoSilent)];
+    let cases = [
+        (vec![("n", Does::Send)], Ok("n")),
+        ([&all[..], &[("n", Does::Send)]].concat(), Ok("n")),
+        (vec![("s", Does::SendAnother), ("n", Does::Send)], Ok("n")),
+        (
+            [&all[..], &[("s", Does::SendAnother)]].concat(),
+            Err("manifest for a:1 not found; node x is not ready; from node y: cable cut; \
+                     from node z: it went silent; node s sent another image than a:1"),
+        ),
+        (vec![], Err("manifest for a:1 not found")),
+    ];
+    for (others, expected) in cases {
+        let images = Images::new(Arc::new(FakeRuntime::new()));
+        let images = images.with(Arc::new(Others(others)), PullRecords::default());
+        let pulled = images.pull("a:1", &[], &|_| {}).await;
+        let told = pulled.map(|pulled| pulled.node.unwrap()).map_err(|why| why.to_string());
+        assert_eq!(told, expected.map(str::to_owned).map_err(str::to_owned));
+        let noted = images.records.all().remove("docker.io/library/a:1");
+        let noted = noted.map(|brought| brought.access);
+        assert_eq!(noted, expected.ok().map(|_| Access::of(&[secret("theirs")])));
+    }
+}
+
+#[tokio::test]
+async fn pods_with_the_same_secrets_share_a_pull() {
+    let cases = [
+        ("none", vec![], vec![], 1),
+        ("the same", vec![secret("a")], vec![secret("a")], 1),
+        ("others", vec![secret("a")], vec![secret("b")], 2),
+        ("none for one", vec![secret("a")], vec![], 2),
+    ];
+    for (name, one, other, expected) in cases {
+        let fake = Arc::new(FakeRuntime::new());
+        fake.add_remote_image("a:1");
+        let images = Images::new(fake.clone());
+        // Both wait for a task that only looks the image up.
+        let slot = images.slot("a:1");
+        let held = slot.lock().await;
+        let told = |_| {};
+        let both = async {
+            tokio::join!(images.pull("a:1", &one, &told), images.pull("a:1", &other, &told))
+        };
+        let (both, ()) = tokio::join!(both, async { drop(held) });
+        both.0.unwrap();
+        both.1.unwrap();
+        let pulls = fake.calls().iter().filter(|call| call.starts_with("pull ")).count();
+        assert_eq!(pulls, expected, "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_that_start_together_share_a_look_up() {
+    let fake = Arc::new(FakeRuntime::new());
+    fake.add_image("a:1");
+    let images = Images::new(fake.clone());
+    for _ in 0..5 {
+        assert!(images.local("a:1").await.unwrap().is_some());
+    }
+    assert_eq!(fake.calls(), ["image a:1"]);
+    tokio::time::advance(LOOK_UP_LIFE).await;
+    assert!(images.local("a:1").await.unwrap().is_some());
+    assert_eq!(fake.calls().len(), 2);
+}
+
+#[tokio::test]
+async fn only_a_successful_pull_opens_the_image_of_an_interrupted_one() {
+    let fake = Arc::new(FakeRuntime::new());
+    let images = Images::new(fake.clone());
+    let right = [secret("right")];
+    images.begin("a:1", &Access::of(&right)).unwrap();
+    fake.add_image("a:1");
+    let image = images.now("a:1").await.unwrap().unwrap();
+    for secrets in [vec![], vec![secret("wrong")]] {
+        images.pull("a:1", &secrets, &|_| {}).await.unwrap_err();
+        assert!(!images.access(&image).permits(&Access::of(&secrets)));
+    }
+    fake.add_remote_image("a:1");
+    images.pull("a:1", &right, &|_| {}).await.unwrap();
+    assert_eq!(images.access(&image), Access::of(&right));
+}
+
+#[tokio::test]
+async fn the_users_image_is_neither_replaced_nor_restricted() {
+    for in_registry in [true, false] {
+        let fake = Arc::new(FakeRuntime::new());
+        fake.add_image("a:1");
+        if in_registry {
+            fake.add_remote_image("a:1");
+        }
+        let others = Arc::new(Others(vec![("n", Does::Send)]));
+        let images = Images::new(fake.clone()).with(others, PullRecords::default());
+        let pulled = images.pull("a:1", &[secret("a")], &|_| {}).await.unwrap();
+        assert_eq!(images.access(&pulled.image), Access::Everybody);
+        assert!(!fake.calls().iter().any(|call| call.starts_with("load")));
+    }
+}
+
+#[tokio::test]
+async fn a_private_pull_needs_its_record_but_the_nodes_login_does_not() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("agent"), "no directory").unwrap();
+    let (fake, logins) = (Arc::new(FakeRuntime::new()), dir.path().join("config.json"));
+    fake.add_remote_image("a:1");
+    let images = Images::new(fake).with(Arc::new(Alone), PullRecords::open(dir.path()));
+    let images = images.with_logins(logins.clone());
+    let error = images.pull("a:1", &[secret("a")], &|_| {}).await.unwrap_err();
+    assert!(error.to_string().contains("cannot record"), "{error}");
+    std::fs::write(logins, r#"{"auths": {"docker.io": {"auth": "dTpw"}}}"#).unwrap();
+    let pulled = images.pull("a:1", &[secret("a")], &|_| {}).await.unwrap();
+    assert_eq!(images.access(&pulled.image), Access::Everybody);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_image_does_not_wait_for_a_pull() {
+    let fake = Arc::new(FakeRuntime::new());
+    fake.add_image("a:1");
+    let images = Images::new(fake);
+    let _pull = images.slot("a:1").lock_owned().await;
+    let found = tokio::time::timeout(SILENCE, images.local("a:1")).await;
+    assert!(found.unwrap().unwrap().is_some());
+}
