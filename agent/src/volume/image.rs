@@ -8,14 +8,16 @@
 //! The image is untrusted: nothing is written outside the directory, set-user-id bits
 //! are dropped, and entries other than files, directories and links are skipped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::lchown;
 use std::path::{Component, Path, PathBuf};
 
-use flate2::read::GzDecoder;
+use flate2::read::MultiGzDecoder;
 use futures::TryStreamExt;
+use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
+use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use serde_json::Value;
 use skiff_files::remove_tree;
 use tokio::io::AsyncWriteExt;
@@ -74,12 +76,45 @@ fn unpack(saved: &Path, root: &Path) -> io::Result<()> {
         let read = reader.read(&mut magic)?;
         let whole = (&magic[..read]).chain(reader);
         match magic {
-            [0x1f, 0x8b, ..] => apply(GzDecoder::new(whole), root)?,
-            [0x28, 0xb5, 0x2f, 0xfd] => return Err(wrong("a layer is packed with zstd")),
+            [0x1f, 0x8b, ..] => apply(MultiGzDecoder::new(whole), root)?,
+            [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
+                apply(Zstd { packed: whole, frame: FrameDecoder::new() }, root)?
+            }
             _ => apply(whole, root)?,
         }
     }
     Ok(())
+}
+
+/// Decodes all frames of a zstd stream; the library's reader ends after the first.
+struct Zstd<R> {
+    packed: R,
+    frame: FrameDecoder,
+}
+
+impl<R: BufRead> Read for Zstd<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Self { packed, frame } = self;
+        while frame.can_collect() == 0 {
+            let step = if !frame.is_finished() {
+                frame.decode_blocks(&mut *packed, BlockDecodingStrategy::UptoBlocks(1)).map(drop)
+            } else if packed.fill_buf()?.is_empty() {
+                return Ok(0);
+            } else {
+                frame.init(&mut *packed)
+            };
+            match step {
+                Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
+                    length,
+                    ..
+                })) => {
+                    io::copy(&mut packed.by_ref().take(length.into()), &mut io::sink())?;
+                }
+                step => step.map_err(io::Error::other)?,
+            }
+        }
+        frame.read(buffer)
+    }
 }
 
 fn wrong(what: &str) -> io::Error {
@@ -141,17 +176,14 @@ fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
     let gives_away = nix::unistd::geteuid().is_root();
     let mut archive = tar::Archive::new(layer);
     archive.set_preserve_permissions(false);
+    let mut written = BTreeSet::new();
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
         let Some(target) = beneath(root, &path)? else { continue };
         let name = path.file_name().unwrap_or_default().as_encoded_bytes();
         if name == OPAQUE {
-            let lower = target.parent().unwrap_or(root);
-            // Without that directory in a lower layer there is nothing to hide.
-            for old in fs::read_dir(lower).into_iter().flatten() {
-                remove_tree(&old?.path())?;
-            }
+            hide_lower(target.parent().unwrap_or(root), &written)?;
             continue;
         }
         if let Some(gone) = name.strip_prefix(WHITEOUT) {
@@ -166,6 +198,7 @@ fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
         if !(kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
             continue;
         }
+        written.extend(target.ancestors().map(Path::to_owned));
         // Only a directory over a directory keeps the content.
         let known = fs::symlink_metadata(&target).ok();
         if known.is_some_and(|known| !(known.is_dir() && kind.is_dir())) {
@@ -181,9 +214,25 @@ fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Empties a directory, except for the paths that the current layer has `written`.
+fn hide_lower(dir: &Path, written: &BTreeSet<PathBuf>) -> io::Result<()> {
+    // Without that directory in a lower layer there is nothing to hide.
+    for entry in fs::read_dir(dir).into_iter().flatten() {
+        let entry = entry?;
+        if !written.contains(&entry.path()) {
+            remove_tree(&entry.path())?;
+        } else if entry.file_type()?.is_dir() {
+            hide_lower(&entry.path(), written)?;
+        }
+    }
+    Ok(())
+}
+
 /// The target path of an entry; `None` if it is outside `root`, for example through a
 /// link of an earlier layer.
 fn beneath(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
+    // Some builders write absolute names.
+    let path = path.strip_prefix("/").unwrap_or(path);
     let plain =
         path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
     let Some(name) = path.file_name().filter(|_| plain) else { return Ok(None) };
@@ -324,5 +373,30 @@ mod tests {
                 .is_err()
         );
         assert!(!dir.path().join("volumes/x").exists(), "half an image is none");
+    }
+
+    #[tokio::test]
+    async fn layers_of_other_builders_are_complete() {
+        let whole = layer(&[
+            Part::File("a/.early", "1", 0o644),
+            Part::File("a/.wh..wh..opq", "", 0o644),
+            Part::File("/absolute", "1", 0o644),
+        ]);
+        let zstd = |part: &[u8]| {
+            let frame = ruzstd::encoding::compress_to_vec(
+                part,
+                ruzstd::encoding::CompressionLevel::Fastest,
+            );
+            [&frame[..], b"\x50\x2a\x4d\x18\x04\0\0\0skip"].concat()
+        };
+        for (name, layer) in [
+            ("gzip members", whole.chunks(1024).flat_map(packed).collect::<Vec<_>>()),
+            ("zstd frames", whole.chunks(1024).flat_map(zstd).collect()),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let root = dir.path().join("v");
+            lay_out(image(&[layer]), &root).await.unwrap();
+            assert!(root.join("a/.early").exists() && root.join("absolute").exists(), "{name}");
+        }
     }
 }
