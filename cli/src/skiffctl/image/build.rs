@@ -15,6 +15,7 @@ use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use serde_json::{Map, Value};
+use skiff_agent::runtime::image_name::familiar;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 
@@ -73,7 +74,9 @@ pub(super) async fn run(
     let pieces = futures::stream::unfold(pieces_rx, |mut pieces| async {
         pieces.recv().await.map(|piece| (Ok(Frame::data(piece)), pieces))
     });
+    let logins = tokio::task::spawn_blocking(super::logins::header).await?;
     let request = Request::post(format!("/build?{query}"))
+        .header("x-registry-config", logins.unwrap_or_default())
         .header(http::header::CONTENT_TYPE, "application/x-tar")
         .body(BodyExt::boxed(StreamBody::new(pieces)))?;
     let answer = docker(request).await;
@@ -182,7 +185,8 @@ async fn progress(response: Response<Incoming>) -> anyhow::Result<String> {
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = rest.drain(..=end).collect();
             let Ok(event) = serde_json::from_slice::<Value>(&line) else { continue };
-            if let Some(why) = event["error"].as_str() {
+            if let Some(why) = event["errorDetail"]["message"].as_str().or(event["error"].as_str())
+            {
                 bail!("the build failed: {why}");
             }
             if let Some(built) = event["aux"]["ID"].as_str() {
@@ -191,15 +195,7 @@ async fn progress(response: Response<Incoming>) -> anyhow::Result<String> {
             if let Some(text) = event["stream"].as_str() {
                 eprint!("{}", output::escape_controls(text));
             } else if let Some(status) = event["status"].as_str().filter(|_| terminal) {
-                let progress = event["progress"].as_str().unwrap_or_default();
-                eprint!(
-                    "\r\u{1b}[K{} {}",
-                    output::escape_controls(status),
-                    output::escape_controls(progress)
-                );
-                if progress.is_empty() {
-                    eprintln!();
-                }
+                eprint!("\r\u{1b}[K{}", status_line(status, &event["progressDetail"]));
             }
         }
     }
@@ -209,8 +205,26 @@ async fn progress(response: Response<Incoming>) -> anyhow::Result<String> {
     Ok(id)
 }
 
-/// Puts the image on the nodes, unless one of them has it: the others fetch it from
-/// there.
+/// A step in progress has no line break, so that the next message overwrites it.
+fn status_line(status: &str, detail: &Value) -> String {
+    let status = output::escape_controls(status);
+    match (detail["current"].as_f64(), detail["total"].as_f64()) {
+        (None, None) => format!("{status}\n"),
+        (Some(came), Some(all)) => format!("{status} {:.1}MB/{:.1}MB", came / 1e6, all / 1e6),
+        _ => status.to_string(),
+    }
+}
+
+/// The id of the image with this tag in a node's list.
+fn id_of<'a>(listed: &'a Value, tag: &str) -> Option<&'a str> {
+    let name = Value::from(familiar(tag));
+    let is_named =
+        |image: &&Value| image["names"].as_array().is_some_and(|all| all.contains(&name));
+    listed["images"].as_array()?.iter().find(is_named)?["id"].as_str()
+}
+
+/// Puts the image on the nodes. If one of them has it, only on those with an earlier
+/// build: the others fetch it from there.
 async fn distribute(
     session: &Session,
     args: &BuildArgs,
@@ -218,14 +232,21 @@ async fn distribute(
     id: &str,
 ) -> anyhow::Result<()> {
     let nodes = nodes(session, wanted).await?;
-    let mut missing = Vec::new();
+    let (mut missing, mut outdated) = (Vec::new(), Vec::new());
     for node in &nodes {
         let listed = session.get(&format!("/api/v1/nodes/{}/proxy/images", encode(node))).await?;
-        if !listed["images"].as_array().into_iter().flatten().any(|image| image["id"] == *id) {
+        let ids: Vec<_> = args.tag.iter().map(|tag| id_of(&listed, tag)).collect();
+        if ids.iter().any(|found| *found != Some(id)) {
             missing.push(node);
         }
+        if ids.iter().flatten().any(|found| *found != id) {
+            outdated.push(node);
+        }
     }
-    if missing.is_empty() || (missing.len() < nodes.len() && !args.load && wanted.is_empty()) {
+    if missing.len() < nodes.len() && !args.load && wanted.is_empty() {
+        missing = outdated;
+    }
+    if missing.is_empty() {
         return Ok(());
     }
     let names: Vec<String> = args.tag.iter().map(|tag| format!("names={}", encode(tag))).collect();
@@ -245,6 +266,8 @@ async fn distribute(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -252,5 +275,19 @@ mod tests {
         for (tag, expected) in [("web:1", "web"), ("host:5000/team/web", "web"), ("web", "web")] {
             assert_eq!(name_of(tag), expected);
         }
+    }
+
+    #[test]
+    fn only_finished_steps_end_their_line() {
+        let detail = json!({"current": 500_000, "total": 2_000_000});
+        assert_eq!(status_line("Downloading", &detail), "Downloading 0.5MB/2.0MB");
+        assert_eq!(status_line("Extracting", &json!({"current": 1})), "Extracting");
+        assert_eq!(status_line("Pull complete", &json!({})), "Pull complete\n");
+    }
+
+    #[test]
+    fn a_node_has_an_image_only_under_its_tag() {
+        let listed = json!({"images": [{"id": "a", "names": ["web:latest"]}]});
+        assert_eq!(["docker.io/web", "web:2"].map(|tag| id_of(&listed, tag)), [Some("a"), None]);
     }
 }

@@ -9,6 +9,7 @@
 
 mod build;
 mod context;
+mod logins;
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Read as _};

@@ -1,0 +1,93 @@
+//! Reads the credentials of `docker login`, for the base images of a build.
+//!
+//! Docker's daemon keeps none. They are in the client's `config.json`, or with the
+//! credential helper that this file names.
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+use serde_json::{Value, json};
+
+/// The value of the header `X-Registry-Config`; `None` without a configuration.
+pub(super) fn header() -> Option<String> {
+    let dir = std::env::var_os("DOCKER_CONFIG").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+    let file = dir.or_else(|| Some(std::env::home_dir()?.join(".docker")))?.join("config.json");
+    let config = serde_json::from_slice(&std::fs::read(&file).ok()?)
+        .inspect_err(|error| eprintln!("note: {} is ignored: {error}", file.display()))
+        .ok()?;
+    // The build may need none of them.
+    let ask = |helper: &str, server: &str| {
+        let note = |error: &anyhow::Error| {
+            eprintln!("note: docker-credential-{helper} gives no login for {server}: {error}");
+        };
+        ask_helper(helper, server).inspect_err(note).ok()
+    };
+    Some(URL_SAFE.encode(logins(&config, ask).to_string()))
+}
+
+/// Credentials by registry. `ask` gets the answer of a helper for a registry.
+fn logins(config: &Value, ask: impl Fn(&str, &str) -> Option<Value>) -> Value {
+    let lists = ["auths", "credHelpers"].into_iter().filter_map(|key| config[key].as_object());
+    let servers: BTreeSet<&String> = lists.flat_map(|list| list.keys()).collect();
+    let login = |server: &String| {
+        let helper = config["credHelpers"][server].as_str().or(config["credsStore"].as_str());
+        let entry = &config["auths"][server];
+        let [user, password, token] = match helper.filter(|name| !name.is_empty()) {
+            Some(helper) => match ask(helper, server)? {
+                told if told["Username"] == "<token>" => {
+                    [Value::Null, Value::Null, told["Secret"].clone()]
+                }
+                told => [told["Username"].clone(), told["Secret"].clone(), Value::Null],
+            },
+            None => {
+                let auth = STANDARD.decode(entry["auth"].as_str().unwrap_or_default()).ok()?;
+                match String::from_utf8_lossy(&auth).split_once(':') {
+                    Some((user, password)) => {
+                        [user.into(), password.into(), entry["identitytoken"].clone()]
+                    }
+                    None => ["username", "password", "identitytoken"].map(|key| entry[key].clone()),
+                }
+            }
+        };
+        let login = json!({
+            "username": user, "password": password, "identitytoken": token, "serveraddress": server,
+        });
+        Some((server.clone(), login))
+    };
+    Value::Object(servers.into_iter().filter_map(login).collect())
+}
+
+fn ask_helper(helper: &str, server: &str) -> anyhow::Result<Value> {
+    let mut command = Command::new(format!("docker-credential-{helper}"));
+    let mut child = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    // The exit status tells whether a helper that does not read has failed.
+    let _ = child.stdin.take().map(|mut input| input.write_all(server.as_bytes()));
+    let output = child.wait_with_output()?;
+    anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout).trim());
+    Ok(serde_json::from_slice(&output.stdout)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logins_come_from_the_file_or_a_helper() {
+        let config = json!({
+            "auths": {"file": {"auth": "dTpw"}, "store": {}},
+            "credsStore": "pass",
+            "credHelpers": {"file": "", "cloud": "<token>", "broken": "none"},
+        });
+        let found = logins(&config, |helper, server| {
+            (helper != "none").then(|| json!({"Username": helper, "Secret": server}))
+        });
+        assert_eq!(found["file"]["password"], "p");
+        assert_eq!(found["store"]["username"], "pass");
+        assert_eq!(found["cloud"]["identitytoken"], "cloud");
+        assert_eq!(found.get("broken"), None);
+    }
+}
