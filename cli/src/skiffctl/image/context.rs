@@ -5,25 +5,33 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::Context;
+use regex::Regex;
 
 /// Name of the Dockerfile in the context. It may come from elsewhere.
 pub(super) const DOCKERFILE: &str = ".skiffctl.Dockerfile";
+const IGNORE: &str = ".dockerignore";
 
 /// Writes the context as a tar.
 pub(super) fn pack(directory: &Path, file: Option<&Path>, out: impl Write) -> anyhow::Result<()> {
     let file = file.map_or_else(|| directory.join("Dockerfile"), Path::to_owned);
     let dockerfile =
         std::fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-    let rules = match std::fs::read_to_string(directory.join(".dockerignore")) {
-        Ok(text) => Rules::parse(&text),
-        Err(_) => Rules::default(),
+    let ignore = match std::fs::read(directory.join(IGNORE)) {
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => IGNORE.to_owned(),
+        Err(error) => return Err(error).context("cannot read .dockerignore"),
     };
+    let rules = Rules::parse(&ignore)?;
     let mut archive = tar::Builder::new(out);
     archive.follow_symlinks(false);
-    let mut header = tar::Header::new_gnu();
-    header.set_size(dockerfile.len() as u64);
-    header.set_mode(0o644);
-    archive.append_data(&mut header, DOCKERFILE, dockerfile.as_slice())?;
+    // Docker hides these two files from `COPY` if the second one names them.
+    let ignore = format!("{ignore}\n{DOCKERFILE}\n").into_bytes();
+    for (name, content) in [(DOCKERFILE, dockerfile), (IGNORE, ignore)] {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o644);
+        archive.append_data(&mut header, name, content.as_slice())?;
+    }
     let packed = add(&mut archive, directory, "", &rules);
     match packed.and_then(|()| archive.into_inner()?.flush()) {
         // Docker has stopped reading, and its answer says why.
@@ -43,13 +51,13 @@ fn add(
     for entry in entries {
         let name = format!("{below}{}", entry.file_name().to_string_lossy());
         let kind = entry.file_type()?;
-        let ignored = rules.ignores(&name);
+        let ignored = name == IGNORE || rules.ignores(&name);
         if kind.is_dir() {
             // A later rule may bring back a file below.
             if !ignored {
                 archive.append_dir(&name, entry.path())?;
             }
-            if !ignored || rules.has_exceptions {
+            if !ignored || rules.reaches_into(&name) {
                 add(archive, &entry.path(), &format!("{name}/"), rules)?;
             }
         } else if !ignored && (kind.is_file() || kind.is_symlink()) {
@@ -62,71 +70,61 @@ fn add(
 /// Patterns of a `.dockerignore`; the last match decides.
 #[derive(Debug, Default)]
 struct Rules {
-    /// Path segments of each pattern, and whether it excludes.
-    patterns: Vec<(Vec<String>, bool)>,
-    has_exceptions: bool,
+    /// Each pattern, and whether it excludes.
+    patterns: Vec<(Regex, bool)>,
+    /// The patterns with `!`, up to their first wildcard.
+    exceptions: Vec<String>,
 }
 
 impl Rules {
-    fn parse(text: &str) -> Self {
-        let lines =
-            text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let patterns: Vec<(Vec<String>, bool)> = lines
-            .map(|line| {
-                let (pattern, excludes) = match line.strip_prefix('!') {
-                    Some(rest) => (rest, false),
-                    None => (line, true),
-                };
-                let parts = pattern.split('/').filter(|part| !part.is_empty() && *part != ".");
-                (parts.map(str::to_owned).collect(), excludes)
-            })
-            .collect();
-        let has_exceptions = patterns.iter().any(|(_, excludes)| !excludes);
-        Self { patterns, has_exceptions }
+    fn parse(text: &str) -> anyhow::Result<Self> {
+        let mut rules = Self::default();
+        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            let exception = line.strip_prefix('!');
+            let parts = exception.unwrap_or(line).trim().split('/');
+            let pattern = Vec::from_iter(parts.filter(|part| !matches!(*part, "" | "."))).join("/");
+            let regex = Regex::new(&expression(&pattern)).ok();
+            let regex = regex.with_context(|| format!("{line} in {IGNORE} is no valid pattern"))?;
+            rules.patterns.push((regex, exception.is_none()));
+            let start = exception.and(pattern.split(['*', '?', '[', '\\']).next());
+            rules.exceptions.extend(start.map(str::to_owned));
+        }
+        Ok(rules)
     }
 
     fn ignores(&self, path: &str) -> bool {
-        let parts: Vec<&str> = path.split('/').collect();
-        // A pattern for a directory covers all files in it.
-        let matches = |pattern: &[String]| {
-            (1..=parts.len()).any(|length| path_matches(pattern, &parts[..length]))
-        };
-        let decisive = self.patterns.iter().rev().find(|(pattern, _)| matches(pattern));
+        let decisive = self.patterns.iter().rev().find(|(pattern, _)| pattern.is_match(path));
         decisive.is_some_and(|(_, excludes)| *excludes)
     }
-}
 
-fn path_matches(pattern: &[String], path: &[&str]) -> bool {
-    match pattern.split_first() {
-        None => path.is_empty(),
-        Some((first, rest)) if first == "**" => {
-            (0..=path.len()).any(|skipped| path_matches(rest, &path[skipped..]))
-        }
-        Some((first, rest)) => match path.split_first() {
-            Some((name, below)) => name_matches(first, name) && path_matches(rest, below),
-            None => false,
-        },
+    /// Whether an exception may apply below `dir`. Other ignored directories are not
+    /// opened: they may be huge, or another user's.
+    fn reaches_into(&self, dir: &str) -> bool {
+        self.exceptions.iter().any(|start| start.starts_with(dir) || dir.starts_with(start))
     }
 }
 
-/// `*` stands for any text, `?` for one character.
-fn name_matches(pattern: &str, name: &str) -> bool {
-    let mut characters = pattern.chars();
-    match characters.next() {
-        None => name.is_empty(),
-        Some('*') => {
-            let rest = characters.as_str();
-            name.char_indices()
-                .map(|(place, _)| place)
-                .chain([name.len()])
-                .any(|place| name_matches(rest, &name[place..]))
-        }
-        Some(wanted) => {
-            let mut found = name.chars();
-            found.next().is_some_and(|c| wanted == '?' || wanted == c)
-                && name_matches(characters.as_str(), found.as_str())
+/// The regular expression for the paths that match a pattern, and for all below them.
+fn expression(mut pattern: &str) -> String {
+    const WILDCARDS: [(&str, &str); 4] =
+        [("**/", "(.*/)?"), ("**", ".*"), ("*", "[^/]*"), ("?", "[^/]")];
+    let mut regex = String::from("^");
+    while !pattern.is_empty() {
+        if let Some((wildcard, meaning)) = WILDCARDS.iter().find(|one| pattern.starts_with(one.0)) {
+            regex.push_str(meaning);
+            pattern = &pattern[wildcard.len()..];
+        } else if pattern.starts_with('[') {
+            let end = pattern.find(']').map_or(pattern.len(), |at| at + 1);
+            regex.push_str(&pattern[..end]);
+            pattern = &pattern[end..];
+        } else {
+            let mut rest = pattern.strip_prefix('\\').unwrap_or(pattern).chars();
+            regex.push_str(&regex::escape(&String::from_iter(rest.next())));
+            pattern = rest.as_str();
         }
     }
+    regex + "(/|$)"
 }
 
 #[cfg(test)]
@@ -136,7 +134,8 @@ mod tests {
     #[test]
     fn the_last_matching_pattern_decides() {
         let rules =
-            Rules::parse("# note\n*.log\ntarget\n**/node_modules\n/docs/*.md\n!docs/README.md\n");
+            Rules::parse("# note\n*.log\ntarget\n**/node_modules\n/docs/*.md\n!docs/README.md\n")
+                .unwrap();
         let cases = [
             ("a.log", true),
             ("sub/a.log", false),
@@ -172,5 +171,26 @@ mod tests {
         let names: Vec<String> = names.collect();
         assert_eq!(names, [DOCKERFILE, ".dockerignore", "Dockerfile", "src", "src/a"]);
         assert!(pack(root.path(), Some(Path::new("/no/such")), std::io::sink()).is_err());
+    }
+
+    #[test]
+    fn patterns_have_dockers_syntax() {
+        for (text, path, expected) in [
+            ("*.py[co]", "a.pyc", true),
+            ("*.py[co]", "a.py", false),
+            ("**.pem", "keys/a.pem", true),
+            ("\u{feff}.env", ".env", true),
+            ("*\n! src", "src/a", false),
+            ("\\#a", "#a", true),
+            ("logs/**", "logs", false),
+        ] {
+            assert_eq!(Rules::parse(text).unwrap().ignores(path), expected, "{text} {path}");
+        }
+        assert!(Rules::parse("a[").is_err());
+        let rules = Rules::parse("*\n!src/*/a").unwrap();
+        assert_eq!(
+            ["src", "src/b", "data"].map(|dir| rules.reaches_into(dir)),
+            [true, true, false]
+        );
     }
 }
