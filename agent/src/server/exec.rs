@@ -109,6 +109,13 @@ enum Job {
     Attach { container: String, wanted: Wanted },
 }
 
+impl Job {
+    fn wanted(&self) -> &Wanted {
+        let (Self::Exec { wanted, .. } | Self::Attach { wanted, .. }) = self;
+        wanted
+    }
+}
+
 pub(super) async fn exec(
     State(node): State<Node>,
     Path((namespace, pod, container)): Path<(String, String, String)>,
@@ -170,19 +177,20 @@ async fn answer(node: Node, job: Job, request: Request) -> Response {
         async move |socket, protocol| {
             let (incoming_tx, incoming_rx) = byte_queue::channel(INCOMING_BYTES);
             let (outgoing_tx, outgoing_rx) = mpsc::channel(QUEUE);
+            if job.wanted().stdout {
+                // Clients may wait for this sign that the channels are open. The queue has room.
+                let _ = outgoing_tx.try_send(Outgoing::Stdout(Bytes::new()));
+            }
             tokio::join!(
                 Channels::of(protocol).run(socket, incoming_tx, outgoing_rx),
                 run(&*node, &job, incoming_rx, outgoing_tx),
             );
         },
         async move |transport| {
-            let wanted = match &*spdy_job {
-                Job::Exec { wanted, .. } | Job::Attach { wanted, .. } => wanted.clone(),
-            };
             let (incoming_tx, incoming_rx) = byte_queue::channel(INCOMING_BYTES);
             let (outgoing_tx, outgoing_rx) = mpsc::channel(QUEUE);
             tokio::join!(
-                super::exec_spdy::channels(transport, &wanted, incoming_tx, outgoing_rx),
+                super::exec_spdy::channels(transport, spdy_job.wanted(), incoming_tx, outgoing_rx),
                 run(&*spdy_node, &spdy_job, incoming_rx, outgoing_tx),
             );
         },
@@ -213,7 +221,8 @@ async fn start(node: &dyn Backend, job: &Job) -> Result<(Session, Terminal), Bac
                 command: wanted.command.clone(),
                 tty: wanted.tty,
                 stdin: wanted.stdin,
-                stdout: wanted.stdout,
+                // The end of the output tells that the command has ended.
+                stdout: true,
                 stderr: wanted.stderr,
             };
             let session = node.runtime().exec(container, &options).await?;
@@ -277,6 +286,7 @@ async fn pump(
     let drain = async {
         while let Some(piece) = output.next().await {
             let piece = match piece {
+                Ok(Output::Stdout(_)) if !job.wanted().stdout => continue,
                 Ok(Output::Stdout(bytes)) => Outgoing::Stdout(bytes),
                 Ok(Output::Stderr(bytes)) => Outgoing::Stderr(bytes),
                 Err(error) => return Some(failure(&error.to_string())),
@@ -347,11 +357,11 @@ fn failure(why: &str) -> Value {
     })
 }
 
-/// Parses `{"Width":80,"Height":24}`.
+/// Parses `{"Width":80,"Height":24}`, with names in any case, as Go does.
 pub(super) fn read_size(text: &[u8]) -> Option<TerminalSize> {
-    let size: Value = serde_json::from_slice(text).ok()?;
+    let size: Value = serde_json::from_slice(&text.to_ascii_lowercase()).ok()?;
     let side = |key: &str| u16::try_from(size[key].as_u64()?).ok();
-    Some(TerminalSize { width: side("Width")?, height: side("Height")? })
+    Some(TerminalSize { width: side("width")?, height: side("height")? })
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use futures::{StreamExt, future, stream};
+use futures::{StreamExt, stream};
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
@@ -100,15 +100,14 @@ fn limited<E>(
     bytes: impl stream::Stream<Item = Result<Bytes, E>>,
     limit: u64,
 ) -> impl stream::Stream<Item = Result<Bytes, E>> {
-    bytes.scan(limit, |left, piece| {
-        if *left == 0 {
-            return future::ready(None);
-        }
-        future::ready(Some(piece.map(|mut piece| {
-            piece.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
-            *left -= piece.len() as u64;
-            piece
-        })))
+    stream::try_unfold((Box::pin(bytes), limit), |(mut bytes, left)| async move {
+        // Checked first: a followed log may never have another line.
+        let piece = if left == 0 { None } else { bytes.next().await.transpose()? };
+        Ok(piece.map(|mut piece| {
+            piece.truncate(usize::try_from(left).unwrap_or(usize::MAX));
+            let left = left - piece.len() as u64;
+            (piece, (bytes, left))
+        }))
     })
 }
 
@@ -135,9 +134,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_byte_limit_truncates_output() {
-        let pieces =
-            [Ok::<_, ()>(Bytes::from("abc")), Ok(Bytes::from("def")), Ok(Bytes::from("g"))];
-        let cut: Vec<_> = limited(stream::iter(pieces), 5).collect().await;
+        let pieces = [Ok::<_, ()>(Bytes::from("abc")), Ok(Bytes::from("def"))];
+        let cut: Vec<_> = limited(stream::iter(pieces).chain(stream::pending()), 5).collect().await;
         assert_eq!(cut, [Ok(Bytes::from("abc")), Ok(Bytes::from("de"))]);
     }
 }

@@ -194,7 +194,9 @@ async fn exec_reports_the_result_in_every_version() {
     let port = server().await;
     let run = async |program: &str, protocol: Option<&str>| {
         let path = format!("/exec/ns/p/c?command={program}&stdout=1");
-        hears(port, &path, protocol, &[]).await.unwrap()
+        let mut heard = hears(port, &path, protocol, &[]).await.unwrap();
+        assert_eq!(heard.remove(0).len(), 1, "an empty message comes first");
+        heard
     };
     let with_channel = |text: &[u8]| Message::binary([b"\x03", text].concat());
     let success = br#"{"metadata":{},"status":"Success"}"#;

@@ -128,15 +128,14 @@ impl Channels {
         match channel {
             STDIN => Meaning::Pass(Incoming::Stdin(payload)),
             RESIZE => read_size(&payload)
-                .map_or(Meaning::Broken("a terminal size cannot be read"), |size| {
-                    Meaning::Pass(Incoming::Resize(size))
-                }),
+                .map_or(Meaning::Ignore, |size| Meaning::Pass(Incoming::Resize(size))),
             CLOSE if self.can_close => match payload[..] {
                 [STDIN] => Meaning::Pass(Incoming::StdinClosed),
                 [STDOUT | STDERR | ERROR | RESIZE] => Meaning::Ignore,
                 _ => Meaning::Broken("the close signal names no channel"),
             },
-            _ => Meaning::Broken("a client may write to stdin and resize only"),
+            // Some clients keep the connection alive with such messages.
+            _ => Meaning::Ignore,
         }
     }
 
@@ -345,6 +344,16 @@ mod tests {
                 V5,
                 Meaning::Pass(Incoming::Resize(size)),
             ),
+            (
+                "lower case",
+                binary(b"\x04{\"width\":2,\"height\":3}"),
+                V4,
+                Meaning::Pass(Incoming::Resize(size)),
+            ),
+            ("bad size", binary(b"\x04{}"), V5, Meaning::Ignore),
+            ("stdout from a client", binary(b"\x01x"), V5, Meaning::Ignore),
+            ("unknown channel", binary(b"\x09x"), V5, Meaning::Ignore),
+            ("close in v4", binary(b"\xff\0"), V4, Meaning::Ignore),
             ("close of stdin", binary(b"\xff\0"), V5, Meaning::Pass(Incoming::StdinClosed)),
             ("stdin of old", binary(b"\0hi"), V1, stdin("hi")),
             ("in base64", Message::text("0aGk="), "v4.base64.channel.k8s.io", stdin("hi")),
@@ -354,14 +363,8 @@ mod tests {
             assert_eq!(Channels::of(protocol).meaning(message), expected, "{name}");
         }
         let broken = [
-            ("bad size", binary(b"\x04{}"), V5),
-            ("stdout from a client", binary(b"\x01x"), V5),
-            ("error from a client", binary(b"\x03x"), V5),
-            ("unknown channel", binary(b"\x09x"), V5),
             ("close of nothing", binary(b"\xff"), V5),
             ("close of an unknown channel", binary(b"\xff\x09"), V5),
-            ("close in v4", binary(b"\xff\0"), V4),
-            ("close of old", binary(b"\xff\0"), V1),
             ("not base64", Message::text("0!"), "base64.channel.k8s.io"),
         ];
         for (name, message, protocol) in broken {

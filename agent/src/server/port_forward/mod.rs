@@ -36,7 +36,7 @@ const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
 const WEBSOCKET: [&str; 4] = [TUNNEL, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
 const SPDY: [&str; 1] = ["portforward.k8s.io"];
 /// Maximum number of streams without a counterpart; more close the connection.
-const MAX_WAITING: usize = 64;
+const MAX_WAITING: usize = 1024;
 const READ_SIZE: usize = 32 << 10;
 
 mod channels;
@@ -164,16 +164,15 @@ fn join(
 
 async fn connect(pair: Pair, node: Arc<dyn Backend>, target: Arc<Target>) {
     let Pair { port, data, error } = pair;
+    let to_client = data.outgoing.clone();
     let failed = match node.dial(&target.namespace, &target.pod, port).await {
         Ok(socket) => copy(socket, data).await.err().map(|error| error.to_string()),
-        Err(failed) => {
-            // Otherwise the client would wait for data.
-            let _ = data.outgoing.reset().await;
-            Some(failed.to_string())
-        }
+        Err(failed) => Some(failed.to_string()),
     };
     let told = async {
         if let Some(failed) = failed {
+            // Otherwise the client would wait for data.
+            to_client.reset().await?;
             error.outgoing.send(target.failure(port, &failed).into()).await?;
         }
         error.outgoing.finish().await

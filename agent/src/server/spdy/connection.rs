@@ -28,7 +28,7 @@ const QUEUE: usize = 32;
 /// Bytes that wait for the reader of one stream; then the client waits.
 const STREAM_BYTES: u32 = 256 << 10;
 /// Maximum number of open streams per connection; more are refused.
-const MAX_STREAMS: usize = 256;
+const MAX_STREAMS: usize = 2048;
 /// Maximum size of data frames that are sent.
 const CHUNK: usize = 32 << 10;
 
