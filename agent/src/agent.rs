@@ -245,7 +245,10 @@ fn static_pods(config: &Config) -> anyhow::Result<Option<ManifestDir>> {
 fn open_images(config: &Config, client: kube::Client, runtime: Arc<dyn Runtime>) -> Images {
     let peers = ClusterPeers::new(client, &config.node_name, &config.server_ca_pem);
     let records = PullRecords::open(&config.data_dir);
-    Images::new(runtime).with(Arc::new(peers), records).within(config.image_gc)
+    Images::new(runtime)
+        .with(Arc::new(peers), records)
+        .within(config.image_gc)
+        .with_logins(config.data_dir.join("agent/config.json"))
 }
 
 /// The machine's devices that the runtime can give to containers.

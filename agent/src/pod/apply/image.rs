@@ -56,7 +56,7 @@ pub(in crate::pod) async fn find_image(
                 report.event(
                     Severity::Normal,
                     "Pulled",
-                    format!("Container image \"{asked}\" already present on machine"),
+                    format!("Container image \"{asked}\" already present on machine and can be accessed by the pod"),
                 );
                 return Ok(image);
             }
