@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
-    Container as ContainerSpec, ContainerState, ContainerStatus, Pod,
+    Container as ContainerSpec, ContainerState, ContainerStateTerminated, ContainerStatus, Pod,
 };
 use skiff_clock::later;
 
@@ -319,7 +319,12 @@ impl Observed {
         self.containers.get(name)?.last()
     }
 
-    /// The attempt before the newest.
+    /// Exit code of the newest attempt, even if a user has removed it.
+pub(super) fn exit_code(&self, pod: &Pod, name: &str) -> Option<i32> {
+    self.latest(name).map_or_else(|| Some(known_end(pod, name)?.1), Attempt::exit_code)
+}
+
+/// The attempt before the newest.
     pub fn previous(&self, name: &str) -> Option<&Attempt> {
         self.containers.get(name)?.iter().rev().nth(1)
     }
@@ -372,29 +377,48 @@ impl Observed {
     }
 }
 
-/// Status and exit code of an ended container in the API. Remains available if a user
-/// removes the container.
-pub fn known_end<'a>(pod: &'a Pod, name: &str) -> Option<(&'a ContainerStatus, i32)> {
+/// Status of a container in the API.
+fn known_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
     let status = pod.status.as_ref()?;
     let lists = [
         &status.container_statuses,
         &status.init_container_statuses,
         &status.ephemeral_container_statuses,
     ];
-    let mut known = lists.into_iter().flatten().flatten().filter(|known| known.name == name);
-    known.find_map(|known| Some((known, known.state.as_ref()?.terminated.as_ref()?.exit_code)))
+    lists.into_iter().flatten().flatten().find(|known| known.name == name)
 }
 
-/// Restart count and last terminated state of a container in the API; `None` if it has
-/// never ended. Remains available if a user removes the container.
+/// The state of a container whose end nobody saw. Reason, message and exit code are the
+/// kubelet's.
+pub(super) fn unknown_end() -> ContainerState {
+    let terminated = ContainerStateTerminated {
+        exit_code: 137,
+        message: Some("The container could not be located when the pod was terminated".to_owned()),
+        reason: Some("ContainerStatusUnknown".to_owned()),
+        ..Default::default()
+    };
+    ContainerState { terminated: Some(terminated), ..Default::default() }
+}
+
+/// The state of a removed container. One that was last seen running has failed.
+fn removed_state(known: &ContainerStatus) -> Option<ContainerState> {
+    let state = known.state.as_ref()?;
+    Some(if state.running.is_some() { unknown_end() } else { state.clone() })
+}
+
+/// Status in the API and exit code of a container that a user has removed.
+pub fn known_end<'a>(pod: &'a Pod, name: &str) -> Option<(&'a ContainerStatus, i32)> {
+    let known = known_status(pod, name)?;
+    Some((known, removed_state(known)?.terminated?.exit_code))
+}
+
+/// Restart count and last terminated state of a container that a user has removed; `None`
+/// if it has never run.
 pub fn known_restarts(pod: &Pod, name: &str) -> Option<(u32, ContainerState)> {
-    let status = pod.status.as_ref()?;
-    let lists = [&status.container_statuses, &status.init_container_statuses];
-    let mut all = lists.into_iter().flatten().flatten();
-    let known = all.find(|known| known.name == name)?;
-    let states = [&known.state, &known.last_state];
+    let known = known_status(pod, name)?;
+    let states = [removed_state(known), known.last_state.clone()];
     let ended = states.into_iter().flatten().find(|state| state.terminated.is_some())?;
-    Some((u32::try_from(known.restart_count).ok()?, ended.clone()))
+    Some((u32::try_from(known.restart_count).ok()?, ended))
 }
 
 /// Hash that identifies the spec of a container. It covers the mutable fields: the

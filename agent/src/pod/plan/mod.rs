@@ -155,7 +155,7 @@ pub fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Option<Outcome
     let spec = spec(pod);
     // A permanently failed init container fails the pod.
     for init in spec.init_containers.iter().flatten().filter(|container| !is_sidecar(container)) {
-        let code = observed.latest(&init.name).and_then(Attempt::exit_code);
+        let code = observed.exit_code(pod, &init.name);
         if code.is_some_and(|code| code != 0 && !restarts(pod, init, code)) {
             return Some(Outcome::Failed);
         }

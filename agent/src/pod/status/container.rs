@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{
 };
 use skiff_api::pod::all_containers;
 
-use super::super::model::Attempt;
+use super::super::model::{Attempt, unknown_end};
 use crate::runtime::{State, User, labels};
 use crate::time::seconds;
 use crate::volume::is_deeply_read_only;
@@ -60,19 +60,12 @@ pub(super) fn waiting(reason: &str, message: String) -> ContainerState {
     ContainerState { waiting: Some(waiting), ..Default::default() }
 }
 
-/// Marks a container as terminated if its end is unknown or it never started. Reason,
-/// message and exit code are the kubelet's.
+/// Marks a container as terminated if its end is unknown or it never started.
 pub(super) fn close(status: &mut ContainerStatus) {
     if status.state.as_ref().is_some_and(|state| state.terminated.is_some()) {
         return;
     }
-    let terminated = ContainerStateTerminated {
-        exit_code: 137,
-        message: Some("The container could not be located when the pod was terminated".to_owned()),
-        reason: Some("ContainerStatusUnknown".to_owned()),
-        ..Default::default()
-    };
-    status.state = Some(ContainerState { terminated: Some(terminated), ..Default::default() });
+    (status.state, status.ready, status.started) = (Some(unknown_end()), false, Some(false));
 }
 
 /// Maximum total size of a pod's termination messages in bytes; as in the kubelet.

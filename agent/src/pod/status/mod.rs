@@ -107,7 +107,7 @@ impl View<'_> {
                 None if deleting => {
                     let names = spec(self.pod).containers.iter().map(|container| &container.name);
                     let mut codes =
-                        names.map(|name| self.observed.latest(name).and_then(Attempt::exit_code));
+                        names.map(|name| self.observed.exit_code(self.pod, name));
                     return if codes.all(|code| code == Some(0)) { "Succeeded" } else { "Failed" };
                 }
                 None => {}
@@ -290,8 +290,7 @@ impl View<'_> {
         }
         match self.observed.latest(&init.name) {
             Some(attempt) if is_sidecar(init) => self.observed.is_started(attempt),
-            Some(attempt) => attempt.exit_code() == Some(0),
-            None => false,
+            _ => !is_sidecar(init) && self.observed.exit_code(self.pod, &init.name) == Some(0),
         }
     }
 
@@ -301,7 +300,9 @@ impl View<'_> {
             && let Some((known, _)) = known_end(self.pod, &container.name)
             && (init || self.ended.is_some() || ended_for_good(self.pod, container))
         {
-            return known.clone();
+            let mut known = known.clone();
+close(&mut known);
+return known;
         }
         let known = known_restarts(self.pod, &container.name).filter(|_| latest.is_none());
         let previous = self.observed.previous(&container.name);

@@ -293,3 +293,20 @@ async fn pods_run_on_docker_and_restart_after_a_kill() {
     node.until_empty().await;
     node.stop().await;
 }
+
+#[tokio::test]
+async fn a_container_that_vanishes_has_failed() {
+    for (policy, state, restarts) in [("Never", "terminated", 0), ("Always", "running", 1)] {
+        let mut node = hollow().await;
+        node.apply("p", json!({"containers": one()["containers"], "restartPolicy": policy}));
+        node.until_phase("Running").await;
+        node.stop().await;
+        node.runtime.remove(&node.app("a").await.id).await.unwrap();
+        node.start();
+        node.until(state, |pod| {
+            let status = &pod["status"]["containerStatuses"][0];
+            status["state"][state].is_object() && status["restartCount"] == restarts
+        }).await;
+        node.stop().await;
+    }
+}
