@@ -7,7 +7,7 @@
 use k8s_openapi::api::core::v1::{Container, ContainerRestartRule, Pod};
 use skiff_api::pod::{is_sidecar, spec};
 
-use super::model::known_end;
+use super::model::{Attempt, FAILED_HOOK, Observed, known_end};
 
 /// Restart policy of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +55,20 @@ pub fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
         Policy::OnFailure => exit_code != 0,
         Policy::Never => false,
     }
+}
+
+/// Whether another attempt follows an ended one. If the agent stopped it for a restart, its
+/// exit code does not count: many programs exit with 0 on their stop signal.
+pub(super) fn is_replaced(pod: &Pod, container: &Container, attempt: &Attempt, observed: &Observed) -> bool {
+    let request = observed.health.get(attempt.id()).and_then(|health| health.kill_request.as_ref());
+    // The status keeps the decision through a restart of the agent.
+    let announced = attempt.status_in(pod).and_then(|known| {
+        known.state.as_ref()?.waiting.as_ref()?;
+        Some(known.last_state.as_ref()?.terminated.as_ref()?.container_id == known.container_id)
+    });
+    let stopped = announced == Some(true) || request.is_some_and(|why| why.message != FAILED_HOOK);
+    let may_restart = Policy::of(pod, container) != Policy::Never || !attempt.is_made_from(container);
+    attempt.exit_code().is_some_and(|code| (stopped && may_restart) || restarts(pod, container, code))
 }
 
 /// Whether a missing container has ended and will not restart, by its status in the

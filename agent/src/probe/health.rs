@@ -7,7 +7,7 @@ pub struct Health {
     pub ready: Option<bool>,
     /// Result of the startup probe; `None` without one.
     pub started: Option<bool>,
-    /// Whether the postStart hook is still running.
+    /// Whether the postStart hook is still running, or has failed.
     pub hook_pending: bool,
     /// Set when a probe or hook requires the container to be killed.
     pub kill_request: Option<KillRequest>,

@@ -26,6 +26,9 @@ pub use disruption::{Disruption, EVICTED, PREEMPTED, TERMINATED};
 /// Status reason of a pod that exceeded its active deadline.
 pub const DEADLINE_EXCEEDED: &str = "DeadlineExceeded";
 
+/// Reason for killing a container whose postStart hook failed.
+pub(super) const FAILED_HOOK: &str = "FailedPostStartHook";
+
 /// Observed state of one pod.
 #[derive(Debug, Clone, Default)]
 pub struct Observed {
@@ -178,7 +181,13 @@ impl Attempt {
         &self.container.id
     }
 
-    /// Whether it is running.
+    /// Its status in the API, unless that describes another attempt.
+pub(super) fn status_in<'a>(&self, pod: &'a Pod) -> Option<&'a ContainerStatus> {
+    let known = known_status(pod, self.container.label(labels::CONTAINER))?;
+    (known.container_id.as_ref()?.strip_prefix("docker://")? == self.id()).then_some(known)
+}
+
+/// Whether it is running.
     pub fn is_running(&self) -> bool {
         self.container.is_running()
     }

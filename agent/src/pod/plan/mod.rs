@@ -22,7 +22,7 @@ use super::model::{
     PULL_ERROR_SHOWN, TERMINATED, Work, known_end, known_restarts, waits_until,
 };
 use super::resize::other_limits;
-use super::restart_policy::{ended_for_good, is_once, prepares_again, restarts};
+use super::restart_policy::{ended_for_good, is_once, is_replaced, prepares_again, restarts};
 use crate::runtime::{Limits, State, labels};
 
 /// Steps for now, and the time of the next plan.
@@ -165,7 +165,7 @@ pub fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Option<Outcome
     for container in &spec.containers {
         match observed.latest(&container.name) {
             Some(attempt) => match attempt.exit_code() {
-                Some(code) if !wants_restart(pod, container, attempt, code) => failed |= code != 0,
+                Some(code) if !is_replaced(pod, container, attempt, observed) => failed |= code != 0,
                 _ => return None,
             },
             // A user removed the ended container; its result still counts.
@@ -187,11 +187,6 @@ pub fn deadline_of(pod: &Pod) -> Option<Timestamp> {
     let seconds = spec(pod).active_deadline_seconds?;
     let start = pod.status.as_ref()?.start_time.as_ref()?.0;
     Some(later(start, SignedDuration::from_secs(seconds)))
-}
-
-/// A container with a changed image always restarts.
-fn wants_restart(pod: &Pod, container: &Container, attempt: &Attempt, exit_code: i32) -> bool {
-    restarts(pod, container, exit_code) || !attempt.is_made_from(container)
 }
 
 fn plan_run(pod: &Pod, observed: &Observed, now: Timestamp) -> Plan {
@@ -342,8 +337,8 @@ impl Plan {
             State::Created => {
                 self.actions.push(Action::Remove { ids: vec![latest.id().to_owned()] });
             }
-            State::Exited { exit_code, .. } => {
-                if wants_restart(pod, container, latest, *exit_code) {
+            State::Exited { .. } => {
+if is_replaced(pod, container, latest, observed) {
                     self.start(pod, container, Some(latest), observed, now);
                 }
             }

@@ -23,7 +23,7 @@ use super::model::{
 use super::plan::{Outcome, is_pull, outcome};
 use super::resize::{other_limits, restart_key};
 use super::resources::qos_class;
-use super::restart_policy::{ended_for_good, restarts};
+use super::restart_policy::{ended_for_good, is_replaced, restarts};
 use crate::runtime::{State, labels};
 use crate::time::seconds;
 pub use container::user_in;
@@ -430,7 +430,7 @@ return known;
         if let Some(failure) = self.observed.failures.get(&container.name) {
             return Some(self.failed(container.image.as_deref(), failure));
         }
-        if !restarts(self.pod, container, attempt.exit_code()?) {
+        if !is_replaced(self.pod, container, attempt, self.observed) {
             return None;
         }
         let due = attempt.successor_waits_until(container, self.now);
@@ -439,7 +439,7 @@ return known;
             // Crashed containers show the back-off; those that were killed for a
             // restart do not.
             let health = self.observed.health.get(attempt.id());
-            let killed = health.is_some_and(|health| health.kill_request.is_some());
+            let killed = health.is_some_and(|health| health.kill_request.is_some()) || !restarts(self.pod, container, attempt.exit_code()?);
             return killed.then(|| waiting("ContainerCreating", String::new()));
         };
         if let State::Exited { started: None, error, .. } = &attempt.container.state {

@@ -310,3 +310,15 @@ async fn a_container_that_vanishes_has_failed() {
         node.stop().await;
     }
 }
+
+#[tokio::test]
+async fn a_sidecar_whose_post_start_hook_failed_has_not_started() {
+    let mut node = hollow().await;
+    node.runtime.set_exec_code("hook", 1);
+    let hook = json!({"postStart": {"exec": {"command": ["hook"]}}});
+    let proxy = json!({"name": "s", "image": "img:1", "restartPolicy": "Always", "lifecycle": hook});
+    node.apply("p", json!({"initContainers": [proxy], "containers": one()["containers"]}));
+    node.until_event("BackOff").await;
+    assert!(node.containers().await.iter().all(|found| found.label(labels::CONTAINER) != "a"));
+    node.stop().await;
+}

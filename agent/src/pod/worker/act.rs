@@ -17,7 +17,7 @@ use super::super::model::Work;
 use super::super::plan::{Action, Plan};
 use super::{JobResult, Worker};
 use crate::events::{About, Severity};
-use crate::probe::{Target, initial_health};
+use crate::probe::{KillRequest, Target, initial_health};
 use crate::runtime::{Limits, labels};
 
 /// Key for a refresh of volumes in `busy`. A slash cannot occur in a name.
@@ -183,7 +183,11 @@ impl Worker {
     }
 
     fn stop(&mut self, stop: apply::Stop, now: Timestamp) {
-        let until = later(now, signed(stop.grace));
+        // Only stops for a restart have a message.
+if !stop.message.is_empty() {
+    self.request_kill(&stop.id, &stop.message);
+}
+let until = later(now, signed(stop.grace));
         let (key, id) = (stop.name.clone(), stop.id.clone());
         self.observed.busy.insert(key.clone(), Work::Stopping(until));
         let (ctx, pod, name) = (self.ctx.clone(), self.pod.clone(), key.clone());
@@ -196,7 +200,13 @@ impl Worker {
         }
     }
 
-    /// Aborts all starts and lists the containers that they created.
+    /// Records the first reason for killing a container.
+pub(super) fn request_kill(&mut self, id: &str, message: &str) {
+    let request = KillRequest { message: message.to_owned(), grace_seconds: None };
+    self.observed.health.entry(id.to_owned()).or_default().kill_request.get_or_insert(request);
+}
+
+/// Aborts all starts and lists the containers that they created.
     async fn abandon(&mut self) -> bool {
         for (name, job) in std::mem::take(&mut self.starting) {
             job.abort();

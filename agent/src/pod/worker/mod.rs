@@ -403,6 +403,8 @@ impl Worker {
             }
         }
         for (id, health) in news.health {
+// A probe that fails because the container has ended must not restart it.
+if !self.is_known_to_run(&id) { continue; }
             let known = self.observed.health.entry(id).or_default();
             let hook_pending = known.hook_pending;
             *known = Health {

@@ -9,12 +9,11 @@ use skiff_api::pod::container_named;
 use tracing::{debug, warn};
 
 use super::super::apply::{self, Failed, Ready};
-use super::super::model::Failure;
+use super::super::model::{FAILED_HOOK, Failure};
 use super::super::report::Reported;
 use super::Worker;
 use super::act::VOLUMES;
 use crate::events::Severity;
-use crate::probe::KillRequest;
 use crate::revision::Revision;
 use crate::runtime::{Container, RuntimeError, labels};
 use crate::volume::Volumes;
@@ -42,7 +41,7 @@ impl Worker {
             JobResult::Start(name, result) => self.take_started(&name, result, now).await,
             JobResult::Stop(name, id, result) => self.take_stopped(&name, &id, result).await,
             JobResult::Resize(name, id, result) => self.take_resized(&name, &id, result, now).await,
-            JobResult::Hook(name, id, result) => self.take_hooked(&name, id, result),
+            JobResult::Hook(name, id, result) => self.take_hooked(&name, &id, result),
             JobResult::Released(result) => {
                 self.observed.busy.remove(labels::SANDBOX);
                 self.ended(result, "sandbox not released", now, |worker| {
@@ -157,13 +156,12 @@ impl Worker {
         });
     }
 
-    fn take_hooked(&mut self, name: &str, id: String, result: Result<(), String>) {
-        let health = self.observed.health.entry(id).or_default();
-        health.hook_pending = false;
-        if let Err(error) = result {
-            const REASON: &str = "FailedPostStartHook";
-            health.kill_request = Some(KillRequest { message: REASON.into(), grace_seconds: None });
-            self.warn(Some(name), REASON, error);
+    fn take_hooked(&mut self, name: &str, id: &str, result: Result<(), String>) {
+        // After a failure the container never counts as started.
+self.observed.health.entry(id.to_owned()).or_default().hook_pending = result.is_err();
+if let Err(error) = result {
+self.request_kill(id, FAILED_HOOK);
+self.warn(Some(name), FAILED_HOOK, format!("PostStartHook failed: {error}"));
         }
     }
 

@@ -379,10 +379,7 @@ fn condemned_and_changed_containers_are_stopped_and_replaced() {
             None,
         ),
         (
-            "and starts again whatever the policy",
-            never(),
-            observed(vec![sandbox(0, true), container("a", 0, exited(0, 999))]),
-            &["start a 1 0"],
+            "one that had ended stays so", never(), observed(vec![sandbox(0, true), container("a", 0, exited(0, 999))]), &["release"],
             None,
         ),
     ]);
@@ -441,4 +438,26 @@ fn removed_containers_still_count_as_restarts() {
     pod.status = typed(json!({"containerStatuses": [known]}));
     let found = observed(vec![sandbox(0, true)]);
     assert_eq!(short(&plan_pod(&pod, false, &found, at(1000))), ["start a 5 0"]);
+}
+
+#[test]
+fn containers_stopped_for_a_restart_return_even_after_exit_code_0() {
+    let cases = [
+        ("OnFailure", None, "probe", "start a 1 1"),
+        ("OnFailure", None, "FailedPostStartHook", "release"),
+        ("Never", None, "probe", "release"),
+        ("Never", Some("new"), "changed", "start a 1 0"),
+    ];
+    for (policy, image, why, expected) in cases {
+        let mut pod = pod(json!({"containers": [{"name": "a", "image": image}], "restartPolicy": policy}));
+        let mut found = observed(vec![sandbox(0, true), container("a", 0, exited(0, 999))]);
+        let kill_request = Some(KillRequest { message: why.into(), grace_seconds: None });
+        found.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
+        for agent in 0..3 {
+            let plan = plan_pod(&pod, false, &found, at(1000));
+            assert_eq!(short(&plan), [expected], "{policy}, {why}, agent {agent}");
+            pod.status = Some(crate::pod::status::compute(&pod, &found, &[], at(1000)));
+            found.health.clear();
+        }
+    }
 }
