@@ -5,7 +5,7 @@
 //! ephemeral container runs once.
 
 use k8s_openapi::api::core::v1::{Container, ContainerRestartRule, Pod};
-use skiff_api::pod::{is_sidecar, spec};
+use skiff_api::pod::spec;
 
 use super::model::{Attempt, FAILED_HOOK, Observed, known_end};
 
@@ -87,10 +87,9 @@ fn applies(rule: &ContainerRestartRule, exit_code: i32) -> bool {
     }
 }
 
-/// Whether an init container runs again in a new sandbox, because its results are gone.
-pub fn prepares_again(pod: &Pod, init: &Container) -> bool {
-    is_sidecar(init) || Policy::of(pod, init) != Policy::Never
-}
+/// Whether an init container runs again in a new sandbox.
+#[deprecated(note = "every init container does")]
+pub fn prepares_again(_pod: &Pod, _init: &Container) -> bool { true }
 
 /// Whether no container of the pod ever restarts.
 pub fn is_once(pod: &Pod) -> bool {

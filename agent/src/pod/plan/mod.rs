@@ -22,7 +22,7 @@ use super::model::{
     PULL_ERROR_SHOWN, TERMINATED, Work, known_end, known_restarts, waits_until,
 };
 use super::resize::other_limits;
-use super::restart_policy::{ended_for_good, is_once, is_replaced, prepares_again, restarts};
+use super::restart_policy::{ended_for_good, is_once, is_replaced, restarts};
 use crate::runtime::{Limits, State, labels};
 
 /// Steps for now, and the time of the next plan.
@@ -160,7 +160,7 @@ pub fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Option<Outcome
             return Some(Outcome::Failed);
         }
     }
-    let lost_sandbox = observed.sandbox.as_ref().is_some_and(|sandbox| !sandbox.is_running());
+    let lost_sandbox = observed.live_sandbox().is_none();
     let mut failed = false;
     for container in &spec.containers {
         match observed.latest(&container.name) {
@@ -259,11 +259,12 @@ fn holds_back(pod: &Pod, container: &Container, observed: &Observed) -> bool {
 /// Plans the init containers. Returns whether the main containers may start.
 fn plan_init(pod: &Pod, observed: &Observed, now: Timestamp, plan: &mut Plan) -> bool {
     let spec = spec(pod);
-    // After a main container has run in this sandbox, only sidecars are restarted.
-    let initialized =
-        spec.containers.iter().any(|container| observed.current(&container.name).is_some());
-    for container in spec.init_containers.iter().flatten() {
-        if is_sidecar(container) {
+    let inits = spec.init_containers.as_deref().unwrap_or_default();
+let has_begun = |one: &Container| observed.current(&one.name).is_some() || observed.busy.get(&one.name) == Some(&Work::Starting);
+for (at, container) in inits.iter().enumerate() {
+// After a later container has begun in this sandbox, only sidecars are restarted.
+let initialized = inits.iter().skip(at + 1).chain(&spec.containers).any(has_begun);
+if is_sidecar(container) {
             plan.container(pod, container, observed, now);
             let started = observed
                 .current(&container.name)
@@ -276,24 +277,16 @@ fn plan_init(pod: &Pod, observed: &Observed, now: Timestamp, plan: &mut Plan) ->
         if initialized {
             continue;
         }
-        let latest = observed.latest(&container.name);
-        let moved = latest.is_some() && observed.current(&container.name).is_none();
-        if moved {
-            // Its results disappeared with the sandbox.
-            if prepares_again(pod, container) && !observed.busy.contains_key(&container.name) {
-                plan.start(pod, container, latest, observed, now);
-            }
-            return false;
-        }
-        if latest.is_none() && !observed.busy.contains_key(&container.name) {
-            // Includes one that ended and was removed, since its results may be gone.
-            plan.start(pod, container, None, observed, now);
-            return false;
-        }
-        if latest.and_then(Attempt::exit_code) != Some(0) {
-            plan.container(pod, container, observed, now);
-            return false;
-        }
+        match observed.current(&container.name) {
+Some(attempt) if attempt.exit_code() == Some(0) => continue,
+// A new image does not interrupt it.
+Some(attempt) if attempt.is_running() && !attempt.is_made_from(container) => {}
+Some(_) => plan.container(pod, container, observed, now),
+None if observed.busy.contains_key(&container.name) => {}
+// It runs in every sandbox, whatever its policy: its results may be gone.
+None => plan.start(pod, container, observed.latest(&container.name), observed, now),
+}
+return false;
     }
     true
 }

@@ -461,3 +461,20 @@ fn containers_stopped_for_a_restart_return_even_after_exit_code_0() {
         }
     }
 }
+
+#[test]
+fn init_containers_run_once_in_each_sandbox() {
+    let spec = |policy: &str| {
+        let inits = json!([{"name": "i", "restartPolicy": "Never"}, {"name": "j", "image": "new"}]);
+        json!({"initContainers": inits, "containers": [{"name": "a"}], "restartPolicy": policy})
+    };
+    let (done, runs) = (|| container("i", 0, exited(0, 900)), || container("j", 0, RUN));
+    let cases: [(_, _, _, &[&str]); 5] = [
+        ("rebooted", "Always", vec![sandbox(1, true), done()], &["start i 1 0"]),
+        ("the first was pruned", "Always", vec![sandbox(0, true), runs()], &[]),
+        ("a new image", "Always", vec![sandbox(0, true), done(), runs()], &[]),
+        ("the pod fails", "Never", vec![sandbox(0, false), done()], &["release"]),
+        ("and gets no other sandbox", "Never", vec![done()], &[]),
+    ];
+    check(cases.map(|(name, policy, all, plan)| (name, spec(policy), observed(all), plan, None)).into());
+}
