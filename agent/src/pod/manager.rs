@@ -52,7 +52,9 @@ pub struct Manager {
     tasks: JoinSet<String>,
     /// The runtime's containers at the last list, for pods without a worker.
     containers: BTreeMap<String, Vec<Container>>,
-    /// Whether the API has sent a full list.
+    /// Ids of those that have changed since.
+changed: BTreeSet<String>,
+/// Whether the API has sent a full list.
     listed: bool,
     /// New pods in the list that is being received. They are admitted when it is complete
     /// and all other pods are known.
@@ -84,7 +86,8 @@ impl Manager {
             api_back,
             tasks: JoinSet::new(),
             containers: BTreeMap::new(),
-            listed: false,
+            changed: BTreeSet::new(),
+listed: false,
             newcomers: Vec::new(),
             manifests: None,
             statics: BTreeMap::new(),
@@ -413,6 +416,7 @@ impl Manager {
         inbox.remember(pod.clone());
         self.workers.inboxes().insert(uid.clone(), inbox.clone());
         let found = self.containers.remove(&uid).unwrap_or_default();
+for container in found.iter().filter(|container| self.changed.remove(&container.id)) { inbox.touched(&container.id); }
         let meta = &pod.metadata;
         let span = info_span!("pod", namespace = meta.namespace, name = meta.name);
         if !found.is_empty() {
@@ -458,7 +462,7 @@ impl Manager {
                 EventKind::Started => inbox.started(&event.id),
                 EventKind::Died | EventKind::Removed => inbox.touched(&event.id),
             }
-        }
+        } else if self.containers.contains_key(pod) { self.changed.insert(event.id.clone()); }
     }
 
     /// Finds remains of pods that are missing in the API, and removes them: containers

@@ -322,3 +322,36 @@ async fn a_sidecar_whose_post_start_hook_failed_has_not_started() {
     assert!(node.containers().await.iter().all(|found| found.label(labels::CONTAINER) != "a"));
     node.stop().await;
 }
+
+#[tokio::test]
+async fn a_pod_deleted_while_no_agent_runs_gets_a_final_status() {
+    let mut node = hollow().await;
+    node.apply("p", one());
+    node.until_phase("Running").await;
+    node.stop().await;
+    let mut pod = node.api.get(POD).unwrap();
+    pod["metadata"]["finalizers"] = json!(["batch.kubernetes.io/job-tracking"]);
+    node.api.put(POD, pod);
+    node.delete("p").await;
+    node.start();
+    assert_eq!(node.until_phase("Failed").await["status"]["podIP"], "10.244.0.9");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_crash_before_the_first_list_of_pods_is_noticed() {
+    let mut node = hollow().await;
+    node.apply("p", one());
+    node.until_phase("Running").await;
+    node.stop().await;
+    let (app, calls) = (node.app("a").await, node.runtime.calls().len());
+    node.api.set_down(true);
+    node.start();
+    while !node.runtime.calls()[calls..].iter().any(|call| call.starts_with("list")) {
+        tokio::task::yield_now().await;
+    }
+    node.runtime.exit(&app.id, 1);
+    node.api.set_down(false);
+    node.until("a restart", |pod| pod["status"]["containerStatuses"][0]["restartCount"] == 1).await;
+    node.stop().await;
+}

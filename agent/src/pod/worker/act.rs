@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{container_named, spec};
 use skiff_clock::{elapsed, later, signed};
 use tracing::{debug, warn};
@@ -250,7 +250,7 @@ pub(super) fn request_kill(&mut self, id: &str, message: &str) {
 
     /// Starts probing all running containers.
     pub(super) async fn watch_probes(&mut self) {
-        let mut targets = Vec::new();
+        let (shown, mut targets) = (self.shown(), Vec::new());
         for (name, attempt) in self.observed.running() {
             let Some(container) = container_named(&self.pod, name) else { continue };
             let probes =
@@ -264,37 +264,32 @@ pub(super) fn request_kill(&mut self, id: &str, message: &str) {
                 continue;
             }
             let age = attempt.started().map_or(Duration::ZERO, |at| elapsed(at, Timestamp::now()));
-            targets.push((container.into_owned(), attempt.id().to_owned(), age));
-        }
-        for (container, id, age) in targets {
-            let mut known = initial_health(&container, self.known_status(&id));
+            let status = shown.as_ref().and_then(|shown| attempt.status_in(shown));
+targets.push((container.into_owned(), attempt.id().to_owned(), age, status));
+}
+for (container, id, age, status) in targets {
+let mut known = initial_health(&container, status);
             if let Some(health) = self.observed.health.get(&id) {
                 known.kill_request.clone_from(&health.kill_request);
             }
             self.observed.health.insert(id.clone(), known.clone());
-            self.probed.insert(id.clone());
             let host = if spec(&self.pod).host_network == Some(true) {
                 self.ctx.node_ips.first().copied()
             } else {
-                self.host()
-            };
+                let told = || status.and_then(|_| self.known_addresses().first().copied());
+self.observed.ips.first().copied().or_else(told)
+};
+// An adopted pod may have no address until it is set up.
+if host.is_none() { continue; }
+self.probed.insert(id.clone());
             let about = About::pod(&self.pod, Some(&container.name));
             self.ctx.probes.watch(Target { about, container, id, host, known, age }).await;
         }
     }
 
-    fn host(&self) -> Option<IpAddr> {
-        let known =
-            self.pod.status.as_ref().and_then(|status| status.pod_ip.as_ref()?.parse().ok());
-        self.observed.ips.first().copied().or(known)
-    }
-
-    /// The API's status of this container, from before the agent was restarted.
-    fn known_status(&self, id: &str) -> Option<&ContainerStatus> {
-        let status = self.pod.status.as_ref()?;
-        let mut all =
-            status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-        let wanted = format!("docker://{id}");
-        all.find(|known| known.container_id.as_ref() == Some(&wanted))
-    }
+    /// The pod's addresses in the API, from before the agent was restarted.
+pub(super) fn known_addresses(&self) -> Vec<IpAddr> {
+    let ips = self.shown().and_then(|shown| shown.status.as_ref()?.pod_ips.clone());
+    ips.iter().flatten().filter_map(|known| known.ip.parse().ok()).collect()
+}
 }

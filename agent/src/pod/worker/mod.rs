@@ -169,6 +169,7 @@ impl Worker {
             // Observe: complete the picture that news and finished jobs have left.
             let now = Timestamp::now();
             self.note_deletion(now);
+self.recall_addresses(now);
             self.settle_resize();
             self.publish_running();
             // Registered first, so that a new container is not started before its
@@ -274,7 +275,17 @@ impl Worker {
         }
     }
 
-    /// Decides which resources the pod gets: the requested ones or, if they do not fit,
+    /// Takes the addresses of an adopted pod that ends from its status. It is not set up
+/// again, but its hooks and its last status need them.
+fn recall_addresses(&mut self, now: Timestamp) {
+    let unknown = self.observed.live_sandbox().is_some() && self.observed.ips.is_empty();
+    let deleted = self.gone || self.observed.ending_since.is_some();
+    if unknown && (deleted || outcome(&self.pod, &self.observed, now).is_some()) {
+        self.observed.ips = self.known_addresses();
+    }
+}
+
+/// Decides which resources the pod gets: the requested ones or, if they do not fit,
     /// its current ones.
     fn settle_resize(&mut self) {
         let given = self.reported.as_ref().map(|own| &own.status).or(self.pod.status.as_ref());
@@ -508,8 +519,14 @@ if !self.is_known_to_run(&id) { continue; }
         match self.ctx.runtime.inspect(id).await {
             Ok(container) => self.observe(container).await,
             Err(RuntimeError::NotFound(_)) => self.observed.remove(id),
-            // The runtime is down; its next list has the result.
-            Err(error) => debug!(%error, id, "container not inspected"),
+            // The next list has the result.
+Err(_) if self.runtime_lost => {}
+// No second event will tell of the container's end.
+Err(error) => {
+debug!(%error, id, "container not inspected, will be tried again");
+let again = JobResult::Inspect(id.to_owned());
+self.spawn_job(async move { tokio::time::sleep(Duration::from_secs(1)).await; again });
+}
         }
     }
 

@@ -25,7 +25,8 @@ pub(in crate::pod) enum JobResult {
     Stop(String, String, Result<Option<Container>, RuntimeError>),
     Resize(String, String, Result<Container, String>),
     Hook(String, String, Result<(), String>),
-    Released(Result<(), String>),
+    Inspect(String),
+Released(Result<(), String>),
     Cleaned(Result<(), String>),
     Deleted(Result<(), String>),
     Mirrored(Result<Option<Arc<Pod>>, String>),
@@ -42,7 +43,8 @@ impl Worker {
             JobResult::Stop(name, id, result) => self.take_stopped(&name, &id, result).await,
             JobResult::Resize(name, id, result) => self.take_resized(&name, &id, result, now).await,
             JobResult::Hook(name, id, result) => self.take_hooked(&name, &id, result),
-            JobResult::Released(result) => {
+            JobResult::Inspect(id) => self.inspect(&id).await,
+JobResult::Released(result) => {
                 self.observed.busy.remove(labels::SANDBOX);
                 self.ended(result, "sandbox not released", now, |worker| {
                     worker.observed.sandbox = None;
