@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
-use skiff_api::pod::{is_ready, is_sidecar, spec};
+use skiff_api::pod::{is_ready, is_sidecar, is_static, spec};
 use skiff_clock::{later, left, signed};
 
 use super::super::model::{Disruption, Observed, Work};
@@ -60,8 +60,7 @@ pub(super) fn plan_finished(
 ) -> Plan {
     let mut plan = Plan::default();
     let evicted = outcome == Outcome::Evicted;
-    let disrupted = evicted || outcome == Outcome::Terminated;
-    if disrupted && observed.busy.values().any(|work| *work == Work::Starting) {
+    if observed.busy.values().any(|work| *work == Work::Starting) {
         plan.actions.push(Action::Abandon);
         return plan;
     }
@@ -140,7 +139,7 @@ fn end_grace(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Dura
     let grace = match pod.metadata.deletion_grace_period_seconds {
         Some(0) => return Duration::ZERO,
         Some(seconds) => Duration::from_secs(u64::try_from(seconds).unwrap_or_default()),
-        None if gone => return GONE_GRACE,
+        None if gone && !is_static(pod) => return GONE_GRACE,
         None => return spec_grace(pod),
     };
     let since = observed.ending_since.map(|since| now.duration_since(since));

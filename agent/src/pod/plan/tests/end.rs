@@ -203,3 +203,19 @@ fn sidecars_run_pre_stop_hooks_with_the_others_and_stop_last() {
         ]
     );
 }
+
+#[test]
+fn a_removed_static_pod_has_its_grace_period() {
+    let mut pod = pod(one());
+    pod.metadata.annotations = typed(json!({"kubernetes.io/config.source": "file"}));
+    assert_eq!(short(&plan_pod(&pod, true, &running_one(), at(1000))), ["stop a 30s"]);
+}
+
+#[test]
+fn the_active_deadline_ends_a_pull() {
+    let mut pod = pod(json!({"containers": [{"name": "a"}], "activeDeadlineSeconds": 60}));
+    pod.status = typed(json!({"startTime": at(0).to_string()}));
+    let mut pulling = observed(vec![sandbox(0, true)]);
+    pulling.busy.insert("a".into(), Work::Starting);
+    assert_eq!(short(&plan_pod(&pod, false, &pulling, at(1000))), ["abandon"]);
+}
