@@ -129,7 +129,7 @@ pub fn back_off(count: u32) -> SignedDuration {
     if count == 0 {
         return SignedDuration::ZERO;
     }
-    let doubled = BACK_OFF_MIN.checked_mul(1i32.checked_shl(count - 1).unwrap_or(i32::MAX).max(1));
+    let doubled = BACK_OFF_MIN.checked_mul(2i32.saturating_pow(count - 1));
     doubled.map_or(BACK_OFF_MAX, |wait| wait.min(BACK_OFF_MAX))
 }
 

@@ -240,7 +240,7 @@ pub(super) fn request_kill(&mut self, id: &str, message: &str) {
         }
         self.volumes_stale = false;
         self.observed.busy.insert(VOLUMES.into(), Work::Clearing);
-        let (ctx, pod, ips) = (self.ctx.clone(), self.pod.clone(), self.observed.ips.clone());
+        let (ctx, pod, ips) = (self.ctx.clone(), self.wanted.clone(), self.observed.ips.clone());
         let (tokens, known) =
             (self.shared.tokens.clone(), self.volumes.clone().unwrap_or_default());
         self.spawn_job(async move {

@@ -41,7 +41,7 @@ use crate::volume::Volumes;
 
 use mirror::Mirror;
 pub(super) use results::JobResult;
-use skiff_api::pod::{spec, uid};
+use skiff_api::pod::{container_named, spec, uid};
 use skiff_clock::left;
 
 /// Back-off after a failed step.
@@ -303,10 +303,13 @@ fn recall_addresses(&mut self, now: Timestamp) {
             }
             Some((refused?, given))
         });
-        self.wanted = match &refused {
-            Some((_, given)) => Arc::new(resize::as_given(&self.pod, given)),
-            None => self.pod.clone(),
-        };
+        let wanted = match &refused {
+Some((_, given)) => Arc::new(resize::as_given(&self.pod, given)),
+None => self.pod.clone(),
+};
+// Volumes may contain requests and limits.
+self.volumes_stale |= wanted.spec != self.wanted.spec;
+self.wanted = wanted;
         let pending = refused.map(|(pending, _)| pending);
         self.inbox.wait_for_room(pending.as_ref().is_some_and(Pending::is_deferred));
         self.observed.resize_pending = pending;
@@ -380,6 +383,8 @@ fn recall_addresses(&mut self, now: Timestamp) {
             }
             if pod.metadata.generation != self.pod.metadata.generation {
                 self.observed.resize_failures.clear();
+// A corrected image does not wait for the back-off of the wrong one.
+self.observed.failures.retain(|name, _| container_named(&pod, name) == container_named(&self.pod, name));
             }
             if revision_of(&pod.metadata) < revision_of(&self.pod.metadata) {
                 // A restore has taken back the status that was reported.
