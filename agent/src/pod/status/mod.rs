@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{
     PodIP, PodStatus, ResourceRequirements,
 };
 use skiff_api::conditions;
-use skiff_api::pod::{condition, ephemeral_as_container, is_sidecar, is_terminal_phase, spec, uid};
+use skiff_api::pod::{condition, ephemeral_as_container, is_sidecar, is_terminal, is_terminal_phase, mirrored_uid, spec, uid};
 
 use super::model::{
     Attempt, DEADLINE_EXCEEDED, Disruption, Failure, Observed, PULL_ERROR_SHOWN, Work, known_end,
@@ -55,7 +55,7 @@ pub fn compute(pod: &Pod, observed: &Observed, node_ips: &[IpAddr], now: Timesta
 
     // The phase comes first: the other parts depend on whether the pod is done.
     let phase = view.phase();
-    let done = is_terminal_phase(phase);
+    let done = is_terminal_phase(phase) && observed.running().next().is_none();
     let ips = view.addresses(node_ips, done, &old);
     let [inits, containers, ephemeral] = view.containers(done, &old);
     let (reason, message) = view.reason(done).unzip();
@@ -92,7 +92,9 @@ impl View<'_> {
         let deleting = self.pod.metadata.deletion_timestamp.is_some();
         // Jobs that stop or clean up do not prevent a terminal phase.
         let ends = |work: &Work| matches!(work, Work::Stopping(_) | Work::Clearing);
-        if !running && self.observed.busy.values().all(ends) {
+        // A terminal phase is final, whoever wrote it. Only static pods return.
+let is_final = is_terminal(self.pod) && mirrored_uid(self.pod).is_none();
+if is_final || (!running && self.observed.busy.values().all(ends)) {
             match self.ended {
                 Some(Outcome::Succeeded) => return "Succeeded",
                 Some(
@@ -212,12 +214,8 @@ impl View<'_> {
                 format!("containers with unready status: [{}]", not_ready.join(" ")),
             ),
         };
-        let ready = match self.closed_gate(old) {
-            Some(gate) if containers_ready.holds => Verdict::because(
-                false,
-                "ReadinessGatesNotReady",
-                format!("condition \"{gate}\" is not True"),
-            ),
+        let ready = match self.closed_gates(old) {
+why if containers_ready.holds && !why.is_empty() => Verdict::because(false, "ReadinessGatesNotReady", why.join(", ")),
             _ => containers_ready.clone(),
         };
         let mut verdicts = vec![
@@ -263,11 +261,16 @@ impl View<'_> {
         })
     }
 
-    /// The first readiness gate that is not true.
-    fn closed_gate(&self, old: &[PodCondition]) -> Option<String> {
-        let gates = spec(self.pod).readiness_gates.iter().flatten();
-        gates.map(|gate| gate.condition_type.clone()).find(|gate| !conditions::is_true(old, gate))
-    }
+    /// A message for each readiness gate that is not true.
+fn closed_gates(&self, old: &[PodCondition]) -> Vec<String> {
+let why = |gate: &str| match conditions::find(old, gate).map(|found| found.status.as_str()) {
+Some("True") => None,
+Some(other) => Some(format!("the status of pod readiness gate {gate:?} is not \"True\", but {other}")),
+None => Some(format!("corresponding condition of pod readiness gate {gate:?} does not exist.")),
+};
+let gates = spec(self.pod).readiness_gates.iter().flatten();
+gates.filter_map(|gate| why(&gate.condition_type)).collect()
+}
 
     fn condition(&self, kind: &str, verdict: Verdict, old: &[PodCondition]) -> PodCondition {
         let new = PodCondition {
@@ -309,9 +312,9 @@ return known;
         let words = message_bytes(self.pod);
         let ended = |attempt: Option<&Attempt>| terminated(attempt?, words);
         let (state, last_state) = match latest {
-            None => (self.waiting(container, init), known.as_ref().map(|(_, ended)| ended.clone())),
+            None => (self.waiting(container), known.as_ref().map(|(_, ended)| ended.clone())),
             Some(attempt) => match &attempt.container.state {
-                State::Created => (self.waiting(container, init), ended(previous)),
+                State::Created => (self.waiting(container), ended(previous)),
                 State::Running { started, .. } => {
                     let running = ContainerStateRunning { started_at: Some(seconds(*started)) };
                     let state = ContainerState { running: Some(running), ..Default::default() };
@@ -331,9 +334,11 @@ return known;
                 self.observed.is_ready(attempt, self.now)
             }
         });
-        ContainerStatus {
+        // An attempt keeps its image when the spec gets another.
+let image = latest.and_then(|attempt| Some(&attempt.status_in(self.pod)?.image));
+ContainerStatus {
             container_id: latest.map(|attempt| format!("docker://{}", attempt.id())),
-            image: container.image.clone().unwrap_or_default(),
+            image: image.or(container.image.as_ref()).cloned().unwrap_or_default(),
             image_id: latest.map(image_id).unwrap_or_default(),
             last_state: Some(last_state.unwrap_or_default()),
             name: container.name.clone(),
@@ -386,7 +391,7 @@ return known;
     }
 
     /// The state of a container that has not started.
-    fn waiting(&self, container: &Container, init: bool) -> ContainerState {
+    fn waiting(&self, container: &Container) -> ContainerState {
         if let Some(failure) = self.observed.failures.get(&container.name) {
             return self.failed(container.image.as_deref(), failure);
         }
@@ -396,12 +401,7 @@ return known;
             return self.failed(None, failure);
         }
         let inits = spec(self.pod).init_containers.as_deref().unwrap_or_default();
-        let pending = inits.iter().any(|init| !self.is_initialized(init));
-        let reason = if pending || (init && !inits.is_empty()) {
-            "PodInitializing"
-        } else {
-            "ContainerCreating"
-        };
+        let reason = if inits.is_empty() { "ContainerCreating" } else { "PodInitializing" };
         waiting(reason, String::new())
     }
 

@@ -431,3 +431,14 @@ fn a_container_without_a_probe_is_ready_after_a_second() {
     found.health.insert("a-0".into(), Health { ready: Some(true), ..Health::default() });
     assert!(ready(&found, at(1000)), "a probe has asked it");
 }
+
+#[test]
+fn a_running_container_keeps_its_image_and_revives_no_failed_pod() {
+    let with = |image: &str| pod(json!({"containers": [{"name": "a", "image": image}]}));
+    let found = observed(vec![container("a", 0, RUN)]);
+    let before = compute(&with("old"), &found, &[], at(1000));
+    let status = Some(PodStatus { phase: Some("Failed".into()), ..before.clone() });
+    let after = compute(&Pod { status, ..with("new") }, &found, &[], at(1000));
+    assert_eq!(after.phase.as_deref(), Some("Failed"));
+    assert_eq!(after.container_statuses, before.container_statuses);
+}
