@@ -28,7 +28,7 @@ use super::api;
 use super::context::Context;
 use super::disk_limits;
 use super::inbox::Inbox;
-use super::static_pods::{ManifestDir, is_static_uid};
+use super::static_pods::{ManifestDir, has_same_name, is_static_uid};
 use super::worker::Worker;
 use super::workers::PodWorkers;
 use crate::runtime::{Container, Event, EventKind, RuntimeError, labels};
@@ -491,6 +491,4 @@ for container in found.iter().filter(|container| self.changed.remove(&container.
     }
 }
 
-fn has_same_name(one: &Pod, other: &Pod) -> bool {
-    one.metadata.namespace == other.metadata.namespace && one.metadata.name == other.metadata.name
-}
+

@@ -12,7 +12,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Toleration};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -40,7 +40,7 @@ impl ManifestDir {
     pub fn open(path: &Path, node: &str) -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
         let changes = AddWatchFlags::IN_CLOSE_WRITE
-            | AddWatchFlags::IN_MOVED_TO
+            | AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO
             | AddWatchFlags::IN_MOVED_FROM
             | AddWatchFlags::IN_DELETE;
         inotify.add_watch(path, changes)?;
@@ -60,15 +60,18 @@ impl ManifestDir {
         }
     }
 
-    /// The pods in the directory, by UID.
-    pub fn read(&self) -> BTreeMap<String, Pod> {
+    /// The pods in the directory, by UID. Of two with one name, the first file counts.
+pub fn read(&self) -> BTreeMap<String, Pod> {
         let mut pods = BTreeMap::new();
         for (file, read) in self.files() {
             match read
                 .map_err(|error| error.to_string())
                 .and_then(|bytes| parse(&bytes, &file, &self.node))
             {
-                Ok(pod) => {
+                Ok(pod) if pods.values().any(|first| has_same_name(first, &pod)) => {
+warn!(file = %file.display(), "static pod ignored: an earlier file has its name");
+}
+Ok(pod) => {
                     pods.insert(uid(&pod).to_owned(), pod);
                 }
                 Err(error) => warn!(file = %file.display(), error, "invalid static pod manifest"),
@@ -78,10 +81,10 @@ impl ManifestDir {
     }
 
     /// Files that are not hidden. Editors use hidden names for incomplete files.
-    fn files(&self) -> Vec<(PathBuf, io::Result<Vec<u8>>)> {
+    fn files(&self) -> BTreeMap<PathBuf, io::Result<Vec<u8>>> {
         let entries = match std::fs::read_dir(&self.path) {
             Ok(entries) => entries,
-            Err(error) => return vec![(self.path.clone(), Err(error))],
+            Err(error) => return [(self.path.clone(), Err(error))].into(),
         };
         let files = entries.filter_map(Result::ok).filter(|entry| {
             let hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
@@ -127,7 +130,7 @@ fn complete(mut pod: Value, node: &str, hash: &str) -> Result<Pod, String> {
     }
     let name = pod["metadata"]["name"].as_str().ok_or("it has no name")?;
     pod.put(&["metadata", "name"], json!(format!("{name}-{node}")));
-    if !pod["metadata"]["namespace"].is_string() {
+    if pod["metadata"]["namespace"].as_str().is_none_or(str::is_empty) {
         pod.put(&["metadata", "namespace"], "default");
     }
     pod.put(&["spec", "nodeName"], json!(node));
@@ -143,6 +146,10 @@ fn complete(mut pod: Value, node: &str, hash: &str) -> Result<Pod, String> {
     skiff_codec::decode(&pod).map_err(|error| error.to_string())
 }
 
+pub(super) fn has_same_name(one: &Pod, other: &Pod) -> bool {
+    one.metadata.namespace == other.metadata.namespace && one.metadata.name == other.metadata.name
+}
+
 /// Whether a UID belongs to a static pod. UIDs of the API contain dashes.
 pub fn is_static_uid(uid: &str) -> bool {
     uid.len() == 2 * HASH_BYTES && uid.bytes().all(|one| one.is_ascii_hexdigit())
@@ -153,6 +160,9 @@ pub fn mirror_of(pod: &Pod) -> Pod {
     let mut mirror = pod.clone();
     mirror.status = None;
     mirror.metadata.uid = None;
+// No taint ends the pod, so none may evict its mirror.
+mirror.spec.get_or_insert_default().tolerations.get_or_insert_default().push(Toleration {
+operator: Some("Exists".into()), effect: Some("NoExecute".into()), ..Toleration::default() });
     let annotations = mirror.metadata.annotations.get_or_insert_default();
     annotations.insert(CONFIG_MIRROR.to_owned(), uid(pod).to_owned());
     mirror
@@ -251,4 +261,16 @@ spec: {containers: [{name: a, image: 'img:1'}]}
         assert!(manifests.read().is_empty());
         assert!(ManifestDir::open(&dir.path().join("none"), "n1").is_err());
     }
+
+#[tokio::test]
+async fn links_are_noticed_and_backup_copies_ignored() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("web.yaml.bak"), MANIFEST.replace("img:1", "old")).unwrap();
+    std::fs::write(dir.path().join(".target"), MANIFEST).unwrap();
+    let manifests = ManifestDir::open(dir.path(), "n1").unwrap();
+    std::os::unix::fs::symlink(".target", dir.path().join("web.yaml")).unwrap();
+    manifests.changed().await.unwrap();
+    let image = |pod: Pod| json!(pod.spec)["containers"][0]["image"].clone();
+    assert_eq!(manifests.read().into_values().map(image).collect::<Vec<_>>(), ["img:1"]);
+}
 }
