@@ -9,9 +9,6 @@ use crate::probe::exec::{begin, ended};
 use crate::probe::http;
 use crate::runtime::{Runtime, RuntimeError};
 
-/// Time-out of HTTP hooks; as in the kubelet.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// Runs one hook. The caller limits its time. Any HTTP response counts as success. If
 /// an HTTPS hook gets a plain HTTP response, it is repeated without TLS, and the
 /// message for the event is returned.
@@ -28,16 +25,20 @@ pub async fn run(
         let (code, output) = run.await.map_err(|error: RuntimeError| error.to_string())?;
         return match code {
             0 => Ok(None),
-            _ => Err(format!("command '{}' exited with {code}: {output}", command.join(" "))),
+            _ => {
+// The output may hold secrets, so it stays out of events.
+tracing::warn!(container = container.name, code, output, "hook failed");
+Err(format!("command '{}' exited with {code}", command.join(" ")))
+}
         };
     }
     if let Some(get) = &hook.http_get {
         let request = http::Request::of(get, host, container, http::Purpose::Hook)?;
-        return match http::fetch(&request, HTTP_TIMEOUT).await {
+        return match http::fetch(&request, Duration::MAX).await {
             Ok(_) => Ok(None),
             Err(error) if matches!(error.cause, http::Cause::PlainAnswer) => {
                 let to = request.authority();
-                http::fetch(&request.in_plain(), HTTP_TIMEOUT)
+                http::fetch(&request.in_plain(), Duration::MAX)
                     .await
                     .map_err(|_| error.to_string())?;
                 Ok(Some(format!(
@@ -47,10 +48,8 @@ pub async fn run(
             Err(error) => Err(error.to_string()),
         };
     }
-    if let Some(sleep) = &hook.sleep {
-        tokio::time::sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or_default()))
-            .await;
-    }
+    let sleep = hook.sleep.as_ref().ok_or("invalid handler: use exec, httpGet or sleep")?;
+tokio::time::sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or_default())).await;
     Ok(None)
 }
 
@@ -109,4 +108,11 @@ mod tests {
         let asked = asked.borrow().clone();
         assert!(asked.contains("x-a: b") && !asked.contains("bearer"), "{asked}");
     }
+
+#[tokio::test(start_paused = true)]
+async fn an_http_hook_has_no_time_limit_of_its_own() {
+    let draining = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let run = hook(json!({"port": draining.local_addr().unwrap().port()}));
+    assert!(tokio::time::timeout(Duration::from_secs(3600), run).await.is_err());
+}
 }
