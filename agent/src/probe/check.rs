@@ -12,7 +12,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::exec::{begin, ended};
 use super::{Target, grpc, http};
-use crate::runtime::{Runtime, RuntimeError};
+use crate::env::expand;
+use crate::runtime::Runtime;
 
 const NO_ADDRESS: &str = "the pod has no such port or no address";
 
@@ -56,7 +57,12 @@ impl Check {
     pub(super) fn of(probe: &Probe, target: &Target) -> Self {
         let timeout = u64::try_from(probe.timeout_seconds.unwrap_or(1)).unwrap_or(1).max(1);
         let action = if let Some(exec) = &probe.exec {
-            Action::Exec(exec.command.clone().unwrap_or_default())
+            // As in the kubelet, a variable with `valueFrom` counts as empty.
+let value = |name: &str| {
+let found = target.container.env.iter().flatten().rfind(|one| one.name == name)?;
+Some(found.value.clone().unwrap_or_default())
+};
+Action::Exec(exec.command.iter().flatten().map(|word| expand(word, value)).collect())
         } else if let Some(get) = &probe.http_get {
             let request =
                 http::Request::of(get, target.host, &target.container, http::Purpose::Probe);
@@ -94,8 +100,7 @@ impl Check {
         }
     }
 
-    /// Runs the command. If the runtime is unavailable before the command starts, the
-    /// result is unknown, because that is not the container's fault.
+    /// Runs the command. If the runtime cannot do that, the result is unknown.
     async fn exec(&self, runtime: &dyn Runtime, command: &[String]) -> Outcome {
         let in_time = self.timeout;
         let until = after(Instant::now(), in_time);
@@ -110,9 +115,10 @@ impl Check {
         let run = async { ended(runtime, session?).await };
         match timeout_at(until, run).await {
             Ok(Ok((0, _))) => Outcome::Success(None),
-            Ok(Ok((_, output))) => Outcome::Failure(output),
-            Ok(Err(error @ RuntimeError::Unavailable(_))) => Outcome::Unknown(error.to_string()),
-            Ok(Err(error)) => Outcome::Failure(error.to_string()),
+            // Docker reports a command that it cannot start as output.
+Ok(Ok((_, output))) if output.starts_with("OCI runtime exec failed") => Outcome::Unknown(output),
+Ok(Ok((_, output))) => Outcome::Failure(output),
+Ok(Err(error)) => Outcome::Unknown(error.to_string()),
             Err(_) => {
                 if let Some(id) = id {
                     end(runtime, &id).await;
@@ -195,6 +201,7 @@ mod tests {
             (json!({"tcpSocket": {"port": "nope"}}), host),
             (json!({"tcpSocket": {"port": 80}}), None),
             (json!({"grpc": {"port": 80}}), None),
+(json!({"exec": {"command": ["true"]}}), None),
         ];
         for (probe, host) in cases {
             let outcome = ask(probe.clone(), host).await;
@@ -223,4 +230,13 @@ mod tests {
         let probe = json!({"tcpSocket": {"host": "localhost", "port": port}});
         assert_eq!(ask(probe, None).await, Outcome::Success(None));
     }
+
+#[test]
+fn commands_have_the_containers_variables() {
+    let mut target = target("a", None);
+    target.container.env = serde_json::from_value(json!([{"name": "P", "value": "1"}])).unwrap();
+    let probe = json!({"exec": {"command": ["-p$(P)", "$$(P)", "$(date)"]}});
+    let action = Check::of(&serde_json::from_value(probe).unwrap(), &target).action;
+    assert!(matches!(action, Action::Exec(words) if words == ["-p1", "$(P)", "$(date)"]));
+}
 }

@@ -39,7 +39,7 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    fn agent(self) -> &'static str {
+    pub(super) fn agent(self) -> &'static str {
         match self {
             Self::Probe => "kube-probe/1.35",
             Self::Hook => "kube-lifecycle/1.35",
@@ -107,28 +107,19 @@ impl Request {
 
     /// The request after a redirect; `None` for another host.
     fn redirected(&self, location: &str) -> Option<Self> {
-        let target: http::Uri = location.parse().ok()?;
-        let mut next = self.clone();
-        if let Some(host) = target.host() {
-            let host = host.trim_start_matches('[').trim_end_matches(']');
-            next.tls = match target.scheme_str() {
-                Some("https") => true,
-                Some("http") => false,
-                _ => self.tls,
-            };
-            next.port = target.port_u16().unwrap_or(if next.tls { 443 } else { 80 });
-            if host != self.to {
-                return None;
-            }
-        }
-        let path = target.path_and_query().map_or("/", |path| path.as_str());
-        next.path = match path.starts_with('/') {
-            true => path.to_owned(),
-            // Relative to the current path.
-            false => format!("{}/{path}", self.path.rsplit_once('/').map_or("", |(dir, _)| dir)),
-        };
-        Some(next)
-    }
+        let (origin, path) = split_url(location);
+let mut next = self.clone();
+if let Some((scheme, authority)) = origin {
+let target: http::uri::Authority = authority.parse().ok()?;
+if target.host().trim_matches(['[', ']']) != self.to { return None; }
+next.tls = if scheme.is_empty() { self.tls } else { scheme == "https:" };
+next.port = target.port_u16().unwrap_or(if next.tls { 443 } else { 80 });
+next.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
+next.path = "/".to_owned();
+}
+next.path = escaped(&resolved(&next.path, path));
+Some(next)
+}
 
     /// The request for `get`, to the pod at `host` unless the action names another.
     pub fn of(
@@ -142,13 +133,14 @@ impl Request {
             None => host.ok_or("the pod has no address")?.to_string(),
         };
         let port = port_number(&get.port, container).ok_or("the container has no such port")?;
-        let path = get.path.as_deref().unwrap_or("/");
+        let (_, path) = split_url(get.path.as_deref().unwrap_or_default());
         let headers = get.http_headers.iter().flatten();
+let headers = headers.filter(|one| !(one.name.eq_ignore_ascii_case("host") && one.value.is_empty()));
         Ok(Self {
             to,
             port,
             tls: get.scheme.as_deref() == Some("HTTPS"),
-            path: if path.starts_with('/') { path.to_owned() } else { format!("/{path}") },
+            path: format!("/{}", escaped(path.strip_prefix('/').unwrap_or(path))),
             headers: headers.map(|header| (header.name.clone(), header.value.clone())).collect(),
             purpose,
         })
@@ -160,6 +152,38 @@ impl Request {
         plain.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
         plain
     }
+}
+
+/// Splits a URL into scheme and authority, if it has them, and the path with its query.
+fn split_url(url: &str) -> (Option<(&str, &str)>, &str) {
+let url = url.split('#').next().unwrap_or_default();
+let Some((scheme @ ("" | "http:" | "https:"), rest)) = url.split_once("//") else { return (None, url) };
+let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+(Some((scheme, authority)), path)
+}
+
+/// The absolute path for a `target` that may be relative to `base`.
+fn resolved(base: &str, mut target: &str) -> String {
+fn parent(path: &str) -> &str { path.rsplit_once('/').map_or("", |(dir, _)| dir) }
+let base = base.split('?').next().unwrap_or_default();
+let mut dir = match target.chars().next() {
+Some('/') => return target.to_owned(),
+Some('?') | None => return format!("{base}{target}"),
+Some(_) => parent(base),
+};
+while let Some((dots @ ("." | ".."), rest)) = target.split_once('/') {
+(dir, target) = (if dots == "." { dir } else { parent(dir) }, rest);
+}
+format!("{dir}/{target}")
+}
+
+/// Percent-encodes the bytes that a request line cannot hold.
+fn escaped(path: &str) -> String {
+let escape = |byte: u8| match byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
+true => char::from(byte).to_string(),
+false => format!("%{byte:02X}"),
+};
+path.bytes().map(escape).collect()
 }
 
 /// Maximum number of redirects.
@@ -360,4 +384,15 @@ mod tests {
             assert_eq!(error, format!("Get \"http://127.0.0.1:{port}/x\": {expected}"));
         }
     }
+
+#[test]
+fn paths_and_redirects_are_read_as_urls() {
+for (path, expected) in [("?a", "/?a"), ("/a b%20ü#c", "/a%20b%20%C3%BC"), ("http://h/a", "/a")] {
+assert_eq!(request(path, 80).path, expected);
+}
+let cases = [("login", "/a/login"), ("./c/d", "/a/c/d"), ("../c", "/c"), ("?y", "/a/b?y"), ("//127.0.0.1", "/")];
+for (location, expected) in cases {
+assert_eq!(request("/a/b?x=/", 80).redirected(location).unwrap().path, expected);
+}
+}
 }
