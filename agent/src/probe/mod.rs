@@ -37,6 +37,10 @@ use state::{Change, Machine};
 /// Capacity of the command queue. Senders wait when it is full.
 const QUEUE: usize = 256;
 
+/// Age until which a container that is not ready is probed every second. The kubelet does
+/// so with the status updates that follow a start.
+const YOUNG: Duration = Duration::from_secs(2);
+
 /// Type of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
@@ -264,12 +268,21 @@ impl Task {
         if let Some((reason, text)) = event(kind, &outcome) {
             self.recorder.about(entry.target.about.clone(), Severity::Warning, reason, text);
         }
-        let period = machine.period();
+        let age = entry.target.age.saturating_add(since.duration_since(entry.since));
+let mut period = machine.period();
+let is_first = age < machine.initial_delay().saturating_add(period);
         let mut others = Vec::new();
         let mut more = true;
         let change = match outcome {
             Outcome::Success(_) => machine.step(true),
-            Outcome::Failure(_) => machine.step(false),
+            // The kubelet's first probe comes up to a period later than ours, and
+// programs rely on that time to start.
+Outcome::Failure(_) if is_first && kind != Kind::Readiness => None,
+Outcome::Failure(_) if age < YOUNG && kind == Kind::Readiness => {
+period = Duration::from_secs(1);
+machine.step(false)
+}
+Outcome::Failure(_) => machine.step(false),
             // The last result stays.
             Outcome::Unknown(_) => None,
         };
@@ -479,7 +492,7 @@ mod tests {
         let since = Instant::now();
         probes.watch(Target { about, container, id, host: None, known, age }).await;
         let took = killed_rx.recv().await.unwrap() - since;
-        assert_eq!(took.as_secs(), 10 + 3 * 5, "{took:?}");
+        assert_eq!(took.as_secs(), 10 + (1 + 3) * 5, "the first failure does not count");
         cancel.cancel();
         task.await.unwrap();
     }
