@@ -149,7 +149,8 @@ if is_final || (!running && self.observed.busy.values().all(ends)) {
         if done {
             self.close(&mut inits, &mut regular);
         }
-        let ephemeral = spec.ephemeral_containers.iter().flatten().map(ephemeral_as_container);
+        regular.sort_by(|a, b| a.name.cmp(&b.name));
+let ephemeral = spec.ephemeral_containers.iter().flatten().map(ephemeral_as_container);
         let ephemeral =
             ephemeral.map(|own| ContainerStatus { ready: false, ..self.container(&own, false) });
         [inits, regular, ephemeral.collect()].map(|all| (!all.is_empty()).then_some(all))
