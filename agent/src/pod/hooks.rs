@@ -26,10 +26,10 @@ pub async fn run(
         return match code {
             0 => Ok(None),
             _ => {
-// The output may hold secrets, so it stays out of events.
-tracing::warn!(container = container.name, code, output, "hook failed");
-Err(format!("command '{}' exited with {code}", command.join(" ")))
-}
+                // The output may hold secrets, so it stays out of events.
+                tracing::warn!(container = container.name, code, output, "hook failed");
+                Err(format!("command '{}' exited with {code}", command.join(" ")))
+            }
         };
     }
     if let Some(get) = &hook.http_get {
@@ -49,7 +49,7 @@ Err(format!("command '{}' exited with {code}", command.join(" ")))
         };
     }
     let sleep = hook.sleep.as_ref().ok_or("invalid handler: use exec, httpGet or sleep")?;
-tokio::time::sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or_default())).await;
+    tokio::time::sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or_default())).await;
     Ok(None)
 }
 
@@ -109,10 +109,10 @@ mod tests {
         assert!(asked.contains("x-a: b") && !asked.contains("bearer"), "{asked}");
     }
 
-#[tokio::test(start_paused = true)]
-async fn an_http_hook_has_no_time_limit_of_its_own() {
-    let draining = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let run = hook(json!({"port": draining.local_addr().unwrap().port()}));
-    assert!(tokio::time::timeout(Duration::from_secs(3600), run).await.is_err());
-}
+    #[tokio::test(start_paused = true)]
+    async fn an_http_hook_has_no_time_limit_of_its_own() {
+        let draining = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let run = hook(json!({"port": draining.local_addr().unwrap().port()}));
+        assert!(tokio::time::timeout(Duration::from_secs(3600), run).await.is_err());
+    }
 }

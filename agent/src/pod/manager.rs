@@ -53,8 +53,8 @@ pub struct Manager {
     /// The runtime's containers at the last list, for pods without a worker.
     containers: BTreeMap<String, Vec<Container>>,
     /// Ids of those that have changed since.
-changed: BTreeSet<String>,
-/// Whether the API has sent a full list.
+    changed: BTreeSet<String>,
+    /// Whether the API has sent a full list.
     listed: bool,
     /// New pods in the list that is being received. They are admitted when it is complete
     /// and all other pods are known.
@@ -87,7 +87,7 @@ impl Manager {
             tasks: JoinSet::new(),
             containers: BTreeMap::new(),
             changed: BTreeSet::new(),
-listed: false,
+            listed: false,
             newcomers: Vec::new(),
             manifests: None,
             statics: BTreeMap::new(),
@@ -416,7 +416,9 @@ listed: false,
         inbox.remember(pod.clone());
         self.workers.inboxes().insert(uid.clone(), inbox.clone());
         let found = self.containers.remove(&uid).unwrap_or_default();
-for container in found.iter().filter(|container| self.changed.remove(&container.id)) { inbox.touched(&container.id); }
+        for container in found.iter().filter(|container| self.changed.remove(&container.id)) {
+            inbox.touched(&container.id);
+        }
         let meta = &pod.metadata;
         let span = info_span!("pod", namespace = meta.namespace, name = meta.name);
         if !found.is_empty() {
@@ -462,7 +464,9 @@ for container in found.iter().filter(|container| self.changed.remove(&container.
                 EventKind::Started => inbox.started(&event.id),
                 EventKind::Died | EventKind::Removed => inbox.touched(&event.id),
             }
-        } else if self.containers.contains_key(pod) { self.changed.insert(event.id.clone()); }
+        } else if self.containers.contains_key(pod) {
+            self.changed.insert(event.id.clone());
+        }
     }
 
     /// Finds remains of pods that are missing in the API, and removes them: containers
@@ -490,5 +494,3 @@ for container in found.iter().filter(|container| self.changed.remove(&container.
         self.spawn(Arc::new(pod), true, None);
     }
 }
-
-

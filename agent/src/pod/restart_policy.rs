@@ -59,7 +59,12 @@ pub fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
 
 /// Whether another attempt follows an ended one. If the agent stopped it for a restart, its
 /// exit code does not count: many programs exit with 0 on their stop signal.
-pub(super) fn is_replaced(pod: &Pod, container: &Container, attempt: &Attempt, observed: &Observed) -> bool {
+pub(super) fn is_replaced(
+    pod: &Pod,
+    container: &Container,
+    attempt: &Attempt,
+    observed: &Observed,
+) -> bool {
     let request = observed.health.get(attempt.id()).and_then(|health| health.kill_request.as_ref());
     // The status keeps the decision through a restart of the agent.
     let announced = attempt.status_in(pod).and_then(|known| {
@@ -67,8 +72,11 @@ pub(super) fn is_replaced(pod: &Pod, container: &Container, attempt: &Attempt, o
         Some(known.last_state.as_ref()?.terminated.as_ref()?.container_id == known.container_id)
     });
     let stopped = announced == Some(true) || request.is_some_and(|why| why.message != FAILED_HOOK);
-    let may_restart = Policy::of(pod, container) != Policy::Never || !attempt.is_made_from(container);
-    attempt.exit_code().is_some_and(|code| (stopped && may_restart) || restarts(pod, container, code))
+    let may_restart =
+        Policy::of(pod, container) != Policy::Never || !attempt.is_made_from(container);
+    attempt
+        .exit_code()
+        .is_some_and(|code| (stopped && may_restart) || restarts(pod, container, code))
 }
 
 /// Whether a missing container has ended and will not restart, by its status in the
@@ -89,7 +97,9 @@ fn applies(rule: &ContainerRestartRule, exit_code: i32) -> bool {
 
 /// Whether an init container runs again in a new sandbox.
 #[deprecated(note = "every init container does")]
-pub fn prepares_again(_pod: &Pod, _init: &Container) -> bool { true }
+pub fn prepares_again(_pod: &Pod, _init: &Container) -> bool {
+    true
+}
 
 /// Whether no container of the pod ever restarts.
 pub fn is_once(pod: &Pod) -> bool {

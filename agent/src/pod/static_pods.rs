@@ -40,7 +40,8 @@ impl ManifestDir {
     pub fn open(path: &Path, node: &str) -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
         let changes = AddWatchFlags::IN_CLOSE_WRITE
-            | AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO
+            | AddWatchFlags::IN_CREATE
+            | AddWatchFlags::IN_MOVED_TO
             | AddWatchFlags::IN_MOVED_FROM
             | AddWatchFlags::IN_DELETE;
         inotify.add_watch(path, changes)?;
@@ -61,7 +62,7 @@ impl ManifestDir {
     }
 
     /// The pods in the directory, by UID. Of two with one name, the first file counts.
-pub fn read(&self) -> BTreeMap<String, Pod> {
+    pub fn read(&self) -> BTreeMap<String, Pod> {
         let mut pods = BTreeMap::new();
         for (file, read) in self.files() {
             match read
@@ -69,9 +70,9 @@ pub fn read(&self) -> BTreeMap<String, Pod> {
                 .and_then(|bytes| parse(&bytes, &file, &self.node))
             {
                 Ok(pod) if pods.values().any(|first| has_same_name(first, &pod)) => {
-warn!(file = %file.display(), "static pod ignored: an earlier file has its name");
-}
-Ok(pod) => {
+                    warn!(file = %file.display(), "static pod ignored: an earlier file has its name");
+                }
+                Ok(pod) => {
                     pods.insert(uid(&pod).to_owned(), pod);
                 }
                 Err(error) => warn!(file = %file.display(), error, "invalid static pod manifest"),
@@ -160,9 +161,12 @@ pub fn mirror_of(pod: &Pod) -> Pod {
     let mut mirror = pod.clone();
     mirror.status = None;
     mirror.metadata.uid = None;
-// No taint ends the pod, so none may evict its mirror.
-mirror.spec.get_or_insert_default().tolerations.get_or_insert_default().push(Toleration {
-operator: Some("Exists".into()), effect: Some("NoExecute".into()), ..Toleration::default() });
+    // No taint ends the pod, so none may evict its mirror.
+    mirror.spec.get_or_insert_default().tolerations.get_or_insert_default().push(Toleration {
+        operator: Some("Exists".into()),
+        effect: Some("NoExecute".into()),
+        ..Toleration::default()
+    });
     let annotations = mirror.metadata.annotations.get_or_insert_default();
     annotations.insert(CONFIG_MIRROR.to_owned(), uid(pod).to_owned());
     mirror
@@ -262,15 +266,15 @@ spec: {containers: [{name: a, image: 'img:1'}]}
         assert!(ManifestDir::open(&dir.path().join("none"), "n1").is_err());
     }
 
-#[tokio::test]
-async fn links_are_noticed_and_backup_copies_ignored() {
-    let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("web.yaml.bak"), MANIFEST.replace("img:1", "old")).unwrap();
-    std::fs::write(dir.path().join(".target"), MANIFEST).unwrap();
-    let manifests = ManifestDir::open(dir.path(), "n1").unwrap();
-    std::os::unix::fs::symlink(".target", dir.path().join("web.yaml")).unwrap();
-    manifests.changed().await.unwrap();
-    let image = |pod: Pod| json!(pod.spec)["containers"][0]["image"].clone();
-    assert_eq!(manifests.read().into_values().map(image).collect::<Vec<_>>(), ["img:1"]);
-}
+    #[tokio::test]
+    async fn links_are_noticed_and_backup_copies_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("web.yaml.bak"), MANIFEST.replace("img:1", "old")).unwrap();
+        std::fs::write(dir.path().join(".target"), MANIFEST).unwrap();
+        let manifests = ManifestDir::open(dir.path(), "n1").unwrap();
+        std::os::unix::fs::symlink(".target", dir.path().join("web.yaml")).unwrap();
+        manifests.changed().await.unwrap();
+        let image = |pod: Pod| json!(pod.spec)["containers"][0]["image"].clone();
+        assert_eq!(manifests.read().into_values().map(image).collect::<Vec<_>>(), ["img:1"]);
+    }
 }

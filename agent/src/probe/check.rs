@@ -58,11 +58,11 @@ impl Check {
         let timeout = u64::try_from(probe.timeout_seconds.unwrap_or(1)).unwrap_or(1).max(1);
         let action = if let Some(exec) = &probe.exec {
             // As in the kubelet, a variable with `valueFrom` counts as empty.
-let value = |name: &str| {
-let found = target.container.env.iter().flatten().rfind(|one| one.name == name)?;
-Some(found.value.clone().unwrap_or_default())
-};
-Action::Exec(exec.command.iter().flatten().map(|word| expand(word, value)).collect())
+            let value = |name: &str| {
+                let found = target.container.env.iter().flatten().rfind(|one| one.name == name)?;
+                Some(found.value.clone().unwrap_or_default())
+            };
+            Action::Exec(exec.command.iter().flatten().map(|word| expand(word, value)).collect())
         } else if let Some(get) = &probe.http_get {
             let request =
                 http::Request::of(get, target.host, &target.container, http::Purpose::Probe);
@@ -116,9 +116,11 @@ Action::Exec(exec.command.iter().flatten().map(|word| expand(word, value)).colle
         match timeout_at(until, run).await {
             Ok(Ok((0, _))) => Outcome::Success(None),
             // Docker reports a command that it cannot start as output.
-Ok(Ok((_, output))) if output.starts_with("OCI runtime exec failed") => Outcome::Unknown(output),
-Ok(Ok((_, output))) => Outcome::Failure(output),
-Ok(Err(error)) => Outcome::Unknown(error.to_string()),
+            Ok(Ok((_, output))) if output.starts_with("OCI runtime exec failed") => {
+                Outcome::Unknown(output)
+            }
+            Ok(Ok((_, output))) => Outcome::Failure(output),
+            Ok(Err(error)) => Outcome::Unknown(error.to_string()),
             Err(_) => {
                 if let Some(id) = id {
                     end(runtime, &id).await;
@@ -201,7 +203,7 @@ mod tests {
             (json!({"tcpSocket": {"port": "nope"}}), host),
             (json!({"tcpSocket": {"port": 80}}), None),
             (json!({"grpc": {"port": 80}}), None),
-(json!({"exec": {"command": ["true"]}}), None),
+            (json!({"exec": {"command": ["true"]}}), None),
         ];
         for (probe, host) in cases {
             let outcome = ask(probe.clone(), host).await;
@@ -231,12 +233,13 @@ mod tests {
         assert_eq!(ask(probe, None).await, Outcome::Success(None));
     }
 
-#[test]
-fn commands_have_the_containers_variables() {
-    let mut target = target("a", None);
-    target.container.env = serde_json::from_value(json!([{"name": "P", "value": "1"}])).unwrap();
-    let probe = json!({"exec": {"command": ["-p$(P)", "$$(P)", "$(date)"]}});
-    let action = Check::of(&serde_json::from_value(probe).unwrap(), &target).action;
-    assert!(matches!(action, Action::Exec(words) if words == ["-p1", "$(P)", "$(date)"]));
-}
+    #[test]
+    fn commands_have_the_containers_variables() {
+        let mut target = target("a", None);
+        target.container.env =
+            serde_json::from_value(json!([{"name": "P", "value": "1"}])).unwrap();
+        let probe = json!({"exec": {"command": ["-p$(P)", "$$(P)", "$(date)"]}});
+        let action = Check::of(&serde_json::from_value(probe).unwrap(), &target).action;
+        assert!(matches!(action, Action::Exec(words) if words == ["-p1", "$(P)", "$(date)"]));
+    }
 }

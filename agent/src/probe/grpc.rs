@@ -23,17 +23,16 @@ pub(super) async fn health(to: SocketAddr, service: &str, timeout: Duration) -> 
         let _task = AbortOnDropHandle::new(task);
         let request = http::Request::post(format!("http://{to}/grpc.health.v1.Health/Check"))
             .header("content-type", "application/grpc")
-            .header("te", "trailers").header("user-agent", Purpose::Probe.agent())
+            .header("te", "trailers")
+            .header("user-agent", Purpose::Probe.agent())
             .body(Full::new(health_request(service)))
             .map_err(|error| error.to_string())?;
         let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
         let (head, body) = answer.into_parts();
-let body = Limited::new(body, BODY_BYTES)
-            .collect()
-            .await
-            .map_err(|error| error.to_string())?;
+        let body =
+            Limited::new(body, BODY_BYTES).collect().await.map_err(|error| error.to_string())?;
         // An error without a message comes in the headers.
-let code = body.trailers().unwrap_or(&head.headers).get("grpc-status").cloned();
+        let code = body.trailers().unwrap_or(&head.headers).get("grpc-status").cloned();
         let serving = is_serving(&body.to_bytes());
         match code.as_ref().and_then(|code| code.to_str().ok()) {
             Some("0") | None if serving => Ok(()),

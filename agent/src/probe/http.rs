@@ -108,18 +108,20 @@ impl Request {
     /// The request after a redirect; `None` for another host.
     fn redirected(&self, location: &str) -> Option<Self> {
         let (origin, path) = split_url(location);
-let mut next = self.clone();
-if let Some((scheme, authority)) = origin {
-let target: http::uri::Authority = authority.parse().ok()?;
-if target.host().trim_matches(['[', ']']) != self.to { return None; }
-next.tls = if scheme.is_empty() { self.tls } else { scheme == "https:" };
-next.port = target.port_u16().unwrap_or(if next.tls { 443 } else { 80 });
-next.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
-next.path = "/".to_owned();
-}
-next.path = escaped(&resolved(&next.path, path));
-Some(next)
-}
+        let mut next = self.clone();
+        if let Some((scheme, authority)) = origin {
+            let target: http::uri::Authority = authority.parse().ok()?;
+            if target.host().trim_matches(['[', ']']) != self.to {
+                return None;
+            }
+            next.tls = if scheme.is_empty() { self.tls } else { scheme == "https:" };
+            next.port = target.port_u16().unwrap_or(if next.tls { 443 } else { 80 });
+            next.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
+            next.path = "/".to_owned();
+        }
+        next.path = escaped(&resolved(&next.path, path));
+        Some(next)
+    }
 
     /// The request for `get`, to the pod at `host` unless the action names another.
     pub fn of(
@@ -135,7 +137,8 @@ Some(next)
         let port = port_number(&get.port, container).ok_or("the container has no such port")?;
         let (_, path) = split_url(get.path.as_deref().unwrap_or_default());
         let headers = get.http_headers.iter().flatten();
-let headers = headers.filter(|one| !(one.name.eq_ignore_ascii_case("host") && one.value.is_empty()));
+        let headers =
+            headers.filter(|one| !(one.name.eq_ignore_ascii_case("host") && one.value.is_empty()));
         Ok(Self {
             to,
             port,
@@ -156,34 +159,38 @@ let headers = headers.filter(|one| !(one.name.eq_ignore_ascii_case("host") && on
 
 /// Splits a URL into scheme and authority, if it has them, and the path with its query.
 fn split_url(url: &str) -> (Option<(&str, &str)>, &str) {
-let url = url.split('#').next().unwrap_or_default();
-let Some((scheme @ ("" | "http:" | "https:"), rest)) = url.split_once("//") else { return (None, url) };
-let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-(Some((scheme, authority)), path)
+    let url = url.split('#').next().unwrap_or_default();
+    let Some((scheme @ ("" | "http:" | "https:"), rest)) = url.split_once("//") else {
+        return (None, url);
+    };
+    let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    (Some((scheme, authority)), path)
 }
 
 /// The absolute path for a `target` that may be relative to `base`.
 fn resolved(base: &str, mut target: &str) -> String {
-fn parent(path: &str) -> &str { path.rsplit_once('/').map_or("", |(dir, _)| dir) }
-let base = base.split('?').next().unwrap_or_default();
-let mut dir = match target.chars().next() {
-Some('/') => return target.to_owned(),
-Some('?') | None => return format!("{base}{target}"),
-Some(_) => parent(base),
-};
-while let Some((dots @ ("." | ".."), rest)) = target.split_once('/') {
-(dir, target) = (if dots == "." { dir } else { parent(dir) }, rest);
-}
-format!("{dir}/{target}")
+    fn parent(path: &str) -> &str {
+        path.rsplit_once('/').map_or("", |(dir, _)| dir)
+    }
+    let base = base.split('?').next().unwrap_or_default();
+    let mut dir = match target.chars().next() {
+        Some('/') => return target.to_owned(),
+        Some('?') | None => return format!("{base}{target}"),
+        Some(_) => parent(base),
+    };
+    while let Some((dots @ ("." | ".."), rest)) = target.split_once('/') {
+        (dir, target) = (if dots == "." { dir } else { parent(dir) }, rest);
+    }
+    format!("{dir}/{target}")
 }
 
 /// Percent-encodes the bytes that a request line cannot hold.
 fn escaped(path: &str) -> String {
-let escape = |byte: u8| match byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
-true => char::from(byte).to_string(),
-false => format!("%{byte:02X}"),
-};
-path.bytes().map(escape).collect()
+    let escape = |byte: u8| match byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    path.bytes().map(escape).collect()
 }
 
 /// Maximum number of redirects.
@@ -385,14 +392,22 @@ mod tests {
         }
     }
 
-#[test]
-fn paths_and_redirects_are_read_as_urls() {
-for (path, expected) in [("?a", "/?a"), ("/a b%20ü#c", "/a%20b%20%C3%BC"), ("http://h/a", "/a")] {
-assert_eq!(request(path, 80).path, expected);
-}
-let cases = [("login", "/a/login"), ("./c/d", "/a/c/d"), ("../c", "/c"), ("?y", "/a/b?y"), ("//127.0.0.1", "/")];
-for (location, expected) in cases {
-assert_eq!(request("/a/b?x=/", 80).redirected(location).unwrap().path, expected);
-}
-}
+    #[test]
+    fn paths_and_redirects_are_read_as_urls() {
+        for (path, expected) in
+            [("?a", "/?a"), ("/a b%20ü#c", "/a%20b%20%C3%BC"), ("http://h/a", "/a")]
+        {
+            assert_eq!(request(path, 80).path, expected);
+        }
+        let cases = [
+            ("login", "/a/login"),
+            ("./c/d", "/a/c/d"),
+            ("../c", "/c"),
+            ("?y", "/a/b?y"),
+            ("//127.0.0.1", "/"),
+        ];
+        for (location, expected) in cases {
+            assert_eq!(request("/a/b?x=/", 80).redirected(location).unwrap().path, expected);
+        }
+    }
 }

@@ -269,20 +269,20 @@ impl Task {
             self.recorder.about(entry.target.about.clone(), Severity::Warning, reason, text);
         }
         let age = entry.target.age.saturating_add(since.duration_since(entry.since));
-let mut period = machine.period();
-let is_first = age < machine.initial_delay().saturating_add(period);
+        let mut period = machine.period();
+        let is_first = age < machine.initial_delay().saturating_add(period);
         let mut others = Vec::new();
         let mut more = true;
         let change = match outcome {
             Outcome::Success(_) => machine.step(true),
             // The kubelet's first probe comes up to a period later than ours, and
-// programs rely on that time to start.
-Outcome::Failure(_) if is_first && kind != Kind::Readiness => None,
-Outcome::Failure(_) if age < YOUNG && kind == Kind::Readiness => {
-period = Duration::from_secs(1);
-machine.step(false)
-}
-Outcome::Failure(_) => machine.step(false),
+            // programs rely on that time to start.
+            Outcome::Failure(_) if is_first && kind != Kind::Readiness => None,
+            Outcome::Failure(_) if age < YOUNG && kind == Kind::Readiness => {
+                period = Duration::from_secs(1);
+                machine.step(false)
+            }
+            Outcome::Failure(_) => machine.step(false),
             // The last result stays.
             Outcome::Unknown(_) => None,
         };

@@ -146,7 +146,7 @@ pub async fn stop(ctx: &Context, pod: &Pod, stop: Stop) -> Result<Option<Contain
         match tokio::time::timeout(grace, run).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-let error = format!("PreStopHook failed: {error}");
+                let error = format!("PreStopHook failed: {error}");
                 ctx.recorder.pod(pod, Some(name), Severity::Warning, "FailedPreStopHook", error);
             }
             Err(_) => tracing::info!(container = name, "preStop hook used up the grace period"),

@@ -182,12 +182,12 @@ impl Attempt {
     }
 
     /// Its status in the API, unless that describes another attempt.
-pub(super) fn status_in<'a>(&self, pod: &'a Pod) -> Option<&'a ContainerStatus> {
-    let known = known_status(pod, self.container.label(labels::CONTAINER))?;
-    (known.container_id.as_ref()?.strip_prefix("docker://")? == self.id()).then_some(known)
-}
+    pub(super) fn status_in<'a>(&self, pod: &'a Pod) -> Option<&'a ContainerStatus> {
+        let known = known_status(pod, self.container.label(labels::CONTAINER))?;
+        (known.container_id.as_ref()?.strip_prefix("docker://")? == self.id()).then_some(known)
+    }
 
-/// Whether it is running.
+    /// Whether it is running.
     pub fn is_running(&self) -> bool {
         self.container.is_running()
     }
@@ -329,11 +329,11 @@ impl Observed {
     }
 
     /// Exit code of the newest attempt, even if a user has removed it.
-pub(super) fn exit_code(&self, pod: &Pod, name: &str) -> Option<i32> {
-    self.latest(name).map_or_else(|| Some(known_end(pod, name)?.1), Attempt::exit_code)
-}
+    pub(super) fn exit_code(&self, pod: &Pod, name: &str) -> Option<i32> {
+        self.latest(name).map_or_else(|| Some(known_end(pod, name)?.1), Attempt::exit_code)
+    }
 
-/// The attempt before the newest.
+    /// The attempt before the newest.
     pub fn previous(&self, name: &str) -> Option<&Attempt> {
         self.containers.get(name)?.iter().rev().nth(1)
     }

@@ -165,7 +165,9 @@ pub fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Option<Outcome
     for container in &spec.containers {
         match observed.latest(&container.name) {
             Some(attempt) => match attempt.exit_code() {
-                Some(code) if !is_replaced(pod, container, attempt, observed) => failed |= code != 0,
+                Some(code) if !is_replaced(pod, container, attempt, observed) => {
+                    failed |= code != 0
+                }
                 _ => return None,
             },
             // A user removed the ended container; its result still counts.
@@ -260,11 +262,14 @@ fn holds_back(pod: &Pod, container: &Container, observed: &Observed) -> bool {
 fn plan_init(pod: &Pod, observed: &Observed, now: Timestamp, plan: &mut Plan) -> bool {
     let spec = spec(pod);
     let inits = spec.init_containers.as_deref().unwrap_or_default();
-let has_begun = |one: &Container| observed.current(&one.name).is_some() || observed.busy.get(&one.name) == Some(&Work::Starting);
-for (at, container) in inits.iter().enumerate() {
-// After a later container has begun in this sandbox, only sidecars are restarted.
-let initialized = inits.iter().skip(at + 1).chain(&spec.containers).any(has_begun);
-if is_sidecar(container) {
+    let has_begun = |one: &Container| {
+        observed.current(&one.name).is_some()
+            || observed.busy.get(&one.name) == Some(&Work::Starting)
+    };
+    for (at, container) in inits.iter().enumerate() {
+        // After a later container has begun in this sandbox, only sidecars are restarted.
+        let initialized = inits.iter().skip(at + 1).chain(&spec.containers).any(has_begun);
+        if is_sidecar(container) {
             plan.container(pod, container, observed, now);
             let started = observed
                 .current(&container.name)
@@ -278,15 +283,15 @@ if is_sidecar(container) {
             continue;
         }
         match observed.current(&container.name) {
-Some(attempt) if attempt.exit_code() == Some(0) => continue,
-// A new image does not interrupt it.
-Some(attempt) if attempt.is_running() && !attempt.is_made_from(container) => {}
-Some(_) => plan.container(pod, container, observed, now),
-None if observed.busy.contains_key(&container.name) => {}
-// It runs in every sandbox, whatever its policy: its results may be gone.
-None => plan.start(pod, container, observed.latest(&container.name), observed, now),
-}
-return false;
+            Some(attempt) if attempt.exit_code() == Some(0) => continue,
+            // A new image does not interrupt it.
+            Some(attempt) if attempt.is_running() && !attempt.is_made_from(container) => {}
+            Some(_) => plan.container(pod, container, observed, now),
+            None if observed.busy.contains_key(&container.name) => {}
+            // It runs in every sandbox, whatever its policy: its results may be gone.
+            None => plan.start(pod, container, observed.latest(&container.name), observed, now),
+        }
+        return false;
     }
     true
 }
@@ -331,7 +336,7 @@ impl Plan {
                 self.actions.push(Action::Remove { ids: vec![latest.id().to_owned()] });
             }
             State::Exited { .. } => {
-if is_replaced(pod, container, latest, observed) {
+                if is_replaced(pod, container, latest, observed) {
                     self.start(pod, container, Some(latest), observed, now);
                 }
             }

@@ -14,7 +14,10 @@ use k8s_openapi::api::core::v1::{
     PodIP, PodStatus, ResourceRequirements,
 };
 use skiff_api::conditions;
-use skiff_api::pod::{condition, ephemeral_as_container, is_sidecar, is_terminal, is_terminal_phase, mirrored_uid, spec, uid};
+use skiff_api::pod::{
+    condition, ephemeral_as_container, is_sidecar, is_terminal, is_terminal_phase, mirrored_uid,
+    spec, uid,
+};
 
 use super::model::{
     Attempt, DEADLINE_EXCEEDED, Disruption, Failure, Observed, PULL_ERROR_SHOWN, Work, known_end,
@@ -93,8 +96,8 @@ impl View<'_> {
         // Jobs that stop or clean up do not prevent a terminal phase.
         let ends = |work: &Work| matches!(work, Work::Stopping(_) | Work::Clearing);
         // A terminal phase is final, whoever wrote it. Only static pods return.
-let is_final = is_terminal(self.pod) && mirrored_uid(self.pod).is_none();
-if is_final || (!running && self.observed.busy.values().all(ends)) {
+        let is_final = is_terminal(self.pod) && mirrored_uid(self.pod).is_none();
+        if is_final || (!running && self.observed.busy.values().all(ends)) {
             match self.ended {
                 Some(Outcome::Succeeded) => return "Succeeded",
                 Some(
@@ -108,8 +111,7 @@ if is_final || (!running && self.observed.busy.values().all(ends)) {
                 // has failed.
                 None if deleting => {
                     let names = spec(self.pod).containers.iter().map(|container| &container.name);
-                    let mut codes =
-                        names.map(|name| self.observed.exit_code(self.pod, name));
+                    let mut codes = names.map(|name| self.observed.exit_code(self.pod, name));
                     return if codes.all(|code| code == Some(0)) { "Succeeded" } else { "Failed" };
                 }
                 None => {}
@@ -150,7 +152,7 @@ if is_final || (!running && self.observed.busy.values().all(ends)) {
             self.close(&mut inits, &mut regular);
         }
         regular.sort_by(|a, b| a.name.cmp(&b.name));
-let ephemeral = spec.ephemeral_containers.iter().flatten().map(ephemeral_as_container);
+        let ephemeral = spec.ephemeral_containers.iter().flatten().map(ephemeral_as_container);
         let ephemeral =
             ephemeral.map(|own| ContainerStatus { ready: false, ..self.container(&own, false) });
         [inits, regular, ephemeral.collect()].map(|all| (!all.is_empty()).then_some(all))
@@ -216,7 +218,9 @@ let ephemeral = spec.ephemeral_containers.iter().flatten().map(ephemeral_as_cont
             ),
         };
         let ready = match self.closed_gates(old) {
-why if containers_ready.holds && !why.is_empty() => Verdict::because(false, "ReadinessGatesNotReady", why.join(", ")),
+            why if containers_ready.holds && !why.is_empty() => {
+                Verdict::because(false, "ReadinessGatesNotReady", why.join(", "))
+            }
             _ => containers_ready.clone(),
         };
         let mut verdicts = vec![
@@ -263,15 +267,20 @@ why if containers_ready.holds && !why.is_empty() => Verdict::because(false, "Rea
     }
 
     /// A message for each readiness gate that is not true.
-fn closed_gates(&self, old: &[PodCondition]) -> Vec<String> {
-let why = |gate: &str| match conditions::find(old, gate).map(|found| found.status.as_str()) {
-Some("True") => None,
-Some(other) => Some(format!("the status of pod readiness gate {gate:?} is not \"True\", but {other}")),
-None => Some(format!("corresponding condition of pod readiness gate {gate:?} does not exist.")),
-};
-let gates = spec(self.pod).readiness_gates.iter().flatten();
-gates.filter_map(|gate| why(&gate.condition_type)).collect()
-}
+    fn closed_gates(&self, old: &[PodCondition]) -> Vec<String> {
+        let why = |gate: &str| match conditions::find(old, gate).map(|found| found.status.as_str())
+        {
+            Some("True") => None,
+            Some(other) => Some(format!(
+                "the status of pod readiness gate {gate:?} is not \"True\", but {other}"
+            )),
+            None => Some(format!(
+                "corresponding condition of pod readiness gate {gate:?} does not exist."
+            )),
+        };
+        let gates = spec(self.pod).readiness_gates.iter().flatten();
+        gates.filter_map(|gate| why(&gate.condition_type)).collect()
+    }
 
     fn condition(&self, kind: &str, verdict: Verdict, old: &[PodCondition]) -> PodCondition {
         let new = PodCondition {
@@ -305,8 +314,8 @@ gates.filter_map(|gate| why(&gate.condition_type)).collect()
             && (init || self.ended.is_some() || ended_for_good(self.pod, container))
         {
             let mut known = known.clone();
-close(&mut known);
-return known;
+            close(&mut known);
+            return known;
         }
         let known = known_restarts(self.pod, &container.name).filter(|_| latest.is_none());
         let previous = self.observed.previous(&container.name);
@@ -336,8 +345,8 @@ return known;
             }
         });
         // An attempt keeps its image when the spec gets another.
-let image = latest.and_then(|attempt| Some(&attempt.status_in(self.pod)?.image));
-ContainerStatus {
+        let image = latest.and_then(|attempt| Some(&attempt.status_in(self.pod)?.image));
+        ContainerStatus {
             container_id: latest.map(|attempt| format!("docker://{}", attempt.id())),
             image: image.or(container.image.as_ref()).cloned().unwrap_or_default(),
             image_id: latest.map(image_id).unwrap_or_default(),
@@ -440,7 +449,8 @@ ContainerStatus {
             // Crashed containers show the back-off; those that were killed for a
             // restart do not.
             let health = self.observed.health.get(attempt.id());
-            let killed = health.is_some_and(|health| health.kill_request.is_some()) || !restarts(self.pod, container, attempt.exit_code()?);
+            let killed = health.is_some_and(|health| health.kill_request.is_some())
+                || !restarts(self.pod, container, attempt.exit_code()?);
             return killed.then(|| waiting("ContainerCreating", String::new()));
         };
         if let State::Exited { started: None, error, .. } = &attempt.container.state {

@@ -306,7 +306,8 @@ async fn a_container_that_vanishes_has_failed() {
         node.until(state, |pod| {
             let status = &pod["status"]["containerStatuses"][0];
             status["state"][state].is_object() && status["restartCount"] == restarts
-        }).await;
+        })
+        .await;
         node.stop().await;
     }
 }
@@ -316,7 +317,8 @@ async fn a_sidecar_whose_post_start_hook_failed_has_not_started() {
     let mut node = hollow().await;
     node.runtime.set_exec_code("hook", 1);
     let hook = json!({"postStart": {"exec": {"command": ["hook"]}}});
-    let proxy = json!({"name": "s", "image": "img:1", "restartPolicy": "Always", "lifecycle": hook});
+    let proxy =
+        json!({"name": "s", "image": "img:1", "restartPolicy": "Always", "lifecycle": hook});
     node.apply("p", json!({"initContainers": [proxy], "containers": one()["containers"]}));
     node.until_event("BackOff").await;
     assert!(node.containers().await.iter().all(|found| found.label(labels::CONTAINER) != "a"));

@@ -184,10 +184,10 @@ impl Worker {
 
     fn stop(&mut self, stop: apply::Stop, now: Timestamp) {
         // Only stops for a restart have a message.
-if !stop.message.is_empty() {
-    self.request_kill(&stop.id, &stop.message);
-}
-let until = later(now, signed(stop.grace));
+        if !stop.message.is_empty() {
+            self.request_kill(&stop.id, &stop.message);
+        }
+        let until = later(now, signed(stop.grace));
         let (key, id) = (stop.name.clone(), stop.id.clone());
         self.observed.busy.insert(key.clone(), Work::Stopping(until));
         let (ctx, pod, name) = (self.ctx.clone(), self.pod.clone(), key.clone());
@@ -201,12 +201,12 @@ let until = later(now, signed(stop.grace));
     }
 
     /// Records the first reason for killing a container.
-pub(super) fn request_kill(&mut self, id: &str, message: &str) {
-    let request = KillRequest { message: message.to_owned(), grace_seconds: None };
-    self.observed.health.entry(id.to_owned()).or_default().kill_request.get_or_insert(request);
-}
+    pub(super) fn request_kill(&mut self, id: &str, message: &str) {
+        let request = KillRequest { message: message.to_owned(), grace_seconds: None };
+        self.observed.health.entry(id.to_owned()).or_default().kill_request.get_or_insert(request);
+    }
 
-/// Aborts all starts and lists the containers that they created.
+    /// Aborts all starts and lists the containers that they created.
     async fn abandon(&mut self) -> bool {
         for (name, job) in std::mem::take(&mut self.starting) {
             job.abort();
@@ -265,10 +265,10 @@ pub(super) fn request_kill(&mut self, id: &str, message: &str) {
             }
             let age = attempt.started().map_or(Duration::ZERO, |at| elapsed(at, Timestamp::now()));
             let status = shown.as_ref().and_then(|shown| attempt.status_in(shown));
-targets.push((container.into_owned(), attempt.id().to_owned(), age, status));
-}
-for (container, id, age, status) in targets {
-let mut known = initial_health(&container, status);
+            targets.push((container.into_owned(), attempt.id().to_owned(), age, status));
+        }
+        for (container, id, age, status) in targets {
+            let mut known = initial_health(&container, status);
             if let Some(health) = self.observed.health.get(&id) {
                 known.kill_request.clone_from(&health.kill_request);
             }
@@ -277,19 +277,21 @@ let mut known = initial_health(&container, status);
                 self.ctx.node_ips.first().copied()
             } else {
                 let told = || status.and_then(|_| self.known_addresses().first().copied());
-self.observed.ips.first().copied().or_else(told)
-};
-// An adopted pod may have no address until it is set up.
-if host.is_none() { continue; }
-self.probed.insert(id.clone());
+                self.observed.ips.first().copied().or_else(told)
+            };
+            // An adopted pod may have no address until it is set up.
+            if host.is_none() {
+                continue;
+            }
+            self.probed.insert(id.clone());
             let about = About::pod(&self.pod, Some(&container.name));
             self.ctx.probes.watch(Target { about, container, id, host, known, age }).await;
         }
     }
 
     /// The pod's addresses in the API, from before the agent was restarted.
-pub(super) fn known_addresses(&self) -> Vec<IpAddr> {
-    let ips = self.shown().and_then(|shown| shown.status.as_ref()?.pod_ips.clone());
-    ips.iter().flatten().filter_map(|known| known.ip.parse().ok()).collect()
-}
+    pub(super) fn known_addresses(&self) -> Vec<IpAddr> {
+        let ips = self.shown().and_then(|shown| shown.status.as_ref()?.pod_ips.clone());
+        ips.iter().flatten().filter_map(|known| known.ip.parse().ok()).collect()
+    }
 }

@@ -169,7 +169,7 @@ impl Worker {
             // Observe: complete the picture that news and finished jobs have left.
             let now = Timestamp::now();
             self.note_deletion(now);
-self.recall_addresses(now);
+            self.recall_addresses(now);
             self.settle_resize();
             self.publish_running();
             // Registered first, so that a new container is not started before its
@@ -276,16 +276,16 @@ self.recall_addresses(now);
     }
 
     /// Takes the addresses of an adopted pod that ends from its status. It is not set up
-/// again, but its hooks and its last status need them.
-fn recall_addresses(&mut self, now: Timestamp) {
-    let unknown = self.observed.live_sandbox().is_some() && self.observed.ips.is_empty();
-    let deleted = self.gone || self.observed.ending_since.is_some();
-    if unknown && (deleted || outcome(&self.pod, &self.observed, now).is_some()) {
-        self.observed.ips = self.known_addresses();
+    /// again, but its hooks and its last status need them.
+    fn recall_addresses(&mut self, now: Timestamp) {
+        let unknown = self.observed.live_sandbox().is_some() && self.observed.ips.is_empty();
+        let deleted = self.gone || self.observed.ending_since.is_some();
+        if unknown && (deleted || outcome(&self.pod, &self.observed, now).is_some()) {
+            self.observed.ips = self.known_addresses();
+        }
     }
-}
 
-/// Decides which resources the pod gets: the requested ones or, if they do not fit,
+    /// Decides which resources the pod gets: the requested ones or, if they do not fit,
     /// its current ones.
     fn settle_resize(&mut self) {
         let given = self.reported.as_ref().map(|own| &own.status).or(self.pod.status.as_ref());
@@ -304,12 +304,12 @@ fn recall_addresses(&mut self, now: Timestamp) {
             Some((refused?, given))
         });
         let wanted = match &refused {
-Some((_, given)) => Arc::new(resize::as_given(&self.pod, given)),
-None => self.pod.clone(),
-};
-// Volumes may contain requests and limits.
-self.volumes_stale |= wanted.spec != self.wanted.spec;
-self.wanted = wanted;
+            Some((_, given)) => Arc::new(resize::as_given(&self.pod, given)),
+            None => self.pod.clone(),
+        };
+        // Volumes may contain requests and limits.
+        self.volumes_stale |= wanted.spec != self.wanted.spec;
+        self.wanted = wanted;
         let pending = refused.map(|(pending, _)| pending);
         self.inbox.wait_for_room(pending.as_ref().is_some_and(Pending::is_deferred));
         self.observed.resize_pending = pending;
@@ -383,8 +383,10 @@ self.wanted = wanted;
             }
             if pod.metadata.generation != self.pod.metadata.generation {
                 self.observed.resize_failures.clear();
-// A corrected image does not wait for the back-off of the wrong one.
-self.observed.failures.retain(|name, _| container_named(&pod, name) == container_named(&self.pod, name));
+                // A corrected image does not wait for the back-off of the wrong one.
+                self.observed.failures.retain(|name, _| {
+                    container_named(&pod, name) == container_named(&self.pod, name)
+                });
             }
             if revision_of(&pod.metadata) < revision_of(&self.pod.metadata) {
                 // A restore has taken back the status that was reported.
@@ -419,8 +421,10 @@ self.observed.failures.retain(|name, _| container_named(&pod, name) == container
             }
         }
         for (id, health) in news.health {
-// A probe that fails because the container has ended must not restart it.
-if !self.is_known_to_run(&id) { continue; }
+            // A probe that fails because the container has ended must not restart it.
+            if !self.is_known_to_run(&id) {
+                continue;
+            }
             let known = self.observed.health.entry(id).or_default();
             let hook_pending = known.hook_pending;
             *known = Health {
@@ -525,13 +529,16 @@ if !self.is_known_to_run(&id) { continue; }
             Ok(container) => self.observe(container).await,
             Err(RuntimeError::NotFound(_)) => self.observed.remove(id),
             // The next list has the result.
-Err(_) if self.runtime_lost => {}
-// No second event will tell of the container's end.
-Err(error) => {
-debug!(%error, id, "container not inspected, will be tried again");
-let again = JobResult::Inspect(id.to_owned());
-self.spawn_job(async move { tokio::time::sleep(Duration::from_secs(1)).await; again });
-}
+            Err(_) if self.runtime_lost => {}
+            // No second event will tell of the container's end.
+            Err(error) => {
+                debug!(%error, id, "container not inspected, will be tried again");
+                let again = JobResult::Inspect(id.to_owned());
+                self.spawn_job(async move {
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                    again
+                });
+            }
         }
     }
 

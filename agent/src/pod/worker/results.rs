@@ -26,7 +26,7 @@ pub(in crate::pod) enum JobResult {
     Resize(String, String, Result<Container, String>),
     Hook(String, String, Result<(), String>),
     Inspect(String),
-Released(Result<(), String>),
+    Released(Result<(), String>),
     Cleaned(Result<(), String>),
     Deleted(Result<(), String>),
     Mirrored(Result<Option<Arc<Pod>>, String>),
@@ -44,7 +44,7 @@ impl Worker {
             JobResult::Resize(name, id, result) => self.take_resized(&name, &id, result, now).await,
             JobResult::Hook(name, id, result) => self.take_hooked(&name, &id, result),
             JobResult::Inspect(id) => self.inspect(&id).await,
-JobResult::Released(result) => {
+            JobResult::Released(result) => {
                 self.observed.busy.remove(labels::SANDBOX);
                 self.ended(result, "sandbox not released", now, |worker| {
                     worker.observed.sandbox = None;
@@ -160,10 +160,10 @@ JobResult::Released(result) => {
 
     fn take_hooked(&mut self, name: &str, id: &str, result: Result<(), String>) {
         // After a failure the container never counts as started.
-self.observed.health.entry(id.to_owned()).or_default().hook_pending = result.is_err();
-if let Err(error) = result {
-self.request_kill(id, FAILED_HOOK);
-self.warn(Some(name), FAILED_HOOK, format!("PostStartHook failed: {error}"));
+        self.observed.health.entry(id.to_owned()).or_default().hook_pending = result.is_err();
+        if let Err(error) = result {
+            self.request_kill(id, FAILED_HOOK);
+            self.warn(Some(name), FAILED_HOOK, format!("PostStartHook failed: {error}"));
         }
     }
 

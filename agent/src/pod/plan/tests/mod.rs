@@ -379,7 +379,10 @@ fn condemned_and_changed_containers_are_stopped_and_replaced() {
             None,
         ),
         (
-            "one that had ended stays so", never(), observed(vec![sandbox(0, true), container("a", 0, exited(0, 999))]), &["release"],
+            "one that had ended stays so",
+            never(),
+            observed(vec![sandbox(0, true), container("a", 0, exited(0, 999))]),
+            &["release"],
             None,
         ),
     ]);
@@ -449,7 +452,8 @@ fn containers_stopped_for_a_restart_return_even_after_exit_code_0() {
         ("Never", Some("new"), "changed", "start a 1 0"),
     ];
     for (policy, image, why, expected) in cases {
-        let mut pod = pod(json!({"containers": [{"name": "a", "image": image}], "restartPolicy": policy}));
+        let mut pod =
+            pod(json!({"containers": [{"name": "a", "image": image}], "restartPolicy": policy}));
         let mut found = observed(vec![sandbox(0, true), container("a", 0, exited(0, 999))]);
         let kill_request = Some(KillRequest { message: why.into(), grace_seconds: None });
         found.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
@@ -476,5 +480,9 @@ fn init_containers_run_once_in_each_sandbox() {
         ("the pod fails", "Never", vec![sandbox(0, false), done()], &["release"]),
         ("and gets no other sandbox", "Never", vec![done()], &[]),
     ];
-    check(cases.map(|(name, policy, all, plan)| (name, spec(policy), observed(all), plan, None)).into());
+    check(
+        cases
+            .map(|(name, policy, all, plan)| (name, spec(policy), observed(all), plan, None))
+            .into(),
+    );
 }
