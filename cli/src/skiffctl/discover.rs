@@ -175,18 +175,22 @@ impl Kinds {
             };
             rest.is_empty() || rest == kind.group || rest == versioned
         };
-        let found = self.0.iter().find(|kind| kind.is_named(name) && is_meant(kind));
+        let named = || self.0.iter().filter(|kind| kind.is_named(name));
+let found = named().find(|kind| is_meant(kind)).or_else(|| named().find(|kind| kind.group.starts_with(rest)));
         found.with_context(|| format!("the server doesn't have a resource type {word:?}"))
     }
 
     /// Returns the types of a category such as `all`, or a single type.
     pub(super) fn expand(&self, word: &str) -> anyhow::Result<Vec<&Kind>> {
-        let members: Vec<&Kind> = self
+        let mut members: Vec<&Kind> = self
             .0
             .iter()
             .filter(|kind| kind.categories.iter().any(|category| category == word))
             .collect();
-        if members.is_empty() { self.find(word).map(|kind| vec![kind]) } else { Ok(members) }
+        // A type counts once, in its preferred version.
+let mut seen = std::collections::BTreeSet::new();
+members.retain(|kind| seen.insert(kind.full_plural()));
+if members.is_empty() { self.find(word).map(|kind| vec![kind]) } else { Ok(members) }
     }
 
     /// Finds the type of an object by its `apiVersion` and `kind`.

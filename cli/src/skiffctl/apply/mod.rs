@@ -146,7 +146,7 @@ pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
 
 /// The selected objects of the files, each with the name of its file.
 async fn load(session: &Session, args: &ApplyArgs) -> anyhow::Result<Vec<(String, Found)>> {
-    let files = FileArgs { refuse_links: args.prune, ..args.files.clone() };
+    let files = FileArgs { strict: args.prune, ..args.files.clone() };
     let manifests = manifest::load(&files).await.map_err(|error| {
         if error.is::<manifest::NoObjects>() {
             error.context("no objects passed to apply")
