@@ -286,7 +286,7 @@ async fn ask(session: &Session, wanted: &Wanted) -> anyhow::Result<Vec<Candidate
             kinds.map(|kind| (kind.plural.clone(), kind.kind.clone())).collect()
         }
         Wanted::Contexts => {
-            let file = super::connect::kubeconfig(&session.global)?;
+            let file = super::kubeconfig::load(&session.global)?;
             let contexts = file.map(|file| file.contexts).unwrap_or_default();
             contexts.into_iter().map(|context| plain(context.name)).collect()
         }

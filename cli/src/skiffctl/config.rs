@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
 use super::args::GlobalArgs;
-use super::connect::{Session, kubeconfig_paths};
+use super::connect::Session;
+use super::kubeconfig::kubeconfig_paths;
 use super::manifest;
 use super::output::{columns, json_text, to_base64};
 
@@ -153,7 +154,8 @@ impl Files {
                 }
             }
         }
-        found
+        found.sort_by_key(|entry| entry["name"].as_str());
+found
     }
 
     fn entry(&self, list: (&str, &str), name: &str) -> Option<&Value> {
@@ -165,12 +167,17 @@ impl Files {
         currents.into_iter().find(|name| !name.is_empty()).map(str::to_owned)
     }
 
-    /// The file with an entry, or the first one.
+    /// Place of the file for new entries: the first that exists, or the last.
+fn default_place(&self) -> usize {
+self.0.iter().position(|(path, _)| path.exists()).unwrap_or(self.0.len().saturating_sub(1))
+}
+
+/// The file with an entry, or the default one.
     fn place(&mut self, list: (&str, &str), name: &str) -> anyhow::Result<&mut (PathBuf, Value)> {
         let has = |file: &Value| {
             file[list.0].as_array().into_iter().flatten().any(|entry| entry["name"] == name)
         };
-        let place = self.0.iter().position(|(_, file)| has(file)).unwrap_or(0);
+        let place = self.0.iter().position(|(_, file)| has(file)).unwrap_or(self.default_place());
         self.0.get_mut(place).context("there is no kubeconfig; name one with --kubeconfig")
     }
 
@@ -227,11 +234,9 @@ impl Files {
         Ok(path.clone())
     }
 
-    /// Sets the current context in the file that has one, or in the first.
-    fn choose(&mut self, name: &str) -> anyhow::Result<()> {
-        let has =
-            |file: &Value| file["current-context"].as_str().is_some_and(|name| !name.is_empty());
-        let place = self.0.iter().position(|(_, file)| has(file)).unwrap_or(0);
+    /// Sets the current context in the default file. Other shells may share the later ones.
+fn choose(&mut self, name: &str) -> anyhow::Result<()> {
+let place = self.default_place();
         let (path, file) = self.0.get_mut(place).context("there is no kubeconfig")?;
         file.put(&["current-context"], name);
         save(path, file)
@@ -296,8 +301,10 @@ pub(super) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
             }
             let certificate_of = certificate(&global.client_certificate, embed_certs)?;
             let key = certificate(&global.client_key, embed_certs)?;
-            let fields = [
-                ("token", text(&global.token)),
+            // A password would win over the new token.
+let basic = global.token.as_ref().filter(|token| !token.is_empty()).map(|_| Value::Null);
+let fields = [
+                ("token", text(&global.token)),("username", basic.clone()), ("password", basic),
                 ("client-certificate", certificate_of.0),
                 ("client-certificate-data", certificate_of.1),
                 ("client-key", key.0),
@@ -404,7 +411,6 @@ fn contexts(
 ) -> anyhow::Result<()> {
     let current = files.current();
     let mut found = files.list(CONTEXTS);
-    found.sort_by_key(|entry| entry["name"].as_str());
     if let Some(wanted) = &wanted {
         found.retain(|entry| entry["name"] == **wanted);
         if found.is_empty() {

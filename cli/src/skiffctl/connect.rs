@@ -1,9 +1,8 @@
-//! Finds the cluster and sends HTTP requests to it.
+//! Sends HTTP requests to the cluster.
 
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::{self, IsTerminal};
-use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -12,15 +11,16 @@ use futures::AsyncBufRead;
 use http::{HeaderMap, Method, Request, Response};
 use kube::Client;
 use kube::client::Body;
-use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::Value;
 
 use super::args::{DryRun, GlobalArgs};
 use super::discover::{Kind, Kinds};
-use super::{duration, request};
+use super::{duration, kubeconfig, request};
 
-/// Default path of Skiff's own kubeconfig.
-const SKIFF_KUBECONFIG: &str = "/var/lib/skiff/admin.kubeconfig";
+/// Number of repetitions of a request that the server asks for.
+const RETRIES: usize = 10;
+
+
 
 /// Client, namespace, and the server's resource types.
 pub(super) struct Session {
@@ -43,7 +43,7 @@ impl Session {
     /// Reads the kubeconfig. Without a usable one, the first request fails: some
     /// commands send none.
     pub(super) async fn open(global: &GlobalArgs, dry_run: DryRun) -> Self {
-        let opened = connect(global).await;
+        let opened = kubeconfig::connect(global).await;
         let context = opened.as_ref().ok().map(|(namespace, _, _)| namespace.as_str());
         let context = context.filter(|namespace| !namespace.is_empty());
         Self {
@@ -174,7 +174,8 @@ impl Session {
     }
 
     fn request_timeout(&self) -> anyhow::Result<Option<Duration>> {
-        let limit = self.global.request_timeout.as_deref().map(duration::parse).transpose()?;
+        let parse = |text: &str| text.parse().map(Duration::from_secs).or_else(|_| duration::parse(text));
+let limit = self.global.request_timeout.as_deref().map(parse).transpose()?;
         Ok(limit.filter(|limit| !limit.is_zero()))
     }
 
@@ -203,7 +204,12 @@ impl Session {
         request::enforce(self.dry_run, &mut request)?;
         let client = self.connection()?;
         let sent = async {
-            let response = client.send(request.map(Body::from)).await?;
+            let mut response = client.send(request.clone().map(Body::from)).await?;
+for _ in 0..RETRIES {
+let Some(pause) = retry_after(&response) else { break };
+tokio::time::sleep(pause).await;
+response = client.send(request.clone().map(Body::from)).await?;
+}
             self.warn(response.headers());
             let status = response.status();
             Ok((status, collect(response).await?))
@@ -250,6 +256,13 @@ impl Session {
     }
 }
 
+/// The pause before a repetition, if the server asks for one. Any other failed write may
+/// have had its effect.
+fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
+let seconds = response.headers().get(http::header::RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
+matches!(response.status().as_u16(), 429 | 500..).then(|| Duration::from_secs(seconds))
+}
+
 async fn collect(response: Response<Body>) -> Result<Vec<u8>, kube::Error> {
     Ok(response.into_body().collect_bytes().await?.to_vec())
 }
@@ -283,142 +296,7 @@ fn warning_text(header: &str) -> Option<String> {
     None
 }
 
-/// Returns the context's namespace, the client and the server's address.
-async fn connect(global: &GlobalArgs) -> anyhow::Result<(String, Client, http::Uri)> {
-    let options = KubeConfigOptions {
-        context: global.context.clone(),
-        cluster: global.cluster.clone(),
-        user: global.user.clone(),
-    };
-    let mut config = match kubeconfig(global)? {
-        Some(file) => kube::Config::from_custom_kubeconfig(file, &options)
-            .await
-            .context("the kubeconfig cannot be used")?,
-        None if [&global.context, &global.cluster, &global.user]
-            .into_iter()
-            .flatten()
-            .any(|name| !name.is_empty()) =>
-        {
-            bail!(
-                "no kubeconfig found for --context, --cluster or --user; give one with --kubeconfig"
-            )
-        }
-        None => match (&global.server, kube::Config::incluster()) {
-            // In a pod the service account replaces the file.
-            (_, Ok(config)) => config,
-            (Some(server), _) => kube::Config::new(server.parse()?),
-            _ => bail!(
-                "no kubeconfig found; give one with --kubeconfig, or start a cluster with `skiff up`"
-            ),
-        },
-    };
-    override_config(&mut config, global)?;
-    // Watches and logs may be silent for hours.
-    config.read_timeout = None;
-    config.write_timeout = None;
-    let (namespace, server) = (config.default_namespace.clone(), config.cluster_url.clone());
-    let client =
-        Client::try_from(config.clone()).or_else(|error| match (&error, identity(&config)) {
-            (kube::Error::RustlsTls(_), Some(identity)) if config.proxy_url.is_none() => {
-                skiff_client::connect_as(config, identity)
-            }
-            _ => Err(error),
-        })?;
-    Ok((namespace, client, server))
-}
 
-/// Reads the user's certificate and key as kubectl does, which is more lenient than `kube`.
-fn identity(config: &kube::Config) -> Option<rustls::sign::CertifiedKey> {
-    let user = serde_json::to_value(&config.auth_info).ok()?;
-    let read = |field: &str| match user[format!("{field}-data")].as_str() {
-        Some(data) => skiff_json::base64(data),
-        None => std::fs::read(user[field].as_str()?).ok(),
-    };
-    skiff_http::read_identity(&read("client-certificate")?, &read("client-key")?).ok()
-}
-
-/// Applies the flags that replace entries of the kubeconfig.
-fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Result<()> {
-    if let Some(server) = &global.server {
-        let full = if server.contains("://") { server.clone() } else { format!("http://{server}") };
-        config.cluster_url =
-            full.parse().with_context(|| format!("--server {server:?} is not a URL"))?;
-    }
-    if let Some(path) = &global.certificate_authority {
-        config.root_cert_file = Some(path.clone());
-        config.root_cert = None;
-        config.accept_invalid_certs = false;
-    }
-    config.accept_invalid_certs =
-        global.insecure_skip_tls_verify.unwrap_or(config.accept_invalid_certs);
-    config.tls_server_name = global.tls_server_name.clone().or(config.tls_server_name.take());
-    let user = &mut config.auth_info;
-    if let Some(token) = &global.token {
-        // The token replaces the credentials, not the user to act as.
-        *user = kube::config::AuthInfo {
-            token: Some(token.clone().into()),
-            impersonate: user.impersonate.take(),
-            impersonate_uid: user.impersonate_uid.take(),
-            impersonate_groups: user.impersonate_groups.take(),
-            ..Default::default()
-        };
-    }
-    let text = |path: &PathBuf| path.display().to_string();
-    if let Some(path) = &global.client_certificate {
-        (user.client_certificate, user.client_certificate_data) = (Some(text(path)), None);
-    }
-    if let Some(path) = &global.client_key {
-        (user.client_key, user.client_key_data) = (Some(text(path)), None);
-    }
-    let as_user = global.as_user.clone().filter(|name| !name.is_empty());
-    if as_user.is_none() && (!global.as_group.is_empty() || global.as_uid.is_some()) {
-        bail!("--as-group and --as-uid need --as");
-    }
-    user.impersonate = as_user.or(user.impersonate.take());
-    user.impersonate_uid = global.as_uid.clone().or(user.impersonate_uid.take());
-    if !global.as_group.is_empty() {
-        user.impersonate_groups = Some(global.as_group.clone());
-    }
-    Ok(())
-}
-
-/// Paths of the kubeconfig files: the flag's, the variable's, the one in the home
-/// directory, or Skiff's own.
-pub(super) fn kubeconfig_paths(global: &GlobalArgs) -> Vec<PathBuf> {
-    if let Some(path) = &global.kubeconfig {
-        return vec![path.clone()];
-    }
-    if let Some(paths) = std::env::var_os("KUBECONFIG").filter(|paths| !paths.is_empty()) {
-        return std::env::split_paths(&paths).filter(|path| !path.as_os_str().is_empty()).collect();
-    }
-    let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".kube/config"));
-    let skiff = PathBuf::from(SKIFF_KUBECONFIG);
-    match home {
-        Some(home) if home.exists() || !skiff.exists() => vec![home],
-        _ => vec![skiff],
-    }
-}
-
-/// Loads and merges the kubeconfig files.
-pub(super) fn kubeconfig(global: &GlobalArgs) -> anyhow::Result<Option<Kubeconfig>> {
-    let read = |path: &Path| {
-        Kubeconfig::read_from(path)
-            .with_context(|| format!("cannot read the kubeconfig {}", path.display()))
-    };
-    if let Some(path) = &global.kubeconfig {
-        return read(path).map(Some);
-    }
-    let mut merged: Option<Kubeconfig> = None;
-    // A variable may name files that do not exist yet.
-    for path in kubeconfig_paths(global).iter().filter(|path| path.exists()) {
-        let file = read(path)?;
-        merged = Some(match merged {
-            Some(earlier) => earlier.merge(file)?,
-            None => file,
-        });
-    }
-    Ok(merged)
-}
 
 /// Downloads a file, for `-f URL`.
 pub(super) async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
@@ -464,6 +342,14 @@ mod tests {
     use super::*;
 
     #[test]
+fn requests_are_repeated_only_on_demand() {
+for (code, header, seconds) in [(429, "2", Some(2)), (504, "", None), (201, "2", None)] {
+let response = Response::builder().status(code).header("Retry-After", header);
+assert_eq!(retry_after(&response.body(()).unwrap()), seconds.map(Duration::from_secs));
+}
+}
+
+#[test]
     fn warnings_are_unquoted() {
         let text = warning_text(r#"299 - "a \"b\" \\ c""#);
         assert_eq!(text.as_deref(), Some(r#"a "b" \ c"#));

@@ -2,7 +2,8 @@
 //!
 //! It has the same verbs, flags and output formats, and uses the same public
 //! API. In reading order: [`args`] defines the command line, `verbs` lists the
-//! verbs; `connect` finds the cluster, `discover` its resource types, `select` and
+//! verbs; `kubeconfig` finds the cluster, `connect` reaches it,
+//! `discover` finds its resource types, `select` and
 //! `target` the objects of a command; then one file per verb. `write` sends changes,
 //! `request` guards them, `output` prints, `errors` words failures.
 
@@ -12,6 +13,7 @@ mod verbs;
 mod connect;
 mod discover;
 mod errors;
+mod kubeconfig;
 mod manifest;
 mod recreate;
 mod request;
