@@ -12,6 +12,7 @@ use super::apply;
 use super::args::FileArgs;
 use super::connect::Session;
 use super::errors::{During, WithCode, is_not_found};
+use super::select::Selector;
 use super::{manifest, output, target};
 
 /// Exit code when the comparison failed; 1 means that there are differences.
@@ -30,6 +31,9 @@ Exit codes: 0 no differences, 1 differences, 2 failed.";
 pub(super) struct DiffArgs {
     #[command(flatten)]
     files: FileArgs,
+/// Only objects with these labels
+#[arg(short = 'l', long, default_value = "", hide_default_value = true)]
+selector: Selector,
     /// Compare with a server-side apply
     #[arg(long)]
     server_side: bool,
@@ -73,10 +77,12 @@ async fn write_both(
         args.force_conflicts,
         args.field_manager.clone(),
     );
-    for manifest in manifest::load(&args.files).await? {
+    let labels = args.selector.labels()?;
+let manifests = manifest::load(&args.files).await?;
+for manifest in manifests.iter().filter(|one| labels.matches_object(&one.object)) {
         let during = || During(format!("error when comparing {:?}", manifest.source));
         let kind = session.kind_of(&manifest.object, false).await?;
-        let namespace = target::namespace_of(session, &manifest.object)?;
+        let namespace = target::namespace_of(session, &kind, &manifest.object)?;
         let name = manifest.object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let mut before = match session.get(&kind.object_path(&namespace, &name)).await {
             Ok(object) => object,

@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::args::WriteArgs;
+use super::args::{ValidateArgs, WriteArgs};
 use super::connect::Session;
 use super::errors;
 use super::select::SelectArgs;
@@ -37,6 +37,8 @@ pub(super) struct EditArgs {
     targets: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
+#[command(flatten)]
+validate: ValidateArgs,
     /// yaml or json
     #[arg(short, long, default_value = "yaml", value_parser = ["yaml", "json"])]
     output: String,
@@ -49,7 +51,7 @@ pub(super) struct EditArgs {
 }
 
 pub(super) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()> {
-    let mut found = target::find(session, &args.targets, &args.select, false).await?;
+    let mut found = target::find(session, &args.targets, &args.select.all_by_default(), false).await?;
     if found.is_empty() {
         bail!("edit cancelled, no objects found");
     }
@@ -130,8 +132,8 @@ fn document(args: &EditArgs, found: &[Found]) -> anyhow::Result<String> {
 }
 
 fn open_editor(path: &Path) -> anyhow::Result<()> {
-    let editor = ["KUBE_EDITOR", "EDITOR"].iter().find_map(std::env::var_os);
-    let editor = editor.filter(|editor| !editor.is_empty()).unwrap_or_else(|| OsString::from("vi"));
+    let mut editors = ["KUBE_EDITOR", "EDITOR"].iter().filter_map(std::env::var_os);
+let editor = editors.find(|editor| !editor.is_empty()).unwrap_or_else(|| OsString::from("vi"));
     // The variable may have arguments, which a shell splits.
     let status = Command::new("sh")
         .arg("-c")
@@ -172,7 +174,7 @@ async fn send(
             println!("{} skipped", found.shown());
             continue;
         }
-        let path = found.path_of(args.subresource.as_deref()) + &write::query(&write_args, "edit");
+        let path = found.path_of(args.subresource.as_deref()) + &write::query(&write_args, "edit") + "&fieldValidation=" + args.validate.level();
         let edited = session.patch(&path, content_type, &patch).await?;
         report.show(&found.kind, edited, "edited")?;
     }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail};
 use clap::Args;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use skiff_api::untyped::Place as _;
 
 use super::args::WriteArgs;
@@ -72,7 +72,8 @@ pub(super) async fn write(
     let mut failures = Failures::default();
     let objects = target::find(session, &targets, &args.select, args.local).await?;
     let version = target::version_of_one(args.resource_version.as_deref(), &objects)?;
-    for mut found in objects {
+    let several = objects.len() > 1 || args.select.selects();
+for mut found in objects {
         let changed = change(&found.object, field, &changes, args.overwrite);
         let (mut after, done) = match changed {
             Ok(changed) => changed,
@@ -82,14 +83,15 @@ pub(super) async fn write(
             }
         };
         if args.list {
-            println!(
+            if several { println!(
                 "Listing {field} for {}.{}/{}:",
                 found.kind.kind,
                 found.kind.group,
                 found.name()
-            );
+            ); }
+let indent = if several { " " } else { "" };
             for (key, value) in after["metadata"][field].as_object().into_iter().flatten() {
-                println!(" {key}={}", value.as_str().unwrap_or_default());
+                println!("{indent}{key}={}", value.as_str().unwrap_or_default());
             }
             continue;
         }
@@ -173,19 +175,12 @@ fn change(
         () => "labeled",
     };
     let mut changed = object.clone();
-    set_map(&mut changed, field, after);
+    // An empty map stays: its removal would take along the keys that others add meanwhile.
+if after != before { changed.put(&["metadata", field], after); }
     Ok((changed, done))
 }
 
-fn set_map(object: &mut Value, field: &str, map: Map<String, Value>) {
-    if let Some(metadata) = object.place(&["metadata"]).as_object_mut() {
-        if map.is_empty() {
-            metadata.remove(field);
-        } else {
-            metadata.insert(field.to_owned(), map.into());
-        }
-    }
-}
+
 
 #[cfg(test)]
 mod tests {
@@ -217,7 +212,7 @@ mod tests {
             ("p x=1", false, Ok((json!({"x": "1"}), "not labeled"))),
             ("p x=2", false, Err("'x' already has a value (1), and --overwrite is false")),
             ("p x=2", true, Ok((json!({"x": "2"}), "labeled"))),
-            ("p x-", false, Ok((json!(null), "unlabeled"))),
+            ("p x-", false, Ok((json!({}), "unlabeled"))),
             ("p z-", false, Ok((json!({"x": "1"}), "not labeled"))),
         ];
         for (line, overwrite, expected) in cases {

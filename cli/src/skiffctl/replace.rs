@@ -8,7 +8,7 @@ use skiff_api::untyped::Place as _;
 
 use super::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use super::connect::Session;
-use super::errors::{During, Failures, is_not_found};
+use super::errors::{During, Failures, is_not_found, status};
 use super::manifest;
 use super::recreate::{self, Replacement};
 use super::target::{self, Found};
@@ -61,7 +61,7 @@ pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
     for manifest in manifest::load(&args.files).await? {
         let mut object = manifest.object;
         let kind = session.kind_of(&object, false).await?;
-        let namespace = target::namespace_of(session, &object)?;
+        let namespace = target::namespace_of(session, &kind, &object)?;
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         if name.is_empty() {
             bail!("an object of {} has no metadata.name", manifest.source);
@@ -69,7 +69,7 @@ pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
         if kind.namespaced {
             object.put(&["metadata", "namespace"], namespace.clone());
         }
-        if args.save_config {
+        if args.save_config || super::apply::is_annotated(&object) {
             super::apply::annotate(&mut object)?;
         }
         let new = Found { kind: kind.clone(), namespace, object };
@@ -92,14 +92,22 @@ pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
 async fn replace(
     session: &Session,
     args: &ReplaceArgs,
-    query: &str,
-    new: Found,
+    query: &str, mut new: Found,
 ) -> anyhow::Result<Value> {
     if args.write.dry_run == DryRun::Client {
         return Ok(new.object);
     }
-    let path = new.path_of(args.subresource.as_deref()) + query;
-    session.call(Method::PUT, &path, Some(&new.object)).await
+    let path = new.path_of(args.subresource.as_deref());
+let put = format!("{path}{query}");
+let has_version = new.object["metadata"]["resourceVersion"].is_string();
+match session.call(Method::PUT, &put, Some(&new.object)).await {
+// Custom kinds and a few others refuse an update without a version.
+Err(error) if !has_version && status(&error).is_some_and(|it| it.code == 422) => {}
+replaced => return replaced,
+}
+let live = session.get(&path).await?;
+new.object.put(&["metadata", "resourceVersion"], live["metadata"]["resourceVersion"].clone());
+session.call(Method::PUT, &put, Some(&new.object)).await
 }
 
 /// Deletes nothing unless every object passes its check.

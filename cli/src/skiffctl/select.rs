@@ -162,7 +162,7 @@ impl SelectArgs {
         let mut selected = Vec::new();
         for manifest::Manifest { source, object } in manifest::load(&self.files).await? {
             let kind = session.kind_of(&object, local).await?;
-            let namespace = target::namespace_of(session, &object)?;
+            let namespace = target::namespace_of(session, &kind, &object)?;
             let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
             if !local {
                 check_name(&name).with_context(|| format!("metadata.name in {source}"))?;

@@ -112,10 +112,10 @@ pub(super) async fn list(
 }
 
 /// Namespace of an object from a file. It must not contradict `--namespace`.
-pub(super) fn namespace_of(session: &Session, object: &Value) -> anyhow::Result<String> {
+pub(super) fn namespace_of(session: &Session, kind: &Kind, object: &Value) -> anyhow::Result<String> {
     let own = object["metadata"]["namespace"].as_str().filter(|name| !name.is_empty());
     match (own, session.global.given_namespace()) {
-        (Some(own), Some(given)) if own != given => bail!(
+        (Some(own), Some(given)) if kind.namespaced && own != given => bail!(
             "the namespace from the provided object {own:?} does not match the namespace {given:?}. You must pass '--namespace={own}' to perform this operation."
         ),
         (Some(own), _) => Ok(own.to_owned()),

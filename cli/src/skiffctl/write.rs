@@ -43,7 +43,13 @@ impl Report {
         self.format.is_some()
     }
 
-    /// Reports that `object` was `done`, such as `created`.
+    /// Prints the objects of a whole command as one document, if objects are printed.
+pub(super) fn show_list(&self, all: &[Found]) -> anyhow::Result<()> {
+let Some(format) = self.format.as_ref().filter(|_| !all.is_empty()) else { return Ok(()) };
+format.print(all.iter().map(|one| (one.kind.clone(), one.object.clone())).collect(), true)
+}
+
+/// Reports that `object` was `done`, such as `created`.
     pub(super) fn show(&self, kind: &Kind, object: Value, done: &str) -> anyhow::Result<()> {
         match &self.format {
             Some(format) => format.print(vec![(kind.clone(), object)], true),
@@ -69,6 +75,11 @@ pub(super) fn suffix(dry_run: DryRun) -> &'static str {
 pub(super) fn query(write: &WriteArgs, verb: &str) -> String {
     let manager = write.field_manager.clone().unwrap_or_else(|| format!("skiffctl-{verb}"));
     format!("?fieldManager={}", encode(&manager))
+}
+
+/// Removes the version from an exported object, with which it could not be created.
+pub(super) fn forget_version(object: &mut Value) {
+if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) { metadata.remove("resourceVersion"); }
 }
 
 /// Creates an object, unless the command only shows it.

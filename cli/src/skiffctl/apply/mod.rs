@@ -124,8 +124,11 @@ pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         match apply(session, &args, &kind, &namespace, object).await {
             Ok((done, live)) => {
-                applied.push(Found { kind: kind.clone(), namespace, object: live.clone() });
-                report.show(&kind, live, done)?;
+                if live["metadata"]["deletionTimestamp"].is_string() {
+warn(&format!("{} is being deleted; apply it again when it is gone", kind.named(&name)));
+}
+if !report.prints_objects() { report.show(&kind, live.clone(), done)?; }
+applied.push(Found { kind, namespace, object: live });
             }
             // A refused object must not prevent the others.
             Err(error) => {
@@ -136,7 +139,8 @@ pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
             }
         }
     }
-    if failed > 0 {
+    report.show_list(&applied)?;
+if failed > 0 {
         bail!("{failed} of the objects could not be applied");
     }
 
@@ -168,7 +172,7 @@ async fn load(session: &Session, args: &ApplyArgs) -> anyhow::Result<Vec<(String
             let way = if generated { "; use `create` for generateName" } else { "" };
             bail!("{}: a {} has no metadata.name{way}", manifest.source, kind.kind);
         }
-        let namespace = target::namespace_of(session, &object).with_context(during)?;
+        let namespace = target::namespace_of(session, &kind, &object).with_context(during)?;
         planned.push((manifest.source, Found { kind, namespace, object }));
     }
     if planned.is_empty() {
@@ -186,7 +190,7 @@ pub(super) async fn apply(
     mut wanted: Value,
 ) -> anyhow::Result<(&'static str, Value)> {
     let name = wanted["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-    if kind.namespaced && wanted["metadata"]["namespace"].is_null() {
+    if kind.namespaced && wanted["metadata"]["namespace"].as_str().is_none_or(str::is_empty) {
         wanted.put(&["metadata", "namespace"], namespace);
     }
     let path = kind.object_path(namespace, &name);
@@ -200,11 +204,15 @@ pub(super) async fn apply(
     for attempt in 1.. {
         // Read the live object, or create it.
         let live = match session.get(&path).await {
-            Err(error) if is_not_found(&error) && is_local => return Ok(("created", wanted)),
             Err(error) if is_not_found(&error) => {
-                let path = kind.path(Some(namespace)) + &query;
-                return Ok(("created", session.call(Method::POST, &path, Some(&wanted)).await?));
-            }
+write::forget_version(&mut wanted);
+drop_nulls(&mut wanted);
+if !is_local {
+let path = kind.path(Some(namespace)) + &query;
+wanted = session.call(Method::POST, &path, Some(&wanted)).await?;
+}
+return Ok(("created", wanted));
+}
             live => live?,
         };
         // Merge three ways: the last manifest, this one, and the live object.
@@ -237,6 +245,15 @@ pub(super) async fn apply(
     bail!("others keep changing {}; try again", kind.named(&name))
 }
 
+/// Removes fields that are null, as the patch of a later apply would.
+fn drop_nulls(value: &mut Value) {
+match value {
+Value::Object(fields) => { fields.retain(|_, field| !field.is_null()); fields.values_mut().for_each(drop_nulls); }
+Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+_ => {}
+}
+}
+
 /// The manifest of the last apply; an empty one, with a warning, if there was none.
 fn last_applied(args: &ApplyArgs, kind: &Kind, live: &Value) -> anyhow::Result<Value> {
     let text = live["metadata"]["annotations"][LAST_APPLIED].as_str();
@@ -246,7 +263,7 @@ fn last_applied(args: &ApplyArgs, kind: &Kind, live: &Value) -> anyhow::Result<V
             "resource {plural}/{name} is missing the {LAST_APPLIED} annotation which is required by skiffctl apply. skiffctl apply should only be used on resources created declaratively by either skiffctl create --save-config or skiffctl apply. The missing annotation will be patched automatically."
         ));
     }
-    serde_json::from_str(text.unwrap_or("{}"))
+    serde_json::from_str(text.filter(|text| !text.is_empty()).unwrap_or("{}"))
         .context("the annotation with the last applied manifest is damaged")
 }
 
@@ -254,6 +271,11 @@ fn last_applied(args: &ApplyArgs, kind: &Kind, live: &Value) -> anyhow::Result<V
 fn options(args: &ApplyArgs, manager: &str) -> String {
     let validation = args.validate.level();
     format!("?fieldManager={}&fieldValidation={validation}", encode(manager))
+}
+
+/// Whether a manifest has the annotation of an apply, which a write has to renew.
+pub(super) fn is_annotated(object: &Value) -> bool {
+object["metadata"]["annotations"][LAST_APPLIED].as_str().is_some_and(|text| !text.is_empty())
 }
 
 /// Adds the manifest as an annotation, exactly as `kubectl` does, so that

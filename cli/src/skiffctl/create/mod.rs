@@ -169,8 +169,10 @@ async fn from_files(session: &Session, args: &CreateArgs) -> anyhow::Result<()> 
             Some(kind) if local => kind,
             _ => session.kind_of(&object, false).await?,
         };
-        let namespace = target::namespace_of(session, &object)?;
-        if args.save_config {
+        let namespace = target::namespace_of(session, &kind, &object)?;
+        if kind.namespaced { object.put(&["metadata", "namespace"], namespace.clone()); }
+write::forget_version(&mut object);
+if args.save_config || super::apply::is_annotated(&object) {
             super::apply::annotate(&mut object)?;
         }
         let created = if local {
