@@ -3,7 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Map, Value, json};
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, items};
 
 use super::args::{FileArgs, WriteArgs};
 use super::connect::Session;
@@ -32,9 +32,9 @@ pub(super) struct ExposeArgs {
     /// The pods' port, a number or a name [default: the service's]
     #[arg(long)]
     target_port: Option<String>,
-    /// TCP, UDP or SCTP
-    #[arg(long, default_value = "TCP")]
-    protocol: String,
+    /// TCP, UDP or SCTP [default: that of the container's port, or TCP]
+#[arg(long)]
+protocol: Option<String>,
     /// The service's name [default: the object's]
     #[arg(long)]
     name: Option<String>,
@@ -86,29 +86,8 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
             pod_labels(object).context("the object selects no pods; say which with --selector")?
         }
     };
-    let ports = match args.port {
-        Some(port) => vec![port.into()],
-        None => container_ports(object),
-    };
-    if ports.is_empty() {
-        bail!("couldn't find port via --port flag or introspection");
-    }
-    let several = ports.len() > 1;
-    let ports: Vec<Value> = (ports.iter().enumerate())
-        .map(|(place, port)| {
-            let target = match &args.target_port {
-                Some(target) => {
-                    target.parse::<u16>().map_or_else(|_| json!(target), |number| json!(number))
-                }
-                None => port.clone(),
-            };
-            let mut entry = json!({"port": port, "protocol": args.protocol, "targetPort": target});
-            if several {
-                entry.put(&["name"], format!("port-{}", place + 1));
-            }
-            entry
-        })
-        .collect();
+    let ports = plan_ports(args, object);
+if ports.is_empty() && args.cluster_ip.as_deref() != Some("None") { bail!("couldn't find port via --port flag or introspection"); }
     let mut service = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"name": args.name.as_deref().unwrap_or(name)},
@@ -158,16 +137,42 @@ fn pod_labels(object: &Value) -> Option<Map<String, Value>> {
     found.as_object().filter(|labels| !labels.is_empty()).cloned()
 }
 
-fn container_ports(object: &Value) -> Vec<Value> {
-    let spec = object["spec"]["template"].get("spec").unwrap_or(&object["spec"]);
-    let containers = spec["containers"].as_array().into_iter().flatten();
-    let of_containers =
-        containers.flat_map(|container| container["ports"].as_array().into_iter().flatten());
-    let of_service = object["spec"]["ports"].as_array().into_iter().flatten();
-    of_containers
-        .map(|port| port["containerPort"].clone())
-        .chain(of_service.map(|port| port["port"].clone()))
-        .collect()
+/// Plans a port for each number and protocol.
+fn plan_ports(args: &ExposeArgs, object: &Value) -> Vec<Value> {
+let mut declared = declared_ports(object);
+if let Some(wanted) = args.port.map(u64::from) {
+declared.retain(|(number, _)| *number == wanted);
+declared.resize(1, (wanted, vec!["TCP"]));
+}
+let mut ports = Vec::new();
+for (place, (number, own)) in (1..).zip(&declared) {
+let protocols = args.protocol.as_deref().map_or(own.clone(), |given| vec![given]);
+let target = args.target_port.as_ref().map_or(json!(number), |target| target.parse::<u16>().map_or_else(|_| json!(target), Value::from));
+for protocol in &protocols {
+let mut port = json!({"port": number, "protocol": protocol, "targetPort": target});
+if protocols.len() > 1 { port.put(&["name"], format!("port-{place}-{}", protocol.to_lowercase())); }
+else if declared.len() > 1 { port.put(&["name"], format!("port-{place}")); }
+ports.push(port);
+}
+}
+ports
+}
+
+/// Port numbers of the containers or of a service, each with its protocols.
+fn declared_ports(object: &Value) -> Vec<(u64, Vec<&str>)> {
+let spec = object["spec"]["template"].get("spec").unwrap_or(&object["spec"]);
+let owners = items(&spec["containers"]).iter().chain([spec]);
+let mut declared: Vec<(u64, Vec<&str>)> = Vec::new();
+for port in owners.flat_map(|owner| items(&owner["ports"])) {
+let number = port["containerPort"].as_u64().or(port["port"].as_u64()).unwrap_or(0);
+let protocol = port["protocol"].as_str().unwrap_or("TCP");
+match declared.iter_mut().find(|(known, _)| *known == number) {
+Some((_, protocols)) if protocols.contains(&protocol) => {}
+Some((_, protocols)) => protocols.push(protocol),
+None => declared.push((number, vec![protocol])),
+}
+}
+declared
 }
 
 #[cfg(test)]

@@ -10,6 +10,8 @@ use super::{Generator, pairs};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 const VERSION: &str = "rbac.authorization.k8s.io/v1";
+const UNSERVED: [&str; 5] = ["users", "groups", "uids", "userextras", "signers"];
+const SPECIAL_VERBS: [&str; 4] = ["impersonate", "approve", "sign", "attest"];
 
 #[derive(Debug, Args)]
 pub(super) struct Role {
@@ -35,8 +37,10 @@ async fn rules(
     let mut groups: Vec<(String, Vec<String>)> = Vec::new();
     for word in resources {
         let (resource, below) = word.split_once('/').unwrap_or((word, ""));
-        let (group, mut plural) = if resource == "*" {
-            (String::new(), "*".to_owned())
+        let (name, group) = resource.split_once('.').unwrap_or((resource, ""));
+// These exist for authorization only.
+let (group, mut plural) = if name == "*" || (UNSERVED.contains(&name) && verbs.iter().all(|verb| SPECIAL_VERBS.contains(&verb.as_str()))) {
+(group.to_owned(), name.to_owned())
         } else {
             let kind = kinds.find(resource)?;
             (kind.group.clone(), kind.plural.clone())
@@ -49,7 +53,8 @@ async fn rules(
             None => groups.push((group, vec![plural])),
         }
     }
-    let rule = |(group, resources): (String, Vec<String>)| {
+    groups.sort();
+let rule = |(group, resources): (String, Vec<String>)| {
         let mut rule = json!({"apiGroups": [group], "resources": resources, "verbs": verbs});
         if !names.is_empty() {
             rule.put(&["resourceNames"], json!(names));

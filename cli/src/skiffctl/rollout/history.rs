@@ -132,7 +132,7 @@ async fn undo_one(
         );
     }
     let revisions = revisions(session, found).await?;
-    let current = revision_of(object).or(revisions.last().map(|(number, _)| *number)).unwrap_or(0);
+    let current = revisions.last().map_or(0, |(number, _)| *number);
     let (number, wanted) = plan_undo(current, &revisions, to_revision)?;
     if write.dry_run == DryRun::Client {
         if write.output.is_none() {

@@ -114,7 +114,7 @@ async fn find(session: &Session, objects: &Objects) -> anyhow::Result<Vec<Found>
     let select = objects.select.all_by_default();
     let found = target::find(session, &objects.targets, &select, false).await?;
     if found.is_empty() {
-        bail!("no resources found");
+        eprintln!("No resources found in {} namespace.", session.namespace);
     }
     Ok(found)
 }
@@ -179,6 +179,7 @@ fn restart(found: &Found) -> anyhow::Result<Value> {
         metadata.put(&["annotations"], json!({}));
     }
     metadata.put(&["annotations", "kubectl.kubernetes.io/restartedAt"], now);
+if after == found.object { bail!("{} was restarted within this second; try again", found.shown()); }
     Ok(after)
 }
 

@@ -36,15 +36,13 @@ async fn follow(
 ) -> anyhow::Result<()> {
     let workload = Workload::of(&found.kind)?;
     let mut said = String::new();
-    let mut exists = false;
     let decide = |object: Option<&Value>| {
         let Some(object) = object else {
             let name = found.name();
-            return exists.then(|| Err(anyhow::anyhow!("object has been deleted: {name}")));
+            return Some(Err(anyhow::anyhow!("object has been deleted: {name}")));
         };
-        exists = true;
         let now = revision_of(object).unwrap_or(0);
-        if revision > 0 && now != revision {
+        if workload == Workload::Deployment && revision > 0 && now != revision {
             return Some(Err(anyhow::anyhow!(
                 "desired revision ({revision}) is different from the running revision ({now})"
             )));

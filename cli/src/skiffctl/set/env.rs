@@ -78,10 +78,10 @@ async fn list(
         if *changes != Changes::default() {
             edit(&mut found.object, &args.containers, changes, args.overwrite)?;
         }
-        let (plural, name) = (found.kind.plural.clone(), found.name().to_owned());
+        let (kind, name) = (found.kind.kind.clone(), found.name().to_owned());
         for container in containers(pod_spec(&mut found.object)?, &args.containers) {
             println!(
-                "# {plural} {name}, container {}",
+                "# {kind} {name}, container {}",
                 container["name"].as_str().unwrap_or_default()
             );
             for variable in container["env"].as_array().into_iter().flatten() {
@@ -112,7 +112,9 @@ fn parse(words: &[String], more: &[String]) -> anyhow::Result<Changes> {
             _ => bail!("{word:?} is neither NAME=VALUE nor NAME-"),
         }
     }
-    Ok(changes)
+    let is_set = |name: &&String| changes.set.iter().any(|set| set["name"] == **name);
+if let Some(name) = changes.removed.iter().find(is_set) { bail!("{name} is both set and removed; leave one out"); }
+Ok(changes)
 }
 
 /// Variables that refer to the keys of a ConfigMap or Secret.
@@ -146,13 +148,12 @@ fn edit(
         found = true;
         let mut variables = container["env"].as_array().cloned().unwrap_or_default();
         for wanted in &changes.set {
-            match variables.iter_mut().find(|variable| variable["name"] == wanted["name"]) {
-                Some(existing) if !overwrite && existing != wanted => {
-                    bail!("{} already has a value, and --overwrite is false", existing["name"]);
-                }
-                Some(existing) => *existing = wanted.clone(),
-                None => variables.push(wanted.clone()),
-            }
+            if variables.iter().all(|variable| variable["name"] != wanted["name"]) { variables.push(wanted.clone()); }
+// A name may occur twice, and then the last one counts.
+for existing in variables.iter_mut().filter(|known| known["name"] == wanted["name"]) {
+if !overwrite && existing != wanted { bail!("{} already has a value, and --overwrite is false", existing["name"]); }
+*existing = wanted.clone();
+}
         }
         variables.retain(|variable| !changes.removed.iter().any(|name| variable["name"] == **name));
         if variables.is_empty() {
