@@ -67,7 +67,10 @@ pub(super) struct RunArgs {
     /// Keep standard input open, and connect to it
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// With a terminal
+    /// Do not close standard input when the first session ends
+#[arg(long)]
+leave_stdin_open: bool,
+/// With a terminal
     #[arg(short, long)]
     tty: bool,
     /// Connect to the container [default: with -i]
@@ -84,7 +87,9 @@ pub(super) struct RunArgs {
     pod_running_timeout: String,
     #[command(flatten)]
     write: WriteArgs,
-    /// Arguments of the container, after `--`
+    /// Arguments of the container
+first_words: Vec<String>,
+/// More arguments, after `--`
     #[arg(last = true)]
     words: Vec<String>,
 }
@@ -127,7 +132,10 @@ pub(super) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
     if !attaches {
         return Ok(ExitCode::SUCCESS);
     }
-    let connected = follow(session, &args, &made[0], limit).await;
+    let connected = tokio::select! {
+        ended = follow(session, &args, &made[0], limit) => ended,
+        _ = tokio::signal::ctrl_c(), if args.rm => Ok(ExitCode::from(130)),
+    };
     if args.rm {
         for found in &made {
             write::delete(session, found, None).await?;
@@ -152,25 +160,29 @@ async fn follow(
     let container = streams::container(&pod, None, args.quiet)?;
     let (stdin, tty, quiet) = (args.stdin, args.tty, args.quiet);
     attach::attach_or_log(session, name, &container, stdin, tty, quiet).await?;
-    if args.restart == "Always" {
-        if !args.rm {
+    if args.restart == "Always" || args.leave_stdin_open { if !args.rm && !args.quiet {
             eprintln!(
                 "Session ended, resume using 'skiffctl attach {name} -c {container} -i -t' command when the pod is running"
             );
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let ended = |pod: Option<&Value>| {
-        let Some(pod) = pod else { return Some(Some(0)) };
-        let status = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
-        status["exitCode"].as_i64().map(Some)
-    };
-    let code = wait::watch(session, kind, &session.namespace, name, false, ended).await?;
-    let code = code.flatten().unwrap_or(0);
+    let ended = |pod: Option<&Value>| pod.map_or(Some(None), |pod| exit_code(pod, &container).map(Some));
+let code = wait::watch(session, kind, &session.namespace, name, false, ended).await?;
+let code = code.flatten().with_context(|| format!("pod {name} was deleted before its end"))?;
     if code != 0 {
         eprintln!("pod {}/{name} terminated (Error)", session.namespace);
     }
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
+}
+
+/// The code of a container that has ended, or whose pod has failed without it.
+fn exit_code(pod: &Value, container: &str) -> Option<i64> {
+let statuses = skiff_api::untyped::items(&pod["status"]["containerStatuses"]);
+let own = statuses.iter().find(|status| status["name"] == container);
+let code = own.and_then(|status| status["state"]["terminated"]["exitCode"].as_i64());
+if pod["status"]["phase"] == "Failed" { return code.filter(|code| *code != 0).or(Some(1)); }
+code
 }
 
 /// Waits until a pod runs or has ended. Explains what it waits for.
@@ -266,8 +278,9 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
     if let Some(port) = args.port {
         container.put(&["ports"], json!([{"containerPort": port}]));
     }
-    if !args.words.is_empty() {
-        container.put(&[if args.command { "command" } else { "args" }], json!(args.words));
+    let words = [args.first_words.as_slice(), &args.words].concat();
+if !words.is_empty() {
+        container.put(&[if args.command { "command" } else { "args" }], json!(words));
     }
     if let Some(policy) = &args.image_pull_policy {
         container.put(&["imagePullPolicy"], policy.clone());
@@ -277,8 +290,7 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
     }
     if args.stdin {
         container.put(&["stdin"], true);
-        // The process ends with the session, unless somebody may come back.
-        container.put(&["stdinOnce"], args.restart != "Always" || args.rm);
+        container.put(&["stdinOnce"], !args.leave_stdin_open);
     }
     if args.tty {
         container.put(&["tty"], true);

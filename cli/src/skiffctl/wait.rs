@@ -4,20 +4,21 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use clap::Args;
+use futures::stream::FuturesUnordered;
 use futures::{AsyncBufReadExt, TryStreamExt};
 use serde_json::Value;
 use skiff_api::jsonpath::Template;
 
 use super::connect::Session;
 use super::discover::{Kind, encode};
-use super::errors::{Failures, is_not_found, is_refused};
+use super::errors::{Failures, is_not_found, is_refused, status};
 use super::select::SelectArgs;
 use super::{duration, target};
 
 /// Time for the answer when `--timeout=0` looks only once.
 const LOOK: Duration = Duration::from_secs(10);
 
-/// Time between two reads of an object that cannot be watched.
+/// Time between two reads of an object that cannot be watched, or from a lost server.
 const POLL: Duration = Duration::from_millis(500);
 
 const EXAMPLES: &str = "\
@@ -72,7 +73,11 @@ pub(super) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()>
     let format = args.output.as_deref().map(super::output::Format::parse).transpose()?;
     let once = limit.is_zero();
     let deadline = skiff_clock::after(tokio::time::Instant::now(), if once { LOOK } else { limit });
-    let objects = objects(session, &args, &goals).await?;
+    if goals.contains(&Goal::Create) && !once {
+let created = tokio::time::timeout_at(deadline, first_selected(session, &args)).await;
+created.map_err(|_| anyhow!("timed out waiting for a matching object"))??;
+}
+let objects = objects(session, &args, &goals).await?;
     if objects.is_empty() {
         if goals.contains(&Goal::Delete) {
             return Ok(());
@@ -105,6 +110,15 @@ pub(super) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()>
     let results: Vec<anyhow::Result<()>> = futures::future::join_all(waits).await;
     results.into_iter().filter_map(Result::err).for_each(|error| failures.add(error));
     failures.result()
+}
+
+/// Waits until the selectors match an object. Names need no such wait.
+async fn first_selected(session: &Session, args: &WaitArgs) -> anyhow::Result<()> {
+if args.select.has_files() || !args.select.selects() { return Ok(()); }
+let targets = args.select.all_by_default().targets(session, &args.targets).await?;
+let paths = targets.iter().map(|one| args.select.list_path(&one.kind, &one.namespace));
+let mut waits: FuturesUnordered<_> = paths.map(|path| follow(session, path, false, |found| found.map(|_| ()))).collect();
+waits.try_next().await.map(drop)
 }
 
 fn parse(text: &str) -> anyhow::Result<Goal> {
@@ -153,7 +167,7 @@ async fn objects(
             objects.extend(listed.into_iter().map(awaited));
             continue;
         };
-        if select.has_files() {
+        if select.has_files() && !goals.contains(&Goal::Delete) {
             objects.push(Awaited { kind, namespace, name, uid: None });
             continue;
         }
@@ -178,18 +192,17 @@ async fn reach(
     goal: &Goal,
     once: bool,
 ) -> anyhow::Result<Option<Value>> {
-    let reached = |found: Option<&Value>| -> Option<Value> {
-        let same = |found: &&Value| match &object.uid {
+    let reached = |found: Option<&Value>| -> Option<anyhow::Result<Value>> { let same = |found: &&Value| match &object.uid {
             Some(uid) => found["metadata"]["uid"] == **uid,
             None => true,
         };
         match (goal, found) {
-            (Goal::Delete, found) => found.filter(same).is_none().then_some(Value::Null),
-            (goal, Some(found)) => fulfils(found, goal).then(|| found.clone()),
+            (Goal::Delete, found) => found.filter(same).is_none().then_some(Ok(Value::Null)),
+            (goal, Some(found)) => fulfils(found, goal).map(|met| met.then(|| found.clone())).transpose(),
             _ => None,
         }
     };
-    watch(session, &object.kind, &object.namespace, &object.name, once, reached).await
+    watch(session, &object.kind, &object.namespace, &object.name, once, reached).await?.transpose()
 }
 
 /// Follows one object until `decide` returns a value. It gets `None` while the
@@ -200,12 +213,24 @@ pub(super) async fn watch<T>(
     namespace: &str,
     name: &str,
     once: bool,
-    mut decide: impl FnMut(Option<&Value>) -> Option<T>,
+    decide: impl FnMut(Option<&Value>) -> Option<T>,
 ) -> anyhow::Result<Option<T>> {
     let field = encode(&format!("metadata.name={name}"));
     let path = format!("{}?fieldSelector={field}", kind.path(Some(namespace)));
-    loop {
-        let list = session.get(&path).await?;
+    follow(session, path, once, decide).await
+}
+
+/// Lists and watches a collection. After its first answer the server may go and come back.
+async fn follow<T>(session: &Session, path: String, once: bool, mut decide: impl FnMut(Option<&Value>) -> Option<T>) -> anyhow::Result<Option<T>> {
+let is_passing = |error: &anyhow::Error| status(error).is_none_or(|status| matches!(status.code, 410 | 429 | 500..));
+let mut is_first = true;
+loop {
+if !is_first { tokio::time::sleep(POLL).await; }
+let list = match session.get(&path).await {
+Err(error) if !is_first && is_passing(&error) => continue,
+list => list?,
+};
+is_first = false;
         let version = list["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
         if let Some(decided) = decide(target::items(list).first()) {
             return Ok(Some(decided));
@@ -213,9 +238,12 @@ pub(super) async fn watch<T>(
         if once {
             return Ok(None);
         }
-        let mut lines = session.watch(&path, &version, "application/json").await?.lines();
-        while let Some(line) = lines.try_next().await? {
-            let event: Value = serde_json::from_str(&line)?;
+        let mut lines = match session.watch(&path, &version, "application/json").await {
+Err(error) if is_passing(&error) => continue,
+stream => stream?.lines(),
+};
+while let Ok(Some(line)) = lines.try_next().await {
+let Ok(event) = serde_json::from_str::<Value>(&line) else { break };
             let decided = match event["type"].as_str() {
                 Some("DELETED") => decide(None),
                 // The watch's revision is too old; list again.
@@ -256,34 +284,30 @@ pub(super) async fn until_gone(
     }
 }
 
-fn fulfils(object: &Value, goal: &Goal) -> bool {
-    match goal {
+fn fulfils(object: &Value, goal: &Goal) -> anyhow::Result<bool> { Ok(match goal {
         Goal::Create => true,
         Goal::Delete => false,
         Goal::Condition(name, value) => {
             let text = |value: &Value| value.as_str().unwrap_or_default().to_lowercase();
             let generation = object["metadata"]["generation"].as_i64();
             // A status of an earlier generation says nothing about this one.
-            let is_old = |status: &Value| {
-                status["observedGeneration"]
-                    .as_i64()
+            let is_old = |condition: &Value| { condition["observedGeneration"].as_i64().or(object["status"]["observedGeneration"].as_i64())
                     .zip(generation)
                     .is_some_and(|(seen, now)| seen < now)
             };
             let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-            !is_old(&object["status"])
-                && conditions.any(|condition| {
+             conditions.any(|condition| {
                     text(&condition["type"]) == *name
                         && text(&condition["status"]) == *value
                         && !is_old(condition)
                 })
         }
-        Goal::Path(path, value) => match (path.first(object), value) {
-            (None, _) => false,
-            (Some(_), None) => true,
-            (Some(found), Some(value)) => super::output::cell(found) == *value,
-        },
-    }
+        Goal::Path(path, value) => match (path.all(object).as_slice(), value) {
+([], _) => false,
+([_], None) => true,
+([Value::Array(_) | Value::Object(_)], _) | ([_, _, ..], _) => bail!("the jsonpath matches more than one value; narrow it to a single one"),
+([found], Some(value)) => super::output::cell(found).trim() == value.trim(),
+}, })
 }
 
 #[cfg(test)]
@@ -313,7 +337,7 @@ mod tests {
         ];
         for (text, expected) in cases {
             let goal = parse(&text.replace('\'', "")).unwrap();
-            assert_eq!(fulfils(&object, &goal), expected, "{text}");
+            assert_eq!(fulfils(&object, &goal).unwrap(), expected, "{text}");
         }
         for text in ["ready", "", "jsonpath={.a}=", "jsonpath={.a["] {
             assert!(parse(text).is_err(), "{text}");
