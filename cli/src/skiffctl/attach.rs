@@ -66,7 +66,8 @@ pub(super) async fn attach(
     tty: bool,
     quiet: bool,
 ) -> anyhow::Result<ExitCode> {
-    let tty = tty && streams::terminal(true);
+    // Without input, a raw terminal would swallow Ctrl-C.
+let tty = streams::terminal(tty && stdin);
     let params = streams::params(container, stdin, tty);
     let process = streams::pods(session, namespace)?.attach(pod, &params).await?;
     if stdin && !quiet {

@@ -130,9 +130,14 @@ async fn attributes(
                 name = below.to_owned();
             }
         }
-        Err(_) => warn(&format!("the server doesn't have a resource type '{resource}'")),
+        Err(_) => {
+if !["users", "groups"].contains(&resource) { warn(&format!("the server doesn't have a resource type '{resource}'")); }
+name.push_str(below);
+}
     }
-    attributes.put(&["name"], name);
+    // Roles in a namespace also apply to the namespace itself.
+if attributes["resource"] == "namespaces" { attributes.put(&["namespace"], name.clone()); }
+attributes.put(&["name"], name);
     attributes.put(&["subresource"], subresource);
     Ok(json!({"resourceAttributes": attributes}))
 }

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 use clap::Args;
 use kube::api::AttachParams;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -34,10 +34,14 @@ pub(super) struct CpArgs {
     /// Give the files to the container's user
     #[arg(long)]
     no_preserve: bool,
-    /// Ignored; a broken copy is reported
-    #[arg(long, hide = true)]
-    retries: Option<i64>,
+    /// Repeat a download whose connection breaks so many times; negative means for ever
+#[arg(long, default_value_t = 0, allow_negative_numbers = true)]
+retries: i64,
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("the connection broke")]
+struct Broken;
 
 /// A path in a pod.
 #[derive(Debug, PartialEq)]
@@ -48,9 +52,18 @@ struct Remote {
 }
 
 pub(super) async fn run(session: &Session, args: CpArgs) -> anyhow::Result<()> {
-    let (source, destination) = (remote(&args.source)?, remote(&args.destination)?);
+    streams::survive_broken_pipes()?;
+let (source, destination) = (remote(&args.source)?, remote(&args.destination)?);
     match (source, destination) {
-        (Some(from), None) => download(session, &args, &from, Path::new(&args.destination)).await,
+        (Some(from), None) => {
+let mut left = args.retries;
+loop {
+match download(session, &args, &from, Path::new(&args.destination)).await {
+Err(error) if left != 0 && error.is::<Broken>() => left -= 1,
+done => return done,
+}
+}
+}
         (None, Some(to)) => upload(session, &args, Path::new(&args.source), &to).await,
         _ => bail!("one of src or dest must be a local file specification, the other POD:PATH"),
     }
@@ -91,6 +104,8 @@ async fn command(
     let params =
         AttachParams::default().container(container).stdin(stdin).stdout(true).stderr(true);
     let params = params.max_stdin_buf_size(BUFFER).max_stdout_buf_size(BUFFER);
+// Messages are read after the archive, and must not block it. The buffer grows on demand.
+let params = params.max_stderr_buf_size(1024 * BUFFER);
     Ok(streams::pods(session, namespace)?.exec(&remote.pod, words.to_vec(), &params).await?)
 }
 
@@ -101,7 +116,7 @@ async fn finish(mut process: kube::api::AttachedProcess) -> anyhow::Result<()> {
         stderr.take(BUFFER as u64).read_to_string(&mut told).await?;
     }
     let status = process.take_status().context("the server gives no exit status")?.await;
-    let status = serde_json::to_value(status.context("the connection broke")?)?;
+    let status = serde_json::to_value(status.ok_or(Broken)?)?;
     if status["status"] == "Success" {
         return Ok(());
     }
@@ -180,7 +195,9 @@ fn unpack(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result<bool> {
             eprintln!("warning: skipping {}, which is no regular file", path.display());
         }
     }
-    Ok(found)
+    // Padding follows the last entry.
+std::io::copy(&mut archive.into_inner(), &mut std::io::sink())?;
+Ok(found)
 }
 
 async fn upload(session: &Session, args: &CpArgs, from: &Path, to: &Remote) -> anyhow::Result<()> {
@@ -216,13 +233,14 @@ async fn upload(session: &Session, args: &CpArgs, from: &Path, to: &Remote) -> a
     let packing = tokio::task::spawn_blocking(move || pack(writer, &from, &name));
     let mut reader =
         tokio::fs::File::from_std(std::fs::File::from(std::os::fd::OwnedFd::from(reader)));
-    let copied = tokio::io::copy(&mut reader, &mut stdin).await;
-    let closed = stdin.shutdown().await;
-    drop((reader, stdin));
-    let packed = packing.await?;
-    finish(process).await?;
-    packed?;
-    copied.and(closed.map(|()| 0)).map(drop).map_err(|error| anyhow!(error))
+    let sending = async move {
+let copied = tokio::io::copy(&mut reader, &mut stdin).await;
+Ok(copied.and(stdin.shutdown().await))
+};
+// A `tar` that fails reads no further.
+let (sent, ()) = tokio::try_join!(sending, finish(process))?;
+packing.await??;
+Ok(sent?)
 }
 
 /// Writes an archive of a file or directory, named `name`.

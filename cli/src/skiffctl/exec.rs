@@ -47,7 +47,7 @@ pub(super) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exi
         bail!("cannot exec into a container in a completed pod; current phase is {phase}");
     }
     let container = streams::container(&pod, args.container.as_deref(), args.quiet)?;
-    let tty = streams::terminal(args.tty);
+    let tty = streams::terminal(args.tty && args.stdin);
     let params = streams::params(&container, args.stdin, tty);
     let api = streams::pods(session, &session.namespace)?;
     let process = api.exec(name, &args.command, &params).await?;

@@ -116,8 +116,13 @@ async fn raw(session: &Session, path: &str) -> anyhow::Result<()> {
     if !path.starts_with('/') {
         bail!("--raw {path:?} is not a path that begins with /");
     }
-    let answer = session.raw(Request::get(path).body(Vec::new())?).await?;
     let mut stdout = tokio::io::stdout();
+if path.split(['?', '&', '=']).any(|word| word == "watch" || word == "follow") {
+let stream = session.stream(path, "*/*").await?;
+futures::io::copy_buf(stream, &mut futures::io::AllowStdIo::new(std::io::stdout())).await?;
+return Ok(());
+}
+let answer = session.raw(Request::get(path).body(Vec::new())?).await?;
     stdout.write_all(&answer).await?;
     Ok(stdout.flush().await?)
 }
@@ -190,7 +195,7 @@ async fn objects(
         sort(&mut found, path, |(_, object)| object)?;
     }
     let alone = places.len() == 1 && places[0].name.is_some();
-    if !(found.is_empty() && places.iter().all(|place| place.name.is_some())) {
+    if !(found.is_empty() && (alone || args.ignore_not_found)) {
         format.print(found, alone)?;
     }
     failures.result()
@@ -413,7 +418,7 @@ async fn watch(
         format,
         wide,
         headed: args.no_headers,
-        widths: Vec::new(),
+        widths: Vec::new(), columns: json!({"columnDefinitions": list["columnDefinitions"]}),
     };
     if !args.watch_only {
         printer.show(list, "ADDED")?;
@@ -446,6 +451,8 @@ struct Printer<'a> {
     wide: bool,
     headed: bool,
     widths: Vec<usize>,
+/// The columns of the list; the tables of a watch need not repeat them.
+columns: Value,
 }
 
 impl Printer<'_> {
@@ -464,27 +471,25 @@ impl Printer<'_> {
             }
             return Ok(());
         }
-        let layout = Layout::of(self.args, self.kind, &value, self.wide, self.args.show_kind);
+        let layout = Layout::of(self.args, self.kind, &self.columns, self.wide, self.args.show_kind);
         let mut lines = Vec::new();
-        // Only the first table of a watch has column names.
-        if !self.headed && value["columnDefinitions"].is_array() {
+        if !self.headed && value["rows"].get(0).is_some() {
             lines.push(layout.header());
             self.headed = true;
         }
         let rows = value["rows"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let places = if layout.places.is_empty() { self.widths.len() } else { layout.places.len() };
-        let fallback =
-            Layout { places: (0..places).map(|place| (place, String::new())).collect(), ..layout };
-        lines.extend(rows.iter().map(|row| fallback.row(row)));
-        let headers = lines.len() - rows.len();
+        lines.extend(rows.iter().map(|row| layout.row(row)));
+        for line in &lines {
+self.widths.resize(self.widths.len().max(line.len()), 0);
+            for (width, cell) in self.widths.iter_mut().zip(line) {
+                *width = (*width).max(cell.chars().count());
+            }}
+let headers = lines.len() - rows.len();
         for (index, line) in lines.iter().enumerate() {
             if self.args.output_watch_events {
                 print!("{:<11}", if index < headers { "EVENT" } else { event });
             }
-            self.widths.resize(self.widths.len().max(line.len()), 0);
-            for (width, cell) in self.widths.iter_mut().zip(line) {
-                *width = (*width).max(cell.chars().count());
-            }
+            
             let padded: Vec<String> = line
                 .iter()
                 .zip(&self.widths)

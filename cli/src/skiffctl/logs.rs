@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail};
 use clap::Args;
-use futures::{AsyncBufReadExt, AsyncReadExt, TryStreamExt};
+use futures::{AsyncBufReadExt, AsyncReadExt};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 
@@ -11,7 +11,7 @@ use super::discover::{Kind, encode};
 use super::errors::{self, Failures};
 use super::select::Selector;
 use super::target::{self, Purpose};
-use super::{duration, streams};
+use super::{duration, streams, wait};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -64,7 +64,10 @@ pub(super) struct LogsArgs {
     /// Maximum number of bytes
     #[arg(long)]
     limit_bytes: Option<i64>,
-    /// Go on when a log cannot be read
+    /// Time for a workload to get a pod
+#[arg(long, default_value = "20s", hide_short_help = true)]
+pod_running_timeout: String,
+/// Go on when a log cannot be read
     #[arg(long)]
     ignore_errors: bool,
     /// Maximum number of logs that are followed at once
@@ -78,7 +81,8 @@ pub(super) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
         bail!("choose containers with only one of -c, a second word and --all-containers");
     }
     let kind = session.kinds().await?.find("pods")?;
-    let pods = match (&args.target, args.selector.text()) {
+    if let Some(word) = &args.target { wait::until_any_pod(session, word, duration::parse(&args.pod_running_timeout)?).await?; }
+let pods = match (&args.target, args.selector.text()) {
         (Some(word), None) if args.all_pods => target::pods(session, word).await?,
         (Some(word), None) => vec![target::pod(session, word, Purpose::Logs).await?],
         (None, Some(selector)) => {
@@ -160,13 +164,15 @@ async fn print(
         format!("{}/log?{}", kind.object_path(&session.namespace, pod), query(args, container)?);
     let mut stream = session.stream(&path, "*/*").await?;
     let mut stdout = tokio::io::stdout();
-    if args.prefix {
-        let prefix = format!("[pod/{pod}/{container}] ");
-        let mut lines = stream.lines();
-        while let Some(line) = lines.try_next().await? {
-            stdout.write_all(format!("{prefix}{line}\n").as_bytes()).await?;
-            stdout.flush().await?;
-        }
+    if args.prefix || args.all_pods {
+let mut line = format!("[pod/{pod}/{container}] ").into_bytes();
+let prefix = line.len();
+while stream.read_until(b'\n', &mut line).await? > 0 {
+if !line.ends_with(b"\n") { line.push(b'\n'); }
+stdout.write_all(&line).await?;
+stdout.flush().await?;
+line.truncate(prefix);
+}
         return Ok(());
     }
     let mut buffer = vec![0; 16 * 1024];
@@ -191,9 +197,9 @@ fn query(args: &LogsArgs, container: &str) -> anyhow::Result<String> {
         ("previous", args.previous.then(|| "true".into())),
         ("timestamps", args.timestamps.then(|| "true".into())),
         ("tailLines", tail.map(|lines| lines.to_string())),
-        ("sinceSeconds", since.map(|seconds| seconds.to_string())),
+        ("sinceSeconds", since.filter(|seconds| *seconds != 0).map(|seconds| seconds.to_string())),
         ("sinceTime", args.since_time.as_deref().map(encode)),
-        ("limitBytes", args.limit_bytes.map(|bytes| bytes.to_string())),
+        ("limitBytes", args.limit_bytes.filter(|bytes| *bytes != 0).map(|bytes| bytes.to_string())),
     ];
     let set: Vec<String> =
         pairs.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", value?))).collect();

@@ -6,7 +6,7 @@ use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::connect::Session;
-use super::streams;
+use super::{duration, streams, wait};
 use super::target::{self, Purpose};
 
 /// Buffer for each direction of a connection, in bytes.
@@ -31,9 +31,9 @@ pub(super) struct PortForwardArgs {
     /// Addresses to listen on; localhost means 127.0.0.1 and ::1
     #[arg(long, value_delimiter = ',', default_value = "localhost")]
     address: Vec<String>,
-    /// Ignored; the pod has to run
-    #[arg(long, hide = true)]
-    pod_running_timeout: Option<String>,
+    /// Time for a workload or service to get a pod
+#[arg(long, default_value = "1m0s")]
+pod_running_timeout: String,
 }
 
 /// A local port, and the pod's port.
@@ -44,7 +44,9 @@ struct Forward {
 }
 
 pub(super) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Result<()> {
-    let pod = target::pod(session, &args.target, Purpose::Stream).await?;
+    streams::survive_broken_pipes()?;
+wait::until_any_pod(session, &args.target, duration::parse(&args.pod_running_timeout)?).await?;
+let pod = target::pod(session, &args.target, Purpose::Stream).await?;
     let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
     if pod["status"]["phase"] != "Running" {
         bail!(
@@ -82,8 +84,13 @@ pub(super) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Res
             }
         }
     });
-    let results: Vec<anyhow::Result<()>> = futures::future::join_all(accepting).await;
-    results.into_iter().collect()
+    let pods = session.kinds().await?.find("pods")?;
+let gone = wait::until_gone(session, pods, &session.namespace, name, pod["metadata"]["uid"].as_str());
+let served: anyhow::Result<Vec<()>> = tokio::select! {
+        served = futures::future::try_join_all(accepting) => served,
+        Ok(()) = gone => bail!("lost connection to pod {name}: it was deleted"),
+    };
+served.map(drop)
 }
 
 async fn forward(

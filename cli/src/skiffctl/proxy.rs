@@ -43,7 +43,7 @@ pub(super) struct ProxyArgs {
     /// The address to listen on
     #[arg(long, default_value = "127.0.0.1")]
     address: String,
-    /// Accept requests to any host and path, also to run commands in pods
+    /// Accept requests to any host and path
     #[arg(long)]
     disable_filter: bool,
 }
@@ -56,7 +56,8 @@ type Answer = Response<
 >;
 
 pub(super) async fn run(session: &Session, args: ProxyArgs) -> anyhow::Result<()> {
-    let client = session.client()?.clone();
+    super::streams::survive_broken_pipes()?;
+let client = session.client()?.clone();
     let listener = TcpListener::bind((args.address.as_str(), args.port))
         .await
         .with_context(|| format!("cannot listen on {}:{}", args.address, args.port))?;

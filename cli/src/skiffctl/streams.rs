@@ -21,6 +21,12 @@ pub(super) fn pods(session: &Session, namespace: &str) -> anyhow::Result<Api<Pod
     Ok(Api::namespaced(session.client()?.clone(), namespace))
 }
 
+/// Turns a write to a closed pipe or socket into an error, instead of the program's end.
+pub(super) fn survive_broken_pipes() -> std::io::Result<()> {
+// The handler outlives the stream.
+signal(SignalKind::pipe()).map(drop)
+}
+
 /// Chooses the container: the wanted one, the annotated one, or the first. Says so
 /// if there are others.
 pub(super) fn container(pod: &Value, wanted: Option<&str>, quiet: bool) -> anyhow::Result<String> {
@@ -37,7 +43,7 @@ pub(super) fn container(pod: &Value, wanted: Option<&str>, quiet: bool) -> anyho
     let exists = |wanted: &str| all.iter().any(|(known, _)| *known == wanted);
     let shown =
         || all.iter().map(|(name, mark)| format!("{name}{mark}")).collect::<Vec<_>>().join(", ");
-    if let Some(wanted) = wanted {
+    if let Some(wanted) = wanted.filter(|name| !name.is_empty()) {
         if !exists(wanted) {
             bail!("container {wanted} not found in pod {name}; it has {}", shown());
         }

@@ -258,6 +258,18 @@ let Ok(event) = serde_json::from_str::<Value>(&line) else { break };
     }
 }
 
+/// Gives the workload or service TYPE/NAME some time to get its first pod.
+pub(super) async fn until_any_pod(session: &Session, word: &str, limit: Duration) -> anyhow::Result<()> {
+let Some((kind, name)) = word.split_once('/') else { return Ok(()) };
+let kinds = session.kinds().await?;
+let owner = session.get(&kinds.find(kind)?.object_path(&session.namespace, name)).await?;
+let Some(selector) = target::selector_of(&owner) else { return Ok(()) };
+let pods = kinds.find("pods")?.path(Some(&session.namespace));
+let path = format!("{pods}?labelSelector={}", encode(&selector));
+let found = follow(session, path, false, |pod| pod.map(|_| ()));
+tokio::time::timeout(limit, found).await.unwrap_or(Ok(None)).map(drop)
+}
+
 /// Waits until an object is removed. One with another UID is a new one.
 pub(super) async fn until_gone(
     session: &Session,
