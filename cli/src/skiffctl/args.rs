@@ -102,8 +102,8 @@ pub(super) struct FileArgs {
     #[arg(short = 'k', long, value_name = "DIR", conflicts_with = "filename")]
     pub(super) kustomize: Option<PathBuf>,
     /// Whether an empty file, or a link to a directory with `-R`, fails instead of being skipped.
-#[arg(skip)]
-pub(super) strict: bool,
+    #[arg(skip)]
+    pub(super) strict: bool,
 }
 
 impl FileArgs {
@@ -116,10 +116,10 @@ impl FileArgs {
 #[derive(Debug, Clone, Copy, Default, PartialEq, clap::ValueEnum)]
 pub(super) enum DryRun {
     #[default]
-#[value(alias = "false")]
-None,
-#[value(alias = "true")]
-Client,
+    #[value(alias = "false")]
+    None,
+    #[value(alias = "true")]
+    Client,
     Server,
 }
 
@@ -201,8 +201,8 @@ pub(super) fn normalize(words: impl Iterator<Item = OsString>) -> Vec<OsString> 
     let mut current = &command;
     let mut normal: Vec<OsString> = Vec::new();
     // Flags of `create` may precede its generator, which moves to this place.
-let mut generator_at = None;
-let mut words = words.peekable();
+    let mut generator_at = None;
+    let mut words = words.peekable();
     normal.extend(words.next());
     while let Some(word) = words.next() {
         let Some(text) = word.to_str() else {
@@ -216,10 +216,10 @@ let mut words = words.peekable();
         }
         if let Some(below) = current.find_subcommand(text) {
             current = below;
-let at = generator_at.unwrap_or(normal.len());
-generator_at = (generator_at.is_some() || text == "create").then_some(at + 1);
-normal.insert(at, word);
-continue;
+            let at = generator_at.unwrap_or(normal.len());
+            generator_at = (generator_at.is_some() || text == "create").then_some(at + 1);
+            normal.insert(at, word);
+            continue;
         }
         let is_user = text == "--user" || text.starts_with("--user=");
         if is_user && current.get_arguments().any(|arg| arg.get_id() == "subject_user") {
@@ -240,14 +240,18 @@ continue;
                 normal.retain(|earlier| !spells(&earlier.to_string_lossy(), arg));
                 normal.extend(on.then(|| flag.into()));
             }
-            (Some(arg), Some(on)) if allows(arg, "true") => normal.push(format!("{flag}={on}").into()),
-// An optional value must not swallow the type in `delete --wait pod web`.
-(Some(arg), _) if flag == text && allows(arg, "true") && !needs_value(arg) => {
-let is_value = |next: &OsString| !arg.is_require_equals_set() && allows(arg, &next.to_string_lossy());
-let value = words.next_if(is_value).unwrap_or_else(|| "true".into());
-normal.push(format!("{flag}={}", value.display()).into());
-}
-// The next word is a value, even if a verb has the same name.
+            (Some(arg), Some(on)) if allows(arg, "true") => {
+                normal.push(format!("{flag}={on}").into())
+            }
+            // An optional value must not swallow the type in `delete --wait pod web`.
+            (Some(arg), _) if flag == text && allows(arg, "true") && !needs_value(arg) => {
+                let is_value = |next: &OsString| {
+                    !arg.is_require_equals_set() && allows(arg, &next.to_string_lossy())
+                };
+                let value = words.next_if(is_value).unwrap_or_else(|| "true".into());
+                normal.push(format!("{flag}={}", value.display()).into());
+            }
+            // The next word is a value, even if a verb has the same name.
             (Some(arg), _) if flag == text && needs_value(arg) => {
                 normal.push(word);
                 normal.extend(words.next());
@@ -268,7 +272,8 @@ fn spells(word: &str, arg: &Arg) -> bool {
 
 /// Whether a flag takes a value from a list that has this one.
 fn allows(arg: &Arg, value: &str) -> bool {
-arg.get_action().takes_values() && arg.get_possible_values().iter().any(|known| known.matches(value, false))
+    arg.get_action().takes_values()
+        && arg.get_possible_values().iter().any(|known| known.matches(value, false))
 }
 
 fn needs_value(arg: &Arg) -> bool {
@@ -360,28 +365,32 @@ mod tests {
     }
 
     #[test]
-fn every_boolean_flag_can_be_turned_off() {
-let root = Cli::command();
-let mut commands = vec![("skiffctl".to_owned(), &root)];
-while let Some((line, command)) = commands.pop() {
-let (mut given, mut expected) = (line.clone(), line.clone());
-for arg in command.get_arguments() {
-let long = arg.get_long().unwrap_or_default();
-if matches!(arg.get_action(), ArgAction::SetTrue) {
-assert!(arg.get_default_values().is_empty(), "{line} --{long}");
-given += &format!(" --{long} --{long}=F");
-} else if allows(arg, "true") {
-given += &format!(" --{long}=F");
-expected += &format!(" --{long}=false");
-}
-}
-let words = normalize(given.split(' ').map(OsString::from));
-assert_eq!(words, expected.split(' ').collect::<Vec<_>>());
-commands.extend(command.get_subcommands().map(|below| (format!("{line} {}", below.get_name()), below)));
-}
-}
+    fn every_boolean_flag_can_be_turned_off() {
+        let root = Cli::command();
+        let mut commands = vec![("skiffctl".to_owned(), &root)];
+        while let Some((line, command)) = commands.pop() {
+            let (mut given, mut expected) = (line.clone(), line.clone());
+            for arg in command.get_arguments() {
+                let long = arg.get_long().unwrap_or_default();
+                if matches!(arg.get_action(), ArgAction::SetTrue) {
+                    assert!(arg.get_default_values().is_empty(), "{line} --{long}");
+                    given += &format!(" --{long} --{long}=F");
+                } else if allows(arg, "true") {
+                    given += &format!(" --{long}=F");
+                    expected += &format!(" --{long}=false");
+                }
+            }
+            let words = normalize(given.split(' ').map(OsString::from));
+            assert_eq!(words, expected.split(' ').collect::<Vec<_>>());
+            commands.extend(
+                command
+                    .get_subcommands()
+                    .map(|below| (format!("{line} {}", below.get_name()), below)),
+            );
+        }
+    }
 
-#[test]
+    #[test]
     fn every_verb_has_examples() {
         let root = Cli::command();
         for verb in root.get_subcommands().filter(|verb| !verb.is_hide_set()) {
@@ -402,10 +411,10 @@ commands.extend(command.get_subcommands().map(|below| (format!("{line} {}", belo
             ("skiffctl delete a -A --all-namespaces=false", "skiffctl delete a"),
             ("skiffctl -n get delete a -i=false", "skiffctl -n get delete a"),
             ("skiffctl delete --wait pod a", "skiffctl delete --wait=true pod a"),
-("skiffctl delete --cascade orphan a", "skiffctl delete --cascade=orphan a"),
-("skiffctl rollout status -w a", "skiffctl rollout status -w=true a"),
-("skiffctl create -n cm secret tls a", "skiffctl create secret tls -n cm a"),
-("skiffctl get a --user=b", "skiffctl get a --user=b"),
+            ("skiffctl delete --cascade orphan a", "skiffctl delete --cascade=orphan a"),
+            ("skiffctl rollout status -w a", "skiffctl rollout status -w=true a"),
+            ("skiffctl create -n cm secret tls a", "skiffctl create secret tls -n cm a"),
+            ("skiffctl get a --user=b", "skiffctl get a --user=b"),
             ("skiffctl set subject a --user=b", "skiffctl set subject a --subject-user=b"),
         ];
         for (line, expected) in cases {

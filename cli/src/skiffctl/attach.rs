@@ -67,7 +67,7 @@ pub(super) async fn attach(
     quiet: bool,
 ) -> anyhow::Result<ExitCode> {
     // Without input, a raw terminal would swallow Ctrl-C.
-let tty = streams::terminal(tty && stdin);
+    let tty = streams::terminal(tty && stdin);
     let params = streams::params(container, stdin, tty);
     let process = streams::pods(session, namespace)?.attach(pod, &params).await?;
     if stdin && !quiet {

@@ -131,13 +131,17 @@ async fn attributes(
             }
         }
         Err(_) => {
-if !["users", "groups"].contains(&resource) { warn(&format!("the server doesn't have a resource type '{resource}'")); }
-name.push_str(below);
-}
+            if !["users", "groups"].contains(&resource) {
+                warn(&format!("the server doesn't have a resource type '{resource}'"));
+            }
+            name.push_str(below);
+        }
     }
     // Roles in a namespace also apply to the namespace itself.
-if attributes["resource"] == "namespaces" { attributes.put(&["namespace"], name.clone()); }
-attributes.put(&["name"], name);
+    if attributes["resource"] == "namespaces" {
+        attributes.put(&["namespace"], name.clone());
+    }
+    attributes.put(&["name"], name);
     attributes.put(&["subresource"], subresource);
     Ok(json!({"resourceAttributes": attributes}))
 }

@@ -155,7 +155,7 @@ impl Files {
             }
         }
         found.sort_by_key(|entry| entry["name"].as_str());
-found
+        found
     }
 
     fn entry(&self, list: (&str, &str), name: &str) -> Option<&Value> {
@@ -168,11 +168,11 @@ found
     }
 
     /// Place of the file for new entries: the first that exists, or the last.
-fn default_place(&self) -> usize {
-self.0.iter().position(|(path, _)| path.exists()).unwrap_or(self.0.len().saturating_sub(1))
-}
+    fn default_place(&self) -> usize {
+        self.0.iter().position(|(path, _)| path.exists()).unwrap_or(self.0.len().saturating_sub(1))
+    }
 
-/// The file with an entry, or the default one.
+    /// The file with an entry, or the default one.
     fn place(&mut self, list: (&str, &str), name: &str) -> anyhow::Result<&mut (PathBuf, Value)> {
         let has = |file: &Value| {
             file[list.0].as_array().into_iter().flatten().any(|entry| entry["name"] == name)
@@ -235,8 +235,8 @@ self.0.iter().position(|(path, _)| path.exists()).unwrap_or(self.0.len().saturat
     }
 
     /// Sets the current context in the default file. Other shells may share the later ones.
-fn choose(&mut self, name: &str) -> anyhow::Result<()> {
-let place = self.default_place();
+    fn choose(&mut self, name: &str) -> anyhow::Result<()> {
+        let place = self.default_place();
         let (path, file) = self.0.get_mut(place).context("there is no kubeconfig")?;
         file.put(&["current-context"], name);
         save(path, file)
@@ -302,9 +302,12 @@ pub(super) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
             let certificate_of = certificate(&global.client_certificate, embed_certs)?;
             let key = certificate(&global.client_key, embed_certs)?;
             // A password would win over the new token.
-let basic = global.token.as_ref().filter(|token| !token.is_empty()).map(|_| Value::Null);
-let fields = [
-                ("token", text(&global.token)),("username", basic.clone()), ("password", basic),
+            let basic =
+                global.token.as_ref().filter(|token| !token.is_empty()).map(|_| Value::Null);
+            let fields = [
+                ("token", text(&global.token)),
+                ("username", basic.clone()),
+                ("password", basic),
                 ("client-certificate", certificate_of.0),
                 ("client-certificate-data", certificate_of.1),
                 ("client-key", key.0),

@@ -20,8 +20,6 @@ use super::{duration, kubeconfig, request};
 /// Number of repetitions of a request that the server asks for.
 const RETRIES: usize = 10;
 
-
-
 /// Client, namespace, and the server's resource types.
 pub(super) struct Session {
     /// Flags of every verb.
@@ -174,8 +172,9 @@ impl Session {
     }
 
     fn request_timeout(&self) -> anyhow::Result<Option<Duration>> {
-        let parse = |text: &str| text.parse().map(Duration::from_secs).or_else(|_| duration::parse(text));
-let limit = self.global.request_timeout.as_deref().map(parse).transpose()?;
+        let parse =
+            |text: &str| text.parse().map(Duration::from_secs).or_else(|_| duration::parse(text));
+        let limit = self.global.request_timeout.as_deref().map(parse).transpose()?;
         Ok(limit.filter(|limit| !limit.is_zero()))
     }
 
@@ -205,11 +204,11 @@ let limit = self.global.request_timeout.as_deref().map(parse).transpose()?;
         let client = self.connection()?;
         let sent = async {
             let mut response = client.send(request.clone().map(Body::from)).await?;
-for _ in 0..RETRIES {
-let Some(pause) = retry_after(&response) else { break };
-tokio::time::sleep(pause).await;
-response = client.send(request.clone().map(Body::from)).await?;
-}
+            for _ in 0..RETRIES {
+                let Some(pause) = retry_after(&response) else { break };
+                tokio::time::sleep(pause).await;
+                response = client.send(request.clone().map(Body::from)).await?;
+            }
             self.warn(response.headers());
             let status = response.status();
             Ok((status, collect(response).await?))
@@ -259,8 +258,8 @@ response = client.send(request.clone().map(Body::from)).await?;
 /// The pause before a repetition, if the server asks for one. Any other failed write may
 /// have had its effect.
 fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
-let seconds = response.headers().get(http::header::RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
-matches!(response.status().as_u16(), 429 | 500..).then(|| Duration::from_secs(seconds))
+    let seconds = response.headers().get(http::header::RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
+    matches!(response.status().as_u16(), 429 | 500..).then(|| Duration::from_secs(seconds))
 }
 
 async fn collect(response: Response<Body>) -> Result<Vec<u8>, kube::Error> {
@@ -295,8 +294,6 @@ fn warning_text(header: &str) -> Option<String> {
     }
     None
 }
-
-
 
 /// Downloads a file, for `-f URL`.
 pub(super) async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
@@ -342,14 +339,14 @@ mod tests {
     use super::*;
 
     #[test]
-fn requests_are_repeated_only_on_demand() {
-for (code, header, seconds) in [(429, "2", Some(2)), (504, "", None), (201, "2", None)] {
-let response = Response::builder().status(code).header("Retry-After", header);
-assert_eq!(retry_after(&response.body(()).unwrap()), seconds.map(Duration::from_secs));
-}
-}
+    fn requests_are_repeated_only_on_demand() {
+        for (code, header, seconds) in [(429, "2", Some(2)), (504, "", None), (201, "2", None)] {
+            let response = Response::builder().status(code).header("Retry-After", header);
+            assert_eq!(retry_after(&response.body(()).unwrap()), seconds.map(Duration::from_secs));
+        }
+    }
 
-#[test]
+    #[test]
     fn warnings_are_unquoted() {
         let text = warning_text(r#"299 - "a \"b\" \\ c""#);
         assert_eq!(text.as_deref(), Some(r#"a "b" \ c"#));

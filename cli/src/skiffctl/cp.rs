@@ -35,8 +35,8 @@ pub(super) struct CpArgs {
     #[arg(long)]
     no_preserve: bool,
     /// Repeat a download whose connection breaks so many times; negative means for ever
-#[arg(long, default_value_t = 0, allow_negative_numbers = true)]
-retries: i64,
+    #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
+    retries: i64,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -53,17 +53,17 @@ struct Remote {
 
 pub(super) async fn run(session: &Session, args: CpArgs) -> anyhow::Result<()> {
     streams::survive_broken_pipes()?;
-let (source, destination) = (remote(&args.source)?, remote(&args.destination)?);
+    let (source, destination) = (remote(&args.source)?, remote(&args.destination)?);
     match (source, destination) {
         (Some(from), None) => {
-let mut left = args.retries;
-loop {
-match download(session, &args, &from, Path::new(&args.destination)).await {
-Err(error) if left != 0 && error.is::<Broken>() => left -= 1,
-done => return done,
-}
-}
-}
+            let mut left = args.retries;
+            loop {
+                match download(session, &args, &from, Path::new(&args.destination)).await {
+                    Err(error) if left != 0 && error.is::<Broken>() => left -= 1,
+                    done => return done,
+                }
+            }
+        }
         (None, Some(to)) => upload(session, &args, Path::new(&args.source), &to).await,
         _ => bail!("one of src or dest must be a local file specification, the other POD:PATH"),
     }
@@ -104,8 +104,8 @@ async fn command(
     let params =
         AttachParams::default().container(container).stdin(stdin).stdout(true).stderr(true);
     let params = params.max_stdin_buf_size(BUFFER).max_stdout_buf_size(BUFFER);
-// Messages are read after the archive, and must not block it. The buffer grows on demand.
-let params = params.max_stderr_buf_size(1024 * BUFFER);
+    // Messages are read after the archive, and must not block it. The buffer grows on demand.
+    let params = params.max_stderr_buf_size(1024 * BUFFER);
     Ok(streams::pods(session, namespace)?.exec(&remote.pod, words.to_vec(), &params).await?)
 }
 
@@ -196,8 +196,8 @@ fn unpack(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result<bool> {
         }
     }
     // Padding follows the last entry.
-std::io::copy(&mut archive.into_inner(), &mut std::io::sink())?;
-Ok(found)
+    std::io::copy(&mut archive.into_inner(), &mut std::io::sink())?;
+    Ok(found)
 }
 
 async fn upload(session: &Session, args: &CpArgs, from: &Path, to: &Remote) -> anyhow::Result<()> {
@@ -234,13 +234,13 @@ async fn upload(session: &Session, args: &CpArgs, from: &Path, to: &Remote) -> a
     let mut reader =
         tokio::fs::File::from_std(std::fs::File::from(std::os::fd::OwnedFd::from(reader)));
     let sending = async move {
-let copied = tokio::io::copy(&mut reader, &mut stdin).await;
-Ok(copied.and(stdin.shutdown().await))
-};
-// A `tar` that fails reads no further.
-let (sent, ()) = tokio::try_join!(sending, finish(process))?;
-packing.await??;
-Ok(sent?)
+        let copied = tokio::io::copy(&mut reader, &mut stdin).await;
+        Ok(copied.and(stdin.shutdown().await))
+    };
+    // A `tar` that fails reads no further.
+    let (sent, ()) = tokio::try_join!(sending, finish(process))?;
+    packing.await??;
+    Ok(sent?)
 }
 
 /// Writes an archive of a file or directory, named `name`.

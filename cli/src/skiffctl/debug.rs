@@ -104,7 +104,8 @@ pub(super) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
         ("Pod", None) => {
             let container = plan_container(&args, &suffix())?;
             let container_name = container["name"].as_str().unwrap_or_default().to_owned();
-            if !args.quiet && args.container.is_none() { eprintln!("Defaulting debug container name to {container_name}.");
+            if !args.quiet && args.container.is_none() {
+                eprintln!("Defaulting debug container name to {container_name}.");
             }
             let patch = json!({"spec": {"ephemeralContainers": [container]}});
             let path =
@@ -125,7 +126,9 @@ pub(super) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
         (state["running"].is_object() || state["terminated"].is_object()).then_some(())
     };
     // An ephemeral container also runs in a pod that is stuck in its init containers.
-if pod != name { run::started(session, pods, &pod, START).await?; }
+    if pod != name {
+        run::started(session, pods, &pod, START).await?;
+    }
     let waited = wait::watch(session, pods, &session.namespace, &pod, false, started);
     let waited = tokio::time::timeout(START, waited).await;
     waited.with_context(|| format!("timed out waiting for the container {container}; `skiffctl describe pod {pod}` tells why"))??;
@@ -282,12 +285,12 @@ fn plan_copy(
     let containers =
         spec.place(&["containers"]).as_array_mut().context("the pod has no containers")?;
     for container in containers.iter_mut() {
-// Probes would restart a container that is debugged.
-            for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
-                if let Some(fields) = container.as_object_mut() {
-                    fields.remove(probe);
-                }
+        // Probes would restart a container that is debugged.
+        for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
+            if let Some(fields) = container.as_object_mut() {
+                fields.remove(probe);
             }
+        }
         // A container's name wins over `*`.
         let (all, named): (Vec<_>, Vec<_>) =
             args.set_image.iter().partition(|change| change.starts_with('*'));
@@ -313,7 +316,7 @@ fn plan_copy(
                 container.put(&["args"], json!([]));
             }
             configure(args, container)?;
-            
+
             container["name"].as_str().unwrap_or_default().to_owned()
         }
         None if args.image.is_none() && !args.set_image.is_empty() => {

@@ -97,10 +97,11 @@ pub(super) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
         println!("No resources found");
         return Ok(());
     }
-    if session.global.given_namespace().is_some() && victims.iter().any(|one| !one.kind.namespaced) {
-warn("-n does not limit the deletion of cluster-scoped resources");
-}
-if args.interactive && !confirmed(&victims)? {
+    if session.global.given_namespace().is_some() && victims.iter().any(|one| !one.kind.namespaced)
+    {
+        warn("-n does not limit the deletion of cluster-scoped resources");
+    }
+    if args.interactive && !confirmed(&victims)? {
         println!("deletion is cancelled");
         return Ok(());
     }

@@ -31,9 +31,9 @@ Exit codes: 0 no differences, 1 differences, 2 failed.";
 pub(super) struct DiffArgs {
     #[command(flatten)]
     files: FileArgs,
-/// Only objects with these labels
-#[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-selector: Selector,
+    /// Only objects with these labels
+    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
+    selector: Selector,
     /// Compare with a server-side apply
     #[arg(long)]
     server_side: bool,
@@ -78,8 +78,8 @@ async fn write_both(
         args.field_manager.clone(),
     );
     let labels = args.selector.labels()?;
-let manifests = manifest::load(&args.files).await?;
-for manifest in manifests.iter().filter(|one| labels.matches_object(&one.object)) {
+    let manifests = manifest::load(&args.files).await?;
+    for manifest in manifests.iter().filter(|one| labels.matches_object(&one.object)) {
         let during = || During(format!("error when comparing {:?}", manifest.source));
         let kind = session.kind_of(&manifest.object, false).await?;
         let namespace = target::namespace_of(session, &kind, &manifest.object)?;

@@ -176,7 +176,9 @@ impl Kinds {
             rest.is_empty() || rest == kind.group || rest == versioned
         };
         let named = || self.0.iter().filter(|kind| kind.is_named(name));
-let found = named().find(|kind| is_meant(kind)).or_else(|| named().find(|kind| kind.group.starts_with(rest)));
+        let found = named()
+            .find(|kind| is_meant(kind))
+            .or_else(|| named().find(|kind| kind.group.starts_with(rest)));
         found.with_context(|| format!("the server doesn't have a resource type {word:?}"))
     }
 
@@ -188,9 +190,9 @@ let found = named().find(|kind| is_meant(kind)).or_else(|| named().find(|kind| k
             .filter(|kind| kind.categories.iter().any(|category| category == word))
             .collect();
         // A type counts once, in its preferred version.
-let mut seen = std::collections::BTreeSet::new();
-members.retain(|kind| seen.insert(kind.full_plural()));
-if members.is_empty() { self.find(word).map(|kind| vec![kind]) } else { Ok(members) }
+        let mut seen = std::collections::BTreeSet::new();
+        members.retain(|kind| seen.insert(kind.full_plural()));
+        if members.is_empty() { self.find(word).map(|kind| vec![kind]) } else { Ok(members) }
     }
 
     /// Finds the type of an object by its `apiVersion` and `kind`.

@@ -37,8 +37,8 @@ pub(super) struct EditArgs {
     targets: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
-#[command(flatten)]
-validate: ValidateArgs,
+    #[command(flatten)]
+    validate: ValidateArgs,
     /// yaml or json
     #[arg(short, long, default_value = "yaml", value_parser = ["yaml", "json"])]
     output: String,
@@ -51,7 +51,8 @@ validate: ValidateArgs,
 }
 
 pub(super) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()> {
-    let mut found = target::find(session, &args.targets, &args.select.all_by_default(), false).await?;
+    let mut found =
+        target::find(session, &args.targets, &args.select.all_by_default(), false).await?;
     if found.is_empty() {
         bail!("edit cancelled, no objects found");
     }
@@ -133,7 +134,7 @@ fn document(args: &EditArgs, found: &[Found]) -> anyhow::Result<String> {
 
 fn open_editor(path: &Path) -> anyhow::Result<()> {
     let mut editors = ["KUBE_EDITOR", "EDITOR"].iter().filter_map(std::env::var_os);
-let editor = editors.find(|editor| !editor.is_empty()).unwrap_or_else(|| OsString::from("vi"));
+    let editor = editors.find(|editor| !editor.is_empty()).unwrap_or_else(|| OsString::from("vi"));
     // The variable may have arguments, which a shell splits.
     let status = Command::new("sh")
         .arg("-c")
@@ -174,7 +175,10 @@ async fn send(
             println!("{} skipped", found.shown());
             continue;
         }
-        let path = found.path_of(args.subresource.as_deref()) + &write::query(&write_args, "edit") + "&fieldValidation=" + args.validate.level();
+        let path = found.path_of(args.subresource.as_deref())
+            + &write::query(&write_args, "edit")
+            + "&fieldValidation="
+            + args.validate.level();
         let edited = session.patch(&path, content_type, &patch).await?;
         report.show(&found.kind, edited, "edited")?;
     }

@@ -33,8 +33,8 @@ pub(super) struct ExposeArgs {
     #[arg(long)]
     target_port: Option<String>,
     /// TCP, UDP or SCTP [default: that of the container's port, or TCP]
-#[arg(long)]
-protocol: Option<String>,
+    #[arg(long)]
+    protocol: Option<String>,
     /// The service's name [default: the object's]
     #[arg(long)]
     name: Option<String>,
@@ -87,7 +87,9 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
         }
     };
     let ports = plan_ports(args, object);
-if ports.is_empty() && args.cluster_ip.as_deref() != Some("None") { bail!("couldn't find port via --port flag or introspection"); }
+    if ports.is_empty() && args.cluster_ip.as_deref() != Some("None") {
+        bail!("couldn't find port via --port flag or introspection");
+    }
     let mut service = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"name": args.name.as_deref().unwrap_or(name)},
@@ -139,40 +141,45 @@ fn pod_labels(object: &Value) -> Option<Map<String, Value>> {
 
 /// Plans a port for each number and protocol.
 fn plan_ports(args: &ExposeArgs, object: &Value) -> Vec<Value> {
-let mut declared = declared_ports(object);
-if let Some(wanted) = args.port.map(u64::from) {
-declared.retain(|(number, _)| *number == wanted);
-declared.resize(1, (wanted, vec!["TCP"]));
-}
-let mut ports = Vec::new();
-for (place, (number, own)) in (1..).zip(&declared) {
-let protocols = args.protocol.as_deref().map_or(own.clone(), |given| vec![given]);
-let target = args.target_port.as_ref().map_or(json!(number), |target| target.parse::<u16>().map_or_else(|_| json!(target), Value::from));
-for protocol in &protocols {
-let mut port = json!({"port": number, "protocol": protocol, "targetPort": target});
-if protocols.len() > 1 { port.put(&["name"], format!("port-{place}-{}", protocol.to_lowercase())); }
-else if declared.len() > 1 { port.put(&["name"], format!("port-{place}")); }
-ports.push(port);
-}
-}
-ports
+    let mut declared = declared_ports(object);
+    if let Some(wanted) = args.port.map(u64::from) {
+        declared.retain(|(number, _)| *number == wanted);
+        declared.resize(1, (wanted, vec!["TCP"]));
+    }
+    let mut ports = Vec::new();
+    for (place, (number, own)) in (1..).zip(&declared) {
+        let protocols = args.protocol.as_deref().map_or(own.clone(), |given| vec![given]);
+        let target = args.target_port.as_ref().map_or(json!(number), |target| {
+            target.parse::<u16>().map_or_else(|_| json!(target), Value::from)
+        });
+        for protocol in &protocols {
+            let mut port = json!({"port": number, "protocol": protocol, "targetPort": target});
+            if protocols.len() > 1 {
+                port.put(&["name"], format!("port-{place}-{}", protocol.to_lowercase()));
+            } else if declared.len() > 1 {
+                port.put(&["name"], format!("port-{place}"));
+            }
+            ports.push(port);
+        }
+    }
+    ports
 }
 
 /// Port numbers of the containers or of a service, each with its protocols.
 fn declared_ports(object: &Value) -> Vec<(u64, Vec<&str>)> {
-let spec = object["spec"]["template"].get("spec").unwrap_or(&object["spec"]);
-let owners = items(&spec["containers"]).iter().chain([spec]);
-let mut declared: Vec<(u64, Vec<&str>)> = Vec::new();
-for port in owners.flat_map(|owner| items(&owner["ports"])) {
-let number = port["containerPort"].as_u64().or(port["port"].as_u64()).unwrap_or(0);
-let protocol = port["protocol"].as_str().unwrap_or("TCP");
-match declared.iter_mut().find(|(known, _)| *known == number) {
-Some((_, protocols)) if protocols.contains(&protocol) => {}
-Some((_, protocols)) => protocols.push(protocol),
-None => declared.push((number, vec![protocol])),
-}
-}
-declared
+    let spec = object["spec"]["template"].get("spec").unwrap_or(&object["spec"]);
+    let owners = items(&spec["containers"]).iter().chain([spec]);
+    let mut declared: Vec<(u64, Vec<&str>)> = Vec::new();
+    for port in owners.flat_map(|owner| items(&owner["ports"])) {
+        let number = port["containerPort"].as_u64().or(port["port"].as_u64()).unwrap_or(0);
+        let protocol = port["protocol"].as_str().unwrap_or("TCP");
+        match declared.iter_mut().find(|(known, _)| *known == number) {
+            Some((_, protocols)) if protocols.contains(&protocol) => {}
+            Some((_, protocols)) => protocols.push(protocol),
+            None => declared.push((number, vec![protocol])),
+        }
+    }
+    declared
 }
 
 #[cfg(test)]

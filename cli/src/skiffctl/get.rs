@@ -117,12 +117,12 @@ async fn raw(session: &Session, path: &str) -> anyhow::Result<()> {
         bail!("--raw {path:?} is not a path that begins with /");
     }
     let mut stdout = tokio::io::stdout();
-if path.split(['?', '&', '=']).any(|word| word == "watch" || word == "follow") {
-let stream = session.stream(path, "*/*").await?;
-futures::io::copy_buf(stream, &mut futures::io::AllowStdIo::new(std::io::stdout())).await?;
-return Ok(());
-}
-let answer = session.raw(Request::get(path).body(Vec::new())?).await?;
+    if path.split(['?', '&', '=']).any(|word| word == "watch" || word == "follow") {
+        let stream = session.stream(path, "*/*").await?;
+        futures::io::copy_buf(stream, &mut futures::io::AllowStdIo::new(std::io::stdout())).await?;
+        return Ok(());
+    }
+    let answer = session.raw(Request::get(path).body(Vec::new())?).await?;
     stdout.write_all(&answer).await?;
     Ok(stdout.flush().await?)
 }
@@ -418,7 +418,8 @@ async fn watch(
         format,
         wide,
         headed: args.no_headers,
-        widths: Vec::new(), columns: json!({"columnDefinitions": list["columnDefinitions"]}),
+        widths: Vec::new(),
+        columns: json!({"columnDefinitions": list["columnDefinitions"]}),
     };
     if !args.watch_only {
         printer.show(list, "ADDED")?;
@@ -451,8 +452,8 @@ struct Printer<'a> {
     wide: bool,
     headed: bool,
     widths: Vec<usize>,
-/// The columns of the list; the tables of a watch need not repeat them.
-columns: Value,
+    /// The columns of the list; the tables of a watch need not repeat them.
+    columns: Value,
 }
 
 impl Printer<'_> {
@@ -471,7 +472,8 @@ impl Printer<'_> {
             }
             return Ok(());
         }
-        let layout = Layout::of(self.args, self.kind, &self.columns, self.wide, self.args.show_kind);
+        let layout =
+            Layout::of(self.args, self.kind, &self.columns, self.wide, self.args.show_kind);
         let mut lines = Vec::new();
         if !self.headed && value["rows"].get(0).is_some() {
             lines.push(layout.header());
@@ -480,16 +482,17 @@ impl Printer<'_> {
         let rows = value["rows"].as_array().map(Vec::as_slice).unwrap_or_default();
         lines.extend(rows.iter().map(|row| layout.row(row)));
         for line in &lines {
-self.widths.resize(self.widths.len().max(line.len()), 0);
+            self.widths.resize(self.widths.len().max(line.len()), 0);
             for (width, cell) in self.widths.iter_mut().zip(line) {
                 *width = (*width).max(cell.chars().count());
-            }}
-let headers = lines.len() - rows.len();
+            }
+        }
+        let headers = lines.len() - rows.len();
         for (index, line) in lines.iter().enumerate() {
             if self.args.output_watch_events {
                 print!("{:<11}", if index < headers { "EVENT" } else { event });
             }
-            
+
             let padded: Vec<String> = line
                 .iter()
                 .zip(&self.widths)

@@ -14,13 +14,17 @@ const SKIFF_KUBECONFIG: &str = "/var/lib/skiff/admin.kubeconfig";
 /// Returns the context's namespace, the client and the server's address.
 pub(super) async fn connect(global: &GlobalArgs) -> anyhow::Result<(String, Client, http::Uri)> {
     let options = KubeConfigOptions {
-        context: given(&global.context), cluster: given(&global.cluster), user: given(&global.user),
+        context: given(&global.context),
+        cluster: given(&global.cluster),
+        user: given(&global.user),
     };
     let mut config = match load(global)? {
         Some(file) => kube::Config::from_custom_kubeconfig(complete(file, global)?, &options)
             .await
             .context("the kubeconfig cannot be used")?,
-        None if options.context.is_some() || options.cluster.is_some() || options.user.is_some() =>
+        None if options.context.is_some()
+            || options.cluster.is_some()
+            || options.user.is_some() =>
         {
             bail!(
                 "no kubeconfig found for --context, --cluster or --user; give one with --kubeconfig"
@@ -39,8 +43,8 @@ pub(super) async fn connect(global: &GlobalArgs) -> anyhow::Result<(String, Clie
     // Watches and logs may be silent for hours.
     config.read_timeout = None;
     config.write_timeout = None;
-// `kube` would repeat even a creation that timed out, silently and for minutes.
-config.default_retry = false;
+    // `kube` would repeat even a creation that timed out, silently and for minutes.
+    config.default_retry = false;
     let (namespace, server) = (config.default_namespace.clone(), config.cluster_url.clone());
     let client =
         Client::try_from(config.clone()).or_else(|error| match (&error, identity(&config)) {
@@ -53,21 +57,26 @@ config.default_retry = false;
 }
 
 /// An empty flag counts as not given.
-fn given(flag: &Option<String>) -> Option<String> { flag.clone().filter(|text| !text.is_empty()) }
+fn given(flag: &Option<String>) -> Option<String> {
+    flag.clone().filter(|text| !text.is_empty())
+}
 
 /// Checks `--user`, and lets `--server` or `--cluster` stand in for a current context.
 fn complete(mut file: Kubeconfig, global: &GlobalArgs) -> anyhow::Result<Kubeconfig> {
-if let Some(user) = given(&global.user) && file.auth_infos.iter().all(|known| known.name != user) {
-bail!("the kubeconfig has no user {user:?}; `skiffctl config get-users` lists them");
-}
-let server = given(&global.server);
-if file.current_context.is_none() && (server.is_some() || given(&global.cluster).is_some()) {
-let cluster = Some(Cluster { server, ..Default::default() });
-file.clusters.push(NamedCluster { cluster, ..Default::default() });
-file.contexts.push(NamedContext { context: Some(Default::default()), ..Default::default() });
-file.current_context = Some(String::new());
-}
-Ok(file)
+    if let Some(user) = given(&global.user)
+        && file.auth_infos.iter().all(|known| known.name != user)
+    {
+        bail!("the kubeconfig has no user {user:?}; `skiffctl config get-users` lists them");
+    }
+    let server = given(&global.server);
+    if file.current_context.is_none() && (server.is_some() || given(&global.cluster).is_some()) {
+        let cluster = Some(Cluster { server, ..Default::default() });
+        file.clusters.push(NamedCluster { cluster, ..Default::default() });
+        file.contexts
+            .push(NamedContext { context: Some(Default::default()), ..Default::default() });
+        file.current_context = Some(String::new());
+    }
+    Ok(file)
 }
 
 /// Reads the user's certificate and key as kubectl does, which is more lenient than `kube`.
@@ -83,9 +92,10 @@ fn identity(config: &kube::Config) -> Option<rustls::sign::CertifiedKey> {
 /// Applies the flags that replace entries of the kubeconfig.
 fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Result<()> {
     if let Some(server) = given(&global.server) {
-config.cluster_url = server.parse().with_context(|| format!("--server {server:?} is not a URL"))?;
-config.tls_server_name = None;
-}
+        config.cluster_url =
+            server.parse().with_context(|| format!("--server {server:?} is not a URL"))?;
+        config.tls_server_name = None;
+    }
     if let Some(path) = &global.certificate_authority {
         config.root_cert_file = Some(path.clone());
         config.root_cert = None;
@@ -97,7 +107,7 @@ config.tls_server_name = None;
     let user = &mut config.auth_info;
     if let Some(token) = &global.token {
         drop_credentials(user);
-user.token = Some(token.clone().into());
+        user.token = Some(token.clone().into());
     }
     let text = |path: &PathBuf| path.display().to_string();
     if let Some(path) = &global.client_certificate {
@@ -113,28 +123,37 @@ user.token = Some(token.clone().into());
     user.impersonate = as_user.or(user.impersonate.take());
     user.impersonate_uid = global.as_uid.clone().or(user.impersonate_uid.take());
     if !global.as_group.is_empty() {
-        user.impersonate_groups = Some(global.as_group.clone()); }
-secure(config)
+        user.impersonate_groups = Some(global.as_group.clone());
+    }
+    secure(config)
 }
 
 /// Chooses TLS for an address without a scheme if there are settings for it. Without TLS
 /// no credentials are sent.
 fn secure(config: &mut kube::Config) -> anyhow::Result<()> {
-let user = &mut config.auth_info;
-if config.cluster_url.scheme().is_none() {
-let has_authority = config.root_cert.is_some() || config.root_cert_file.is_some();
-let has_identity = user.client_certificate.is_some() || user.client_certificate_data.is_some();
-let tls = has_authority || has_identity || config.accept_invalid_certs;
-let scheme = if tls { "https" } else { "http" };
-config.cluster_url = format!("{scheme}://{}", config.cluster_url).parse()?;
-}
-if config.cluster_url.scheme_str() != Some("https") { drop_credentials(user); }
-Ok(())
+    let user = &mut config.auth_info;
+    if config.cluster_url.scheme().is_none() {
+        let has_authority = config.root_cert.is_some() || config.root_cert_file.is_some();
+        let has_identity =
+            user.client_certificate.is_some() || user.client_certificate_data.is_some();
+        let tls = has_authority || has_identity || config.accept_invalid_certs;
+        let scheme = if tls { "https" } else { "http" };
+        config.cluster_url = format!("{scheme}://{}", config.cluster_url).parse()?;
+    }
+    if config.cluster_url.scheme_str() != Some("https") {
+        drop_credentials(user);
+    }
+    Ok(())
 }
 
 /// Keeps only the user to act as.
 fn drop_credentials(user: &mut AuthInfo) {
-*user = AuthInfo { impersonate: user.impersonate.take(), impersonate_uid: user.impersonate_uid.take(), impersonate_groups: user.impersonate_groups.take(), ..Default::default() };
+    *user = AuthInfo {
+        impersonate: user.impersonate.take(),
+        impersonate_uid: user.impersonate_uid.take(),
+        impersonate_groups: user.impersonate_groups.take(),
+        ..Default::default()
+    };
 }
 
 /// Paths of the kubeconfig files: the flag's, the variable's, the one in the home
@@ -158,7 +177,8 @@ pub(super) fn kubeconfig_paths(global: &GlobalArgs) -> Vec<PathBuf> {
 pub(super) fn load(global: &GlobalArgs) -> anyhow::Result<Option<Kubeconfig>> {
     let read = |path: &Path| {
         // An empty current context must not hide that of a later file.
-Kubeconfig::read_from(path).map(|file| Kubeconfig { current_context: given(&file.current_context), ..file })
+        Kubeconfig::read_from(path)
+            .map(|file| Kubeconfig { current_context: given(&file.current_context), ..file })
             .with_context(|| format!("cannot read the kubeconfig {}", path.display()))
     };
     if let Some(path) = &global.kubeconfig {
@@ -178,19 +198,19 @@ Kubeconfig::read_from(path).map(|file| Kubeconfig { current_context: given(&file
 
 #[cfg(test)]
 mod tests {
-use super::*;
+    use super::*;
 
-#[test]
-fn credentials_travel_only_over_tls() {
-let cases = [("a:1", true, "https"), ("a:1", false, "http"), ("http://a:1", true, "http")];
-for (server, has_authority, scheme) in cases {
-let mut config = kube::Config::new("https://b".parse().unwrap());
-config.root_cert = has_authority.then(Vec::new);
-config.auth_info.token = Some("secret".to_owned().into());
-let global = GlobalArgs { server: Some(server.into()), ..Default::default() };
-override_config(&mut config, &global).unwrap();
-assert_eq!(config.cluster_url.scheme_str(), Some(scheme));
-assert_eq!(config.auth_info.token.is_some(), scheme == "https");
-}
-}
+    #[test]
+    fn credentials_travel_only_over_tls() {
+        let cases = [("a:1", true, "https"), ("a:1", false, "http"), ("http://a:1", true, "http")];
+        for (server, has_authority, scheme) in cases {
+            let mut config = kube::Config::new("https://b".parse().unwrap());
+            config.root_cert = has_authority.then(Vec::new);
+            config.auth_info.token = Some("secret".to_owned().into());
+            let global = GlobalArgs { server: Some(server.into()), ..Default::default() };
+            override_config(&mut config, &global).unwrap();
+            assert_eq!(config.cluster_url.scheme_str(), Some(scheme));
+            assert_eq!(config.auth_info.token.is_some(), scheme == "https");
+        }
+    }
 }

@@ -73,7 +73,7 @@ pub(super) async fn write(
     let objects = target::find(session, &targets, &args.select, args.local).await?;
     let version = target::version_of_one(args.resource_version.as_deref(), &objects)?;
     let several = objects.len() > 1 || args.select.selects();
-for mut found in objects {
+    for mut found in objects {
         let changed = change(&found.object, field, &changes, args.overwrite);
         let (mut after, done) = match changed {
             Ok(changed) => changed,
@@ -83,13 +83,15 @@ for mut found in objects {
             }
         };
         if args.list {
-            if several { println!(
-                "Listing {field} for {}.{}/{}:",
-                found.kind.kind,
-                found.kind.group,
-                found.name()
-            ); }
-let indent = if several { " " } else { "" };
+            if several {
+                println!(
+                    "Listing {field} for {}.{}/{}:",
+                    found.kind.kind,
+                    found.kind.group,
+                    found.name()
+                );
+            }
+            let indent = if several { " " } else { "" };
             for (key, value) in after["metadata"][field].as_object().into_iter().flatten() {
                 println!("{indent}{key}={}", value.as_str().unwrap_or_default());
             }
@@ -176,11 +178,11 @@ fn change(
     };
     let mut changed = object.clone();
     // An empty map stays: its removal would take along the keys that others add meanwhile.
-if after != before { changed.put(&["metadata", field], after); }
+    if after != before {
+        changed.put(&["metadata", field], after);
+    }
     Ok((changed, done))
 }
-
-
 
 #[cfg(test)]
 mod tests {

@@ -65,9 +65,9 @@ pub(super) struct LogsArgs {
     #[arg(long)]
     limit_bytes: Option<i64>,
     /// Time for a workload to get a pod
-#[arg(long, default_value = "20s", hide_short_help = true)]
-pod_running_timeout: String,
-/// Go on when a log cannot be read
+    #[arg(long, default_value = "20s", hide_short_help = true)]
+    pod_running_timeout: String,
+    /// Go on when a log cannot be read
     #[arg(long)]
     ignore_errors: bool,
     /// Maximum number of logs that are followed at once
@@ -81,8 +81,10 @@ pub(super) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
         bail!("choose containers with only one of -c, a second word and --all-containers");
     }
     let kind = session.kinds().await?.find("pods")?;
-    if let Some(word) = &args.target { wait::until_any_pod(session, word, duration::parse(&args.pod_running_timeout)?).await?; }
-let pods = match (&args.target, args.selector.text()) {
+    if let Some(word) = &args.target {
+        wait::until_any_pod(session, word, duration::parse(&args.pod_running_timeout)?).await?;
+    }
+    let pods = match (&args.target, args.selector.text()) {
         (Some(word), None) if args.all_pods => target::pods(session, word).await?,
         (Some(word), None) => vec![target::pod(session, word, Purpose::Logs).await?],
         (None, Some(selector)) => {
@@ -165,14 +167,16 @@ async fn print(
     let mut stream = session.stream(&path, "*/*").await?;
     let mut stdout = tokio::io::stdout();
     if args.prefix || args.all_pods {
-let mut line = format!("[pod/{pod}/{container}] ").into_bytes();
-let prefix = line.len();
-while stream.read_until(b'\n', &mut line).await? > 0 {
-if !line.ends_with(b"\n") { line.push(b'\n'); }
-stdout.write_all(&line).await?;
-stdout.flush().await?;
-line.truncate(prefix);
-}
+        let mut line = format!("[pod/{pod}/{container}] ").into_bytes();
+        let prefix = line.len();
+        while stream.read_until(b'\n', &mut line).await? > 0 {
+            if !line.ends_with(b"\n") {
+                line.push(b'\n');
+            }
+            stdout.write_all(&line).await?;
+            stdout.flush().await?;
+            line.truncate(prefix);
+        }
         return Ok(());
     }
     let mut buffer = vec![0; 16 * 1024];

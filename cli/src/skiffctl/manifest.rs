@@ -58,15 +58,26 @@ pub(super) async fn load(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
                 file.display().to_string()
             };
             let text = read(&file).with_context(|| format!("cannot read {shown}"))?;
-            add(&mut manifests, files, &shown, &text)?; } }
-if manifests.is_empty() {
-let names: Vec<&str> = files.filename.iter().map(|name| if name == "-" { "standard input" } else { name }).collect();
-bail!(NoObjects(names.join(",")));
-}
+            add(&mut manifests, files, &shown, &text)?;
+        }
+    }
+    if manifests.is_empty() {
+        let names: Vec<&str> = files
+            .filename
+            .iter()
+            .map(|name| if name == "-" { "standard input" } else { name })
+            .collect();
+        bail!(NoObjects(names.join(",")));
+    }
     Ok(manifests)
 }
 
-fn add(manifests: &mut Vec<Manifest>, files: &FileArgs, source: &str, text: &str) -> anyhow::Result<()> {
+fn add(
+    manifests: &mut Vec<Manifest>,
+    files: &FileArgs,
+    source: &str,
+    text: &str,
+) -> anyhow::Result<()> {
     let found = parse(text).with_context(|| format!("error parsing {source}"))?;
     if found.is_empty() && files.strict {
         bail!(NoObjects(source.to_owned()));
@@ -159,13 +170,13 @@ fn flatten(mut object: Value, objects: &mut Vec<Value>) -> anyhow::Result<()> {
     if kind.ends_with("List") && object["items"].is_array() {
         let Value::Array(items) = object.place(&["items"]).take() else { return Ok(()) };
         return items.into_iter().try_for_each(|mut item| {
-// Items of a typed list have no `apiVersion` and `kind`.
-if item["kind"].is_null() && item["apiVersion"].is_null() {
-item.put(&["kind"], kind.strip_suffix("List").unwrap_or_default());
-item.put(&["apiVersion"], object["apiVersion"].clone());
-}
-flatten(item, objects)
-});
+            // Items of a typed list have no `apiVersion` and `kind`.
+            if item["kind"].is_null() && item["apiVersion"].is_null() {
+                item.put(&["kind"], kind.strip_suffix("List").unwrap_or_default());
+                item.put(&["apiVersion"], object["apiVersion"].clone());
+            }
+            flatten(item, objects)
+        });
     }
     objects.push(object);
     Ok(())

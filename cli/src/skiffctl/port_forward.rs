@@ -6,8 +6,8 @@ use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::connect::Session;
-use super::{duration, streams, wait};
 use super::target::{self, Purpose};
+use super::{duration, streams, wait};
 
 /// Buffer for each direction of a connection, in bytes.
 const BUFFER: usize = 32 * 1024;
@@ -32,8 +32,8 @@ pub(super) struct PortForwardArgs {
     #[arg(long, value_delimiter = ',', default_value = "localhost")]
     address: Vec<String>,
     /// Time for a workload or service to get a pod
-#[arg(long, default_value = "1m0s")]
-pod_running_timeout: String,
+    #[arg(long, default_value = "1m0s")]
+    pod_running_timeout: String,
 }
 
 /// A local port, and the pod's port.
@@ -45,8 +45,8 @@ struct Forward {
 
 pub(super) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Result<()> {
     streams::survive_broken_pipes()?;
-wait::until_any_pod(session, &args.target, duration::parse(&args.pod_running_timeout)?).await?;
-let pod = target::pod(session, &args.target, Purpose::Stream).await?;
+    wait::until_any_pod(session, &args.target, duration::parse(&args.pod_running_timeout)?).await?;
+    let pod = target::pod(session, &args.target, Purpose::Stream).await?;
     let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
     if pod["status"]["phase"] != "Running" {
         bail!(
@@ -85,12 +85,13 @@ let pod = target::pod(session, &args.target, Purpose::Stream).await?;
         }
     });
     let pods = session.kinds().await?.find("pods")?;
-let gone = wait::until_gone(session, pods, &session.namespace, name, pod["metadata"]["uid"].as_str());
-let served: anyhow::Result<Vec<()>> = tokio::select! {
+    let gone =
+        wait::until_gone(session, pods, &session.namespace, name, pod["metadata"]["uid"].as_str());
+    let served: anyhow::Result<Vec<()>> = tokio::select! {
         served = futures::future::try_join_all(accepting) => served,
         Ok(()) = gone => bail!("lost connection to pod {name}: it was deleted"),
     };
-served.map(drop)
+    served.map(drop)
 }
 
 async fn forward(

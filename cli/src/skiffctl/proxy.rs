@@ -57,7 +57,7 @@ type Answer = Response<
 
 pub(super) async fn run(session: &Session, args: ProxyArgs) -> anyhow::Result<()> {
     super::streams::survive_broken_pipes()?;
-let client = session.client()?.clone();
+    let client = session.client()?.clone();
     let listener = TcpListener::bind((args.address.as_str(), args.port))
         .await
         .with_context(|| format!("cannot listen on {}:{}", args.address, args.port))?;

@@ -92,22 +92,23 @@ pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
 async fn replace(
     session: &Session,
     args: &ReplaceArgs,
-    query: &str, mut new: Found,
+    query: &str,
+    mut new: Found,
 ) -> anyhow::Result<Value> {
     if args.write.dry_run == DryRun::Client {
         return Ok(new.object);
     }
     let path = new.path_of(args.subresource.as_deref());
-let put = format!("{path}{query}");
-let has_version = new.object["metadata"]["resourceVersion"].is_string();
-match session.call(Method::PUT, &put, Some(&new.object)).await {
-// Custom kinds and a few others refuse an update without a version.
-Err(error) if !has_version && status(&error).is_some_and(|it| it.code == 422) => {}
-replaced => return replaced,
-}
-let live = session.get(&path).await?;
-new.object.put(&["metadata", "resourceVersion"], live["metadata"]["resourceVersion"].clone());
-session.call(Method::PUT, &put, Some(&new.object)).await
+    let put = format!("{path}{query}");
+    let has_version = new.object["metadata"]["resourceVersion"].is_string();
+    match session.call(Method::PUT, &put, Some(&new.object)).await {
+        // Custom kinds and a few others refuse an update without a version.
+        Err(error) if !has_version && status(&error).is_some_and(|it| it.code == 422) => {}
+        replaced => return replaced,
+    }
+    let live = session.get(&path).await?;
+    new.object.put(&["metadata", "resourceVersion"], live["metadata"]["resourceVersion"].clone());
+    session.call(Method::PUT, &put, Some(&new.object)).await
 }
 
 /// Deletes nothing unless every object passes its check.

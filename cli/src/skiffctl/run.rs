@@ -68,9 +68,9 @@ pub(super) struct RunArgs {
     #[arg(short = 'i', long)]
     stdin: bool,
     /// Do not close standard input when the first session ends
-#[arg(long)]
-leave_stdin_open: bool,
-/// With a terminal
+    #[arg(long)]
+    leave_stdin_open: bool,
+    /// With a terminal
     #[arg(short, long)]
     tty: bool,
     /// Connect to the container [default: with -i]
@@ -88,8 +88,8 @@ leave_stdin_open: bool,
     #[command(flatten)]
     write: WriteArgs,
     /// Arguments of the container
-first_words: Vec<String>,
-/// More arguments, after `--`
+    first_words: Vec<String>,
+    /// More arguments, after `--`
     #[arg(last = true)]
     words: Vec<String>,
 }
@@ -160,16 +160,18 @@ async fn follow(
     let container = streams::container(&pod, None, args.quiet)?;
     let (stdin, tty, quiet) = (args.stdin, args.tty, args.quiet);
     attach::attach_or_log(session, name, &container, stdin, tty, quiet).await?;
-    if args.restart == "Always" || args.leave_stdin_open { if !args.rm && !args.quiet {
+    if args.restart == "Always" || args.leave_stdin_open {
+        if !args.rm && !args.quiet {
             eprintln!(
                 "Session ended, resume using 'skiffctl attach {name} -c {container} -i -t' command when the pod is running"
             );
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let ended = |pod: Option<&Value>| pod.map_or(Some(None), |pod| exit_code(pod, &container).map(Some));
-let code = wait::watch(session, kind, &session.namespace, name, false, ended).await?;
-let code = code.flatten().with_context(|| format!("pod {name} was deleted before its end"))?;
+    let ended =
+        |pod: Option<&Value>| pod.map_or(Some(None), |pod| exit_code(pod, &container).map(Some));
+    let code = wait::watch(session, kind, &session.namespace, name, false, ended).await?;
+    let code = code.flatten().with_context(|| format!("pod {name} was deleted before its end"))?;
     if code != 0 {
         eprintln!("pod {}/{name} terminated (Error)", session.namespace);
     }
@@ -178,11 +180,13 @@ let code = code.flatten().with_context(|| format!("pod {name} was deleted before
 
 /// The code of a container that has ended, or whose pod has failed without it.
 fn exit_code(pod: &Value, container: &str) -> Option<i64> {
-let statuses = skiff_api::untyped::items(&pod["status"]["containerStatuses"]);
-let own = statuses.iter().find(|status| status["name"] == container);
-let code = own.and_then(|status| status["state"]["terminated"]["exitCode"].as_i64());
-if pod["status"]["phase"] == "Failed" { return code.filter(|code| *code != 0).or(Some(1)); }
-code
+    let statuses = skiff_api::untyped::items(&pod["status"]["containerStatuses"]);
+    let own = statuses.iter().find(|status| status["name"] == container);
+    let code = own.and_then(|status| status["state"]["terminated"]["exitCode"].as_i64());
+    if pod["status"]["phase"] == "Failed" {
+        return code.filter(|code| *code != 0).or(Some(1));
+    }
+    code
 }
 
 /// Waits until a pod runs or has ended. Explains what it waits for.
@@ -279,7 +283,7 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
         container.put(&["ports"], json!([{"containerPort": port}]));
     }
     let words = [args.first_words.as_slice(), &args.words].concat();
-if !words.is_empty() {
+    if !words.is_empty() {
         container.put(&[if args.command { "command" } else { "args" }], json!(words));
     }
     if let Some(policy) = &args.image_pull_policy {

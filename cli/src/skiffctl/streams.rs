@@ -23,8 +23,8 @@ pub(super) fn pods(session: &Session, namespace: &str) -> anyhow::Result<Api<Pod
 
 /// Turns a write to a closed pipe or socket into an error, instead of the program's end.
 pub(super) fn survive_broken_pipes() -> std::io::Result<()> {
-// The handler outlives the stream.
-signal(SignalKind::pipe()).map(drop)
+    // The handler outlives the stream.
+    signal(SignalKind::pipe()).map(drop)
 }
 
 /// Chooses the container: the wanted one, the annotated one, or the first. Says so

@@ -112,7 +112,11 @@ pub(super) async fn list(
 }
 
 /// Namespace of an object from a file. It must not contradict `--namespace`.
-pub(super) fn namespace_of(session: &Session, kind: &Kind, object: &Value) -> anyhow::Result<String> {
+pub(super) fn namespace_of(
+    session: &Session,
+    kind: &Kind,
+    object: &Value,
+) -> anyhow::Result<String> {
     let own = object["metadata"]["namespace"].as_str().filter(|name| !name.is_empty());
     match (own, session.global.given_namespace()) {
         (Some(own), Some(given)) if kind.namespaced && own != given => bail!(
@@ -219,6 +223,7 @@ fn rank(pod: &Value, purpose: Purpose) -> impl Ord + use<> {
         pod["spec"]["nodeName"].is_null(),
         phase,
         ready.is_none(),
+        !pod["metadata"]["deletionTimestamp"].is_null(),
         ready_since.unwrap_or(Timestamp::MAX),
         if purpose == Purpose::Logs { -restarts } else { restarts },
         created.unwrap_or(Timestamp::MAX),

@@ -74,10 +74,10 @@ pub(super) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()>
     let once = limit.is_zero();
     let deadline = skiff_clock::after(tokio::time::Instant::now(), if once { LOOK } else { limit });
     if goals.contains(&Goal::Create) && !once {
-let created = tokio::time::timeout_at(deadline, first_selected(session, &args)).await;
-created.map_err(|_| anyhow!("timed out waiting for a matching object"))??;
-}
-let objects = objects(session, &args, &goals).await?;
+        let created = tokio::time::timeout_at(deadline, first_selected(session, &args)).await;
+        created.map_err(|_| anyhow!("timed out waiting for a matching object"))??;
+    }
+    let objects = objects(session, &args, &goals).await?;
     if objects.is_empty() {
         if goals.contains(&Goal::Delete) {
             return Ok(());
@@ -114,11 +114,14 @@ let objects = objects(session, &args, &goals).await?;
 
 /// Waits until the selectors match an object. Names need no such wait.
 async fn first_selected(session: &Session, args: &WaitArgs) -> anyhow::Result<()> {
-if args.select.has_files() || !args.select.selects() { return Ok(()); }
-let targets = args.select.all_by_default().targets(session, &args.targets).await?;
-let paths = targets.iter().map(|one| args.select.list_path(&one.kind, &one.namespace));
-let mut waits: FuturesUnordered<_> = paths.map(|path| follow(session, path, false, |found| found.map(|_| ()))).collect();
-waits.try_next().await.map(drop)
+    if args.select.has_files() || !args.select.selects() {
+        return Ok(());
+    }
+    let targets = args.select.all_by_default().targets(session, &args.targets).await?;
+    let paths = targets.iter().map(|one| args.select.list_path(&one.kind, &one.namespace));
+    let mut waits: FuturesUnordered<_> =
+        paths.map(|path| follow(session, path, false, |found| found.map(|_| ()))).collect();
+    waits.try_next().await.map(drop)
 }
 
 fn parse(text: &str) -> anyhow::Result<Goal> {
@@ -192,13 +195,16 @@ async fn reach(
     goal: &Goal,
     once: bool,
 ) -> anyhow::Result<Option<Value>> {
-    let reached = |found: Option<&Value>| -> Option<anyhow::Result<Value>> { let same = |found: &&Value| match &object.uid {
+    let reached = |found: Option<&Value>| -> Option<anyhow::Result<Value>> {
+        let same = |found: &&Value| match &object.uid {
             Some(uid) => found["metadata"]["uid"] == **uid,
             None => true,
         };
         match (goal, found) {
             (Goal::Delete, found) => found.filter(same).is_none().then_some(Ok(Value::Null)),
-            (goal, Some(found)) => fulfils(found, goal).map(|met| met.then(|| found.clone())).transpose(),
+            (goal, Some(found)) => {
+                fulfils(found, goal).map(|met| met.then(|| found.clone())).transpose()
+            }
             _ => None,
         }
     };
@@ -221,16 +227,25 @@ pub(super) async fn watch<T>(
 }
 
 /// Lists and watches a collection. After its first answer the server may go and come back.
-async fn follow<T>(session: &Session, path: String, once: bool, mut decide: impl FnMut(Option<&Value>) -> Option<T>) -> anyhow::Result<Option<T>> {
-let is_passing = |error: &anyhow::Error| status(error).is_none_or(|status| matches!(status.code, 410 | 429 | 500..));
-let mut is_first = true;
-loop {
-if !is_first { tokio::time::sleep(POLL).await; }
-let list = match session.get(&path).await {
-Err(error) if !is_first && is_passing(&error) => continue,
-list => list?,
-};
-is_first = false;
+async fn follow<T>(
+    session: &Session,
+    path: String,
+    once: bool,
+    mut decide: impl FnMut(Option<&Value>) -> Option<T>,
+) -> anyhow::Result<Option<T>> {
+    let is_passing = |error: &anyhow::Error| {
+        status(error).is_none_or(|status| matches!(status.code, 410 | 429 | 500..))
+    };
+    let mut is_first = true;
+    loop {
+        if !is_first {
+            tokio::time::sleep(POLL).await;
+        }
+        let list = match session.get(&path).await {
+            Err(error) if !is_first && is_passing(&error) => continue,
+            list => list?,
+        };
+        is_first = false;
         let version = list["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
         if let Some(decided) = decide(target::items(list).first()) {
             return Ok(Some(decided));
@@ -239,11 +254,11 @@ is_first = false;
             return Ok(None);
         }
         let mut lines = match session.watch(&path, &version, "application/json").await {
-Err(error) if is_passing(&error) => continue,
-stream => stream?.lines(),
-};
-while let Ok(Some(line)) = lines.try_next().await {
-let Ok(event) = serde_json::from_str::<Value>(&line) else { break };
+            Err(error) if is_passing(&error) => continue,
+            stream => stream?.lines(),
+        };
+        while let Ok(Some(line)) = lines.try_next().await {
+            let Ok(event) = serde_json::from_str::<Value>(&line) else { break };
             let decided = match event["type"].as_str() {
                 Some("DELETED") => decide(None),
                 // The watch's revision is too old; list again.
@@ -259,15 +274,19 @@ let Ok(event) = serde_json::from_str::<Value>(&line) else { break };
 }
 
 /// Gives the workload or service TYPE/NAME some time to get its first pod.
-pub(super) async fn until_any_pod(session: &Session, word: &str, limit: Duration) -> anyhow::Result<()> {
-let Some((kind, name)) = word.split_once('/') else { return Ok(()) };
-let kinds = session.kinds().await?;
-let owner = session.get(&kinds.find(kind)?.object_path(&session.namespace, name)).await?;
-let Some(selector) = target::selector_of(&owner) else { return Ok(()) };
-let pods = kinds.find("pods")?.path(Some(&session.namespace));
-let path = format!("{pods}?labelSelector={}", encode(&selector));
-let found = follow(session, path, false, |pod| pod.map(|_| ()));
-tokio::time::timeout(limit, found).await.unwrap_or(Ok(None)).map(drop)
+pub(super) async fn until_any_pod(
+    session: &Session,
+    word: &str,
+    limit: Duration,
+) -> anyhow::Result<()> {
+    let Some((kind, name)) = word.split_once('/') else { return Ok(()) };
+    let kinds = session.kinds().await?;
+    let owner = session.get(&kinds.find(kind)?.object_path(&session.namespace, name)).await?;
+    let Some(selector) = target::selector_of(&owner) else { return Ok(()) };
+    let pods = kinds.find("pods")?.path(Some(&session.namespace));
+    let path = format!("{pods}?labelSelector={}", encode(&selector));
+    let found = follow(session, path, false, |pod| pod.map(|_| ()));
+    tokio::time::timeout(limit, found).await.unwrap_or(Ok(None)).map(drop)
 }
 
 /// Waits until an object is removed. One with another UID is a new one.
@@ -296,30 +315,37 @@ pub(super) async fn until_gone(
     }
 }
 
-fn fulfils(object: &Value, goal: &Goal) -> anyhow::Result<bool> { Ok(match goal {
+fn fulfils(object: &Value, goal: &Goal) -> anyhow::Result<bool> {
+    Ok(match goal {
         Goal::Create => true,
         Goal::Delete => false,
         Goal::Condition(name, value) => {
             let text = |value: &Value| value.as_str().unwrap_or_default().to_lowercase();
             let generation = object["metadata"]["generation"].as_i64();
             // A status of an earlier generation says nothing about this one.
-            let is_old = |condition: &Value| { condition["observedGeneration"].as_i64().or(object["status"]["observedGeneration"].as_i64())
+            let is_old = |condition: &Value| {
+                condition["observedGeneration"]
+                    .as_i64()
+                    .or(object["status"]["observedGeneration"].as_i64())
                     .zip(generation)
                     .is_some_and(|(seen, now)| seen < now)
             };
             let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-             conditions.any(|condition| {
-                    text(&condition["type"]) == *name
-                        && text(&condition["status"]) == *value
-                        && !is_old(condition)
-                })
+            conditions.any(|condition| {
+                text(&condition["type"]) == *name
+                    && text(&condition["status"]) == *value
+                    && !is_old(condition)
+            })
         }
         Goal::Path(path, value) => match (path.all(object).as_slice(), value) {
-([], _) => false,
-([_], None) => true,
-([Value::Array(_) | Value::Object(_)], _) | ([_, _, ..], _) => bail!("the jsonpath matches more than one value; narrow it to a single one"),
-([found], Some(value)) => super::output::cell(found).trim() == value.trim(),
-}, })
+            ([], _) => false,
+            ([_], None) => true,
+            ([Value::Array(_) | Value::Object(_)], _) | ([_, _, ..], _) => {
+                bail!("the jsonpath matches more than one value; narrow it to a single one")
+            }
+            ([found], Some(value)) => super::output::cell(found).trim() == value.trim(),
+        },
+    })
 }
 
 #[cfg(test)]

@@ -44,12 +44,12 @@ impl Report {
     }
 
     /// Prints the objects of a whole command as one document, if objects are printed.
-pub(super) fn show_list(&self, all: &[Found]) -> anyhow::Result<()> {
-let Some(format) = self.format.as_ref().filter(|_| !all.is_empty()) else { return Ok(()) };
-format.print(all.iter().map(|one| (one.kind.clone(), one.object.clone())).collect(), true)
-}
+    pub(super) fn show_list(&self, all: &[Found]) -> anyhow::Result<()> {
+        let Some(format) = self.format.as_ref().filter(|_| !all.is_empty()) else { return Ok(()) };
+        format.print(all.iter().map(|one| (one.kind.clone(), one.object.clone())).collect(), true)
+    }
 
-/// Reports that `object` was `done`, such as `created`.
+    /// Reports that `object` was `done`, such as `created`.
     pub(super) fn show(&self, kind: &Kind, object: Value, done: &str) -> anyhow::Result<()> {
         match &self.format {
             Some(format) => format.print(vec![(kind.clone(), object)], true),
@@ -79,7 +79,9 @@ pub(super) fn query(write: &WriteArgs, verb: &str) -> String {
 
 /// Removes the version from an exported object, with which it could not be created.
 pub(super) fn forget_version(object: &mut Value) {
-if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) { metadata.remove("resourceVersion"); }
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.remove("resourceVersion");
+    }
 }
 
 /// Creates an object, unless the command only shows it.

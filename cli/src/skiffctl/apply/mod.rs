@@ -125,10 +125,15 @@ pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
         match apply(session, &args, &kind, &namespace, object).await {
             Ok((done, live)) => {
                 if live["metadata"]["deletionTimestamp"].is_string() {
-warn(&format!("{} is being deleted; apply it again when it is gone", kind.named(&name)));
-}
-if !report.prints_objects() { report.show(&kind, live.clone(), done)?; }
-applied.push(Found { kind, namespace, object: live });
+                    warn(&format!(
+                        "{} is being deleted; apply it again when it is gone",
+                        kind.named(&name)
+                    ));
+                }
+                if !report.prints_objects() {
+                    report.show(&kind, live.clone(), done)?;
+                }
+                applied.push(Found { kind, namespace, object: live });
             }
             // A refused object must not prevent the others.
             Err(error) => {
@@ -140,7 +145,7 @@ applied.push(Found { kind, namespace, object: live });
         }
     }
     report.show_list(&applied)?;
-if failed > 0 {
+    if failed > 0 {
         bail!("{failed} of the objects could not be applied");
     }
 
@@ -205,14 +210,14 @@ pub(super) async fn apply(
         // Read the live object, or create it.
         let live = match session.get(&path).await {
             Err(error) if is_not_found(&error) => {
-write::forget_version(&mut wanted);
-drop_nulls(&mut wanted);
-if !is_local {
-let path = kind.path(Some(namespace)) + &query;
-wanted = session.call(Method::POST, &path, Some(&wanted)).await?;
-}
-return Ok(("created", wanted));
-}
+                write::forget_version(&mut wanted);
+                drop_nulls(&mut wanted);
+                if !is_local {
+                    let path = kind.path(Some(namespace)) + &query;
+                    wanted = session.call(Method::POST, &path, Some(&wanted)).await?;
+                }
+                return Ok(("created", wanted));
+            }
             live => live?,
         };
         // Merge three ways: the last manifest, this one, and the live object.
@@ -247,11 +252,14 @@ return Ok(("created", wanted));
 
 /// Removes fields that are null, as the patch of a later apply would.
 fn drop_nulls(value: &mut Value) {
-match value {
-Value::Object(fields) => { fields.retain(|_, field| !field.is_null()); fields.values_mut().for_each(drop_nulls); }
-Value::Array(items) => items.iter_mut().for_each(drop_nulls),
-_ => {}
-}
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(drop_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+        _ => {}
+    }
 }
 
 /// The manifest of the last apply; an empty one, with a warning, if there was none.
@@ -275,7 +283,7 @@ fn options(args: &ApplyArgs, manager: &str) -> String {
 
 /// Whether a manifest has the annotation of an apply, which a write has to renew.
 pub(super) fn is_annotated(object: &Value) -> bool {
-object["metadata"]["annotations"][LAST_APPLIED].as_str().is_some_and(|text| !text.is_empty())
+    object["metadata"]["annotations"][LAST_APPLIED].as_str().is_some_and(|text| !text.is_empty())
 }
 
 /// Adds the manifest as an annotation, exactly as `kubectl` does, so that

@@ -45,7 +45,10 @@ impl Sources {
             if path.is_dir() && key.is_none() {
                 let mut files = std::fs::read_dir(&path)?.collect::<Result<Vec<_>, _>>()?;
                 files.sort_by_key(std::fs::DirEntry::file_name);
-                for file in files.iter().map(std::fs::DirEntry::path).filter(|path| path.is_file() && !path.is_symlink())
+                for file in files
+                    .iter()
+                    .map(std::fs::DirEntry::path)
+                    .filter(|path| path.is_file() && !path.is_symlink())
                 {
                     values.push((name_of(&file)?, read(&file)?));
                 }
@@ -268,11 +271,20 @@ impl Generator for Tls {
             |file: &str| std::fs::read(file).with_context(|| format!("error reading {file}"));
         let values =
             vec![("tls.crt".to_owned(), read(&self.cert)?), ("tls.key".into(), read(&self.key)?)];
-        
+
         // A key of an algorithm that this program lacks may still serve others.
-if let Err(skiff_http::PemError::Certificate(_) | skiff_http::PemError::Key(_) | skiff_http::PemError::Unusable(rustls::Error::InconsistentKeys(_))) = skiff_http::read_identity(&values[0].1, &values[1].1) {
-bail!("{} is not a certificate for the key {}; check --cert and --key", self.cert, self.key);
-}
-named(secret("kubernetes.io/tls", values), name, self.append_hash)
+        if let Err(
+            skiff_http::PemError::Certificate(_)
+            | skiff_http::PemError::Key(_)
+            | skiff_http::PemError::Unusable(rustls::Error::InconsistentKeys(_)),
+        ) = skiff_http::read_identity(&values[0].1, &values[1].1)
+        {
+            bail!(
+                "{} is not a certificate for the key {}; check --cert and --key",
+                self.cert,
+                self.key
+            );
+        }
+        named(secret("kubernetes.io/tls", values), name, self.append_hash)
     }
 }

@@ -170,9 +170,11 @@ async fn from_files(session: &Session, args: &CreateArgs) -> anyhow::Result<()> 
             _ => session.kind_of(&object, false).await?,
         };
         let namespace = target::namespace_of(session, &kind, &object)?;
-        if kind.namespaced { object.put(&["metadata", "namespace"], namespace.clone()); }
-write::forget_version(&mut object);
-if args.save_config || super::apply::is_annotated(&object) {
+        if kind.namespaced {
+            object.put(&["metadata", "namespace"], namespace.clone());
+        }
+        write::forget_version(&mut object);
+        if args.save_config || super::apply::is_annotated(&object) {
             super::apply::annotate(&mut object)?;
         }
         let created = if local {

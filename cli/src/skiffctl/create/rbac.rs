@@ -38,9 +38,12 @@ async fn rules(
     for word in resources {
         let (resource, below) = word.split_once('/').unwrap_or((word, ""));
         let (name, group) = resource.split_once('.').unwrap_or((resource, ""));
-// These exist for authorization only.
-let (group, mut plural) = if name == "*" || (UNSERVED.contains(&name) && verbs.iter().all(|verb| SPECIAL_VERBS.contains(&verb.as_str()))) {
-(group.to_owned(), name.to_owned())
+        // These exist for authorization only.
+        let (group, mut plural) = if name == "*"
+            || (UNSERVED.contains(&name)
+                && verbs.iter().all(|verb| SPECIAL_VERBS.contains(&verb.as_str())))
+        {
+            (group.to_owned(), name.to_owned())
         } else {
             let kind = kinds.find(resource)?;
             (kind.group.clone(), kind.plural.clone())
@@ -54,7 +57,7 @@ let (group, mut plural) = if name == "*" || (UNSERVED.contains(&name) && verbs.i
         }
     }
     groups.sort();
-let rule = |(group, resources): (String, Vec<String>)| {
+    let rule = |(group, resources): (String, Vec<String>)| {
         let mut rule = json!({"apiGroups": [group], "resources": resources, "verbs": verbs});
         if !names.is_empty() {
             rule.put(&["resourceNames"], json!(names));

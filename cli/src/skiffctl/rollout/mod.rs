@@ -179,7 +179,9 @@ fn restart(found: &Found) -> anyhow::Result<Value> {
         metadata.put(&["annotations"], json!({}));
     }
     metadata.put(&["annotations", "kubectl.kubernetes.io/restartedAt"], now);
-if after == found.object { bail!("{} was restarted within this second; try again", found.shown()); }
+    if after == found.object {
+        bail!("{} was restarted within this second; try again", found.shown());
+    }
     Ok(after)
 }
 

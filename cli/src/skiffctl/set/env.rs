@@ -113,8 +113,10 @@ fn parse(words: &[String], more: &[String]) -> anyhow::Result<Changes> {
         }
     }
     let is_set = |name: &&String| changes.set.iter().any(|set| set["name"] == **name);
-if let Some(name) = changes.removed.iter().find(is_set) { bail!("{name} is both set and removed; leave one out"); }
-Ok(changes)
+    if let Some(name) = changes.removed.iter().find(is_set) {
+        bail!("{name} is both set and removed; leave one out");
+    }
+    Ok(changes)
 }
 
 /// Variables that refer to the keys of a ConfigMap or Secret.
@@ -148,12 +150,16 @@ fn edit(
         found = true;
         let mut variables = container["env"].as_array().cloned().unwrap_or_default();
         for wanted in &changes.set {
-            if variables.iter().all(|variable| variable["name"] != wanted["name"]) { variables.push(wanted.clone()); }
-// A name may occur twice, and then the last one counts.
-for existing in variables.iter_mut().filter(|known| known["name"] == wanted["name"]) {
-if !overwrite && existing != wanted { bail!("{} already has a value, and --overwrite is false", existing["name"]); }
-*existing = wanted.clone();
-}
+            if variables.iter().all(|variable| variable["name"] != wanted["name"]) {
+                variables.push(wanted.clone());
+            }
+            // A name may occur twice, and then the last one counts.
+            for existing in variables.iter_mut().filter(|known| known["name"] == wanted["name"]) {
+                if !overwrite && existing != wanted {
+                    bail!("{} already has a value, and --overwrite is false", existing["name"]);
+                }
+                *existing = wanted.clone();
+            }
         }
         variables.retain(|variable| !changes.removed.iter().any(|name| variable["name"] == **name));
         if variables.is_empty() {

@@ -150,7 +150,8 @@ fn pod_spec(object: &mut Value) -> anyhow::Result<&mut Value> {
 
 /// Containers whose name matches; one `*` stands for anything.
 fn containers<'a>(spec: &'a mut Value, pattern: &'a str) -> impl Iterator<Item = &'a mut Value> {
-    let matches = move |name: &str| match pattern.split_once('*') { Some((start, end)) => name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
+    let matches = move |name: &str| match pattern.split_once('*') {
+        Some((start, end)) => name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
         None => name == pattern,
     };
     let fields = spec.as_object_mut().into_iter().flatten();
