@@ -14,8 +14,9 @@ use std::sync::{Arc, OnceLock};
 use crate::affinity::Term;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
 use crate::filter::{Refusal, filter};
-use crate::score::{Local, node_preferences};
-use crate::spread::{Constraint, DEFAULT_KEYS, number, siblings};
+use crate::images::Shares;
+use crate::score::{Local, Raw, node_preferences};
+use crate::spread::{Constraint, Peers, crowding, number};
 use crate::topology::{Counts, Topology};
 
 /// A rule about other pods.
@@ -31,18 +32,22 @@ enum Rule {
     /// Pods whose own required anti-affinity over this topology key selects the
     /// pod.
     Guarded(String),
-    /// A constraint with `ScheduleAnyway`.
+    /// A constraint with `ScheduleAnyway`, or a default one.
     SoftSpread(Constraint),
-    /// The default constraints: pods of the same owner.
-    Siblings,
     /// Preferred affinity with its weight, negative for anti-affinity.
     Preferred(Term, i64),
+    /// The weights with which other pods attract or repel the pod over this topology key.
+    Liked(String),
 }
 
 impl Rule {
     /// Whether it refuses nodes, instead of giving points.
     fn is_required(&self) -> bool {
-        !matches!(self, Self::SoftSpread(_) | Self::Siblings | Self::Preferred(..))
+        !matches!(self, Self::SoftSpread(_) | Self::Preferred(..) | Self::Liked(_))
+    }
+
+    fn is_default(&self) -> bool {
+        matches!(self, Self::SoftSpread(constraint) if constraint.is_default())
     }
 
     /// Whether nominees count like pods that are there.
@@ -59,7 +64,10 @@ impl Rule {
             Self::HardSpread { constraint, .. } | Self::SoftSpread(constraint) => {
                 constraint.count(pod, node)
             }
-            Self::Siblings => siblings(pod, node),
+            Self::Liked(key) => (node.pods.iter().flat_map(|other| other.likings()))
+                .filter(|(term, _)| term.topology_key == *key && cluster.selects(term, pod))
+                .map(|(_, weight)| weight as i32)
+                .sum(),
             Self::Near => matching(&|other| all_select(pod, other, cluster)),
             Self::Apart(term) | Self::Preferred(term, _) => {
                 matching(&|other| cluster.selects(term, other))
@@ -86,11 +94,9 @@ pub(crate) struct Verdict {
 }
 
 impl Verdict {
-    fn of(pod: &PodInfo, node: &NodeInfo) -> Self {
-        let with_nominees = node.with_nominees(pod.priority);
-        let node = with_nominees.as_ref().unwrap_or(node);
-        let refusals = filter(pod, node);
-        let points = if refusals.is_empty() { Local::of(pod, node) } else { Local::default() };
+    fn of(pod: &PodInfo, images: &Shares, node: &NodeInfo) -> Self {
+        let refusals = filter(pod, node.with_nominees(pod.priority).as_ref().unwrap_or(node));
+        let points = if refusals.is_empty() { Local::of(pod, images, node) } else { Local::default() };
         Self { refusals, points }
     }
 }
@@ -102,6 +108,8 @@ pub(crate) struct Assessment {
     /// Versions of the cluster: of the last change seen, and of its structure.
     seen: u64,
     structure: u64,
+    images: Shares,
+    default_peers: Peers,
     nodes: Vec<OnceLock<Verdict>>,
     /// Requirements, then preferences.
     rules: Vec<(Rule, Counts)>,
@@ -114,11 +122,12 @@ pub(crate) struct Assessment {
 impl Assessment {
     /// Assesses all nodes.
     pub(crate) fn new(pod: Arc<PodInfo>, cluster: &Cluster) -> Self {
-        let rules = rules(&pod, cluster);
+        let default_peers = Peers::by_default(&pod, cluster);
+ let rules = rules(&pod, &default_peers, cluster);
         let mut result = Self {
             seen: cluster.version(),
             structure: cluster.structure(),
-            nodes: Vec::new(),
+images: cluster.image_shares(&pod), default_peers, nodes: Vec::new(),
             requirements: rules.iter().filter(|(rule, _)| rule.is_required()).count(),
             rules,
             matches_itself: all_select(&pod, &pod, cluster),
@@ -134,16 +143,21 @@ impl Assessment {
     /// Whether it holds for `pod` too. Labels matter only to rules that select
     /// pods.
     pub(crate) fn serves(&self, pod: &PodInfo, cluster: &Cluster) -> bool {
-        let only_siblings = self.rules.iter().all(|(rule, _)| matches!(rule, Rule::Siblings));
+        let only_defaults = self.rules.iter().all(|(rule, _)| rule.is_default());
         self.structure == cluster.structure()
             && self.pod.asks_like(pod)
-            && (only_siblings || self.pod.labels == pod.labels)
+            && (only_defaults || self.pod.labels == pod.labels) && self.default_peers == Peers::by_default(pod, cluster)
     }
 
     /// Assesses the nodes that have changed.
     pub(crate) fn refresh(&mut self, cluster: &Cluster) {
         if self.seen == cluster.version() {
             return;
+        }
+        let images = cluster.image_shares(&self.pod);
+        if self.images != images {
+            self.images = images;
+            self.nodes.fill_with(OnceLock::new);
         }
         for index in cluster.changed_since(self.seen) {
             self.assess(index, cluster);
@@ -169,13 +183,13 @@ impl Assessment {
 
     /// The refusals and points of a node that it alone decides.
     pub(crate) fn local(&self, index: usize, cluster: &Cluster) -> &Verdict {
-        self.nodes[index].get_or_init(|| Verdict::of(&self.pod, &cluster.nodes()[index]))
+        self.nodes[index].get_or_init(|| Verdict::of(&self.pod, &self.images, &cluster.nodes()[index]))
     }
 
     /// Whether the pod itself prefers some nodes to others.
     pub(crate) fn has_preferences(&self) -> bool {
         let mut preferences = self.rules[self.requirements..].iter();
-        preferences.any(|(rule, _)| !matches!(rule, Rule::Siblings))
+        preferences.any(|(rule, _)| !rule.is_default() && !matches!(rule, Rule::Liked(_)))
             || !node_preferences(&self.pod).is_empty()
     }
 
@@ -231,19 +245,22 @@ impl Assessment {
         self.matches_itself && self.rules.iter().all(none)
     }
 
-    /// The preferences for a node: points of the preferred affinity,
-    /// possibly negative, and the number of matching pods in its domains by the soft
-    /// constraints, where lower is better.
-    pub(crate) fn preferences(&self, index: usize) -> (i64, i64) {
-        let (mut affinity, mut crowding) = (0, 0);
-        for (rule, counts) in &self.rules[self.requirements..] {
-            let near = counts.near(index).unwrap_or(0);
+    /// The values by which the nodes that fit are scored.
+    pub(crate) fn preferences(&self, fits: &[usize], cluster: &Cluster) -> Vec<Raw> {
+        let (mut soft, mut weighted) = (Vec::new(), Vec::new());
+        for (rule, counts) in &self.rules {
             match rule {
-                Rule::Preferred(_, weight) => affinity += weight * near,
-                _ => crowding += near,
+                Rule::SoftSpread(constraint) => soft.push((constraint, counts)),
+                Rule::Preferred(_, weight) => weighted.push((*weight, counts)),
+                Rule::Liked(_) => weighted.push((1, counts)),
+                _ => {}
             }
         }
-        (affinity, crowding)
+        let raw = fits.iter().zip(crowding(&soft, fits)).map(|(&index, crowding)| {
+            let near = weighted.iter().filter_map(|(weight, counts)| Some(weight * counts.near(index)?));
+            Raw { local: self.local(index, cluster).points, affinity: near.sum(), crowding }
+        });
+        raw.collect()
     }
 
     /// Checks a supposed `node` in the place of the one at `index`: without the
@@ -284,7 +301,7 @@ impl Assessment {
 
 /// The rules for a pod, with empty counts. Requirements come first, in upstream's
 /// order.
-fn rules(pod: &PodInfo, cluster: &Cluster) -> Vec<(Rule, Counts)> {
+fn rules(pod: &PodInfo, default_peers: &Peers, cluster: &Cluster) -> Vec<(Rule, Counts)> {
     let mut known: Vec<(String, Arc<Topology>)> = Vec::new();
     let mut counts = |key: &str| {
         if let Some((_, topology)) = known.iter().find(|(known, _)| known == key) {
@@ -306,15 +323,11 @@ fn rules(pod: &PodInfo, cluster: &Cluster) -> Vec<(Rule, Counts)> {
     }
     let guarded = cluster.anti_affinity_keys();
     rules.extend(guarded.map(|key| (Rule::Guarded(key.clone()), counts(key))));
-    for constraint in Constraint::all(pod, false) {
+    for constraint in Constraint::all(pod, false).into_iter().chain(Constraint::defaults(default_peers)) {
         let counts = counts(&constraint.topology_key);
         rules.push((Rule::SoftSpread(constraint), counts));
     }
-    if pod.spec.topology_spread_constraints.as_ref().is_none_or(Vec::is_empty)
-        && pod.owner.is_some()
-    {
-        rules.extend(DEFAULT_KEYS.map(|key| (Rule::Siblings, counts(key))));
-    }
+    rules.extend(cluster.liking_keys().map(|key| (Rule::Liked(key.clone()), counts(key))));
     for (term, weight) in pod.terms.iter().flat_map(|terms| &terms.preferred) {
         rules.push((Rule::Preferred(term.clone(), *weight), counts(&term.topology_key)));
     }
@@ -340,7 +353,7 @@ mod tests {
             "whenUnsatisfiable": when, "labelSelector": {"matchLabels": {"app": "a"}}}])
         };
         match kind {
-            0 => json!({}),
+            0 => json!({"containers": [{"name": "c", "image": "web:1"}]}),
             1 => json!({"affinity": {"podAffinity": required}}),
             2 => json!({"affinity": {"podAntiAffinity": required}}),
             3 => json!({"affinity": {"podAffinity": preferred}}),
@@ -378,6 +391,8 @@ mod tests {
                     1 => {
                         let mut patch = patch(place);
                         patch["spec"] = json!({"unschedulable": kind > 4});
+                        let image = json!({"names": [format!("web:{priority}")], "sizeBytes": 1 << 30});
+                        patch["status"] = json!({"images": [image]});
                         cluster.upsert_node(&node(name(place), patch));
                     }
                     2 => {

@@ -18,6 +18,8 @@ use crate::budgets::Budgets;
 pub use crate::node_info::{NodeInfo, Properties};
 pub use crate::pod_info::{Labels, PodInfo};
 use crate::resource_claims::ResourceClaims;
+use crate::images::{Holders, Shares};
+use crate::services::Services;
 use crate::volumes::{Volumes, Wants};
 
 /// Nodes, their pods, labels of namespaces, volumes and disruption budgets.
@@ -40,6 +42,10 @@ pub struct Cluster {
     nominated: HashMap<String, (Arc<PodInfo>, String)>,
     /// Topology keys of required anti-affinity.
     anti_affinity_keys: BTreeSet<String>,
+    /// Topology keys of the terms by which pods attract or repel others.
+    liking_keys: BTreeSet<String>,
+    images: Holders,
+    pub(crate) services: Services,
     namespaces: BTreeMap<String, Labels>,
     volumes: Volumes,
     pub(crate) resource_claims: ResourceClaims,
@@ -107,6 +113,14 @@ impl Cluster {
         self.anti_affinity_keys.iter()
     }
 
+    pub(crate) fn liking_keys(&self) -> impl Iterator<Item = &String> {
+        self.liking_keys.iter()
+    }
+
+    pub(crate) fn image_shares(&self, pod: &PodInfo) -> Shares {
+        self.images.shares(pod, self.nodes.len())
+    }
+
     /// Claims, volumes and classes.
     pub fn volumes(&self) -> &Volumes {
         &self.volumes
@@ -154,6 +168,8 @@ impl Cluster {
                     return false;
                 }
                 let (moved, changed) = (old.labels != new.labels, !old.takes_like(&new));
+                self.images.remove(&old);
+                self.images.add(&new);
                 self.nodes[index].properties = Arc::new(new);
                 self.touch(index);
                 if moved {
@@ -162,6 +178,7 @@ impl Cluster {
                 changed
             }
             Err(index) => {
+ self.images.add(&new);
                 let here = |uid: &&String| {
                     self.pods.get(*uid).is_some_and(|pod| pod.node.as_ref() == Some(&new.name))
                 };
@@ -189,16 +206,21 @@ impl Cluster {
         let Ok(index) = self.position(name) else { return };
         let node = self.nodes.remove(index);
         self.versions.remove(index);
+ self.images.remove(&node.properties);
         self.homeless.extend(node.pods.iter().map(|pod| pod.uid.clone()));
         self.restructure();
     }
 
-    fn add_anti_affinity_keys(&mut self, pod: &PodInfo) {
+    fn add_topology_keys(&mut self, pod: &PodInfo) {
+        let mut is_new = false;
         for term in pod.anti_affinity() {
-            if !self.anti_affinity_keys.contains(&term.topology_key) {
-                self.anti_affinity_keys.insert(term.topology_key.clone());
-                self.restructure();
-            }
+            is_new |= self.anti_affinity_keys.insert(term.topology_key.clone());
+        }
+        for (term, _) in pod.likings() {
+            is_new |= self.liking_keys.insert(term.topology_key.clone());
+        }
+        if is_new {
+            self.restructure();
         }
     }
 
@@ -208,7 +230,7 @@ impl Cluster {
             return;
         }
         self.remove_pod(&pod.uid);
-        self.add_anti_affinity_keys(&pod);
+        self.add_topology_keys(&pod);
         match pod.node.as_deref().map(|name| self.position(name)) {
             Some(Ok(index)) => {
                 self.nodes[index].add(pod.clone());
@@ -241,7 +263,7 @@ impl Cluster {
     /// Keeps room for `pod` on a node, until it is withdrawn.
     pub fn nominate(&mut self, pod: Arc<PodInfo>, node: &str) {
         self.withdraw(&pod.uid);
-        self.add_anti_affinity_keys(&pod);
+        self.add_topology_keys(&pod);
         self.nominated.insert(pod.uid.clone(), (pod.clone(), node.to_owned()));
         if let Ok(index) = self.position(node) {
             self.nodes[index].nominees.push(pod);
@@ -328,14 +350,12 @@ mod tests {
             ]);
             let mounts = json!([{"name": format!("token-{name}"), "mountPath": "/t"}]);
             let containers = json!([{"name": "c", "command": ["sleep"], "volumeMounts": mounts}]);
-            let mut info = pod(name, json!({"volumes": volumes, "containers": containers}));
-            info.owner = Some("set".into());
-            info
+            pod(name, json!({"volumes": volumes, "containers": containers}))
         };
         let (mut specs, mut first, mut second) =
             (SharedSpecs::default(), replica("a"), replica("b"));
-        specs.share(&mut first);
-        specs.share(&mut second);
+        specs.share("set", &mut first);
+        specs.share("set", &mut second);
         assert!(Arc::ptr_eq(&first.spec, &second.spec));
         let kept: Vec<&str> =
             first.spec.volumes.iter().flatten().map(|volume| volume.name.as_str()).collect();

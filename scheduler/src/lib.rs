@@ -1,6 +1,6 @@
 //! Scheduler: assigns a node to every pending pod, or reports why none fits.
 //!
-//! Reads pods, nodes, namespaces, disruption budgets, claims, volumes and storage
+//! Reads pods, nodes, namespaces, Services, disruption budgets, claims, volumes and storage
 //! classes through watches. Writes bindings, the `PodScheduled` condition and the
 //! nomination of unschedulable pods, the volume or node for claims that wait for
 //! their first pod, and events. Deletes pods that are preempted.
@@ -34,7 +34,9 @@ mod sampling;
 mod topology;
 
 pub mod affinity;
+mod images;
 mod resource_claims;
+mod services;
 pub mod spread;
 pub mod volumes;
 

@@ -11,7 +11,7 @@ use crate::assessment::Assessment;
 use crate::cluster::{Cluster, PodInfo};
 use crate::filter::Refusal;
 use crate::sampling::Candidates;
-use crate::score::{RULES, Scales, total};
+use crate::score::{RULES, points, total};
 use crate::volumes::Wants;
 
 /// Number of assessments that are kept for later pods. One takes about 60 bytes
@@ -95,12 +95,9 @@ pub struct Ranked {
 pub struct Placer {
     /// The most recently used one comes first.
     known: VecDeque<Assessment>,
-    /// Kept for its memory.
-    fits: Vec<Fit>,
+    /// Indexes of the nodes that fit. Kept for its memory.
+    fits: Vec<usize>,
 }
-
-/// The index of a node that fits, with the raw values of the rules that compare nodes.
-type Fit = (usize, [i64; 4]);
 
 impl Placer {
     /// Picks a node for `pod`, or returns the reasons why none fits. If the
@@ -178,18 +175,17 @@ impl<'a> Search<'a> {
         self.assessment.local(index, self.cluster).refusals.is_empty() && self.check(index).is_ok()
     }
 
-    /// Checks the requirements that the node alone does not decide: other pods and volumes.
+    /// Checks the requirements that the node alone does not decide: volumes and other pods.
     #[inline]
     fn check(&self, index: usize) -> Result<(), Refusal> {
-        self.assessment.check(index, &self.floors)?;
-        if self.wants.is_empty() {
-            return Ok(());
+        if !self.wants.is_empty() {
+            self.cluster.volumes().filter(&self.wants, &self.cluster.nodes()[index])?;
         }
-        self.cluster.volumes().filter(&self.wants, &self.cluster.nodes()[index])
+        self.assessment.check(index, &self.floors)
     }
 
     /// Fills `fits` with the candidates that fit. The refusals are complete only if none does.
-    fn filter(&self, candidates: &mut Candidates, fits: &mut Vec<Fit>) -> Tally {
+    fn filter(&self, candidates: &mut Candidates, fits: &mut Vec<usize>) -> Tally {
         let mut refusals = Tally::default();
         fits.clear();
         while let Some(index) = candidates.next() {
@@ -201,8 +197,7 @@ impl<'a> Search<'a> {
             } else if let Err(refusal) = self.check(index) {
                 refusals.add(&refusal);
             } else {
-                let (affinity, crowding) = self.assessment.preferences(index);
-                fits.push((index, local.points.compared(affinity, crowding)));
+                fits.push(index);
                 if !local.points.is_disliked() {
                     candidates.found_one();
                 }
@@ -213,12 +208,10 @@ impl<'a> Search<'a> {
 
     /// The best of `fits` in order. Ties go to the first one found, so replaying a decision
     /// repeats it.
-    fn score(&self, fits: &[Fit]) -> Vec<Ranked> {
-        let mut scales = Scales::new();
-        fits.iter().for_each(|(_, raw)| scales.include(raw));
+    fn score(&self, fits: &[usize]) -> Vec<Ranked> {
+        let raw = self.assessment.preferences(fits, self.cluster);
         let mut best: Vec<(i64, usize, [i64; RULES.len()])> = Vec::with_capacity(RANKED + 1);
-        for (index, raw) in fits {
-            let points = scales.points(&self.assessment.local(*index, self.cluster).points, raw);
+        for (index, points) in fits.iter().zip(points(&raw)) {
             let score = total(&points);
             if best.len() < RANKED || best[RANKED - 1].0 < score {
                 let place = best.partition_point(|(other, ..)| *other >= score);

@@ -3,16 +3,20 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
-use k8s_openapi::api::core::v1::{Container, EphemeralVolumeSource, Pod, PodSpec, Volume};
+use k8s_openapi::api::core::v1::{Container, EphemeralVolumeSource, Pod, PodSpec, ResourceRequirements, Volume};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use skiff_api::pod;
 
-use crate::affinity::Terms;
-use crate::resources::{Resources, UNREQUESTED_CPU_MILLI, UNREQUESTED_MEMORY_BYTES};
+use crate::affinity::{Term, Terms};
+use crate::resources::Resources;
 
 /// Condition of a pod that is about to be deleted for a disruption.
 pub(crate) const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// Reason of that condition for victims of a preemption.
 pub(crate) const PREEMPTED: &str = "PreemptionByScheduler";
+
+/// Kinds whose pods are spread by default.
+const SPREAD_KINDS: [&str; 3] = ["ReplicaSet", "ReplicationController", "StatefulSet"];
 
 /// Labels of an object.
 pub type Labels = BTreeMap<String, String>;
@@ -30,7 +34,7 @@ pub struct PodInfo {
     pub generation: Option<i64>,
     /// `metadata.labels`.
     pub labels: Labels,
-    /// Uid of the controlling owner, whose pods are spread.
+    /// Uid of the controlling owner, if it is of a kind whose pods are spread.
     pub owner: Option<String>,
     /// `spec.priority`; higher priorities are scheduled first.
     pub priority: i32,
@@ -66,8 +70,7 @@ impl PodInfo {
             name: meta.name.clone().unwrap_or_default(),
             generation: meta.generation,
             labels: meta.labels.clone().unwrap_or_default(),
-            owner: (meta.owner_references.iter().flatten())
-                .find(|owner| owner.controller == Some(true))
+            owner: controller(pod).filter(|owner| SPREAD_KINDS.contains(&owner.kind.as_str()))
                 .map(|owner| owner.uid.clone()),
             priority: spec.priority.unwrap_or(0),
             requests: Resources::requested_by(spec, pod.status.as_ref()),
@@ -96,27 +99,43 @@ impl PodInfo {
     }
 
     /// Required anti-affinity, which other pods must respect.
-    pub(crate) fn anti_affinity(&self) -> &[crate::affinity::Term] {
+    pub(crate) fn anti_affinity(&self) -> &[Term] {
         self.terms.as_ref().map_or(&[], |terms| &terms.apart)
+    }
+
+    /// Terms by which it attracts or repels new pods, with their weights. Required affinity has
+    /// the lowest weight.
+    pub(crate) fn likings(&self) -> impl Iterator<Item = (&Term, i64)> {
+        self.terms.iter().flat_map(|terms| {
+            let preferred = terms.preferred.iter().map(|(term, weight)| (term, *weight));
+            preferred.chain(terms.near.iter().map(|term| (term, 1)))
+        })
     }
 
     /// CPU and memory with which it is scored.
     pub(crate) fn nominal(&self) -> (i64, i64) {
-        let nominal = |amount: i64, stand_in: i64| if amount == 0 { stand_in } else { amount };
-        (
-            nominal(self.requests.cpu_milli, UNREQUESTED_CPU_MILLI),
-            nominal(self.requests.memory_bytes, UNREQUESTED_MEMORY_BYTES),
-        )
+        // During a resize it may still have more than its spec says.
+        let (asked, has) = (Resources::nominal(&self.spec), &self.requests);
+        (asked.cpu_milli.max(has.cpu_milli), asked.memory_bytes.max(has.memory_bytes))
     }
+}
+
+pub(crate) fn controller(pod: &Pod) -> Option<&OwnerReference> {
+    pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
 }
 
 /// Copies the parts of a spec that scheduling reads. Commands, environments and
 /// volumes without a claim would take most of the scheduler's memory.
 fn spec_for_placement(spec: &PodSpec) -> PodSpec {
+    let requests = |all: &ResourceRequirements| ResourceRequirements {
+        requests: all.requests.clone(),
+        ..ResourceRequirements::default()
+    };
     let container = |container: &Container| Container {
         name: container.name.clone(),
         image: container.image.clone(),
         ports: container.ports.clone(),
+        resources: container.resources.as_ref().map(requests),
         restart_policy: container.restart_policy.clone(),
         ..Container::default()
     };
@@ -138,6 +157,8 @@ fn spec_for_placement(spec: &PodSpec) -> PodSpec {
         init_containers: (spec.init_containers.as_ref())
             .map(|containers| containers.iter().map(container).collect()),
         node_selector: spec.node_selector.clone(),
+        overhead: spec.overhead.clone(),
+        resources: spec.resources.as_ref().map(requests),
         resource_claims: spec.resource_claims.clone(),
         scheduler_name: spec.scheduler_name.clone(),
         tolerations: spec.tolerations.clone(),
@@ -158,8 +179,7 @@ pub(crate) struct SharedSpecs {
 
 impl SharedSpecs {
     /// Replaces the pod's spec by the equal one of its siblings.
-    pub(crate) fn share(&mut self, pod: &mut PodInfo) {
-        let Some(owner) = &pod.owner else { return };
+    pub(crate) fn share(&mut self, owner: &str, pod: &mut PodInfo) {
         if let Some((spec, terms)) = self.known.get(owner)
             && let Some(spec) = spec.upgrade().filter(|spec| *spec == pod.spec)
         {
@@ -174,6 +194,6 @@ impl SharedSpecs {
             self.limit = (2 * self.known.len()).max(64);
         }
         let known = (Arc::downgrade(&pod.spec), pod.terms.as_ref().map(Arc::downgrade));
-        self.known.insert(owner.clone(), known);
+        self.known.insert(owner.to_owned(), known);
     }
 }

@@ -58,16 +58,32 @@ impl Resources {
     /// Requests of a pod with this `spec` and `status`.
     pub fn requested_by(spec: &PodSpec, status: Option<&PodStatus>) -> Self {
         let given = Given::by(status);
+        Self::of_pod(spec, |container| given.requests(container))
+    }
+
+    /// Requests with which a pod is scored: containers without a request have a default one.
+    pub(crate) fn nominal(spec: &PodSpec) -> Self {
+        Self::of_pod(spec, |container| {
+            let request = |name: &str| container.resources.as_ref()?.requests.as_ref()?.get(name);
+            Self {
+                cpu_milli: request("cpu").map_or(UNREQUESTED_CPU_MILLI, milli),
+                memory_bytes: request("memory").map_or(UNREQUESTED_MEMORY_BYTES, whole),
+                ..Self::default()
+            }
+        })
+    }
+
+    fn of_pod(spec: &PodSpec, requests: impl Fn(&Container) -> Self) -> Self {
         let mut running = Self::default();
         for container in &spec.containers {
-            running.add(&given.requests(container));
+            running.add(&requests(container));
         }
         // Sidecars accumulate in order: each later init container runs beside
         // them.
         let mut sidecars = Self::default();
         let mut peak = Self::default();
         for init in spec.init_containers.iter().flatten() {
-            let mut wants = given.requests(init);
+            let mut wants = requests(init);
             if init.restart_policy.as_deref() == Some("Always") {
                 sidecars.add(&wants);
                 peak.raise_to(&sidecars);

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::PreferredSchedulingTerm;
 use skiff_api::placement::is_tolerated;
 
 use crate::cluster::{NodeInfo, PodInfo};
-use crate::resources::{UNREQUESTED_CPU_MILLI, UNREQUESTED_MEMORY_BYTES};
+use crate::images::Shares;
 
 /// Maximum points of one rule.
 pub const MAX: i64 = 100;
@@ -23,13 +23,6 @@ pub const RULES: [(&str, i64); 7] = [
     ("InterPodAffinity", 2),
     ("PodTopologySpread", 2),
 ];
-
-/// Number of rules that compare nodes.
-const COMPARED: usize = 4;
-
-/// Image sizes below which an image gives no points, and above which the points
-/// stop growing (upstream's `minThreshold`, `maxContainerThreshold`).
-const IMAGE_BYTES: (i64, i64) = (23 * 1024 * 1024, 1000 * 1024 * 1024);
 
 /// The part of a node's points that does not depend on other nodes.
 #[derive(Debug, Clone, Copy, Default)]
@@ -47,88 +40,59 @@ pub(crate) struct Local {
 }
 
 impl Local {
-    pub(crate) fn of(pod: &PodInfo, node: &NodeInfo) -> Self {
-        let (room, balance) = room_and_balance(pod, node);
+    pub(crate) fn of(pod: &PodInfo, images: &Shares, node: &NodeInfo) -> Self {
         let small = |points: i64| i32::try_from(points).unwrap_or(i32::MAX);
         Self {
-            room: small(room),
-            balance: small(balance),
-            image: small(image_points(pod, node)),
+            room: small(room(pod, node)),
+            balance: small(balance(pod, node)),
+            image: small(images.points(node, MAX)),
             soft_taints: small(soft_taints(pod, node)),
             preferred: small(preferred_nodes(pod, node)),
         }
-    }
-
-    /// Raw values of the rules that compare nodes; higher is better. `affinity` and
-    /// `crowding` depend on other pods.
-    pub(crate) fn compared(&self, affinity: i64, crowding: i64) -> [i64; COMPARED] {
-        [-i64::from(self.soft_taints), self.preferred.into(), affinity, -crowding]
     }
 
     /// Whether the node has a taint with `PreferNoSchedule` that the pod does not tolerate.
     pub(crate) fn is_disliked(&self) -> bool {
         self.soft_taints > 0
     }
-
-    /// Points of the rules that look at the node alone.
-    fn own(&self) -> [i64; RULES.len() - COMPARED] {
-        [self.room, self.balance, self.image].map(i64::from)
-    }
 }
 
-/// Scales the raw values of one rule among the nodes that fit: the best becomes
-/// [`MAX`] and the worst zero. Equal ones all become zero.
+/// The values of a node that fits, before they are compared with those of the others.
 #[derive(Debug, Clone, Copy)]
-struct Scale {
-    low: i64,
-    high: i64,
-    /// The last value with its points. Neighbours often have the same one, and a
-    /// division takes longer than everything else.
-    last: (i64, i64),
+pub(crate) struct Raw {
+    pub(crate) local: Local,
+    /// Weights of the preferred affinity between the pod and its neighbours; may be negative.
+    pub(crate) affinity: i64,
+    /// Cost of the pods that the pod is spread from. `None` gives no points.
+    pub(crate) crowding: Option<i64>,
 }
 
-impl Scale {
-    fn points(&mut self, raw: i64) -> i64 {
-        if raw != self.last.0 {
-            let points = MAX * (raw - self.low) / (self.high - self.low).max(1);
-            self.last = (raw, points);
-        }
-        self.last.1
-    }
-}
-
-/// Compares the nodes that fit.
-#[derive(Debug)]
-pub(crate) struct Scales([Scale; COMPARED]);
-
-impl Scales {
-    /// Starts without nodes.
-    pub(crate) fn new() -> Self {
-        Self([Scale { low: i64::MAX, high: i64::MIN, last: (i64::MIN, 0) }; COMPARED])
-    }
-
-    /// Takes a node into account. All must be before the first score.
-    pub(crate) fn include(&mut self, raw: &[i64; COMPARED]) {
-        for (scale, raw) in self.0.iter_mut().zip(raw) {
-            scale.low = scale.low.min(*raw);
-            scale.high = scale.high.max(*raw);
-        }
-    }
-
-    /// Points of all [`RULES`].
-    pub(crate) fn points(&mut self, local: &Local, raw: &[i64; COMPARED]) -> [i64; RULES.len()] {
-        let [room, balance, image] = local.own();
-        let [taints, nodes, pods, spread] = &mut self.0;
+/// Points of all [`RULES`] for each of the nodes that fit.
+///
+/// Each rule has its own scale. Only pod affinity stretches any difference to the whole range:
+/// if spreading did, one sibling would cancel the strongest preference.
+pub(crate) fn points(nodes: &[Raw]) -> impl Iterator<Item = [i64; RULES.len()]> {
+    let range = |value: fn(&Raw) -> Option<i64>| {
+        let values = nodes.iter().filter_map(value);
+        (values.clone().min().unwrap_or(0), values.max().unwrap_or(0))
+    };
+    let (_, most_taints) = range(|raw| Some(raw.local.soft_taints.into()));
+    let (_, most_preferred) = range(|raw| Some(raw.local.preferred.into()));
+    let (least_affinity, most_affinity) = range(|raw| Some(raw.affinity));
+    let (least_crowding, most_crowding) = range(|raw| raw.crowding);
+    let share = |part: i64, whole: i64| (MAX * part).checked_div(whole);
+    nodes.iter().map(move |Raw { local, affinity, crowding }| {
+        let spread = |own: i64| share(most_crowding + least_crowding - own, most_crowding).unwrap_or(MAX);
         [
-            room,
-            balance,
-            image,
-            taints.points(raw[0]),
-            nodes.points(raw[1]),
-            pods.points(raw[2]),
-            spread.points(raw[3]),
+            local.room.into(),
+            local.balance.into(),
+            local.image.into(),
+            MAX - share(local.soft_taints.into(), most_taints).unwrap_or(0),
+            share(local.preferred.into(), most_preferred).unwrap_or(0),
+            share(affinity - least_affinity, most_affinity - least_affinity).unwrap_or(0),
+            crowding.map_or(0, spread),
         ]
-    }
+    })
 }
 
 /// The weighted sum of the points.
@@ -136,25 +100,32 @@ pub(crate) fn total(points: &[i64; RULES.len()]) -> i64 {
     RULES.iter().zip(points).map(|((_, weight), points)| weight * points).sum()
 }
 
-fn room_and_balance(pod: &PodInfo, node: &NodeInfo) -> (i64, i64) {
-    // Pods without requests count with default ones.
-    let nominal = |amount: i64, stand_in: i64| if amount == 0 { stand_in } else { amount };
-    let cpu = nominal(pod.requests.cpu_milli, UNREQUESTED_CPU_MILLI);
-    let memory = nominal(pod.requests.memory_bytes, UNREQUESTED_MEMORY_BYTES);
-    let free = |capacity: i64, used: i64| {
-        if capacity <= 0 || used >= capacity {
-            0
-        } else {
-            let free = capacity - used.max(0);
-            // Beyond 80 petabytes some precision is lost.
-            free.checked_mul(MAX).map_or(free / (capacity / MAX), |free| free / capacity)
-        }
+fn room(pod: &PodInfo, node: &NodeInfo) -> i64 {
+    let free = |has: i64, used: i64, wanted: i64| {
+        let free = has.saturating_sub(used.saturating_add(wanted).max(0)).max(0);
+        (has > 0).then(|| (i128::from(MAX) * i128::from(free) / i128::from(has)) as i64)
     };
-    let has = &node.properties.allocatable;
-    let cpu = free(has.cpu_milli, node.nominal.0.saturating_add(cpu));
-    let memory = free(has.memory_bytes, node.nominal.1.saturating_add(memory));
+    let (has, (cpu, memory)) = (&node.properties.allocatable, pod.nominal());
+    match (free(has.cpu_milli, node.nominal.0, cpu), free(has.memory_bytes, node.nominal.1, memory)) {
+        (Some(cpu), Some(memory)) => (cpu + memory) / 2,
+        (cpu, memory) => cpu.or(memory).unwrap_or(0),
+    }
+}
+
+fn balance(pod: &PodInfo, node: &NodeInfo) -> i64 {
+    let (has, used, wanted) = (&node.properties.allocatable, &node.requested, &pod.requests);
+    // Such pods change no balance, so all of them would go to the same node.
+    if wanted.cpu_milli == 0 && wanted.memory_bytes == 0 {
+        return 0;
+    }
+    let share = |has: i64, used: i64, wanted: i64| {
+        (has > 0).then(|| (used.saturating_add(wanted) as f64 / has as f64).min(1.0))
+    };
+    let cpu = share(has.cpu_milli, used.cpu_milli, wanted.cpu_milli);
+    let memory = share(has.memory_bytes, used.memory_bytes, wanted.memory_bytes);
     // The standard deviation of two values is half their difference.
-    ((cpu + memory) / 2, MAX - (cpu - memory).abs() / 2)
+    let deviation = cpu.zip(memory).map_or(0.0, |(cpu, memory)| (cpu - memory).abs() / 2.0);
+    ((1.0 - deviation) * MAX as f64) as i64
 }
 
 fn soft_taints(pod: &PodInfo, node: &NodeInfo) -> i64 {
@@ -181,84 +152,90 @@ fn preferred_nodes(pod: &PodInfo, node: &NodeInfo) -> i64 {
         .sum()
 }
 
-fn image_points(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let containers = &pod.spec.containers;
-    if node.properties.images.is_empty() {
-        return 0;
-    }
-    let present: i64 = (containers.iter())
-        .filter_map(|container| container.image.as_ref())
-        .filter_map(|image| {
-            let images = &node.properties.images;
-            images.get(image).or_else(|| images.get(&format!("{image}:latest")))
-        })
-        .sum();
-    let (least, per_container) = IMAGE_BYTES;
-    let most =
-        per_container.saturating_mul(i64::try_from(containers.len()).unwrap_or(1)).max(least + 1);
-    MAX * (present.clamp(least, most) - least) / (most - least)
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use std::sync::Arc;
+
+    use serde_json::{Value, json};
+    use skiff_client::Change;
 
     use super::*;
-    use crate::place::place;
-    use crate::testing::{cluster, cpu, labelled, pod};
+    use crate::cluster::Cluster;
+    use crate::place::{Placer, place};
+    use crate::testing::{cluster, cpu, labelled, pod, typed, zone};
+
+    const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+    const ZONE: &str = "topology.kubernetes.io/zone";
+
+    fn likes_nodes(terms: &[(i32, &[&str])]) -> Value {
+        let terms = terms.iter().map(|(weight, names)| {
+            json!({"weight": weight, "preference": {"matchExpressions": [
+                {"key": "kubernetes.io/hostname", "operator": "In", "values": names}]}})
+        });
+        json!({"affinity": {"nodeAffinity": {PREFERRED: terms.collect::<Value>()}}})
+    }
+
+    fn replica(name: &str, spec: Value) -> PodInfo {
+        PodInfo { owner: Some("set".into()), ..pod(name, spec) }
+    }
+
+    /// The points of one rule for the nodes in the order of their names.
+    fn points_of(rule: &str, pod: PodInfo, cluster: &Cluster) -> Vec<i64> {
+        let rule = RULES.iter().position(|(name, _)| *name == rule).unwrap();
+        let mut ranking = Placer::default().place(&Arc::new(pod), None, cluster).unwrap().ranking;
+        ranking.sort_by_key(|ranked| ranked.node.clone());
+        ranking.iter().map(|ranked| ranked.points[rule]).collect()
+    }
 
     #[test]
-    fn the_best_node_wins() {
-        let siblings = |name: &str| PodInfo { owner: Some("rs".into()), ..pod(name, json!({})) };
-        let ssd = json!({"metadata": {"labels": {"disk": "ssd"}}});
-        let likes_ssd = json!({"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [
-            {"weight": 1, "preference": {"matchExpressions": [{"key": "disk", "operator": "In", "values": ["ssd"]}]}}]}}});
-        let likes_db = json!({"affinity": {"podAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [
-            {"weight": 10, "podAffinityTerm": {"labelSelector": {"matchLabels": {"app": "db"}}, "topologyKey": "kubernetes.io/hostname"}}]}}});
-        let soft_taint =
-            json!({"spec": {"taints": [{"key": "old", "effect": "PreferNoSchedule"}]}});
-        let two = || vec![("a", json!({})), ("b", json!({}))];
-        let cases = vec![
-            ("first name on a tie", pod("p", json!({})), two(), vec![], "a"),
-            ("emptier node", pod("p", json!({})), two(), vec![(pod("x", cpu("2")), "a")], "b"),
-            ("away from siblings", siblings("p"), two(), vec![(siblings("x"), "a")], "b"),
-            (
-                "preferred label",
-                pod("p", likes_ssd),
-                vec![("a", json!({})), ("b", ssd)],
-                vec![],
-                "b",
-            ),
-            (
-                "no soft taint",
-                pod("p", json!({})),
-                vec![("a", soft_taint), ("b", json!({}))],
-                vec![],
-                "b",
-            ),
-            (
-                "preferred pod affinity",
-                pod("p", likes_db),
-                two(),
-                vec![(labelled("db", json!({"app": "db"}), json!({})), "b")],
-                "b",
-            ),
-            (
-                "where the image is",
-                pod("p", json!({"containers": [{"name": "c", "image": "big:1"}]})),
-                vec![
-                    ("a", json!({})),
-                    (
-                        "b",
-                        json!({"status": {"images": [{"names": ["big:1"], "sizeBytes": 900_000_000}]}}),
-                    ),
-                ],
-                vec![],
-                "b",
-            ),
+    fn each_rule_has_upstreams_scale() {
+        let none = || json!({});
+        let towards_web = |kind: &str| {
+            json!({"affinity": {kind: {PREFERRED: [{"weight": 10, "podAffinityTerm": {
+                "labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "kubernetes.io/hostname"}}]}}})
+        };
+        let over_zones = json!({"topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": ZONE,
+            "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": {"matchLabels": {"app": "web"}}}]});
+        let two_containers = json!({"containers": [{"name": "c"}, {"name": "d"}]});
+        let big = json!({"containers": [{"name": "c", "image": "host:5000/big"}]});
+        let has_big = json!({"status": {"images": [{"names": ["host:5000/big:latest"], "sizeBytes": 1000 << 20}]}});
+        let tainted = json!({"spec": {"taints": [{"key": "old", "effect": "PreferNoSchedule"}]}});
+        // The rule, the pod, node a, the pod on it, and the points of a and b.
+        let cases = [
+            ("NodeResourcesFit", two_containers, none(), cpu("2"), [68, 95]),
+            ("NodeResourcesBalancedAllocation", cpu("1"), none(), cpu("2"), [62, 87]),
+            ("NodeResourcesBalancedAllocation", none(), none(), cpu("2"), [0, 0]),
+            ("ImageLocality", big, has_big, none(), [48, 0]),
+            ("TaintToleration", none(), tainted, none(), [0, 100]),
+            ("NodeAffinity", likes_nodes(&[(90, &["a", "b"]), (10, &["b"])]), none(), none(), [90, 100]),
+            ("InterPodAffinity", towards_web("podAffinity"), none(), none(), [100, 0]),
+            ("InterPodAffinity", none(), none(), towards_web("podAntiAffinity"), [0, 100]),
+            ("PodTopologySpread", none(), none(), none(), [66, 100]),
+            ("PodTopologySpread", over_zones, zone("east"), none(), [100, 0]),
         ];
-        for (name, pod, nodes, bound, expected) in cases {
-            assert_eq!(place(&pod, &cluster(&nodes, bound)), Ok(expected.into()), "{name}");
+        for (rule, spec, a, other, expected) in cases {
+            let cluster = cluster(&[("a", a), ("b", none())], vec![(replica("x", other), "a")]);
+            assert_eq!(points_of(rule, replica("p", spec.clone()), &cluster), expected, "{rule} {spec}");
+        }
+    }
+
+    #[test]
+    fn a_preference_outweighs_siblings_and_a_tie_goes_to_the_first_name() {
+        let (nodes, spec) = ([("a", json!({})), ("b", json!({}))], likes_nodes(&[(100, &["b"])]));
+        let siblings = ["x", "y", "z"].map(|name| (replica(name, spec.clone()), "b"));
+        assert_eq!(place(&replica("p", spec), &cluster(&nodes, siblings.into())), Ok("b".into()));
+        assert_eq!(place(&pod("p", json!({})), &cluster(&nodes, vec![])), Ok("a".into()));
+    }
+
+    #[test]
+    fn the_pods_of_a_service_are_spread() {
+        let nodes = [("a", json!({})), ("b", json!({}))];
+        let mut cluster = cluster(&nodes, vec![(pod("x", json!({})), "a")]);
+        cluster.services.apply(Change::Put(typed(json!({
+            "metadata": {"namespace": "default", "name": "web"}, "spec": {"selector": {"app": "web"}}}))));
+        for (app, expected) in [("web", [66, 100]), ("db", [0, 0])] {
+            let pod = labelled("p", json!({ "app": app }), json!({}));
+            assert_eq!(points_of("PodTopologySpread", pod, &cluster), expected);
         }
     }
 }

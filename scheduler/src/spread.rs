@@ -3,7 +3,7 @@
 //!
 //! Hard constraints (`DoNotSchedule`) refuse nodes, soft ones give points. A
 //! pod without constraints has soft default ones, which spread the pods of one
-//! owner over nodes and zones. `assessment.rs` counts the pods.
+//! set, or else those of the same Services, over nodes and zones. `assessment.rs` counts the pods.
 
 use std::sync::Arc;
 
@@ -12,12 +12,38 @@ use skiff_api::placement::untolerated;
 use skiff_api::selector::LabelSelector;
 
 use crate::affinity::compile;
-use crate::cluster::{NodeInfo, PodInfo};
-use crate::topology::IGNORED;
+use crate::cluster::{Cluster, NodeInfo, PodInfo};
+use crate::topology::{Counts, IGNORED};
 
-/// Topology keys of the default constraints: host name and zone.
-pub(crate) const DEFAULT_KEYS: [&str; 2] =
-    ["kubernetes.io/hostname", "topology.kubernetes.io/zone"];
+/// Topology key and `maxSkew` of the default constraints.
+const DEFAULTS: [(&str, i64); 2] = [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
+
+/// The pods from which a pod is spread.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Peers {
+    None,
+    /// Those of its owner.
+    Siblings,
+    Selected(LabelSelector),
+}
+
+impl Peers {
+    /// The pods that the default constraints count.
+    pub(crate) fn by_default(pod: &PodInfo, cluster: &Cluster) -> Self {
+        if pod.spec.topology_spread_constraints.as_ref().is_some_and(|own| !own.is_empty()) {
+            Self::None
+        } else if pod.owner.is_some() {
+            Self::Siblings
+        } else {
+            Self::selected(Some(LabelSelector::from_labels(&cluster.services.selecting(pod))))
+        }
+    }
+
+    /// Unlike elsewhere, an empty selector selects no pod.
+    fn selected(selector: Option<LabelSelector>) -> Self {
+        selector.filter(|selector| !selector.is_empty()).map_or(Self::None, Self::Selected)
+    }
+}
 
 /// A constraint, compiled for its pod.
 #[derive(Debug)]
@@ -30,8 +56,9 @@ pub(crate) struct Constraint {
     /// 1 if the selector matches the pod itself, which then counts once it is
     /// placed.
     pub(crate) own: i64,
-    selector: Option<LabelSelector>,
-    /// Topology keys of all constraints of the same kind.
+    peers: Peers,
+    /// Labels that a node must have: the topology keys of all constraints of the same kind.
+    /// The default constraints need none.
     keys: Arc<[String]>,
     honors_affinity: bool,
     honors_taints: bool,
@@ -52,13 +79,31 @@ impl Constraint {
                 max_skew: constraint.max_skew.into(),
                 min_domains: usize::try_from(constraint.min_domains.unwrap_or(0)).unwrap_or(0),
                 own: own.into(),
-                selector,
+                peers: Peers::selected(selector),
                 keys: keys.clone(),
                 honors_affinity: constraint.node_affinity_policy.as_deref() != Some("Ignore"),
                 honors_taints: constraint.node_taints_policy.as_deref() == Some("Honor"),
             }
         };
         constraints.iter().map(compile).collect()
+    }
+
+    /// The constraints of a pod that has none of its own.
+    pub(crate) fn defaults(peers: &Peers) -> impl Iterator<Item = Self> {
+        DEFAULTS.into_iter().filter(move |_| *peers != Peers::None).map(|(key, max_skew)| Self {
+            topology_key: key.to_owned(),
+            max_skew,
+            min_domains: 0,
+            own: 1,
+            peers: peers.clone(),
+            keys: Arc::default(),
+            honors_affinity: true,
+            honors_taints: false,
+        })
+    }
+
+    pub(crate) fn is_default(&self) -> bool {
+        self.keys.is_empty()
     }
 
     /// The number of matching pods on `node`. The node is ignored if the
@@ -76,23 +121,38 @@ impl Constraint {
         {
             return IGNORED;
         }
-        let Some(selector) = &self.selector else { return 0 };
         let counts = |other: &&Arc<PodInfo>| {
             !other.terminating
                 && other.namespace == pod.namespace
-                && selector.matches_labels(Some(&other.labels))
+                && match &self.peers {
+                    Peers::None => false,
+                    Peers::Siblings => other.owner == pod.owner,
+                    Peers::Selected(selector) => selector.matches_labels(Some(&other.labels)),
+                }
         };
         number(node.pods.iter().filter(counts).count())
     }
 }
 
-/// The number of pods on `node` with the same owner, for the default
-/// constraints.
-pub(crate) fn siblings(pod: &PodInfo, node: &NodeInfo) -> i32 {
-    let sibling = |other: &&Arc<PodInfo>| {
-        other.owner == pod.owner && other.namespace == pod.namespace && !other.terminating
+/// The cost of each of the nodes that fit by the soft constraints; `None` if there are no such
+/// constraints, or if the node lacks a label of the pod's own.
+///
+/// A pod costs more where there are many domains to choose from. A large `maxSkew` adds the same
+/// to every node, which makes the differences count less.
+pub(crate) fn crowding(soft: &[(&Constraint, &Counts)], fits: &[usize]) -> Vec<Option<i64>> {
+    let is_rated = |node: &usize| {
+        let has_labels = soft.iter().all(|(one, counts)| one.is_default() || counts.near(*node).is_some());
+        has_labels && !soft.is_empty()
     };
-    number(node.pods.iter().filter(sibling).count())
+    let mut costs = vec![0.0_f64; fits.len()];
+    for (constraint, counts) in soft {
+        let domains = counts.domains_of(fits.iter().copied().filter(is_rated));
+        let (per_pod, base) = (((domains + 2) as f64).ln(), (constraint.max_skew - 1) as f64);
+        for (cost, node) in costs.iter_mut().zip(fits) {
+            *cost += counts.near(*node).map_or(0.0, |pods| pods as f64 * per_pod + base);
+        }
+    }
+    fits.iter().zip(costs).map(|(node, cost)| is_rated(node).then_some(cost.round() as i64)).collect()
 }
 
 /// A number of pods of one node.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::cluster::NodeInfo;
 
 /// Number of a node that does not count for a rule, as if it did not exist.
-pub(crate) const IGNORED: i32 = -1;
+pub(crate) const IGNORED: i32 = i32::MIN;
 
 /// Domains of one topology key: the nodes with the same value of that label.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl Topology {
     }
 }
 
-/// Numbers of pods that a rule counts.
+/// Numbers of pods that a rule counts, or sums of their weights.
 #[derive(Debug, Clone)]
 pub(crate) struct Counts {
     topology: Arc<Topology>,
@@ -61,8 +61,10 @@ impl Counts {
         let old = std::mem::replace(&mut self.by_node[node], number);
         let Some(domain) = self.topology.of_node[node] else { return };
         let domain = domain as usize;
-        self.total += i64::from(number.max(0) - old.max(0));
-        self.by_domain[domain] += number.max(0) - old.max(0);
+        let counted = |number: i32| if number == IGNORED { 0 } else { number };
+        let change = counted(number) - counted(old);
+        self.total += i64::from(change);
+        self.by_domain[domain] += change;
         match (old == IGNORED, number == IGNORED) {
             (true, false) => self.members[domain] += 1,
             (false, true) => self.members[domain] -= 1,
@@ -73,6 +75,13 @@ impl Counts {
     /// The number of pods in the node's domain; `None` without the label.
     pub(crate) fn near(&self, node: usize) -> Option<i64> {
         Some(self.by_domain[self.topology.of_node[node]? as usize].into())
+    }
+
+    /// The number of domains that `nodes` are in. Those without the label make one more.
+    pub(crate) fn domains_of(&self, nodes: impl Iterator<Item = usize>) -> usize {
+        let mut seen = vec![false; self.topology.domains + 1];
+        let places = nodes.map(|node| self.topology.of_node[node].map_or(0, |at| at as usize + 1));
+        places.filter(|place| !std::mem::replace(&mut seen[*place], true)).count()
     }
 
     /// The number of pods in all domains.

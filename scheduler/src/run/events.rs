@@ -21,6 +21,7 @@ use crate::bind::is_refused;
 use crate::changes::Changes;
 use crate::cluster::PodInfo;
 use crate::explain::explain;
+use crate::pod_info::controller;
 use crate::queue::Queue;
 use crate::volumes::Volumes;
 
@@ -101,6 +102,7 @@ impl Scheduler {
             Update::Volume(change) => self.handle_storage(*change, &VOLUMES),
             Update::Class(change) => self.handle_storage(*change, &CLASSES),
             Update::Budget(change) => self.handle_budget(*change),
+            Update::Service(change) => self.cluster.services.apply(*change),
             Update::ResourceClaim(change) => {
                 if self.cluster.resource_claims.claims.apply(*change) {
                     self.changes = self.changes | Changes::STORAGE;
@@ -243,7 +245,9 @@ impl Scheduler {
 
     fn upsert_pod(&mut self, pod: &Pod) {
         let Some(mut info) = PodInfo::of(pod) else { return };
-        self.specs.share(&mut info);
+        if let Some(owner) = controller(pod) {
+            self.specs.share(&owner.uid, &mut info);
+        }
         let gates = pod.spec.as_ref().and_then(|spec| spec.scheduling_gates.as_ref());
         let gated = gates.is_some_and(|gates| !gates.is_empty());
         let ours = info.spec.scheduler_name.as_deref().unwrap_or(SCHEDULER_NAME) == SCHEDULER_NAME;

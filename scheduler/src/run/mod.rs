@@ -18,7 +18,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -69,6 +69,7 @@ enum Update {
     Volume(Box<Change<PersistentVolume>>),
     Class(Box<Change<StorageClass>>),
     Budget(Box<Change<PodDisruptionBudget>>),
+    Service(Box<Change<Service>>),
     ResourceClaim(Box<Change<ResourceClaim>>),
     ClaimTemplate(Box<Change<ResourceClaimTemplate>>),
     /// Somebody asks about a pod.
@@ -544,19 +545,19 @@ impl Scheduler {
     }
 }
 
-/// The last refused pod of each owner, until a pod is placed or preempted: equal replicas get
-/// the same result.
+/// The last refused pod of each shared spec, by its address, until a pod is placed or
+/// preempted: equal replicas get the same result.
 #[derive(Default)]
-struct RefusedReplicas(HashMap<String, (Arc<PodInfo>, Unschedulable)>);
+struct RefusedReplicas(HashMap<usize, (Arc<PodInfo>, Unschedulable)>);
 
 impl RefusedReplicas {
     fn like(&self, pod: &PodInfo) -> Option<&Unschedulable> {
-        let (sibling, why) = self.0.get(pod.owner.as_ref()?)?;
+        let (sibling, why) = self.0.get(&Arc::as_ptr(&pod.spec).addr())?;
         (sibling.labels == pod.labels && sibling.asks_like(pod)).then_some(why)
     }
 
     fn add(&mut self, pod: Arc<PodInfo>, why: Unschedulable) {
-        self.0.extend(pod.owner.clone().map(|owner| (owner, (pod, why))));
+        self.0.insert(Arc::as_ptr(&pod.spec).addr(), (pod, why));
     }
 
     fn clear(&mut self) {

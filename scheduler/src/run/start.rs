@@ -48,6 +48,7 @@ async fn run_once(client: Client, questions: &mut Questions, quarantine: &Quaran
     tasks.spawn(forward(client.clone(), all(), Update::Budget, updates_tx.clone()));
     tasks.spawn(forward(client.clone(), all(), Update::ResourceClaim, updates_tx.clone()));
     tasks.spawn(forward(client.clone(), all(), Update::ClaimTemplate, updates_tx.clone()));
+    tasks.spawn(forward(client.clone(), all(), Update::Service, updates_tx.clone()));
     let asked_tx = updates_tx.clone();
     let questions = async {
         while let Some(question) = questions.0.recv().await {

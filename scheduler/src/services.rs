@@ -1,0 +1,40 @@
+//! Selectors of Services: pods behind the same Services are spread like replicas.
+
+use std::collections::HashMap;
+
+use k8s_openapi::api::core::v1::Service;
+use kube::ResourceExt;
+use skiff_client::Change;
+
+use crate::pod_info::{Labels, PodInfo};
+
+/// Selectors by namespace and name. They only give points, so no decision waits for their list.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Services(HashMap<String, HashMap<String, Vec<(String, String)>>>);
+
+impl Services {
+    pub(crate) fn apply(&mut self, change: Change<Service>) {
+        let (service, exists) = match change {
+            Change::Put(service) => (service, true),
+            Change::Delete(service) => (service, false),
+            Change::Listing => return self.0.clear(),
+            Change::Listed(_) => return,
+        };
+        let (namespace, name) = (service.namespace().unwrap_or_default(), service.name_any());
+        let selectors = self.0.entry(namespace.clone()).or_default();
+        match service.spec.and_then(|spec| spec.selector).filter(|_| exists) {
+            Some(selector) => selectors.insert(name, selector.into_iter().collect()),
+            None => selectors.remove(&name),
+        };
+        if selectors.is_empty() {
+            self.0.remove(&namespace);
+        }
+    }
+
+    /// The labels by which Services select `pod`.
+    pub(crate) fn selecting(&self, pod: &PodInfo) -> Labels {
+        let has = |(key, value): &(String, String)| pod.labels.get(key) == Some(value);
+        let selectors = self.0.get(&pod.namespace).into_iter().flat_map(HashMap::values);
+        selectors.filter(|selector| selector.iter().all(has)).flatten().cloned().collect()
+    }
+}
