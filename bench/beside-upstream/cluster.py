@@ -12,8 +12,8 @@ from typing import Any
 
 from control_planes import PATIENCE_SECONDS, ControlPlane, until
 
-Json = Any
-IMAGE = "skiff-example/busybox:latest"
+Json = Anyfrom real_nodes import IMAGE
+
 # Servers close connections that are idle for long.
 KEEP_ALIVE_SECONDS = 20
 

@@ -96,7 +96,8 @@ pub(crate) struct Verdict {
 impl Verdict {
     fn of(pod: &PodInfo, images: &Shares, node: &NodeInfo) -> Self {
         let refusals = filter(pod, node.with_nominees(pod.priority).as_ref().unwrap_or(node));
-        let points = if refusals.is_empty() { Local::of(pod, images, node) } else { Local::default() };
+        let points =
+            if refusals.is_empty() { Local::of(pod, images, node) } else { Local::default() };
         Self { refusals, points }
     }
 }
@@ -123,11 +124,13 @@ impl Assessment {
     /// Assesses all nodes.
     pub(crate) fn new(pod: Arc<PodInfo>, cluster: &Cluster) -> Self {
         let default_peers = Peers::by_default(&pod, cluster);
- let rules = rules(&pod, &default_peers, cluster);
+        let rules = rules(&pod, &default_peers, cluster);
         let mut result = Self {
             seen: cluster.version(),
             structure: cluster.structure(),
-images: cluster.image_shares(&pod), default_peers, nodes: Vec::new(),
+            images: cluster.image_shares(&pod),
+            default_peers,
+            nodes: Vec::new(),
             requirements: rules.iter().filter(|(rule, _)| rule.is_required()).count(),
             rules,
             matches_itself: all_select(&pod, &pod, cluster),
@@ -146,7 +149,8 @@ images: cluster.image_shares(&pod), default_peers, nodes: Vec::new(),
         let only_defaults = self.rules.iter().all(|(rule, _)| rule.is_default());
         self.structure == cluster.structure()
             && self.pod.asks_like(pod)
-            && (only_defaults || self.pod.labels == pod.labels) && self.default_peers == Peers::by_default(pod, cluster)
+            && (only_defaults || self.pod.labels == pod.labels)
+            && self.default_peers == Peers::by_default(pod, cluster)
     }
 
     /// Assesses the nodes that have changed.
@@ -183,7 +187,8 @@ images: cluster.image_shares(&pod), default_peers, nodes: Vec::new(),
 
     /// The refusals and points of a node that it alone decides.
     pub(crate) fn local(&self, index: usize, cluster: &Cluster) -> &Verdict {
-        self.nodes[index].get_or_init(|| Verdict::of(&self.pod, &self.images, &cluster.nodes()[index]))
+        self.nodes[index]
+            .get_or_init(|| Verdict::of(&self.pod, &self.images, &cluster.nodes()[index]))
     }
 
     /// Whether the pod itself prefers some nodes to others.
@@ -257,7 +262,8 @@ images: cluster.image_shares(&pod), default_peers, nodes: Vec::new(),
             }
         }
         let raw = fits.iter().zip(crowding(&soft, fits)).map(|(&index, crowding)| {
-            let near = weighted.iter().filter_map(|(weight, counts)| Some(weight * counts.near(index)?));
+            let near =
+                weighted.iter().filter_map(|(weight, counts)| Some(weight * counts.near(index)?));
             Raw { local: self.local(index, cluster).points, affinity: near.sum(), crowding }
         });
         raw.collect()
@@ -323,7 +329,9 @@ fn rules(pod: &PodInfo, default_peers: &Peers, cluster: &Cluster) -> Vec<(Rule, 
     }
     let guarded = cluster.anti_affinity_keys();
     rules.extend(guarded.map(|key| (Rule::Guarded(key.clone()), counts(key))));
-    for constraint in Constraint::all(pod, false).into_iter().chain(Constraint::defaults(default_peers)) {
+    for constraint in
+        Constraint::all(pod, false).into_iter().chain(Constraint::defaults(default_peers))
+    {
         let counts = counts(&constraint.topology_key);
         rules.push((Rule::SoftSpread(constraint), counts));
     }

@@ -15,10 +15,10 @@ use k8s_openapi::api::core::v1::{Namespace, Node};
 
 use crate::affinity::Term;
 use crate::budgets::Budgets;
+use crate::images::{Holders, Shares};
 pub use crate::node_info::{NodeInfo, Properties};
 pub use crate::pod_info::{Labels, PodInfo};
 use crate::resource_claims::ResourceClaims;
-use crate::images::{Holders, Shares};
 use crate::services::Services;
 use crate::volumes::{Volumes, Wants};
 
@@ -178,7 +178,7 @@ impl Cluster {
                 changed
             }
             Err(index) => {
- self.images.add(&new);
+                self.images.add(&new);
                 let here = |uid: &&String| {
                     self.pods.get(*uid).is_some_and(|pod| pod.node.as_ref() == Some(&new.name))
                 };
@@ -206,7 +206,7 @@ impl Cluster {
         let Ok(index) = self.position(name) else { return };
         let node = self.nodes.remove(index);
         self.versions.remove(index);
- self.images.remove(&node.properties);
+        self.images.remove(&node.properties);
         self.homeless.extend(node.pods.iter().map(|pod| pod.uid.clone()));
         self.restructure();
     }

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
-use k8s_openapi::api::core::v1::{Container, EphemeralVolumeSource, Pod, PodSpec, ResourceRequirements, Volume};
+use k8s_openapi::api::core::v1::{
+    Container, EphemeralVolumeSource, Pod, PodSpec, ResourceRequirements, Volume,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use skiff_api::pod;
 
@@ -70,7 +72,8 @@ impl PodInfo {
             name: meta.name.clone().unwrap_or_default(),
             generation: meta.generation,
             labels: meta.labels.clone().unwrap_or_default(),
-            owner: controller(pod).filter(|owner| SPREAD_KINDS.contains(&owner.kind.as_str()))
+            owner: controller(pod)
+                .filter(|owner| SPREAD_KINDS.contains(&owner.kind.as_str()))
                 .map(|owner| owner.uid.clone()),
             priority: spec.priority.unwrap_or(0),
             requests: Resources::requested_by(spec, pod.status.as_ref()),

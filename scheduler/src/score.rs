@@ -82,7 +82,8 @@ pub(crate) fn points(nodes: &[Raw]) -> impl Iterator<Item = [i64; RULES.len()]> 
     let (least_crowding, most_crowding) = range(|raw| raw.crowding);
     let share = |part: i64, whole: i64| (MAX * part).checked_div(whole);
     nodes.iter().map(move |Raw { local, affinity, crowding }| {
-        let spread = |own: i64| share(most_crowding + least_crowding - own, most_crowding).unwrap_or(MAX);
+        let spread =
+            |own: i64| share(most_crowding + least_crowding - own, most_crowding).unwrap_or(MAX);
         [
             local.room.into(),
             local.balance.into(),
@@ -106,7 +107,8 @@ fn room(pod: &PodInfo, node: &NodeInfo) -> i64 {
         (has > 0).then(|| (i128::from(MAX) * i128::from(free) / i128::from(has)) as i64)
     };
     let (has, (cpu, memory)) = (&node.properties.allocatable, pod.nominal());
-    match (free(has.cpu_milli, node.nominal.0, cpu), free(has.memory_bytes, node.nominal.1, memory)) {
+    match (free(has.cpu_milli, node.nominal.0, cpu), free(has.memory_bytes, node.nominal.1, memory))
+    {
         (Some(cpu), Some(memory)) => (cpu + memory) / 2,
         (cpu, memory) => cpu.or(memory).unwrap_or(0),
     }
@@ -207,7 +209,13 @@ mod tests {
             ("NodeResourcesBalancedAllocation", none(), none(), cpu("2"), [0, 0]),
             ("ImageLocality", big, has_big, none(), [48, 0]),
             ("TaintToleration", none(), tainted, none(), [0, 100]),
-            ("NodeAffinity", likes_nodes(&[(90, &["a", "b"]), (10, &["b"])]), none(), none(), [90, 100]),
+            (
+                "NodeAffinity",
+                likes_nodes(&[(90, &["a", "b"]), (10, &["b"])]),
+                none(),
+                none(),
+                [90, 100],
+            ),
             ("InterPodAffinity", towards_web("podAffinity"), none(), none(), [100, 0]),
             ("InterPodAffinity", none(), none(), towards_web("podAntiAffinity"), [0, 100]),
             ("PodTopologySpread", none(), none(), none(), [66, 100]),
@@ -215,7 +223,11 @@ mod tests {
         ];
         for (rule, spec, a, other, expected) in cases {
             let cluster = cluster(&[("a", a), ("b", none())], vec![(replica("x", other), "a")]);
-            assert_eq!(points_of(rule, replica("p", spec.clone()), &cluster), expected, "{rule} {spec}");
+            assert_eq!(
+                points_of(rule, replica("p", spec.clone()), &cluster),
+                expected,
+                "{rule} {spec}"
+            );
         }
     }
 

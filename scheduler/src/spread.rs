@@ -16,7 +16,8 @@ use crate::cluster::{Cluster, NodeInfo, PodInfo};
 use crate::topology::{Counts, IGNORED};
 
 /// Topology key and `maxSkew` of the default constraints.
-const DEFAULTS: [(&str, i64); 2] = [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
+const DEFAULTS: [(&str, i64); 2] =
+    [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
 
 /// The pods from which a pod is spread.
 #[derive(Debug, Clone, PartialEq)]
@@ -141,7 +142,8 @@ impl Constraint {
 /// to every node, which makes the differences count less.
 pub(crate) fn crowding(soft: &[(&Constraint, &Counts)], fits: &[usize]) -> Vec<Option<i64>> {
     let is_rated = |node: &usize| {
-        let has_labels = soft.iter().all(|(one, counts)| one.is_default() || counts.near(*node).is_some());
+        let has_labels =
+            soft.iter().all(|(one, counts)| one.is_default() || counts.near(*node).is_some());
         has_labels && !soft.is_empty()
     };
     let mut costs = vec![0.0_f64; fits.len()];
@@ -152,7 +154,10 @@ pub(crate) fn crowding(soft: &[(&Constraint, &Counts)], fits: &[usize]) -> Vec<O
             *cost += counts.near(*node).map_or(0.0, |pods| pods as f64 * per_pod + base);
         }
     }
-    fits.iter().zip(costs).map(|(node, cost)| is_rated(node).then_some(cost.round() as i64)).collect()
+    fits.iter()
+        .zip(costs)
+        .map(|(node, cost)| is_rated(node).then_some(cost.round() as i64))
+        .collect()
 }
 
 /// A number of pods of one node.

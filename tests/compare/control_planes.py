@@ -118,6 +118,7 @@ class Skiff(ControlPlane):
 class Upstream(ControlPlane):
     name = "upstream"
     port = 7443
+    scheduler_flags: Sequence[str] = ()
 
     def __init__(self, data: Path, logs: Path, features: Sequence[str] = ()) -> None:
         super().__init__(data, logs)
@@ -138,6 +139,8 @@ class Upstream(ControlPlane):
                    "--enable-admission-plugins=NodeRestriction", "--allow-privileged",
                    "--service-cluster-ip-range=10.96.0.0/12", f"--service-account-key-file={pki}/sa.key",
                    f"--service-account-signing-key-file={pki}/sa.key",
+                   f"--kubelet-client-certificate={pki}/admin.crt", f"--kubelet-client-key={pki}/admin.key",
+                   "--kubelet-preferred-address-types=InternalIP",
                    "--service-account-issuer=https://kubernetes.default.svc.cluster.local")
         until("kube-apiserver", self.is_ready, 0.02)
 
@@ -149,7 +152,7 @@ class Upstream(ControlPlane):
                    f"--service-account-private-key-file={pki}/sa.key", f"--cluster-signing-cert-file={pki}/ca.crt",
                    f"--cluster-signing-key-file={pki}/ca.key", "--allocate-node-cidrs", "--cluster-cidr=10.244.0.0/16",
                    "--node-monitor-grace-period=1h", f"--flex-volume-plugin-dir={self.data}/flex")
-        self.spawn("kube-scheduler", *common, f"--kubeconfig={pki}/scheduler.conf")
+        self.spawn("kube-scheduler", *common, *self.scheduler_flags, f"--kubeconfig={pki}/scheduler.conf")
 
     def make_keys(self) -> None:
         """Writes certificates and kubeconfigs. The keys are P-256, as Skiff's are."""

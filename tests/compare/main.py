@@ -6,17 +6,21 @@ import signal
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
 import documents
 import generated
+import real_pods
 import report
 import scenes
+import scores
 import sequences
 import tables
 from client import Client
 from control_planes import Skiff, Upstream, until
+from real_nodes import SkiffLab, UpstreamWithKubelet
 from session import Session
 from values import HERE, REPOSITORY, load
 
@@ -29,7 +33,11 @@ PARTS = {
     "protobuf": generated.protobuf,
     "update": generated.update,
     "examples": lambda session: documents.run(session, "examples", REPOSITORY / "examples"),
+    "scores": scores.run,
+    "pods": real_pods.run,
 }
+# Parts that need clusters of their own.
+APART = {"scores": (scores.UpstreamWithScores, Skiff), "pods": (UpstreamWithKubelet, SkiffLab)}
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -51,6 +59,28 @@ def copy_default_classes(session: Session) -> None:
         until(f"Skiff's {path}", lambda path=path: session.copy_to_upstream(path))
 
 
+def run_on_new_clusters(parts: dict[str, Callable[[Session], None]], results: Path, only: str) -> None:
+    first = next(iter(parts))
+    upstream, skiff = APART.get(first, (Upstream, Skiff))
+    logs = results / first if first in APART else results
+    logs.mkdir(exist_ok=True)
+    with ExitStack() as cleanup:
+        data = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="skiff-compare-")))
+        planes = upstream(data, logs, load(HERE / "components.yaml")["features"]), skiff(data, logs)
+        for plane in planes:
+            cleanup.callback(plane.stop)
+            plane.start_api()
+            plane.start_controllers()
+        session = Session(Client(planes[0]), Client(planes[1]), results, only)
+        copy_default_classes(session)
+        for name, part in parts.items():
+            began = time.monotonic()
+            part(session)
+            print(f"{name} took {time.monotonic() - began:.0f} s", flush=True)
+        for plane in planes:
+            plane.check_alive()
+
+
 def main() -> bool:
     arguments = parse_arguments()
     parts = {name: part for name, part in PARTS.items() if name in arguments.parts}
@@ -64,21 +94,9 @@ def main() -> bool:
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.environ.setdefault("GOGC", "400")  # Upstream answers faster with fewer collections.
-    with ExitStack() as cleanup:
-        data = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="skiff-compare-")))
-        planes = Upstream(data, results, load(HERE / "components.yaml")["features"]), Skiff(data, results)
-        for plane in planes:
-            cleanup.callback(plane.stop)
-            plane.start_api()
-            plane.start_controllers()
-        session = Session(Client(planes[0]), Client(planes[1]), results, arguments.only)
-        copy_default_classes(session)
-        for name, part in parts.items():
-            began = time.monotonic()
-            part(session)
-            print(f"{name} took {time.monotonic() - began:.0f} s", flush=True)
-        for plane in planes:
-            plane.check_alive()
+    apart = [{name: parts.pop(name)} for name in APART if name in parts]
+    for group in filter(None, [parts, *apart]):
+        run_on_new_clusters(group, results, arguments.only)
     return report.judge(results, is_complete)
 
 

@@ -28,6 +28,8 @@ def run(session: Session) -> None:
 
 
 class Scene:
+    part = "scenes"
+
     def __init__(self, session: Session, listed: Listed, name: str) -> None:
         self.session, self.listed, self.name = session, listed, name
         self.actors = session.both(lambda client: Actor(client, name, {}))
@@ -35,8 +37,16 @@ class Scene:
         self.hashes: dict[str, str] = {}
         self.reported: set[tuple[str, str]] = set()
 
+    def script(self, steps: list[Step]) -> list[Step]:
+        return [Step("create", "nodes/$ns", None, {}), *steps]
+
+    def tend(self, states: list[State]) -> bool:
+        """Plays the kubelet. Returns whether there was anything to do."""
+        tended = [kubelet.tend(actor.client, pod) for actor, state in zip(self.actors, states) for pod in state["pods"]]
+        return any(tended)
+
     def play(self, steps: list[Step]) -> None:
-        for step in [Step("create", "nodes/$ns", None, {}), *steps]:
+        for step in self.script(steps):
             if step.verb == "see":
                 if not self.look(f"{self.name}: {step.target}", step.body):
                     return
@@ -45,7 +55,7 @@ class Scene:
             found = [difference for difference in compare(upstream, skiff) if difference.category in VERDICTS]
             if step.verb == "create" and not upstream.ok:
                 found.append(Difference("object", "the script fails upstream", upstream.summary(), skiff.summary()))
-            self.session.record("scenes", self.actors[0].kind(step), f"{self.name}: {step}", found)
+            self.session.record(self.part, self.actors[0].kind(step), f"{self.name}: {step}", found)
 
     def look(self, case: str, conditions: dict[str, Json]) -> bool:
         """Records a case for each kind that the scene has named so far. Returns whether the conditions came true."""
@@ -54,9 +64,9 @@ class Scene:
         before = None
         while True:
             states = [self.observe(actor) for actor in self.actors]
-            tended = [kubelet.tend(actor.client, pod) for actor, state in zip(self.actors, states) for pod in state["pods"]]
+            tended = self.tend(states)
             now = time.monotonic()
-            if states != before or any(tended):
+            if states != before or tended:
                 before, changed = states, now
             unmet = [self.unmet(state, conditions) for state in states]
             is_over = now > min(changed + PATIENCE_SECONDS, began + LONGEST_LOOK_SECONDS)
@@ -71,7 +81,7 @@ class Scene:
         if any(unmet):
             found["other"] = [Difference("object", "unmet conditions", *unmet)]
         for kind, differences in found.items():
-            self.session.record("scenes", kind, case, differences)
+            self.session.record(self.part, kind, case, differences)
         return not any(unmet)
 
     def observe(self, actor: Actor) -> State:
@@ -95,7 +105,7 @@ class Scene:
             (kind, difference.where)
             for kind, differences in found.items()
             for difference in differences
-            if difference.category in FAILING and not self.listed.covers(kind, f"scenes {case}", difference)
+            if difference.category in FAILING and not self.listed.covers(kind, f"{self.part} {case}", difference)
         }
 
     def differences(self, states: list[State]) -> dict[str, list[Difference]]:

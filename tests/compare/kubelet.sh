@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# kubelet.sh DIRECTORY: runs containerd and a kubelet with the settings that real_nodes.py wrote there.
+# kubelet.sh DIRECTORY [FLAG...]: runs containerd and a kubelet with the settings that real_nodes.py wrote there.
 set -euo pipefail
 [ $$ = 1 ] || { echo "$0 hides /run and /var/lib, so it needs mount and PID namespaces of its own" >&2; exit 2; }
 cd "$1"
@@ -18,5 +18,5 @@ containerd --config containerd.toml &
 until [ -S /run/containerd/containerd.sock ]; do sleep 0.1; done
 ctr -n k8s.io images import images.tar
 kubelet --config kubelet.json --kubeconfig pki/node.conf --root-dir "$1/kubelet" --cert-dir "$1/pki" \
-    --hostname-override real --node-ip "$PRIVATE_ADDRESS" &
+    --hostname-override real --node-ip "$PRIVATE_ADDRESS" "${@:2}" &
 wait

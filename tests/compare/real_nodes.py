@@ -1,0 +1,94 @@
+"""Clusters with one node that runs pods: a Skiff lab on Docker, and a kubelet on a containerd of its own."""
+
+import hashlib
+import io
+import json
+import os
+import tarfile
+from functools import partial
+from pathlib import Path
+
+from control_planes import ADDRESS, SKIFF, Skiff, Upstream, output, until
+
+IMAGE = "skiff-example/busybox:latest"
+CNI = os.environ.get("CNI_BIN", "/usr/lib/cni")
+PROGRAMS = ["kubelet", "containerd", "ctr", "runc", "docker", f"{CNI}/ptp"]
+CGROUPS = Path("/sys/fs/cgroup")
+
+
+class SkiffLab(Skiff):
+    def start_api(self) -> None:
+        output(SKIFF, "lab", "up", "--nodes", "1", "--dir", self.data / "lab")
+        self.read_kubeconfig(self.data / "lab/admin.kubeconfig")
+
+    def stop(self) -> None:
+        output(SKIFF, "lab", "down", "--dir", self.data / "lab")
+
+
+class UpstreamWithKubelet(Upstream):
+    def start_controllers(self) -> None:
+        super().start_controllers()
+        for cgroup in self.cgroups():
+            cgroup.mkdir()
+        write_images(self.data / "images.tar")
+        self.write_settings()
+        self.spawn("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc",
+                   Path(__file__).resolve().with_name("kubelet.sh"), self.data, *self.gates)
+
+    def stop(self) -> None:
+        def remove(path: str) -> bool:
+            os.rmdir(path)
+            return True
+
+        super().stop()
+        for cgroup in self.cgroups():
+            for path, _, _ in os.walk(cgroup, topdown=False):
+                until(f"the end of the processes in {path}", partial(remove, path))
+
+    def cgroups(self) -> set[Path]:
+        """Returns the kubelet's own root in each hierarchy."""
+        tops = list(CGROUPS.glob("cgroup.procs")) or CGROUPS.glob("*/cgroup.procs")
+        return {top.parent.resolve() / self.data.name for top in tops}
+
+    def write_settings(self) -> None:
+        data = self.data
+        (data / "containerd.toml").write_text(f"""
+            version = 2
+            root = "{data}/containerd"
+            disabled_plugins = ["io.containerd.internal.v1.opt"]
+            [plugins."io.containerd.grpc.v1.cri"]
+            sandbox_image = "docker.io/library/sandbox:1"
+            restrict_oom_score_adj = true
+            cni = {{ bin_dir = "{CNI}", conf_dir = "{data}/cni" }}
+        """)
+        addresses = {"type": "host-local", "subnet": "10.244.0.0/24", "routes": [{"dst": "0.0.0.0/0"}]}
+        network = {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp", "ipam": addresses}]}
+        (data / "cni").mkdir()
+        (data / "cni/pods.conflist").write_text(json.dumps(network))
+        (data / "kubelet.json").write_text(json.dumps({
+            "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration", "address": ADDRESS,
+            "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock", "cgroupRoot": f"/{data.name}",
+            "protectKernelDefaults": True, "makeIPTablesUtilChains": False, "oomScoreAdj": 0, "failSwapOn": False,
+            "failCgroupV1": False, "volumePluginDir": f"{data}/flex", "resolvConf": "", "clusterDNS": ["10.96.0.10"],
+            "imageGCHighThresholdPercent": 100, "evictionHard": {"memory.available": "100Mi"},
+            "kubeAPIQPS": 5000, "kubeAPIBurst": 10000, "clusterDomain": "cluster.local",
+            "authentication": {"x509": {"clientCAFile": f"{self.pki}/ca.crt"}},
+        }))
+
+
+def write_images(path: Path) -> None:
+    """Archives the image from Docker, and the same layers once more as a sandbox that sleeps."""
+    output("docker", "save", "-o", path, IMAGE)
+    with tarfile.open(path) as archive:
+        saved = {entry.name: file.read() for entry in archive if (file := archive.extractfile(entry))}
+    image = json.loads(saved["manifest.json"])[0]
+    files = {name: saved[name] for name in [image["Config"], *image["Layers"]]}
+    sleeping = {"config": {"Entrypoint": ["sleep", "99999999"], "Env": ["PATH=/bin:/usr/bin"]}}
+    config = json.dumps(json.loads(files[image["Config"]]) | sleeping).encode()
+    sandbox = image | {"Config": hashlib.sha256(config).hexdigest() + ".json", "RepoTags": ["sandbox:1"]}
+    files |= {sandbox["Config"]: config, "manifest.json": json.dumps([image, sandbox]).encode()}
+    with tarfile.open(path, "w") as archive:
+        for name, content in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size = len(content)
+            archive.addfile(entry, io.BytesIO(content))
