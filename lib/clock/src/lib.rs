@@ -1,12 +1,14 @@
-//! Arithmetic on times that cannot panic, deadlines, and a notification when the clock is set.
+//! Arithmetic on times that cannot panic, and timers for both clocks.
 
 mod arithmetic;
+mod wall;
 mod watch;
 
 pub use arithmetic::{after, earlier, elapsed, later, left, signed};
+pub use wall::{WallTimer, move_clock, now};
 pub use watch::ClockWatch;
 
-/// Sleeps until a deadline, or forever if there is none.
+/// Sleeps until a deadline of the monotonic clock, or forever if there is none.
 pub async fn sleep_until(deadline: Option<tokio::time::Instant>) {
     match deadline {
         Some(at) => tokio::time::sleep_until(at).await,

@@ -1,0 +1,134 @@
+//! The timer for deadlines of the wall clock: tokens, certificates, schedules, expiry.
+//!
+//! Tokio's timers count on the monotonic clock, which stands still while the machine is
+//! suspended and ignores a clock that is set. Both change the difference between the two
+//! clocks. One thread per process watches that difference, and wakes every [`WallTimer`]
+//! when it jumps. The timer's owner then plans again.
+
+use std::cell::Cell;
+use std::sync::Once;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::{Duration, Instant};
+
+use jiff::{SignedDuration, Timestamp};
+use tokio::sync::Notify;
+
+use crate::{ClockWatch, later, left};
+
+/// Time between two comparisons of the clocks, for jumps that the kernel does not report.
+const COMPARE_PERIOD: Duration = Duration::from_secs(20);
+/// Smaller corrections wake nobody until they add up to this.
+const SMALLEST_JUMP: SignedDuration = SignedDuration::from_secs(1);
+
+/// Sum of all jumps of the machine's clock.
+static JUMPS_MILLI: AtomicI64 = AtomicI64::new(0);
+static JUMPED: Notify = Notify::const_new();
+
+thread_local! {
+    /// Sum of all calls of [`move_clock`].
+    static MOVED: Cell<SignedDuration> = const { Cell::new(SignedDuration::ZERO) };
+}
+
+/// The time of the wall clock, which tests can [move](move_clock).
+pub fn now() -> Timestamp {
+    later(Timestamp::now(), MOVED.get())
+}
+
+/// For tests: makes the wall clock jump, on this thread only. A `#[tokio::test]` runs all
+/// its tasks on one thread, so each test has a clock of its own.
+pub fn move_clock(by: SignedDuration) {
+    MOVED.set(MOVED.get().saturating_add(by));
+    JUMPED.notify_waiters();
+}
+
+/// A timer that also ends when the wall clock has jumped since its start. Start it before
+/// reading the time for a plan, so that no jump is missed.
+#[derive(Debug, Clone, Copy)]
+pub struct WallTimer {
+    jumps_before: SignedDuration,
+}
+
+impl WallTimer {
+    /// Starts noticing jumps.
+    pub fn start() -> Self {
+        static WATCH: Once = Once::new();
+        WATCH.call_once(|| {
+            let base = (Timestamp::now(), Instant::now());
+            // Without the thread, timers still end by the monotonic clock.
+            let _ = std::thread::Builder::new().name("clock".into()).spawn(move || watch(base));
+        });
+        Self { jumps_before: jumps() }
+    }
+
+    /// The distance that the clock has jumped since the start; negative if it was set back.
+    pub fn jump(self) -> SignedDuration {
+        jumps().saturating_sub(self.jumps_before)
+    }
+
+    /// Waits until the clock has jumped.
+    pub async fn jumped(self) {
+        loop {
+            let notified = JUMPED.notified();
+            if !self.jump().is_zero() {
+                return;
+            }
+            notified.await;
+        }
+    }
+
+    /// Waits until `due`, or until the clock has jumped.
+    pub async fn wait_until(self, due: Timestamp) {
+        // A little longer, because the two clocks round differently.
+        let wait = left(due, now()).saturating_add(Duration::from_millis(1));
+        let _ = tokio::time::timeout(wait, self.jumped()).await;
+    }
+}
+
+fn jumps() -> SignedDuration {
+    SignedDuration::from_millis(JUMPS_MILLI.load(Ordering::SeqCst)).saturating_add(MOVED.get())
+}
+
+/// Compares the clocks for as long as the process runs. `base` has both at one moment.
+fn watch(mut base: (Timestamp, Instant)) -> std::io::Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let kernel = ClockWatch::new().ok();
+        loop {
+            tokio::select! {
+                Some(()) = async { kernel.as_ref()?.was_set().await.ok() } => {}
+                () = tokio::time::sleep(COMPARE_PERIOD) => {}
+            }
+            let (wall, monotonic) = (Timestamp::now(), Instant::now());
+            let jump = wall.duration_since(later(base.0, monotonic.duration_since(base.1)));
+            if jump.abs() >= SMALLEST_JUMP {
+                base = (wall, monotonic);
+                JUMPS_MILLI.fetch_add(jump.as_millis() as i64, Ordering::SeqCst);
+                JUMPED.notify_waiters();
+            }
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: SignedDuration = SignedDuration::from_hours(1);
+
+    #[tokio::test]
+    async fn a_timer_ends_at_its_time_or_at_a_jump() {
+        let due = later(now(), Duration::from_millis(5));
+        WallTimer::start().wait_until(due).await;
+        assert!(now() >= due);
+
+        for by in [HOUR, -HOUR] {
+            let timer = WallTimer::start();
+            let mut waiting = std::pin::pin!(timer.wait_until(Timestamp::MAX));
+            std::thread::spawn(move || move_clock(by)).join().unwrap();
+            assert!(futures::poll!(waiting.as_mut()).is_pending(), "another test's clock");
+            move_clock(by);
+            assert!(futures::poll!(waiting).is_ready());
+            assert!(futures::poll!(Box::pin(timer.jumped())).is_ready(), "a jump before the wait");
+            assert_eq!(timer.jump(), by);
+        }
+    }
+}
