@@ -99,7 +99,7 @@ impl<K: Expiring> Expiry<K> {
         objects.subscribe(move |_, new| {
             let Some(object) = new else { return };
             if let Some(at) = object.expires_at() {
-                tx.add_after(Key::of(object.meta()), rest(at, Timestamp::now()));
+                tx.add_after(Key::of(object.meta()), rest(at, skiff_clock::now()));
             }
         });
         (Arc::new(Self { context: context.clone(), objects: objects.clone() }), queue)
@@ -113,7 +113,7 @@ impl<K: Expiring> Controller for Expiry<K> {
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let Some(object) = self.objects.get(key) else { return Ok(Next::OnChange) };
         let Some(at) = object.expires_at() else { return Ok(Next::OnChange) };
-        let rest = rest(at, Timestamp::now());
+        let rest = rest(at, skiff_clock::now());
         if !rest.is_zero() {
             return Ok(Next::After(rest));
         }

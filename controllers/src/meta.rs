@@ -147,7 +147,7 @@ pub(crate) fn selects(selector: &Selector, meta: &ObjectMeta) -> bool {
 
 /// The present moment, cut to the whole seconds that API objects keep.
 pub(crate) fn now() -> Timestamp {
-    whole_seconds(Timestamp::now())
+    whole_seconds(skiff_clock::now())
 }
 
 /// Drops the fraction of a second.

@@ -6,12 +6,16 @@
 //! the delay, because it may fix the error, but only to a second, because the
 //! failing pass may have made it. Keys that are queued without end are slowed
 //! down (`pace`). Nothing polls: the queue sleeps until the next key is due.
+//!
+//! Many delays end at a time of the wall clock: schedules, deadlines, expiry. When that
+//! clock jumps, every delayed key gets a pass, which computes its delay again.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use skiff_clock::WallTimer;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -52,6 +56,8 @@ struct State<K> {
     due: HashMap<K, (Instant, u64)>,
     timeline: BTreeMap<(Instant, u64), K>,
     sequence: u64,
+    /// Started before the delays were computed.
+    timer: WallTimer,
     failures: HashMap<K, Failures>,
     /// Pace of the keys with recent passes.
     paces: HashMap<K, Pace>,
@@ -85,6 +91,7 @@ impl<K: Clone + Eq + Hash> Queue<K> {
             due: HashMap::new(),
             timeline: BTreeMap::new(),
             sequence: 0,
+timer: WallTimer::start(),
             failures: HashMap::new(),
             paces: HashMap::new(),
             paces_limit: 0,
@@ -122,20 +129,19 @@ impl<K: Clone + Eq + Hash> Queue<K> {
     /// Waits for the next key and marks its pass as running. Cancel-safe.
     pub(crate) async fn next(&self) -> K {
         loop {
-            let due = {
+            let (due, timer) = {
                 let mut state = self.state();
-                state.ripen(Instant::now());
+state.follow_clock(Instant::now());
+state.ripen(Instant::now());
                 if let Some(key) = state.pop(Instant::now()) {
                     return key;
                 }
-                state.timeline.first_key_value().map(|((at, _), _)| *at)
+(state.timeline.first_key_value().map(|((at, _), _)| *at), state.timer)
             };
-            match due {
-                Some(at) => tokio::select! {
-                    () = self.0.wake.notified() => {}
-                    () = tokio::time::sleep_until(at) => {}
-                },
-                None => self.0.wake.notified().await,
+            tokio::select! {
+                () = self.0.wake.notified() => {}
+                () = skiff_clock::sleep_until(due) => {}
+                () = timer.jumped() => {}
             }
         }
     }
@@ -235,6 +241,15 @@ impl<K: Clone + Eq + Hash> State<K> {
     fn undelay(&mut self, key: &K) {
         if let Some(entry) = self.due.remove(key) {
             self.timeline.remove(&entry);
+        }
+    }
+
+    /// Queues the keys whose last pass may have read the wall clock before a jump.
+    fn follow_clock(&mut self, now: Instant) {
+        if !self.timer.jump().is_zero() {
+            self.timer = WallTimer::start();
+            let keys: Vec<K> = self.timeline.values().chain(&self.running).cloned().collect();
+            keys.into_iter().for_each(|key| self.push(key, now));
         }
     }
 
@@ -377,4 +392,19 @@ mod tests {
         queue.succeeded(&"a");
         assert_eq!(queue.failed(&"a"), BACKOFF_START);
     }
+
+#[tokio::test(start_paused = true)]
+async fn a_jump_of_the_wall_clock_ends_all_delays() {
+let (queue, start, hour) = (Queue::new(), Instant::now(), Duration::from_secs(3600));
+queue.add_after("delayed", hour);
+queue.add("running");
+queue.next().await;
+let jump = async { skiff_clock::move_clock(skiff_clock::signed(hour)) };
+assert_eq!(tokio::join!(queue.next(), jump).0, "delayed");
+assert_eq!(start.elapsed(), Duration::ZERO);
+queue.add_after("running", hour);
+queue.done(&"running");
+assert_eq!(take(&queue).await, Some("running"));
+assert_eq!(take(&queue).await, None);
+}
 }
