@@ -66,7 +66,7 @@ impl Peer {
         verifier: &ClientVerifier,
         chain: &[CertificateDer<'_>],
     ) -> Result<Self, crate::pki::PkiError> {
-        verifier.verify(chain, Timestamp::now())?;
+        verifier.verify(chain, skiff_clock::now())?;
         let certificate = ca::parse(&chain[0])?;
         let subject = ca::subject(&certificate)?;
         if subject.common_name.is_empty() {
@@ -107,7 +107,7 @@ impl Authenticator {
     /// Authenticates a request with these headers on a connection of `peer`.
     /// Impersonation is applied later, see [`impersonation`].
     pub fn authenticate(&self, headers: &HeaderMap, peer: &Peer) -> Result<UserInfo, ApiError> {
-        self.authenticate_at(headers, peer, Timestamp::now())
+        self.authenticate_at(headers, peer, skiff_clock::now())
     }
 
     fn authenticate_at(

@@ -25,6 +25,9 @@ const CACHE_SIZE: usize = 4096;
 /// Time that tokens outlive the `deletionTimestamp` of an object that is still stored.
 const DELETION_LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 
+/// Tolerated difference between the clocks of the issuing and the verifying master.
+const SKEW_SECONDS: i64 = 60;
+
 /// Claims of either kind of token.
 #[derive(Deserialize)]
 #[serde(untagged)]
@@ -134,8 +137,8 @@ fn check(claims: &Claims, issuer: &str, now: Timestamp, objects: &Objects) -> Op
     let mut user = account_user(namespace, &serviceaccount.name, &serviceaccount.uid);
     if claims.iss != issuer
         || claims.sub != user.name
-        || claims.exp <= seconds
-        || claims.nbf > seconds
+        || claims.exp <= seconds - SKEW_SECONDS
+        || claims.nbf > seconds + SKEW_SECONDS
     {
         return None;
     }

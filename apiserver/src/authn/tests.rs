@@ -71,7 +71,7 @@ fn bound(name: &str, uid: &str) -> Value {
 }
 
 #[tokio::test]
-async fn tokens_expire_with_account_pod_and_time() {
+async fn tokens_expire_with_account_and_pod() {
     let fixture = Fixture::new().await;
     let now = Timestamp::now();
     let plain = fixture.token(json!({})).unwrap();
@@ -86,8 +86,6 @@ async fn tokens_expire_with_account_pod_and_time() {
     assert_eq!(user.extra["authentication.kubernetes.io/pod-name"], ["p"]);
 
     let refused = |token: &str, now| fixture.ask(token, now).is_err_and(|error| error.code == 401);
-    assert!(refused(&plain, now + Duration::from_secs(3601)), "expired");
-    assert!(refused(&plain, now - Duration::from_secs(60)), "not yet");
     assert!(refused(&elsewhere, now), "another audience");
     assert!(refused("garbage", now));
     assert!(refused(&format!("{plain}x"), now), "modified");
@@ -199,4 +197,24 @@ async fn a_token_in_a_secret_is_valid_while_the_secret_holds_it() {
     }
     fixture.put("serviceaccounts", "bot", "sa-2", json!({})).await;
     assert!(ask().is_err(), "another account of the same name");
+}
+
+#[tokio::test]
+async fn tokens_have_a_minute_of_leeway_and_mounted_ones_last_a_year() {
+let (fixture, now) = (Fixture::new().await, Timestamp::from_second(1 << 31).unwrap());
+let at = |seconds: i64| Timestamp::from_second(now.as_second() + seconds).unwrap();
+let (pod, own) = (&bound("p", "pod-1")["boundObjectRef"], fixture.authenticator.issuer());
+for (seconds, object, audiences, lasts) in [
+(3607, pod, vec![], 365 * 24 * 3600),
+(3600, pod, vec![], 3600),
+(3607, &Value::Null, vec![], 3607),
+(3607, pod, vec![own, "vault"], 3607),
+] {
+let spec = json!({"expirationSeconds": seconds, "boundObjectRef": object, "audiences": audiences});
+let answer = fixture.authenticator.request_token_at("a", "bot", json!({"spec": spec}), now).unwrap();
+assert_eq!(answer["status"]["expirationTimestamp"], at(seconds).to_string());
+let token = answer["status"]["token"].as_str().unwrap();
+let valid = [-61, -59, lasts + 59, lasts + 61].map(|age| fixture.ask(token, at(age)).is_ok());
+assert_eq!(valid, [false, true, true, false], "{spec}");
+}
 }

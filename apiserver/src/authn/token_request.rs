@@ -12,6 +12,11 @@ const GROUP: &str = "authentication.k8s.io";
 const DEFAULT_SECONDS: i64 = 3600;
 const MIN_SECONDS: i64 = 600;
 const MAX_SECONDS: i64 = 1 << 32;
+/// Lifetime that marks the token which admission mounts into pods.
+const MOUNTED_SECONDS: i64 = 3607;
+/// Real lifetime of such a token, for programs that read it only once. The answer has the
+/// short one, so that nodes still renew it.
+const EXTENDED_SECONDS: i64 = 365 * 24 * 3600;
 
 /// The object whose deletion makes a token invalid.
 struct BoundObject {
@@ -30,7 +35,7 @@ impl Authenticator {
         name: &str,
         request: Value,
     ) -> Result<Value, ApiError> {
-        self.request_token_at(namespace, name, request, Timestamp::now())
+        self.request_token_at(namespace, name, request, skiff_clock::now())
     }
 
     pub(super) fn request_token_at(
@@ -60,6 +65,9 @@ impl Authenticator {
                 kubernetes.put(&["node"], json!({ "name": name, "uid": uid }));
             }
         }
+let is_extended = seconds == MOUNTED_SECONDS && bound.is_some_and(|bound| bound.kind == "Pod") && audiences.iter().all(|audience| *audience == self.issuer);
+if is_extended { kubernetes.put(&["warnafter"], json!(issued_at + seconds)); }
+let valid_seconds = if is_extended { EXTENDED_SECONDS } else { seconds };
         let token = self
             .pki
             .service_account()
@@ -67,7 +75,7 @@ impl Authenticator {
                 "iss": self.issuer,
                 "sub": format!("system:serviceaccount:{namespace}:{name}"),
                 "aud": audiences,
-                "exp": issued_at + seconds,
+                "exp": issued_at + valid_seconds,
                 "iat": issued_at,
                 "nbf": issued_at,
                 "jti": uuid::Uuid::new_v4().to_string(),

@@ -1,6 +1,5 @@
 //! TokenReview and SelfSubjectReview: authentication for other programs.
 
-use jiff::Timestamp;
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
@@ -24,7 +23,7 @@ impl Authenticator {
         let token = review["spec"]["token"].as_str().unwrap_or_default();
         review.put(
             &["status"],
-            match self.token(token, &audiences, Timestamp::now()) {
+            match self.token(token, &audiences, skiff_clock::now()) {
                 Some((user, meant)) => json!({
                     "authenticated": true,
                     "user": user_value(&authenticated(user)),

@@ -105,7 +105,7 @@ pub async fn save_token(
 ) -> Result<(), kube::Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     // A token that would expire after the year 9999 never does.
-    let expires = Timestamp::now().checked_add(ttl).ok().filter(|_| !ttl.is_zero());
+    let expires = skiff_clock::now().checked_add(ttl).ok().filter(|_| !ttl.is_zero());
     let secret = secret(token, purpose, expires);
     match secrets.create(&PostParams::default(), &secret).await {
         Err(kube::Error::Api(status)) if status.is_already_exists() => {

@@ -119,7 +119,7 @@ pub struct Pki {
 impl Pki {
     /// Opens the key store, creates missing certificates and renews expiring ones.
     pub fn open(config: PkiConfig) -> Result<Self, PkiError> {
-        let now = Timestamp::now();
+        let now = skiff_clock::now();
         let dir = dir(&config.data_dir);
         files::ensure_dir(&dir)?;
         let ca = CertificateAuthority::open(&dir, now)?;
@@ -202,7 +202,7 @@ impl Pki {
     pub fn ensure_admin_kubeconfig(&self, server: SocketAddr) -> Result<PathBuf, PkiError> {
         let leaf = Leaf::client("kubernetes-admin", &["system:masters"]);
         let dir = dir(&self.config.data_dir);
-        let admin = ensure_leaf(&self.ca, &dir, "admin", &leaf, Timestamp::now())?;
+        let admin = ensure_leaf(&self.ca, &dir, "admin", &leaf, skiff_clock::now())?;
         let host = match server.ip() {
             IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
             IpAddr::V6(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -249,7 +249,7 @@ impl Pki {
                 Ok(()) = was_set() => tracing::info!("the clock was set, checking certificates"),
             }
             let renewed = self
-                .ensure_leaves(Timestamp::now())
+                .ensure_leaves(skiff_clock::now())
                 .and_then(|()| self.ensure_admin_kubeconfig(server).map(|_| ()));
             if let Err(error) = renewed {
                 tracing::error!(%error, "cannot renew certificates, will try again");

@@ -1,7 +1,6 @@
 //! Issues the certificate for an approved request.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use jiff::Timestamp;
 use rcgen::{IsCa, KeyPair, KeyUsagePurpose, SanType, SigningKey as _, SubjectPublicKeyInfo};
 use skiff_http::x509::{AltName, SigningRequest, Subject};
 use yasna::models::ObjectIdentifier;
@@ -20,7 +19,7 @@ pub(super) fn issue(
     usages: &[String],
 ) -> Result<String, PkiError> {
     let unnamed = Leaf { usage: leaf.usage, validity: leaf.validity, ..Leaf::client("", &[]) };
-    let mut params = ca::params(&unnamed, Timestamp::now())?;
+    let mut params = ca::params(&unnamed, skiff_clock::now())?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = Vec::from_iter(usages.iter().filter_map(|usage| match usage.as_str() {
         "digital signature" => Some(KeyUsagePurpose::DigitalSignature),
