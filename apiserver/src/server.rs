@@ -4,6 +4,9 @@
 //! writes and idle HTTP/2 connections have time-outs, so stalled clients hold no
 //! resources.
 //!
+//! A client certificate is verified once per connection. A connection ends when its
+//! certificate fails, because the next may succeed: with a renewed one or a corrected clock.
+//!
 //! At shutdown the listener closes first and watches end. A connection that is just
 //! beginning may still send its request, because its client would not repeat a write.
 //! Requests in progress have a grace period to finish. The connections of other masters
@@ -16,7 +19,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use futures::FutureExt as _;
-use http::{Request, StatusCode};
+use http::{HeaderValue, Request, StatusCode, Version, header};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -50,6 +53,10 @@ const GRACE: Duration = Duration::from_secs(5);
 
 /// Time at shutdown for the handshake of a new connection, and for its first request.
 const ARRIVAL: Duration = Duration::from_secs(1);
+
+/// Time before the expiry of a client's certificate from which HTTP/1 connections are not
+/// kept alive. A client that has renewed it then never gets a 401.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(120);
 
 /// Open connections. More wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 8192;
@@ -182,15 +189,23 @@ async fn serve(
     let stream = HeaderErrors::new(stream, foreign.clone());
     let requested = Arc::new(Notify::new());
     let request_seen = Arc::clone(&requested);
+    let refused = CancellationToken::new();
+    let refusal = refused.clone();
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         request_seen.notify_one();
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(Arc::clone(&peer));
         request.extensions_mut().insert(ClientAddress(client.ip().to_canonical()));
+let (is_http2, now) = (request.version() == Version::HTTP_2, skiff_clock::now());
+let is_last = !is_http2 && peer.is_refused_at(skiff_clock::later(now, EXPIRY_MARGIN));
+let refusal = (is_http2 && peer.is_refused_at(now)).then(|| refusal.clone());
         let answer = service.clone().call(request);
         let (tunnel, foreign) = (tunnel.clone(), foreign.clone());
         async move {
-            let response = answer.await?;
+            let mut response = answer.await?;
+if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+}
             match response.status() {
                 StatusCode::SWITCHING_PROTOCOLS => {
                     tunnel.begin();
@@ -199,6 +214,7 @@ async fn serve(
                 StatusCode::URI_TOO_LONG | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => {
                     foreign.begin();
                 }
+StatusCode::UNAUTHORIZED => refusal.iter().for_each(CancellationToken::cancel),
                 _ => {}
             }
             Ok::<_, Infallible>(response)
@@ -219,6 +235,7 @@ async fn serve(
     tokio::pin!(connection);
     tokio::select! {
         ended = connection.as_mut() => return ended,
+        () = refused.cancelled() => connection.as_mut().graceful_shutdown(),
         _ = closing.cancelled().then(|()| timeout(ARRIVAL, requested.notified())) => {
             connection.as_mut().graceful_shutdown();
         }

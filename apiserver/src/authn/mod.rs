@@ -62,6 +62,15 @@ impl Peer {
         }
     }
 
+    /// Whether the client has a certificate that does not authenticate it at that time.
+    pub(crate) fn is_refused_at(&self, time: Timestamp) -> bool {
+        match self {
+            Self::Unknown => false,
+            Self::Certificate { not_after, .. } => time > *not_after,
+            Self::Refused => true,
+        }
+    }
+
     fn read(
         verifier: &ClientVerifier,
         chain: &[CertificateDer<'_>],

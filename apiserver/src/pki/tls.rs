@@ -3,6 +3,9 @@
 //! The server requests a certificate from every client and accepts any. A failed handshake
 //! has no error message, so certificates are verified after it, and invalid ones get a 401.
 //! The handshake still checks that the client has the certificate's key.
+//!
+//! Sessions are never resumed: a resumed session keeps the client certificate of its first
+//! handshake, even after a renewal.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -93,6 +96,8 @@ pub(super) fn server_config(
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(Arc::new(AnyClient(verifier.0.root_hint_subjects().to_vec())))
         .with_cert_resolver(certificate);
+    config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
     // Only other masters request the last protocol.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), PEER_PROTOCOL.to_vec()];
     Ok(Arc::new(config))
@@ -109,7 +114,9 @@ pub(super) fn client_config(
     protocol: &[u8],
 ) -> Result<Arc<ClientConfig>, PkiError> {
     let trust = Trust::Roots(Arc::new(roots(ca)?));
-    Ok(Arc::new(skiff_http::client_config(trust, Some(certificate), &[protocol])))
+    let mut config = skiff_http::client_config(trust, Some(certificate), &[protocol]);
+config.resumption = rustls::client::Resumption::disabled();
+Ok(Arc::new(config))
 }
 
 fn certified(issued: &Issued) -> Result<CertifiedKey, PkiError> {
