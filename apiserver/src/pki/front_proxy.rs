@@ -9,7 +9,7 @@ use rcgen::{
     PKCS_ED25519, SerialNumber,
 };
 use ring::hmac;
-use rustls_pki_types::PrivatePkcs8KeyDer;
+use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, pem::PemObject as _};
 
 use super::{CertificateAuthority, Leaf, PkiError, ca};
 
@@ -30,7 +30,8 @@ pub(super) fn authority(cluster: &CertificateAuthority) -> Result<CertificateAut
     let der = [&ED25519, derived(b"skiff front-proxy key").as_ref()].concat();
     let der = PrivatePkcs8KeyDer::from(der);
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ED25519)?;
-    let validity = ca::parse(cluster.certificate())?.validity().clone();
+let newest = CertificateDer::from_pem_slice(ca::newest(cluster.certificate_pem()).as_bytes()).map_err(|error| PkiError::Certificate(error.to_string()))?;
+    let validity = ca::parse(&newest)?.validity().clone();
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, "front-proxy-ca");

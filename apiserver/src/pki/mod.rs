@@ -12,7 +12,7 @@
 //! | `sealing.key` | encrypts Secrets in the store, see [`encryption_key()`] |
 //! | `sealing.history` | all such keys, after a rotation |
 //!
-//! Leaf certificates are checked at start, twice a day and when the clock is set. They are
+//! Leaf certificates are checked at start, twice a day and when the clock jumps. They are
 //! renewed when their names have changed, when less than a third of their validity is left,
 //! or when they are not valid yet. TLS reads the current certificate at every handshake, so
 //! a renewal needs no restart.
@@ -232,28 +232,19 @@ impl Pki {
     /// Renews certificates until cancelled. `server` is the API server's address for the
     /// kubeconfig.
     pub async fn keep_fresh(&self, server: SocketAddr, cancel: CancellationToken) {
-        let mut timer = tokio::time::interval(RENEWAL_PERIOD);
-        timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let clock = skiff_clock::ClockWatch::new();
-        if let Err(error) = &clock {
-            tracing::warn!(%error, "cannot watch the clock; certificates are checked twice a day");
-        }
-        let was_set = async || match &clock {
-            Ok(clock) => clock.was_set().await,
-            Err(_) => std::future::pending().await,
-        };
-        loop {
-            tokio::select! {
-                () = cancel.cancelled() => return,
-                _ = timer.tick() => {}
-                Ok(()) = was_set() => tracing::info!("the clock was set, checking certificates"),
-            }
+loop {
+let (timer, now) = (skiff_clock::WallTimer::start(), skiff_clock::now());
+if self.ca.is_due(now) {
+tracing::warn!("the CA's certificate is due; restart Skiff, which renews it");
+}
             let renewed = self
-                .ensure_leaves(skiff_clock::now())
+                .ensure_leaves(now)
                 .and_then(|()| self.ensure_admin_kubeconfig(server).map(|_| ()));
             if let Err(error) = renewed {
                 tracing::error!(%error, "cannot renew certificates, will try again");
             }
+let pause = timer.wait_until(skiff_clock::later(now, RENEWAL_PERIOD));
+if cancel.run_until_cancelled(pause).await.is_none() { return; }
         }
     }
 }
@@ -360,8 +351,11 @@ fn ensure_leaf(
         }
     }
     let issued = ca.issue(desired, now)?;
-    files::write(&key_path, issued.key_pem.as_bytes(), Access::Private)?;
-    files::write(&certificate_path, issued.certificate_pem.as_bytes(), Access::Public)?;
+let saved = files::write(&key_path, issued.key_pem.as_bytes(), Access::Private).and_then(|()| files::write(&certificate_path, issued.certificate_pem.as_bytes(), Access::Public));
+if let Err(error) = saved {
+// A full disk must not let it expire. The next check issues and saves another.
+tracing::warn!(%error, "using a certificate that is not saved");
+}
     Ok(issued)
 }
 

@@ -44,7 +44,9 @@ pub(super) fn of(data_dir: &Path) -> Vec<Certificate> {
         (name, identity["certificatePem"].as_str().map(str::to_owned))
     });
     let found = masters.chain(nodes).filter_map(|(name, pem)| {
-        let (issued, expires) = pki::ca::lifetime(&pem?).ok()?;
+        let pem = pem?;
+let (issued, _) = pki::ca::lifetime(&pem).ok()?;
+let (_, expires) = pki::ca::lifetime(pki::ca::newest(&pem)).ok()?;
         Some(Certificate { name, issued, expires })
     });
     found.collect()
