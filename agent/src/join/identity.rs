@@ -63,6 +63,16 @@ impl Identity {
         validity(&self.certificate_pem)
             .is_ok_and(|(not_before, not_after)| not_before <= now && now < not_after)
     }
+
+/// Whether the certificate has ended at `now`.
+pub(super) fn has_expired(&self, now: Timestamp) -> bool {
+!validity(&self.certificate_pem).is_ok_and(|(_, not_after)| now < not_after)
+}
+
+/// Time of the next renewal: `now` for a certificate that is not valid.
+pub(crate) fn due(&self, now: Timestamp) -> Timestamp {
+renewal_at(&self.certificate_pem).ok().filter(|_| self.is_valid(now)).unwrap_or(now)
+}
 }
 
 impl From<super::request::Issued> for Identity {
@@ -77,38 +87,22 @@ impl From<super::request::Issued> for Identity {
 
 /// The identity that TLS presents; replaced on renewal.
 #[derive(Debug)]
-pub(super) struct CurrentIdentity(RwLock<State>);
-
-#[derive(Debug)]
-struct State {
-    ca_pem: String,
-    renewal_at: Timestamp,
-    key: Arc<CertifiedKey>,
-}
+pub(super) struct CurrentIdentity(RwLock<Arc<CertifiedKey>>);
 
 impl CurrentIdentity {
-    pub(super) fn new(identity: Identity) -> Result<Self, String> {
-        Ok(Self(RwLock::new(state(identity)?)))
-    }
+pub(super) fn new(identity: &Identity) -> Result<Self, String> {
+Ok(Self(RwLock::new(certified(identity)?)))
+}
 
-    pub(super) fn replace(&self, identity: Identity) -> Result<(), String> {
-        let state = state(identity)?;
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = state;
-        Ok(())
-    }
-
-    pub(super) fn ca_pem(&self) -> String {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).ca_pem.clone()
-    }
-
-    pub(super) fn renewal_at(&self) -> Timestamp {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).renewal_at
-    }
+pub(super) fn replace(&self, identity: &Identity) -> Result<(), String> {
+*self.0.write().unwrap_or_else(PoisonError::into_inner) = certified(identity)?;
+Ok(())
+}
 }
 
 impl ResolvesClientCert for CurrentIdentity {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner).key))
+        Some(Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner)))
     }
 
     fn has_certs(&self) -> bool {
@@ -116,7 +110,7 @@ impl ResolvesClientCert for CurrentIdentity {
     }
 }
 
-fn state(identity: Identity) -> Result<State, String> {
+fn certified(identity: &Identity) -> Result<Arc<CertifiedKey>, String> {
     let certificate = CertificateDer::from_pem_slice(identity.certificate_pem.as_bytes())
         .map_err(|error| error.to_string())?;
     let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes())
@@ -124,11 +118,7 @@ fn state(identity: Identity) -> Result<State, String> {
     let key = ring::sign::any_supported_type(&key).map_err(|error| error.to_string())?;
     let key = CertifiedKey::new(vec![certificate], key);
     key.keys_match().map_err(|error| error.to_string())?;
-    Ok(State {
-        renewal_at: renewal_at(&identity.certificate_pem)?,
-        ca_pem: identity.ca_pem,
-        key: Arc::new(key),
-    })
+Ok(Arc::new(key))
 }
 
 /// Renewal time: after two thirds of the certificate's lifetime.
@@ -222,6 +212,6 @@ mod tests {
     fn a_key_of_another_certificate_is_refused() {
         let mut mixed = identity("system:node:n1");
         mixed.key_pem = identity("system:node:n1").key_pem;
-        assert!(CurrentIdentity::new(mixed).is_err());
+        assert!(CurrentIdentity::new(&mixed).is_err());
     }
 }

@@ -8,6 +8,7 @@
 
 mod identity;
 mod pinned;
+mod renewal;
 mod request;
 mod token;
 
@@ -18,20 +19,21 @@ use std::{
     time::Duration,
 };
 
-use jiff::Timestamp;
 use kube::Client;
 use skiff_client::Credentials;
-use tokio_util::sync::CancellationToken;
 
 use identity::CurrentIdentity;
 pub(crate) use identity::{Identity, renewal_at};
+pub use renewal::Renewal;
 use request::Purpose;
 pub use request::RequestError;
 pub(crate) use request::{obtain_client, obtain_serving};
 pub use token::{JoinToken, TokenError};
 
-/// Wait between attempts to renew a certificate.
-const RENEWAL_RETRY: Duration = Duration::from_secs(600);
+/// Number of further requests of a node that joins again, and the pause before each. After a
+/// cluster was off, the node's name counts as taken until its Node stops being Ready.
+const REJOIN_RETRIES: u32 = 15;
+const REJOIN_PAUSE: Duration = Duration::from_secs(5);
 
 /// Directory of the identity, in the data directory.
 const PKI_DIR: &str = "agent/pki";
@@ -102,27 +104,72 @@ pub async fn join(
     }
     let token = token.map(str::parse::<JoinToken>).transpose()?;
     let dir = data_dir.join(PKI_DIR);
-    let identity = match (kept_identity(&dir, node_name, token.as_ref())?, token) {
-        (Some(identity), _) => identity,
-        (None, None) => return Err(JoinError::NoToken(dir)),
-        (None, Some(token)) => {
-            let (client, ca_pem) = pinned_client(&server, &token).await?;
-            let client = skiff_client::on_lost_quorum(client, lost_quorum.clone());
-            let issued = request::obtain(&client, node_name, Purpose::Client).await?;
-            let identity = Identity { ca_pem, ..Identity::from(issued) };
-            identity.save(&dir).map_err(|why| JoinError::Identity { path: dir.clone(), why })?;
-            identity
-        }
-    };
+let now = skiff_clock::now();
+let identity = match (kept_identity(&dir, node_name, token.as_ref())?, token) {
+(Some(kept), _) if kept.is_valid(now) => kept,
+(kept, token) => {
+let new = match token {
+Some(token) => by_token(&server, &token, node_name, kept.is_some(), lost_quorum.clone()).await,
+None => Err(JoinError::NoToken(dir.clone())),
+};
+match (new, kept) {
+(Ok(new), _) => {
+new.save(&dir).map_err(|why| JoinError::Identity { path: dir.clone(), why })?;
+new
+}
+// The machine has booted in the past. The certificate works once the clock is set.
+(Err(_), Some(kept)) if !kept.has_expired(now) => kept,
+(Err(error), Some(_)) => {
+tracing::warn!("{}", out_of_date());
+return Err(error);
+}
+(Err(error), None) => return Err(error),
+}
+}
+};
     let ca_pem = identity.ca_pem.clone();
-    let current = CurrentIdentity::new(identity)
+    let current = CurrentIdentity::new(&identity)
         .map_err(|why| JoinError::Identity { path: dir.clone(), why })?;
     let current = Arc::new(current);
     let client =
         remote(server, &ca_pem, Credentials::Certificate(Arc::<CurrentIdentity>::clone(&current)))?;
     let client = skiff_client::on_lost_quorum(client, lost_quorum);
-    let renewal = Renewal { client: client.clone(), current, dir, node_name: node_name.to_owned() };
+    let renewal = Renewal { client: client.clone(), identity, current, dir, node_name: node_name.to_owned() };
     Ok(Joined { client, server_ca_pem: ca_pem, renewal })
+}
+
+/// Obtains an identity with a token. `is_known` tells that the node has had one before.
+async fn by_token(server: &http::Uri, token: &JoinToken, node_name: &str, is_known: bool, lost_quorum: impl Fn(SocketAddr) + Send + Sync + 'static) -> Result<Identity, JoinError> {
+let (client, ca_pem) = pinned_client(server, token).await?;
+let client = skiff_client::on_lost_quorum(client, lost_quorum);
+let mut retries = 0..REJOIN_RETRIES;
+loop {
+match request::obtain(&client, node_name, Purpose::Client).await {
+Ok(issued) => return Ok(Identity { ca_pem, ..Identity::from(issued) }),
+Err(RequestError::Denied(why)) if is_known && retries.next().is_some() => {
+tracing::info!(why, "waiting for the node's name");
+tokio::time::sleep(REJOIN_PAUSE).await;
+}
+Err(error) if error.is_unauthorized() => {
+let old = if is_known { "the node's old one has expired, and " } else { "" };
+let why = format!(
+                    "{old}the token has expired or was deleted (Unauthorized); give a new token \
+                     (skiff token create)"
+                );
+return Err(RequestError::Denied(why).into());
+}
+Err(error) => return Err(error.into()),
+}
+}
+}
+
+/// The warning for a certificate outside its validity.
+fn out_of_date() -> String {
+    format!(
+        "the node's certificate is not valid at {}; if that time is wrong, set the clock \
+         (`timedatectl set-ntp true`), else give a new token (`skiff token create`)",
+        skiff_clock::now().strftime("%F %T UTC")
+    )
 }
 
 /// Whether the node of `data_dir` is in the cluster of `token`, and so starts without it.
@@ -130,10 +177,11 @@ pub fn has_joined(data_dir: &Path, token: &str) -> bool {
     let (Ok(Some(name)), Ok(token)) = (crate::name::read(data_dir), token.parse()) else {
         return false;
     };
-    matches!(kept_identity(&data_dir.join(PKI_DIR), &name, Some(&token)), Ok(Some(_)))
+    let kept = kept_identity(&data_dir.join(PKI_DIR), &name, Some(&token));
+matches!(kept, Ok(Some(kept)) if kept.is_valid(skiff_clock::now()))
 }
 
-/// The stored identity, unless it has expired or `token` is for another cluster.
+/// The stored identity, unless `token` is for another cluster.
 fn kept_identity(
     dir: &Path,
     node_name: &str,
@@ -141,45 +189,7 @@ fn kept_identity(
 ) -> Result<Option<Identity>, JoinError> {
     Ok(Identity::load(dir, node_name)
         .map_err(|why| JoinError::Identity { path: dir.to_owned(), why })?
-        .filter(|identity| identity.is_valid(Timestamp::now()))
         .filter(|identity| token.is_none_or(|token| token.is_for(&identity.ca_pem))))
-}
-
-/// Renews a node's client certificate.
-pub struct Renewal {
-    client: Client,
-    current: Arc<CurrentIdentity>,
-    dir: PathBuf,
-    node_name: String,
-}
-
-impl Renewal {
-    /// Renews the certificate before it expires, until cancelled.
-    pub async fn run(self, cancel: CancellationToken) {
-        loop {
-            let due = self.current.renewal_at();
-            let wait = Duration::try_from(due.duration_since(Timestamp::now())).unwrap_or_default();
-            tokio::select! {
-                () = cancel.cancelled() => return,
-                () = tokio::time::sleep(wait) => {}
-            }
-            if let Err(error) = self.renew().await {
-                tracing::warn!(%error, "cannot renew the node's certificate, will try again");
-                tokio::select! {
-                    () = cancel.cancelled() => return,
-                    () = tokio::time::sleep(RENEWAL_RETRY) => {}
-                }
-            }
-        }
-    }
-
-    async fn renew(&self) -> Result<(), JoinError> {
-        let issued = request::obtain(&self.client, &self.node_name, Purpose::Client).await?;
-        let identity = Identity { ca_pem: self.current.ca_pem(), ..Identity::from(issued) };
-        let at = |why| JoinError::Identity { path: self.dir.clone(), why };
-        identity.save(&self.dir).map_err(at)?;
-        self.current.replace(identity).map_err(at)
-    }
 }
 
 /// A client that authenticates with `token`, after the server at `server_url` was

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{
     ConfigMap, ImageVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod, PodStatus, Secret,
@@ -147,7 +147,7 @@ impl Lookup for ApiLookup<'_> {
     async fn token(&self, projection: &ServiceAccountTokenProjection) -> Result<Token, String> {
         let key =
             format!("{}\0{}", projection.audience.as_deref().unwrap_or_default(), projection.path);
-        let now = Timestamp::now();
+        let now = skiff_clock::now();
         let known = self.tokens.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
         if let Some(token) = known.filter(|token| token.renew_at > now) {
             return Ok(token);
@@ -173,9 +173,11 @@ impl Lookup for ApiLookup<'_> {
             .await
             .map_err(|error| format!("failed to fetch token: {}", chain(&error)))?;
         let status = answer.status.ok_or("failed to fetch token: the answer has none")?;
-        // Renewed after four fifths of the lifetime, as in the kubelet.
-        let life = status.expiration_timestamp.0.duration_since(now).as_secs().max(10);
-        let renew_at = later(now, SignedDuration::from_secs(life / 5 * 4));
+// Renewed after four fifths of the lifetime or a day, as in the kubelet. By a clock that
+// is behind the master's, the token seems to last longer than it does.
+let asked = projection.expiration_seconds.unwrap_or(TOKEN_SECONDS);
+let life = status.expiration_timestamp.0.duration_since(now).as_secs().min(asked).max(10);
+let renew_at = later(now, SignedDuration::from_secs((life / 5 * 4).min(24 * 3600)));
         let token = Token { token: status.token, renew_at };
         self.tokens.lock().unwrap_or_else(PoisonError::into_inner).insert(key, token.clone());
         Ok(token)

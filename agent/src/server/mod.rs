@@ -46,6 +46,7 @@ use hyper_util::{
 };
 use serde_json::Value;
 use skiff_client::Delays;
+use skiff_clock::{WallTimer, later};
 use skiff_panics::{Work, guard};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -54,10 +55,9 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::tls::{self, Caller, ServingCertificate};
 use anonymous::{AnonymousConnection, AnonymousConnections};
 use backend::{Backend, BackendError};
-use jiff::Timestamp;
 use token_access::{ApiReviewer, Verdict};
 
-use crate::join::{Identity, RequestError, obtain_serving, renewal_at};
+use crate::join::{Identity, RequestError, obtain_serving};
 
 /// Time-out of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,7 +66,7 @@ const GRACE: Duration = Duration::from_secs(1);
 
 /// Retry delay for the first certificate.
 const RETRY: Duration = Duration::from_secs(2);
-/// Retry delay for renewals, which start months before the certificate expires.
+/// Longest retry delay for renewals, which start months before the certificate expires.
 const RENEWAL_RETRY: Duration = Duration::from_secs(600);
 /// Longest pause between requests for missing addresses.
 const LONGEST_ADDRESS_RETRY: Duration = Duration::from_secs(3600);
@@ -121,7 +121,7 @@ async fn first_certificate(
     let kept = Identity::load(&dir, &settings.node_name)
         .map_err(anyhow::Error::msg)
         .with_context(|| format!("serving certificate in {}", dir.display()))?;
-    let now = Timestamp::now();
+    let now = skiff_clock::now();
     // A certificate of another CA is useless.
     let kept = kept.filter(|kept| kept.ca_pem == settings.ca_pem && kept.is_valid(now));
     if kept.is_some() {
@@ -151,14 +151,13 @@ async fn keep_fresh(
     // Missing addresses are requested again, ever more rarely, unless the signer refuses them.
     let mut pauses = Delays::new(RETRY, LONGEST_ADDRESS_RETRY);
     let mut address_retry = Some(Duration::ZERO);
-    loop {
-        // The certificate was parsed before; if that fails now, renew at once.
-        let due = renewal_at(&identity.certificate_pem).unwrap_or(Timestamp::MIN);
-        let left = Duration::try_from(due.duration_since(Timestamp::now())).unwrap_or_default();
-        let early = address_retry.filter(|pause| {
-            *pause < left && !covers(&identity.certificate_pem, &settings.addresses)
-        });
-        tokio::time::sleep(early.unwrap_or(left)).await;
+let mut retries = Delays::new(RETRY, RENEWAL_RETRY);
+loop {
+let (timer, now) = (WallTimer::start(), skiff_clock::now());
+let due = identity.due(now);
+let early = address_retry.map(|pause| later(now, pause)).filter(|at| *at < due && !covers(&identity.certificate_pem, &settings.addresses));
+timer.wait_until(early.unwrap_or(due)).await;
+if !timer.jump().is_zero() { continue; }
         let mut renewed = renew(settings, &settings.addresses, client).await;
         address_retry = pauses.next();
         if let Some(error) =
@@ -187,9 +186,13 @@ async fn keep_fresh(
                     error = format!("{error:#}"),
                     "cannot renew the serving certificate"
                 );
-                tokio::time::sleep(RENEWAL_RETRY).await;
-            }
-        }
+}
+}
+// If the clocks differ, even a new certificate is due.
+let now = skiff_clock::now();
+if identity.due(now) <= now {
+timer.wait_until(later(now, retries.next().unwrap_or_default())).await;
+}
     }
 }
 
@@ -206,7 +209,9 @@ async fn renew(
 ) -> anyhow::Result<Identity> {
     let issued = obtain_serving(client, &settings.node_name, addresses).await?;
     let identity = Identity { ca_pem: settings.ca_pem.clone(), ..Identity::from(issued) };
-    identity.save(&serving_dir(settings)).map_err(anyhow::Error::msg)?;
+    if let Err(error) = identity.save(&serving_dir(settings)) {
+tracing::warn!(error, "serving certificate not saved; the next start requests another");
+}
     Ok(identity)
 }
 

@@ -41,14 +41,15 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     let token = args.token.as_deref();
     let joined = match skiff_agent::join(&url, token, &data_dir.path, &name, lost_quorum).await {
         Ok(joined) => joined,
-        Err(error) => {
+        Err(error @ skiff_agent::JoinError::Server { .. }) => {
             // The connection leads through the load balancer, which hides its end.
             let reason = match reach::explain(&servers).await {
                 problems if problems.is_empty() => format!("{error:#}"),
-                problems => problems,
+                problems => format!("{problems} ({error})"),
             };
             bail!("cannot join {}: {reason}", args.server)
         }
+Err(error) => bail!("cannot join {}: {error}", args.server),
     };
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
     let client = joined.client.clone();
@@ -72,8 +73,8 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     let cluster = node::Cluster { client, ca_pem: joined.server_ca_pem.clone(), info };
     let cancel = supervisor.cancel.clone();
     supervisor.spawn("certificate renewal", async move {
-        joined.renewal.run(cancel).await;
-        Ok(())
+        let failed = cancel.run_until_cancelled(joined.renewal.keep_valid()).await;
+failed.map_or(Ok(()), |error| Err(error.into()))
     });
     let ips = address::of_node(known, cluster.info.cluster_cidr)?;
     let machine = node::Machine { lock, name: name.clone(), ips };
