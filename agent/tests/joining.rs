@@ -154,53 +154,57 @@ async fn logs_and_exec_work_through_the_api_server() {
 /// Moves the clock of node and API server. TLS checks the server by the machine's clock, so
 /// the tests begin in the past.
 fn move_days(days: i64) {
-skiff_clock::move_clock(jiff::SignedDuration::from_hours(24 * days));
+    skiff_clock::move_clock(jiff::SignedDuration::from_hours(24 * days));
 }
 
 #[tokio::test]
 async fn a_node_outlives_a_boot_in_the_past_and_a_long_suspend() {
-move_days(-300);
-let cluster = Cluster::start().await;
-let (token, data) = (cluster.token().await, cluster.dir.path().join("n1"));
-skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
+    move_days(-300);
+    let cluster = Cluster::start().await;
+    let (token, data) = (cluster.token().await, cluster.dir.path().join("n1"));
+    skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
 
-move_days(-30);
-let joined = skiff_agent::join(&cluster.url, None, &data, "n1", |_| ()).await.unwrap();
-let refused = joined.client.apiserver_version().await;
-assert!(matches!(refused, Err(kube::Error::Api(status)) if status.code == 401));
-move_days(30);
-joined.client.apiserver_version().await.expect("the refusal ends with its connection");
+    move_days(-30);
+    let joined = skiff_agent::join(&cluster.url, None, &data, "n1", |_| ()).await.unwrap();
+    let refused = joined.client.apiserver_version().await;
+    assert!(matches!(refused, Err(kube::Error::Api(status)) if status.code == 401));
+    move_days(30);
+    joined.client.apiserver_version().await.expect("the refusal ends with its connection");
 
-let stored = || std::fs::read(data.join("agent/pki/identity.json")).unwrap();
-let first = stored();
-tokio::spawn(joined.renewal.keep_valid());
-tokio::task::yield_now().await;
-move_days(300);
-let renewed = async {
-while stored() == first { tokio::time::sleep(Duration::from_millis(10)).await; }
-};
-tokio::time::timeout(Duration::from_secs(60), renewed).await.unwrap();
+    let stored = || std::fs::read(data.join("agent/pki/identity.json")).unwrap();
+    let first = stored();
+    tokio::spawn(joined.renewal.keep_valid());
+    tokio::task::yield_now().await;
+    move_days(300);
+    let renewed = async {
+        while stored() == first {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), renewed).await.unwrap();
 
-// The first certificate ends. Each old connection fails once, and new ones have the second.
-move_days(100);
-for _ in 0..5 { let _ = joined.client.apiserver_version().await; }
-joined.client.apiserver_version().await.unwrap();
+    // The first certificate ends. Each old connection fails once, and new ones have the second.
+    move_days(100);
+    for _ in 0..5 {
+        let _ = joined.client.apiserver_version().await;
+    }
+    joined.client.apiserver_version().await.unwrap();
 }
 
 #[tokio::test]
 async fn an_expired_node_names_the_command_for_a_token() {
-move_days(-100);
-let cluster = Cluster::start().await;
-let (token, data) = (cluster.token().await, cluster.dir.path().join("n1"));
-let joined = skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
-// Opens the connection while TLS accepts the server's certificate.
-joined.client.apiserver_version().await.unwrap();
-move_days(100);
-let fresh = cluster.dir.path().join("n2");
-let late = skiff_agent::join(&cluster.url, Some(&token), &fresh, "n2", |_| ()).await;
-move_days(300);
-let ended = tokio::time::timeout(Duration::from_secs(60), joined.renewal.keep_valid()).await;
-for error in [late.err().unwrap(), ended.unwrap()] {
-assert!(error.to_string().contains("skiff token create"), "{error}");
-}
+    move_days(-100);
+    let cluster = Cluster::start().await;
+    let (token, data) = (cluster.token().await, cluster.dir.path().join("n1"));
+    let joined = skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
+    // Opens the connection while TLS accepts the server's certificate.
+    joined.client.apiserver_version().await.unwrap();
+    move_days(100);
+    let fresh = cluster.dir.path().join("n2");
+    let late = skiff_agent::join(&cluster.url, Some(&token), &fresh, "n2", |_| ()).await;
+    move_days(300);
+    let ended = tokio::time::timeout(Duration::from_secs(60), joined.renewal.keep_valid()).await;
+    for error in [late.err().unwrap(), ended.unwrap()] {
+        assert!(error.to_string().contains("skiff token create"), "{error}");
+    }
 }

@@ -196,16 +196,18 @@ async fn serve(
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(Arc::clone(&peer));
         request.extensions_mut().insert(ClientAddress(client.ip().to_canonical()));
-let (is_http2, now) = (request.version() == Version::HTTP_2, skiff_clock::now());
-let is_last = !is_http2 && peer.is_refused_at(skiff_clock::later(now, EXPIRY_MARGIN));
-let refusal = (is_http2 && peer.is_refused_at(now)).then(|| refusal.clone());
+        let (is_http2, now) = (request.version() == Version::HTTP_2, skiff_clock::now());
+        let is_last = !is_http2 && peer.is_refused_at(skiff_clock::later(now, EXPIRY_MARGIN));
+        let refusal = (is_http2 && peer.is_refused_at(now)).then(|| refusal.clone());
         let answer = service.clone().call(request);
         let (tunnel, foreign) = (tunnel.clone(), foreign.clone());
         async move {
             let mut response = answer.await?;
-if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-}
+            if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                response
+                    .headers_mut()
+                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
             match response.status() {
                 StatusCode::SWITCHING_PROTOCOLS => {
                     tunnel.begin();
@@ -214,7 +216,7 @@ response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("clos
                 StatusCode::URI_TOO_LONG | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => {
                     foreign.begin();
                 }
-StatusCode::UNAUTHORIZED => refusal.iter().for_each(CancellationToken::cancel),
+                StatusCode::UNAUTHORIZED => refusal.iter().for_each(CancellationToken::cancel),
                 _ => {}
             }
             Ok::<_, Infallible>(response)

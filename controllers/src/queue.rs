@@ -91,7 +91,7 @@ impl<K: Clone + Eq + Hash> Queue<K> {
             due: HashMap::new(),
             timeline: BTreeMap::new(),
             sequence: 0,
-timer: WallTimer::start(),
+            timer: WallTimer::start(),
             failures: HashMap::new(),
             paces: HashMap::new(),
             paces_limit: 0,
@@ -131,12 +131,12 @@ timer: WallTimer::start(),
         loop {
             let (due, timer) = {
                 let mut state = self.state();
-state.follow_clock(Instant::now());
-state.ripen(Instant::now());
+                state.follow_clock(Instant::now());
+                state.ripen(Instant::now());
                 if let Some(key) = state.pop(Instant::now()) {
                     return key;
                 }
-(state.timeline.first_key_value().map(|((at, _), _)| *at), state.timer)
+                (state.timeline.first_key_value().map(|((at, _), _)| *at), state.timer)
             };
             tokio::select! {
                 () = self.0.wake.notified() => {}
@@ -393,18 +393,18 @@ mod tests {
         assert_eq!(queue.failed(&"a"), BACKOFF_START);
     }
 
-#[tokio::test(start_paused = true)]
-async fn a_jump_of_the_wall_clock_ends_all_delays() {
-let (queue, start, hour) = (Queue::new(), Instant::now(), Duration::from_secs(3600));
-queue.add_after("delayed", hour);
-queue.add("running");
-queue.next().await;
-let jump = async { skiff_clock::move_clock(skiff_clock::signed(hour)) };
-assert_eq!(tokio::join!(queue.next(), jump).0, "delayed");
-assert_eq!(start.elapsed(), Duration::ZERO);
-queue.add_after("running", hour);
-queue.done(&"running");
-assert_eq!(take(&queue).await, Some("running"));
-assert_eq!(take(&queue).await, None);
-}
+    #[tokio::test(start_paused = true)]
+    async fn a_jump_of_the_wall_clock_ends_all_delays() {
+        let (queue, start, hour) = (Queue::new(), Instant::now(), Duration::from_secs(3600));
+        queue.add_after("delayed", hour);
+        queue.add("running");
+        queue.next().await;
+        let jump = async { skiff_clock::move_clock(skiff_clock::signed(hour)) };
+        assert_eq!(tokio::join!(queue.next(), jump).0, "delayed");
+        assert_eq!(start.elapsed(), Duration::ZERO);
+        queue.add_after("running", hour);
+        queue.done(&"running");
+        assert_eq!(take(&queue).await, Some("running"));
+        assert_eq!(take(&queue).await, None);
+    }
 }

@@ -64,15 +64,15 @@ impl Identity {
             .is_ok_and(|(not_before, not_after)| not_before <= now && now < not_after)
     }
 
-/// Whether the certificate has ended at `now`.
-pub(super) fn has_expired(&self, now: Timestamp) -> bool {
-!validity(&self.certificate_pem).is_ok_and(|(_, not_after)| now < not_after)
-}
+    /// Whether the certificate has ended at `now`.
+    pub(super) fn has_expired(&self, now: Timestamp) -> bool {
+        !validity(&self.certificate_pem).is_ok_and(|(_, not_after)| now < not_after)
+    }
 
-/// Time of the next renewal: `now` for a certificate that is not valid.
-pub(crate) fn due(&self, now: Timestamp) -> Timestamp {
-renewal_at(&self.certificate_pem).ok().filter(|_| self.is_valid(now)).unwrap_or(now)
-}
+    /// Time of the next renewal: `now` for a certificate that is not valid.
+    pub(crate) fn due(&self, now: Timestamp) -> Timestamp {
+        renewal_at(&self.certificate_pem).ok().filter(|_| self.is_valid(now)).unwrap_or(now)
+    }
 }
 
 impl From<super::request::Issued> for Identity {
@@ -90,14 +90,14 @@ impl From<super::request::Issued> for Identity {
 pub(super) struct CurrentIdentity(RwLock<Arc<CertifiedKey>>);
 
 impl CurrentIdentity {
-pub(super) fn new(identity: &Identity) -> Result<Self, String> {
-Ok(Self(RwLock::new(certified(identity)?)))
-}
+    pub(super) fn new(identity: &Identity) -> Result<Self, String> {
+        Ok(Self(RwLock::new(certified(identity)?)))
+    }
 
-pub(super) fn replace(&self, identity: &Identity) -> Result<(), String> {
-*self.0.write().unwrap_or_else(PoisonError::into_inner) = certified(identity)?;
-Ok(())
-}
+    pub(super) fn replace(&self, identity: &Identity) -> Result<(), String> {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = certified(identity)?;
+        Ok(())
+    }
 }
 
 impl ResolvesClientCert for CurrentIdentity {
@@ -118,7 +118,7 @@ fn certified(identity: &Identity) -> Result<Arc<CertifiedKey>, String> {
     let key = ring::sign::any_supported_type(&key).map_err(|error| error.to_string())?;
     let key = CertifiedKey::new(vec![certificate], key);
     key.keys_match().map_err(|error| error.to_string())?;
-Ok(Arc::new(key))
+    Ok(Arc::new(key))
 }
 
 /// Renewal time: after two thirds of the certificate's lifetime.

@@ -104,29 +104,31 @@ pub async fn join(
     }
     let token = token.map(str::parse::<JoinToken>).transpose()?;
     let dir = data_dir.join(PKI_DIR);
-let now = skiff_clock::now();
-let identity = match (kept_identity(&dir, node_name, token.as_ref())?, token) {
-(Some(kept), _) if kept.is_valid(now) => kept,
-(kept, token) => {
-let new = match token {
-Some(token) => by_token(&server, &token, node_name, kept.is_some(), lost_quorum.clone()).await,
-None => Err(JoinError::NoToken(dir.clone())),
-};
-match (new, kept) {
-(Ok(new), _) => {
-new.save(&dir).map_err(|why| JoinError::Identity { path: dir.clone(), why })?;
-new
-}
-// The machine has booted in the past. The certificate works once the clock is set.
-(Err(_), Some(kept)) if !kept.has_expired(now) => kept,
-(Err(error), Some(_)) => {
-tracing::warn!("{}", out_of_date());
-return Err(error);
-}
-(Err(error), None) => return Err(error),
-}
-}
-};
+    let now = skiff_clock::now();
+    let identity = match (kept_identity(&dir, node_name, token.as_ref())?, token) {
+        (Some(kept), _) if kept.is_valid(now) => kept,
+        (kept, token) => {
+            let new = match token {
+                Some(token) => {
+                    by_token(&server, &token, node_name, kept.is_some(), lost_quorum.clone()).await
+                }
+                None => Err(JoinError::NoToken(dir.clone())),
+            };
+            match (new, kept) {
+                (Ok(new), _) => {
+                    new.save(&dir).map_err(|why| JoinError::Identity { path: dir.clone(), why })?;
+                    new
+                }
+                // The machine has booted in the past. The certificate works once the clock is set.
+                (Err(_), Some(kept)) if !kept.has_expired(now) => kept,
+                (Err(error), Some(_)) => {
+                    tracing::warn!("{}", out_of_date());
+                    return Err(error);
+                }
+                (Err(error), None) => return Err(error),
+            }
+        }
+    };
     let ca_pem = identity.ca_pem.clone();
     let current = CurrentIdentity::new(&identity)
         .map_err(|why| JoinError::Identity { path: dir.clone(), why })?;
@@ -134,33 +136,40 @@ return Err(error);
     let client =
         remote(server, &ca_pem, Credentials::Certificate(Arc::<CurrentIdentity>::clone(&current)))?;
     let client = skiff_client::on_lost_quorum(client, lost_quorum);
-    let renewal = Renewal { client: client.clone(), identity, current, dir, node_name: node_name.to_owned() };
+    let renewal =
+        Renewal { client: client.clone(), identity, current, dir, node_name: node_name.to_owned() };
     Ok(Joined { client, server_ca_pem: ca_pem, renewal })
 }
 
 /// Obtains an identity with a token. `is_known` tells that the node has had one before.
-async fn by_token(server: &http::Uri, token: &JoinToken, node_name: &str, is_known: bool, lost_quorum: impl Fn(SocketAddr) + Send + Sync + 'static) -> Result<Identity, JoinError> {
-let (client, ca_pem) = pinned_client(server, token).await?;
-let client = skiff_client::on_lost_quorum(client, lost_quorum);
-let mut retries = 0..REJOIN_RETRIES;
-loop {
-match request::obtain(&client, node_name, Purpose::Client).await {
-Ok(issued) => return Ok(Identity { ca_pem, ..Identity::from(issued) }),
-Err(RequestError::Denied(why)) if is_known && retries.next().is_some() => {
-tracing::info!(why, "waiting for the node's name");
-tokio::time::sleep(REJOIN_PAUSE).await;
-}
-Err(error) if error.is_unauthorized() => {
-let old = if is_known { "the node's old one has expired, and " } else { "" };
-let why = format!(
+async fn by_token(
+    server: &http::Uri,
+    token: &JoinToken,
+    node_name: &str,
+    is_known: bool,
+    lost_quorum: impl Fn(SocketAddr) + Send + Sync + 'static,
+) -> Result<Identity, JoinError> {
+    let (client, ca_pem) = pinned_client(server, token).await?;
+    let client = skiff_client::on_lost_quorum(client, lost_quorum);
+    let mut retries = 0..REJOIN_RETRIES;
+    loop {
+        match request::obtain(&client, node_name, Purpose::Client).await {
+            Ok(issued) => return Ok(Identity { ca_pem, ..Identity::from(issued) }),
+            Err(RequestError::Denied(why)) if is_known && retries.next().is_some() => {
+                tracing::info!(why, "waiting for the node's name");
+                tokio::time::sleep(REJOIN_PAUSE).await;
+            }
+            Err(error) if error.is_unauthorized() => {
+                let old = if is_known { "the node's old one has expired, and " } else { "" };
+                let why = format!(
                     "{old}the token has expired or was deleted (Unauthorized); give a new token \
                      (skiff token create)"
                 );
-return Err(RequestError::Denied(why).into());
-}
-Err(error) => return Err(error.into()),
-}
-}
+                return Err(RequestError::Denied(why).into());
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
 }
 
 /// The warning for a certificate outside its validity.
@@ -178,7 +187,7 @@ pub fn has_joined(data_dir: &Path, token: &str) -> bool {
         return false;
     };
     let kept = kept_identity(&data_dir.join(PKI_DIR), &name, Some(&token));
-matches!(kept, Ok(Some(kept)) if kept.is_valid(skiff_clock::now()))
+    matches!(kept, Ok(Some(kept)) if kept.is_valid(skiff_clock::now()))
 }
 
 /// The stored identity, unless `token` is for another cluster.

@@ -16,57 +16,61 @@ const PAUSES: Delays = Delays::new(Duration::from_secs(2), Duration::from_secs(6
 
 /// Renews a node's client certificate.
 pub struct Renewal {
-pub(super) client: Client,
-pub(super) identity: Identity,
-pub(super) current: Arc<CurrentIdentity>,
-pub(super) dir: PathBuf,
-pub(super) node_name: String,
+    pub(super) client: Client,
+    pub(super) identity: Identity,
+    pub(super) current: Arc<CurrentIdentity>,
+    pub(super) dir: PathBuf,
+    pub(super) node_name: String,
 }
 
 impl Renewal {
-/// Runs [`Renewal::keep_valid`] until cancelled, and logs its error.
-pub async fn run(self, cancel: CancellationToken) {
-if let Some(error) = cancel.run_until_cancelled(self.keep_valid()).await {
-tracing::error!(%error, "cannot renew the node's certificate");
-cancel.cancelled().await;
-}
-}
+    /// Runs [`Renewal::keep_valid`] until cancelled, and logs its error.
+    pub async fn run(self, cancel: CancellationToken) {
+        if let Some(error) = cancel.run_until_cancelled(self.keep_valid()).await {
+            tracing::error!(%error, "cannot renew the node's certificate");
+            cancel.cancelled().await;
+        }
+    }
 
-/// Renews the certificate whenever it is due. Ends only if it has expired and the server
-/// refuses it, so that the node needs a token.
-pub async fn keep_valid(mut self) -> JoinError {
-let mut pauses = PAUSES;
-loop {
-let (timer, now) = (WallTimer::start(), skiff_clock::now());
-let due = self.identity.due(now);
-if due > now {
-pauses = PAUSES;
-timer.wait_until(due).await;
-continue;
-}
-match self.renew().await {
-Ok(()) => tracing::info!("renewed the node's certificate"),
-Err(JoinError::Request(error)) if error.is_unauthorized() && self.identity.has_expired(now) => return JoinError::NoToken(self.dir),
-Err(error) if self.identity.is_valid(now) => {
-tracing::warn!(%error, "cannot renew the node's certificate, will try again");
-}
-Err(error) => tracing::warn!(%error, "{}", super::out_of_date()),
-}
-// Also after a success: if the clocks differ, the new certificate is due at once.
-timer.wait_until(later(skiff_clock::now(), pauses.next().unwrap_or_default())).await;
-}
-}
+    /// Renews the certificate whenever it is due. Ends only if it has expired and the server
+    /// refuses it, so that the node needs a token.
+    pub async fn keep_valid(mut self) -> JoinError {
+        let mut pauses = PAUSES;
+        loop {
+            let (timer, now) = (WallTimer::start(), skiff_clock::now());
+            let due = self.identity.due(now);
+            if due > now {
+                pauses = PAUSES;
+                timer.wait_until(due).await;
+                continue;
+            }
+            match self.renew().await {
+                Ok(()) => tracing::info!("renewed the node's certificate"),
+                Err(JoinError::Request(error))
+                    if error.is_unauthorized() && self.identity.has_expired(now) =>
+                {
+                    return JoinError::NoToken(self.dir);
+                }
+                Err(error) if self.identity.is_valid(now) => {
+                    tracing::warn!(%error, "cannot renew the node's certificate, will try again");
+                }
+                Err(error) => tracing::warn!(%error, "{}", super::out_of_date()),
+            }
+            // Also after a success: if the clocks differ, the new certificate is due at once.
+            timer.wait_until(later(skiff_clock::now(), pauses.next().unwrap_or_default())).await;
+        }
+    }
 
-async fn renew(&mut self) -> Result<(), JoinError> {
-let issued = request::obtain(&self.client, &self.node_name, Purpose::Client).await?;
-let identity = Identity { ca_pem: self.identity.ca_pem.clone(), ..Identity::from(issued) };
-let at = |why| JoinError::Identity { path: self.dir.clone(), why };
-if identity.has_expired(skiff_clock::now()) {
-return Err(at("the new certificate has expired; check the masters' clocks".into()));
-}
-identity.save(&self.dir).map_err(at)?;
-self.current.replace(&identity).map_err(at)?;
-self.identity = identity;
-Ok(())
-}
+    async fn renew(&mut self) -> Result<(), JoinError> {
+        let issued = request::obtain(&self.client, &self.node_name, Purpose::Client).await?;
+        let identity = Identity { ca_pem: self.identity.ca_pem.clone(), ..Identity::from(issued) };
+        let at = |why| JoinError::Identity { path: self.dir.clone(), why };
+        if identity.has_expired(skiff_clock::now()) {
+            return Err(at("the new certificate has expired; check the masters' clocks".into()));
+        }
+        identity.save(&self.dir).map_err(at)?;
+        self.current.replace(&identity).map_err(at)?;
+        self.identity = identity;
+        Ok(())
+    }
 }

@@ -63,11 +63,11 @@ pub enum RequestError {
 }
 
 impl RequestError {
-/// Whether the server does not accept the token or certificate.
-pub(super) fn is_unauthorized(&self) -> bool {
-let Self::Refused(error) = self else { return false };
-matches!(&**error, kube::Error::Api(status) if status.code == 401)
-}
+    /// Whether the server does not accept the token or certificate.
+    pub(super) fn is_unauthorized(&self) -> bool {
+        let Self::Refused(error) = self else { return false };
+        matches!(&**error, kube::Error::Api(status) if status.code == 401)
+    }
 }
 
 /// Requests a serving certificate for the node's name and these addresses. The API

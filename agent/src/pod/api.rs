@@ -173,11 +173,11 @@ impl Lookup for ApiLookup<'_> {
             .await
             .map_err(|error| format!("failed to fetch token: {}", chain(&error)))?;
         let status = answer.status.ok_or("failed to fetch token: the answer has none")?;
-// Renewed after four fifths of the lifetime or a day, as in the kubelet. By a clock that
-// is behind the master's, the token seems to last longer than it does.
-let asked = projection.expiration_seconds.unwrap_or(TOKEN_SECONDS);
-let life = status.expiration_timestamp.0.duration_since(now).as_secs().min(asked).max(10);
-let renew_at = later(now, SignedDuration::from_secs((life / 5 * 4).min(24 * 3600)));
+        // Renewed after four fifths of the lifetime or a day, as in the kubelet. By a clock that
+        // is behind the master's, the token seems to last longer than it does.
+        let asked = projection.expiration_seconds.unwrap_or(TOKEN_SECONDS);
+        let life = status.expiration_timestamp.0.duration_since(now).as_secs().min(asked).max(10);
+        let renew_at = later(now, SignedDuration::from_secs((life / 5 * 4).min(24 * 3600)));
         let token = Token { token: status.token, renew_at };
         self.tokens.lock().unwrap_or_else(PoisonError::into_inner).insert(key, token.clone());
         Ok(token)

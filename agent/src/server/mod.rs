@@ -151,13 +151,17 @@ async fn keep_fresh(
     // Missing addresses are requested again, ever more rarely, unless the signer refuses them.
     let mut pauses = Delays::new(RETRY, LONGEST_ADDRESS_RETRY);
     let mut address_retry = Some(Duration::ZERO);
-let mut retries = Delays::new(RETRY, RENEWAL_RETRY);
-loop {
-let (timer, now) = (WallTimer::start(), skiff_clock::now());
-let due = identity.due(now);
-let early = address_retry.map(|pause| later(now, pause)).filter(|at| *at < due && !covers(&identity.certificate_pem, &settings.addresses));
-timer.wait_until(early.unwrap_or(due)).await;
-if !timer.jump().is_zero() { continue; }
+    let mut retries = Delays::new(RETRY, RENEWAL_RETRY);
+    loop {
+        let (timer, now) = (WallTimer::start(), skiff_clock::now());
+        let due = identity.due(now);
+        let early = address_retry
+            .map(|pause| later(now, pause))
+            .filter(|at| *at < due && !covers(&identity.certificate_pem, &settings.addresses));
+        timer.wait_until(early.unwrap_or(due)).await;
+        if !timer.jump().is_zero() {
+            continue;
+        }
         let mut renewed = renew(settings, &settings.addresses, client).await;
         address_retry = pauses.next();
         if let Some(error) =
@@ -186,13 +190,13 @@ if !timer.jump().is_zero() { continue; }
                     error = format!("{error:#}"),
                     "cannot renew the serving certificate"
                 );
-}
-}
-// If the clocks differ, even a new certificate is due.
-let now = skiff_clock::now();
-if identity.due(now) <= now {
-timer.wait_until(later(now, retries.next().unwrap_or_default())).await;
-}
+            }
+        }
+        // If the clocks differ, even a new certificate is due.
+        let now = skiff_clock::now();
+        if identity.due(now) <= now {
+            timer.wait_until(later(now, retries.next().unwrap_or_default())).await;
+        }
     }
 }
 
@@ -210,8 +214,8 @@ async fn renew(
     let issued = obtain_serving(client, &settings.node_name, addresses).await?;
     let identity = Identity { ca_pem: settings.ca_pem.clone(), ..Identity::from(issued) };
     if let Err(error) = identity.save(&serving_dir(settings)) {
-tracing::warn!(error, "serving certificate not saved; the next start requests another");
-}
+        tracing::warn!(error, "serving certificate not saved; the next start requests another");
+    }
     Ok(identity)
 }
 

@@ -201,20 +201,23 @@ async fn a_token_in_a_secret_is_valid_while_the_secret_holds_it() {
 
 #[tokio::test]
 async fn tokens_have_a_minute_of_leeway_and_mounted_ones_last_a_year() {
-let (fixture, now) = (Fixture::new().await, Timestamp::from_second(1 << 31).unwrap());
-let at = |seconds: i64| Timestamp::from_second(now.as_second() + seconds).unwrap();
-let (pod, own) = (&bound("p", "pod-1")["boundObjectRef"], fixture.authenticator.issuer());
-for (seconds, object, audiences, lasts) in [
-(3607, pod, vec![], 365 * 24 * 3600),
-(3600, pod, vec![], 3600),
-(3607, &Value::Null, vec![], 3607),
-(3607, pod, vec![own, "vault"], 3607),
-] {
-let spec = json!({"expirationSeconds": seconds, "boundObjectRef": object, "audiences": audiences});
-let answer = fixture.authenticator.request_token_at("a", "bot", json!({"spec": spec}), now).unwrap();
-assert_eq!(answer["status"]["expirationTimestamp"], at(seconds).to_string());
-let token = answer["status"]["token"].as_str().unwrap();
-let valid = [-61, -59, lasts + 59, lasts + 61].map(|age| fixture.ask(token, at(age)).is_ok());
-assert_eq!(valid, [false, true, true, false], "{spec}");
-}
+    let (fixture, now) = (Fixture::new().await, Timestamp::from_second(1 << 31).unwrap());
+    let at = |seconds: i64| Timestamp::from_second(now.as_second() + seconds).unwrap();
+    let (pod, own) = (&bound("p", "pod-1")["boundObjectRef"], fixture.authenticator.issuer());
+    for (seconds, object, audiences, lasts) in [
+        (3607, pod, vec![], 365 * 24 * 3600),
+        (3600, pod, vec![], 3600),
+        (3607, &Value::Null, vec![], 3607),
+        (3607, pod, vec![own, "vault"], 3607),
+    ] {
+        let spec =
+            json!({"expirationSeconds": seconds, "boundObjectRef": object, "audiences": audiences});
+        let answer =
+            fixture.authenticator.request_token_at("a", "bot", json!({"spec": spec}), now).unwrap();
+        assert_eq!(answer["status"]["expirationTimestamp"], at(seconds).to_string());
+        let token = answer["status"]["token"].as_str().unwrap();
+        let valid =
+            [-61, -59, lasts + 59, lasts + 61].map(|age| fixture.ask(token, at(age)).is_ok());
+        assert_eq!(valid, [false, true, true, false], "{spec}");
+    }
 }

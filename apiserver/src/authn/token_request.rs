@@ -65,9 +65,13 @@ impl Authenticator {
                 kubernetes.put(&["node"], json!({ "name": name, "uid": uid }));
             }
         }
-let is_extended = seconds == MOUNTED_SECONDS && bound.is_some_and(|bound| bound.kind == "Pod") && audiences.iter().all(|audience| *audience == self.issuer);
-if is_extended { kubernetes.put(&["warnafter"], json!(issued_at + seconds)); }
-let valid_seconds = if is_extended { EXTENDED_SECONDS } else { seconds };
+        let is_extended = seconds == MOUNTED_SECONDS
+            && bound.is_some_and(|bound| bound.kind == "Pod")
+            && audiences.iter().all(|audience| *audience == self.issuer);
+        if is_extended {
+            kubernetes.put(&["warnafter"], json!(issued_at + seconds));
+        }
+        let valid_seconds = if is_extended { EXTENDED_SECONDS } else { seconds };
         let token = self
             .pki
             .service_account()

@@ -9,7 +9,11 @@
 //! Left out: intermediates and revocation lists. Leaf certificates are short-lived, and
 //! access is revoked by authorization.
 
-use std::{net::IpAddr, path::Path, time::{Duration, SystemTime}};
+use std::{
+    net::IpAddr,
+    path::Path,
+    time::{Duration, SystemTime},
+};
 
 use jiff::Timestamp;
 use rcgen::{
@@ -115,17 +119,21 @@ impl CertificateAuthority {
         let certificate_path = dir.join("ca.crt");
         let key_path = dir.join("ca.key");
         match (files::read(&certificate_path)?, files::read(&key_path)?) {
-(Some(certificate), Some(key)) => {
-let mut ca = Self::from_pem(&certificate, &key).map_err(|why| PkiError::Damaged { path: certificate_path.clone(), why: why.to_string() })?;
-if ca.is_due(now) && let Err(error) = ca.renew(&certificate_path, now) {
-tracing::warn!(%error, "cannot renew the CA's certificate");
-}
-Ok(ca)
-}
-(None, Some(_)) if dir.join("apiserver.crt").exists() => {
-let why = "the file is missing (admin.kubeconfig has it in base64)".to_owned();
-Err(PkiError::Damaged { path: certificate_path, why })
-}
+            (Some(certificate), Some(key)) => {
+                let mut ca = Self::from_pem(&certificate, &key).map_err(|why| {
+                    PkiError::Damaged { path: certificate_path.clone(), why: why.to_string() }
+                })?;
+                if ca.is_due(now)
+                    && let Err(error) = ca.renew(&certificate_path, now)
+                {
+                    tracing::warn!(%error, "cannot renew the CA's certificate");
+                }
+                Ok(ca)
+            }
+            (None, Some(_)) if dir.join("apiserver.crt").exists() => {
+                let why = "the file is missing (admin.kubeconfig has it in base64)".to_owned();
+                Err(PkiError::Damaged { path: certificate_path, why })
+            }
             // The certificate is written last. A key without it is from an interrupted start,
             // and has signed nothing.
             (None, _) => {
@@ -156,27 +164,30 @@ Err(PkiError::Damaged { path: certificate_path, why })
     /// Generates the two PEM texts of a new authority.
     pub fn generate(now: Timestamp) -> Result<Issued, PkiError> {
         let key = KeyPair::generate()?;
-let name = format!("{NAME_PREFIX}{}", now.as_second());
-let certificate = authority_params(&name, now, now).self_signed(&key)?;
-Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
-}
+        let name = format!("{NAME_PREFIX}{}", now.as_second());
+        let certificate = authority_params(&name, now, now).self_signed(&key)?;
+        Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
+    }
 
-/// Whether the certificate needs a renewal. One that Skiff has not made never does.
-pub(super) fn is_due(&self, now: Timestamp) -> bool {
-now >= EARLIEST_PLAUSIBLE && self.inspect(newest(&self.certificate_pem)).is_ok_and(|own| {
-own.leaf.common_name.starts_with(NAME_PREFIX) && !(own.not_before..earlier(own.not_after, CA_VALIDITY / 3)).contains(&now)
-})
-}
+    /// Whether the certificate needs a renewal. One that Skiff has not made never does.
+    pub(super) fn is_due(&self, now: Timestamp) -> bool {
+        now >= EARLIEST_PLAUSIBLE
+            && self.inspect(newest(&self.certificate_pem)).is_ok_and(|own| {
+                own.leaf.common_name.starts_with(NAME_PREFIX)
+                    && !(own.not_before..earlier(own.not_after, CA_VALIDITY / 3)).contains(&now)
+            })
+    }
 
-/// Adds a certificate with the same key and name. It starts long ago, so that it is also
-/// valid if `now` turns out to be ahead.
-fn renew(&mut self, path: &Path, now: Timestamp) -> Result<(), PkiError> {
-let name = subject(&parse(&self.certificate)?)?.common_name;
-let added = authority_params(&name, EARLIEST_PLAUSIBLE, now).self_signed(self.issuer.key())?;
-self.certificate_pem = format!("{}\n{}", self.certificate_pem.trim_end(), added.pem());
-tracing::info!("renewing the CA's certificate; copy admin.kubeconfig again");
-files::write(path, self.certificate_pem.as_bytes(), Access::Public)
-}
+    /// Adds a certificate with the same key and name. It starts long ago, so that it is also
+    /// valid if `now` turns out to be ahead.
+    fn renew(&mut self, path: &Path, now: Timestamp) -> Result<(), PkiError> {
+        let name = subject(&parse(&self.certificate)?)?.common_name;
+        let added =
+            authority_params(&name, EARLIEST_PLAUSIBLE, now).self_signed(self.issuer.key())?;
+        self.certificate_pem = format!("{}\n{}", self.certificate_pem.trim_end(), added.pem());
+        tracing::info!("renewing the CA's certificate; copy admin.kubeconfig again");
+        files::write(path, self.certificate_pem.as_bytes(), Access::Public)
+    }
 
     /// The authority's private key.
     pub(super) fn key_der(&self) -> &[u8] {
@@ -262,7 +273,7 @@ pub fn lifetime(pem: &str) -> Result<(Timestamp, Timestamp), PkiError> {
 
 /// The last certificate in `pem`: the latest renewal, for an authority.
 pub fn newest(pem: &str) -> &str {
-&pem[pem.rfind("-----BEGIN CERTIFICATE").unwrap_or(0)..]
+    &pem[pem.rfind("-----BEGIN CERTIFICATE").unwrap_or(0)..]
 }
 
 /// Contents of an existing certificate.
@@ -342,21 +353,25 @@ pub fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Pki
 }
 
 fn authority_params(name: &str, from: Timestamp, now: Timestamp) -> CertificateParams {
-let mut params = CertificateParams::default();
-params.distinguished_name = DistinguishedName::new();
-params.distinguished_name.push(DnType::CommonName, name);
-params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-params.not_before = backdated(from, BACKDATE).into();
-// An authority that is made in 1970 must outlast the correction of the clock.
-params.not_after = SystemTime::from(later(now.max(EARLIEST_PLAUSIBLE), CA_VALIDITY)).into();
-params.serial_number = Some(serial());
-params
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![
+        KeyUsagePurpose::DigitalSignature,
+        KeyUsagePurpose::KeyCertSign,
+        KeyUsagePurpose::CrlSign,
+    ];
+    params.not_before = backdated(from, BACKDATE).into();
+    // An authority that is made in 1970 must outlast the correction of the clock.
+    params.not_after = SystemTime::from(later(now.max(EARLIEST_PLAUSIBLE), CA_VALIDITY)).into();
+    params.serial_number = Some(serial());
+    params
 }
 
 /// The start of a validity. TLS libraries reject dates before 1970.
 fn backdated(now: Timestamp, by: Duration) -> SystemTime {
-earlier(now, by).max(Timestamp::UNIX_EPOCH).into()
+    earlier(now, by).max(Timestamp::UNIX_EPOCH).into()
 }
 
 pub(super) fn params(leaf: &Leaf, now: Timestamp) -> Result<CertificateParams, PkiError> {
@@ -467,31 +482,39 @@ mod tests {
         let other = CertificateAuthority::generate(now()).unwrap();
         std::fs::write(dir.path().join("ca.key"), other.key_pem).unwrap();
         assert!(CertificateAuthority::open(dir.path(), now()).is_err(), "a foreign key");
-std::fs::rename(dir.path().join("ca.crt"), dir.path().join("apiserver.crt")).unwrap();
-assert!(CertificateAuthority::open(dir.path(), now()).is_err(), "a used key alone");
-std::fs::write(dir.path().join("ca.crt"), first.certificate_pem()).unwrap();
+        std::fs::rename(dir.path().join("ca.crt"), dir.path().join("apiserver.crt")).unwrap();
+        assert!(CertificateAuthority::open(dir.path(), now()).is_err(), "a used key alone");
+        std::fs::write(dir.path().join("ca.crt"), first.certificate_pem()).unwrap();
         std::fs::remove_file(dir.path().join("ca.key")).unwrap();
         assert!(CertificateAuthority::open(dir.path(), now()).is_err(), "no key");
     }
 
-#[test]
-fn an_authority_is_renewed_with_its_key_name_and_pin() {
-let year = |year| format!("{year}-01-01T00:00:00Z").parse::<Timestamp>().unwrap();
-for (made, opened, is_renewed) in [(2027, 2032, false), (2027, 2035, true), (2027, 2038, true), (1970, 2027, false), (2027, 1970, false), (2099, 2027, true)] {
-let dir = tempfile::tempdir().unwrap();
-let open = |at| CertificateAuthority::open(dir.path(), year(at)).unwrap();
-let (old, new) = (open(made), open(opened));
-assert_eq!(old.certificate_pem != new.certificate_pem, is_renewed, "{made} {opened}");
-assert_eq!(old.certificate, new.certificate);
-assert_eq!(open(opened).certificate_pem, new.certificate_pem);
+    #[test]
+    fn an_authority_is_renewed_with_its_key_name_and_pin() {
+        let year = |year| format!("{year}-01-01T00:00:00Z").parse::<Timestamp>().unwrap();
+        for (made, opened, is_renewed) in [
+            (2027, 2032, false),
+            (2027, 2035, true),
+            (2027, 2038, true),
+            (1970, 2027, false),
+            (2027, 1970, false),
+            (2099, 2027, true),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let open = |at| CertificateAuthority::open(dir.path(), year(at)).unwrap();
+            let (old, new) = (open(made), open(opened));
+            assert_eq!(old.certificate_pem != new.certificate_pem, is_renewed, "{made} {opened}");
+            assert_eq!(old.certificate, new.certificate);
+            assert_eq!(open(opened).certificate_pem, new.certificate_pem);
 
-let pem = newest(&new.certificate_pem);
-assert!(lifetime(pem).unwrap().1 > year(opened + 3));
-let alone = CertificateAuthority::from_pem(pem, &old.issuer.key().serialize_pem()).unwrap();
-let leaf = old.issue(&Leaf::client("jane", &[]), year(opened)).unwrap();
-let leaf = CertificateDer::from_pem_slice(leaf.certificate_pem.as_bytes()).unwrap();
-let verifier = crate::pki::tls::ClientVerifier::new(&alone).unwrap();
-verifier.verify(&[leaf], year(opened)).unwrap();
-}
-}
+            let pem = newest(&new.certificate_pem);
+            assert!(lifetime(pem).unwrap().1 > year(opened + 3));
+            let alone =
+                CertificateAuthority::from_pem(pem, &old.issuer.key().serialize_pem()).unwrap();
+            let leaf = old.issue(&Leaf::client("jane", &[]), year(opened)).unwrap();
+            let leaf = CertificateDer::from_pem_slice(leaf.certificate_pem.as_bytes()).unwrap();
+            let verifier = crate::pki::tls::ClientVerifier::new(&alone).unwrap();
+            verifier.verify(&[leaf], year(opened)).unwrap();
+        }
+    }
 }

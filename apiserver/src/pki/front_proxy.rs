@@ -30,7 +30,8 @@ pub(super) fn authority(cluster: &CertificateAuthority) -> Result<CertificateAut
     let der = [&ED25519, derived(b"skiff front-proxy key").as_ref()].concat();
     let der = PrivatePkcs8KeyDer::from(der);
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ED25519)?;
-let newest = CertificateDer::from_pem_slice(ca::newest(cluster.certificate_pem()).as_bytes()).map_err(|error| PkiError::Certificate(error.to_string()))?;
+    let newest = CertificateDer::from_pem_slice(ca::newest(cluster.certificate_pem()).as_bytes())
+        .map_err(|error| PkiError::Certificate(error.to_string()))?;
     let validity = ca::parse(&newest)?.validity().clone();
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

@@ -232,19 +232,21 @@ impl Pki {
     /// Renews certificates until cancelled. `server` is the API server's address for the
     /// kubeconfig.
     pub async fn keep_fresh(&self, server: SocketAddr, cancel: CancellationToken) {
-loop {
-let (timer, now) = (skiff_clock::WallTimer::start(), skiff_clock::now());
-if self.ca.is_due(now) {
-tracing::warn!("the CA's certificate is due; restart Skiff, which renews it");
-}
+        loop {
+            let (timer, now) = (skiff_clock::WallTimer::start(), skiff_clock::now());
+            if self.ca.is_due(now) {
+                tracing::warn!("the CA's certificate is due; restart Skiff, which renews it");
+            }
             let renewed = self
                 .ensure_leaves(now)
                 .and_then(|()| self.ensure_admin_kubeconfig(server).map(|_| ()));
             if let Err(error) = renewed {
                 tracing::error!(%error, "cannot renew certificates, will try again");
             }
-let pause = timer.wait_until(skiff_clock::later(now, RENEWAL_PERIOD));
-if cancel.run_until_cancelled(pause).await.is_none() { return; }
+            let pause = timer.wait_until(skiff_clock::later(now, RENEWAL_PERIOD));
+            if cancel.run_until_cancelled(pause).await.is_none() {
+                return;
+            }
         }
     }
 }
@@ -351,11 +353,14 @@ fn ensure_leaf(
         }
     }
     let issued = ca.issue(desired, now)?;
-let saved = files::write(&key_path, issued.key_pem.as_bytes(), Access::Private).and_then(|()| files::write(&certificate_path, issued.certificate_pem.as_bytes(), Access::Public));
-if let Err(error) = saved {
-// A full disk must not let it expire. The next check issues and saves another.
-tracing::warn!(%error, "using a certificate that is not saved");
-}
+    let saved =
+        files::write(&key_path, issued.key_pem.as_bytes(), Access::Private).and_then(|()| {
+            files::write(&certificate_path, issued.certificate_pem.as_bytes(), Access::Public)
+        });
+    if let Err(error) = saved {
+        // A full disk must not let it expire. The next check issues and saves another.
+        tracing::warn!(%error, "using a certificate that is not saved");
+    }
     Ok(issued)
 }
 

@@ -115,8 +115,8 @@ pub(super) fn client_config(
 ) -> Result<Arc<ClientConfig>, PkiError> {
     let trust = Trust::Roots(Arc::new(roots(ca)?));
     let mut config = skiff_http::client_config(trust, Some(certificate), &[protocol]);
-config.resumption = rustls::client::Resumption::disabled();
-Ok(Arc::new(config))
+    config.resumption = rustls::client::Resumption::disabled();
+    Ok(Arc::new(config))
 }
 
 fn certified(issued: &Issued) -> Result<CertifiedKey, PkiError> {

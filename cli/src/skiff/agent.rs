@@ -49,7 +49,7 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
             };
             bail!("cannot join {}: {reason}", args.server)
         }
-Err(error) => bail!("cannot join {}: {error}", args.server),
+        Err(error) => bail!("cannot join {}: {error}", args.server),
     };
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
     let client = joined.client.clone();
@@ -74,7 +74,7 @@ Err(error) => bail!("cannot join {}: {error}", args.server),
     let cancel = supervisor.cancel.clone();
     supervisor.spawn("certificate renewal", async move {
         let failed = cancel.run_until_cancelled(joined.renewal.keep_valid()).await;
-failed.map_or(Ok(()), |error| Err(error.into()))
+        failed.map_or(Ok(()), |error| Err(error.into()))
     });
     let ips = address::of_node(known, cluster.info.cluster_cidr)?;
     let machine = node::Machine { lock, name: name.clone(), ips };

@@ -45,8 +45,8 @@ pub(super) fn of(data_dir: &Path) -> Vec<Certificate> {
     });
     let found = masters.chain(nodes).filter_map(|(name, pem)| {
         let pem = pem?;
-let (issued, _) = pki::ca::lifetime(&pem).ok()?;
-let (_, expires) = pki::ca::lifetime(pki::ca::newest(&pem)).ok()?;
+        let (issued, _) = pki::ca::lifetime(&pem).ok()?;
+        let (_, expires) = pki::ca::lifetime(pki::ca::newest(&pem)).ok()?;
         Some(Certificate { name, issued, expires })
     });
     found.collect()

@@ -106,7 +106,7 @@ pub(super) async fn fetch(client: &Client, data_dir: &Path) -> anyhow::Result<Cl
     loop {
         match read(client).await {
             Ok(info) => {
-                save(&info, &copy)?;
+                save(&info, &copy);
                 return Ok(info);
             }
             Err(error) => {
@@ -146,9 +146,7 @@ pub(super) async fn follow(
         match parse(&map) {
             Ok(info) if known.as_ref() != Some(&info) => {
                 learnt(&info);
-                if let Err(error) = save(&info, &data_dir.join(COPY)) {
-                    warn!(error = format!("{error:#}"), "the next start will not know this");
-                }
+                save(&info, &data_dir.join(COPY));
                 known = Some(info);
             }
             Ok(_) => {}
@@ -157,10 +155,12 @@ pub(super) async fn follow(
     }
 }
 
-fn save(info: &ClusterInfo, copy: &Path) -> anyhow::Result<()> {
-    let text = serde_json::to_vec(info)?;
-    skiff_files::replace(copy, &text, Access::Public)
-        .with_context(|| format!("cannot write {}", copy.display()))
+/// Updates the copy if it can. A node must start on a full disk, because it makes room.
+fn save(info: &ClusterInfo, copy: &Path) {
+    let text = serde_json::to_vec(info).map_err(std::io::Error::from);
+    if let Err(error) = text.and_then(|text| skiff_files::ensure(copy, &text, Access::Public)) {
+        warn!(%error, file = %copy.display(), "the next start will not know the cluster's settings");
+    }
 }
 
 async fn read(client: &Client) -> anyhow::Result<ClusterInfo> {

@@ -1,4 +1,4 @@
-//! Instructions for a store that is damaged, lost, or removed from its group.
+//! Instructions for a store that is damaged, lost, on a full disk, or removed from its group.
 //!
 //! The store reports the error and stops the master. The commands that help
 //! after damage depend on whether other masters have the same state. The master
@@ -27,6 +27,12 @@ impl RecoveryHint {
             Some(StoreError::Removed) => format!(
                 "To let it join again: run `skiff member add` on one of the other masters, {}",
                 self.join()
+            ),
+            // The store's libraries pass the system's error on as text.
+            _ if format!("{error:#}").contains("No space left on device") => format!(
+                "The disk of {} is full, and no acknowledged write is lost. Make room, for \
+                 example with `docker image prune`, and start again; a service does that by itself",
+                self.dir.display()
             ),
             _ => return error,
         };

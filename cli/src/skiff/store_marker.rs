@@ -234,15 +234,9 @@ pub(super) fn remove(data_dir: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Writes a file atomically: after a crash it is complete or absent.
+/// Writes a file atomically, unless it has that content: after a crash it is complete or absent.
 pub(super) fn write_durably(path: &Path, text: &[u8]) -> std::io::Result<()> {
-    use std::io::Write;
-    let aside = path.with_extension("new");
-    let mut file = std::fs::File::create(&aside)?;
-    file.write_all(text)?;
-    file.sync_all()?;
-    std::fs::rename(&aside, path)?;
-    path.parent().map_or(Ok(()), sync_dir)
+    skiff_files::ensure(path, text, Access::Public)
 }
 
 /// Makes the entries of a directory durable.

@@ -79,7 +79,8 @@ fn path_of(name: &str) -> String {
     format!("/proc/sys/{}", parts.join("/"))
 }
 
-/// Stores earlier settings in `file`, with the current boot and network namespace.
+/// Stores earlier settings in `file`, with the current boot and network namespace. A full
+/// disk is no error: the nftables table has them too, and only a running node makes room.
 pub fn note_former(file: &Path, former: &[Setting]) -> io::Result<()> {
     let mut text = format!("{}\n", here()?);
     text.extend(former.iter().map(|setting| format!("{setting}\n")));
@@ -87,8 +88,18 @@ pub fn note_former(file: &Path, former: &[Setting]) -> io::Result<()> {
         fs::create_dir_all(dir)?;
     }
     let aside = file.with_extension("new");
-    fs::write(&aside, text)?;
-    fs::rename(&aside, file)
+    match fs::write(&aside, text).and_then(|()| fs::rename(&aside, file)) {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+            ) =>
+        {
+            tracing::warn!(%error, file = %file.display(), "earlier kernel settings not noted");
+            Ok(())
+        }
+        written => written,
+    }
 }
 
 /// The earlier settings in `file`, unless they belong to another boot or network

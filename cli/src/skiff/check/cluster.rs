@@ -117,7 +117,8 @@ fn certificates(certificates: &[Certificate], now: Timestamp) -> Finding {
         return Finding::ok("certificates", "none on this machine");
     };
     let name = first.name;
-    let cure = "restart Skiff, which renews it; a node without a valid one needs `skiff token create`";
+    let cure =
+        "restart Skiff, which renews it; a node without a valid one needs `skiff token create`";
     if !first.is_valid(now) {
         return Finding::error("certificates", format!("{name} has expired"), cure);
     }
