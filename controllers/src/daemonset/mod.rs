@@ -3,16 +3,15 @@
 //! Reads DaemonSets, Nodes, pods and ControllerRevisions. Writes pods,
 //! ControllerRevisions and the sets' `status`, nothing else. The scheduler
 //! binds the pods; each is tied to its node by node affinity (`placement`).
-//! `update` plans rolling updates.
+//! `plan` gives each node its pod, and `update` plans rolling updates.
 
 mod placement;
+mod plan;
 mod update;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -20,16 +19,17 @@ use skiff_api::node::taints;
 use skiff_api::shape::equal;
 use tokio::time::Instant;
 
-use self::placement::{Wanted, pin, target, wanted};
-use self::update::{Nodes, Outdated, Successor, plan_update, surges};
+use self::placement::pin;
+use self::plan::{Plan, plan};
 use crate::backoff::Failures;
 use crate::claim::{apply_claim, plan_claim};
 use crate::context::Context;
 use crate::error::Error;
+use crate::events::Severity::Warning;
 use crate::expectations::Expectations;
 use crate::meta::{self, Key};
 use crate::pod_control::PodControl;
-use crate::pods::{self, Availability};
+use crate::pods;
 use crate::queue::Queue;
 use crate::revisions::{Newest, REVISION_LABEL, Revisions, Versioned};
 use crate::runner::{Controller, Next};
@@ -60,6 +60,7 @@ impl DaemonSets {
         queue.reconciles(&caches.daemon_sets);
         queue.owns::<DaemonSet>(&caches.pods);
         queue.owns::<DaemonSet>(&caches.controller_revisions);
+        queue.adopts(&caches.pods, &caches.daemon_sets, selects);
         let sets = caches.daemon_sets.clone();
         queue.watches(&caches.nodes, move |old, new| {
             // Placement depends on labels and taints. Heartbeats queue nothing.
@@ -86,10 +87,15 @@ impl DaemonSets {
     }
 
     async fn apply(&self, key: &Key, set: &DaemonSet, hash: &str, plan: Plan) -> Result<(), Error> {
+        let pods = self.pods.of(key, set);
         for node in &plan.retried {
             self.failures().note(Self::place(set, node), Instant::now());
+            pods.report(
+                Warning,
+                "FailedDaemonPod",
+                format!("Deleting the failed pod on node {node}"),
+            );
         }
-        let pods = self.pods.of(key, set);
         let deleted = pods.delete(&plan.delete).await;
         let new: Vec<Pod> =
             plan.create.iter().filter_map(|node| new_pod(key, set, hash, node)).collect();
@@ -209,129 +215,9 @@ fn new_pod(key: &Key, set: &DaemonSet, hash: &str, node: &str) -> Option<Pod> {
     Some(pod)
 }
 
-/// The pods to create and delete.
-#[derive(Debug, Default, PartialEq)]
-struct Plan {
-    /// Nodes that need a pod.
-    create: Vec<String>,
-    delete: Vec<Arc<Pod>>,
-    /// Nodes whose failed pod is deleted and replaced.
-    retried: Vec<String>,
-}
-
-/// Compares the eligible nodes with the observed pods. `rest` returns the remaining
-/// back-off of a pod that failed on a node.
-fn plan(
-    set: &DaemonSet,
-    nodes: &[Arc<Node>],
-    observed: &[Arc<Pod>],
-    hash: &str,
-    rest: impl Fn(&str) -> Option<Duration>,
-    now: Timestamp,
-) -> (Plan, DaemonSetStatus, Option<Duration>) {
-    let mut by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
-    for pod in observed {
-        if let Some(node) = target(pod) {
-            by_node.entry(node).or_default().push(pod);
-        }
-    }
-    let seconds = set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
-    let min_ready = meta::seconds(seconds);
-    let mut plan = Plan::default();
-    let mut next: Option<Duration> = None;
-    let is_new = |pod: &&Arc<Pod>| hash_of(&pod.metadata) == hash;
-    let serves = |pod: &Pod, next: &mut Option<Duration>| {
-        let availability = pods::availability(pod, min_ready, now);
-        if let Availability::In(wait) = availability {
-            *next = Some(next.map_or(wait, |known| known.min(wait)));
-        }
-        availability == Availability::Available
-    };
-    let mut status = DaemonSetStatus {
-        observed_generation: set.metadata.generation,
-        collision_count: set.status.as_ref().and_then(|status| status.collision_count),
-        conditions: set.status.as_ref().and_then(|status| status.conditions.clone()),
-        ..DaemonSetStatus::default()
-    };
-    let (mut ready, mut available, mut updated, mut stranded) = (0, 0, 0, 0);
-    let (mut outdated, surges) = (Vec::new(), surges(set));
-    for node in nodes {
-        let name = meta::name(&node.metadata);
-        let there = by_node.remove(name).unwrap_or_default();
-        let deleting =
-            there.iter().any(|pod| meta::is_deleting(&pod.metadata) && !pods::is_terminal(pod));
-        let (mut active, ended): (Vec<_>, Vec<_>) = there
-            .into_iter()
-            .filter(|pod| !meta::is_deleting(&pod.metadata))
-            .partition(|pod| !pods::is_terminal(pod));
-        active.sort_by_key(|pod| {
-            (pods::node_name(pod).is_empty(), pod.metadata.creation_timestamp.clone())
-        });
-        match wanted(set, node) {
-            Wanted::Never => {
-                status.number_misscheduled += i32::from(!active.is_empty());
-                plan.delete.extend(active.into_iter().chain(ended).cloned());
-                continue;
-            }
-            Wanted::Stay => {
-                status.number_misscheduled += i32::from(!active.is_empty());
-                let mut new = active.into_iter().chain(ended).filter(is_new);
-                stranded += i32::from(new.any(|pod| !serves(pod, &mut next)));
-                continue;
-            }
-            Wanted::Run => status.desired_number_scheduled += 1,
-        }
-        // An ended pod is replaced, a failed one after a back-off. If there are
-        // several, the first stays.
-        let failed = ended.iter().any(|pod| pods::phase(pod) == "Failed");
-        match rest(name).filter(|_| failed) {
-            Some(wait) => next = Some(next.map_or(wait, |known| known.min(wait))),
-            None => {
-                plan.delete.extend(ended.iter().map(|pod| Arc::clone(pod)));
-                plan.retried.extend(failed.then(|| name.to_owned()));
-            }
-        }
-        // An outdated pod may have a new one beside it.
-        let successor = active.iter().position(is_new).filter(|index| surges && *index > 0);
-        let successor = successor.map(|index| active.remove(index));
-        plan.delete.extend(active.iter().skip(1).map(|pod| Arc::clone(pod)));
-        let Some(&pod) = active.first() else {
-            // Two daemons on one node would compete for ports and files.
-            if ended.is_empty() && !deleting {
-                plan.create.push(name.to_owned());
-            }
-            continue;
-        };
-        status.current_number_scheduled += 1;
-        ready += i32::from(pods::is_ready(pod));
-        let is_available = serves(pod, &mut next);
-        available += i32::from(is_available);
-        if is_new(&pod) {
-            updated += 1;
-            continue;
-        }
-        let successor = match successor {
-            Some(successor) if serves(successor, &mut next) => Successor::Available,
-            None if ended.is_empty() && !deleting => Successor::Missing,
-            _ => Successor::Unavailable,
-        };
-        outdated.push(Outdated { node: name, pod, is_available, successor });
-    }
-    // A pod for a deleted node can never be bound. The pod collector deletes bound
-    // ones.
-    let lost = by_node
-        .into_values()
-        .flatten()
-        .filter(|pod| pods::node_name(pod).is_empty() && !meta::is_deleting(&pod.metadata));
-    plan.delete.extend(lost.cloned());
-    status.number_ready = ready;
-    status.number_available = (available != 0).then_some(available);
-    status.updated_number_scheduled = (updated != 0).then_some(updated);
-    let unavailable = status.desired_number_scheduled.saturating_sub(available);
-    status.number_unavailable = (unavailable > 0).then_some(unavailable);
-    let nodes = Nodes { desired: status.desired_number_scheduled, unavailable, stranded };
-    plan_update(&mut plan, set, nodes, &outdated);
-    (plan, status, next)
+fn selects(set: &DaemonSet, pod: &Pod) -> bool {
+    let selector = set.spec.as_ref().and_then(|spec| meta::selector(&spec.selector).ok());
+    selector.is_some_and(|selector| meta::selects(&selector, &pod.metadata))
 }
 
 #[cfg(test)]

@@ -26,6 +26,25 @@ fn set(max_unavailable: i32) -> DaemonSet {
     }
 }
 
+fn surging() -> DaemonSet {
+    let mut set = set(0);
+    let strategy = set.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();
+    strategy.rolling_update.as_mut().unwrap().max_surge = Some(IntOrString::String("10%".into()));
+    set
+}
+
+/// The plan in short: `+node-1` creates, `-log-1` deletes.
+fn steps(set: &DaemonSet, nodes: &[Arc<Node>], observed: [Pod; 2]) -> String {
+    let (plan, _, _) = plan(set, nodes, &observed.map(Arc::new), "new", |_| None, at(100));
+    let deleted = plan.delete.iter().flat_map(|pod| ["-", meta::name(&pod.metadata)]);
+    plan.create.iter().flat_map(|node| ["+", node.as_str()]).chain(deleted).collect()
+}
+
+fn terminating(mut pod: Pod) -> Pod {
+    pod.metadata.deletion_timestamp = Some(meta::time(at(1)));
+    pod
+}
+
 fn nodes(count: usize) -> Vec<Arc<Node>> {
     (1..=count)
         .map(|n| {
@@ -44,8 +63,7 @@ fn pod(node: usize, hash: &str, ready: bool) -> Pod {
 
 #[test]
 fn every_node_has_one_pod() {
-    let mut deleting = pod(1, "new", true);
-    deleting.metadata.deletion_timestamp = Some(meta::time(at(1)));
+    let deleting = terminating(pod(1, "new", true));
     let mut failed = pod(1, "new", false);
     failed.status.as_mut().unwrap().phase = Some("Failed".into());
     type Case = (&'static str, Vec<Pod>, Vec<&'static str>, Vec<&'static str>);
@@ -81,9 +99,7 @@ fn every_node_has_one_pod() {
 
 #[test]
 fn a_surge_keeps_the_old_pod_until_the_new_one_is_available() {
-    let mut set = set(0);
-    let strategy = set.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();
-    strategy.rolling_update.as_mut().unwrap().max_surge = Some(IntOrString::String("10%".into()));
+    let set = surging();
     let second = |hash, ready, phase: &str| {
         let mut pod = pod(1, hash, ready);
         pod.metadata.name = Some("second".into());
@@ -97,7 +113,8 @@ fn a_surge_keeps_the_old_pod_until_the_new_one_is_available() {
         ("it is available", true, second("new", true, "Running"), "node-2", "log-1"),
         ("it has failed", true, second("new", false, "Failed"), "", "second"),
         ("it is outdated too", true, second("newer", false, "Pending"), "node-1", "second"),
-        ("the old pod does not serve", false, None, "node-2", "log-1"),
+        ("the old pod does not serve", false, None, "node-1node-2", ""),
+        ("and has a successor", false, second("new", false, "Pending"), "", "log-1"),
     ];
     for (name, is_ready, second, create, delete) in cases {
         let observed = [pod(1, "old", is_ready), pod(2, "old", true)].into_iter().chain(second);
@@ -109,28 +126,39 @@ fn a_surge_keeps_the_old_pod_until_the_new_one_is_available() {
 }
 
 #[test]
-fn an_update_waits_for_a_node_that_was_lost_with_the_new_version() {
+fn an_update_clears_a_tainted_node_and_waits_for_a_lost_one() {
     let lost = Taint { key: "lost".into(), effect: "NoSchedule".into(), ..Taint::default() };
     let mut nodes = nodes(2);
     nodes[0] = Arc::new(testing::node(vec![lost]));
-    let mut surging = set(0);
-    let strategy = surging.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();
-    strategy.rolling_update.as_mut().unwrap().max_surge = Some(IntOrString::Int(1));
-    for set in [set(1), surging] {
-        for (hash, is_ready, waits) in
-            [("new", false, true), ("new", true, false), ("old", false, false)]
-        {
-            let observed = [pod(1, hash, is_ready), pod(2, "old", true)].map(Arc::new);
-            let (plan, _, _) = plan(&set, &nodes, &observed, "new", |_| None, at(100));
-            assert_eq!(plan == Plan::default(), waits, "{hash}, ready: {is_ready}");
-        }
+    let mut failed = pod(1, "new", false);
+    failed.status.as_mut().unwrap().phase = Some("Failed".into());
+    let (old, new) = (|node, ready| pod(node, "old", ready), |node, ready| pod(node, "new", ready));
+    for (name, observed, expected) in [
+        ("lost with the new version", [new(1, false), old(2, true)], ["", ""]),
+        ("lost as the old one ends", [terminating(old(1, false)), old(2, true)], ["", "+node-2"]),
+        ("the new version serves", [new(1, true), old(2, true)], ["-log-2", "+node-2"]),
+        ("the old one is broken", [old(1, false), old(2, true)], ["-log-1", "+node-2-log-1"]),
+        ("the old one is the last", [old(1, true), new(2, true)], ["-log-1", "-log-1"]),
+        ("the old one alone serves", [old(1, true), new(2, false)], ["", ""]),
+        ("failed", [failed, new(2, true)], ["-log-1", "-log-1"]),
+    ] {
+        let planned = [set(1), surging()].map(|set| steps(&set, &nodes, observed.clone()));
+        assert_eq!(planned, expected, "{name}");
     }
+}
+
+#[test]
+fn a_surge_starts_pods_beside_young_and_terminating_ones() {
+    let mut set = surging();
+    set.spec.as_mut().unwrap().min_ready_seconds = Some(500);
+    let observed = [terminating(pod(1, "old", true)), pod(2, "old", true)];
+    assert_eq!(steps(&set, &nodes(2), observed), "+node-1+node-2");
 }
 
 #[test]
 fn status_counts_nodes() {
     let observed: Vec<Arc<Pod>> =
-        [pod(1, "new", true), pod(2, "old", true)].into_iter().map(Arc::new).collect();
+        [pod(1, "new", true), terminating(pod(2, "old", true))].into_iter().map(Arc::new).collect();
     let (_, status, _) = plan(&set(1), &nodes(3), &observed, "new", |_| None, at(100));
     assert_eq!(status.desired_number_scheduled, 3);
     assert_eq!(status.current_number_scheduled, 2);

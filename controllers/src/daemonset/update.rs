@@ -3,6 +3,9 @@
 //! Without `maxSurge` an old pod is deleted, and the next pass creates the new one. With it
 //! the new pod is created beside the old one, which goes when the new one is available. Old
 //! pods that do not serve need no permission.
+//!
+//! Tainted nodes lose their old pods and get no new ones. The status leaves them out, but
+//! they count against the limits: the update may be what took them down.
 
 use std::sync::Arc;
 
@@ -10,35 +13,27 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::Plan;
+use super::plan::Plan;
 use crate::deployment::{Rounding, scaled};
+use crate::pods::Availability::{self, Available, Unready};
 
-/// Numbers of nodes that limit an update.
-#[derive(Clone, Copy)]
-pub(super) struct Nodes {
-    /// Eligible nodes.
-    pub(super) desired: i32,
-    /// Eligible nodes without an available pod.
-    pub(super) unavailable: i32,
-    /// Tainted nodes with a new pod that is not available. The status leaves them out, but
-    /// the new version may be what took them down.
-    pub(super) stranded: i32,
-}
-
-pub(super) struct Outdated<'a> {
+/// A node that has a pod of the set, or should have one.
+pub(super) struct Slot<'a> {
     pub(super) node: &'a str,
-    pub(super) pod: &'a Arc<Pod>,
-    pub(super) is_available: bool,
-    pub(super) successor: Successor,
+    /// Whether it gets new pods.
+    pub(super) is_eligible: bool,
+    /// Whether no pod has to go before another one is created.
+    pub(super) is_clear: bool,
+    /// Its live pod of an earlier template.
+    pub(super) old: Option<(&'a Arc<Pod>, Availability)>,
+    /// The state of its live pod of the current template.
+    pub(super) new: Option<Availability>,
 }
 
-/// The state of the second pod on a node.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Successor {
-    Missing,
-    /// It starts, has failed or is being deleted.
-    Unavailable,
-    Available,
+impl Slot<'_> {
+    fn serves(&self) -> bool {
+        self.new == Some(Available) || matches!(self.old, Some((_, Available)))
+    }
 }
 
 /// Whether a node may have an old and a new pod at once.
@@ -47,27 +42,42 @@ pub(super) fn surges(set: &DaemonSet) -> bool {
 }
 
 /// Adds the next steps of the update to `plan`.
-pub(super) fn plan_update(
-    plan: &mut Plan,
-    set: &DaemonSet,
-    Nodes { desired, unavailable, stranded }: Nodes,
-    outdated: &[Outdated<'_>],
-) {
-    let Some((max_unavailable, max_surge)) = limits(set, desired) else { return };
-    let (serving, idle): (Vec<_>, Vec<_>) = outdated.iter().partition(|one| one.is_available);
+pub(super) fn plan_update(plan: &mut Plan, set: &DaemonSet, desired: i32, slots: &[Slot<'_>]) {
     let count = |number: i32| usize::try_from(number).unwrap_or(0);
-    if max_surge == 0 {
-        let spare =
-            count(max_unavailable.max(1).saturating_sub(unavailable).saturating_sub(stranded));
-        let replaced = idle.into_iter().chain(serving.into_iter().take(spare));
-        return plan.delete.extend(replaced.map(|one| Arc::clone(one.pod)));
+    match limits(set, desired.max(1)) {
+        Some((max_unavailable, 0)) => plan_replace(plan, count(max_unavailable).max(1), slots),
+        Some((_, max_surge)) => plan_surge(plan, count(max_surge), slots),
+        None => {}
     }
-    let surging = serving.iter().filter(|one| one.successor == Successor::Unavailable).count();
-    let waiting = serving.iter().filter(|one| one.successor == Successor::Missing);
-    let spare = count(max_surge.saturating_sub(stranded)).saturating_sub(surging);
-    plan.create.extend(waiting.take(spare).map(|one| one.node.to_owned()));
-    let replaced = serving.into_iter().filter(|one| one.successor == Successor::Available);
-    plan.delete.extend(idle.into_iter().chain(replaced).map(|one| Arc::clone(one.pod)));
+}
+
+fn plan_replace(plan: &mut Plan, max_unavailable: usize, slots: &[Slot<'_>]) {
+    let spare = max_unavailable.saturating_sub(slots.iter().filter(|slot| !slot.serves()).count());
+    let (serving, idle): (Vec<_>, Vec<_>) =
+        slots.iter().filter_map(|slot| slot.old).partition(|(_, state)| *state == Available);
+    let replaced = idle.into_iter().chain(serving.into_iter().take(spare));
+    plan.delete.extend(replaced.map(|(pod, _)| Arc::clone(pod)));
+}
+
+fn plan_surge(plan: &mut Plan, max_surge: usize, slots: &[Slot<'_>]) {
+    let (mut surging, mut waiting, mut leaving) = (0, Vec::new(), Vec::new());
+    for slot in slots {
+        let is_starting = slot.new.map_or(!slot.is_clear, |new| new != Available);
+        surging += usize::from(is_starting && (slot.old.is_some() || !slot.is_eligible));
+        let Some((pod, old)) = slot.old else { continue };
+        match (old, slot.new) {
+            (Unready, Some(_)) | (_, Some(Available)) => plan.delete.push(Arc::clone(pod)),
+            _ if is_starting => {}
+            (Available, _) if slot.is_eligible => waiting.push(slot.node.to_owned()),
+            _ if slot.is_eligible => plan.create.push(slot.node.to_owned()),
+            (Available, _) => leaving.push(Arc::clone(pod)),
+            _ => plan.delete.push(Arc::clone(pod)),
+        }
+    }
+    plan.create.extend(waiting.into_iter().take(max_surge.saturating_sub(surging)));
+    // A pod on a tainted node stands in for one that is missing elsewhere.
+    let missing = slots.iter().filter(|slot| slot.is_eligible && !slot.serves()).count();
+    plan.delete.extend(leaving.into_iter().skip(missing));
 }
 
 /// `maxUnavailable` and `maxSurge` for this many nodes; `None` if users replace the pods.
