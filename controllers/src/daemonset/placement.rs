@@ -64,8 +64,11 @@ fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
             effect: Some(effect.into()),
             ..Toleration::default()
         };
-        if !tolerations.contains(&toleration) {
-            tolerations.push(toleration);
+        // A time limit in the template would evict the pod all the same.
+        let unlimited = |own: &Toleration| Toleration { toleration_seconds: None, ..own.clone() };
+        match tolerations.iter_mut().find(|own| unlimited(own) == toleration) {
+            Some(own) => *own = toleration,
+            None => tolerations.push(toleration),
         }
     }
     tolerations
@@ -164,5 +167,13 @@ mod tests {
         assert_eq!(target(&pod), None);
         pin(pod.spec.as_mut().unwrap(), "node-7");
         assert_eq!(target(&pod), Some("node-7"));
+    }
+
+    #[test]
+    fn the_tolerations_of_daemons_have_no_time_limit() {
+        let expected = tolerations(&PodSpec::default());
+        let limited = Toleration { toleration_seconds: Some(30), ..expected[0].clone() };
+        let spec = PodSpec { tolerations: Some(vec![limited]), ..PodSpec::default() };
+        assert_eq!(tolerations(&spec), expected);
     }
 }
