@@ -116,12 +116,13 @@ fn plan_progress(
         }
         Outcome::Looked | Outcome::Collided => {}
     }
-    let timed_out = conditions.reason(PROGRESSING) == Some("ProgressDeadlineExceeded");
-    let paused = deployment.spec.as_ref().and_then(|spec| spec.paused).unwrap_or(false);
-    let was_paused = conditions.reason(PROGRESSING) == Some("DeploymentPaused");
-    if paused && !was_paused && !timed_out {
-        conditions.set(PROGRESSING, "Unknown", "DeploymentPaused", "Deployment is paused");
-    } else if !paused && was_paused {
+    if spec::is_paused(deployment) {
+        if conditions.reason(PROGRESSING) != Some("ProgressDeadlineExceeded") {
+            conditions.set(PROGRESSING, "Unknown", "DeploymentPaused", "Deployment is paused");
+        }
+        return None;
+    }
+    if conditions.reason(PROGRESSING) == Some("DeploymentPaused") {
         conditions.set(PROGRESSING, "Unknown", "DeploymentResumed", "Deployment is resumed");
     }
     let known = deployment.status.clone().unwrap_or_default();
@@ -144,9 +145,6 @@ fn plan_progress(
     }
     if has_progressed(&known, status) {
         conditions.renew(PROGRESSING, "ReplicaSetUpdated", &format!("{subject} is progressing."));
-    }
-    if paused {
-        return None;
     }
     let since =
         conditions.get(PROGRESSING).and_then(|condition| condition.last_update_time.as_ref())?.0;
@@ -315,5 +313,18 @@ mod tests {
         assert_eq!(status.unavailable_replicas, Some(1));
         let available = &status.conditions.unwrap()[0];
         assert_eq!((available.type_.as_str(), available.status.as_str()), ("Available", "True"));
+    }
+
+    #[test]
+    fn a_complete_deployment_reports_its_pause() {
+        let mut deployment = deployment(2, "web:2");
+        let sets = Sets::of(&deployment, vec![set("web:2", 2, 2)]);
+        for (paused, reason) in [(true, "DeploymentPaused"), (false, "NewReplicaSetAvailable")] {
+            deployment.spec.as_mut().unwrap().paused = Some(paused);
+            let (status, _) = plan_status(&deployment, &sets, Outcome::Looked, at(0));
+            assert_eq!(progressing(&status).1, reason);
+            deployment.status = Some(status.clone());
+            assert_eq!(plan_status(&deployment, &sets, Outcome::Looked, at(9)), (status, None));
+        }
     }
 }
