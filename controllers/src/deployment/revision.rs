@@ -27,6 +27,8 @@ pub(crate) const HASH_LABEL: &str = "pod-template-hash";
 pub(crate) const REVISION: &str = "deployment.kubernetes.io/revision";
 /// Annotation: earlier positions of a ReplicaSet that came back.
 const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
+/// Length limit of that annotation; the oldest positions go first.
+const LONGEST_HISTORY: usize = 2000;
 /// Annotation: `spec.replicas` of the Deployment when the set was sized.
 const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 /// Annotation: the same plus the surge.
@@ -209,6 +211,9 @@ pub(crate) fn desired_annotations(
                 history.push(',');
             }
             history.push_str(&known.to_string());
+            while history.len() > LONGEST_HISTORY {
+                *history = history.split_once(',').unwrap_or_default().1.to_owned();
+            }
         }
         annotations.insert(REVISION.into(), revision.to_string());
     }

@@ -39,7 +39,10 @@ pub(crate) fn plan_rollout(
 ) -> Step {
     // Scaling comes before a rollout, and is all that a paused Deployment does.
     if is_paused(deployment) || was_scaled(deployment, sets) {
-        return resize(plan_scale(deployment, sets));
+        let sizes = plan_scale(deployment, sets);
+        if is_paused(deployment) || !sizes.is_empty() {
+            return resize(sizes);
+        }
     }
     if is_recreate(deployment) {
         plan_recreate(deployment, sets, old_pods_running)
@@ -71,7 +74,8 @@ fn plan_recreate(
     if !down.is_empty() {
         return Step::Resize(down);
     }
-    if old_pods_running() {
+    // A set may have pods that the cache does not show yet.
+    if !sets.old.iter().all(|set| is_empty(set)) || old_pods_running() {
         return Step::Wait;
     }
     let desired = replicas(deployment);
@@ -181,7 +185,11 @@ fn scale_in_proportion(deployment: &Deployment, mut active: Vec<&Arc<ReplicaSet>
     let mut sizes = Vec::with_capacity(active.len());
     for set in &active {
         let left = to_add.saturating_sub(added);
-        let part = share(set, deployment).clamp(left.min(0), left.max(0));
+        let part = match left {
+            0 => 0,
+            1.. => share(set, deployment).min(left),
+            _ => share(set, deployment).max(left),
+        };
         added = added.saturating_add(part);
         sizes.push(size(set).saturating_add(part));
     }

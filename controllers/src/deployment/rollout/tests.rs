@@ -50,7 +50,17 @@ fn rolling_steps() {
 #[test]
 fn recreate_steps() {
     let deployment = with_strategy(2, "web:2", "Recreate");
+    let mut shrinking = set("web:1", 2, 2);
+    Arc::make_mut(&mut shrinking).spec.as_mut().unwrap().replicas = Some(0);
+    let larger = sized_for(set("web:1", 3, 3), &with_strategy(3, "web:1", "RollingUpdate"));
     let cases = [
+        ("the cache lacks the old pods", vec![shrinking], false, Step::Wait),
+        (
+            "scaled, after a stalled rolling update",
+            vec![Arc::clone(&larger), set("web:2", 1, 0)],
+            true,
+            Step::Resize(vec![(larger, 0)]),
+        ),
         (
             "old pods go first",
             vec![set("web:1", 2, 2)],
