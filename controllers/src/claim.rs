@@ -48,7 +48,7 @@ pub(crate) fn plan_claim<T: Resource>(
             Some(owner) if owner.uid != uid => {}
             Some(_) if matches => claim.owned.push(candidate),
             // The garbage collector handles the dependents of a deleted owner.
-            Some(_) if owner_deleting || meta::is_deleting(object) => {}
+            Some(_) if owner_deleting => {}
             Some(_) => claim.release.push(candidate),
             None if matches && !owner_deleting && !meta::is_deleting(object) => {
                 claim.adopt.push(candidate)
@@ -91,10 +91,12 @@ where
         .doing(|| format!("get owner {owner_name}"))?;
     let may_adopt = live
         .is_some_and(|live| live.meta().uid == owner.meta().uid && !meta::is_deleting(live.meta()));
-    if may_adopt {
-        for object in claim.adopt {
-            owned.extend(adopt(&api, meta::controller_reference(owner), &object).await?);
-        }
+    if !may_adopt {
+        // The pass must end, or it would replace the objects that a deletion has orphaned.
+        return Err(Error::Unfinished(format!("{} {owner_name} is deleted", O::kind(&()))));
+    }
+    for object in claim.adopt {
+        owned.extend(adopt(&api, meta::controller_reference(owner), &object).await?);
     }
     Ok(owned)
 }
@@ -167,6 +169,7 @@ mod tests {
             pod("mine", "web", Some("uid-rs"), false),
             pod("mine-deleting", "web", Some("uid-rs"), true),
             pod("mine-relabelled", "debug", Some("uid-rs"), false),
+            pod("both", "debug", Some("uid-rs"), true),
             pod("foreign", "web", Some("uid-other"), false),
             pod("orphan", "web", None, false),
             pod("orphan-deleting", "web", None, true),
@@ -182,7 +185,7 @@ mod tests {
                 false,
                 vec!["mine", "mine-deleting"],
                 vec!["orphan"],
-                vec!["mine-relabelled"],
+                vec!["mine-relabelled", "both"],
             ),
             ("dying owner", true, vec!["mine", "mine-deleting"], vec![], vec![]),
         ];
@@ -194,5 +197,14 @@ mod tests {
         }
         let everything = plan_claim("uid-rs", false, &Selector::default(), candidates);
         assert!(everything.adopt.is_empty(), "an empty selector selects nothing");
+    }
+
+    #[tokio::test]
+    async fn the_pass_of_a_deleted_owner_ends_at_its_orphans() {
+        let (client, _) = testing::server([404]);
+        let adopt = vec![pod("orphan", "web", None, false)];
+        let claim = Claim { owned: Vec::new(), adopt, release: Vec::new() };
+        let claimed = apply_claim(&client, &testing::pod("owner"), claim).await;
+        assert!(matches!(claimed, Err(Error::Unfinished(_))));
     }
 }
