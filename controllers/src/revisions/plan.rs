@@ -94,7 +94,9 @@ pub(super) fn plan_cleanup(
 ) -> Vec<Arc<ControllerRevision>> {
     let mut unused: Vec<_> = observed.iter().filter(|revision| !is_used(revision)).collect();
     unused.sort_by_key(|revision| revision.revision);
-    let surplus = unused.len().saturating_sub(usize::try_from(limit.unwrap_or(10)).unwrap_or(0));
+    // A negative limit keeps all.
+    let kept = usize::try_from(limit.unwrap_or(10)).unwrap_or(usize::MAX);
+    let surplus = unused.len().saturating_sub(kept);
     unused.into_iter().take(surplus).cloned().collect()
 }
 
@@ -181,7 +183,7 @@ mod tests {
         let observed = [5, 3, 1, 4, 2].map(revision);
         let used = |revision: &ControllerRevision| [1, 5].contains(&revision.revision);
         let cases =
-            [(None, vec![]), (Some(2), vec![2]), (Some(0), vec![2, 3, 4]), (Some(9), vec![])];
+            [(None, vec![]), (Some(2), vec![2]), (Some(0), vec![2, 3, 4]), (Some(-1), vec![])];
         for (limit, expected) in cases {
             let surplus = plan_cleanup(limit, &observed, used);
             let numbers: Vec<i64> = surplus.iter().map(|revision| revision.revision).collect();
