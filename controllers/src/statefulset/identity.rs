@@ -70,6 +70,8 @@ pub(super) fn new_claim(
     let mut labels = template.metadata.labels.clone().unwrap_or_default();
     let selector = set.spec.as_ref().and_then(|spec| spec.selector.match_labels.clone());
     labels.extend(selector.unwrap_or_default());
+    let mut owners = template.metadata.owner_references.clone().unwrap_or_default();
+    owners.extend(first_owner(set).filter(|_| meta::controller_of(&template.metadata).is_none()));
     PersistentVolumeClaim {
         metadata: ObjectMeta {
             name: Some(claim_name(meta::name(&set.metadata), template, ordinal)),
@@ -77,7 +79,7 @@ pub(super) fn new_claim(
             labels: Some(labels),
             annotations: template.metadata.annotations.clone(),
             finalizers: template.metadata.finalizers.clone(),
-            owner_references: first_owner(set).map(|owner| vec![owner]),
+            owner_references: Some(owners).filter(|owners| !owners.is_empty()),
             ..ObjectMeta::default()
         },
         spec: template.spec.clone(),
@@ -200,7 +202,10 @@ mod tests {
         assert_eq!(names, ["data", "tmp"], "the claim replaces the volume of its name");
         assert_eq!(volumes[0].persistent_volume_claim.as_ref().unwrap().claim_name, "data-web-2");
 
-        let claim = new_claim(&set, &claim_template("data"), 2);
+        let mut data = claim_template("data");
+        data.metadata.owner_references = Some(testing::controlled_by("Database", "uid-db"));
+        let claim = new_claim(&set, &data, 2);
+        assert_eq!(claim.metadata.owner_references, data.metadata.owner_references);
         assert_eq!(claim.metadata.name.as_deref(), Some("data-web-2"));
         assert_eq!(claim.metadata.labels, testing::labels(&[("app", "web"), ("tier", "disk")]));
     }

@@ -241,6 +241,7 @@ struct Apply<'a> {
 impl Apply<'_> {
     async fn run(&self, steps: Vec<Step>) -> Result<(), Error> {
         let (mut repairs, mut new, mut deleted) = (Vec::new(), Vec::new(), Vec::new());
+        let mut failed = Vec::new();
         for step in steps {
             match step {
                 Step::Create(ordinal, revision) => new.push((ordinal, revision)),
@@ -248,7 +249,7 @@ impl Apply<'_> {
                 Step::Replace(ordinal, pod) => {
                     let place = StatefulSets::place(self.set, ordinal);
                     self.controller.failures().note(place, Instant::now());
-                    deleted.push(pod);
+                    failed.push(pod);
                 }
                 repair => repairs.push(repair),
             }
@@ -256,8 +257,10 @@ impl Apply<'_> {
         // A claim has to belong to its surplus pod before the pod is deleted.
         let repaired = join_all(repairs.into_iter().map(|repair| self.repair(repair))).await;
         repaired.into_iter().collect::<Result<(), _>>()?;
+        // A pod that the server refuses must not keep failed ones from being replaced.
+        let cleared = self.pods.delete(&failed).await;
         in_batches(new, |(ordinal, revision)| self.create(ordinal, revision)).await?;
-        self.pods.delete(&deleted).await
+        cleared.and(self.pods.delete(&deleted).await)
     }
 
     async fn repair(&self, step: Step) -> Result<(), Error> {
@@ -326,7 +329,7 @@ impl Apply<'_> {
         match self.controller.claims_api(self.key).create(&PostParams::default(), claim).await {
             Ok(created) => {
                 self.controller.claims.wrote(self.key, &created.metadata);
-                let message = format!("create Claim {name} Pod {pod} in StatefulSet {set} success");
+                let message = format!("Create Claim {name} Pod {pod} in StatefulSet {set} success");
                 self.pods.report(Normal, "SuccessfulCreate", message);
                 Ok(Made::Object)
             }
@@ -336,7 +339,7 @@ impl Apply<'_> {
             Err(err) => {
                 let error = chain(&err);
                 let message = format!(
-                    "create Claim {name} for Pod {pod} in StatefulSet {set} failed error: {error}"
+                    "Create Claim {name} for Pod {pod} in StatefulSet {set} failed error: {error}"
                 );
                 self.pods.report(Warning, "FailedCreate", message);
                 let error = format!("failed to create PVC {name}: {error}");
@@ -404,9 +407,9 @@ fn owners_of(sets: &Cache<StatefulSet>, claim: &PersistentVolumeClaim) -> Vec<Ke
 
 fn wording(action: Action, pod: &str, set: &str, error: Option<&str>) -> String {
     let verb = match action {
-        Action::Create => "create",
-        Action::Update => "update",
-        Action::Delete => "delete",
+        Action::Create => "Create",
+        Action::Update => "Update",
+        Action::Delete => "Delete",
     };
     let result =
         error.map_or_else(|| "successful".to_owned(), |error| format!("failed error: {error}"));

@@ -109,6 +109,18 @@ impl View<'_> {
         start.saturating_add(partition).min(end)..end
     }
 
+    /// Whether the update waits for a new pod and has not reached this ordinal. In a strategy
+    /// that names no partition, such a pod comes back with its old template.
+    fn spares(&self, ordinal: i32) -> bool {
+        let has_no_partition = self.spec.update_strategy.as_ref().is_some_and(|strategy| {
+            strategy.type_.as_deref() == Some("RollingUpdate") && strategy.rolling_update.is_none()
+        });
+        let mut above = self.pods.range(ordinal..self.ordinals().end).map(|(_, pod)| pod);
+        has_no_partition
+            && above.next().is_some_and(|pod| revision_of(pod) == self.current)
+            && above.any(|pod| !self.is_outdated(pod) && !self.is_available(pod))
+    }
+
     fn availability(&self, pod: &Pod) -> Availability {
         if meta::is_deleting(&pod.metadata) {
             return Availability::Unready;
@@ -158,7 +170,7 @@ impl Plan {
             claim.is_some_and(|claim| is_stale(view.set, &name, &claim))
         });
         if !is_blocked {
-            let is_updated = view.updated_ordinals().contains(&ordinal);
+            let is_updated = view.updated_ordinals().contains(&ordinal) && !view.spares(ordinal);
             let revision = if is_updated { view.update } else { view.current };
             self.steps.push(Step::Create(ordinal, revision.to_owned()));
         }

@@ -151,9 +151,9 @@ async fn a_stateful_set_updates_rolls_back_and_scales() {
         };
         assert!(events.iter().any(is_it), "{reason}: {message}");
     };
-    has("SuccessfulCreate", "create Claim data-db-0 Pod db-0 in StatefulSet db success");
-    has("SuccessfulCreate", "create Pod db-0 in StatefulSet db successful");
-    has("SuccessfulDelete", "delete Pod db-2 in StatefulSet db successful");
+    has("SuccessfulCreate", "Create Claim data-db-0 Pod db-0 in StatefulSet db success");
+    has("SuccessfulCreate", "Create Pod db-0 in StatefulSet db successful");
+    has("SuccessfulDelete", "Delete Pod db-2 in StatefulSet db successful");
     nodes.abort();
     cluster.stop().await;
 }

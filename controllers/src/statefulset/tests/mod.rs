@@ -143,8 +143,13 @@ fn updates_replace_pods_from_the_highest_ordinal_down() {
     let percent = |text: &str| Some(IntOrString::String(text.into()));
     let on_delete =
         StatefulSetUpdateStrategy { type_: Some("OnDelete".into()), rolling_update: None };
+    let bare = || StatefulSetUpdateStrategy { rolling_update: None, ..rolling(0, None) };
+    let stalled = || vec![old(1), old(2), pod(3, "new", "unready")];
     type Case<'a> = (&'a str, StatefulSetUpdateStrategy, Vec<Arc<Pod>>, &'a [&'a str]);
-    let cases: [Case<'_>; 10] = [
+    let cases: [Case<'_>; 13] = [
+        ("lost in a stalled update", rolling(0, None), stalled(), &["+0 new"]),
+        ("the same without a partition", bare(), stalled(), &["+0 old"]),
+        ("its turn without a partition", bare(), vec![old(0), old(1), new(3)], &["+2 new"]),
         ("one by one", rolling(0, None), all_old(), &["-3"]),
         ("the next", rolling(0, None), vec![old(0), old(1), old(2), new(3)], &["-2"]),
         ("a canary", rolling(3, None), all_old(), &["-3"]),
@@ -307,4 +312,16 @@ fn the_largest_numbers_do_not_overflow() {
     let spec = set.spec.as_mut().unwrap();
     (spec.ordinals, spec.pod_management_policy) = (None, Some("Parallel".into()));
     assert_eq!(planned(&set, &[]).len(), crate::pod_control::BURST, "per pass");
+}
+
+#[tokio::test]
+async fn a_failed_pod_is_deleted_though_another_one_is_refused() {
+    let (client, asked) = testing::server([403]);
+    let (controller, _) = StatefulSets::new(&testing::context(client));
+    let (key, set) = (&Key::new("default", "web"), &set(2));
+    let (spec, current) = (set.spec.as_ref().unwrap(), &ControllerRevision::default());
+    let pods = controller.pods.of(key, set);
+    let steps = vec![Step::Replace(0, pod(0, "new", "failed")), Step::Create(1, "new".into())];
+    Apply { controller: &controller, key, set, spec, current, pods }.run(steps).await.unwrap_err();
+    assert_eq!(asked.lock().unwrap()[0].0, "DELETE /api/v1/namespaces/default/pods/web-0");
 }
