@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, Volume};
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodTemplateSpec, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 pub(crate) use skiff_api::pod::{condition, is_ready, is_sidecar, is_terminal, node_name, phase};
 
@@ -150,12 +150,20 @@ pub(crate) fn availability(pod: &Pod, min_ready: Duration, now: Timestamp) -> Av
     }
 }
 
-/// The most restarts of any of the pod's containers.
-pub(crate) fn restarts(pod: &Pod) -> i32 {
-    let Some(status) = &pod.status else { return 0 };
-    let statuses =
-        status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-    statuses.map(|container| container.restart_count).max().unwrap_or(0)
+/// The statuses of the pod's sidecars.
+pub(crate) fn sidecar_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+    let all = pod.status.iter().flat_map(|status| status.init_container_statuses.iter().flatten());
+    all.filter(move |status| {
+        let mut inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+        inits.any(|init| init.name == status.name && is_sidecar(init))
+    })
+}
+
+/// The most restarts of any main container of the pod, and of any sidecar.
+pub(crate) fn restarts(pod: &Pod) -> [i32; 2] {
+    let count = |status: &ContainerStatus| status.restart_count;
+    let main = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    [main.map(count).max(), sidecar_statuses(pod).map(count).max()].map(Option::unwrap_or_default)
 }
 
 /// A new pod made from `template` and controlled by `owner`. The server

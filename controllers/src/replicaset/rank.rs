@@ -6,7 +6,7 @@
 //! restarts first; younger first. Ages are compared by their order of magnitude,
 //! so among pods of about the same age the uid decides and the victims are spread.
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -45,7 +45,7 @@ pub(crate) fn plan_victims(
 }
 
 /// A pod's rank; the smallest is deleted first.
-#[derive(PartialEq, Eq)]
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     assigned: bool,
     phase: u8,
@@ -53,7 +53,7 @@ struct Rank {
     cost: i32,
     related: Reverse<usize>,
     ready_magnitude: u32,
-    restarts: Reverse<i32>,
+    restarts: Reverse<[i32; 2]>,
     age_magnitude: u32,
     uid: String,
 }
@@ -78,23 +78,6 @@ impl Rank {
             age_magnitude: magnitude(created, now),
             uid: meta::uid(&pod.metadata).to_owned(),
         }
-    }
-
-    fn key(&self) -> impl Ord + '_ {
-        let state = (self.assigned, self.phase, self.ready, self.cost, self.related);
-        (state, self.ready_magnitude, self.restarts, self.age_magnitude, &self.uid)
-    }
-}
-
-impl Ord for Rank {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.key().cmp(&other.key())
-    }
-}
-
-impl PartialOrd for Rank {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
     }
 }
 

@@ -265,11 +265,10 @@ impl Pods<'_> {
     fn surplus(&self, active: &[Arc<Pod>], wanted: usize) -> Vec<Arc<Pod>> {
         let mut sorted = active.to_vec();
         sorted.sort_by_key(|pod| {
-            std::cmp::Reverse((
-                pods::is_ready(pod),
-                !pods::node_name(pod).is_empty(),
-                pods::phase(pod) == "Running",
-            ))
+            let is_bound = !pods::node_name(pod).is_empty();
+            let state = (is_bound, pods::phase(pod) == "Running", pods::is_ready(pod));
+            let created = pod.metadata.creation_timestamp.clone();
+            (std::cmp::Reverse(state), pods::ready_since(pod), pods::restarts(pod), created)
         });
         let mut parts = std::collections::BTreeSet::new();
         let (mut kept, mut surplus): (Vec<_>, Vec<_>) = sorted.into_iter().partition(|pod| {

@@ -431,3 +431,12 @@ fn the_largest_numbers_do_not_exceed_the_limits_of_a_pass() {
         }
     }
 }
+
+#[test]
+fn a_lower_parallelism_keeps_the_pod_that_has_worked_longest() {
+    let mut world = World::new(json!({ "completions": 2, "parallelism": 2 }));
+    world.pods[1].metadata.creation_timestamp = Some(meta::time(at(0)));
+    world.job.spec.as_mut().unwrap().parallelism = Some(1);
+    world.settle();
+    assert_eq!((world.pods.len(), meta::name(&world.pods[0].metadata)), (1, "sum-2"));
+}
