@@ -66,12 +66,16 @@ pub(super) fn tally(spec: &JobSpec, status: &JobStatus, observed: &[Arc<Pod>]) -
         i32::try_from(new.count().saturating_add(known.len())).unwrap_or(i32::MAX)
     };
     let counts = |pod: &Pod| has_failed(spec, pod) && judge(spec, pod) != Failure::Ignored;
+    // A deleted pod that is written as failed may still exit with 0.
+    let succeeds = |pod: &Pod| {
+        pods::phase(pod) == "Succeeded" && !written.failed.contains(meta::uid(&pod.metadata))
+    };
     let mut tally = Tally {
         failed: status.failed.unwrap_or(0).saturating_add(new(&written.failed, &counts)),
         ..Tally::default()
     };
     if !is_indexed(spec) {
-        let new = new(&written.succeeded, &|pod| pods::phase(pod) == "Succeeded");
+        let new = new(&written.succeeded, &succeeds);
         tally.succeeded = status.succeeded.unwrap_or(0).saturating_add(new);
         return tally;
     }
@@ -82,7 +86,9 @@ pub(super) fn tally(spec: &JobSpec, status: &JobStatus, observed: &[Arc<Pod>]) -
     let completions = spec.completions.unwrap_or(0);
     let read =
         |text: &Option<String>| Indexes::parse(text.as_deref().unwrap_or_default(), completions);
-    let done = indexes(&|pod| pods::phase(pod) == "Succeeded");
+    // An index keeps its first result: the server refuses a status with both.
+    let failed = read(&status.failed_indexes);
+    let done = indexes(&succeeds).into_iter().filter(|index| !failed.contains(*index));
     tally.completed = read(&status.completed_indexes).with(done);
     tally.succeeded = tally.completed.count();
     tally.failed_indexes = spec.backoff_limit_per_index.map(|limit| {
@@ -94,7 +100,8 @@ pub(super) fn tally(spec: &JobSpec, status: &JobStatus, observed: &[Arc<Pod>]) -
                     Failure::Counts | Failure::EndsJob(_) => number(pod, INDEX_FAILURES) >= limit,
                 }
         };
-        read(&status.failed_indexes).with(indexes(&given_up))
+        failed
+            .with(indexes(&given_up).into_iter().filter(|index| !tally.completed.contains(*index)))
     });
     tally
 }
@@ -129,7 +136,8 @@ pub(super) fn enter(
         let is_known = written.failed.contains(uid) || written.succeeded.contains(uid);
         let by_index = succeeds && is_indexed(spec);
         let counts = !is_known && is_in_range(spec, pod);
-        if counts && by_index && index_of(pod).is_some_and(|index| !done.contains(index)) {
+        let is_new = |index| tally.completed.contains(index) && !done.contains(index);
+        if counts && by_index && index_of(pod).is_some_and(is_new) {
             // This pass writes its index, the next one removes the finalizer.
             continue;
         }

@@ -440,3 +440,18 @@ fn a_lower_parallelism_keeps_the_pod_that_has_worked_longest() {
     world.settle();
     assert_eq!((world.pods.len(), meta::name(&world.pods[0].metadata)), (1, "sum-2"));
 }
+
+#[test]
+fn a_deleted_pod_that_then_exits_with_zero_has_one_result() {
+    let indexed =
+        json!({ "completions": 1, "completionMode": "Indexed", "backoffLimitPerIndex": 0 });
+    let cases = [(json!({ "completions": 1 }), None), (indexed, Some(("Failed", "FailedIndexes")))];
+    for (spec, end) in cases {
+        let mut world = World::new(spec);
+        world.pods[0].metadata.deletion_timestamp = Some(meta::time(at(world.now)));
+        world.pass();
+        world.pods[0].status = typed(json!({ "phase": "Succeeded" }));
+        world.settle();
+        assert_eq!((world.counts(), world.end_of()), ((0, 1), end));
+    }
+}
