@@ -254,16 +254,17 @@ pub(super) fn failures(pod: &Pod) -> i32 {
 /// unready, was deleted or was created.
 pub(super) fn ended_at(pod: &Pod) -> Option<jiff::Timestamp> {
     let statuses = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
-    let ends = statuses.filter_map(|container| {
-        container.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref()
-    });
+    let ends = statuses
+        .chain(pods::sidecar_statuses(pod))
+        .map(|container| container.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
     let ready = pods::condition(pod, "Ready").filter(|ready| ready.status == "False");
     let unready = ready.and_then(|ready| ready.last_transition_time.as_ref());
     let asked = pod.metadata.deletion_timestamp.as_ref().map(|deadline| {
         let grace = meta::seconds(pod.metadata.deletion_grace_period_seconds.unwrap_or(0));
         deadline.0.checked_sub(grace).unwrap_or(deadline.0)
     });
-    ends.max()
+    ends.collect::<Option<Vec<_>>>()
+        .and_then(|ends| ends.into_iter().max())
         .or(unready)
         .map(|time| time.0)
         .or(asked)

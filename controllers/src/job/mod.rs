@@ -15,10 +15,12 @@ mod plan;
 mod accounting;
 mod conditions;
 mod policy;
+mod retry;
 
 mod orphans;
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::future::join_all;
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
@@ -32,6 +34,7 @@ use skiff_client::Api;
 
 use self::orphans::{Fate, fate};
 use self::plan::{NewPod, Plan, expires_in, plan};
+use self::retry::Retries;
 use crate::claim::{apply_claim, plan_claim};
 use crate::context::Context;
 use crate::cronjob;
@@ -68,6 +71,8 @@ pub(crate) struct Jobs {
     pods: PodControl,
     /// Writes to the jobs themselves.
     own: Expectations<Key>,
+    /// The back-off of each job, with the job's uid.
+    retries: Mutex<HashMap<Key, (String, Retries)>>,
 }
 
 impl Jobs {
@@ -91,7 +96,11 @@ impl Jobs {
             jobs.chain(pod).collect::<Vec<_>>()
         });
         let (pods, own) = (PodControl::new(context, COMPONENT), Expectations::new());
-        (Arc::new(Self { context: context.clone(), pods, own }), queue)
+        (Arc::new(Self { context: context.clone(), pods, own, retries: Mutex::default() }), queue)
+    }
+
+    fn retries(&self) -> MutexGuard<'_, HashMap<Key, (String, Retries)>> {
+        self.retries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn write_status(&self, key: &Key, job: &Job, desired: JobStatus) -> Result<(), Error> {
@@ -214,6 +223,7 @@ impl Jobs {
         let Some(job) = caches.jobs.get(key) else {
             self.pods.expectations.forget(key);
             self.own.forget(key);
+            self.retries().remove(key);
             return Ok(Next::OnChange);
         };
         let uid = meta::uid(&job.metadata);
@@ -254,7 +264,10 @@ impl Jobs {
         }
         let claim = plan_claim(uid, false, &selector, candidates);
         let owned = apply_claim(&self.context.client, &*job, claim).await?;
-        let plan = plan(&job, &owned, meta::now());
+        let known = self.retries().remove(key).filter(|(of, _)| of == uid);
+        let (_, mut retries) = known.unwrap_or_default();
+        let plan = plan(&job, &owned, &mut retries, meta::now());
+        self.retries().insert(key.clone(), (uid.to_owned(), retries));
         if !job.status.as_ref().is_some_and(|status| equal(status, &plan.status)) {
             self.write_status(key, &job, plan.status.clone()).await?;
         }

@@ -13,14 +13,10 @@ use super::accounting::{self, Tally, index_of, is_in_range, is_tracked};
 use super::conditions::{self, Ending};
 use super::is_indexed;
 use super::policy::{Failure, has_failed, is_enough, judge, replaces_only_failed};
+use super::retry::{Retries, rest_after};
 use crate::meta;
 use crate::pod_control::BURST;
 use crate::pods;
-
-/// Delay before a failed pod is replaced, doubled for each further failure.
-const RETRY_START: Duration = Duration::from_secs(10);
-/// The longest such delay.
-const RETRY_LIMIT: Duration = Duration::from_secs(600);
 
 /// The writes of one pass. Each list is limited to what one pass may do; later
 /// passes do the rest.
@@ -55,7 +51,12 @@ pub(crate) fn expires_in(job: &Job, now: Timestamp) -> Option<Duration> {
 }
 
 /// Compares the job with the pods it owns.
-pub(crate) fn plan(job: &Job, observed: &[Arc<Pod>], now: Timestamp) -> Plan {
+pub(crate) fn plan(
+    job: &Job,
+    observed: &[Arc<Pod>],
+    retries: &mut Retries,
+    now: Timestamp,
+) -> Plan {
     let none = JobSpec::default();
     let spec = job.spec.as_ref().unwrap_or(&none);
     let mut plan = Plan { status: job.status.clone().unwrap_or_default(), ..Plan::default() };
@@ -70,6 +71,7 @@ pub(crate) fn plan(job: &Job, observed: &[Arc<Pod>], now: Timestamp) -> Plan {
     }
     accounting::settle(&mut plan.status, observed);
     let tally = accounting::tally(spec, &plan.status, observed);
+    let rest = retries.observe(spec, observed, now);
     let suspended = spec.suspend == Some(true);
     if !suspended {
         plan.status.start_time.get_or_insert_with(|| meta::time(now));
@@ -93,7 +95,7 @@ pub(crate) fn plan(job: &Job, observed: &[Arc<Pod>], now: Timestamp) -> Plan {
             if suspended {
                 plan.surplus = active.iter().take(BURST).cloned().collect();
             } else {
-                let pods = Pods { spec, observed, tally: &tally, to_replace: &to_replace };
+                let pods = Pods { spec, observed, tally: &tally, to_replace: &to_replace, rest };
                 pods.plan(&active, now, &mut plan);
             }
         }
@@ -199,6 +201,8 @@ struct Pods<'a> {
     tally: &'a Tally,
     /// Failed pods that need a replacement, by index.
     to_replace: &'a BTreeMap<i32, Arc<Pod>>,
+    /// Remaining back-off of the whole job.
+    rest: Option<Duration>,
 }
 
 impl Pods<'_> {
@@ -225,7 +229,7 @@ impl Pods<'_> {
             return;
         }
         if self.tally.failed_indexes.is_none()
-            && let Some(wait) = self.retry_delay(now)
+            && let Some(wait) = self.rest
         {
             plan.next = Some(wait);
             return;
@@ -241,7 +245,10 @@ impl Pods<'_> {
         }
         for index in taken.missing(self.spec.completions.unwrap_or(0)).take(missing) {
             let before = self.to_replace.get(&index);
-            match before.and_then(|pod| rest_after(pod, accounting::failures(pod), now)) {
+            let rest = before.and_then(|pod| {
+                rest_after(accounting::ended_at(pod)?, accounting::failures(pod), now)
+            });
+            match rest {
                 Some(wait) => plan.next = Some(plan.next.map_or(wait, |known| known.min(wait))),
                 None => plan.create.push(self.new_pod(index, before)),
             }
@@ -278,27 +285,6 @@ impl Pods<'_> {
         surplus.truncate(BURST);
         surplus
     }
-
-    /// Back-off after the failures since the last success.
-    fn retry_delay(&self, now: Timestamp) -> Option<Duration> {
-        let succeeded = self.observed.iter().filter(|pod| pods::phase(pod) == "Succeeded");
-        let success = succeeded.filter_map(|pod| accounting::ended_at(pod)).max();
-        let since = |pod: &&Arc<Pod>| success.is_none_or(|at| accounting::ended_at(pod) > Some(at));
-        let failed = self.observed.iter().filter(|pod| has_failed(self.spec, pod));
-        let failed: Vec<&Arc<Pod>> = failed.filter(since).collect();
-        let newest = failed.iter().max_by_key(|pod| accounting::ended_at(pod))?;
-        let before = i32::try_from(failed.len().saturating_sub(1)).unwrap_or(i32::MAX);
-        rest_after(newest, before, now)
-    }
-}
-
-/// Time until a failed pod is replaced, after the number of failures `before` it;
-/// `None` when that time is over.
-fn rest_after(pod: &Pod, before: i32, now: Timestamp) -> Option<Duration> {
-    let doublings = u32::try_from(before).unwrap_or(0).min(16);
-    let delay = RETRY_START.saturating_mul(1 << doublings).min(RETRY_LIMIT);
-    let rest = skiff_clock::elapsed(now, skiff_clock::later(accounting::ended_at(pod)?, delay));
-    (!rest.is_zero()).then_some(rest)
 }
 
 #[cfg(test)]

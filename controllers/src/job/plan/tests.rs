@@ -1,5 +1,5 @@
-//! Simulated Jobs: the tests end the pods, and only the status survives from one
-//! pass to the next.
+//! Simulated Jobs: the tests end the pods, and only the status and the back-off survive
+//! from one pass to the next.
 
 use std::collections::BTreeSet;
 
@@ -21,6 +21,7 @@ struct World {
     pods: Vec<Pod>,
     now: i64,
     made: usize,
+    retries: Retries,
 }
 
 fn job(spec: Value) -> Job {
@@ -35,7 +36,13 @@ fn job(spec: Value) -> Job {
 
 impl World {
     fn new(spec: Value) -> Self {
-        let mut world = Self { job: job(spec), pods: Vec::new(), now: 1000, made: 0 };
+        let mut world = Self {
+            job: job(spec),
+            pods: Vec::new(),
+            now: 1000,
+            made: 0,
+            retries: Retries::default(),
+        };
         world.settle();
         world
     }
@@ -58,7 +65,7 @@ impl World {
 
     /// Runs a pass that dies after this many writes.
     fn pass_until(&mut self, writes: usize) {
-        let mut plan = plan(&self.job, &arcs(self.pods.clone()), at(self.now));
+        let mut plan = plan(&self.job, &arcs(self.pods.clone()), &mut self.retries, at(self.now));
         let Some(left) = writes.checked_sub(1) else { return };
         self.job.status = Some(plan.status);
         for list in [&mut plan.untrack, &mut plan.surplus, &mut plan.delete] {
@@ -256,6 +263,9 @@ fn a_deleted_pod_on_a_dead_node_is_released_and_replaced() {
     let mut world = World::new(json!({ "completions": 1 }));
     world.pods[0].metadata.deletion_timestamp = Some(meta::time(at(world.now)));
     world.settle();
+    assert!(world.pods.is_empty(), "the back-off outlives the pod");
+    world.now += 10;
+    world.settle();
     let names: Vec<&str> = world.pods.iter().map(|pod| meta::name(&pod.metadata)).collect();
     assert_eq!((names, world.counts()), (vec!["sum-2"], (0, 1)), "without its finalizer it can go");
 
@@ -380,7 +390,7 @@ fn retries_wait_for_the_failures_since_the_last_success() {
     let pods = arcs(world.pods.iter().filter(|pod| !pods::is_active(pod)).cloned().collect());
     // The last one ended 700 seconds ago, the only one since the success.
     let failed = world.now - 700;
-    let next = |second| plan(&world.job, &pods, at(second)).next;
+    let next = |second| plan(&world.job, &pods, &mut Retries::default(), at(second)).next;
     assert_eq!(next(failed + 4), Some(Duration::from_secs(6)));
     assert_eq!(next(failed + 10), None);
 }
@@ -423,7 +433,8 @@ fn the_largest_numbers_do_not_exceed_the_limits_of_a_pass() {
                 "backoffLimitPerIndex": number, "maxFailedIndexes": number,
             }));
             for second in [0, 1, 1_000_000] {
-                let plan = plan(&job, &arcs(vec![pod.clone()]), at(second));
+                let plan =
+                    plan(&job, &arcs(vec![pod.clone()]), &mut Retries::default(), at(second));
                 assert!(plan.create.len() <= BURST, "{mode} {number}");
                 job.status = Some(plan.status);
             }
@@ -454,4 +465,13 @@ fn a_deleted_pod_that_then_exits_with_zero_has_one_result() {
         world.settle();
         assert_eq!((world.counts(), world.end_of()), ((0, 1), end));
     }
+}
+
+#[test]
+fn pods_that_a_suspension_deleted_cause_no_back_off() {
+    let mut world = World::new(json!({ "completions": 1 }));
+    world.pods[0].metadata.finalizers = None;
+    world.pods[0].metadata.deletion_timestamp = Some(meta::time(at(world.now)));
+    world.pass();
+    assert_eq!(world.running().len(), 1);
 }
