@@ -46,6 +46,7 @@ use crate::pod_control::PodControl;
 use crate::pods;
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};
+use crate::triggers::selecting;
 
 const COMPONENT: &str = "job-controller";
 /// Finalizer that keeps an ended pod until it has been counted.
@@ -82,7 +83,8 @@ impl Jobs {
         let pods = caches.pods.clone();
         queue.watches(&caches.jobs, move |old, new| {
             let job = new.or(old).map(|job| Task::Job(Key::of(&job.metadata)));
-            let deleted = old.filter(|_| new.is_none());
+            let deleted =
+                old.filter(|old| new.is_none_or(|new| new.metadata.uid != old.metadata.uid));
             let pods = deleted
                 .map_or_else(Vec::new, |job| pods.indexed(&pods::controlled_by(&job.metadata)));
             let pods = pods.into_iter().map(|pod| Task::Pod(Key::of(&pod.metadata)));
@@ -94,6 +96,11 @@ impl Jobs {
             let tracked = new.filter(|pod| meta::has_finalizer(&pod.metadata, TRACKING));
             let pod = tracked.map(|pod| Task::Pod(Key::of(&pod.metadata)));
             jobs.chain(pod).collect::<Vec<_>>()
+        });
+        let jobs = caches.jobs.clone();
+        queue.watches(&caches.pods, move |_, new| {
+            let orphan = new.filter(|pod| meta::controller_of(&pod.metadata).is_none());
+            selecting(&jobs, None, orphan, orphans::adopts).into_iter().map(Task::Job)
         });
         let (pods, own) = (PodControl::new(context, COMPONENT), Expectations::new());
         (Arc::new(Self { context: context.clone(), pods, own, retries: Mutex::default() }), queue)
@@ -149,17 +156,18 @@ impl Jobs {
 
     /// Takes the finalizer off a pod of the job `key`.
     async fn untrack(&self, key: &Key, pod: &Pod) -> Result<(), Error> {
-        if let Some(patched) = self.remove_finalizer(pod).await? {
+        if let Some(patched) = self.set_finalizer(pod, false).await? {
             self.pods.expectations.wrote(key, &patched.metadata);
         }
         Ok(())
     }
 
-    /// Takes the finalizer off exactly this state of a pod; `None` when the pod
+    /// Adds or removes the finalizer of exactly this state of a pod; `None` when the pod
     /// is gone.
-    async fn remove_finalizer(&self, pod: &Pod) -> Result<Option<Pod>, Error> {
+    async fn set_finalizer(&self, pod: &Pod, is_tracked: bool) -> Result<Option<Pod>, Error> {
         let mut finalizers = pod.metadata.finalizers.clone().unwrap_or_default();
         finalizers.retain(|finalizer| finalizer != TRACKING);
+        finalizers.extend(is_tracked.then(|| TRACKING.to_owned()));
         let key = Key::of(&pod.metadata);
         let patch = json!({ "metadata": {
             "uid": pod.metadata.uid,
@@ -168,7 +176,7 @@ impl Jobs {
         }});
         let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let patched = api.patch(&key.name, &PatchParams::default(), &Patch::Merge(&patch)).await;
-        ignore_not_found(patched).doing(|| format!("release pod {key}"))
+        ignore_not_found(patched).doing(|| format!("set finalizers of pod {key}"))
     }
 
     async fn apply(&self, key: &Key, job: &Job, plan: Plan) -> Result<(), Error> {
@@ -204,7 +212,7 @@ impl Jobs {
             Fate::Unwanted => false,
         };
         if !kept {
-            self.remove_finalizer(&pod).await?;
+            self.set_finalizer(&pod, false).await?;
         }
         Ok(Next::OnChange)
     }
@@ -262,7 +270,14 @@ impl Jobs {
                 .collect::<Result<(), _>>()
                 .map(|()| Next::OnChange);
         }
-        let claim = plan_claim(uid, false, &selector, candidates);
+        // A finished job adopts nothing: it would delete the pod.
+        let mut claim = plan_claim(uid, job::end_of(&job).is_some(), &selector, candidates);
+        for pod in claim.adopt.iter_mut().filter(|pod| !accounting::is_tracked(pod)) {
+            // Only pods with the finalizer are counted.
+            if let Some(tracked) = self.set_finalizer(pod, true).await? {
+                *pod = Arc::new(tracked);
+            }
+        }
         let owned = apply_claim(&self.context.client, &*job, claim).await?;
         let known = self.retries().remove(key).filter(|(of, _)| of == uid);
         let (_, mut retries) = known.unwrap_or_default();

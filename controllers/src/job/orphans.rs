@@ -42,11 +42,13 @@ pub(super) fn fate(pod: &Pod, jobs: &[Arc<Job>]) -> Fate {
 }
 
 /// Whether this job would adopt the pod.
-fn adopts(job: &Job, pod: &Pod) -> bool {
+pub(super) fn adopts(job: &Job, pod: &Pod) -> bool {
     let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     // An unreadable selector selects nothing, in the job's pass too.
     let Some(Ok(selector)) = selector.map(meta::selector) else { return false };
     !meta::is_deleting(&job.metadata)
+        && skiff_api::job::end_of(job).is_none()
+        && super::is_ours(job.spec.as_ref().and_then(|spec| spec.managed_by.as_deref()))
         && !meta::is_deleting(&pod.metadata)
         && meta::selects(&selector, &pod.metadata)
 }
