@@ -183,20 +183,22 @@ impl Jobs {
         // Surplus pods lose their finalizer first, so that their end is no failure.
         let released = plan.untrack.iter().chain(&plan.surplus);
         let released = released.filter(|pod| meta::has_finalizer(&pod.metadata, TRACKING));
-        join_all(released.map(|pod| self.untrack(key, pod)))
-            .await
-            .into_iter()
-            .collect::<Result<(), _>>()?;
+        let released = join_all(released.map(|pod| self.untrack(key, pod))).await;
+        let released = released.into_iter().collect::<Result<(), _>>();
+        // A conflict asks for a new plan. A lasting refusal must not stop the other pods.
+        if released.as_ref().is_err_and(|err| err.is_expected() || !plan.surplus.is_empty()) {
+            return released;
+        }
         let pods = self.pods.of(key, job);
         let deleted = pods.delete(&[plan.delete, plan.surplus].concat()).await;
         let new: Vec<Pod> = plan.create.iter().filter_map(|new| new_pod(job, key, new)).collect();
         let created = pods.create(new).await;
-        deleted.and(created)
+        released.and(deleted).and(created)
     }
 
     async fn delete_expired(&self, key: &Key, job: &Job) -> Result<(), Error> {
         let api: Api<Job> = Api::namespaced(self.context.client.clone(), &key.namespace);
-        let params = DeleteParams::background().preconditions(meta::unchanged(&job.metadata));
+        let params = DeleteParams::foreground().preconditions(meta::unchanged(&job.metadata));
         ignore_not_found(api.delete(&key.name, &params).await)
             .map(drop)
             .doing(|| format!("delete job {key}"))
@@ -333,7 +335,7 @@ fn new_pod(job: &Job, key: &Key, new: &NewPod) -> Option<Pod> {
     }
     pod.metadata.labels.get_or_insert_default().insert(INDEX.into(), index.to_string());
     let pod_spec = pod.spec.get_or_insert_default();
-    pod_spec.hostname.get_or_insert_with(|| format!("{}-{index}", key.name));
+    pod_spec.hostname = Some(format!("{}-{index}", key.name));
     let label = ObjectFieldSelector {
         field_path: format!("metadata.labels['{INDEX}']"),
         api_version: None,

@@ -475,3 +475,11 @@ fn pods_that_a_suspension_deleted_cause_no_back_off() {
     world.pass();
     assert_eq!(world.running().len(), 1);
 }
+
+#[test]
+fn the_index_decides_the_host_name() {
+    let template = json!({ "spec": { "hostname": "same", "containers": [] } });
+    let world =
+        World::new(json!({ "completions": 1, "completionMode": "Indexed", "template": template }));
+    assert_eq!(world.pods[0].spec.as_ref().unwrap().hostname.as_deref(), Some("sum-0"));
+}
