@@ -203,16 +203,20 @@ impl Controller for CronJobs {
         for job in &plan.replaced {
             self.delete(key, &cron, job).await?;
         }
-        if let Some(run) = &plan.start
-            && let Some(job) = self.start(key, &cron, run).await?
-        {
-            record(&mut plan.status, &job, run.at);
+        // The history is cleared even if the start fails: it may be what fills the quota.
+        let mut started = Ok(());
+        if let Some(run) = &plan.start {
+            match self.start(key, &cron, run).await {
+                Ok(Some(job)) => record(&mut plan.status, &job, run.at),
+                other => started = other.map(drop),
+            }
         }
         self.write_status(key, &cron, plan.status).await?;
         plan.notices.into_iter().for_each(|notice| self.report(&cron, notice));
         for job in &plan.expired {
             self.delete(key, &cron, job).await?;
         }
+        started?;
         Ok(plan.next.into())
     }
 }
@@ -264,4 +268,30 @@ fn schedule_of(cron: &CronJob) -> Option<(&str, Option<&str>)> {
 
 fn lock(rescheduled: &Rescheduled) -> MutexGuard<'_, HashMap<Key, Timestamp>> {
     rescheduled.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{self, typed};
+
+    /// A CronJob of 1970 that has never run.
+    fn cron(schedule: &str) -> CronJob {
+        let spec = json!({ "schedule": schedule, "failedJobsHistoryLimit": 0, "jobTemplate": {} });
+        typed(json!({ "metadata": testing::meta("tick"), "spec": spec, "status": {} }))
+    }
+
+    #[tokio::test]
+    async fn the_history_is_cleared_though_the_next_job_is_refused() {
+        let (client, asked) = testing::server([403, 404]);
+        let (context, mut old) = (testing::context(client), testing::meta("old"));
+        old.owner_references = Some(testing::controlled_by("CronJob", "uid-tick"));
+        let status = json!({ "conditions": [{ "type": "Failed", "status": "True" }] });
+        context.caches.jobs.apply(typed(json!({ "metadata": old, "status": status })));
+        context.caches.cron_jobs.apply(cron("@yearly"));
+        CronJobs::new(&context).0.pass(&Key::new("default", "tick")).await.unwrap_err();
+        assert_eq!(asked.lock().unwrap()[1].0, "DELETE /apis/batch/v1/namespaces/default/jobs/old");
+    }
 }
