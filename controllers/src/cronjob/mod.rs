@@ -1,6 +1,7 @@
 //! CronJob controller: starts a Job whenever the schedule says so.
 //!
-//! Reads CronJobs and the Jobs they own. Writes Jobs and `CronJob.status`.
+//! Reads CronJobs and the Jobs they own. Writes Jobs, `CronJob.status` and the time at which
+//! a schedule changed.
 //!
 //! One timer per CronJob waits for its next run. No run is started twice, even if
 //! this process dies between any two writes: the Job's name contains the minute of
@@ -38,6 +39,8 @@ use crate::queue::Queue;
 use crate::runner::{Controller, Next};
 
 const COMPONENT: &str = "cronjob-controller";
+/// Annotation of a CronJob that keeps its entry of `Rescheduled` for the next leader.
+const RESCHEDULED_AT: &str = "skiff.dev/schedule-changed-at";
 
 pub(crate) struct CronJobs {
     context: Context,
@@ -63,6 +66,12 @@ impl CronJobs {
             match (old, new, &key) {
                 (Some(old), Some(new), Some(key)) if schedule_of(old) != schedule_of(new) => {
                     lock(&changes).insert(key.clone(), meta::now());
+                }
+                // `kubectl replace` drops the annotation.
+                (Some(old), Some(new), Some(key)) if stored_change(new).is_none() => {
+                    if let Some(at) = stored_change(old) {
+                        lock(&changes).entry(key.clone()).or_insert(at);
+                    }
                 }
                 (_, None, Some(key)) => drop(lock(&changes).remove(key)),
                 _ => {}
@@ -159,11 +168,17 @@ impl CronJobs {
         key: &Key,
         cron: &CronJob,
         status: CronJobStatus,
+        rescheduled: Option<Timestamp>,
     ) -> Result<(), Error> {
-        if cron.status.as_ref().is_some_and(|known| equal(known, &status)) {
+        let unstored = rescheduled.filter(|at| Some(*at) != stored_change(cron));
+        if unstored.is_none() && cron.status.as_ref().is_some_and(|known| equal(known, &status)) {
             return Ok(());
         }
-        let update = CronJob { status: Some(status), ..cron.clone() };
+        let mut update = CronJob { status: Some(status), ..cron.clone() };
+        if let Some(at) = unstored {
+            let annotations = update.metadata.annotations.get_or_insert_default();
+            annotations.insert(RESCHEDULED_AT.into(), at.to_string());
+        }
         let updated = self.context.write_status("cronjob", key, &update).await?;
         self.own.wrote(key, &updated.metadata);
         Ok(())
@@ -198,7 +213,8 @@ impl Controller for CronJobs {
         let unseen = self.unseen_jobs(key, &cron, &jobs).await?;
         jobs.extend(unseen);
 
-        let rescheduled = lock(&self.rescheduled).get(key).copied();
+        let rescheduled =
+            lock(&self.rescheduled).get(key).copied().or_else(|| stored_change(&cron));
         let mut plan = plan(&cron, &jobs, rescheduled, Timestamp::now());
         for job in &plan.replaced {
             self.delete(key, &cron, job).await?;
@@ -211,7 +227,7 @@ impl Controller for CronJobs {
                 other => started = other.map(drop),
             }
         }
-        self.write_status(key, &cron, plan.status).await?;
+        self.write_status(key, &cron, plan.status, rescheduled).await?;
         plan.notices.into_iter().for_each(|notice| self.report(&cron, notice));
         for job in &plan.expired {
             self.delete(key, &cron, job).await?;
@@ -262,6 +278,10 @@ pub(crate) fn is_recorded(cron_jobs: &Cache<CronJob>, job: &Job) -> bool {
     }
 }
 
+fn stored_change(cron: &CronJob) -> Option<Timestamp> {
+    meta::annotation(&cron.metadata, RESCHEDULED_AT)?.parse().ok()
+}
+
 fn schedule_of(cron: &CronJob) -> Option<(&str, Option<&str>)> {
     cron.spec.as_ref().map(|spec| (spec.schedule.as_str(), spec.time_zone.as_deref()))
 }
@@ -293,5 +313,21 @@ mod tests {
         context.caches.cron_jobs.apply(cron("@yearly"));
         CronJobs::new(&context).0.pass(&Key::new("default", "tick")).await.unwrap_err();
         assert_eq!(asked.lock().unwrap()[1].0, "DELETE /apis/batch/v1/namespaces/default/jobs/old");
+    }
+
+    #[tokio::test]
+    async fn the_next_leader_knows_when_the_schedule_changed() {
+        let lead = async |versions: Vec<CronJob>| {
+            let (client, asked) = testing::server([200]);
+            let context = testing::context(client);
+            let (controller, _) = CronJobs::new(&context);
+            versions.into_iter().for_each(|cron| context.caches.cron_jobs.apply(cron));
+            controller.pass(&Key::new("default", "tick")).await.unwrap();
+            asked.lock().unwrap().clone()
+        };
+        let written = lead(vec![cron("@yearly"), cron("@every 24h")]).await;
+        let stored: CronJob = typed(written[0].1.clone());
+        assert!(lead(vec![stored.clone()]).await.is_empty());
+        assert_eq!(lead(vec![stored, cron("@every 24h")]).await, written, "after a replacement");
     }
 }
