@@ -25,6 +25,8 @@ use super::replicas::{Reading, Readings};
 use crate::error::{chain, is_not_found};
 use crate::scale::Targets;
 
+/// Longest wait for a metrics API. One that hangs must not stop scaling by the others.
+const PATIENCE: Duration = Duration::from_secs(30);
 /// Window of a custom metric that does not name one.
 const CUSTOM_WINDOW: Duration = Duration::from_secs(60);
 /// Versions of the custom metrics API, which differ in fields that nothing here reads.
@@ -109,8 +111,10 @@ impl Source<'_> {
         let items = items(self.client, "external", &path, &query).await.map_err(|error| {
             format!("unable to get external metric {}/{}: {error}", self.namespace, metric.name)
         })?;
-        let values = items.iter().filter_map(value_of);
-        Ok(Measured::Single(values.fold(0, i64::saturating_add)))
+        // An unreadable value is not zero, which would scale the target down.
+        let sum =
+            items.iter().try_fold(0_i64, |sum, item| Some(sum.saturating_add(value_of(item)?)));
+        sum.map(Measured::Single).ok_or_else(|| format!("metric {} has no value", metric.name))
     }
 
     async fn object(
@@ -191,7 +195,9 @@ async fn items(
     }
     let request = Request::get(uri).body(Vec::new());
     let request = request.map_err(|error| Refused::Other(failed(&error)))?;
-    let mut list: Value = client.request(request).await.map_err(|error| {
+    let answer = tokio::time::timeout(PATIENCE, client.request(request)).await;
+    let answer = answer.map_err(|_| Refused::Other(failed(&"no answer in time")))?;
+    let mut list: Value = answer.map_err(|error| {
         let message = failed(&chain(&error));
         if is_not_found(&error) { Refused::NotFound(message) } else { Refused::Other(message) }
     })?;
@@ -243,7 +249,8 @@ fn value_of(item: &Value) -> Option<i64> {
 }
 
 fn thousandths(quantity: &Value) -> Option<i64> {
-    quantity.as_str()?.parse().ok().map(Quantity::millis)
+    let text = quantity.as_str().map_or_else(|| quantity.to_string(), str::to_owned);
+    text.parse().ok().map(Quantity::millis)
 }
 
 #[cfg(test)]
@@ -298,7 +305,7 @@ mod tests {
             // An adapter that serves the older version only.
             "/apis/custom.metrics.k8s.io/v1beta1/namespaces/shop/services/web/hits": list(json!([{ "value": "7" }])),
             "/apis/custom.metrics.k8s.io/v1beta2/namespaces/shop/metrics/hits": list(json!([{ "value": "8" }])),
-            "/apis/external.metrics.k8s.io/v1beta1/namespaces/shop/queue": list(json!([{ "value": "2" }, { "value": "3" }])),
+            "/apis/external.metrics.k8s.io/v1beta1/namespaces/shop/queue": list(json!([{ "value": "2" }, { "value": 3 }])),
             "/api": { "versions": ["v1"] },
             "/api/v1": { "kind": "APIResourceList", "groupVersion": "v1", "resources": [
                 { "name": "services", "singularName": "service", "namespaced": true, "kind": "Service", "verbs": ["get"] }] },
@@ -339,5 +346,14 @@ mod tests {
             path(&["apis", "a.b.io", "pods", "*", "a/b?c"]),
             "/apis/a.b.io/pods/*/a%2Fb%3Fc"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_adapter_that_hangs_is_an_error() {
+        type Answer = std::io::Result<http::Response<kube::client::Body>>;
+        let service =
+            tower::service_fn(|_: Request<kube::client::Body>| std::future::pending::<Answer>());
+        let refused = items(&Client::new(service, "default"), "external", "/", &[]).await;
+        assert!(refused.unwrap_err().to_string().ends_with("no answer in time"));
     }
 }

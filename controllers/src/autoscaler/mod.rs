@@ -89,6 +89,7 @@ impl Autoscalers {
         let message = "the HPA controller was able to get the target's current scale";
         plan.condition("AbleToScale", true, "SucceededGetScale", message.into());
         let current = replicas_of(&scale);
+        plan.status.current_replicas = Some(current);
         match need(spec, current) {
             Need::Rest => plan.rest(),
             Need::Bound(replicas, reason) => plan.bound(current, replicas, reason),

@@ -220,7 +220,7 @@ pub(super) fn for_value(workload: Workload<'_>, value: i64, goal: i64) -> Result
 pub(super) fn for_share(workload: Workload<'_>, value: i64, goal: i64) -> (i32, i64) {
     let (value, observed) = (value as f64, f64::from(workload.observed.max(1)));
     let stays = workload.tolerance.allows(value / (goal as f64 * observed));
-    let replicas = if stays { workload.observed } else { round_up(value / goal as f64) };
+    let replicas = if stays { workload.observed.max(1) } else { round_up(value / goal as f64) };
     (replicas, (value / observed).ceil() as i64)
 }
 
