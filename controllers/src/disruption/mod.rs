@@ -173,8 +173,7 @@ fn plan_status(
 ) -> (PodDisruptionBudgetStatus, Option<Duration>) {
     let known = budget.status.clone().unwrap_or_default();
     let (disrupted, next) = plan_disrupted(&known, covered, now);
-    let all = i32::try_from(covered.iter().filter(|pod| pods::is_active(pod)).count())
-        .unwrap_or(i32::MAX);
+    let all = i32::try_from(covered.len()).unwrap_or(i32::MAX);
     let (expected, desired) = bounds(budget, all, wanted);
     let healthy = covered.iter().filter(|pod| {
         pods::is_ready(pod)
