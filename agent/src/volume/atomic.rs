@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
-use std::path::{Component, Path};
+use std::path::Path;
 
 use super::mounts::ensure_dir;
 use super::ownership::give_to_group;
@@ -30,13 +30,8 @@ pub(super) fn is_written(dir: &Path) -> bool {
 
 /// Updates `dir` to contain exactly `files`. Does nothing if they are unchanged.
 pub(super) fn write(dir: &Path, files: &Files, group: Option<i64>) -> io::Result<()> {
-    for path in files.keys() {
-        // `..` would leave the volume or collide with internal names.
-        let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
-        if !inside || path.starts_with("..") {
-            return Err(io::Error::other(format!("invalid path in volume: {path}")));
-        }
-    }
+    let cleaned = files.iter().map(|(path, file)| Ok((clean(path)?, file.clone())));
+    let files = &cleaned.collect::<io::Result<Files>>()?;
     let old = fs::read_link(dir.join(DATA)).ok();
     if old.as_ref().is_some_and(|old| holds(&dir.join(old), files)) {
         // An earlier update may have stopped after it replaced the link.
@@ -55,9 +50,9 @@ pub(super) fn write(dir: &Path, files: &Files, group: Option<i64>) -> io::Result
         if file.user.is_some() {
             chown(&at, file.user, None)?;
         }
-        if let Some(group) = group {
-            give_to_group(&at, group, true)?;
-        }
+    }
+    if let Some(group) = group {
+        give_to_group(dir, group, true)?;
     }
     let pending = dir.join(DATA_NEXT);
     if let Err(error) = fs::remove_file(&pending)
@@ -69,6 +64,17 @@ pub(super) fn write(dir: &Path, files: &Files, group: Option<i64>) -> io::Result
     fs::rename(&pending, dir.join(DATA))?;
     show(dir, files)?;
     remove_others(dir, &version)
+}
+
+/// The path without `.` and redundant slashes.
+fn clean(path: &str) -> io::Result<String> {
+    let parts: Vec<_> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
+    // `..` would leave the volume or collide with internal names.
+    let is_reserved = parts.first().is_none_or(|first| first.starts_with(".."));
+    if is_reserved || path.starts_with('/') || parts.contains(&"..") {
+        return Err(io::Error::other(format!("invalid path in volume: {path}")));
+    }
+    Ok(parts.join("/"))
 }
 
 /// Removes all other versions, including incomplete ones.
@@ -94,9 +100,11 @@ fn show(dir: &Path, files: &Files) -> io::Result<()> {
         }
     }
     for entry in fs::read_dir(dir)? {
-        let name = entry?.file_name();
+        let entry = entry?;
+        let name = entry.file_name();
         let name = name.to_string_lossy();
-        if !name.starts_with("..") && !wanted.contains(name.as_ref()) {
+        // Anything but a link is a mount point or a subPath.
+        if entry.file_type()?.is_symlink() && !name.starts_with("..") && !wanted.contains(name.as_ref()) {
             fs::remove_file(dir.join(name.as_ref()))?;
         }
     }
@@ -154,7 +162,7 @@ mod tests {
             "nothing changed, nothing written"
         );
 
-        write(dir.path(), &files(&[("a", "3"), ("c", "4")]), None).unwrap();
+        write(dir.path(), &files(&[("./a", "3"), ("c/", "4")]), None).unwrap();
         assert_eq!(
             (read("a"), read("sub/b"), read("c")),
             (Some("3".into()), None, Some("4".into()))
@@ -186,7 +194,7 @@ mod tests {
     #[test]
     fn paths_stay_inside() {
         let dir = tempfile::tempdir().unwrap();
-        for path in ["../x", "/x", "a/../../x", "..data", "..x"] {
+        for path in ["../x", "/x", "a/../../x", "..data", "..x", "./..data", "."] {
             assert!(write(dir.path(), &files(&[(path, "1")]), None).is_err(), "{path}");
         }
     }

@@ -16,6 +16,7 @@
 //! are supported ([`persistent`]).
 
 mod atomic;
+mod container;
 mod empty_dir;
 mod host_path;
 mod image;
@@ -26,7 +27,6 @@ pub mod payload;
 pub mod persistent;
 mod subpath;
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,8 +35,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Container, ImageVolumeSource, PersistentVolume, Pod, Secret,
-    ServiceAccountTokenProjection, Volume, VolumeMount,
+    ConfigMap, ImageVolumeSource, PersistentVolume, Pod, Secret,
+    ServiceAccountTokenProjection, Volume,
 };
 use tokio::io::AsyncReadExt;
 
@@ -45,8 +45,11 @@ use persistent::Source;
 use skiff_api::pod::{all_containers, spec};
 use skiff_api::volume::claim_name;
 
-use crate::env::{Sources, expand};
-use crate::runtime::{Mount, Propagation, Tar};
+use crate::env::Sources;
+use crate::runtime::Tar;
+
+pub use container::container_mounts;
+pub(crate) use container::{is_deeply_read_only, mount_target};
 
 /// Time-out for reading the objects of a volume that already has content.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -337,106 +340,6 @@ fn volumes_beside(pod_dir: &Path) -> PathBuf {
     persistent::volumes_dir(pod_dir.ancestors().nth(2).unwrap_or(pod_dir))
 }
 
-/// The mounts of one container, in the order of its spec.
-pub async fn container_mounts(
-    container: &Container,
-    volumes: &Volumes,
-    env: &[(String, String)],
-    pod_dir: &Path,
-) -> Result<Vec<Mount>, NoMount> {
-    let wrong = |message| NoMount { reason: "CreateContainerConfigError", message };
-    let mut found = Vec::new();
-    for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
-        let volume = volumes.paths.get(&mount.name).ok_or_else(|| {
-            wrong(format!(
-                "cannot find volume \"{}\" to mount into container \"{}\"",
-                mount.name, container.name
-            ))
-        })?;
-        let sub = match (&mount.sub_path, &mount.sub_path_expr) {
-            (Some(sub), _) if !sub.is_empty() => Some(sub.clone()),
-            (_, Some(expression)) if !expression.is_empty() => {
-                Some(expanded(expression, env).map_err(wrong)?)
-            }
-            _ => None,
-        };
-        let what = if sub.is_some() { "subPath for volumeMount" } else { "volumeMount" };
-        let place = pod_dir.join("subpaths").join(&mount.name).join(&container.name);
-        let path =
-            source_of(volume, sub, is_deeply_read_only(mount), place.join(index.to_string()))
-                .await
-                .map_err(|error| {
-                    let (name, container) = (&mount.name, &container.name);
-                    let failed = wrong(format!(
-                        "failed to prepare {what} {name:?} of container {container:?}: {error}"
-                    ));
-                    // An image never changes, so a retry would not help.
-                    let reason =
-                        if volume.of_image { "CreateContainerError" } else { failed.reason };
-                    NoMount { reason, ..failed }
-                })?;
-        found.push(Mount {
-            source: path.to_string_lossy().into_owned(),
-            target: mount.mount_path.clone(),
-            read_only: volume.read_only || mount.read_only == Some(true),
-            propagation: match mount.mount_propagation.as_deref() {
-                Some("HostToContainer") => Propagation::HostToContainer,
-                Some("Bidirectional") => Propagation::Bidirectional,
-                _ => Propagation::Private,
-            },
-        });
-    }
-    Ok(found)
-}
-
-/// Expands a `subPathExpr`. Every variable must have a value.
-fn expanded(expression: &str, env: &[(String, String)]) -> Result<String, String> {
-    let missing = RefCell::new(None);
-    let path = expand(expression, |name| {
-        let value = env.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
-        if value.is_none() {
-            missing.replace(Some(name.to_owned()));
-        }
-        value
-    });
-    match missing.into_inner() {
-        Some(name) => Err(format!("missing value for {name:?}")),
-        None => Ok(path),
-    }
-}
-
-/// The path that Docker mounts: the volume itself or, in `place`, a part of it or a
-/// recursively read-only copy.
-async fn source_of(
-    volume: &Prepared,
-    sub: Option<String>,
-    deep: bool,
-    place: PathBuf,
-) -> std::io::Result<PathBuf> {
-    if sub.is_none() && !deep {
-        return Ok(volume.path.clone());
-    }
-    let Prepared { path: root, read_only, .. } = volume.clone();
-    blocking(move || {
-        match sub {
-            Some(sub) => subpath::bind(&root, Path::new(&sub), &place, read_only)?,
-            None => subpath::bind_whole(&root, &place)?,
-        }
-        if deep {
-            mounts::make_read_only(&place)?;
-        }
-        Ok(place)
-    })
-    .await
-}
-
-/// Whether submounts must be read-only as well. Docker before version 25 does not
-/// support this.
-pub(crate) fn is_deeply_read_only(mount: &VolumeMount) -> bool {
-    mount.read_only == Some(true)
-        && matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"))
-}
-
 /// Removes a pod's directory and unmounts everything below it.
 pub async fn remove(pod_dir: &Path) -> std::io::Result<()> {
     let dir = pod_dir.to_path_buf();
@@ -474,24 +377,4 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> std::io::Result<T> {
     let done = skiff_panics::spawn_blocking(skiff_panics::Work::Pod, "files of a volume", work);
     done.await.map_err(std::io::Error::other)?
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sub_path_variables_need_values() {
-        let env = [("POD".to_owned(), "p".to_owned()), ("EMPTY".to_owned(), String::new())];
-        let missing = |name: &str| Err(format!("missing value for {name:?}"));
-        let cases = [
-            ("logs/$(POD)", Ok("logs/p".to_owned())),
-            ("$(POD)$(EMPTY)", Ok("p".to_owned())),
-            ("$(NONE)/$(POD)", missing("NONE")),
-            ("$$(NONE)", Ok("$(NONE)".to_owned())),
-        ];
-        for (expression, expected) in cases {
-            assert_eq!(expanded(expression, &env), expected, "{expression}");
-        }
-    }
 }

@@ -20,10 +20,21 @@ use nix::sys::stat::{Mode, mkdirat};
 use super::mount_points::is_mount_point;
 use super::mounts::{ensure_dir, in_host_namespace, unmount};
 
-/// Binds `root`/`sub` to `target`. Creates a missing directory, unless the volume is
-/// read-only.
-pub(super) fn bind(root: &Path, sub: &Path, target: &Path, read_only: bool) -> io::Result<()> {
-    bind_opened(target, || open_beneath(root, sub, !read_only))
+/// Binds `root`/`sub` to `target`. With `create`, a missing `sub` becomes a directory.
+pub(super) fn bind(root: &Path, sub: &Path, target: &Path, create: bool) -> io::Result<()> {
+    bind_opened(target, || open_beneath(root, sub, create))
+}
+
+/// Creates a mount point for `source` at `root`/`sub`. No container may write to `root`.
+pub(super) fn ensure_mount_point(root: &Path, sub: &Path, source: &Path) -> io::Result<()> {
+    in_host_namespace(|| {
+        let is_dir = source.is_dir();
+        open_beneath(root, sub.parent().filter(|_| !is_dir).unwrap_or(sub), true)?;
+        match File::create_new(root.join(sub)) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+            _ => Ok(()),
+        }
+    })
 }
 
 /// Binds the whole volume to `target`, for mounts with other options than those of
@@ -100,6 +111,7 @@ fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
             }
         })
         .collect::<io::Result<_>>()?;
+    let real_root = root.canonicalize()?;
     let root = File::open(root)?;
     // New directories get the permissions of the volume's root.
     let mode = root.metadata()?.permissions().mode() & 0o7777;
@@ -116,13 +128,23 @@ fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
         // within the volume.
         found = match openat2(&root, path.as_path(), how) {
             Err(Errno::ENOENT) if create => {
-                mkdirat(&found, part, Mode::from_bits_truncate(0o700))?;
+                match mkdirat(&found, part, Mode::from_bits_truncate(0o700)) {
+                    // Containers with the same subPath start together.
+                    Err(Errno::EEXIST) => {}
+                    other => other?,
+                }
                 let made = openat2(&root, path.as_path(), how)?;
                 allow(&made, mode)?;
                 made
             }
             Err(Errno::EXDEV) => {
-                return Err(io::Error::other(format!("{} leads out of the volume", sub.display())));
+                // The kernel refuses every absolute link, even one that ends in the volume.
+                let real = real_root.join(&path).canonicalize().unwrap_or_default();
+                let Ok(inside) = real.strip_prefix(&real_root) else {
+                    return Err(io::Error::other(format!("{} leads out of the volume", sub.display())));
+                };
+                path = Path::new(".").join(inside);
+                openat2(&root, path.as_path(), how)?
             }
             other => other?,
         };
@@ -152,7 +174,9 @@ mod tests {
         symlink("/etc", root.join("out")).unwrap();
         symlink("../..", root.join("up")).unwrap();
         symlink("a/b", root.join("in")).unwrap();
+        symlink(root.join("a"), root.join("absolute")).unwrap();
         let cases = [
+("absolute/b", false, true),
             ("a/b", false, true),
             ("in", false, true),
             ("./a", false, true),

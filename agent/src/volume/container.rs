@@ -1,0 +1,193 @@
+//! Resolves the `volumeMounts` of a container to paths on the host.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use k8s_openapi::api::core::v1::{Container, VolumeMount};
+
+use super::{NoMount, Prepared, Volumes, blocking, mounts, subpath};
+use crate::env::expand;
+use crate::runtime::{Mount, Propagation};
+
+/// The mounts of one container, in the order of its spec.
+pub async fn container_mounts(
+    container: &Container,
+    volumes: &Volumes,
+    env: &[(String, String)],
+    pod_dir: &Path,
+) -> Result<Vec<Mount>, NoMount> {
+    let wrong = |message| NoMount { reason: "CreateContainerConfigError", message };
+    let mut found: Vec<Mount> = Vec::new();
+    let mut projections = BTreeMap::new();
+    for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
+        let volume = volumes.paths.get(&mount.name).ok_or_else(|| {
+            wrong(format!(
+                "cannot find volume \"{}\" to mount into container \"{}\"",
+                mount.name, container.name
+            ))
+        })?;
+        let sub = match (&mount.sub_path, &mount.sub_path_expr) {
+            (Some(sub), _) if !sub.is_empty() => Some(sub.clone()),
+            (_, Some(expression)) if !expression.is_empty() => {
+                Some(expanded(expression, env).map_err(wrong)?)
+            }
+            _ => None,
+        };
+        let what = if sub.is_some() { "subPath for volumeMount" } else { "volumeMount" };
+        let place = pod_dir.join("subpaths").join(&mount.name).join(&container.name);
+        let target = mount_target(&mount.mount_path);
+        // ConfigMaps, Secrets and the like are read-only for containers, not for the agent.
+        let is_projection = volume.read_only && !volume.of_image && volume.path.starts_with(pod_dir);
+        if is_projection {
+            projections.insert(target.clone(), volume.path.join(sub.as_deref().unwrap_or_default()));
+        }
+        let create = is_projection || !volume.read_only;
+        let path =
+            source_of(volume, sub, create, is_deeply_read_only(mount), place.join(index.to_string()))
+                .await
+                .map_err(|error| {
+                    let (name, container) = (&mount.name, &container.name);
+                    let failed = wrong(format!(
+                        "failed to prepare {what} {name:?} of container {container:?}: {error}"
+                    ));
+                    // An image never changes, so a retry would not help.
+                    let reason =
+                        if volume.of_image { "CreateContainerError" } else { failed.reason };
+                    NoMount { reason, ..failed }
+                })?;
+        // `/a` and `/a/` pass validation, but Docker refuses the pair.
+        found.retain(|earlier| earlier.target != target);
+        found.push(Mount {
+            source: path.to_string_lossy().into_owned(),
+            target,
+            read_only: volume.read_only || mount.read_only == Some(true),
+            propagation: match mount.mount_propagation.as_deref() {
+                Some("HostToContainer") => Propagation::HostToContainer,
+                Some("Bidirectional") => Propagation::Bidirectional,
+                _ => Propagation::Private,
+            },
+        });
+    }
+    for (root, sub, source) in nested(&found, &projections) {
+        let failed = format!("cannot create the mount point {sub:?} in {root:?}");
+        let make = move || subpath::ensure_mount_point(&root, &sub, &source);
+        blocking(make).await.map_err(|error| wrong(format!("{failed}: {error}")))?;
+    }
+    Ok(found)
+}
+
+/// A path in a container, absolute and without redundant slashes.
+pub(crate) fn mount_target(path: &str) -> String {
+    let path: PathBuf = Path::new("/").join(path).components().collect();
+    path.to_string_lossy().into_owned()
+}
+
+/// Mounts directly inside one of the `projections`, where the runtime cannot create their
+/// mount points: the projection's directory, the path in it, and the mount's source.
+fn nested(
+    mounts: &[Mount],
+    projections: &BTreeMap<String, PathBuf>,
+) -> Vec<(PathBuf, PathBuf, PathBuf)> {
+    let inside = |inner: &Mount| {
+        let target = Path::new(&inner.target);
+        let mounted_at = |dir: &Path| mounts.iter().find(|one| Path::new(&one.target) == dir);
+        let outer = &target.ancestors().skip(1).find_map(mounted_at)?.target;
+        let sub = target.strip_prefix(outer).ok()?.to_owned();
+        Some((projections.get(outer)?.clone(), sub, PathBuf::from(&inner.source)))
+    };
+    mounts.iter().filter_map(inside).collect()
+}
+
+/// Expands a `subPathExpr`. Every variable must have a value: an empty one would mount the
+/// parent directory, with the files of other pods.
+fn expanded(expression: &str, env: &[(String, String)]) -> Result<String, String> {
+    let missing = RefCell::new(None);
+    let path = expand(expression, |name| {
+        let value = env.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
+        if value.as_ref().is_none_or(String::is_empty) {
+            missing.replace(Some(name.to_owned()));
+        }
+        value
+    });
+    match missing.into_inner() {
+        Some(name) => Err(format!("missing value for {name:?}")),
+        None => Ok(path),
+    }
+}
+
+/// The path that Docker mounts: the volume itself or, in `place`, a part of it or a
+/// recursively read-only copy.
+async fn source_of(
+    volume: &Prepared,
+    sub: Option<String>,
+    create: bool,
+    deep: bool,
+    place: PathBuf,
+) -> std::io::Result<PathBuf> {
+    if sub.is_none() && !deep {
+        return Ok(volume.path.clone());
+    }
+    let root = volume.path.clone();
+    blocking(move || {
+        match sub {
+            Some(sub) => subpath::bind(&root, Path::new(&sub), &place, create)?,
+            None => subpath::bind_whole(&root, &place)?,
+        }
+        if deep {
+            mounts::make_read_only(&place)?;
+        }
+        Ok(place)
+    })
+    .await
+}
+
+/// Whether submounts must be read-only as well. Docker before version 25 does not
+/// support this.
+pub(crate) fn is_deeply_read_only(mount: &VolumeMount) -> bool {
+    mount.read_only == Some(true)
+        && matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"))
+}
+
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sub_path_variables_need_values() {
+        let env = [("POD".to_owned(), "p".to_owned()), ("EMPTY".to_owned(), String::new())];
+        let missing = |name: &str| Err(format!("missing value for {name:?}"));
+        let cases = [
+            ("logs/$(POD)", Ok("logs/p".to_owned())),
+            ("$(POD)$(EMPTY)", missing("EMPTY")),
+            ("$(NONE)/$(POD)", missing("NONE")),
+            ("$$(NONE)", Ok("$(NONE)".to_owned())),
+        ];
+        for (expression, expected) in cases {
+            assert_eq!(expanded(expression, &env), expected, "{expression}");
+        }
+    }
+
+#[tokio::test]
+async fn projections_get_mount_points_that_survive_updates() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |path: &str| dir.path().join(path);
+    std::fs::create_dir(at("conf")).unwrap();
+    std::fs::create_dir(at("data")).unwrap();
+    std::fs::write(at("file"), "").unwrap();
+    let paths = ["conf", "data", "file"].map(|name| {
+        (name.to_owned(), Prepared { path: at(name), read_only: name == "conf", of_image: false })
+    });
+    let volumes = Volumes { paths: paths.into(), ..Volumes::default() };
+    let mounts = [("data", "/app/a/b"), ("file", "/app"), ("conf", "app/"), ("file", "/app/f"), ("data", "/app/a/b/c")];
+    let mounts = mounts.map(|(name, path)| serde_json::json!({"name": name, "mountPath": path}));
+    let container = crate::pod::testing::typed(serde_json::json!({"name": "c", "volumeMounts": mounts}));
+    let found = container_mounts(&container, &volumes, &[], dir.path()).await.unwrap();
+    let targets: Vec<_> = found.iter().map(|mount| mount.target.as_str()).collect();
+    assert_eq!(targets, ["/app/a/b", "/app", "/app/f", "/app/a/b/c"]);
+    crate::volume::atomic::write(&at("conf"), &BTreeMap::new(), None).unwrap();
+    assert!(at("conf/a/b").is_dir() && at("conf/f").is_file());
+    assert!(!at("conf/a/b/c").exists() && !at("data/c").exists());
+}
+}
