@@ -1,11 +1,26 @@
 //! Checks `hostPath` volumes against their type.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
 use std::path::Path;
 
-use super::mounts::ensure_dir;
+use k8s_openapi::api::core::v1::{Container, Pod};
+use skiff_api::pod::spec;
+
+/// Repeats the set-up of the container's host paths that have disappeared, as happens in
+/// `/tmp`. Docker refuses to mount a missing path.
+pub(crate) async fn restore_host_paths(pod: &Pod, container: &Container) -> io::Result<()> {
+    for volume in spec(pod).volumes.iter().flatten() {
+        let is_mounted = container.volume_mounts.iter().flatten().any(|one| one.name == volume.name);
+        if let Some(host) = volume.host_path.clone().filter(|_| is_mounted)
+            && !tokio::fs::try_exists(&host.path).await?
+        {
+            super::blocking(move || ensure(Path::new(&host.path), host.type_.as_deref())).await?;
+        }
+    }
+    Ok(())
+}
 
 /// Checks the path, or creates it if the type requires that.
 pub(super) fn ensure(path: &Path, kind: Option<&str>) -> io::Result<()> {
@@ -16,7 +31,7 @@ pub(super) fn ensure(path: &Path, kind: Option<&str>) -> io::Result<()> {
     let made = match kind {
         // Docker refuses to mount a missing path; with the kubelet, the runtime creates
         // a directory.
-        "" | "DirectoryOrCreate" if !path.exists() => Some(ensure_dir(path, 0o755)),
+        "" | "DirectoryOrCreate" if !path.exists() => Some(DirBuilder::new().recursive(true).mode(0o755).create(path)),
         "FileOrCreate" if !path.exists() => Some(File::create_new(path).map(drop)),
         "" => return Ok(()),
         _ => None,
@@ -53,6 +68,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         fs::write(at("file"), "").unwrap();
+        fs::create_dir(at(".made")).unwrap();
         let cases = [
             ("file", Some("File"), true),
             ("file", Some("Directory"), false),
@@ -61,6 +77,7 @@ mod tests {
             ("none", Some("File"), false),
             ("made", Some("DirectoryOrCreate"), true),
             ("made", Some("Directory"), true),
+(".made", Some("Directory"), true),
             ("made-file", Some("FileOrCreate"), true),
             ("made-file", Some("File"), true),
             ("anything", None, true),

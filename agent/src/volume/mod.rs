@@ -48,6 +48,7 @@ use skiff_api::volume::claim_name;
 use crate::env::Sources;
 use crate::runtime::Tar;
 
+pub(crate) use host_path::restore_host_paths;
 pub use container::container_mounts;
 pub(crate) use container::{is_deeply_read_only, mount_target};
 

@@ -3,11 +3,11 @@
 //! The agent of a lab may run in its own mount namespace, whose mounts Docker would not
 //! see. So mounts are created on a thread in the machine's first mount namespace.
 
-use std::ffi::OsString;
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -30,12 +30,16 @@ pub(super) fn ensure_dir_of(dir: &Path, mode: u32, group: Option<u32>) -> io::Re
     if dir.is_dir() {
         return Ok(());
     }
-    if let Some(parent) = dir.parent() {
-        DirBuilder::new().recursive(true).mode(0o755).create(parent)?;
+    if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        ensure_dir(parent, 0o755)?;
     }
-    let mut hidden = OsString::from(".");
-    hidden.push(dir.file_name().unwrap_or_default());
-    let half = dir.with_file_name(hidden);
+    // A second task's rename would replace the directory while it is empty.
+    static CREATING: Mutex<()> = Mutex::new(());
+    let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
+    if dir.is_dir() {
+        return Ok(());
+    }
+    let half = dir.with_file_name(".skiff-new-directory");
     match fs::create_dir(&half) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
