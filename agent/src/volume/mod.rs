@@ -105,6 +105,10 @@ pub trait Lookup: Send + Sync {
     async fn claimed_volume(&self, claim: &str, owned: bool) -> Result<PersistentVolume, String>;
     /// The image as a tar, pulled by its policy.
     async fn image(&self, source: &ImageVolumeSource) -> Result<Tar, NoImage>;
+    /// Directories of the node's pods that have not ended.
+    fn active_pod_dirs(&self) -> Vec<PathBuf> {
+        Vec::new()
+    }
 }
 
 /// A service account's token.
@@ -225,6 +229,12 @@ fn mark(pod_dir: &Path, volume: &str, path: &Path) -> std::io::Result<()> {
     std::os::unix::fs::symlink(path, mark)
 }
 
+/// Whether the volume at `path` is set up for one of these pods.
+fn is_set_up(path: &Path, pod_dirs: &[PathBuf]) -> bool {
+    let marks = pod_dirs.iter().filter_map(|dir| std::fs::read_dir(dir.join("set-up")).ok());
+    marks.flatten().flatten().any(|mark| mark.path().read_link().is_ok_and(|known| known == path))
+}
+
 /// Whether the pod mounts its claim read-only.
 fn is_read_only(volume: &Volume) -> bool {
     let claim = volume.persistent_volume_claim.as_ref();
@@ -292,10 +302,11 @@ async fn prepare_files(
         let read_only = is_read_only(volume);
         let group = group.filter(|_| !read_only);
         let (given, change) = (path.clone(), GroupChange::of(pod));
+        let active = lookup.active_pod_dirs();
         let give = move || {
-            // Only once per pod, since its programs may change permissions later.
+            // Not while a pod uses the volume: databases and ssh insist on their modes.
             let is_given = std::fs::read_link(mark_of(&marked, &name)).is_ok();
-            if let Some(group) = group.filter(|_| !is_given) {
+            if let Some(group) = group.filter(|_| !is_given && !is_set_up(&given, &active)) {
                 ownership::give_volume_to_group(&given, group, change)?;
             }
             mark(&marked, &name, &given)

@@ -2,6 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::io;
+use std::io::ErrorKind::{NotFound, PermissionDenied, ReadOnlyFilesystem, Unsupported};
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -41,7 +42,8 @@ pub(super) fn give_volume_to_group(path: &Path, group: i64, change: GroupChange)
             return Ok(());
         }
     }
-    give_to_group(path, group, false)
+    // The path of a `local` volume may be a link.
+    give_to_group(&path.canonicalize()?, group, false)
 }
 
 /// Changes the group of `path` and everything below it, and makes it readable and,
@@ -49,15 +51,16 @@ pub(super) fn give_volume_to_group(path: &Path, group: i64, change: GroupChange)
 /// follow symbolic links.
 pub(super) fn give_to_group(path: &Path, group: i64, read_only: bool) -> io::Result<()> {
     let group = u32::try_from(group).map_err(io::Error::other)?;
-    give(CWD, path, group, read_only)?;
-    if !fs::symlink_metadata(path)?.is_dir() {
-        return Ok(());
-    }
-    let enter = |entry: &Entry<'_>| match give(entry.parent, entry.name, group, read_only) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        given => given.map(|()| true),
+    // Some file systems have no owners, and some files are immutable. The pod may not
+    // need the change, so it starts.
+    let tolerate = |given: io::Result<()>| match given {
+        Err(error) if matches!(error.kind(), NotFound | PermissionDenied | ReadOnlyFilesystem | Unsupported) => Ok(()),
+        other => other,
     };
-    tree::walk(path, enter, |_, _| Ok(()))
+    let enter = |entry: &Entry<'_>| tolerate(give(entry.parent, entry.name, group, read_only)).map(|()| true);
+    tree::walk(path, enter, |_, _| Ok(()))?;
+    // Last, because `OnRootMismatch` takes the root as proof for the rest.
+    tolerate(give(CWD, path, group, read_only))
 }
 
 /// Changes the group of one file through a descriptor: otherwise a program in the pod
@@ -122,7 +125,9 @@ mod tests {
         fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
         give_volume_to_group(dir.path(), group, GroupChange::OnRootMismatch).unwrap();
         assert_eq!(mode(), 0o600);
-        give_volume_to_group(dir.path(), group, GroupChange::Always).unwrap();
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink(dir.path(), &link).unwrap();
+        give_volume_to_group(&link, group, GroupChange::Always).unwrap();
         assert_eq!(mode() & 0o660, 0o660);
     }
 }
