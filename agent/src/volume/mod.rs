@@ -9,8 +9,8 @@
 //! Secret data is kept in memory (tmpfs), never on disk. Mounts are created in the
 //! machine's mount namespace, which Docker uses.
 //!
-//! An image volume is a copy (`image`), created once for the pod, if any container
-//! mounts it.
+//! Volumes that no container uses are skipped. An image volume is a copy (`image`),
+//! created once for the pod.
 //!
 //! Left out: network storage. Only claims whose volume is a directory on this machine
 //! are supported ([`persistent`]).
@@ -174,7 +174,7 @@ pub async fn prepare(
 ) -> Result<Volumes, VolumeError> {
     let mut volumes = Volumes::default();
     for volume in spec(pod).volumes.iter().flatten() {
-        if volume.image.is_some() && !is_mounted(pod, &volume.name) {
+        if !is_used(pod, &volume.name) {
             continue;
         }
         let lasts = !payload::is_made_of_objects(volume);
@@ -340,16 +340,27 @@ async fn prepare_files(
     Ok(Prepared { path: dir, read_only: true, of_image: false })
 }
 
-/// Whether any container of the pod mounts the volume.
-fn is_mounted(pod: &Pod, volume: &str) -> bool {
-    let containers = all_containers(pod);
-    let mut mounts = containers.iter().flat_map(|one| one.volume_mounts.iter().flatten());
-    mounts.any(|mount| mount.name == volume)
+/// Whether any container of the pod refers to the volume.
+fn is_used(pod: &Pod, volume: &str) -> bool {
+    all_containers(pod).iter().any(|one| {
+        let sources = one.env.iter().flatten().filter_map(|one| one.value_from.as_ref());
+        one.volume_mounts.iter().flatten().any(|mount| mount.name == volume)
+            || one.volume_devices.iter().flatten().any(|device| device.name == volume)
+            || sources.filter_map(|from| from.file_key_ref.as_ref()).any(|key| key.volume_name == volume)
+    })
 }
 
 /// The directory of local volumes, given a pod's `DATA/pods/UID`.
 fn volumes_beside(pod_dir: &Path) -> PathBuf {
     persistent::volumes_dir(pod_dir.ancestors().nth(2).unwrap_or(pod_dir))
+}
+
+/// Removes the volumes in the directory of a finished pod; termination messages stay.
+pub(crate) async fn release(pod_dir: &Path) -> std::io::Result<()> {
+    for part in ["subpaths", "volumes", "set-up"] {
+        remove(&pod_dir.join(part)).await?;
+    }
+    Ok(())
 }
 
 /// Removes a pod's directory and unmounts everything below it.

@@ -225,7 +225,7 @@ pub(super) fn base_sources(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> Sources 
     }
 }
 
-/// Removes the sandbox, its network and the pod's cgroup; ended containers remain.
+/// Removes the pod's network, volumes, sandbox and cgroup; ended containers remain.
 pub async fn release_sandbox(
     ctx: &Context,
     pod: &Pod,
@@ -234,6 +234,9 @@ pub async fn release_sandbox(
     if spec(pod).host_network != Some(true) {
         ctx.detach(pod).await?;
     }
+    // Before the sandbox, whose presence makes the next plan try again.
+    let released = volume::release(&ctx.config.pod_dir(uid(pod))).await;
+    released.map_err(|error| format!("volumes not removed: {error}"))?;
     if let Some(sandbox) = sandbox {
         ctx.runtime.kill_now(&sandbox.container).await;
         ctx.runtime.remove(sandbox.id()).await.map_err(|error| error.to_string())?;

@@ -107,6 +107,7 @@ async fn a_hard_threshold_ends_the_grace_period_of_a_soft_eviction() {
 async fn evictions_free_disk_space_without_the_api() {
     let mut node = hollow().await;
     let mut spec = one();
+    spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
     spec["volumes"] = json!([{"name": "v", "emptyDir": {}}]);
     node.apply("p", spec);
     node.until("Ready", ready).await;
@@ -169,6 +170,7 @@ async fn pods_beyond_their_disk_limit_are_evicted() {
     let mut node = hollow().await;
     let mut spec = one();
     spec["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "1Mi"}});
+    spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
     spec["volumes"] = json!([{"name": "v", "emptyDir": {"sizeLimit": "1Mi"}}]);
     node.apply("p", spec.clone());
     node.apply("other", spec);

@@ -76,6 +76,7 @@ async fn probes_do_not_fail_while_the_runtime_is_down() {
 async fn volumes_follow_labels() {
     let mut node = hollow().await;
     let mut spec = one();
+    spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
     spec["volumes"] = json!([{"name": "v", "downwardAPI": {"items": [
         {"path": "labels", "fieldRef": {"fieldPath": "metadata.labels"}}]}}]);
     node.apply("p", spec);

@@ -12,6 +12,8 @@ fn labelled(mut volumes: Vec<Value>) -> Value {
     let items = json!([{"path": "labels", "fieldRef": {"fieldPath": "metadata.labels"}}]);
     volumes.push(json!({"name": "labels", "downwardAPI": {"items": items}}));
     let mut spec = one();
+    let mount = |volume: &Value| json!({"name": volume["name"], "mountPath": volume["name"]});
+    spec["containers"][0]["volumeMounts"] = volumes.iter().map(mount).collect();
     spec["volumes"] = json!(volumes);
     spec
 }
@@ -119,8 +121,7 @@ async fn pods_restart_while_the_api_is_unavailable() {
     let data = tempfile::tempdir().unwrap();
     let token = json!({"name": "token", "projected": {"sources": [
         {"serviceAccountToken": {"path": "token"}}]}});
-    let mut spec = labelled(vec![claim(&node, data.path()), token]);
-    spec["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
+    let spec = labelled(vec![claim(&node, data.path()), token]);
     node.apply("p", spec);
     node.until("Ready", ready).await;
     let (sandbox, app) = (node.app(labels::SANDBOX).await, node.app("a").await);
@@ -162,5 +163,24 @@ async fn changes_to_resolv_conf_are_kept() {
     // A new sandbox starts the pod again.
     node.runtime.exit(&node.app(labels::SANDBOX).await.id, 137);
     until_text(&node, "resolv.conf", "nameserver").await;
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn only_used_volumes_are_set_up_and_only_until_the_pod_ends() {
+    let mut node = hollow().await;
+    let data = tempfile::tempdir().unwrap();
+    std::fs::write(data.path().join("kept"), "").unwrap();
+    let mut spec = labelled(vec![claim(&node, data.path()), json!({"name": "tmp", "emptyDir": {}})]);
+    let unused = json!({"name": "unused", "secret": {"secretName": "absent"}});
+    spec["volumes"].as_array_mut().unwrap().push(unused);
+    spec["restartPolicy"] = json!("Never");
+    node.apply("p", spec);
+    node.until_phase("Running").await;
+    let scratch = node.config().pod_dir("uid-p").join("volumes/tmp");
+    assert!(scratch.exists());
+    node.runtime.exit(&node.app("a").await.id, 0);
+    node.until_count(1).await;
+    assert!(!scratch.exists() && data.path().join("kept").exists());
     node.stop().await;
 }
