@@ -127,7 +127,11 @@ fn value_from(
     if let Some(field) = &from.field_ref {
         field_value(pod, field, sources).map(Some)
     } else if let Some(resource) = &from.resource_field_ref {
-        resource_value(pod, container, resource, &sources.allocatable).map(Some)
+        // In variables, but not in volumes, the pod's limits stand before the node's.
+        let whole = spec(pod).resources.as_ref().and_then(|whole| whole.limits.clone());
+        let mut defaults = sources.allocatable.clone();
+        defaults.extend(whole.into_iter().flatten().filter(|(_, limit)| is_limit(limit)));
+        resource_value(pod, container, resource, &defaults).map(Some)
     } else if let Some(key) = &from.config_map_key_ref {
         let map = sources.config_maps.get(&key.name).cloned().flatten();
         let found = map.as_ref().map(|map| config_map_value(map, &key.key));
@@ -214,7 +218,7 @@ pub fn field_value(
     let lines = |map: Option<&BTreeMap<String, String>>| {
         map.into_iter()
             .flatten()
-            .map(|(key, value)| format!("{key}={value:?}"))
+            .map(|(key, value)| format!("{key}={}", quoted(value)))
             .collect::<Vec<_>>()
             .join("\n")
     };
@@ -224,7 +228,7 @@ pub fn field_value(
         "metadata.uid" => meta.uid.clone(),
         "metadata.labels" => Some(lines(meta.labels.as_ref())),
         "metadata.annotations" => Some(lines(meta.annotations.as_ref())),
-        "spec.nodeName" => spec(pod).node_name.clone(),
+        "spec.nodeName" | "spec.host" => spec(pod).node_name.clone(),
         "spec.serviceAccountName" => spec(pod).service_account_name.clone(),
         "spec.restartPolicy" => spec(pod).restart_policy.clone(),
         "status.hostIP" => sources.host_ips.first().cloned(),
@@ -234,6 +238,16 @@ pub fn field_value(
         _ => return Err(EnvError(format!("unsupported fieldPath: {path}"))),
     };
     Ok(value.unwrap_or_default())
+}
+
+/// A string literal of Go, whose readers do not know Rust's `\u{…}`.
+fn quoted(text: &str) -> String {
+    let escape = |one: char| match one {
+        '"' | '\\' | '\n' | '\r' | '\t' => one.escape_default().to_string(),
+        _ if one.is_ascii_control() => format!("\\x{:02x}", u32::from(one)),
+        _ => one.to_string(),
+    };
+    format!("\"{}\"", text.chars().map(escape).collect::<String>())
 }
 
 /// Splits `metadata.labels['key']`.
@@ -252,7 +266,7 @@ pub fn resource_value(
 ) -> Result<String, EnvError> {
     let all = || spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
     let container = match field.container_name.as_deref() {
-        Some(name) if name != container.name => all()
+        Some(name) if !name.is_empty() && name != container.name => all()
             .find(|container| container.name == name)
             .ok_or_else(|| EnvError(format!("container {name} not found")))?,
         _ => container,
@@ -269,7 +283,8 @@ pub fn resource_value(
         .and_then(|resources| resources.requests.as_ref())
         .and_then(|asked| asked.get(resource));
     let amount = match kind {
-        "limits" => limit.or_else(|| allocatable.get(resource)),
+        "limits" if resource.starts_with("hugepages-") => limit,
+"limits" => limit.filter(|limit| is_limit(limit)).or_else(|| allocatable.get(resource)),
         "requests" => request.or(limit),
         _ => return Err(EnvError(format!("unsupported container resource: {}", field.resource))),
     };
@@ -283,6 +298,11 @@ pub fn resource_value(
         .unwrap_or(1_000);
     // Rounded up, so that a container never sees zero.
     Ok((milli.div_euclid(divisor) + i64::from(milli.rem_euclid(divisor) != 0)).to_string())
+}
+
+/// Zero stands for no limit.
+fn is_limit(limit: &Quantity) -> bool {
+    parse_quantity(limit).is_some_and(|limit| limit.millis() > 0)
 }
 
 /// Adds the variables of a service, named as Docker links name them.

@@ -138,3 +138,19 @@ fn unknown_references_are_not_expanded() {
         assert_eq!(expand(text, get), expected, "{text}");
     }
 }
+
+#[test]
+fn a_missing_limit_is_the_pods_or_the_nodes() {
+    let field = json!({"resourceFieldRef": {"resource": "limits.cpu", "containerName": ""}});
+    for (own, whole, expected) in [("0", "0", "2"), ("0", "5", "5"), ("1", "5", "1")] {
+        let (mut pod, container) = pod(json!({"name": "c", "resources": {"limits": {"cpu": own}}}));
+        pod.spec.as_mut().unwrap().resources = typed(json!({"limits": {"cpu": whole}}));
+        let found = value_from(&pod, &container, &typed(field.clone()), &sources());
+        assert_eq!(found, Ok(Some(expected.to_owned())), "{own} in {whole}");
+    }
+}
+
+#[test]
+fn annotations_are_quoted_for_go() {
+    assert_eq!(quoted("e\u{301}\"\n\u{1b}"), "\"e\u{301}\\\"\\n\\x1b\"");
+}

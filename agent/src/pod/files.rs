@@ -6,16 +6,17 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::spec;
 
-/// Maximum number of nameservers that glibc uses. It has no limit on search domains
-/// since version 2.26.
+/// Maximum number of nameservers that glibc uses.
 const MAX_NAMESERVERS: usize = 3;
+/// Maximum number of search domains in Kubernetes.
+const MAX_SEARCHES: usize = 32;
 
 /// The pod's host name: `spec.hostname` or the pod's name, truncated to a valid length.
 pub fn hostname(pod: &Pod) -> String {
     if let Some(name) = &spec(pod).hostname_override {
         return name.clone();
     }
-    let name = spec(pod).hostname.clone().or_else(|| pod.metadata.name.clone()).unwrap_or_default();
+    let name = spec(pod).hostname.clone().filter(|name| !name.is_empty()).or_else(|| pod.metadata.name.clone()).unwrap_or_default();
     name.chars().take(63).collect::<String>().trim_end_matches(['-', '.']).to_owned()
 }
 
@@ -119,7 +120,7 @@ pub fn resolv_conf(
             let Some(name) = &option.name else { continue };
             // The pod's option replaces one of the same name.
             resolver.options.retain(|known| known.split(':').next() != Some(name));
-            resolver.options.push(match &option.value {
+            resolver.options.push(match option.value.as_ref().filter(|value| !value.is_empty()) {
                 Some(value) => format!("{name}:{value}"),
                 None => name.clone(),
             });
@@ -144,7 +145,8 @@ impl Resolver {
                 Some("nameserver") => resolver.nameservers.extend(words.take(1)),
                 // The last line of either kind wins.
                 Some("search" | "domain") => {
-                    resolver.searches = words.filter(|domain| domain != ".").collect()
+                    let domains = words.map(|domain| domain.trim_end_matches('.').to_owned());
+resolver.searches = domains.filter(|domain| !domain.is_empty()).collect();
                 }
                 Some("options") => resolver.options.extend(words),
                 _ => {}
@@ -174,6 +176,7 @@ impl Resolver {
         let mut text = String::new();
         dedup(&mut self.nameservers);
         dedup(&mut self.searches);
+        self.searches.truncate(MAX_SEARCHES);
         for server in self.nameservers.iter().take(MAX_NAMESERVERS) {
             let _ = writeln!(text, "nameserver {server}");
         }
@@ -220,7 +223,7 @@ mod tests {
             ),
             (json!({"containers": [], "dnsPolicy": "Default"}), host.to_owned()),
             (
-                json!({"containers": [], "dnsPolicy": "None", "dnsConfig": {"nameservers": ["1.1.1.1"], "searches": ["a.b"], "options": [{"name": "ndots", "value": "2"}, {"name": "edns0"}]}}),
+                json!({"containers": [], "dnsPolicy": "None", "dnsConfig": {"nameservers": ["1.1.1.1"], "searches": ["a.b"], "options": [{"name": "ndots", "value": "2"}, {"name": "edns0", "value": ""}]}}),
                 "nameserver 1.1.1.1\nsearch a.b\noptions ndots:2 edns0\n".to_owned(),
             ),
             (
@@ -282,6 +285,7 @@ mod tests {
         let long = "d".repeat(63);
         let cases = [
             (json!({}), Ok("web-0")),
+(json!({"hostname": ""}), Ok("web-0")),
             (json!({"hostname": "h", "subdomain": "db"}), Ok("h")),
             (
                 json!({"hostname": "h", "subdomain": "db", "setHostnameAsFQDN": true}),

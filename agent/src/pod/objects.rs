@@ -55,21 +55,26 @@ impl Objects {
 
     /// Services for the environment of containers in this namespace.
     pub async fn services(&self, namespace: &str) -> Vec<Arc<Service>> {
-        // After the time-out the pod starts without them, as in the kubelet.
-        let mut services_rx = self.services_rx.clone();
-        let synced = services_rx.wait_for(|cache| cache.objects().is_some());
-        let Ok(Ok(cache)) = tokio::time::timeout(FIRST_ANSWER, synced).await else {
+        if !self.knows_services().await {
             return Vec::new();
-        };
-        let mut found = Vec::from_iter(cache.values().cloned());
+        }
+        let mut found = Vec::from_iter(self.services_rx.borrow().values().cloned());
         found.retain(|service| {
             let own = service.metadata.namespace.as_deref();
             own == Some(namespace)
                 || (own == Some("default")
                     && service.metadata.name.as_deref() == Some("kubernetes"))
         });
-        found.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+        // The namespace's own `kubernetes` comes last, and wins.
+        found.sort_by_cached_key(|one| (one.metadata.name.clone(), one.metadata.namespace.as_deref() == Some(namespace)));
         found
+    }
+
+    /// Waits a while for the first list of services. Returns whether it has come.
+    pub(super) async fn knows_services(&self) -> bool {
+        let mut services_rx = self.services_rx.clone();
+        let synced = services_rx.wait_for(|cache| cache.objects().is_some());
+        matches!(tokio::time::timeout(FIRST_ANSWER, synced).await, Ok(Ok(_)))
     }
 
     /// Whether a Service selects the pod; true until services are known.

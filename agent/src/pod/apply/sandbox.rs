@@ -1,6 +1,7 @@
 //! Sets up the pod around its containers: files, volumes, sandbox and network.
 
 use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -172,6 +173,8 @@ async fn ensure_files(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> std::io::Resu
         // Written completely before it gets its name.
         let half = dir.join(format!(".{name}"));
         tokio::fs::write(&half, text).await?;
+        // Every user must read it, whatever the umask.
+        tokio::fs::set_permissions(&half, std::fs::Permissions::from_mode(0o644)).await?;
         tokio::fs::rename(half, path).await?;
     }
     Ok(())

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container as Spec, Pod};
-use skiff_api::pod::{container_named, uid};
+use skiff_api::pod::{container_named, is_static, uid};
 
 use super::super::container::{self, Inputs};
 use super::super::context::Context;
@@ -153,6 +153,10 @@ async fn env_sources(
     ips: &[IpAddr],
 ) -> Result<Sources, String> {
     let mut sources = base_sources(ctx, pod, ips);
+    // Without `KUBERNETES_SERVICE_HOST` the container would never find the API.
+    if !is_static(pod) && !ctx.objects.knows_services().await {
+        return Err("the API has not listed the Services for the container's variables yet".into());
+    }
     sources.services = ctx.services(pod).await;
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let from = container.env_from.iter().flatten();

@@ -15,6 +15,7 @@ use super::resources;
 use crate::devices::{Granted, VISIBLE};
 use crate::env::expand;
 use crate::runtime::{ContainerSpec, Image, Limits, Mount, Propagation, labels, sandbox_image};
+use crate::volume::mount_target;
 
 /// An invalid container spec. Shows as `CreateContainerConfigError` with this message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -189,7 +190,7 @@ pub fn container(
     }
     let (user, groups) =
         identity(owner.pod, container, &context, inputs.image, &inputs.image_users)?;
-    let capabilities = context.capabilities.clone().unwrap_or_default();
+    let (cap_add, cap_drop) = capabilities(&context);
     let mut all = labels_of(owner, &container.name, inputs.attempt, inputs.sandbox);
     all.insert(labels::CRASHES.into(), inputs.crashes.to_string());
     all.insert(labels::SPEC_HASH.into(), spec_hash(container));
@@ -233,8 +234,8 @@ pub fn container(
         cgroup_parent: inputs.cgroup_parent,
         oom_score_adj: resources::oom_score_adj(spec, container, inputs.node_memory_bytes),
         privileged,
-        cap_add: capabilities.add.unwrap_or_default(),
-        cap_drop: capabilities.drop.unwrap_or_default(),
+        cap_add,
+        cap_drop,
         security_opt: security_options(owner.pod, &context, inputs.seccomp.as_deref()),
         sysctls: BTreeMap::new(),
         read_only_rootfs: context.read_only_root_filesystem == Some(true),
@@ -249,6 +250,14 @@ pub fn container(
         shm_size: None,
         handler: None,
     })
+}
+
+/// Capabilities to add and to drop. One in both lists is dropped; Docker would add it.
+fn capabilities(context: &SecurityContext) -> (Vec<String>, Vec<String>) {
+    let lists = context.capabilities.clone().unwrap_or_default();
+    let (mut added, dropped) = (lists.add.unwrap_or_default(), lists.drop.unwrap_or_default());
+    added.retain(|one| !dropped.iter().any(|other| other.eq_ignore_ascii_case(one)));
+    (added, dropped)
 }
 
 /// User and groups of the container. Checks `runAsNonRoot`, which depends on the image.
@@ -278,7 +287,8 @@ fn identity(
                 return Err(ConfigError(message));
             }
             (Some(_), _) => {}
-            (None, Ok(uid)) if uid != 0 => {}
+            // A larger number may wrap around to 0.
+(None, Ok(uid)) if i32::try_from(uid).is_ok_and(|uid| uid > 0) => {}
             (None, Err(_)) if !image_user.is_empty() && image_user != "root" => {
                 return Err(ConfigError(format!(
                     "container has runAsNonRoot and image has non-numeric user ({image_user}), cannot verify user is non-root {of_this}"
@@ -406,13 +416,15 @@ fn mounts(container: &Container, inputs: &Inputs<'_>) -> Vec<Mount> {
     let mut mounts = inputs.volumes.clone();
     let file = |source: &Path, target: &str| Mount {
         source: source.to_string_lossy().into_owned(),
-        target: target.to_owned(),
+        target: mount_target(target),
         read_only: false,
         propagation: Propagation::Private,
     };
     let termination = container.termination_message_path.as_deref().unwrap_or(TERMINATION_PATH);
+    let context = container.security_context.as_ref();
+    let read_only = context.is_some_and(|context| context.read_only_root_filesystem == Some(true));
     let mut own = vec![
-        file(&inputs.pod_dir.join("resolv.conf"), "/etc/resolv.conf"),
+        Mount { read_only, ..file(&inputs.pod_dir.join("resolv.conf"), "/etc/resolv.conf") },
         file(inputs.termination_log, termination),
         file(&inputs.pod_dir.join("etc-hosts"), "/etc/hosts"),
     ];

@@ -110,6 +110,7 @@ fn run_as_non_root_is_checked_against_the_image() {
     let cases = [
         (json!({"runAsNonRoot": true}), "", Err(root)),
         (json!({"runAsNonRoot": true}), "0:0", Err(root)),
+(json!({"runAsNonRoot": true}), "4294967296", Err(root)),
         (json!({"runAsNonRoot": true}), "redis", Err(named)),
         (json!({"runAsNonRoot": true}), "1000", Ok(None)),
         (json!({"runAsNonRoot": true, "runAsUser": 7}), "", Ok(Some("7"))),
@@ -235,4 +236,15 @@ fn containers_see_only_their_allocated_gpus() {
         assert_eq!(told, [expected], "{name}");
         assert_eq!(built.devices, granted.requests, "{name}");
     }
+}
+
+#[test]
+fn restrictions_apply_as_with_containerd() {
+    let context = json!({"readOnlyRootFilesystem": true,
+        "capabilities": {"add": ["ALL", "KILL", "CHOWN"], "drop": ["all", "KILL"]}});
+    let own = json!({"name": "c", "securityContext": context, "terminationMessagePath": "end"});
+    let built = build(json!({"containers": [own]}), &image("")).unwrap();
+    assert_eq!(built.cap_add, ["CHOWN"]);
+    let files: Vec<_> = built.mounts.iter().map(|one| (&*one.target, one.read_only)).collect();
+    assert_eq!(files, [("/etc/resolv.conf", true), ("/end", false), ("/etc/hosts", false)]);
 }
