@@ -72,7 +72,11 @@ mod tests {
         let some = || json!({"containers": [limited("a", "10Mi"), {"name": "b"}]});
         let free = || json!({"containers": [{"name": "a"}]});
         let memory = || json!({"containers": [{"name": "a"}], "volumes": scratch("Memory")});
+        let mut sidecar = limited("s", "10Mi");
+        sidecar["restartPolicy"] = json!("Always");
+        let inits = json!({"initContainers": [sidecar, limited("i", "10Mi")], "containers": []});
         let cases = [
+            ("beside a sidecar", inits, used(&[("s", 9), ("i", 9)], &[]), None),
             ("a volume within", volume(), used(&[], &[("scratch", 10)]), None),
             (
                 "a volume beyond",

@@ -15,7 +15,7 @@ use super::rank::PodUse;
 use crate::config::Config;
 use crate::node::Kind;
 use crate::pod::disk_limits::is_on_disk;
-use crate::runtime::{Result, Runtime, RuntimeError, labels};
+use crate::runtime::{Container, Result, Runtime, RuntimeError, State, labels};
 use crate::usage::Meter;
 use crate::volume::{blocking, volume_path};
 
@@ -35,11 +35,13 @@ pub(super) struct Place {
     pub(super) volumes: bool,
     /// Writable layers and logs of containers.
     pub(super) containers: bool,
+    /// Those of ended containers as well.
+    pub(super) ended: bool,
 }
 
 impl Place {
-    /// Everything.
-    pub(super) const ALL: Self = Self { volumes: true, containers: true };
+    /// The parts that count against limits. A pod cannot free what ended containers hold.
+    pub(super) const LIMITED: Self = Self { volumes: true, containers: true, ended: false };
 }
 
 /// Disk use of `pods` by UID, in bytes, or in files for [`Kind::Inodes`]. Reads every
@@ -55,19 +57,17 @@ pub(super) async fn disk(
         pods.iter().map(|pod| (uid(pod).to_owned(), PodUse::default())).collect();
     for pod in pods {
         let Some(used) = uses.get_mut(uid(pod)) else { continue };
-        if kind == Kind::Disk && place.containers {
+        if place.containers {
             // Lists only the pod's containers: listing one also inspects it.
             let mut wanted = labels::of_node(&config.instance, &config.node_name);
             wanted.insert(labels::POD_UID.into(), uid(pod).into());
             for container in runtime.list(&wanted).await? {
-                let taken = match runtime.disk_use(&container.id).await {
-                    Ok(taken) => taken,
-                    // The container was removed meanwhile.
-                    Err(RuntimeError::NotFound(_)) => continue,
-                    Err(error) => return Err(error),
-                };
+                if !place.ended && !container.is_running() {
+                    continue;
+                }
+                let taken = container_disk(runtime, &container, kind).await?;
                 let name = container.label(labels::CONTAINER).to_owned();
-                *used.containers.entry(name).or_default() += taken.layer_bytes + taken.log_bytes;
+                *used.containers.entry(name).or_default() += taken;
             }
         }
         if !place.volumes {
@@ -93,6 +93,30 @@ pub(super) async fn disk(
         }
     }
     Ok(uses)
+}
+
+/// Bytes of a container's layer and log, or files in its layer.
+async fn container_disk(runtime: &dyn Runtime, container: &Container, kind: Kind) -> Result<u64> {
+    if kind == Kind::Inodes {
+        let State::Running { pid, .. } = container.state else { return Ok(0) };
+        let count = move || {
+            let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
+            Tree::of(Path::new(writable_layer(&mounts).ok_or(io::ErrorKind::NotFound)?))
+        };
+        return Ok(blocking(count).await.unwrap_or_default().files);
+    }
+    match runtime.disk_use(&container.id).await {
+        Ok(taken) => Ok(taken.layer_bytes + taken.log_bytes),
+        // One removed or broken container must not stop all evictions.
+        Err(RuntimeError::NotFound(_) | RuntimeError::Refused(_) | RuntimeError::Conflict(_)) => Ok(0),
+        Err(error) => Err(error),
+    }
+}
+
+/// The upper directory of the overlay at `/` in a process's `mountinfo`.
+fn writable_layer(mounts: &str) -> Option<&str> {
+    let root = mounts.lines().find(|line| line.split(' ').nth(4) == Some("/"))?;
+    root.split(',').find_map(|option| option.strip_prefix("upperdir="))
 }
 
 /// Disk use of a directory tree.
@@ -149,4 +173,12 @@ mod tests {
         assert!(linked.bytes < one.bytes + (1 << 20), "{linked:?}");
         assert!(Tree::of(&dir.path().join("none")).is_err());
     }
+
+#[test]
+fn the_writable_layer_is_that_of_the_root() {
+    let other = "2 1 0:8 / /mnt rw - overlay overlay rw,upperdir=/other\n";
+    let root = "1 0 0:7 / / rw - overlay overlay rw,lowerdir=/a:/b,upperdir=/c,workdir=/d";
+    assert_eq!(writable_layer(&format!("{other}{root}")), Some("/c"));
+    assert_eq!(writable_layer(other), None);
+}
 }

@@ -15,6 +15,7 @@ pub mod limits;
 mod measure;
 pub mod rank;
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -41,7 +42,7 @@ use crate::runtime::{Container, Result, Runtime, labels};
 use crate::usage::Meter;
 use crate::volume;
 use measure::Place;
-use skiff_api::pod::{is_evictable, uid};
+use skiff_api::pod::{is_terminal, uid};
 use skiff_clock::after;
 
 /// Shortest time between two measurements of pods with disk limits.
@@ -63,6 +64,10 @@ pub struct Evictor {
     recorder: Recorder,
     /// The pod that was evicted last.
     going: Option<Going>,
+    /// UIDs of evicted pods. Their objects do not show it while the API is unavailable.
+    evicted: BTreeSet<String>,
+    /// Whether the last pass removed containers or images instead of a pod.
+    has_tidied: bool,
 }
 
 /// A pod that is being evicted.
@@ -84,7 +89,7 @@ impl Evictor {
         recorder: Recorder,
     ) -> Self {
         let meter = Meter::new(runtime.clone(), &config.instance, &config.node_name);
-        Self { config, runtime, meter, images, workers, recorder, going: None }
+        Self { config, runtime, meter, images, workers, recorder, going: None, evicted: BTreeSet::new(), has_tidied: false }
     }
 
     /// Runs until cancelled. `pressures` changes with every measurement while a
@@ -103,6 +108,8 @@ impl Evictor {
                     if let Some(short) = short && let Err(error) = self.relieve(&short).await {
                         warn!(%error, "cannot select a pod to evict");
                     }
+                    // A measurement taken meanwhile does not show what the pass has freed.
+                    self.has_tidied &= pressures.borrow_and_update().urgent.is_some();
                 }
                 () = self.workers.limited_pod_changed() => {
                     due.get_or_insert(after(Instant::now(), PERIOD));
@@ -132,15 +139,20 @@ impl Evictor {
             return Ok(());
         }
         let place = if is_disk { self.place(short.signal).await? } else { Place::default() };
-        if place.containers && self.tidy().await? > 0 {
-            // The next measurement shows whether this was enough.
+        let removed = if place.containers { self.tidy().await? } else { 0 };
+        // The next measurement shows whether this was enough. It is awaited only once,
+        // because a busy node always has something to remove.
+        self.has_tidied = removed > 0 && !self.has_tidied;
+        if self.has_tidied {
             return Ok(());
         }
         let mut node = Node::default();
         node.metadata.name = Some(self.config.node_name.clone());
         let message = format!("Attempting to reclaim {}", kind.resource());
         self.recorder.node(&node, Severity::Warning, "EvictionThresholdMet", message);
-        let pods = self.workers.pods();
+        let mut pods = self.workers.pods();
+        self.evicted.retain(|known| pods.iter().any(|pod| uid(pod) == known));
+        pods.retain(|pod| !self.evicted.contains(uid(pod)));
         let uses = if is_disk {
             measure::disk(self.runtime.as_ref(), &self.config, &pods, kind, place).await?
         } else {
@@ -149,6 +161,7 @@ impl Evictor {
         if let Some(pod) = rank::victim(kind, &pods, &uses) {
             let used = uses.get(uid(pod)).cloned().unwrap_or_default();
             let grace = self.config.thresholds.pod_grace(short.is_hard, spec_grace(pod));
+            self.evicted.insert(uid(pod).to_owned());
             self.evict(pod, rank::message(short, pod, &used), grace);
         }
         Ok(())
@@ -161,7 +174,7 @@ impl Evictor {
         let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev()).ok();
         let is_one = device(Path::new(&root)) == device(&self.config.data_dir);
         let of_runtime = matches!(signal, Signal::Imagefs | Signal::ImagefsInodes);
-        Ok(Place { volumes: is_one || !of_runtime, containers: is_one || of_runtime })
+        Ok(Place { volumes: is_one || !of_runtime, containers: is_one || of_runtime, ended: true })
     }
 
     /// Removes ended containers that are kept for their logs, and unused images that
@@ -170,13 +183,21 @@ impl Evictor {
         let wanted = labels::of_node(&self.config.instance, &self.config.node_name);
         let found = self.runtime.list(&wanted).await?;
         let dead = dead_containers::removable(&found, &self.workers.pods());
+        let mut count = 0;
         for id in &dead {
-            self.runtime.remove(id).await?;
+            match self.runtime.remove(id).await {
+                Ok(()) => count += 1,
+                Err(error) => warn!(%error, id, "ended container not removed"),
+            }
         }
-        if !dead.is_empty() {
-            info!(count = dead.len(), "removed ended containers to make room");
+        if count > 0 {
+            info!(count, "removed ended containers to make room");
         }
-        Ok(dead.len() + self.images.remove_unused(Timestamp::now()).await?)
+        match self.images.remove_unused(Timestamp::now()).await {
+            Ok(images) => count += images,
+            Err(error) => warn!(%error, "unused images not removed"),
+        }
+        Ok(count)
     }
 
     /// Removes the files of the evicted pod as soon as none of its containers runs. Its
@@ -207,7 +228,7 @@ impl Evictor {
     /// Whether an eviction is in progress.
     fn is_evicting(&self) -> bool {
         let Some(going) = &self.going else { return false };
-        let is_it = |pod: &Arc<Pod>| uid(pod) == going.uid && is_evictable(pod);
+        let is_it = |pod: &Arc<Pod>| uid(pod) == going.uid && !is_terminal(pod);
         Instant::now() < going.patience && self.workers.pods().iter().any(is_it)
     }
 
@@ -232,7 +253,7 @@ impl Evictor {
             return Ok(false);
         }
         let uses =
-            measure::disk(self.runtime.as_ref(), &self.config, &pods, Kind::Disk, Place::ALL)
+            measure::disk(self.runtime.as_ref(), &self.config, &pods, Kind::Disk, Place::LIMITED)
                 .await?;
         for pod in &pods {
             if let Some(message) = uses.get(uid(pod)).and_then(|used| limits::exceeded(pod, used)) {

@@ -1,15 +1,15 @@
 //! Selects the pod to evict when a resource runs short, and words the message. Pure.
 //!
 //! The order is the kubelet's: first pods that exceed their requests, then by lower
-//! priority, then by the largest excess. Process ids and inodes cannot be requested;
-//! for them only the last two apply.
+//! priority, then by the largest excess. The request of inodes is zero. For process
+//! ids only the last two apply.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use k8s_openapi::api::core::v1::Pod;
-use skiff_api::pod::{all_containers, is_evictable, parse_quantity, requests, spec};
+use skiff_api::pod::{all_containers, is_critical, is_terminal, parse_quantity, requests, spec};
 use skiff_api::quantity::Quantity;
 
 use crate::node::{Kind, Shortage};
@@ -38,13 +38,14 @@ pub fn victim<'a, P: AsRef<Pod>>(
     pods: &'a [P],
     uses: &BTreeMap<String, PodUse>,
 ) -> Option<&'a Pod> {
-    let candidates = pods.iter().map(AsRef::as_ref).filter(|pod| is_evictable(pod));
+    // Includes deleted pods: others must not go for what one uses in its grace period.
+    let candidates = pods.iter().map(AsRef::as_ref).filter(|pod| !is_critical(pod) && !is_terminal(pod));
     candidates.min_by_key(|pod| {
         let meta = &pod.metadata;
         let used = meta.uid.as_ref().and_then(|uid| uses.get(uid)).map_or(0, PodUse::total);
         let used = i64::try_from(used).unwrap_or(i64::MAX);
         let asked = requested(kind, pod);
-        let within = asked.is_some_and(|asked| used <= asked);
+        let within = kind != Kind::Pids && used <= asked.unwrap_or(0);
         let beyond = used - asked.unwrap_or(0);
         // Ties are broken by name, so that the result is stable.
         (within, spec(pod).priority.unwrap_or(0), Reverse(beyond), &meta.namespace, &meta.name)
@@ -104,7 +105,7 @@ pub(super) fn bytes(amount: u64) -> String {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use skiff_api::pod::SYSTEM_CRITICAL;
+    use skiff_api::pod::{SYSTEM_CRITICAL, is_evictable};
 
     use super::*;
     use crate::config::thresholds::Signal;
@@ -180,6 +181,7 @@ mod tests {
                 uses(&[("critical", MI)]),
                 None,
             ),
+("who has no files frees none", Kind::Inodes, vec![pod("none", 0, "0"), pod("some", 5, "0")], uses(&[("some", 9)]), Some("some")),
             ("nobody is there", Kind::Disk, vec![], BTreeMap::new(), None),
         ];
         for (name, kind, pods, uses, expected) in cases {

@@ -44,10 +44,11 @@ impl Watch {
         let mut urgent: Option<Shortage> = None;
         for ((signal, bound), is_hard) in all.filter(|((_, bound), _)| bound.is_real()) {
             let key = (*signal, is_hard);
+            let grace = soft_grace.get(signal).copied().filter(|_| !is_hard).unwrap_or_default();
             let short = readings.get(signal).and_then(|reading| {
                 let least = bound.of(reading.all);
-                // After a threshold was crossed, the minimum reclaim is added.
-                let more = reclaim.get(signal).filter(|_| self.crossed.contains_key(&key));
+                // The minimum reclaim is added once the threshold has taken effect.
+                let more = reclaim.get(signal).filter(|_| self.crossed.get(&key).is_some_and(|since| now.duration_since(*since) >= grace));
                 let wanted = least.saturating_add(more.map_or(0, |more| more.of(reading.all)));
                 let short = Shortage { signal: *signal, least, left: reading.left, is_hard };
                 (reading.left < wanted).then_some(short)
@@ -58,7 +59,6 @@ impl Watch {
             };
             self.short_at.insert(Kind::of(*signal).condition(), now);
             let since = *self.crossed.entry(key).or_insert(now);
-            let grace = soft_grace.get(signal).copied().filter(|_| !is_hard).unwrap_or_default();
             let order = |short: &Shortage| (short.signal, !short.is_hard);
             if now.duration_since(since) >= grace
                 && urgent.as_ref().is_none_or(|known| order(&short) < order(known))
@@ -134,6 +134,7 @@ mod tests {
             thresholds.hard = read_thresholds("memory.available<10").unwrap();
             thresholds.soft = read_thresholds("memory.available<20").unwrap();
             thresholds.soft_grace = read_graces("memory.available=30s").unwrap();
+thresholds.reclaim = read_reclaims("memory.available=20").unwrap();
         });
         assert_eq!(node.memory(0, 15), (true, None), "the condition does not wait");
         assert_eq!(node.memory(10, 25), (true, None), "and begins anew");

@@ -9,7 +9,7 @@ const STORAGE: &str = "ephemeral-storage";
 
 /// Whether a volume is an emptyDir on the node's disk.
 pub fn is_on_disk(volume: &Volume) -> bool {
-    volume.empty_dir.as_ref().is_some_and(|empty| empty.medium.as_deref() != Some("Memory"))
+    volume.empty_dir.as_ref().is_some_and(|empty| empty.medium.as_deref().is_none_or(str::is_empty))
 }
 
 /// Whether the pod may be evicted for its use of the disk.
@@ -47,16 +47,18 @@ pub fn container_limit(container: &Container) -> Option<&Quantity> {
 }
 
 /// Limit of the pod as a whole in bytes: the sum of the limits of containers that run
-/// together, or the largest of an init container. As in the kubelet, containers
+/// together, at its largest. As in the kubelet, containers
 /// without a limit add nothing to the sum, but their use counts.
 pub fn pod_limit(pod: &Pod) -> Option<u64> {
-    let prepares = |one: &Container| {
-        let inits = spec(pod).init_containers.iter().flatten();
-        inits.into_iter().any(|init| init.name == one.name && !is_sidecar(init))
-    };
-    let limit = |one: &Container| container_limit(one).and_then(limit_bytes);
-    let beside = containers(pod).filter(|one| !prepares(one)).filter_map(limit);
-    let sum = beside.fold(0, u64::saturating_add);
-    let largest = containers(pod).filter(|one| prepares(one)).filter_map(limit).max();
-    Some(sum.max(largest.unwrap_or(0))).filter(|limit| *limit > 0)
+    let limit = |one: &Container| container_limit(one).and_then(limit_bytes).unwrap_or(0);
+    let (mut sidecars, mut largest) = (0_u64, 0);
+    for init in spec(pod).init_containers.iter().flatten() {
+        let together = sidecars.saturating_add(limit(init));
+        largest = together.max(largest);
+        if is_sidecar(init) {
+            sidecars = together;
+        }
+    }
+    let main = spec(pod).containers.iter().map(limit).fold(sidecars, u64::saturating_add);
+    Some(main.max(largest)).filter(|limit| *limit > 0)
 }
