@@ -284,7 +284,7 @@ pub fn resource_value(
         .and_then(|asked| asked.get(resource));
     let amount = match kind {
         "limits" if resource.starts_with("hugepages-") => limit,
-"limits" => limit.filter(|limit| is_limit(limit)).or_else(|| allocatable.get(resource)),
+        "limits" => limit.filter(|limit| is_limit(limit)).or_else(|| allocatable.get(resource)),
         "requests" => request.or(limit),
         _ => return Err(EnvError(format!("unsupported container resource: {}", field.resource))),
     };

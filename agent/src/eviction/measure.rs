@@ -108,7 +108,9 @@ async fn container_disk(runtime: &dyn Runtime, container: &Container, kind: Kind
     match runtime.disk_use(&container.id).await {
         Ok(taken) => Ok(taken.layer_bytes + taken.log_bytes),
         // One removed or broken container must not stop all evictions.
-        Err(RuntimeError::NotFound(_) | RuntimeError::Refused(_) | RuntimeError::Conflict(_)) => Ok(0),
+        Err(RuntimeError::NotFound(_) | RuntimeError::Refused(_) | RuntimeError::Conflict(_)) => {
+            Ok(0)
+        }
         Err(error) => Err(error),
     }
 }
@@ -174,11 +176,11 @@ mod tests {
         assert!(Tree::of(&dir.path().join("none")).is_err());
     }
 
-#[test]
-fn the_writable_layer_is_that_of_the_root() {
-    let other = "2 1 0:8 / /mnt rw - overlay overlay rw,upperdir=/other\n";
-    let root = "1 0 0:7 / / rw - overlay overlay rw,lowerdir=/a:/b,upperdir=/c,workdir=/d";
-    assert_eq!(writable_layer(&format!("{other}{root}")), Some("/c"));
-    assert_eq!(writable_layer(other), None);
-}
+    #[test]
+    fn the_writable_layer_is_that_of_the_root() {
+        let other = "2 1 0:8 / /mnt rw - overlay overlay rw,upperdir=/other\n";
+        let root = "1 0 0:7 / / rw - overlay overlay rw,lowerdir=/a:/b,upperdir=/c,workdir=/d";
+        assert_eq!(writable_layer(&format!("{other}{root}")), Some("/c"));
+        assert_eq!(writable_layer(other), None);
+    }
 }

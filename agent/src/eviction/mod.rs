@@ -89,7 +89,17 @@ impl Evictor {
         recorder: Recorder,
     ) -> Self {
         let meter = Meter::new(runtime.clone(), &config.instance, &config.node_name);
-        Self { config, runtime, meter, images, workers, recorder, going: None, evicted: BTreeSet::new(), has_tidied: false }
+        Self {
+            config,
+            runtime,
+            meter,
+            images,
+            workers,
+            recorder,
+            going: None,
+            evicted: BTreeSet::new(),
+            has_tidied: false,
+        }
     }
 
     /// Runs until cancelled. `pressures` changes with every measurement while a

@@ -39,7 +39,8 @@ pub fn victim<'a, P: AsRef<Pod>>(
     uses: &BTreeMap<String, PodUse>,
 ) -> Option<&'a Pod> {
     // Includes deleted pods: others must not go for what one uses in its grace period.
-    let candidates = pods.iter().map(AsRef::as_ref).filter(|pod| !is_critical(pod) && !is_terminal(pod));
+    let candidates =
+        pods.iter().map(AsRef::as_ref).filter(|pod| !is_critical(pod) && !is_terminal(pod));
     candidates.min_by_key(|pod| {
         let meta = &pod.metadata;
         let used = meta.uid.as_ref().and_then(|uid| uses.get(uid)).map_or(0, PodUse::total);
@@ -181,7 +182,13 @@ mod tests {
                 uses(&[("critical", MI)]),
                 None,
             ),
-("who has no files frees none", Kind::Inodes, vec![pod("none", 0, "0"), pod("some", 5, "0")], uses(&[("some", 9)]), Some("some")),
+            (
+                "who has no files frees none",
+                Kind::Inodes,
+                vec![pod("none", 0, "0"), pod("some", 5, "0")],
+                uses(&[("some", 9)]),
+                Some("some"),
+            ),
             ("nobody is there", Kind::Disk, vec![], BTreeMap::new(), None),
         ];
         for (name, kind, pods, uses, expected) in cases {

@@ -95,9 +95,12 @@ pub(super) fn for_pods(
         ("ephemeral-storage", Some(Signal::Nodefs)),
     ] {
         let Some(all) = capacity.get(name).and_then(parse_quantity) else { continue };
-        let kept = signal.and_then(|signal| hard.get(&signal)).map_or(0, |bound| {
-            bound.of(u64::try_from(all.bytes()).unwrap_or(0)).try_into().unwrap_or(i64::MAX)
-        });
+        let kept = signal
+            .and_then(|signal| hard.get(&signal))
+            .filter(|bound| bound.is_real())
+            .map_or(0, |bound| {
+                bound.of(u64::try_from(all.bytes()).unwrap_or(0)).try_into().unwrap_or(i64::MAX)
+            });
         let huge = if name == "memory" { huge } else { 0 };
         let own = reserved.get(name).map_or(0, |own| own.millis());
         let taken = own.saturating_add(kept.saturating_add(huge).saturating_mul(1000));
@@ -134,11 +137,7 @@ fn huge_pages() -> BTreeMap<String, u64> {
             .ok()
             .and_then(|text| text.trim().parse::<u64>().ok());
         if let (Some(kib), Some(count)) = (kib, count) {
-            let unit = if kib >= 1 << 20 {
-                format!("{}Gi", kib >> 20)
-            } else {
-                format!("{}Mi", kib >> 10)
-            };
+            let unit = Amount::from_bytes(i64::try_from(kib << 10).unwrap_or(i64::MAX));
             found.insert(format!("hugepages-{unit}"), count * (kib << 10));
         }
     }
@@ -176,6 +175,7 @@ mod tests {
         let hard = read_thresholds("memory.available<24Mi,nodefs.available<10%").unwrap();
         let cases = [
             (reserved(&[]), Bounds::new(), all),
+            (reserved(&[]), read_thresholds("memory.available<100%").unwrap(), all),
             (
                 reserved(&[("cpu", "250m"), ("memory", "100Mi")]),
                 hard.clone(),

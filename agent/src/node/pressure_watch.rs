@@ -48,7 +48,9 @@ impl Watch {
             let short = readings.get(signal).and_then(|reading| {
                 let least = bound.of(reading.all);
                 // The minimum reclaim is added once the threshold has taken effect.
-                let more = reclaim.get(signal).filter(|_| self.crossed.get(&key).is_some_and(|since| now.duration_since(*since) >= grace));
+                let more = reclaim.get(signal).filter(|_| {
+                    self.crossed.get(&key).is_some_and(|since| now.duration_since(*since) >= grace)
+                });
                 let wanted = least.saturating_add(more.map_or(0, |more| more.of(reading.all)));
                 let short = Shortage { signal: *signal, least, left: reading.left, is_hard };
                 (reading.left < wanted).then_some(short)
@@ -134,7 +136,7 @@ mod tests {
             thresholds.hard = read_thresholds("memory.available<10").unwrap();
             thresholds.soft = read_thresholds("memory.available<20").unwrap();
             thresholds.soft_grace = read_graces("memory.available=30s").unwrap();
-thresholds.reclaim = read_reclaims("memory.available=20").unwrap();
+            thresholds.reclaim = read_reclaims("memory.available=20").unwrap();
         });
         assert_eq!(node.memory(0, 15), (true, None), "the condition does not wait");
         assert_eq!(node.memory(10, 25), (true, None), "and begins anew");

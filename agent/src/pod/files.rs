@@ -16,7 +16,12 @@ pub fn hostname(pod: &Pod) -> String {
     if let Some(name) = &spec(pod).hostname_override {
         return name.clone();
     }
-    let name = spec(pod).hostname.clone().filter(|name| !name.is_empty()).or_else(|| pod.metadata.name.clone()).unwrap_or_default();
+    let name = spec(pod)
+        .hostname
+        .clone()
+        .filter(|name| !name.is_empty())
+        .or_else(|| pod.metadata.name.clone())
+        .unwrap_or_default();
     name.chars().take(63).collect::<String>().trim_end_matches(['-', '.']).to_owned()
 }
 
@@ -146,7 +151,7 @@ impl Resolver {
                 // The last line of either kind wins.
                 Some("search" | "domain") => {
                     let domains = words.map(|domain| domain.trim_end_matches('.').to_owned());
-resolver.searches = domains.filter(|domain| !domain.is_empty()).collect();
+                    resolver.searches = domains.filter(|domain| !domain.is_empty()).collect();
                 }
                 Some("options") => resolver.options.extend(words),
                 _ => {}
@@ -285,7 +290,7 @@ mod tests {
         let long = "d".repeat(63);
         let cases = [
             (json!({}), Ok("web-0")),
-(json!({"hostname": ""}), Ok("web-0")),
+            (json!({"hostname": ""}), Ok("web-0")),
             (json!({"hostname": "h", "subdomain": "db"}), Ok("h")),
             (
                 json!({"hostname": "h", "subdomain": "db", "setHostnameAsFQDN": true}),

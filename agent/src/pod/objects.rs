@@ -66,7 +66,9 @@ impl Objects {
                     && service.metadata.name.as_deref() == Some("kubernetes"))
         });
         // The namespace's own `kubernetes` comes last, and wins.
-        found.sort_by_cached_key(|one| (one.metadata.name.clone(), one.metadata.namespace.as_deref() == Some(namespace)));
+        found.sort_by_cached_key(|one| {
+            (one.metadata.name.clone(), one.metadata.namespace.as_deref() == Some(namespace))
+        });
         found
     }
 

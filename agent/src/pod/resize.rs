@@ -48,23 +48,26 @@ fn status_of<'a>(status: &'a PodStatus, name: &str) -> Option<&'a ContainerStatu
     all.into_iter().find(|known| known.name == name)
 }
 
+/// Whether the status shows the container's resources, which may be none.
+fn is_given(known: &ContainerStatus) -> bool {
+    known.resources.is_some() || known.container_id.is_some()
+}
+
 /// Whether the spec requests other amounts than the pod has.
 pub fn is_asked(pod: &Pod, given: &PodStatus) -> bool {
     let spec = spec(pod);
     let mut all = spec.init_containers.iter().flatten().chain(&spec.containers);
     all.any(|container| {
-        let Some(known) = status_of(given, &container.name) else { return false };
+        let known = status_of(given, &container.name).filter(|known| is_given(known));
+        let Some(known) = known else { return false };
         let limits = |resources| resources::limits(spec, resources);
-        let other_limits = known.resources.is_some()
-            && limits(known.resources.as_ref()) != limits(container.resources.as_ref());
+        let other_limits = limits(known.resources.as_ref()) != limits(container.resources.as_ref());
         let requests = container.resources.as_ref().and_then(|own| own.requests.as_ref());
-        let other_requests = known.allocated_resources.as_ref().is_some_and(|allocated| {
-            RESOURCES.iter().any(|name| {
-                let amount = |list: Option<&BTreeMap<String, Quantity>>| {
-                    list.and_then(|list| list.get(*name)).and_then(parse_quantity)
-                };
-                amount(Some(allocated)) != amount(requests)
-            })
+        let other_requests = RESOURCES.iter().any(|name| {
+            let amount = |list: Option<&BTreeMap<String, Quantity>>| {
+                list.and_then(|list| list.get(*name)).and_then(parse_quantity)
+            };
+            amount(known.allocated_resources.as_ref()) != amount(requests)
         });
         other_limits || other_requests
     })
@@ -161,9 +164,8 @@ pub fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
     let Some(spec) = &mut pod.spec else { return pod };
     let inits = spec.init_containers.iter_mut().flatten();
     for container in inits.chain(&mut spec.containers) {
-        let known = status_of(given, &container.name).and_then(|known| known.resources.clone());
-        if known.is_some() {
-            container.resources = known;
+        if let Some(known) = status_of(given, &container.name).filter(|known| is_given(known)) {
+            container.resources.clone_from(&known.resources);
         }
     }
     pod
@@ -242,6 +244,8 @@ mod tests {
         for (name, resources, expected) in cases {
             assert_eq!(is_asked(&with(resources), &given(base.clone())), expected, "{name}");
         }
+        let first = with(json!({"requests": {"memory": "1Ti"}}));
+        assert!(is_asked(&first, &given(json!({}))), "a container's first request");
         assert!(!is_asked(&with(base), &PodStatus::default()), "nothing was given yet");
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 pub use skiff_api::pod::qos_class;
-use skiff_api::pod::{SYSTEM_CRITICAL, parse_quantity, requests, spec};
+use skiff_api::pod::{is_sidecar, parse_quantity, requests, spec};
 use skiff_api::quantity::Quantity as Amount;
 
 use crate::runtime::Limits;
@@ -35,7 +35,8 @@ fn memory_bytes(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
 /// the pod as a whole see [`pod_limits`].
 pub fn limits(spec: &PodSpec, own: Option<&ResourceRequirements>) -> Limits {
     let whole = spec.resources.as_ref();
-    let cpu_limit = cpu_milli(limited(own)).or_else(|| cpu_milli(limited(whole)));
+    let cpu_limit =
+        cpu_milli(limited(own)).filter(|milli| *milli > 0).or_else(|| cpu_milli(limited(whole)));
     let memory_limit = memory_limit_of(spec, own);
     // Without a request, the limit counts as the request.
     let weight_milli = cpu_milli(requested(own))
@@ -48,7 +49,7 @@ pub fn limits(spec: &PodSpec, own: Option<&ResourceRequirements>) -> Limits {
 /// The memory limit of a container with these resources, in bytes.
 pub fn memory_limit_of(spec: &PodSpec, own: Option<&ResourceRequirements>) -> Option<i64> {
     let whole = spec.resources.as_ref();
-    memory_bytes(limited(own)).or_else(|| memory_bytes(limited(whole))).filter(|bytes| *bytes > 0)
+    [own, whole].into_iter().filter_map(|one| memory_bytes(limited(one))).find(|bytes| *bytes > 0)
 }
 
 /// Limits for all containers of a pod together; `None` if the pod needs none. `pids` is
@@ -119,20 +120,32 @@ fn requested(resources: Option<&ResourceRequirements>) -> Option<&BTreeMap<Strin
 
 /// Out-of-memory score: Guaranteed pods are killed last, BestEffort pods first.
 pub fn oom_score_adj(spec: &PodSpec, container: &Container, node_memory_bytes: u64) -> i64 {
-    if spec.priority.is_some_and(|priority| priority >= SYSTEM_CRITICAL) {
+    if spec.priority_class_name.as_deref() == Some("system-node-critical") {
         return -997;
     }
     match qos_class(spec) {
         "Guaranteed" => -997,
         "BestEffort" => 1000,
         _ => {
-            let requests =
-                container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-            let asked = memory_bytes(requests).unwrap_or_default();
+            let asked = protected_memory(spec, container);
             let node = i64::try_from(node_memory_bytes).unwrap_or(i64::MAX).max(1);
             (1000 - (1000i128 * i128::from(asked) / i128::from(node)) as i64).clamp(3, 999)
         }
     }
+}
+
+/// The request behind a container's out-of-memory score: its own, and an equal share of
+/// what the containers leave of the pod's. A sidecar outlasts the smallest main container.
+fn protected_memory(spec: &PodSpec, container: &Container) -> i64 {
+    let asked = |one: &Container| memory_bytes(requested(one.resources.as_ref())).unwrap_or(0);
+    let inits = spec.init_containers.as_deref().unwrap_or_default();
+    let sidecars = || inits.iter().filter(|one| is_sidecar(one));
+    let least = spec.containers.iter().map(asked).min();
+    let least = least.filter(|_| sidecars().any(|one| one.name == container.name)).unwrap_or(0);
+    let whole = memory_bytes(requested(spec.resources.as_ref())).unwrap_or(0);
+    let left = sidecars().chain(&spec.containers).map(asked).fold(whole, i64::saturating_sub);
+    let count = i64::try_from(inits.len() + spec.containers.len()).unwrap_or(i64::MAX);
+    asked(container).max(least).saturating_add(left.max(0) / count.max(1))
 }
 
 #[cfg(test)]
@@ -236,5 +249,25 @@ mod tests {
         let pod_limits = |pids| pod_limits(&pod, pids, &BTreeMap::new());
         assert_eq!(pod_limits(None), Some(together.clone()));
         assert_eq!(pod_limits(Some(9)), Some(Limits { pids: Some(9), ..together }));
+    }
+
+    #[test]
+    fn out_of_memory_scores_follow_requests() {
+        let cases = [
+            (json!({}), 900),
+            (json!({"resources": {"requests": {"memory": "500"}}}), 700),
+            (
+                json!({"priorityClassName": "system-cluster-critical", "priority": 2_000_000_000}),
+                900,
+            ),
+            (json!({"priorityClassName": "system-node-critical"}), -997),
+        ];
+        for (mut spec, expected) in cases {
+            let sidecar = json!({"name": "s", "restartPolicy": "Always"});
+            let main = json!({"name": "a", "resources": {"requests": {"memory": "100"}}});
+            (spec["initContainers"], spec["containers"]) = (json!([sidecar]), json!([main]));
+            let score = |one| oom_score_adj(&typed(spec.clone()), &typed(one), 1000);
+            assert_eq!([sidecar, main].map(score), [expected; 2], "{spec}");
+        }
     }
 }

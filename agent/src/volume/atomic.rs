@@ -104,7 +104,10 @@ fn show(dir: &Path, files: &Files) -> io::Result<()> {
         let name = entry.file_name();
         let name = name.to_string_lossy();
         // Anything but a link is a mount point or a subPath.
-        if entry.file_type()?.is_symlink() && !name.starts_with("..") && !wanted.contains(name.as_ref()) {
+        if entry.file_type()?.is_symlink()
+            && !name.starts_with("..")
+            && !wanted.contains(name.as_ref())
+        {
             fs::remove_file(dir.join(name.as_ref()))?;
         }
     }

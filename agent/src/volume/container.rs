@@ -38,24 +38,30 @@ pub async fn container_mounts(
         let place = pod_dir.join("subpaths").join(&mount.name).join(&container.name);
         let target = mount_target(&mount.mount_path);
         // ConfigMaps, Secrets and the like are read-only for containers, not for the agent.
-        let is_projection = volume.read_only && !volume.of_image && volume.path.starts_with(pod_dir);
+        let is_projection =
+            volume.read_only && !volume.of_image && volume.path.starts_with(pod_dir);
         if is_projection {
-            projections.insert(target.clone(), volume.path.join(sub.as_deref().unwrap_or_default()));
+            projections
+                .insert(target.clone(), volume.path.join(sub.as_deref().unwrap_or_default()));
         }
         let create = is_projection || !volume.read_only;
-        let path =
-            source_of(volume, sub, create, is_deeply_read_only(mount), place.join(index.to_string()))
-                .await
-                .map_err(|error| {
-                    let (name, container) = (&mount.name, &container.name);
-                    let failed = wrong(format!(
-                        "failed to prepare {what} {name:?} of container {container:?}: {error}"
-                    ));
-                    // An image never changes, so a retry would not help.
-                    let reason =
-                        if volume.of_image { "CreateContainerError" } else { failed.reason };
-                    NoMount { reason, ..failed }
-                })?;
+        let path = source_of(
+            volume,
+            sub,
+            create,
+            is_deeply_read_only(mount),
+            place.join(index.to_string()),
+        )
+        .await
+        .map_err(|error| {
+            let (name, container) = (&mount.name, &container.name);
+            let failed = wrong(format!(
+                "failed to prepare {what} {name:?} of container {container:?}: {error}"
+            ));
+            // An image never changes, so a retry would not help.
+            let reason = if volume.of_image { "CreateContainerError" } else { failed.reason };
+            NoMount { reason, ..failed }
+        })?;
         // `/a` and `/a/` pass validation, but Docker refuses the pair.
         found.retain(|earlier| earlier.target != target);
         found.push(Mount {
@@ -149,7 +155,6 @@ pub(crate) fn is_deeply_read_only(mount: &VolumeMount) -> bool {
         && matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"))
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -169,25 +174,36 @@ mod tests {
         }
     }
 
-#[tokio::test]
-async fn projections_get_mount_points_that_survive_updates() {
-    let dir = tempfile::tempdir().unwrap();
-    let at = |path: &str| dir.path().join(path);
-    std::fs::create_dir(at("conf")).unwrap();
-    std::fs::create_dir(at("data")).unwrap();
-    std::fs::write(at("file"), "").unwrap();
-    let paths = ["conf", "data", "file"].map(|name| {
-        (name.to_owned(), Prepared { path: at(name), read_only: name == "conf", of_image: false })
-    });
-    let volumes = Volumes { paths: paths.into(), ..Volumes::default() };
-    let mounts = [("data", "/app/a/b"), ("file", "/app"), ("conf", "app/"), ("file", "/app/f"), ("data", "/app/a/b/c")];
-    let mounts = mounts.map(|(name, path)| serde_json::json!({"name": name, "mountPath": path}));
-    let container = crate::pod::testing::typed(serde_json::json!({"name": "c", "volumeMounts": mounts}));
-    let found = container_mounts(&container, &volumes, &[], dir.path()).await.unwrap();
-    let targets: Vec<_> = found.iter().map(|mount| mount.target.as_str()).collect();
-    assert_eq!(targets, ["/app/a/b", "/app", "/app/f", "/app/a/b/c"]);
-    crate::volume::atomic::write(&at("conf"), &BTreeMap::new(), None).unwrap();
-    assert!(at("conf/a/b").is_dir() && at("conf/f").is_file());
-    assert!(!at("conf/a/b/c").exists() && !at("data/c").exists());
-}
+    #[tokio::test]
+    async fn projections_get_mount_points_that_survive_updates() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path: &str| dir.path().join(path);
+        std::fs::create_dir(at("conf")).unwrap();
+        std::fs::create_dir(at("data")).unwrap();
+        std::fs::write(at("file"), "").unwrap();
+        let paths = ["conf", "data", "file"].map(|name| {
+            (
+                name.to_owned(),
+                Prepared { path: at(name), read_only: name == "conf", of_image: false },
+            )
+        });
+        let volumes = Volumes { paths: paths.into(), ..Volumes::default() };
+        let mounts = [
+            ("data", "/app/a/b"),
+            ("file", "/app"),
+            ("conf", "app/"),
+            ("file", "/app/f"),
+            ("data", "/app/a/b/c"),
+        ];
+        let mounts =
+            mounts.map(|(name, path)| serde_json::json!({"name": name, "mountPath": path}));
+        let container =
+            crate::pod::testing::typed(serde_json::json!({"name": "c", "volumeMounts": mounts}));
+        let found = container_mounts(&container, &volumes, &[], dir.path()).await.unwrap();
+        let targets: Vec<_> = found.iter().map(|mount| mount.target.as_str()).collect();
+        assert_eq!(targets, ["/app/a/b", "/app", "/app/f", "/app/a/b/c"]);
+        crate::volume::atomic::write(&at("conf"), &BTreeMap::new(), None).unwrap();
+        assert!(at("conf/a/b").is_dir() && at("conf/f").is_file());
+        assert!(!at("conf/a/b/c").exists() && !at("data/c").exists());
+    }
 }

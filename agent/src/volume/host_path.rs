@@ -12,7 +12,8 @@ use skiff_api::pod::spec;
 /// `/tmp`. Docker refuses to mount a missing path.
 pub(crate) async fn restore_host_paths(pod: &Pod, container: &Container) -> io::Result<()> {
     for volume in spec(pod).volumes.iter().flatten() {
-        let is_mounted = container.volume_mounts.iter().flatten().any(|one| one.name == volume.name);
+        let is_mounted =
+            container.volume_mounts.iter().flatten().any(|one| one.name == volume.name);
         if let Some(host) = volume.host_path.clone().filter(|_| is_mounted)
             && !tokio::fs::try_exists(&host.path).await?
         {
@@ -31,7 +32,9 @@ pub(super) fn ensure(path: &Path, kind: Option<&str>) -> io::Result<()> {
     let made = match kind {
         // Docker refuses to mount a missing path; with the kubelet, the runtime creates
         // a directory.
-        "" | "DirectoryOrCreate" if !path.exists() => Some(DirBuilder::new().recursive(true).mode(0o755).create(path)),
+        "" | "DirectoryOrCreate" if !path.exists() => {
+            Some(DirBuilder::new().recursive(true).mode(0o755).create(path))
+        }
         "FileOrCreate" if !path.exists() => Some(File::create_new(path).map(drop)),
         "" => return Ok(()),
         _ => None,
@@ -77,7 +80,7 @@ mod tests {
             ("none", Some("File"), false),
             ("made", Some("DirectoryOrCreate"), true),
             ("made", Some("Directory"), true),
-(".made", Some("Directory"), true),
+            (".made", Some("Directory"), true),
             ("made-file", Some("FileOrCreate"), true),
             ("made-file", Some("File"), true),
             ("anything", None, true),

@@ -35,8 +35,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ImageVolumeSource, PersistentVolume, Pod, Secret,
-    ServiceAccountTokenProjection, Volume,
+    ConfigMap, ImageVolumeSource, PersistentVolume, Pod, Secret, ServiceAccountTokenProjection,
+    Volume,
 };
 use tokio::io::AsyncReadExt;
 
@@ -48,9 +48,9 @@ use skiff_api::volume::claim_name;
 use crate::env::Sources;
 use crate::runtime::Tar;
 
-pub(crate) use host_path::restore_host_paths;
 pub use container::container_mounts;
 pub(crate) use container::{is_deeply_read_only, mount_target};
+pub(crate) use host_path::restore_host_paths;
 
 /// Time-out for reading the objects of a volume that already has content.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -346,7 +346,9 @@ fn is_used(pod: &Pod, volume: &str) -> bool {
         let sources = one.env.iter().flatten().filter_map(|one| one.value_from.as_ref());
         one.volume_mounts.iter().flatten().any(|mount| mount.name == volume)
             || one.volume_devices.iter().flatten().any(|device| device.name == volume)
-            || sources.filter_map(|from| from.file_key_ref.as_ref()).any(|key| key.volume_name == volume)
+            || sources
+                .filter_map(|from| from.file_key_ref.as_ref())
+                .any(|key| key.volume_name == volume)
     })
 }
 

@@ -54,10 +54,19 @@ pub(super) fn give_to_group(path: &Path, group: i64, read_only: bool) -> io::Res
     // Some file systems have no owners, and some files are immutable. The pod may not
     // need the change, so it starts.
     let tolerate = |given: io::Result<()>| match given {
-        Err(error) if matches!(error.kind(), NotFound | PermissionDenied | ReadOnlyFilesystem | Unsupported) => Ok(()),
+        Err(error)
+            if matches!(
+                error.kind(),
+                NotFound | PermissionDenied | ReadOnlyFilesystem | Unsupported
+            ) =>
+        {
+            Ok(())
+        }
         other => other,
     };
-    let enter = |entry: &Entry<'_>| tolerate(give(entry.parent, entry.name, group, read_only)).map(|()| true);
+    let enter = |entry: &Entry<'_>| {
+        tolerate(give(entry.parent, entry.name, group, read_only)).map(|()| true)
+    };
     tree::walk(path, enter, |_, _| Ok(()))?;
     // Last, because `OnRootMismatch` takes the root as proof for the rest.
     tolerate(give(CWD, path, group, read_only))

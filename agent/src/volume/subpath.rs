@@ -141,7 +141,10 @@ fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
                 // The kernel refuses every absolute link, even one that ends in the volume.
                 let real = real_root.join(&path).canonicalize().unwrap_or_default();
                 let Ok(inside) = real.strip_prefix(&real_root) else {
-                    return Err(io::Error::other(format!("{} leads out of the volume", sub.display())));
+                    return Err(io::Error::other(format!(
+                        "{} leads out of the volume",
+                        sub.display()
+                    )));
                 };
                 path = Path::new(".").join(inside);
                 openat2(&root, path.as_path(), how)?
@@ -176,7 +179,7 @@ mod tests {
         symlink("a/b", root.join("in")).unwrap();
         symlink(root.join("a"), root.join("absolute")).unwrap();
         let cases = [
-("absolute/b", false, true),
+            ("absolute/b", false, true),
             ("a/b", false, true),
             ("in", false, true),
             ("./a", false, true),

@@ -83,7 +83,9 @@ async fn container_spec(
     let env = env::resolve(pod, wanted, &sources).map_err(|error| config_error(error.0))?;
     let seccomp = seccomp_text(ctx, pod, wanted).await.map_err(config_error)?;
     let pod_dir = ctx.config.pod_dir(uid(pod));
-    volume::restore_host_paths(pod, wanted).await.map_err(|error| config_error(error.to_string()))?;
+    volume::restore_host_paths(pod, wanted)
+        .await
+        .map_err(|error| config_error(error.to_string()))?;
     let volumes = volume::container_mounts(wanted, &start.volumes, &env, &pod_dir)
         .await
         .map_err(|error| Failed::new(error.reason, error))?;

@@ -288,7 +288,7 @@ fn identity(
             }
             (Some(_), _) => {}
             // A larger number may wrap around to 0.
-(None, Ok(uid)) if i32::try_from(uid).is_ok_and(|uid| uid > 0) => {}
+            (None, Ok(uid)) if i32::try_from(uid).is_ok_and(|uid| uid > 0) => {}
             (None, Err(_)) if !image_user.is_empty() && image_user != "root" => {
                 return Err(ConfigError(format!(
                     "container has runAsNonRoot and image has non-numeric user ({image_user}), cannot verify user is non-root {of_this}"

@@ -110,7 +110,7 @@ fn run_as_non_root_is_checked_against_the_image() {
     let cases = [
         (json!({"runAsNonRoot": true}), "", Err(root)),
         (json!({"runAsNonRoot": true}), "0:0", Err(root)),
-(json!({"runAsNonRoot": true}), "4294967296", Err(root)),
+        (json!({"runAsNonRoot": true}), "4294967296", Err(root)),
         (json!({"runAsNonRoot": true}), "redis", Err(named)),
         (json!({"runAsNonRoot": true}), "1000", Ok(None)),
         (json!({"runAsNonRoot": true, "runAsUser": 7}), "", Ok(Some("7"))),

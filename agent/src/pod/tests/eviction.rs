@@ -159,7 +159,11 @@ async fn unused_containers_and_images_are_removed_before_evictions() {
     }
     let phase = |path: &str| node.api.get(path).unwrap()["status"]["phase"].clone();
     assert_eq!((phase(POD), phase(OTHER)), (json!("Succeeded"), json!("Running")));
-    node.until_at(OTHER, "the other goes", |pod| { tell(); pod["status"]["phase"] == "Failed" }).await;
+    node.until_at(OTHER, "the other goes", |pod| {
+        tell();
+        pod["status"]["phase"] == "Failed"
+    })
+    .await;
     assert_eq!(phase(POD), "Succeeded");
     node.stop().await;
 }
@@ -201,7 +205,8 @@ async fn ended_containers_do_not_count_against_disk_limits() {
     node.until_phase("Running").await;
     let first = node.app("a").await.id;
     node.runtime.exit(&first, 1);
-    node.runtime.set_disk_use(&first, crate::runtime::DiskUse { layer_bytes: 2 << 20, log_bytes: 0 });
+    node.runtime
+        .set_disk_use(&first, crate::runtime::DiskUse { layer_bytes: 2 << 20, log_bytes: 0 });
     tokio::time::sleep(Duration::from_secs(40)).await;
     assert_eq!(node.api.get(POD).unwrap()["status"]["phase"], "Running");
     node.stop().await;

@@ -171,7 +171,8 @@ async fn only_used_volumes_are_set_up_and_only_until_the_pod_ends() {
     let mut node = hollow().await;
     let data = tempfile::tempdir().unwrap();
     std::fs::write(data.path().join("kept"), "").unwrap();
-    let mut spec = labelled(vec![claim(&node, data.path()), json!({"name": "tmp", "emptyDir": {}})]);
+    let mut spec =
+        labelled(vec![claim(&node, data.path()), json!({"name": "tmp", "emptyDir": {}})]);
     let unused = json!({"name": "unused", "secret": {"secretName": "absent"}});
     spec["volumes"].as_array_mut().unwrap().push(unused);
     spec["restartPolicy"] = json!("Never");
