@@ -6,6 +6,7 @@
 //! - [`flows`] deletes conntrack entries of UDP flows to removed endpoints.
 //! - [`local`] lists the addresses of this machine.
 //! - [`route`] builds and reads routes of both IP families.
+//! - [`survey`] lists the address ranges that the host uses.
 //! - [`passes`] and [`packet_counts`] tell traces about service rules and their packets.
 //! - [`setting`] changes kernel settings and restores their earlier values.
 //!
@@ -22,3 +23,4 @@ pub mod packet_counts;
 pub mod passes;
 pub mod route;
 pub mod setting;
+pub mod survey;

@@ -7,7 +7,6 @@ use rtnetlink::packet_core::NlasIterator;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Message<'a> {
     pub(crate) kind: u16,
-    pub(crate) flags: u16,
     /// The port of the socket whose request caused the message.
     pub(crate) sender: u32,
     pub(crate) payload: &'a [u8],
@@ -24,7 +23,7 @@ pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = Message<'_>>
         let length = word(0) as usize;
         let payload = datagram.get(16..length)?;
         datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(Message { kind: half(4), flags: half(6), sender: word(12), payload })
+        Some(Message { kind: half(4), sender: word(12), payload })
     })
 }
 
@@ -73,7 +72,7 @@ mod tests {
         let datagram = [encode(7, 1, 9, &[1, 2, 3]), encode(8, 0, 0, &[])].concat();
         let cut: Vec<_> = messages(&datagram).collect();
         assert_eq!(cut.len(), 2);
-        assert_eq!(cut[0], Message { kind: 7, flags: 1, sender: 9, payload: &[1, 2, 3] });
+        assert_eq!(cut[0], Message { kind: 7, sender: 9, payload: &[1, 2, 3] });
         assert_eq!(cut[1].kind, 8);
         assert_eq!(messages(&datagram[..10]).count(), 0, "cut short");
     }

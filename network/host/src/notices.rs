@@ -13,6 +13,7 @@ use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
 
 use crate::messages::{Message, address, attribute, messages};
 use crate::nft;
+use crate::survey::overlap;
 
 /// The attribute with the table's name.
 const TABLE_NAME: u16 = 1;
@@ -118,6 +119,7 @@ impl RouteNotices {
             libc::RTNLGRP_LINK,
             libc::RTNLGRP_IPV4_IFADDR,
             libc::RTNLGRP_IPV4_ROUTE,
+            libc::RTNLGRP_IPV4_RULE,
             libc::RTNLGRP_IPV4_NETCONF,
         ];
         let networks = &interest.networks;
@@ -125,6 +127,7 @@ impl RouteNotices {
             groups.extend([
                 libc::RTNLGRP_IPV6_IFADDR,
                 libc::RTNLGRP_IPV6_ROUTE,
+ libc::RTNLGRP_IPV6_RULE,
                 libc::RTNLGRP_IPV6_NETCONF,
             ]);
         }
@@ -142,7 +145,7 @@ impl RouteNotices {
     }
 }
 
-/// Whether a route of the subscriber may be missing after this message.
+/// Whether a route of the subscriber may be missing or in the way after this message.
 ///
 /// The kernel does not report IPv4 routes that disappear with a link or address, so
 /// changes of these count as well.
@@ -155,7 +158,7 @@ fn concerns(message: &Message<'_>, interest: &Interest) -> bool {
             .map_or(0, u32::from_ne_bytes)
     };
     match message.kind {
-        libc::RTM_NEWADDR | libc::RTM_DELADDR => true,
+        libc::RTM_NEWADDR | libc::RTM_DELADDR | libc::RTM_DELRULE => true,
         libc::RTM_NEWLINK | libc::RTM_DELLINK => {
             let name = payload.get(16..).and_then(|rest| attribute(rest, libc::IFLA_IFNAME));
             let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
@@ -172,16 +175,13 @@ fn concerns(message: &Message<'_>, interest: &Interest) -> bool {
         }
         libc::RTM_NEWROUTE | libc::RTM_DELROUTE => {
             let &[_, prefix_length, _, _, _, protocol, ..] = payload else { return false };
-            let ours = protocol == interest.protocol;
-            if message.kind == libc::RTM_DELROUTE {
-                return ours;
+            if protocol == interest.protocol {
+                return message.kind == libc::RTM_DELROUTE;
             }
-            // Another route replaced ours.
-            let replaced = i32::from(message.flags) & libc::NLM_F_REPLACE != 0;
+            // Another program's route into the same networks. A default route names none.
             let to = payload.get(12..).and_then(|rest| address(rest, libc::RTA_DST));
             let to = to.and_then(|ip| IpNet::new(ip, prefix_length).ok());
-            let inside = |to: IpNet| interest.networks.iter().any(|net| net.contains(&to));
-            !ours && replaced && to.is_some_and(inside)
+            interest.networks.iter().any(|net| to.is_none_or(|to| overlap(to, *net)))
         }
         // Forwarding was changed for all interfaces.
         libc::RTM_NEWNETCONF => {
@@ -282,7 +282,8 @@ mod tests {
             ("a pod's link set down", on_link(new, "pod1", 0, up as u32), true),
             ("a pod gone", on_link(gone, "pod1", 0, all), false),
             ("our route deleted", on_route(deleted, 0, 115, ours, 24), true),
-            ("another's deleted", on_route(deleted, 0, 4, ours, 24), false),
+            ("another's deleted", on_route(deleted, 0, 4, theirs, 24), false),
+("a wider one added", on_route(laid, 0, 4, [10, 0, 0, 0], 8), true),
             ("our own change", on_route(laid, libc::NLM_F_REPLACE, 115, ours, 24), false),
             ("ours replaced", on_route(laid, libc::NLM_F_REPLACE, 4, ours, 24), true),
             ("another's replaced", on_route(laid, libc::NLM_F_REPLACE, 4, theirs, 24), false),

@@ -2,11 +2,31 @@
 
 use std::net::IpAddr;
 
+use futures::TryStreamExt;
 use ipnet::IpNet;
-use rtnetlink::RouteMessageBuilder;
+use rtnetlink::{Handle, RouteMessageBuilder};
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol};
 use skiff_ip::Family;
+
+/// Protocol number of the pod network's routes.
+pub const POD_PROTOCOL: u8 = 115;
+/// Protocol number of the proxy's routes.
+pub const SERVICE_PROTOCOL: u8 = 116;
+
+/// Metric of routes for a whole range of the cluster. A route of the host to the same range has
+/// a lower one, so it can exist beside ours and wins.
+pub const LAST_RESORT: u32 = 1_000_000;
+
+/// The routes of a family, from all tables.
+pub async fn list(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, rtnetlink::Error> {
+    let mut routes: Vec<RouteMessage> =
+        handle.route().get(every(family)).execute().try_collect().await?;
+    // A kernel that lacks the family answers with the others.
+    let wanted = every(family).header.address_family;
+    routes.retain(|route| route.header.address_family == wanted);
+    Ok(routes)
+}
 
 /// The request for all routes of a family.
 pub fn every(family: Family) -> RouteMessage {
@@ -38,6 +58,29 @@ pub fn gateway(route: &RouteMessage) -> Option<IpAddr> {
         RouteAttribute::Gateway(address) => ip(address),
         _ => None,
     })
+}
+
+/// The index of a route's interface.
+pub fn output_interface(route: &RouteMessage) -> Option<u32> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Oif(index) => Some(*index),
+        _ => None,
+    })
+}
+
+/// Whether Skiff has added the route.
+pub fn is_ours(route: &RouteMessage) -> bool {
+    matches!(route.header.protocol, RouteProtocol::Other(POD_PROTOCOL | SERVICE_PROTOCOL))
+}
+
+/// Whether the route is in the main table.
+pub fn is_main(route: &RouteMessage) -> bool {
+    route.header.table == RouteHeader::RT_TABLE_MAIN
+}
+
+/// Whether the route's destination includes all of `range`, which is of its family.
+pub fn covers(route: &RouteMessage, range: IpNet) -> bool {
+    destination(route).is_none_or(|net| net.contains(&range))
 }
 
 fn builder(family: Family) -> RouteMessageBuilder<IpAddr> {

@@ -6,6 +6,14 @@ use ipnet::IpNet;
 use serde_json::{Value as Json, json};
 use skiff_ip::Family;
 
+/// The bit of the packet mark for connections to Services that are masqueraded.
+pub const SERVICE_MARK: u32 = 0x4000;
+
+/// `MARK & 0x4000 == 0x4000`
+pub fn has_service_mark(mark: Json) -> Json {
+    matches(json!({"&": [mark, SERVICE_MARK]}), "==", SERVICE_MARK)
+}
+
 /// `LEFT OP RIGHT`
 pub fn matches(left: Json, op: &str, right: impl Into<Json>) -> Json {
     json!({"match": {"left": left, "op": op, "right": right.into()}})
