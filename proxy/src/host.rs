@@ -9,13 +9,11 @@
 //! ```
 //!
 //! **The route.** When a local process connects to a VIP, the kernel routes the packet
-//! before the output hook translates its address. Without this route the packet would
-//! need a default route, would take its source address from it, and would leave the
-//! machine if it is not translated. Over `lo` the packet is always routable and gets
-//! the node's address. After the translation it is routed again; without one the output
-//! filter rejects it. (`unreachable` would fail the connection before any hook sees the
-//! packet.) IPv6 treats a route over `lo` as `unreachable`, so its route uses the
-//! interface with the node's address, without a gateway.
+//! before the output hook translates its address, and again afterwards. Any route will do,
+//! so ours exists only while the host has none, such as a default route. Beside one it would
+//! swallow the replies to clients whose addresses lie in the range. (`unreachable` would fail
+//! the connection before any hook sees the packet.) IPv6 treats a route over `lo` as
+//! `unreachable`, so its route uses the interface with the node's address, without a gateway.
 //!
 //! Other programs can remove both: systemd-networkd, `ip route flush`, or the removal
 //! of an address with its routes. Netlink reports that, and the route is restored.
@@ -29,7 +27,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use futures::TryStreamExt;
 use ipnet::IpNet;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::route::{
@@ -39,7 +36,7 @@ use skiff_client::chain;
 use skiff_hostnet::notices::{Interest, RouteNotices};
 use skiff_hostnet::pace::Pace;
 use skiff_hostnet::setting::{Setting, SettingError, note_former, noted_former};
-use skiff_hostnet::{local, nft, route};
+use skiff_hostnet::{local, nft, route, survey};
 use skiff_ip::{Cidrs, Family, Ips};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -48,7 +45,7 @@ use tracing::warn;
 use crate::rules::TABLE;
 
 /// Protocol number of our route.
-const ROUTE_PROTOCOL: u8 = 116;
+const ROUTE_PROTOCOL: u8 = route::SERVICE_PROTOCOL;
 
 /// `lo` has this index in every network namespace.
 const LOOPBACK: u32 = 1;
@@ -84,11 +81,15 @@ fn connect() -> Result<Handle, HostError> {
     Ok(handle)
 }
 
-/// Adds the missing routes for one service range. Returns whether any was missing.
+/// Reconciles the routes for one service range. Returns whether any was missing.
 pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, HostError> {
     let handle = connect()?;
-    let observed = observe_routes(&handle, Family::of(service_cidr)).await?;
+    let routes = observe_routes(&handle, Family::of(service_cidr)).await?;
+    let (observed, foreign): (Vec<_>, Vec<_>) = routes.into_iter().partition(is_ours);
     let mut missing = desired_routes(service_cidr, node_ips).map_err(HostError::Socket)?;
+    let is_needed = !is_routed(service_cidr, &foreign);
+    let is_range = |route: &RouteMessage| route::destination(route) == Some(service_cidr.trunc());
+    missing.retain(|desired| is_needed || !is_range(desired));
     missing.retain(|desired| {
         !observed.iter().any(|route| {
             route::destination(route) == route::destination(desired)
@@ -99,7 +100,40 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
         let added = handle.route().add(route.clone()).replace().execute().await;
         added.map_err(|source| HostError::Route { action: "add", source })?;
     }
+    for route in observed {
+        // One with another metric was not replaced above.
+        let is_current = route.attributes.contains(&RouteAttribute::Priority(route::LAST_RESORT));
+        if is_range(&route) && !(is_needed && is_current) {
+            remove_route(&handle, route).await?;
+        }
+    }
     Ok(!missing.is_empty())
+}
+
+/// Whether the best of the host's routes for the whole range leads somewhere.
+fn is_routed(range: IpNet, routes: &[RouteMessage]) -> bool {
+    let covering = routes.iter().filter(|one| route::is_main(one) && route::covers(one, range));
+    // The kernel lists routes to one destination by their metric.
+    let best = covering.min_by_key(|one| std::cmp::Reverse(one.header.destination_prefix_length));
+    best.is_some_and(|one| one.header.kind == RouteType::Unicast)
+}
+
+/// The networks of the host that lie within a service range.
+pub(crate) async fn networks_within(range: IpNet) -> Result<Vec<IpNet>, HostError> {
+    let routes = observe_routes(&connect()?, Family::of(range)).await?;
+    let networks = routes.iter().filter_map(survey::network).map(|used| used.net());
+    Ok(IpNet::aggregate(&networks.filter(|net| range.contains(net)).collect()))
+}
+
+/// Subscribes to changes of the routes into the service ranges.
+pub(crate) fn route_notices(networks: Vec<IpNet>) -> anyhow::Result<RouteNotices> {
+    // The interfaces of pods and containers are irrelevant.
+    let interest = Interest {
+        protocol: ROUTE_PROTOCOL,
+        networks,
+        comes_and_goes: |name| name.starts_with("skiff") || name.starts_with("veth"),
+    };
+    RouteNotices::subscribe(interest).context("cannot listen for routes")
 }
 
 fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMessage>> {
@@ -111,7 +145,7 @@ fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMes
         let uplink = uplink(family, node_ips)?.ok_or(io::ErrorKind::AddrNotAvailable)?;
         link = nix::net::if_::if_nametoindex(uplink.as_str())?;
     }
-    let mut route = to(service_cidr, link).scope(RouteScope::Link).build();
+    let mut route = to(service_cidr, link).scope(RouteScope::Link).priority(route::LAST_RESORT).build();
     route.attributes.extend(node_ips.get(family).map(|ip| RouteAttribute::PrefSource(ip.into())));
     routes.push(route);
     Ok(routes)
@@ -128,13 +162,7 @@ pub async fn keep_routes(
     node_ips: Ips,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    // The interfaces of pods and containers are irrelevant.
-    let interest = Interest {
-        protocol: ROUTE_PROTOCOL,
-        networks: service_cidr.iter().collect(),
-        comes_and_goes: |name| name.starts_with("skiff") || name.starts_with("veth"),
-    };
-    let mut notices = RouteNotices::subscribe(interest).context("cannot listen for routes")?;
+    let mut notices = route_notices(service_cidr.iter().collect())?;
     let mut pace = Pace::new("the route to the service range");
     // The route may have changed before the subscription.
     let mut due = Some(Instant::now());
@@ -171,27 +199,25 @@ pub async fn keep_routes(
 }
 
 async fn observe_routes(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, HostError> {
-    let routes: Vec<RouteMessage> = handle
-        .route()
-        .get(route::every(family))
-        .execute()
-        .try_collect()
-        .await
-        .map_err(|source| HostError::Route { action: "look for", source })?;
-    let is_ours = |route: &RouteMessage| {
-        route.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
-            && route::destination(route).map(Family::of) == Some(family)
-    };
-    Ok(routes.into_iter().filter(is_ours).collect())
+    let routes = route::list(handle, family).await;
+    routes.map_err(|source| HostError::Route { action: "look for", source })
+}
+
+fn is_ours(route: &RouteMessage) -> bool {
+    route.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
+}
+
+async fn remove_route(handle: &Handle, route: RouteMessage) -> Result<(), HostError> {
+    let removed = handle.route().del(route).execute().await;
+    removed.map_err(|source| HostError::Route { action: "remove", source })
 }
 
 /// Removes our routes.
 pub async fn remove_service_routes() -> Result<(), HostError> {
     let handle = connect()?;
     for family in Family::ALL {
-        for route in observe_routes(&handle, family).await? {
-            let removed = handle.route().del(route).execute().await;
-            removed.map_err(|source| HostError::Route { action: "remove", source })?;
+        for route in observe_routes(&handle, family).await?.into_iter().filter(is_ours) {
+            remove_route(&handle, route).await?;
         }
     }
     Ok(())

@@ -143,7 +143,12 @@ async fn start_family(
         cluster_dns,
         agent_port: config.agent_port,
     };
-    let rules = Rules::new(base, node);
+    let is_loopback = family == Family::V4 && config.node_ips.primary().is_loopback();
+    if !is_loopback && host::uplink(family, config.node_ips)?.is_none() {
+        anyhow::bail!("this machine lacks an address of {}; correct --node-ip", config.node_ips);
+    }
+    let mut rules = Rules::new(base, node);
+    rules.follow_host().await;
     rules.apply_base().await.context("cannot load the proxy's rules")?;
     let routed = host::ensure_routes(service_cidr, config.node_ips).await;
     // An IPv6 route fails during duplicate address detection; `keep_routes` retries.
@@ -151,8 +156,6 @@ async fn start_family(
         routed?;
         // The table that was just loaded has the guard rules for this setting.
         host::open_loopback()?;
-    } else if host::uplink(family, config.node_ips)?.is_none() {
-        anyhow::bail!("this machine lacks an address of {}; correct --node-ip", config.node_ips);
     }
     Ok(rules)
 }

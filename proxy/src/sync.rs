@@ -4,9 +4,10 @@
 //! table is unknown. Then the next pass loads everything in one transaction, so that
 //! packets always see a complete table.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{PoisonError, RwLock};
 
+use ipnet::IpNet;
 use skiff_client::chain;
 use skiff_hostnet::flows::{self, Judged};
 use skiff_hostnet::nft::{self, NftError};
@@ -14,7 +15,8 @@ use skiff_ip::Family;
 use tracing::{debug, warn};
 
 use crate::applied::{Applied, judge_all, plan_all};
-use crate::rules::base::{BaseConfig, plan_base};
+use crate::host;
+use crate::rules::base::{BaseConfig, plan_base, spare};
 use crate::rules::service::NodeContext;
 use crate::rules::{Chain, Fragment, SetType, TABLE, plan_changes, plan_reload, plan_replacement};
 use crate::view::{ObjectName, View};
@@ -24,6 +26,8 @@ use crate::view::{ObjectName, View};
 pub struct Rules {
     base: BaseConfig,
     node: NodeContext,
+    /// The host's own networks within the service range.
+    spared: Vec<IpNet>,
     /// `None` if everything must be loaded.
     applied: Option<Applied>,
 }
@@ -37,7 +41,7 @@ pub fn plan_ruleset(view: &View, base: &BaseConfig, node: &NodeContext) -> Fragm
 impl Rules {
     /// Creates the state before the first load.
     pub fn new(base: BaseConfig, node: NodeContext) -> Self {
-        Self { base, node, applied: None }
+        Self { base, node, spared: Vec::new(), applied: None }
     }
 
     /// Whether the next pass loads everything.
@@ -58,6 +62,26 @@ impl Rules {
         }
     }
 
+    pub(crate) fn service_cidr(&self) -> IpNet {
+        self.base.service_cidr
+    }
+
+    /// Reads the host's networks. A change makes the next pass load everything.
+    pub(crate) async fn follow_host(&mut self) {
+        match host::networks_within(self.base.service_cidr).await {
+            Ok(networks) if networks == self.spared => {}
+            Ok(networks) => {
+                self.spared = networks;
+                self.distrust();
+                // That pass waits for the masters, which may be in one of these networks.
+                if let Err(err) = self.apply_base().await {
+                    warn!(error = chain(&err), "cannot exempt the host's networks yet");
+                }
+            }
+            Err(err) => warn!(error = chain(&err), "cannot read the host's networks"),
+        }
+    }
+
     /// Makes the next pass load everything.
     pub fn distrust(&mut self) {
         self.applied = None;
@@ -65,19 +89,21 @@ impl Rules {
 
     /// Loads the base before any Service is known, so that DNS works and unknown VIPs
     /// are rejected. A table from an earlier run stays in place; only its rules for the
-    /// DNS server are updated.
+    /// DNS server and for the host's networks are updated.
     pub async fn apply_base(&self) -> Result<(), NftError> {
         let family = self.node.family();
-        let base = plan_base(&self.base);
+        let base = spare(plan_base(&self.base), &self.spared);
         if nft::observe(&["list", "chain", family.nft(), TABLE, "dns"]).await?.is_none() {
             return nft::apply(plan_replacement(family, &base)).await;
         }
-        let only_dns = |rules| Fragment {
-            chains: BTreeMap::from([("dns".to_owned(), rules)]),
-            ..Fragment::default()
-        };
-        let desired = only_dns(base.chains.get("dns").cloned().unwrap_or_default());
-        nft::apply(plan_changes(family, &only_dns(Chain::default()), &desired)).await
+        let (mut observed, mut desired) = (Fragment::default(), Fragment::default());
+        for (name, rules) in base.chains {
+            if name == "dns" || name == "refuse" && !self.spared.is_empty() {
+                observed.chains.insert(name.clone(), Chain::default());
+                desired.chains.insert(name, rules);
+            }
+        }
+        nft::apply(plan_changes(family, &observed, &desired)).await
     }
 
     /// Applies changes of the services in `dirty`, or loads everything if the current
@@ -98,6 +124,7 @@ impl Rules {
             }
             None => {
                 let (whole, applied) = plan_all(&lock(), &self.base, &self.node);
+                let whole = spare(whole, &self.spared);
                 load(self.node.family(), &whole).await?;
                 (applied, judge_all(&whole, &self.node))
             }

@@ -167,6 +167,8 @@ pub(crate) async fn run(
     let has_ipv4 = tables.iter().any(|rules| rules.family() == Family::V4);
     let mut intake = Intake::new(client, node_name, Arc::clone(&view));
     let mut notices = TableNotices::subscribe(TABLE).context("cannot listen for changed tables")?;
+    let mut routes = host::route_notices(tables.iter().map(Rules::service_cidr).collect())?;
+    join_all(tables.iter_mut().map(Rules::follow_host)).await;
     let mut pace = Pace::new("rules of table skiff-proxy");
     let mut retry_delay = RETRY_DELAY;
     let mut removed = false;
@@ -182,6 +184,10 @@ pub(crate) async fn run(
             () = intake.take_batch() => {
                 tables.iter_mut().for_each(|rules| rules.set_zone(intake.zone.clone()));
                 listed.send_replace(intake.has_services());
+            }
+            changed = routes.changed() => {
+                changed.context("the kernel no longer tells of routes")?;
+                join_all(tables.iter_mut().map(Rules::follow_host)).await;
             }
             touched = notices.changed() => {
                 if !touched.context("the kernel no longer tells of changed tables")?.own {

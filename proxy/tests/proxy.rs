@@ -21,7 +21,7 @@ use kube::client::Body;
 use serde_json::{Value, json};
 use skiff_proxy::Config;
 use skiff_test_needs::{ROOT, skipped};
-use skiff_test_netns::Namespace;
+use skiff_test_netns::{Namespace, echo};
 use tokio_util::sync::CancellationToken;
 
 type Frames = mpsc::UnboundedSender<Result<http_body::Frame<Bytes>, Infallible>>;
@@ -311,4 +311,50 @@ fn names_are_not_denied_before_the_services_are_listed() {
     assert_eq!(early_reply(Duration::from_millis(300)), found);
     node.ip("route flush proto 116");
     assert_eq!(early_reply(Duration::MAX), (ResponseCode::NXDomain, vec![]));
+}
+
+#[test]
+fn machines_in_the_service_range_keep_their_connections() {
+    if skipped(ROOT) {
+        return;
+    }
+    let (node, outside) = (Namespace::new(), Namespace::new());
+    node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.20/24"));
+    node.ip("route add default via 192.0.2.20");
+    outside.ip("address add 10.96.7.7 dev lo");
+    outside.ip("route add 192.0.2.10 dev eth0 src 10.96.7.7");
+    outside.serve("outside", 22);
+    node.serve("node", 22);
+    // Without rules, conntrack does not see this connection.
+    let (_, mut early) = node.connect("10.96.7.7:22").unwrap();
+
+    let dir = tempfile::tempdir().unwrap();
+    let (config, cancel) = (config(dir.path()), CancellationToken::new());
+    let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
+    let stop = cancel.clone();
+    let run = move || async move {
+        let api = Api { services: vec![web()], ..Api::default() };
+        skiff_proxy::run(config, api.client(), ready_tx, cancel).await.unwrap();
+    };
+    thread::scope(|scope| {
+        let _stop = stop.drop_guard();
+        scope.spawn(|| node.block_on(run));
+        futures::executor::block_on(ready_rx.wait_for(|ready| *ready)).unwrap();
+        assert_eq!(echo(&mut early, "still there"), "still there");
+        assert_eq!(outside.call("192.0.2.10:22").unwrap(), "node 10.96.7.7");
+        assert_eq!(node.call("10.96.7.7:22"), Err(std::io::ErrorKind::ConnectionRefused));
+        assert_eq!(resolve(&node, "web.shop.svc.cluster.local.").1, ["10.96.0.7"]);
+
+        let after = |change: &str, holds: &dyn Fn() -> bool| {
+            node.ip(change);
+            let changed = Instant::now();
+            while !holds() {
+                assert!(changed.elapsed() < Duration::from_secs(30), "{change}");
+            }
+        };
+        let has_route = || !node.ip("route show proto 116").is_empty();
+        after("route add 10.96.7.0/24 via 192.0.2.20", &|| node.call("10.96.7.7:22").is_ok());
+        after("route del default", &has_route);
+        after("route add 10.96.0.0/16 via 192.0.2.20", &|| !has_route());
+    });
 }

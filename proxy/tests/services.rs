@@ -169,6 +169,30 @@ fn services_without_endpoints_reject_connections() {
 }
 
 #[test]
+fn packets_to_an_endpoint_outside_the_pod_network_are_marked_for_the_firewall() {
+    if skipped(ROOT) {
+        return;
+    }
+    let (scene, nas) = (Scene::new(), Namespace::new());
+    scene.node.join(("eth1", "198.51.100.10/24"), &nas, ("eth0", "198.51.100.1/24"));
+    nas.serve("nas", 8080);
+    scene.node.nft(
+        "table ip filter {
+            chain FORWARD {
+                type filter hook forward priority filter; policy drop;
+                meta mark & 0x4000 == 0x4000 accept
+            }
+        }",
+    );
+    let addresses = vec![[198, 51, 100, 1].into()];
+    scene.put(&service(), &[Endpoint { addresses, node: None, ..pod(1) }]);
+    let Scene { neighbour, node, .. } = &scene;
+    for (client, to) in [(neighbour, "192.0.2.10:30080"), (neighbour, VIP), (node, VIP)] {
+        assert_eq!(client.call(to).as_deref(), Ok("nas 198.51.100.10"), "{to}");
+    }
+}
+
+#[test]
 fn dns_queries_during_a_restart_are_dropped_not_refused() {
     if skipped(ROOT) {
         return;

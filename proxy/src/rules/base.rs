@@ -20,6 +20,14 @@
 //!         ct status dnat meta mark & 0x4000 == 0x4000 masquerade fully-random
 //!         ct status dnat ip saddr 127.0.0.0/8 oifname != "lo" masquerade fully-random
 //!         ct status dnat ct original ip daddr SERVICE_CIDR ip saddr != CLUSTER_CIDR fib saddr type != local masquerade fully-random
+//!         ct status dnat ct original ip daddr SERVICE_CIDR ip saddr != CLUSTER_CIDR oifname != "lo" oifname != "skiff*" fib saddr . oif type != local masquerade fully-random
+//!     }
+//!     chain transit { type filter hook forward priority filter - 1;
+//!         iifname "skiff*" return
+//!         oifname "skiff*" return
+//!         ct status dnat meta mark & 0x4000 == 0x4000 ct mark set ct mark | 0x4000
+//!         ct status dnat ct mark & 0x4000 == 0x4000 meta mark set meta mark | 0x4000
+//!         ct status dnat ct original ip daddr SERVICE_CIDR ct original ip saddr != CLUSTER_CIDR meta mark set meta mark | 0x4000
 //!     }
 //!     chain forward         { type filter hook forward priority filter;  jump refuse }
 //!     chain output-filter   { type filter hook output priority filter;
@@ -27,6 +35,9 @@
 //!         jump refuse
 //!     }
 //!     chain refuse {
+//!         ip daddr HOST_NETWORK return          # for each one within SERVICE_CIDR
+//!         ct state established,related return
+//!         ip saddr != CLUSTER_CIDR tcp flags & (syn | ack) != syn return
 //!         ip daddr SERVICE_CIDR goto reject
 //!         ip daddr . meta l4proto . th dport @refused goto reject
 //!     }
@@ -43,7 +54,15 @@
 //!
 //! **Refusing.** After the translation no packet has a destination in the service
 //! range. A remaining one belongs to no Service, or to one without endpoints, and is
-//! rejected at once, so that clients get no time-out.
+//! rejected at once, so that clients get no time-out. Other machines may have addresses in
+//! the range too, so replies and the host's own networks pass. Conntrack takes a connection
+//! that is older than the first rule for a new one; the TCP flags tell them apart.
+//!
+//! **Source.** A process of the node gets its source address from the route to the service
+//! range. If the endpoint is behind another interface, it may have no way back to that address.
+//!
+//! **Transit.** The host's firewall accepts marked packets. Between a client and an endpoint
+//! that are both outside the pod network, every packet of both directions needs the mark.
 //!
 //! **Restarts.** While the DNS server is not running, the kernel would answer queries
 //! with an ICMP error, which resolvers treat as final. Without it they retry after some
@@ -69,7 +88,7 @@ use nix::libc::{IPPROTO_ICMP, IPPROTO_ICMPV6};
 use serde_json::json;
 use skiff_hostnet::local;
 use skiff_hostnet::nft::expr::{
-    comes_from, ct_ip, dnat, fib, goto, has_ports, ip, jump, masquerade, matches, meta, prefix,
+    SERVICE_MARK, has_service_mark, header, comes_from, ct_ip, dnat, fib, goto, has_ports, ip, jump, masquerade, matches, meta, prefix,
     translated, verdict,
 };
 use skiff_ip::Family;
@@ -125,10 +144,11 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
         // Translate the source, where the reply would take another way.
         ("hairpin", hook("filter", "prerouting", -99), hairpin_rules()),
         ("postrouting", hook("nat", "postrouting", 100), masquerade_rules(family, config)),
+        ("transit", hook("filter", "forward", -1), transit_rules(family, config)),
         // Refuse what leads to no endpoint.
         ("forward", hook("filter", "forward", 0), only(jump("refuse"))),
         ("output-filter", hook("filter", "output", 0), output_rules(family, config.cluster_dns)),
-        ("refuse", None, refuse_rules(family, config.service_cidr)),
+        ("refuse", None, refuse_rules(family, config)),
         ("reject", None, reject_rules(family)),
         // Protect the host's loopback, and remember its settings.
         ("loopback-guard", hook("filter", "prerouting", -300), guard_rules(family)),
@@ -137,8 +157,7 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
     fragment.chains.extend(chains.map(|(name, hook, rules)| (name.into(), Chain { hook, rules })));
 
     for scope in [Scope::Address, Scope::NodePort] {
-        let name = MapName::Frontends(scope).to_string();
-        fragment.sets.insert(name, SetType::Verdicts(scope));
+        fragment.sets.insert(MapName::Frontends(scope).to_string(), SetType::Verdicts(scope));
     }
     fragment.sets.insert(MapName::Refused.to_string(), SetType::Frontends);
     fragment.sets.insert(MapName::SourceRanges.to_string(), SetType::Verdicts(Scope::Address));
@@ -157,6 +176,33 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
     fragment
 }
 
+/// Exempts networks of the host from the refusal.
+pub(crate) fn spare(mut fragment: Fragment, networks: &[IpNet]) -> Fragment {
+    if let Some(refuse) = fragment.chains.get_mut("refuse") {
+        for net in networks {
+            let to_host = matches(ip(Family::of(*net), "daddr"), "==", prefix(*net));
+            refuse.rules.insert(0, vec![to_host, verdict("return")].into());
+        }
+    }
+    fragment
+}
+
+fn transit_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
+    let of_pod = |side| vec![matches(meta(side), "==", "skiff*"), verdict("return")];
+    let ct_mark = json!({"ct": {"key": "mark"}});
+    let remember = json!({"mangle": {"key": ct_mark, "value": {"|": [ct_mark, SERVICE_MARK]}}});
+    let to_range = matches(ct_ip("original", family, "daddr"), "==", prefix(config.service_cidr));
+    let outside = matches(ct_ip("original", family, "saddr"), "!=", prefix(config.cluster_cidr));
+    let rules = [
+        of_pod("iifname"),
+        of_pod("oifname"),
+        vec![translated(), marked(), remember],
+        vec![translated(), has_service_mark(ct_mark), mark()],
+        vec![translated(), to_range, outside, mark()],
+    ];
+    rules.map(Rule::from).into()
+}
+
 fn masquerade_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let from_loopback = [comes_from(local::loopback(family)), matches(meta("oifname"), "!=", "lo")];
     let from_outside = [
@@ -164,8 +210,14 @@ fn masquerade_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
         matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr)),
         matches(fib(&["saddr"], "type"), "!=", "local"),
     ];
+    let other_interface = [
+        matches(meta("oifname"), "!=", "lo"),
+        matches(meta("oifname"), "!=", "skiff*"),
+        matches(fib(&["saddr", "oif"], "type"), "!=", "local"),
+    ];
+    let from_node = [&from_outside[..2], &other_interface[..]].concat();
     let rule = |tests: &[_]| [&[translated()], tests, &[masquerade()]].concat().into();
-    vec![rule(&[marked()]), rule(&from_loopback), rule(&from_outside)]
+    vec![rule(&[marked()]), rule(&from_loopback), rule(&from_outside), rule(&from_node)]
 }
 
 fn output_rules(family: Family, cluster_dns: IpAddr) -> Vec<Rule> {
@@ -177,10 +229,20 @@ fn output_rules(family: Family, cluster_dns: IpAddr) -> Vec<Rule> {
     dns_error.into_iter().chain([vec![jump("refuse")]]).map(Rule::from).collect()
 }
 
-fn refuse_rules(family: Family, service_cidr: IpNet) -> Vec<Rule> {
-    let untranslated = matches(ip(family, "daddr"), "==", prefix(service_cidr));
+fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
+    let known = matches(json!({"ct": {"key": "state"}}), "in", json!(["established", "related"]));
+    let not_a_pod = matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr));
+    let (syn, ack) = (0x02, 0x10);
+    let midstream = matches(json!({"&": [header("tcp", "flags"), syn | ack]}), "!=", syn);
+    let untranslated = matches(ip(family, "daddr"), "==", prefix(config.service_cidr));
     let refused = matches(frontend(family, Scope::Address), "==", "@refused");
-    [untranslated, refused].map(|test| vec![test, goto("reject")].into()).into()
+    let rules = [
+        vec![known, verdict("return")],
+        vec![not_a_pod, midstream, verdict("return")],
+        vec![untranslated, goto("reject")],
+        vec![refused, goto("reject")],
+    ];
+    rules.map(Rule::from).into()
 }
 
 fn guard_rules(family: Family) -> Vec<Rule> {

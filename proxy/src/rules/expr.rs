@@ -1,7 +1,7 @@
 //! Expressions for the proxy's maps and its packet mark. The comments show IPv4.
 
 use serde_json::{Value as Json, json};
-use skiff_hostnet::nft::expr::{header, ip, matches, meta};
+use skiff_hostnet::nft::expr::{has_service_mark, header, ip, meta};
 use skiff_ip::Family;
 
 use super::{MASQUERADE_MARK, MapName, Scope};
@@ -38,5 +38,5 @@ pub(super) fn mark() -> Json {
 
 /// `meta mark & 0x4000 == 0x4000`
 pub(super) fn marked() -> Json {
-    matches(json!({"&": [meta("mark"), MASQUERADE_MARK]}), "==", MASQUERADE_MARK)
+    has_service_mark(meta("mark"))
 }

@@ -62,7 +62,7 @@ const REMEMBERED_CLIENTS: u32 = 65_536;
 pub const TABLE: &str = "skiff-proxy";
 
 /// Bit of the packet mark that requests masquerading; the same as in Kubernetes.
-pub const MASQUERADE_MARK: u32 = 0x4000;
+pub const MASQUERADE_MARK: u32 = skiff_hostnet::nft::expr::SERVICE_MARK;
 
 /// Type of a frontend: its own address, or a port of every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
