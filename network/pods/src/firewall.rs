@@ -8,6 +8,7 @@
 //!     chain DOCKER-USER {                  # or FORWARD, where there is no Docker
 //!         iifname "skiff*" accept comment "skiff"
 //!         oifname "skiff*" accept comment "skiff"
+//!         meta mark & 0x4000 == 0x4000 accept comment "skiff"
 //!         ip saddr 10.244.0.0/16 accept comment "skiff"      # with other nodes
 //!         ip daddr 10.244.0.0/16 accept comment "skiff"
 //!     }
@@ -20,7 +21,9 @@
 //! **FORWARD.** Docker and ufw set its policy to drop. Docker leaves the chain
 //! `DOCKER-USER` to other programs. A connection from outside to a node port, with its
 //! endpoint on another node, passes none of our interfaces. The rules with addresses
-//! accept this transit; a single node does not get them.
+//! accept this transit; a single node does not get them. If the endpoint is outside the pod
+//! network, the proxy marks the packets. `ct status dnat` would also accept Docker's published
+//! ports, ahead of the user's rules for them.
 //!
 //! **INPUT.** ufw drops incoming packets. Pods reach the node's DNS server and API
 //! server through Service addresses, which the proxy translates to loopback addresses.
@@ -39,7 +42,7 @@ use std::io;
 
 use serde_json::{Value, json};
 use skiff_hostnet::local;
-use skiff_hostnet::nft::expr::{ip, matches, meta, prefix, verdict};
+use skiff_hostnet::nft::expr::{has_service_mark, ip, matches, meta, prefix, verdict};
 use skiff_hostnet::nft::{self, Rule, Table, objects};
 use skiff_ip::{Cidrs, Family};
 use tracing::warn;
@@ -118,19 +121,20 @@ fn hook(chain: &Value) -> Option<&str> {
 /// Commands that add accept rules to a table's closed chains. Empty when no chain drops
 /// packets or all rules are present.
 fn plan_accepts(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
-    let desired = |transit| desired_accepts(table, cluster, transit);
+    // Transit rules stay, because a starting agent does not know the other nodes yet.
+    let is_transit = |rule: &Value| rule["expr"][0]["match"]["left"]["payload"]["field"] == "saddr";
+    let transit = transit || our_rules(table).any(|(_, rule)| is_transit(rule));
+    let desired = desired_accepts(table, cluster, transit);
     let mut observed: BTreeMap<&str, usize> = BTreeMap::new();
     for (_, rule) in our_rules(table) {
         *observed.entry(rule["chain"].as_str().unwrap_or_default()).or_default() += 1;
     }
-    let counts =
-        |transit| desired(transit).iter().map(|(chain, rules)| (*chain, rules.len())).collect();
-    // Transit rules stay, because a starting agent does not know the other nodes yet.
-    if observed == counts(transit) || observed == counts(true) {
+    let counts = desired.iter().map(|(chain, rules)| (*chain, rules.len())).collect();
+    if observed == counts {
         return Vec::new();
     }
     let mut commands = plan_cleanup(table);
-    for (chain, rules) in desired(transit) {
+    for (chain, rules) in desired {
         for mut statements in rules {
             statements.push(verdict("accept"));
             let rule = Rule { statements, comment: Some(COMMENT.into()) };
@@ -155,7 +159,7 @@ fn desired_accepts(
         let passing = networks()
             .filter(|_| transit)
             .flat_map(|net| [within("saddr", net), within("daddr", net)]);
-        [pods("iifname"), pods("oifname")]
+        [pods("iifname"), pods("oifname"), has_service_mark(meta("mark"))]
             .into_iter()
             .chain(passing)
             .map(|only| vec![only])
@@ -253,9 +257,9 @@ mod tests {
         let cases = [
             ("nothing there", json!([]), vec![]),
             ("all accept", json!([forward("accept"), input("accept")]), vec![]),
-            ("ufw", json!([forward("drop"), input("drop")]), vec!["FORWARD", "FORWARD", "INPUT"]),
-            ("docker", json!([forward("drop"), docker]), vec!["DOCKER-USER", "DOCKER-USER"]),
-            ("in place", json!([docker, ours("DOCKER-USER", 3), ours("DOCKER-USER", 4)]), vec![]),
+            ("ufw", json!([forward("drop"), input("drop")]), vec!["FORWARD", "FORWARD", "FORWARD", "INPUT"]),
+            ("docker", json!([forward("drop"), docker]), vec!["DOCKER-USER"; 3]),
+            ("in place", json!([docker, ours("DOCKER-USER", 3), ours("DOCKER-USER", 4), ours("DOCKER-USER", 5)]), vec![]),
             (
                 "the rest is rejected",
                 json!([input("accept"), rule("INPUT", json!([{"counter": {}}, reject]))]),
@@ -286,7 +290,7 @@ mod tests {
         let planned = plan_accepts(&filter, cluster(), false);
         assert_eq!(planned[0]["delete"]["rule"]["handle"], 7);
         assert_eq!(planned[1]["delete"]["rule"]["handle"], 8);
-        assert_eq!(planned.len(), 4);
+        assert_eq!(planned.len(), 5);
         assert_eq!(plan_cleanup(&filter).len(), 2);
     }
 }

@@ -1,7 +1,8 @@
 //! Pod network: an address and a veth pair for every pod, and routes between nodes.
 //!
 //! Owns these objects in the agent's network namespace: the interfaces `skiff<10 hex>`
-//! (one per pod, `veth`) and those of `tunnel`, the routes with protocol 115 (`routes`), the
+//! (one per pod, `veth`) and those of `tunnel`, the routes with protocol 115 (`routes`,
+//! `cluster_route`), the UDP port of `probe`, the
 //! nftables tables `skiff-network` (`rules`), and rules with the comment `skiff` in the
 //! host's own firewall (`firewall`). `reconcile` restores what other programs remove.
 //! Reads Nodes. Writes nothing to the API, and to disk only the earlier values of
@@ -21,11 +22,13 @@
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod address;
+mod cluster_route;
 mod delete_batch;
 mod firewall;
 mod host_ports;
 mod netlink;
 mod nodes;
+mod probe;
 mod reconcile;
 mod routes;
 mod rules;
@@ -50,10 +53,10 @@ use skiff_hostnet::setting::SettingError;
 use skiff_ip::{Cidrs, Family, Ips};
 use tracing::{info, warn};
 
+use cluster_route::remove_routing_rules;
 use delete_batch::DeleteBatch;
 use firewall::{ensure_accepts, has_legacy_filter, remove_accepts};
 use netlink::{addresses, connect, delete_link, delete_route, link_named, links, our_routes};
-use routes::ensure_catch_all;
 use stack::{Stack, remove_rules};
 use veth::{PodNamespace, VethPair, ensure_veth_pair};
 
@@ -170,7 +173,6 @@ impl PodNetwork {
             );
         }
         ensure_accepts(config.cluster_cidr, false).await?;
-        ensure_catch_all(&node, config.cluster_cidr).await?;
         info!(pod_cidr = %config.pod_cidr, mtu, "pod network open");
         Ok(Self {
             config,
@@ -281,6 +283,7 @@ pub async fn teardown(data_dir: &Path) -> Result<(), NetworkError> {
             }
             Err(err) => note(Err(err)),
         }
+        note(remove_routing_rules(&node, family).await);
         note(remove_rules(family, data_dir).await);
     }
     if failures.is_empty() { Ok(()) } else { Err(NetworkError::Teardown { failures }) }

@@ -12,9 +12,7 @@ use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags};
 use netlink_packet_route::link::{
     InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
-use netlink_packet_route::route::{
-    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
-};
+use netlink_packet_route::route::{RouteMessage, RouteProtocol};
 use nix::sched::{CloneFlags, setns};
 use rtnetlink::{Handle, LinkDelRequest, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 use skiff_hostnet::route::{self, destination};
@@ -24,9 +22,7 @@ use skiff_ip::Family;
 use super::NetworkError;
 
 /// Protocol number of all routes of the pod network (`ip route` shows `proto 115`).
-const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL_NUMBER);
-
-pub(super) const ROUTE_PROTOCOL_NUMBER: u8 = 115;
+pub(super) const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(route::POD_PROTOCOL);
 
 /// The attributes of a network interface that the agent uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -185,17 +181,13 @@ pub(super) async fn our_routes(
     handle: &Handle,
     family: Family,
 ) -> Result<Vec<RouteMessage>, NetworkError> {
-    let every = route::every(family);
-    let routes: Vec<_> =
-        handle.route().get(every).execute().try_collect().await.map_err(failed("list routes"))?;
-    Ok(routes
-        .into_iter()
-        .filter(|route| {
-            route.header.protocol == ROUTE_PROTOCOL
-                && route.header.table == RouteHeader::RT_TABLE_MAIN
-                && destination(route).map(Family::of) == Some(family)
-        })
-        .collect())
+    let mut routes = all_routes(handle, family).await?;
+    routes.retain(|route| route.header.protocol == ROUTE_PROTOCOL && route::is_main(route));
+    Ok(routes)
+}
+
+pub(super) async fn all_routes(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, NetworkError> {
+    route::list(handle, family).await.map_err(failed("list routes"))
 }
 
 /// Adds a single address to an interface. Duplicate address detection would only delay
@@ -223,7 +215,7 @@ pub(super) async fn ensure_neighbour(
 
 /// `NETWORK via GATEWAY proto 115`
 pub(super) fn route_to(network: IpNet, gateway: Option<IpAddr>) -> RouteMessageBuilder<IpAddr> {
-    route::to(network, gateway, ROUTE_PROTOCOL_NUMBER)
+    route::to(network, gateway, route::POD_PROTOCOL)
 }
 
 /// Adds or replaces a route.
@@ -241,17 +233,6 @@ pub(super) async fn delete_route(handle: &Handle, route: RouteMessage) -> Result
     }
 }
 
-pub(super) fn is_unreachable(route: &RouteMessage) -> bool {
-    route.header.kind == RouteType::Unreachable
-}
-
-pub(super) fn output_interface(route: &RouteMessage) -> Option<u32> {
-    route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Oif(index) => Some(*index),
-        _ => None,
-    })
-}
-
 fn describe_destination(route: &RouteMessage) -> String {
     destination(route).map_or_else(|| "everywhere".to_owned(), |net| net.to_string())
 }
@@ -267,6 +248,6 @@ pub(super) fn is_gone(err: &rtnetlink::Error) -> bool {
     is_errno(err, nix::libc::ENODEV)
 }
 
-fn is_errno(err: &rtnetlink::Error, errno: i32) -> bool {
+pub(super) fn is_errno(err: &rtnetlink::Error, errno: i32) -> bool {
     matches!(err, rtnetlink::Error::NetlinkError(message) if message.raw_code() == -errno)
 }

@@ -17,12 +17,13 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::runtime::watcher;
+use netlink_packet_route::route::RouteMessage;
 use skiff_client::{Api, Reflector, chain, warnings};
 use skiff_clock::after;
 use skiff_hostnet::nft;
 use skiff_hostnet::notices::{Interest, RouteNotices, TableNotices};
 use skiff_hostnet::pace::Pace;
-use skiff_hostnet::route::destination;
+use skiff_hostnet::route::{self, destination, gateway};
 use skiff_ip::{Family, Ips};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -31,10 +32,11 @@ use tracing::warn;
 use super::TABLE;
 use super::firewall::ensure_accepts;
 use super::netlink::{
-    InterfaceAddress, Link, ROUTE_PROTOCOL_NUMBER, addresses, is_unreachable, links, our_routes,
+    InterfaceAddress, Link, ROUTE_PROTOCOL, addresses, all_routes, links, our_routes,
 };
 use super::nodes::NodeView;
-use super::routes::{NextHop, apply_step, ensure_catch_all, plan_next_hops, plan_routes};
+use super::probe::{PROBE_PORT, Prober, probe_address};
+use super::routes::{NextHop, Peer, apply_step, plan_next_hops, plan_routes};
 use super::rules::{plan_nodes, plan_table};
 use super::stack::Stack;
 use super::tunnel::{ensure_host_address, ensure_tunnel};
@@ -96,6 +98,19 @@ impl Keeping {
     }
 }
 
+/// State of the routes to other nodes between passes.
+pub(super) struct Routing {
+    /// The next hops that this process has set.
+    laid: BTreeMap<IpNet, NextHop>,
+    prober: Prober,
+}
+
+impl Routing {
+    pub(super) fn new(own: Ips) -> Self {
+        Self { laid: BTreeMap::new(), prober: Prober::new(own.primary()) }
+    }
+}
+
 impl PodNetwork {
     /// Reconciles routes, rules and the accept rules in the host's firewall for the
     /// current nodes, until cancelled.
@@ -114,7 +129,7 @@ impl PodNetwork {
     ) -> Result<(), NetworkError> {
         let socket = |source| NetworkError::Socket { source };
         let interest = Interest {
-            protocol: ROUTE_PROTOCOL_NUMBER,
+            protocol: route::POD_PROTOCOL,
             networks: self.config.cluster_cidr.iter().collect(),
             comes_and_goes: |name| VethPair::key_in_name(name).is_some(),
         };
@@ -123,7 +138,7 @@ impl PodNetwork {
         let mut nodes = nodes.logging(warnings!());
         let mut view = NodeView::default();
         let mut transit = false;
-        let mut laid = BTreeMap::new();
+        let mut routing = Routing::new(self.config.node_ips);
         let mut routes = Keeping::new("routes of the pod network");
         let mut table = Keeping::new("rules of table skiff-network");
         let mut firewall = Keeping::new("the pods' accept rules in the host's firewall");
@@ -141,11 +156,15 @@ impl PodNetwork {
             tokio::select! {
                 () = cancel.cancelled() => return Ok(()),
                 change = nodes.next() => nodes_changed = view.observe(change),
+                () = routing.prober.changed() => nodes_changed = true,
                 changed = route_notices.changed() => {
                     changed.map_err(socket)?;
                     if routes.notice() {
-                        let laid = ensure_catch_all(&self.node, self.config.cluster_cidr).await;
-                        laid.unwrap_or_else(|err| warn!(error = chain(&err), "no catch-all route"));
+                        for stack in &self.stacks {
+                            if let Err(err) = stack.ensure_catch_all(&self.node).await {
+                                warn!(error = chain(&err), "no catch-all route");
+                            }
+                        }
                     }
                 }
                 touched = table_notices.changed() => {
@@ -160,7 +179,7 @@ impl PodNetwork {
                 () = skiff_clock::sleep_until(next) => {}
             }
             if nodes_changed {
-                let synced = self.sync_routes(&view, &mut laid).await;
+                let synced = self.sync_routes(&view, &mut routing).await;
                 // Changes caused by nodes do not count as repairs.
                 routes.end(synced.map(|_| false));
                 if !transit && view.peers().len() > 1 {
@@ -170,7 +189,7 @@ impl PodNetwork {
                 }
             }
             if routes.begin() {
-                routes.end(self.sync_routes(&view, &mut laid).await);
+                routes.end(self.sync_routes(&view, &mut routing).await);
             }
             if table.begin() {
                 table.end(self.reload_tables().await);
@@ -194,7 +213,7 @@ impl PodNetwork {
     pub(super) async fn sync_routes(
         &self,
         view: &NodeView,
-        laid: &mut BTreeMap<IpNet, NextHop>,
+        routing: &mut Routing,
     ) -> Result<bool, NetworkError> {
         let links = links(&self.node).await?;
         // One pod or family that fails must not affect the others.
@@ -204,7 +223,7 @@ impl PodNetwork {
         let mut local = addresses(&self.node).await?;
         local.retain(|address| is_up(address.link));
         for stack in &self.stacks {
-            let mended = self.sync_family(stack, view, &local, laid).await;
+            let mended = self.sync_family(stack, view, &local, routing).await;
             outcome = outcome.and_then(|earlier| Ok(earlier | mended?));
         }
         outcome
@@ -215,17 +234,11 @@ impl PodNetwork {
         stack: &Stack,
         view: &NodeView,
         local: &[InterfaceAddress],
-        laid: &mut BTreeMap<IpNet, NextHop>,
+        Routing { laid, prober }: &mut Routing,
     ) -> Result<bool, NetworkError> {
         let Stack { family, cluster_cidr, .. } = *stack;
         let (node, own) = (&self.node, self.config.node_ips);
-        let observed = our_routes(node, family).await?;
-        let is_catch_all =
-            |route| destination(route) == Some(cluster_cidr.trunc()) && is_unreachable(route);
-        let mut mended = !observed.iter().any(is_catch_all);
-        if mended {
-            ensure_catch_all(node, cluster_cidr.into()).await?;
-        }
+        let mut mended = stack.ensure_catch_all(node).await?;
         mended |= sysctl::forwarding(family).apply()?;
         if own.get(family).is_none() {
             ensure_host_address(node, stack.pod_cidr, local).await?;
@@ -236,9 +249,18 @@ impl PodNetwork {
         if !view.is_listed() || !local.iter().any(|address| address.net.addr() == needed) {
             return Ok(mended);
         }
-        let mut desired = plan_next_hops(family, &view.peers(), own, local);
-        // The own Node may still show an earlier address.
-        desired.remove(&stack.pod_cidr);
+        let (observed, foreign): (Vec<_>, Vec<_>) = (all_routes(node, family).await?.into_iter())
+            .filter(route::is_main)
+            .partition(|route| route.header.protocol == ROUTE_PROTOCOL);
+        let mut desired = self.next_hops(family, view, local, &observed, prober).await;
+        // A route that the host had before ours stays.
+        for net in foreign.iter().filter_map(destination) {
+            let was_ours = laid.contains_key(&net)
+                || observed.iter().any(|route| destination(route) == Some(net));
+            if !was_ours && desired.remove(&net).is_some() {
+                warn!(%net, "this machine has its own route to a node's pods; delete it if they do not answer");
+            }
+        }
         let mut tunnel = None;
         if desired.values().any(|next_hop| matches!(next_hop, NextHop::Tunnel(_))) {
             let pod_cidr = self.config.pod_cidr;
@@ -252,6 +274,12 @@ impl PodNetwork {
             first_failure = first_failure.and(apply_step(node, step, tunnel.as_ref()).await);
         }
         let mut addresses = view.addresses(family);
+        for peer in view.peers() {
+            let next_hop = peer.pod_cidr.get(family).and_then(|net| desired.get(&net));
+            if let (Some(NextHop::Tunnel(_)), Some(ip)) = (next_hop, peer.ips.get(family)) {
+                addresses.remove(&ip);
+            }
+        }
         addresses.extend(own.get(family));
         let mut table = stack.table.lock().await;
         if table.nodes != addresses {
@@ -262,6 +290,48 @@ impl PodNetwork {
         laid.retain(|net, _| Family::of(*net) != family);
         laid.extend(desired);
         Ok(mended)
+    }
+
+    /// The desired next hops of one family. Probes run in the primary family, and their
+    /// verdicts apply to both.
+    async fn next_hops(
+        &self,
+        family: Family,
+        view: &NodeView,
+        local: &[InterfaceAddress],
+        observed: &[RouteMessage],
+        prober: &mut Prober,
+    ) -> BTreeMap<IpNet, NextHop> {
+        let own = self.config.node_ips;
+        let mut peers = view.peers();
+        // The own Node may still show an earlier address.
+        peers.retain(|peer| {
+            peer.pod_cidr.primary() != self.config.pod_cidr.primary()
+                || peer.ips.primary() == own.primary()
+        });
+        let (mut near, mut desired) = (BTreeMap::new(), BTreeMap::new());
+        if family == own.family() {
+            for (net, next_hop) in plan_next_hops(family, &peers, own, local) {
+                let NextHop::Direct { address, .. } = next_hop else { continue };
+                let target = probe_address(net);
+                let has_failed = observed.iter().any(|route| {
+                    destination(route) == Some(target.into()) && gateway(route) == Some(address)
+                });
+                near.insert(address, (target, has_failed));
+                desired.insert(IpNet::from(target), next_hop);
+            }
+            if let Err(error) = prober.follow(near).await {
+                warn!(%error, port = PROBE_PORT, "cannot probe whether this subnet needs the tunnel");
+            }
+        }
+        let failed = prober.tunnelled();
+        desired.retain(|net, _| failed.values().any(|target| *target == net.addr()));
+        let peers = peers.into_iter().map(|peer| Peer {
+            needs_tunnel: peer.needs_tunnel || peer.ips.iter().any(|ip| failed.contains_key(&ip)),
+            ..peer
+        });
+        desired.extend(plan_next_hops(family, &peers.collect(), own, local));
+        desired
     }
 
     /// Restores veth pairs that are deleted or lack a route. Returns whether there were

@@ -1,45 +1,51 @@
 //! Routes from this node to the other nodes' pods.
 //!
-//! A node on the same layer-2 network is reached directly; the next hop is its
-//! InternalIP. A node behind a router cannot be a next hop; its pods are reached
-//! through a VXLAN tunnel:
+//! A node in the same subnet is reached directly; the next hop is its InternalIP. The
+//! VXLAN tunnel serves nodes behind a router, nodes with the label `skiff.dev/tunnel=true`,
+//! and subnets that drop the addresses of pods (`probe`):
 //!
 //! ```text
-//! 10.244.2.0/24 via 192.168.56.12 dev eth1 proto 115            # same layer 2
-//! 10.244.3.0/24 via 10.244.3.0 dev skiffvx0 onlink proto 115    # elsewhere
-//! unreachable 10.244.0.0/16 proto 115
+//! 10.244.2.0/24 via 192.168.56.12 dev eth1 proto 115            # direct
+//! 10.244.3.0/24 via 10.244.3.0 dev skiffvx0 onlink proto 115    # tunnel
+//! 10.244.3.255 via 192.168.56.13 dev eth1 proto 115             # after a failed probe
 //! ```
 //!
-//! Each IP family has its own routes. The unreachable route catches packets for pods of
-//! unknown nodes, which would otherwise leave by the default route.
+//! The last route leads later probes past the tunnel, and tells a restarted agent the verdict.
+//! Each IP family has its own routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use netlink_packet_route::route::{RouteMessage, RouteType};
+use netlink_packet_route::route::RouteMessage;
 use rtnetlink::Handle;
-use skiff_hostnet::route::{destination, gateway};
+use skiff_hostnet::route::{destination, gateway, output_interface};
 use skiff_ip::{Cidrs, Family, Ips};
 
 use super::NetworkError;
 use super::netlink::{
-    InterfaceAddress, Link, delete_route, ensure_route, output_interface, route_to,
+    InterfaceAddress, Link, delete_route, ensure_route, route_to,
 };
 use super::tunnel::{TUNNEL, TunnelEnd, ensure_remote_end};
+
+/// Label of a Node whose pods are reached only through the tunnel, if it is `true`.
+const TUNNEL_LABEL: &str = "skiff.dev/tunnel";
 
 /// Another node with its podCIDRs and addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Peer {
     pub(super) pod_cidr: Cidrs,
     pub(super) ips: Ips,
+    pub(super) needs_tunnel: bool,
 }
 
 impl Peer {
     /// Reads a Node. `None` while it lacks a podCIDR or an InternalIP.
     pub(super) fn of(node: &Node) -> Option<Self> {
-        Some(Self { pod_cidr: pod_cidrs(node)?, ips: internal_ips(node)? })
+        let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(TUNNEL_LABEL));
+        let needs_tunnel = label.is_some_and(|value| value == "true");
+        Some(Self { pod_cidr: pod_cidrs(node)?, ips: internal_ips(node)?, needs_tunnel })
     }
 }
 
@@ -67,8 +73,8 @@ pub(super) enum NextHop {
 }
 
 /// The next hop to every peer's pods of one family. `own` are this node's InternalIPs,
-/// `local` all its addresses. If either node has no InternalIP of the family, both use
-/// the tunnel.
+/// `local` all its addresses. If either node needs the tunnel or has no InternalIP of the
+/// family, both use the tunnel.
 pub(super) fn plan_next_hops(
     family: Family,
     peers: &BTreeSet<Peer>,
@@ -76,7 +82,11 @@ pub(super) fn plan_next_hops(
     local: &[InterfaceAddress],
 ) -> BTreeMap<IpNet, NextHop> {
     let is_local = |ip| local.iter().any(|address| address.net.addr() == ip);
+    let always = peers.iter().any(|peer| peer.needs_tunnel && peer.ips.primary() == own.primary());
     let direct = |peer: &Peer| {
+        if always || peer.needs_tunnel {
+            return None;
+        }
         let address = own.get(family).and(peer.ips.get(family))?;
         let near = local.iter().filter(|at| at.net.contains(&address));
         Some(NextHop::Direct { link: near.max_by_key(|at| at.net.prefix_len())?.link, address })
@@ -122,7 +132,7 @@ pub(super) fn plan_routes(
     };
     let stale = observed.iter().filter(|route| {
         destination(route).is_some_and(|net| {
-            net.prefix_len() < net.max_prefix_len()
+            (net.prefix_len() < net.max_prefix_len() || gateway(route).is_some())
                 && net != cluster_cidr.trunc()
                 && !desired.contains_key(&net)
         })
@@ -160,17 +170,6 @@ pub(super) async fn apply_step(
     }
 }
 
-/// `unreachable CLUSTER_CIDR`
-pub(super) async fn ensure_catch_all(
-    handle: &Handle,
-    cluster_cidr: Cidrs,
-) -> Result<(), NetworkError> {
-    for net in cluster_cidr.iter() {
-        ensure_route(handle, route_to(net, None).kind(RouteType::Unreachable).build()).await?;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -181,7 +180,7 @@ mod tests {
 
     fn peers(list: &[(&str, [u8; 4])]) -> BTreeSet<Peer> {
         list.iter()
-            .map(|(cidr, ip)| Peer { pod_cidr: net(cidr).into(), ips: IpAddr::from(*ip).into() })
+            .map(|(cidr, ip)| Peer { pod_cidr: net(cidr).into(), ips: IpAddr::from(*ip).into(), needs_tunnel: false })
             .collect()
     }
 
@@ -205,7 +204,7 @@ mod tests {
         ];
         for (own, other, expected) in cases {
             let pod_cidr = "10.244.3.0/24,fd01::/64".parse().unwrap();
-            let peers = BTreeSet::from([Peer { pod_cidr, ips: other.parse().unwrap() }]);
+            let peers = BTreeSet::from([Peer { pod_cidr, ips: other.parse().unwrap(), needs_tunnel: false }]);
             let planned = plan_next_hops(Family::V6, &peers, own.parse().unwrap(), &local);
             assert_eq!(planned, BTreeMap::from([(net("fd01::/64"), expected)]), "{own} {other}");
         }
@@ -241,6 +240,25 @@ mod tests {
     }
 
     #[test]
+    fn a_label_on_either_node_selects_the_tunnel() {
+        let local = [InterfaceAddress { link: 2, net: net("192.0.2.1/24") }];
+        for (labelled, expected) in [(1, true), (2, false), (3, true)] {
+            let peers = [1, 2, 3].map(|host| {
+                let address = format!("192.0.2.{host}");
+                let node = serde_json::json!({
+                    "metadata": {"labels": {TUNNEL_LABEL: (host == labelled).to_string()}},
+                    "spec": {"podCIDR": format!("10.244.{host}.0/24")},
+                    "status": {"addresses": [{"type": "InternalIP", "address": address}]},
+                });
+                Peer::of(&serde_json::from_value(node).unwrap()).unwrap()
+            });
+            let planned = plan_next_hops(Family::V4, &peers.into(), peers[0].ips, &local);
+            let tunnels = planned[&net("10.244.3.0/24")] == tunnel([192, 0, 2, 3]);
+            assert_eq!(tunnels, expected, "node {labelled}");
+        }
+    }
+
+    #[test]
     fn only_changed_routes_are_planned() {
         let cluster = net("10.244.0.0/16");
         let direct = |ip: [u8; 4]| NextHop::Direct { link: 2, address: ip.into() };
@@ -248,7 +266,7 @@ mod tests {
             (net("10.244.1.0/24"), direct([192, 168, 56, 11])),
             (net("10.244.2.0/24"), direct([192, 168, 56, 12])),
         ]);
-        let pod = route("10.244.0.7/32", [0, 0, 0, 0], 9);
+        let pod = route_to(net("10.244.0.7/32"), None).output_interface(9).build();
         let catch_all = route("10.244.0.0/16", [0, 0, 0, 0], 0);
         let first = route("10.244.1.0/24", [192, 168, 56, 11], 2);
         let gone = route("10.244.9.0/24", [192, 168, 56, 19], 2);

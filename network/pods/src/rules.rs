@@ -8,6 +8,10 @@
 //!         ip saddr 10.244.1.0/24 ip daddr != 10.244.0.0/16 ip daddr != @nodes oifname != "skiff*" masquerade fully-random
 //!         oifname "skiffvx0" ip saddr != 10.244.0.0/16 masquerade fully-random
 //!     }
+//!     chain probe {                        # see `probe`
+//!         type nat hook prerouting priority dstnat; policy accept;
+//!         ip daddr 10.244.1.255 udp dport 8473 dnat to NODE_IP:8473
+//!     }
 //!     chain saved { return comment "net.ipv4.ip_forward=0" }
 //!     # and the chains of host ports, see `host_ports`
 //! }
@@ -16,7 +20,8 @@
 //! IPv6 has the same rules in `ip6 skiff-network`.
 //!
 //! The first rule masquerades connections from pods to addresses outside the cluster,
-//! which have no route back to pods. Nodes have one. The second rule keeps replies in
+//! which have no route back to pods. `nodes` are those with a direct one; the network to the
+//! others may drop a pod's address. The second rule keeps replies in
 //! the tunnel: a reply to the node's own address would take the direct route, and the
 //! remote node's reverse path filter could drop the request.
 //!
@@ -28,17 +33,20 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
-use skiff_hostnet::nft::expr::{comes_from, ip, masquerade, matches, meta, prefix};
+use skiff_hostnet::nft::expr::{comes_from, dnat, header, ip, masquerade, matches, meta, prefix};
 use skiff_hostnet::nft::{Hook, Rule, Table, objects};
 use skiff_hostnet::setting::Setting;
 use skiff_ip::Family;
 
 use super::TABLE;
 use super::host_ports::{self, Forwards};
+use super::probe::{PROBE_PORT, probe_address};
 
 /// Parameters of the table's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Desired {
+    /// The node's InternalIP of the primary family.
+    pub(super) node_ip: IpAddr,
     pub(super) pod_cidr: IpNet,
     pub(super) cluster_cidr: IpNet,
     pub(super) nodes: BTreeSet<IpAddr>,
@@ -74,6 +82,16 @@ pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
         table.rule("add", "postrouting", &into_tunnel.into()),
         table.add_chain("saved", None),
     ]);
+    if Family::of(desired.node_ip) == family {
+        let probe = vec![
+            matches(ip(family, "daddr"), "==", probe_address(desired.pod_cidr).to_string()),
+            matches(header("udp", "dport"), "==", PROBE_PORT),
+            dnat((desired.node_ip, PROBE_PORT).into()),
+        ];
+        let hook = Hook { kind: "nat", hook: "prerouting", priority: -100 };
+        commands.push(table.add_chain("probe", Some(hook)));
+        commands.push(table.rule("add", "probe", &probe.into()));
+    }
     let notes = desired.saved.iter().map(|setting| Rule::note(setting.to_string()));
     commands.extend(notes.map(|note| table.rule("add", "saved", &note)));
     commands.extend(plan_node_elements(table, &desired.nodes));

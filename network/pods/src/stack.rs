@@ -10,7 +10,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use ipnet::IpNet;
 use rtnetlink::Handle;
 use skiff_client::chain;
-use skiff_hostnet::route::destination;
+use skiff_hostnet::route::{destination, output_interface};
+use skiff_hostnet::survey::{self, Used};
 use skiff_hostnet::setting::{Setting, note_former, noted_former};
 use skiff_hostnet::{flows, nft};
 use skiff_ip::Family;
@@ -18,8 +19,9 @@ use tracing::{info, warn};
 
 use super::TABLE;
 use super::address::AddressPool;
+use super::cluster_route::ensure_cluster_route;
 use super::host_ports::{Forward, Forwards, judge_flows, observed_forwards, plan_forwards};
-use super::netlink::{links, our_routes, output_interface};
+use super::netlink::{links, our_routes};
 use super::rules::{Desired, plan_table, saved_settings};
 use super::veth::{VethPair, addresses_in_alias};
 use super::{Config, HostPort, NetworkError, sysctl};
@@ -30,6 +32,8 @@ pub(super) struct Stack {
     pub(super) family: Family,
     pub(super) pod_cidr: IpNet,
     pub(super) cluster_cidr: IpNet,
+    /// Whether the host had connections with other machines in `cluster_cidr` at the start.
+    has_peers: bool,
     /// Held only to look up or change an entry, never across an await.
     pool: Mutex<AddressPool>,
     /// Content of our nftables table. Locked during a change, so that changes are
@@ -48,9 +52,19 @@ impl Stack {
         let family = Family::of(pod_cidr);
         let adopted = observe_pods(node, family).await?;
         info!(%pod_cidr, adopted = adopted.len(), "pod addresses read");
+        let used = survey::used().await.map_err(|source| NetworkError::Socket { source })?;
+        let has_peers = used.iter().any(|used| {
+            matches!(used, Used::Peer(ip) if cluster_cidr.contains(ip) && !pod_cidr.contains(ip))
+        });
+        ensure_cluster_route(node, cluster_cidr, has_peers).await?;
         let table = ensure_rules(config, pod_cidr, cluster_cidr, &adopted).await?.into();
         let pool = Mutex::new(AddressPool::new(pod_cidr, adopted));
-        Ok(Self { family, pod_cidr, cluster_cidr, pool, table })
+        Ok(Self { family, pod_cidr, cluster_cidr, has_peers, pool, table })
+    }
+
+    /// Reconciles the catch-all route. Returns whether it was missing.
+    pub(super) async fn ensure_catch_all(&self, node: &Handle) -> Result<bool, NetworkError> {
+        ensure_cluster_route(node, self.cluster_cidr, self.has_peers).await
     }
 
     /// Replaces the host ports of one pod.
@@ -111,7 +125,8 @@ async fn ensure_rules(
     forwards.retain(|key, _| adopted.contains_key(key));
     forwards.values_mut().for_each(|list| list.sort());
     let nodes = config.node_ips.get(family).into_iter().collect();
-    let desired = Desired { pod_cidr, cluster_cidr, nodes, saved, forwards };
+    let node_ip = config.node_ips.primary();
+    let desired = Desired { node_ip, pod_cidr, cluster_cidr, nodes, saved, forwards };
     nft::apply(plan_table(&desired)).await?;
     forget_flows(family, &desired.forwards, before.values().flatten()).await;
     for setting in settings {

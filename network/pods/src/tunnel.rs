@@ -1,4 +1,4 @@
-//! VXLAN tunnel to nodes behind a router, and the node's own address among the pods.
+//! VXLAN tunnel to nodes without a direct route, and the node's own address among the pods.
 //!
 //! The tunnel needs neither learning nor messages between nodes. An end has the first
 //! address of each podCIDR, its MAC is derived from the primary one, and the outer
@@ -62,7 +62,7 @@ impl TunnelEnd {
 
 /// Creates this node's end of the tunnel: `ip link add skiffvx0 type vxlan id 115 local
 /// NODE_IP dstport 8472 nolearning`. Replaces an interface with another MAC, which has
-/// an earlier podCIDR, or with another local address. `local` are the addresses of
+/// an earlier podCIDR, or with another local address or MTU. `local` are the addresses of
 /// links that are up.
 pub(super) async fn ensure_tunnel(
     handle: &Handle,
@@ -72,19 +72,22 @@ pub(super) async fn ensure_tunnel(
     local: &[InterfaceAddress],
 ) -> Result<Link, NetworkError> {
     let mac = TunnelEnd::new(node_ip, pod_cidr).mac;
+    // Bytes per packet for the outer IP, UDP, VXLAN and inner Ethernet headers.
+    let overhead = Family::of(node_ip).pick(50, 70);
+    // Below its minimum an interface has no IPv6, so the outer packets are fragmented instead.
+    let least = pod_cidr.get(Family::V6).map_or(0, |_| 1280);
+    let mtu = uplink_mtu.saturating_sub(overhead).max(least);
     if let Some(link) = link_named(handle, TUNNEL).await?
-        && (link.mac != mac || link.tunnel_local != Some(node_ip))
+        && (link.mac != mac || link.tunnel_local != Some(node_ip) || link.mtu != mtu)
     {
         delete_link(handle, &link).await?;
     }
-    // Bytes per packet for the outer IP, UDP, VXLAN and inner Ethernet headers.
-    let overhead = Family::of(node_ip).pick(50, 70);
     let vxlan = LinkMessageBuilder::<LinkVxlan>::new(TUNNEL)
         .id(TUNNEL_ID)
         .port(TUNNEL_PORT)
         .learning(false)
         .address(mac.to_vec())
-        .mtu(uplink_mtu.saturating_sub(overhead));
+        .mtu(mtu);
     let vxlan = match node_ip {
         IpAddr::V4(ip) => vxlan.local(ip),
         IpAddr::V6(ip) => vxlan.local6(ip),

@@ -1,6 +1,5 @@
 //! Sandboxes, a server and its client, and a running pod network for the tests.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -19,6 +18,7 @@ use skiff_test_netns::Namespace;
 use tokio_util::sync::CancellationToken;
 
 use crate::nodes::NodeView;
+use crate::reconcile::Routing;
 use crate::*;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -191,7 +191,7 @@ pub(super) fn bring_up(
         let network = PodNetwork::open(own).await.unwrap();
         let (mut view, mut nodes) = (NodeView::default(), list_of(&configs));
         while !view.observe(nodes.next().await) {}
-        network.sync_routes(&view, &mut BTreeMap::new()).await.unwrap();
+        network.sync_routes(&view, &mut Routing::new(network.config.node_ips)).await.unwrap();
         network.attach("pod", pid, &[]).await.unwrap().primary()
     })
 }

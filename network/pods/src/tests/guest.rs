@@ -1,0 +1,133 @@
+//! Tests on networks that Skiff does not own: clouds, VPNs, and hosts with overlapping routes.
+
+use skiff_hostnet::survey;
+use skiff_test_netns::echo;
+
+use super::*;
+
+#[track_caller]
+fn eventually(what: &str, holds: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < Duration::from_secs(60), "{what}");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Two nodes on one link, with strict reverse path filters.
+fn pair(prefix: u8) -> ([Arc<Namespace>; 2], [Config; 2]) {
+    let nodes = [(); 2].map(|()| Arc::new(Namespace::new()));
+    let [one, two] = [1, 2].map(|host| format!("192.0.2.{host}/{prefix}"));
+    nodes[0].join(("eth0", &one), &nodes[1], ("eth0", &two));
+    for node in &nodes {
+        node.exec("sysctl -q -w net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.default.rp_filter=1");
+    }
+    (nodes, [1, 2].map(|host| config([192, 0, 2, host], &format!("10.244.{host}.0/24"))))
+}
+
+/// Makes the link to `node` drop packets whose `field` is not a machine's address.
+fn check_addresses(node: &Namespace, field: &str) {
+    node.nft(&format!(
+        "table netdev fabric {{
+            chain port {{
+                type filter hook ingress device eth0 priority 0;
+                ip {field} != 192.0.2.0/24 drop
+            }}
+        }}"
+    ));
+}
+
+fn tunnels(node: &Namespace) -> bool {
+    node.ip("route show proto 115").contains("skiffvx0")
+}
+
+/// Runs both nodes until pods and nodes reach each other through the tunnel.
+fn connect_by_tunnel(nodes: &[Arc<Namespace>; 2], configs: &[Config; 2]) {
+    let pods = [Sandbox::start(), Sandbox::start()];
+    let kept = [0, 1].map(|at| Kept::start(&nodes[at], &configs[at], configs, &pods[at]));
+    eventually("both ends use the tunnel", || nodes.iter().all(|node| tunnels(node)));
+    pods[1].namespace.serve("pod", 80);
+    nodes[1].serve("node", 80);
+    let far = format!("{}:80", kept[1].pod);
+    let (greeting, mut stream) = pods[0].namespace.connect(&far).unwrap();
+    assert_eq!(greeting, format!("pod {}", kept[0].pod));
+    let long = "x".repeat(5000);
+    assert_eq!(echo(&mut stream, &long), long, "full packets");
+    assert_eq!(nodes[0].call(&far).unwrap(), "pod 10.244.1.0");
+    let masqueraded = Ok("node 192.0.2.1".to_owned());
+    eventually("pod to node", || pods[0].namespace.call("192.0.2.2:80") == masqueraded);
+}
+
+#[test]
+fn a_subnet_that_checks_addresses_gets_the_tunnel_until_it_stops() {
+    if skipped(ROOT) {
+        return;
+    }
+    // Only one port checks, so one node learns it from the other.
+    for field in ["saddr", "daddr"] {
+        let (nodes, configs) = pair(24);
+        check_addresses(&nodes[1], field);
+        connect_by_tunnel(&nodes, &configs);
+
+        let pods = [Sandbox::start(), Sandbox::start()];
+        bring_up(&nodes[0], &configs[0], &configs, &pods[0]);
+        assert!(tunnels(&nodes[0]), "a restart beside a silent peer keeps the tunnel");
+
+        nodes[1].exec("nft delete table netdev fabric");
+        let _kept = [0, 1].map(|at| Kept::start(&nodes[at], &configs[at], &configs, &pods[at]));
+        eventually("direct again", || !nodes.iter().any(|node| tunnels(node)));
+    }
+}
+
+#[test]
+fn nodes_connect_over_a_vpn_with_its_own_routing_table() {
+    if skipped(ROOT) {
+        return;
+    }
+    // Tailscale with an exit node.
+    let (nodes, configs) = pair(32);
+    for node in &nodes {
+        node.ip("link set eth0 mtu 1280");
+        node.ip("route add default dev eth0 table 52");
+        node.ip("rule add priority 5270 lookup 52");
+        check_addresses(node, "saddr");
+    }
+    let rules = nodes[0].ip("rule");
+    connect_by_tunnel(&nodes, &configs);
+    nodes[0].block_on(|| async { teardown(&data_dir()).await.unwrap() });
+    assert_eq!(nodes[0].ip("rule"), rules);
+}
+
+#[test]
+fn the_host_keeps_its_routes_and_connections() {
+    if skipped(ROOT) {
+        return;
+    }
+    // The host's route to a client, and the first finding of the survey.
+    let cases = [
+        ("default", "10.244.7.7", "connection with 10.244.7.7"),
+        ("0.0.0.0/1", "10.244.7.7", "connection with 10.244.7.7"),
+        ("10.0.0.0/8", "10.244.7.7", "network 10.0.0.0/8 on eth0"),
+        ("10.244.0.0/16", "10.244.7.7", "network 10.244.0.0/16 on eth0"),
+        ("10.244.2.0/24", "10.244.2.7", "network 10.244.2.0/24 on eth0"),
+        ("10.244.7.0/24 table 52", "10.244.7.7", "network 10.244.7.0/24 on eth0"),
+    ];
+    for (route, client, finding) in cases {
+        let ([node, router], configs) = pair(24);
+        node.ip("rule add priority 5270 lookup 52");
+        node.ip(&format!("route add {route} via 192.0.2.2"));
+        router.ip(&format!("address add {client} dev lo"));
+        router.serve("client", 22);
+        let (_, mut stream) = node.connect(&format!("{client}:22")).unwrap();
+        let before = node.ip("route");
+        let used = node.block_on(survey::used).unwrap();
+        let cluster = configs[0].cluster_cidr.primary();
+        let first = used.iter().find(|used| survey::overlap(used.net(), cluster));
+        assert_eq!(first.unwrap().to_string(), finding);
+
+        bring_up(&node, &configs[0], &configs, &Sandbox::start());
+        assert_eq!(echo(&mut stream, route), route);
+        node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
+        assert_eq!(node.ip("route"), before, "{route}");
+    }
+}
