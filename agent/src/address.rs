@@ -24,11 +24,15 @@ const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2
 const ELSEWHERE_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
 /// Name prefixes of interfaces that belong to containers, pods and bridges.
-const NOT_OURS: [&str; 5] = ["skiff", "docker", "veth", "br-", "lo"];
+const NOT_OURS: [&str; 6] = ["skiff", "docker", "veth", "br-", "virbr", "lo"];
 
 /// Time for addresses and routes to settle after a change: DHCP renews a lease in
 /// several steps.
 const SETTLE: Duration = Duration::from_secs(2);
+
+/// Time after a start in which the default route may still arrive. A later one, such as that of
+/// a tethered phone, must not take a master out of a network without a router.
+const LATE_ROUTE: Duration = Duration::from_secs(600);
 
 /// The local address that routes to `peer`.
 pub fn towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
@@ -121,25 +125,65 @@ fn parse_lasting_ipv6(listing: &str) -> Vec<(String, IpAddr)> {
     sorted.into_iter().map(|(_, ip, name)| (name, ip)).collect()
 }
 
+/// Like [`towards`], but waits for a route.
+pub async fn wait_towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
+    if let Ok(address) = towards(peer) {
+        return Ok(address);
+    }
+    tracing::warn!(%peer, "there is no route to the master, waiting for the network");
+    wait_for(Family::of(peer.ip()), || Ok(towards(peer).ok())).await
+}
+
+/// Waits for a better result of [`own_in`] than `current`. Without a default route that was a
+/// guess, such as a VPN's address on a machine that waits for DHCP.
+pub async fn own_moved(current: IpAddr) -> anyhow::Result<IpAddr> {
+    let family = Family::of(current);
+    let routed = || {
+        towards(family.pick(ELSEWHERE, (ELSEWHERE_V6, 9).into())).and_then(|_| own_in(family)).ok()
+    };
+    let lost = || replacement(current, || own_in(family));
+    let first = wait_for(family, || Ok(lost()?.or_else(routed)));
+    if let Some(address) = tokio::time::timeout(LATE_ROUTE, first).await.ok().transpose()?
+        && address != current
+    {
+        return Ok(address);
+    }
+    wait_for(family, lost).await
+}
+
 /// Waits until the machine has lost `current` and `pick` finds another address. Keeps
-/// waiting while the machine has no network.
+/// waiting while the machine has no network. The loopback counts as lost.
 pub async fn moved(
     current: IpAddr,
     pick: impl Fn() -> anyhow::Result<IpAddr>,
 ) -> anyhow::Result<IpAddr> {
-    let groups = Family::of(current).pick(
+    wait_for(Family::of(current), || replacement(current, &pick)).await
+}
+
+fn replacement(
+    current: IpAddr,
+    pick: impl Fn() -> anyhow::Result<IpAddr>,
+) -> anyhow::Result<Option<IpAddr>> {
+    if !current.is_loopback() && has(current)? {
+        return Ok(None);
+    }
+    Ok(pick().ok().filter(|address| !address.is_loopback()))
+}
+
+/// Calls `find` at once and after changes of addresses or routes, until it has a result.
+async fn wait_for(
+    family: Family,
+    find: impl Fn() -> anyhow::Result<Option<IpAddr>>,
+) -> anyhow::Result<IpAddr> {
+    let groups = family.pick(
         [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv4Route],
         [MulticastGroup::Ipv6Ifaddr, MulticastGroup::Ipv6Route],
     );
     let (connection, _handle, mut notices) =
         new_multicast_connection(&groups).context("cannot listen for changes of addresses")?;
-    let listening = tokio::spawn(connection);
-    let moved = async {
+    let found = async {
         loop {
-            if !has(current)?
-                && let Ok(address) = pick()
-                && !address.is_loopback()
-            {
+            if let Some(address) = find()? {
                 return Ok(address);
             }
             notices.next().await.context("the kernel no longer reports address changes")?;
@@ -148,9 +192,10 @@ pub async fn moved(
             while notices.try_recv().is_ok() {}
         }
     };
-    let result = moved.await;
-    listening.abort();
-    result
+    tokio::select! {
+        found = found => found,
+        () = connection => anyhow::bail!("the kernel no longer reports address changes"),
+    }
 }
 
 fn has(address: IpAddr) -> anyhow::Result<bool> {
@@ -192,5 +237,8 @@ mod tests {
         let lost = ELSEWHERE.ip();
         let found = IpAddr::from([192, 0, 2, 7]);
         assert_eq!(moved(lost, || Ok(found)).await.unwrap(), found);
+        let fallback = Ipv4Addr::LOCALHOST.into();
+        assert_eq!(replacement(fallback, || Ok(found)).unwrap(), Some(found));
+        assert_eq!(replacement(fallback, || Ok(fallback)).unwrap(), None);
     }
 }

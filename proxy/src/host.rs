@@ -145,7 +145,8 @@ fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMes
         let uplink = uplink(family, node_ips)?.ok_or(io::ErrorKind::AddrNotAvailable)?;
         link = nix::net::if_::if_nametoindex(uplink.as_str())?;
     }
-    let mut route = to(service_cidr, link).scope(RouteScope::Link).priority(route::LAST_RESORT).build();
+    let mut route =
+        to(service_cidr, link).scope(RouteScope::Link).priority(route::LAST_RESORT).build();
     route.attributes.extend(node_ips.get(family).map(|ip| RouteAttribute::PrefSource(ip.into())));
     routes.push(route);
     Ok(routes)

@@ -10,7 +10,7 @@ use super::api_failover::LoadBalancer;
 use super::args::AgentArgs;
 use super::cluster_info::ClusterInfo;
 use super::supervise::{Next, Supervisor};
-use super::{cluster_info, node, node_name, preflight, reach, ready};
+use super::{cluster_info, node, node_name, overlaps, preflight, reach, ready};
 
 /// Default port of a server URL.
 const DEFAULT_PORT: u16 = 6443;
@@ -25,6 +25,10 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     let Some(server) = servers.first().copied() else { bail!("--server names no master") };
     let known = match args.common.node_ip {
         Some(given) => given,
+        // A node may boot before its network. A first join reports the missing route instead.
+        None if cluster_info::remembered(&args.common.data_dir).is_some() => {
+            address::wait_towards(server).await?.into()
+        }
         None => address::towards(server)?.into(),
     };
     let name = node_name::choose(&args.node, &args.common.data_dir).await?;
@@ -54,6 +58,7 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
     let client = joined.client.clone();
     let info = cluster_info::fetch(&client, &data_dir.path).await?;
+    overlaps::check_node(&data_dir.path, info.ranges(), &overlaps::used().await?)?;
     balancer.follow(&info.masters);
     let was_single = info.cluster_cidr.secondary().is_none();
     let gained_family = CancellationToken::new();

@@ -26,6 +26,8 @@ use skiff_store::Store;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use super::ranges::Ranges;
+
 /// Namespace of the ConfigMap.
 const NAMESPACE: &str = "kube-public";
 /// Name of the ConfigMap, and of the role and role binding that allow nodes to
@@ -48,6 +50,12 @@ pub(super) struct ClusterInfo {
     /// Addresses of the masters.
     #[serde(default)]
     pub(super) masters: Vec<SocketAddr>,
+}
+
+impl ClusterInfo {
+    pub(super) fn ranges(&self) -> Ranges {
+        Ranges { cluster: self.cluster_cidr, service: self.service_cidr }
+    }
 }
 
 /// Reads the settings from `store`; `None` for a new cluster.
@@ -92,11 +100,15 @@ where
         .context("cannot publish the cluster's settings")
 }
 
+/// Reads the node's copy.
+pub(super) fn remembered(data_dir: &Path) -> Option<ClusterInfo> {
+    serde_json::from_slice(&std::fs::read(data_dir.join(COPY)).ok()?).ok()
+}
+
 /// Returns the masters from the node's copy.
 pub(super) fn remembered_masters(data_dir: &Path) -> Vec<SocketAddr> {
-    let copy = std::fs::read(data_dir.join(COPY)).unwrap_or_default();
     // Without a usable copy, the masters of the command line remain.
-    serde_json::from_slice::<ClusterInfo>(&copy).map_or_else(|_| Vec::new(), |info| info.masters)
+    remembered(data_dir).map_or_else(Vec::new, |info| info.masters)
 }
 
 /// Reads the settings from the cluster, or from the copy if no master answers.
@@ -163,7 +175,8 @@ fn save(info: &ClusterInfo, copy: &Path) {
     }
 }
 
-async fn read(client: &Client) -> anyhow::Result<ClusterInfo> {
+/// Reads the settings from a master.
+pub(super) async fn read(client: &Client) -> anyhow::Result<ClusterInfo> {
     let api: Api<ConfigMap> = Api::namespaced(client.clone(), NAMESPACE);
     parse(&api.get(NAME).await?)
 }

@@ -21,6 +21,7 @@ use tracing::{info, warn};
 use super::args::{ClusterArgs, CommonArgs};
 use super::cluster_info::{self, ClusterInfo};
 use super::etcd_url::open_store;
+use super::overlaps;
 use super::ranges::Ranges;
 use super::recovery_hint::RecoveryHint;
 use super::store_marker::{self, Backend, store_dir};
@@ -73,7 +74,8 @@ impl ControlPlane {
         limits: Limits,
         supervisor: &mut Supervisor,
     ) -> anyhow::Result<Self> {
-        let ranges = Ranges::plan(cluster.ranges, None, address)?;
+        let used = overlaps::used().await?;
+        let ranges = Ranges::plan(cluster.ranges, None, &used)?;
         let mut config = skiff_apiserver::Config {
             names: cluster.tls_san.clone(),
             cluster_cidr: ranges.cluster,
@@ -132,9 +134,10 @@ impl ControlPlane {
                 () = cancel.cancelled() => Ok(()),
             }
         });
-        let kept = cluster_info::stored(&store)
-            .map(|kept| Ranges { cluster: kept.cluster_cidr, service: kept.service_cidr });
-        let ranges = Ranges::plan(cluster.ranges, kept, address)?;
+        let kept = cluster_info::stored(&store).map(|kept| kept.ranges());
+        let ranges = Ranges::plan(cluster.ranges, kept, &used)?;
+        info!(pods = %ranges.cluster, services = %ranges.service, "address ranges");
+        overlaps::log(ranges, &used);
         if ranges.service.family() == Family::V6 {
             // The endpoints of the Service `kubernetes` are the masters' addresses.
             anyhow::ensure!(

@@ -96,8 +96,8 @@ fn choose_ranges(lab: &mut Lab, flags: RangeArgs) -> anyhow::Result<()> {
     let Some(founder) = lab.founder().filter(|_| flags.family().is_some()) else { return Ok(()) };
     let noted =
         RangeArgs { cluster_cidr: lab.plan.cluster_cidr, service_cidr: lab.plan.service_cidr };
-    let kept = lab.has_joined(founder).then_some(Ranges::plan(noted, None, founder.address)?);
-    let ranges = Ranges::plan(flags, kept, founder.address)?;
+    let kept = lab.has_joined(founder).then_some(Ranges::plan(noted, None, &[])?);
+    let ranges = Ranges::plan(flags, kept, &[])?;
     lab.plan.set_ranges(ranges.cluster, ranges.service);
     Ok(lab.save()?)
 }

@@ -32,6 +32,7 @@ mod store_marker;
 
 mod json_log;
 mod log_filter;
+mod overlaps;
 mod preflight;
 mod reach;
 mod ready;
@@ -153,6 +154,7 @@ fn daemon(
     log_to_stderr(&common.log, common.log_format == "json")?;
     match block_on(command) {
         Err(error) if error.is::<skiff_agent::PodCidrChanged>() => Ok(Next::StartAgain),
+        Err(error) if error.is::<supervise::AddressChanged>() => Ok(Next::StartAgain),
         ended => ended,
     }
 }

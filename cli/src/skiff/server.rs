@@ -1,8 +1,8 @@
 //! `skiff server`: runs a master, the first of a cluster or an additional one.
 
+use std::future::pending;
 use std::net::SocketAddr;
 
-use skiff_agent::address;
 use skiff_apiserver::config::Limits;
 use skiff_ip::Family;
 
@@ -10,17 +10,19 @@ use super::args::ServerArgs;
 use super::control_plane::{ControlPlane, Identity, own_ips};
 use super::join::Membership;
 use super::supervise::{Next, Supervisor};
-use super::{preflight, ready};
+use super::{overlaps, preflight, ready};
 
 /// Runs a master until it is stopped.
 pub(super) async fn run(mut args: ServerArgs, limits: Limits) -> anyhow::Result<Next> {
     // All checks come before the first change.
     preflight::need_unused(&args.common.data_dir)?;
     preflight::need_free_port(args.cluster.api_port)?;
+    if args.join.is_none() {
+        overlaps::check_founder(&args.common.data_dir, &args.cluster).await?;
+    }
     let joins_by_ipv6 = args.join.as_ref().is_some_and(|url| url.contains('['));
     let family = args.cluster.ranges.family().or(joins_by_ipv6.then_some(Family::V6));
-    let ips = own_ips(&args.common, family)?;
-    let address = ips.primary();
+    let address = own_ips(&args.common, family)?.primary();
     let name = args.master_name.clone().map_or_else(preflight::host_name, Ok)?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
     let serving = SocketAddr::new(address, args.cluster.api_port);
@@ -35,6 +37,9 @@ pub(super) async fn run(mut args: ServerArgs, limits: Limits) -> anyhow::Result<
         moved: args.peer.clone(),
     };
     let mut supervisor = Supervisor::new();
+    if args.common.node_ip.is_none() {
+        supervisor.watch_own_address(address);
+    }
     let control_plane = ControlPlane::start(
         &data_dir.path,
         address,
@@ -50,7 +55,7 @@ pub(super) async fn run(mut args: ServerArgs, limits: Limits) -> anyhow::Result<
                 "serving on https://{serving}, kubeconfig {}",
                 data_dir.path.join("admin.kubeconfig").display()
             ));
-            supervisor.serve(args.common.node_ip, ips, || address::own_in(ips.family())).await
+            supervisor.wait_until(pending::<anyhow::Result<()>>()).await.map(|_| Next::Exit)
         }
         Ok(None) => Ok(Next::Exit),
         Err(error) => Err(error),

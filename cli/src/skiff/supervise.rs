@@ -48,6 +48,11 @@ impl Next {
     }
 }
 
+/// Ends any wait of a daemon, which then restarts.
+#[derive(Debug, thiserror::Error)]
+#[error("this machine has another address")]
+pub(super) struct AddressChanged;
+
 /// Signals that ask a daemon to stop. Their handlers stay until the process
 /// ends: the default action is never restored.
 struct Signals([Option<Signal>; 2]);
@@ -120,6 +125,18 @@ impl Supervisor {
                     return Ok(());
                 }
             }
+        });
+    }
+
+    /// Watches the address that a master has chosen. With a wrong one it may never get a quorum,
+    /// so this cannot wait for [`Self::serve`].
+    pub(super) fn watch_own_address(&mut self, current: IpAddr) {
+        let cancel = self.cancel.clone();
+        self.spawn("address watch", async move {
+            let moved = cancel.run_until_cancelled(address::own_moved(current)).await;
+            let Some(address) = moved.transpose()? else { return Ok(()) };
+            warn!(%current, %address, "this machine has another address, restarting with it");
+            Err(AddressChanged.into())
         });
     }
 
@@ -216,6 +233,7 @@ fn ended_unasked(
 ) -> anyhow::Error {
     let error = match ended {
         Ok((name, Ok(()))) => anyhow::anyhow!("the {name} ended unexpectedly"),
+        Ok((_, Err(error))) if error.is::<AddressChanged>() => return error,
         Ok((name, Err(error))) => error.context(format!("the {name} failed")),
         Err(error) => anyhow::Error::new(error).context("a task panicked"),
     };

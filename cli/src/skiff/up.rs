@@ -10,7 +10,7 @@ use skiff_apiserver::user::UserInfo;
 use super::args::UpArgs;
 use super::control_plane::{ControlPlane, Identity, own_ips};
 use super::supervise::{Next, Supervisor};
-use super::{node, node_name, preflight, ready};
+use super::{node, node_name, overlaps, preflight, ready};
 
 /// Runs a master and a node until it is stopped. Pods keep running, and the
 /// next start adopts them.
@@ -21,6 +21,7 @@ pub(super) async fn run(args: UpArgs, limits: Limits) -> anyhow::Result<Next> {
     preflight::need_unused(&args.common.data_dir)?;
     preflight::need_free_port(args.cluster.api_port)?;
     let lock = preflight::lock_namespace(&args.node)?;
+    overlaps::check_founder(&args.common.data_dir, &args.cluster).await?;
     let known = own_ips(&args.common, args.cluster.ranges.family())?;
     let address = known.primary();
     let name = node_name::choose(&args.node, &args.common.data_dir).await?;
@@ -29,6 +30,9 @@ pub(super) async fn run(args: UpArgs, limits: Limits) -> anyhow::Result<Next> {
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
 
     let mut supervisor = Supervisor::new();
+    if args.common.node_ip.is_none() {
+        supervisor.watch_own_address(address);
+    }
     let identity =
         Identity { name: name.clone(), joined_as: None, force_new_group: false, moved: Vec::new() };
     let control_plane = ControlPlane::start(
@@ -77,11 +81,8 @@ pub(super) async fn run(args: UpArgs, limits: Limits) -> anyhow::Result<Next> {
                 started.elapsed().as_secs_f64(),
                 kubeconfig.display()
             ));
-            supervisor
-                .serve(args.common.node_ip, known.with(ips.iter()), || {
-                    address::own_in(known.family())
-                })
-                .await
+            // The known addresses are given, or watched already.
+            supervisor.serve(Some(known), known.with(ips.iter()), || Ok(address)).await
         }
         Ok(None) => Ok(Next::Exit),
         Err(error) => Err(error),

@@ -127,7 +127,7 @@ impl RouteNotices {
             groups.extend([
                 libc::RTNLGRP_IPV6_IFADDR,
                 libc::RTNLGRP_IPV6_ROUTE,
- libc::RTNLGRP_IPV6_RULE,
+                libc::RTNLGRP_IPV6_RULE,
                 libc::RTNLGRP_IPV6_NETCONF,
             ]);
         }
@@ -283,7 +283,7 @@ mod tests {
             ("a pod gone", on_link(gone, "pod1", 0, all), false),
             ("our route deleted", on_route(deleted, 0, 115, ours, 24), true),
             ("another's deleted", on_route(deleted, 0, 4, theirs, 24), false),
-("a wider one added", on_route(laid, 0, 4, [10, 0, 0, 0], 8), true),
+            ("a wider one added", on_route(laid, 0, 4, [10, 0, 0, 0], 8), true),
             ("our own change", on_route(laid, libc::NLM_F_REPLACE, 115, ours, 24), false),
             ("ours replaced", on_route(laid, libc::NLM_F_REPLACE, 4, ours, 24), true),
             ("another's replaced", on_route(laid, libc::NLM_F_REPLACE, 4, theirs, 24), false),

@@ -73,7 +73,8 @@ pub async fn used() -> io::Result<Vec<Used>> {
 /// The network of the host that a route leads to; `None` for Skiff's and for default routes.
 pub fn network(route: &RouteMessage) -> Option<Used> {
     let net = route::destination(route).filter(|net| net.prefix_len() >= WIDEST_NETWORK)?;
-    if route::is_ours(route) || !matches!(route.header.kind, RouteType::Unicast | RouteType::Local) {
+    if route::is_ours(route) || !matches!(route.header.kind, RouteType::Unicast | RouteType::Local)
+    {
         return None;
     }
     let name = route::output_interface(route).and_then(|index| if_indextoname(index).ok());

@@ -86,7 +86,10 @@ async fn ensure_rule(handle: &Handle, cluster: IpNet) -> Result<(), NetworkError
 }
 
 /// Removes our routing rules.
-pub(super) async fn remove_routing_rules(handle: &Handle, family: Family) -> Result<(), NetworkError> {
+pub(super) async fn remove_routing_rules(
+    handle: &Handle,
+    family: Family,
+) -> Result<(), NetworkError> {
     let listing = handle.rule().get(family.pick(IpVersion::V4, IpVersion::V6)).execute();
     // A kernel without policy routing refuses the request, and has no rules.
     let rules: Vec<RuleMessage> = listing.try_collect().await.unwrap_or_default();

@@ -257,9 +257,22 @@ mod tests {
         let cases = [
             ("nothing there", json!([]), vec![]),
             ("all accept", json!([forward("accept"), input("accept")]), vec![]),
-            ("ufw", json!([forward("drop"), input("drop")]), vec!["FORWARD", "FORWARD", "FORWARD", "INPUT"]),
+            (
+                "ufw",
+                json!([forward("drop"), input("drop")]),
+                vec!["FORWARD", "FORWARD", "FORWARD", "INPUT"],
+            ),
             ("docker", json!([forward("drop"), docker]), vec!["DOCKER-USER"; 3]),
-            ("in place", json!([docker, ours("DOCKER-USER", 3), ours("DOCKER-USER", 4), ours("DOCKER-USER", 5)]), vec![]),
+            (
+                "in place",
+                json!([
+                    docker,
+                    ours("DOCKER-USER", 3),
+                    ours("DOCKER-USER", 4),
+                    ours("DOCKER-USER", 5)
+                ]),
+                vec![],
+            ),
             (
                 "the rest is rejected",
                 json!([input("accept"), rule("INPUT", json!([{"counter": {}}, reject]))]),

@@ -186,7 +186,10 @@ pub(super) async fn our_routes(
     Ok(routes)
 }
 
-pub(super) async fn all_routes(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, NetworkError> {
+pub(super) async fn all_routes(
+    handle: &Handle,
+    family: Family,
+) -> Result<Vec<RouteMessage>, NetworkError> {
     route::list(handle, family).await.map_err(failed("list routes"))
 }
 

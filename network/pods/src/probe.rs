@@ -78,7 +78,13 @@ pub(super) struct Prober {
 impl Prober {
     pub(super) fn new(own: IpAddr) -> Self {
         let attempts = Arc::new(Semaphore::new(ATTEMPTS));
-        Self { own, socket: None, paths: BTreeMap::new(), probes: FuturesUnordered::new(), attempts }
+        Self {
+            own,
+            socket: None,
+            paths: BTreeMap::new(),
+            probes: FuturesUnordered::new(),
+            attempts,
+        }
     }
 
     /// The peers that need the tunnel, each with its probe address.
@@ -88,7 +94,10 @@ impl Prober {
     }
 
     /// Sets the peers, each with its probe address and the verdict of an earlier run.
-    pub(super) async fn follow(&mut self, near: BTreeMap<IpAddr, (IpAddr, bool)>) -> io::Result<()> {
+    pub(super) async fn follow(
+        &mut self,
+        near: BTreeMap<IpAddr, (IpAddr, bool)>,
+    ) -> io::Result<()> {
         self.paths.retain(|peer, path| near.get(peer).is_some_and(|now| now.0 == path.target));
         if self.socket.is_none() && !near.is_empty() {
             self.socket = Some(UdpSocket::bind((self.own, PROBE_PORT)).await?);

@@ -24,9 +24,7 @@ use skiff_hostnet::route::{destination, gateway, output_interface};
 use skiff_ip::{Cidrs, Family, Ips};
 
 use super::NetworkError;
-use super::netlink::{
-    InterfaceAddress, Link, delete_route, ensure_route, route_to,
-};
+use super::netlink::{InterfaceAddress, Link, delete_route, ensure_route, route_to};
 use super::tunnel::{TUNNEL, TunnelEnd, ensure_remote_end};
 
 /// Label of a Node whose pods are reached only through the tunnel, if it is `true`.
@@ -180,7 +178,11 @@ mod tests {
 
     fn peers(list: &[(&str, [u8; 4])]) -> BTreeSet<Peer> {
         list.iter()
-            .map(|(cidr, ip)| Peer { pod_cidr: net(cidr).into(), ips: IpAddr::from(*ip).into(), needs_tunnel: false })
+            .map(|(cidr, ip)| Peer {
+                pod_cidr: net(cidr).into(),
+                ips: IpAddr::from(*ip).into(),
+                needs_tunnel: false,
+            })
             .collect()
     }
 
@@ -204,7 +206,11 @@ mod tests {
         ];
         for (own, other, expected) in cases {
             let pod_cidr = "10.244.3.0/24,fd01::/64".parse().unwrap();
-            let peers = BTreeSet::from([Peer { pod_cidr, ips: other.parse().unwrap(), needs_tunnel: false }]);
+            let peers = BTreeSet::from([Peer {
+                pod_cidr,
+                ips: other.parse().unwrap(),
+                needs_tunnel: false,
+            }]);
             let planned = plan_next_hops(Family::V6, &peers, own.parse().unwrap(), &local);
             assert_eq!(planned, BTreeMap::from([(net("fd01::/64"), expected)]), "{own} {other}");
         }

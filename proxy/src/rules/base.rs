@@ -88,8 +88,8 @@ use nix::libc::{IPPROTO_ICMP, IPPROTO_ICMPV6};
 use serde_json::json;
 use skiff_hostnet::local;
 use skiff_hostnet::nft::expr::{
-    SERVICE_MARK, has_service_mark, header, comes_from, ct_ip, dnat, fib, goto, has_ports, ip, jump, masquerade, matches, meta, prefix,
-    translated, verdict,
+    SERVICE_MARK, comes_from, ct_ip, dnat, fib, goto, has_ports, has_service_mark, header, ip,
+    jump, masquerade, matches, meta, prefix, translated, verdict,
 };
 use skiff_ip::Family;
 

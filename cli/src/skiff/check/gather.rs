@@ -4,13 +4,11 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 
-use ipnet::IpNet;
 use nix::libc;
 use serde_json::Value;
 use skiff_agent::address;
 
 use super::super::args::CheckArgs;
-use super::super::ranges::Ranges;
 use super::super::{node_name, preflight};
 use super::machine::{Machine, closed_chains};
 
@@ -24,10 +22,6 @@ const OPEN_PORTS: [&str; 3] = ["6443/tcp", "10250/tcp", "8472/udp"];
 pub(super) fn machine(args: &CheckArgs, server: Option<SocketAddr>) -> Machine {
     let address = server.map_or_else(address::own, address::towards);
     let address = address.map_err(|error| format!("{error:#}"));
-    let ranges = Ranges::of_new_cluster(
-        skiff_ip::Family::V4,
-        *address.as_ref().unwrap_or(&Ipv4Addr::LOCALHOST.into()),
-    );
     let rules = run("nft", &["list", "ruleset"]);
     let chains = run("nft", &["-j", "list", "chains"]).unwrap_or_default();
     let named = rules.as_deref().unwrap_or_default();
@@ -56,11 +50,6 @@ pub(super) fn machine(args: &CheckArgs, server: Option<SocketAddr>) -> Machine {
             .and_then(node_name::checked)
             .map_err(|error| error.to_string()),
         address,
-        networks: networks(),
-        ranges: [
-            ("--cluster-cidr", ranges.cluster.primary()),
-            ("--service-cidr", ranges.service.primary()),
-        ],
         memory_mib: memory_mib(&read("/proc/meminfo")),
         disk_percent: disk_percent(&args.master.data_dir),
     }
@@ -140,15 +129,6 @@ fn is_synchronized() -> Option<bool> {
 fn name_servers(resolv_conf: &str) -> usize {
     let is_server = |line: &&str| line.split_whitespace().next() == Some("nameserver");
     resolv_conf.lines().filter(is_server).count()
-}
-
-fn networks() -> Vec<(String, IpNet)> {
-    let found = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|one| {
-        let address = one.address?.as_sockaddr_in()?.ip();
-        let mask = one.netmask?.as_sockaddr_in()?.ip();
-        Some((one.interface_name, IpNet::with_netmask(address.into(), mask.into()).ok()?.trunc()))
-    });
-    found.filter(|(name, _)| !name.starts_with("skiff") && name != "lo").collect()
 }
 
 fn memory_mib(meminfo: &str) -> u64 {

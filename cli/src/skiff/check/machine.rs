@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::IpNet;
 use serde_json::Value;
 
 use super::finding::Finding;
@@ -46,10 +45,6 @@ pub(super) struct Machine {
     pub(super) host_name: Result<String, String>,
     /// Address for other machines.
     pub(super) address: Result<IpAddr, String>,
-    /// Networks of its interfaces, but for Skiff's own.
-    pub(super) networks: Vec<(String, IpNet)>,
-    /// Address ranges of pods and services.
-    pub(super) ranges: [(&'static str, IpNet); 2],
     pub(super) memory_mib: u64,
     /// Free part of the disk with the data directory, in percent.
     pub(super) disk_percent: u64,
@@ -95,7 +90,7 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
         Ok(name) => Finding::ok("name", format!("the node will be called {name}")),
         Err(why) => Finding::error("name", why, "choose one with --node-name"),
     });
-    found.extend(addresses(machine));
+    found.push(address(machine));
     found.extend(room(machine));
     found
 }
@@ -172,8 +167,8 @@ fn firewall(machine: &Machine) -> Option<Finding> {
     ))
 }
 
-fn addresses(machine: &Machine) -> Vec<Finding> {
-    let address = match &machine.address {
+fn address(machine: &Machine) -> Finding {
+    match &machine.address {
         Ok(NAT) => Finding::warning(
             "address",
             format!("{NAT}, which every VirtualBox machine has"),
@@ -186,18 +181,7 @@ fn addresses(machine: &Machine) -> Vec<Finding> {
         ),
         Ok(address) => Finding::ok("address", address.to_string()),
         Err(why) => Finding::error("address", why, "give the machine's address with --node-ip"),
-    };
-    let overlaps = machine.networks.iter().flat_map(|(interface, network)| {
-        let inside = move |range: &IpNet| range.contains(network) || network.contains(range);
-        machine.ranges.iter().filter(move |(_, range)| inside(range)).map(move |(flag, range)| {
-            Finding::error(
-                format!("interface {interface}"),
-                format!("its network {network} overlaps with the cluster's {range}"),
-                format!("choose another range for a new cluster with {flag}"),
-            )
-        })
-    });
-    std::iter::once(address).chain(overlaps).collect()
+    }
 }
 
 fn room(machine: &Machine) -> [Finding; 2] {
@@ -253,11 +237,6 @@ mod tests {
             name_servers: 1,
             host_name: Ok("web".into()),
             address: Ok([192, 0, 2, 7].into()),
-            networks: vec![("eth0".into(), "192.0.2.0/24".parse().unwrap())],
-            ranges: [
-                ("--cluster-cidr", "10.244.0.0/16".parse().unwrap()),
-                ("--service-cidr", "10.96.0.0/12".parse().unwrap()),
-            ],
             memory_mib: 480,
             disk_percent: 40,
         }
@@ -266,7 +245,7 @@ mod tests {
     #[test]
     fn each_problem_is_found_with_its_cure() {
         type Change = fn(&mut Machine);
-        let cases: [(Change, &str, Level, &str); 15] = [
+        let cases: [(Change, &str, Level, &str); 14] = [
             (|m| m.missing_modules = vec!["veth"], "kernel", Level::Error, "standard kernel"),
             (|m| m.nft = Err("not found".into()), "kernel", Level::Error, "install nftables"),
             (|m| m.docker = Err("refused".into()), "docker", Level::Error, "start docker"),
@@ -292,12 +271,6 @@ mod tests {
             (|m| m.host_name = Err("my_box".into()), "name", Level::Error, "--node-name"),
             (|m| m.address = Ok(NAT), "address", Level::Warning, "--node-ip"),
             (|m| m.address = Ok([127, 0, 0, 1].into()), "address", Level::Warning, "--node-ip"),
-            (
-                |m| m.networks = vec![("wg0".into(), "10.100.1.0/24".parse().unwrap())],
-                "interface wg0",
-                Level::Error,
-                "--service-cidr",
-            ),
             (|m| m.memory_mib = 256, "memory", Level::Warning, "512 MB"),
             (|m| m.disk_percent = 3, "disk", Level::Warning, "docker system prune"),
         ];

@@ -18,10 +18,13 @@ use kube::Client;
 use kube::api::ListParams;
 use serde::de::DeserializeOwned;
 use skiff_client::Api;
+use skiff_hostnet::survey::Used;
+use skiff_ip::Family;
 use tokio::time::timeout;
 
 use super::args::CheckArgs;
-use super::{agent, certificates, member, reach, token};
+use super::ranges::Ranges;
+use super::{agent, certificates, cluster_info, member, overlaps, reach, token};
 use cluster::Cluster;
 use finding::{Finding, Level};
 
@@ -37,6 +40,7 @@ pub(super) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     let masters = args.server.as_deref().map(agent::server_addresses).transpose()?;
     let masters = masters.unwrap_or_default();
     let mut findings = machine::findings(&gather::machine(&args, masters.first().copied()));
+    findings.extend(ranges(&args).await?);
     for master in &masters {
         findings.push(match reach::port(*master).await.problem(*master) {
             None => Finding::ok("master", format!("{master} answers")),
@@ -67,6 +71,36 @@ pub(super) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     }
     let failed = findings.iter().any(|finding| finding.level == Level::Error);
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Compares the machine's networks with the ranges of its cluster, or of a new one.
+async fn ranges(args: &CheckArgs) -> anyhow::Result<Vec<Finding>> {
+    let used = overlaps::used().await?;
+    let kubeconfig = args.master.kubeconfig();
+    let published = async { cluster_info::read(&token::client(&kubeconfig).ok()?).await.ok() };
+    let published = timeout(PATIENCE, published).await.ok().flatten();
+    let (whose, ranges) =
+        match published.or_else(|| cluster_info::remembered(&args.master.data_dir)) {
+            Some(info) => ("in this cluster", info.ranges()),
+            None if args.server.is_some() || kubeconfig.exists() => {
+                ("if the cluster has the defaults", Ranges::of_new_cluster(Family::V4, &[]))
+            }
+            None => {
+                let taken: Vec<_> = used.iter().map(Used::net).collect();
+                ("for a new cluster", Ranges::of_new_cluster(Family::V4, &taken))
+            }
+        };
+    let found = overlaps::with_networks(ranges, &used);
+    if found.is_empty() {
+        let Ranges { cluster, service } = ranges;
+        return Ok(vec![Finding::ok("ranges", format!("{cluster} and {service} {whose}"))]);
+    }
+    let warnings = found.iter().map(|one| {
+        let cure =
+            format!("renumber that network, or create the cluster with another {}", one.flag);
+        Finding::warning("ranges", format!("{one} {whose}"), cure)
+    });
+    Ok(warnings.collect())
 }
 
 /// Checks the master's certificate by the token, and its clock.

@@ -21,7 +21,7 @@ use clap::CommandFactory;
 use skiff_files::Access;
 
 use super::args::{Cli, DATA_DIR, InstallArgs, NodeArgs, ServiceCommand};
-use super::preflight;
+use super::{overlaps, preflight};
 use service::Service;
 pub(super) use uninstall::run as uninstall;
 
@@ -107,7 +107,17 @@ async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
         preflight::need_nft()?;
         preflight::need_docker(&node.docker_socket)?;
     }
-    Ok(())
+    let (common, cluster) = match command {
+        ServiceCommand::Up(args) => (&args.common, &args.cluster),
+        ServiceCommand::Server(args) if args.join.is_none() => (&args.common, &args.cluster),
+        // The service learns the ranges when it joins.
+        ServiceCommand::Server(_) | ServiceCommand::Agent(_) => return Ok(()),
+    };
+    // Earlier settings may name another data directory; the service checks for itself.
+    if wanted.settings().exists() {
+        return Ok(());
+    }
+    overlaps::check_founder(&common.data_dir, cluster).await
 }
 
 /// Writes the flags of the command line to the service's file. Returns whether
