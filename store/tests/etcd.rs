@@ -83,6 +83,17 @@ impl Cable {
 }
 
 #[tokio::test]
+async fn a_start_passes_a_member_that_accepts_and_never_answers() {
+    if skipped(ETCD) {
+        return;
+    }
+    let (etcd, hung) = (EtcdServer::start(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let mut config = etcd.config();
+    config.endpoints.insert(0, hung.local_addr().unwrap().to_string());
+    leads(&Store::etcd(config).await.unwrap()).await;
+}
+
+#[tokio::test]
 async fn watches_have_no_gap_after_a_restart_of_etcd() {
     if skipped(ETCD) {
         return;

@@ -7,8 +7,8 @@
 //! are linked already.
 //!
 //! The endpoints of an etcd cluster are tried in turn: after a connection
-//! breaks, the next call connects to the next endpoint. A request that may have
-//! reached a server is never sent twice.
+//! breaks or its member fails, the next call connects to the next endpoint. A request that
+//! may have reached a server is never sent twice.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -24,7 +24,8 @@ use hyper_util::rt::TokioTimer;
 use prost::Message;
 use skiff_http::{Http2Sender, Stream};
 use tokio::net::TcpStream;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
+use tokio::time::Instant;
 
 /// Interval and time-out of keep-alive pings. Without them a watch would wait
 /// forever for a dead server.
@@ -34,15 +35,19 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time-out for a connection to one endpoint, before the next one is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time-out for the first answer of a member, before the next one is tried.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Length of a message's prefix: compression flag and message length.
 const PREFIX: usize = 5;
 
-/// gRPC's status code for invalid arguments, which a retry cannot fix.
-const INVALID_ARGUMENT: u32 = 3;
+/// gRPC's status codes that every member would answer: invalid argument, permission denied,
+/// resource exhausted (a full database), and unauthenticated.
+const REFUSALS: [u32; 4] = [3, 7, 8, 16];
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum CallError {
-    /// etcd refused the request as invalid.
+    /// etcd refused the request, which had no effect.
     #[error("etcd refuses: {0}")]
     Refused(String),
     /// The call failed, or its outcome is unknown.
@@ -59,6 +64,8 @@ pub(super) struct Channel {
     endpoints: Vec<String>,
     tls: Option<Arc<rustls::ClientConfig>>,
     state: Mutex<State>,
+    /// Tells streams that calls have left their member.
+    pub(super) moved: Notify,
 }
 
 #[derive(Default)]
@@ -72,12 +79,13 @@ struct State {
 struct Connection {
     sender: Http2Sender<Outgoing>,
     endpoint: usize,
+    opened: Instant,
 }
 
 impl Channel {
     /// Creates a channel to `endpoints`, each `HOST:PORT`, without connecting.
     pub(super) fn new(endpoints: Vec<String>, tls: Option<Arc<rustls::ClientConfig>>) -> Self {
-        Self { endpoints, tls, state: Mutex::default() }
+        Self { endpoints, tls, state: Mutex::default(), moved: Notify::new() }
     }
 
     /// Sends a request and returns its answer.
@@ -140,19 +148,18 @@ impl Channel {
     /// Returns the current connection, or a new one if it is broken.
     async fn connection(&self) -> Result<Connection, CallError> {
         let mut state = self.state.lock().await;
-        if let Some(mut connection) = state.connection.take() {
-            if connection.sender.ready().await.is_ok() {
+        if let Some(mut connection) = state.connection.take() && connection.sender.ready().await.is_ok() {
                 state.connection = Some(connection.clone());
                 return Ok(connection);
-            }
-            state.at = connection.endpoint + 1;
         }
         let mut last = failed("no endpoints");
-        for turn in 0..self.endpoints.len() {
-            let endpoint = (state.at + turn) % self.endpoints.len();
+        for _ in 0..self.endpoints.len() {
+            let endpoint = state.at % self.endpoints.len();
+            // Also if the caller gives up meanwhile, the next attempt goes elsewhere.
+            state.at = endpoint + 1;
             match self.connect(&self.endpoints[endpoint]).await {
                 Ok(sender) => {
-                    let connection = Connection { sender, endpoint };
+                    let connection = Connection { sender, endpoint, opened: Instant::now() };
                     state.connection = Some(connection.clone());
                     return Ok(connection);
                 }
@@ -161,7 +168,6 @@ impl Channel {
                 }
             }
         }
-        state.at += 1;
         Err(last)
     }
 
@@ -189,10 +195,35 @@ impl Channel {
     /// Drops the connection, so that the next call connects to the next
     /// endpoint.
     pub(super) async fn leave(&self) {
-        let mut state = self.state.lock().await;
-        if let Some(connection) = state.connection.take() {
-            state.at = connection.endpoint + 1;
+        self.state.lock().await.connection = None;
+    }
+
+    /// Leaves the member that has failed a request which began at `asked`. Many requests fail
+    /// together, and only the first one moves on.
+    pub(super) fn leave_after_failure(&self, asked: Instant) {
+        // A lock that is held for long means that a new connection is being made.
+        if self.endpoints.len() > 1
+            && let Ok(mut state) = self.state.try_lock()
+            && state.connection.take_if(|connection| connection.opened <= asked).is_some()
+        {
+            self.moved.notify_waiters();
         }
+    }
+
+    /// Moves on until a member passes `check`, or only one is left to try.
+    pub(super) async fn select<T, C>(&self, check: impl Fn() -> C) -> Result<(), CallError>
+    where
+        C: Future<Output = Result<T, CallError>>,
+    {
+        for _ in 1..self.endpoints.len() {
+            let endpoint = &self.endpoints[self.connection().await?.endpoint];
+            if matches!(tokio::time::timeout(CHECK_TIMEOUT, check()).await, Ok(Ok(_))) {
+                break;
+            }
+            tracing::warn!(endpoint, "this member of etcd does not answer, trying the next");
+            self.leave().await;
+        }
+        Ok(())
     }
 }
 
@@ -249,9 +280,9 @@ fn check(trailers: &HeaderMap) -> Result<(), CallError> {
     let text = |name: &str| {
         trailers.get(name).map_or("", |value| value.to_str().unwrap_or_default()).to_owned()
     };
-    match text("grpc-status").parse() {
+    match text("grpc-status").parse::<u32>() {
         Ok(0) => Ok(()),
-        Ok(INVALID_ARGUMENT) => Err(CallError::Refused(text("grpc-message"))),
+        Ok(code) if REFUSALS.contains(&code) => Err(CallError::Refused(text("grpc-message"))),
         Ok(code) => Err(failed(format!("{} (code {code})", text("grpc-message")))),
         Err(_) => Err(failed("an answer without a status")),
     }
@@ -328,6 +359,8 @@ mod tests {
         assert!(check(&trailers(&[("grpc-status", "0")])).is_ok());
         let refused = check(&trailers(&[("grpc-status", "3"), ("grpc-message", "too large")]));
         assert!(matches!(refused, Err(CallError::Refused(why)) if why == "too large"));
+        let full = check(&trailers(&[("grpc-status", "8"), ("grpc-message", "space exceeded")]));
+        assert!(matches!(full, Err(CallError::Refused(_))));
         let failed = check(&trailers(&[("grpc-status", "14"), ("grpc-message", "no leader")]));
         assert!(matches!(failed, Err(CallError::Failed(why)) if why.contains("no leader")));
         assert!(matches!(check(&HeaderMap::new()), Err(CallError::Failed(_))));

@@ -107,8 +107,14 @@ impl Mirror {
 
     /// Follows etcd until a permanent error.
     pub(super) async fn run(mut self, seen_tx: watch::Sender<Seen>) {
+        let channel = Arc::clone(&self.client.channel);
         loop {
-            match self.follow(&seen_tx).await {
+            let stop = tokio::select! {
+                biased;
+                () = channel.moved.notified() => continue,
+                stop = self.follow(&seen_tx) => stop,
+            };
+            match stop {
                 Stop::Lost(error) => {
                     tracing::warn!(%error, "lost the connection to etcd, will try again");
                     seen_tx.send_modify(|seen| seen.connected = false);

@@ -73,6 +73,7 @@ pub(crate) async fn open(
         channel: Arc::new(Channel::new(config.endpoints.clone(), tls)),
         prefix: config.prefix.as_str().into(),
     };
+    client.channel.select(|| client.newest()).await?;
     let opening = async {
         check_format(&client, &cipher, reserve).await?;
         Mirror::load(client.clone(), cipher.clone(), config).await

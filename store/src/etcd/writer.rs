@@ -92,13 +92,18 @@ impl Writer {
         work: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
         let mut ended_rx = self.shared.ended_tx.subscribe();
-        tokio::select! {
+        let asked = tokio::time::Instant::now();
+        let result = tokio::select! {
             biased;
             _ = ended_rx.wait_for(Option::is_some) => Err(self.shared.ended()),
             result = timeout(self.request_timeout, work) => {
                 result.unwrap_or_else(|_| Err(late(self.request_timeout)))
             }
+        };
+        if matches!(result, Err(StoreError::Unavailable(_))) {
+            self.client.channel.leave_after_failure(asked);
         }
+        result
     }
 
     fn request(&self, txn: &Txn) -> Result<TxnRequest, EncryptionError> {
