@@ -68,7 +68,8 @@ impl ContinueToken {
         if token.rv == 0 || token.rv < -1 {
             return Err(refuse("incorrect encoded start resourceVersion"));
         }
-        if token.start.is_empty() || token.start.starts_with('/') || token.start.contains("..") {
+        let climbs = token.start.split('/').any(|part| part == "..");
+        if token.start.is_empty() || token.start.starts_with('/') || climbs {
             return Err(refuse("encoded start key is empty or leaves the list"));
         }
         Ok(token)
@@ -81,7 +82,7 @@ mod tests {
 
     #[test]
     fn decode_reverses_encode() {
-        let token = ContinueToken::at("default/a", 42, 1_000);
+        let token = ContinueToken::at("default/a..b", 42, 1_000);
         assert_eq!(ContinueToken::decode(&token.encode()).unwrap(), token);
     }
 
