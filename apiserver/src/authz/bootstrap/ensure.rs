@@ -54,8 +54,8 @@ async fn write_all(
         writes.iter().map(|(path, object)| send(client, method.clone(), path, Some(object))),
     );
     join_all(sent).await.into_iter().try_for_each(|written| match written {
-        // Another master or client was first; the next start checks the object again.
-        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+        // Another master was first. After a conflict, however, the caller tries again.
+        Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
         written => written.map(drop),
     })
 }
@@ -102,7 +102,10 @@ fn plan_role(desired: &Value, observed: &Value) -> Option<Value> {
     // The rules of an aggregated role come from the roles that it selects.
     if desired["aggregationRule"].is_object() {
         let mut repaired = observed.clone();
-        repaired.put(&["aggregationRule"], desired["aggregationRule"].clone());
+        let of = |role: &Value| items(&role["aggregationRule"]["clusterRoleSelectors"]).to_vec();
+        let (held, mut lost) = (of(observed), of(desired));
+        lost.retain(|selector| !held.contains(selector));
+        repaired.put(&["aggregationRule", "clusterRoleSelectors"], json!([held, lost].concat()));
         return (repaired != *observed).then_some(repaired);
     }
     let (wanted, before) = (read_rules(desired), read_rules(observed));
@@ -114,8 +117,12 @@ fn plan_role(desired: &Value, observed: &Value) -> Option<Value> {
     };
     let lost: Vec<Rule> = wanted.into_iter().filter(is_lost).collect();
     held.extend(lost);
-    (held != before).then(|| {
+    // Aggregation would replace the repaired rules.
+    (held != before || observed["aggregationRule"].is_object()).then(|| {
         let mut repaired = observed.clone();
+        if let Some(fields) = repaired.as_object_mut() {
+            fields.remove("aggregationRule");
+        }
         repaired.put(&["rules"], json!(held));
         repaired
     })
@@ -178,5 +185,13 @@ mod tests {
         assert_eq!(plan_binding(&desired, &other), Some(desired.clone()));
         other["roleRef"]["name"] = json!("else");
         assert_eq!(plan_binding(&desired, &other), None);
+    }
+
+    #[test]
+    fn added_selectors_stay_in_aggregated_roles_only() {
+        let of = |all: &[&str]| json!({"aggregationRule": {"clusterRoleSelectors": all}});
+        assert_eq!(plan_role(&of(&["a"]), &of(&["a", "b"])), None);
+        assert_eq!(plan_role(&of(&["a"]), &of(&["b"])), Some(of(&["b", "a"])));
+        assert_eq!(plan_role(&json!({}), &of(&["b"])), Some(json!({"rules": []})));
     }
 }
