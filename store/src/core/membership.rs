@@ -40,10 +40,12 @@ const LIVING_TICKS: u64 = 2 * ELECTION_TICKS as u64;
 impl<L: LogStore> Core<L> {
     /// Records the followers, and which have answered since the last tick.
     pub(super) fn note_followers(&mut self) {
-        let followers = self.group.followers();
+        let mut followers = self.group.followers();
         for (id, _, _) in followers.iter().filter(|follower| is_heard(follower)) {
             self.answered.insert(*id, self.ticks);
         }
+        // Raft's own flags are false for all members once per election timeout.
+        followers.iter_mut().for_each(|(id, _, active)| *active = self.is_alive(*id));
         *self.shared.followers() = followers;
     }
 
@@ -114,6 +116,11 @@ impl<L: LogStore> Core<L> {
         }
         let (change, plan): (Change, ConfChangeV2) = self.applied.members.plan(change)?;
         self.check_quorum(&plan)?;
+        if let Change::Promote { id, .. } = change
+            && !self.is_alive(id)
+        {
+            return Err(Refusal::for_now(format!("member {id} does not answer; start it first")));
+        }
         self.group
             .propose_change(&Proposal { origin, seq, change }, &plan)
             .map_err(|dropped| Refusal::for_now(dropped.to_string()))
