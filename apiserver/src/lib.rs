@@ -32,6 +32,7 @@ mod allocate;
 pub mod backup;
 mod bootstrap;
 pub mod key_rotation;
+mod masters;
 pub mod members;
 pub mod object_keys;
 mod registry;

@@ -47,7 +47,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Group {
-    /// Id of the member that answers.
+    /// Id of the member that answers; 0 on etcd.
     pub member: u64,
     /// The Raft term.
     pub term: u64,
@@ -163,7 +163,7 @@ async fn apply(store: &Store, change: Change) -> Result<u64, StoreError> {
 fn group(store: &Store) -> Group {
     let stats = store.stats();
     Group {
-        member: stats.member,
+        member: if store.is_etcd() { 0 } else { stats.member },
         term: stats.term,
         applied_index: stats.applied_index,
         revision: stats.revision.0,

@@ -5,7 +5,6 @@
 //! request on, as the user [`PEER_USER`], after they have authorized it.
 
 use std::future::Future;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -103,10 +102,7 @@ impl Scheduling {
         namespace: &str,
         name: &str,
     ) -> Result<Explanation, ApiError> {
-        let members = registry.store.members();
-        let leader = members.into_iter().find(|member| member.leader);
-        let address = leader.and_then(|leader| leader.contact.address.parse::<SocketAddr>().ok());
-        let address = address.ok_or_else(no_scheduler)?;
+        let address = crate::masters::leader(&registry.store).ok_or_else(no_scheduler)?;
         let unreachable = |error: &dyn std::fmt::Display| {
             tracing::info!(%address, %error, "cannot ask the leading master");
             ApiError::unavailable("the leading master, which runs the scheduler, does not answer")

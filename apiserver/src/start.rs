@@ -30,6 +30,7 @@ use crate::health::Health;
 use crate::in_flight::InFlightLimits;
 use crate::key_rotation::master::Master;
 use crate::leader_tasks::while_leading;
+use crate::masters::{self, Masters};
 use crate::metrics::Metrics;
 use crate::observability::{self, Observability};
 use crate::openapi::Documents;
@@ -93,8 +94,7 @@ pub struct ApiServer {
     service: ApiService,
     pki: Arc<Pki>,
     local_addr: SocketAddr,
-    /// Address for pods, nodes and other masters.
-    advertise: SocketAddr,
+    masters: Masters,
     kubeconfig: PathBuf,
     tasks: TaskTracker,
     cancel: CancellationToken,
@@ -232,12 +232,7 @@ pub async fn serve_with(
     let members = service.0.registry.store.clone();
     let sign = move |client| {
         let members = members.clone();
-        let masters = move || {
-            let parse = |status: skiff_store::MemberStatus| {
-                status.contact.address.parse::<SocketAddr>().ok()
-            };
-            members.members().into_iter().filter_map(parse).map(|master| master.ip()).collect()
-        };
+        let masters = move || masters::known(&members).iter().map(|(_, at, _)| at.ip()).collect();
         signer::sign(Arc::clone(&signing), masters, client)
     };
     let check = move |client| {
@@ -263,16 +258,17 @@ pub async fn serve_with(
         keep_running("certificates", || fresh.keep_fresh(local_addr, renewing.clone())).await;
     });
 
-    Ok(ApiServer { service, pki, local_addr, advertise, kubeconfig, tasks, cancel })
+    let store = service.0.registry.store.clone();
+    let masters = Masters { store, pki: Arc::clone(&pki), own: advertise };
+    Ok(ApiServer { service, pki, local_addr, masters, kubeconfig, tasks, cancel })
 }
 
 impl ApiServer {
     /// Creates the missing ones of the objects that every cluster starts with. Waits
     /// until the store has a quorum. Objects that are refused are written later.
     pub async fn bootstrap(&self) -> Result<(), kube::Error> {
-        let (service, pki, advertise) =
-            (self.service.clone(), Arc::clone(&self.pki), self.advertise);
-        let ensure = move || ensure_essentials(service.clone(), Arc::clone(&pki), advertise);
+        let (service, masters) = (self.service.clone(), self.masters.clone());
+        let ensure = move || ensure_essentials(service.clone(), masters.clone());
         match attempt::with_quorum(&self.service.0.registry.store, &ensure).await {
             Ok(()) => {}
             Err(closed) if attempt::lacks_quorum(&closed) => return Err(closed),
@@ -349,18 +345,13 @@ impl ApiServer {
     /// Restores the Service `default/kubernetes` and its endpoints whenever they are
     /// changed or deleted, while this master leads.
     fn keep_masters(&self) -> impl Future<Output = ()> + use<> {
-        let (service, advertise) = (self.service.clone(), self.advertise);
-        let store = service.0.registry.store.clone();
-        let leadership = store.leadership();
+        let (service, masters) = (self.service.clone(), self.masters.clone());
+        let leadership = masters.store.leadership();
         let leader = service.clone();
         let client_of = move |term| leader.unreviewed_client(UserInfo::loopback().in_term(term));
         let work = move |client| {
-            let service = service.clone();
-            let ensure = async move |client: &kube::Client| {
-                let masters = masters(&service.0.registry.store, advertise);
-                bootstrap::ensure_kubernetes_service(client, &service.0.config, &masters).await
-            };
-            bootstrap::kubernetes_service::keep(store.clone(), client, ensure)
+            let (service, masters) = (service.clone(), masters.clone());
+            async move { bootstrap::kubernetes_service::keep(&masters, &service.0.config, client).await }
         };
         while_leading(client_of, work, leadership, self.cancel.clone())
     }
@@ -373,14 +364,25 @@ impl ApiServer {
     /// Updates the endpoints of `default/kubernetes` after a change of masters.
     pub async fn ensure_masters(&self) -> Result<(), kube::Error> {
         let client = self.unreviewed_client(UserInfo::loopback());
-        let (config, masters) = (&self.service.0.config, self.masters());
+        let (config, masters) = (&self.service.0.config, self.masters.healthy().await);
         bootstrap::ensure_kubernetes_service(&client, config, &masters).await
     }
 
     /// Addresses of the masters' API servers, in the same order on every master. Never
     /// empty.
     pub fn masters(&self) -> Vec<SocketAddr> {
-        masters(&self.service.0.registry.store, self.advertise)
+        self.masters.all()
+    }
+
+    /// Waits until [`ApiServer::masters`] may have changed since this call.
+    pub fn masters_changed(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.masters.changed()
+    }
+
+    /// Makes this master known to the others on its etcd. The built-in store needs no call.
+    pub fn register(&self) {
+        let masters = self.masters.clone();
+        self.spawn(async move { keep_running("registration", || masters.stay_registered()).await });
     }
 
     /// A client that acts as `user` without a connection.
@@ -426,31 +428,24 @@ impl ApiServer {
 /// Writes the objects without which no cluster works.
 async fn ensure_essentials(
     service: ApiService,
-    pki: Arc<Pki>,
-    advertise: SocketAddr,
+    masters: Masters,
 ) -> Result<(), kube::Error> {
     let client = service.unreviewed_client(UserInfo::loopback());
     let State { registry, config, .. } = &*service.0;
     // As the first step, this also finds out whether there is a quorum.
     kind_check::repair(&registry.store).await.map_err(|error| {
+        if !registry.store.is_etcd() && registry.store.members().is_empty() {
+            tracing::warn!(
+                "waiting for the leading master to connect to {}; if it cannot reach that \
+                 address, start again with --join, --token and another --node-ip",
+                masters.own
+            );
+        }
         let ApiError { message, reason, code, .. } = &error.into();
         kube::Error::Api(Status::failure(message, reason).with_code(code.as_u16()).boxed())
     })?;
-    let objects =
-        bootstrap::ensure(&client, config, &pki, &masters(&registry.store, advertise)).await;
+    // The endpoints of several masters are left to the leader, which knows their health.
+    let alone = Some(masters.all()).filter(|all| *all == [masters.own]).unwrap_or_default();
+    let objects = bootstrap::ensure(&client, config, &masters.pki, &alone).await;
     authz::bootstrap::ensure(&client).await.and(objects)
-}
-
-/// API server addresses of the store's voters; `advertise` if there are none.
-fn masters(store: &skiff_store::Store, advertise: SocketAddr) -> Vec<SocketAddr> {
-    let mut masters: Vec<SocketAddr> = (store.members().iter())
-        .filter(|member| member.voter)
-        .filter_map(|member| member.contact.address.parse().ok())
-        .collect();
-    if masters.is_empty() {
-        masters.push(advertise);
-    }
-    masters.sort();
-    masters.dedup();
-    masters
 }

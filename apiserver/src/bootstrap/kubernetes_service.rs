@@ -1,12 +1,15 @@
 //! Restores the Service `default/kubernetes` and its endpoints after changes.
 //!
 //! `kubectl delete all --all`, the usual end of a tutorial, deletes them too. The
-//! leading master watches them and creates them again.
+//! leading master watches them and creates them again. The endpoints are the healthy masters.
 
 use std::time::Duration;
 
 use kube::Client;
 use skiff_store::{KeyRange, Revision, Store, StoreError};
+
+use crate::config::Config;
+use crate::masters::Masters;
 
 /// Store keys of the three objects.
 const KEYS: [&str; 3] = [
@@ -18,23 +21,21 @@ const KEYS: [&str; 3] = [
 /// Pause after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Calls `ensure` now and after each change of the objects.
-pub(crate) async fn keep<E>(
-    store: Store,
-    client: Client,
-    ensure: impl AsyncFn(&Client) -> Result<(), E>,
-) where
-    E: std::fmt::Display,
-{
+/// Writes the objects now, and after each change of them or of the masters' health.
+pub(crate) async fn keep(masters: &Masters, config: &Config, client: Client) {
     loop {
-        // Changes during `ensure` must trigger another pass.
-        let seen = store.revision();
-        if let Err(error) = ensure(&client).await {
+        // Changes during the pass must trigger another one.
+        let seen = masters.store.revision();
+        let healthy = masters.healthy().await;
+        if let Err(error) = super::ensure_kubernetes_service(&client, config, &healthy).await {
             tracing::warn!(%error, "cannot restore the service default/kubernetes, will try again");
             tokio::time::sleep(PAUSE).await;
             continue;
         }
-        changed(&store, seen, KEYS).await;
+        tokio::select! {
+            () = changed(&masters.store, seen, KEYS) => {}
+            () = masters.health_changed(&healthy) => {}
+        }
     }
 }
 

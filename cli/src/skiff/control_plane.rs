@@ -13,7 +13,7 @@ use skiff_apiserver::authn::secret_token;
 use skiff_apiserver::config::Limits;
 use skiff_apiserver::user::UserInfo;
 use skiff_ip::{Family, Ips};
-use skiff_store::{Contact, Leadership, PeerConfig, Store, StoreConfig};
+use skiff_store::{Contact, KeyRange, Leadership, PeerConfig, Store, StoreConfig};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -179,10 +179,11 @@ impl ControlPlane {
             return Ok(None);
         }
         store_marker::write(&common.data_dir, self.backend, &self.store)?;
+        self.api.register();
         let leader = Leader {
             api: self.api.clone(),
             info: self.info.clone(),
-            members: self.store.members_changed(),
+            store: self.store.clone(),
             config: skiff_controllers::Config {
                 cluster_cidr: self.info.cluster_cidr,
                 ca_pem: self.api.pki().ca_pem().to_owned(),
@@ -216,7 +217,7 @@ impl ControlPlane {
 struct Leader {
     api: Arc<ApiServer>,
     info: ClusterInfo,
-    members: watch::Receiver<u64>,
+    store: Store,
     config: skiff_controllers::Config,
 }
 
@@ -229,7 +230,7 @@ impl Leader {
     /// here. The store refuses their remaining writes, which carry the old
     /// term.
     async fn lead(
-        mut self,
+        self,
         mut leadership: watch::Receiver<Leadership>,
         cancel: CancellationToken,
     ) -> anyhow::Result<()> {
@@ -252,7 +253,7 @@ impl Leader {
     /// Runs the tasks until this master no longer leads in `term`, or until
     /// cancelled.
     async fn work(
-        &mut self,
+        &self,
         term: u64,
         leadership: &mut watch::Receiver<Leadership>,
         cancel: CancellationToken,
@@ -281,7 +282,7 @@ impl Leader {
                     cancel.clone()
                 ),
                 skiff_scheduler::run(scheduler, questions, cancel.clone()),
-                publish(&api, &self.info, &mut self.members, publisher, cancel.clone()),
+                publish(&api, &self.info, &self.store, publisher, cancel.clone()),
             )
         };
         tokio::pin!(work);
@@ -296,44 +297,35 @@ impl Leader {
     }
 }
 
-/// Publishes the cluster's settings for nodes and pods, again after every
-/// change of the masters.
+/// Publishes the cluster's settings for nodes, again after every change of the masters or of
+/// the published object.
 async fn publish(
     api: &ApiServer,
     info: &ClusterInfo,
-    members: &mut watch::Receiver<u64>,
+    store: &Store,
     client: Client,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    loop {
-        members.borrow_and_update();
+    let key = skiff_apiserver::object_keys::object("", "configmaps", "kube-public", "skiff-cluster");
+    let pass = || async {
+        let masters_changed = api.masters_changed();
+        let mut published = store.watch(KeyRange::one(&key), store.revision())?;
         let info = ClusterInfo { masters: api.masters(), ..info.clone() };
-        let published = async {
-            cluster_info::publish(&client, &info).await?;
-            anyhow::Ok(api.ensure_masters().await?)
-        };
-        let failed = tokio::select! {
-            () = cancel.cancelled() => return Ok(()),
-            result = published => result.err(),
-        };
-        let again = async {
-            match failed {
-                // A lost quorum may return; otherwise this term is over.
-                Some(error) => {
-                    warn!(error = format!("{error:#}"), "cannot publish, will try again");
-                    tokio::time::sleep(PUBLISH_PAUSE).await;
-                }
-                // A closed channel means that the store has closed, which other
-                // tasks report.
-                None if members.changed().await.is_err() => std::future::pending().await,
-                None => {}
-            }
-        };
+        cluster_info::publish(&client, &info).await?;
         tokio::select! {
-            () = cancel.cancelled() => return Ok(()),
-            () = again => {}
+            () = masters_changed => {}
+            changed = published.next() => drop(changed?),
+        }
+        anyhow::Ok(())
+    };
+    while let Some(passed) = cancel.run_until_cancelled(pass()).await {
+        // A lost quorum may return; otherwise this term is over.
+        if let Err(error) = passed {
+            warn!(error = format!("{error:#}"), "cannot publish, will try again");
+            tokio::time::sleep(PUBLISH_PAUSE).await;
         }
     }
+    Ok(())
 }
 
 /// Waits until this master no longer leads in `term`, or the store has closed.

@@ -188,6 +188,11 @@ impl Store {
         members.ids().iter().map(status).collect()
     }
 
+    /// Whether the state is in etcd. Such a store has no members.
+    pub fn is_etcd(&self) -> bool {
+        matches!(self.inner.medium, Medium::Etcd(_))
+    }
+
     /// Notifies of changes of [`Store::members`] through the log.
     pub fn members_changed(&self) -> watch::Receiver<u64> {
         self.inner.shared.members_tx.subscribe()

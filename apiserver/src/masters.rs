@@ -1,0 +1,177 @@
+//! Addresses and health of the cluster's masters.
+//!
+//! The built-in store lists its members. etcd knows nothing of its clients, so each master
+//! there writes its address to a key of its own, once per start.
+//!
+//! No event tells of a master that hangs or has an unusable certificate. So the leader asks
+//! the others for `/readyz` on a new connection, as a pod would. That writes nothing, and
+//! a single master has nobody to ask.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use skiff_store::{Draft, KeyRange, Store, StoreError, Txn, Write};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::pki::Pki;
+
+/// Prefix of the registrations on etcd: the key ends in the address, the value is the id.
+const REGISTERED: &str = "/~store/masters/";
+
+/// Pause between health checks, and their time-out.
+const PAUSE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time of failed checks after which a registration is deleted.
+const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
+
+/// The masters, as one of them sees them.
+#[derive(Clone)]
+pub(crate) struct Masters {
+    pub(crate) store: Store,
+    pub(crate) pki: Arc<Pki>,
+    pub(crate) own: SocketAddr,
+}
+
+/// Id, address and right to vote of each master.
+pub(crate) fn known(store: &Store) -> Vec<(u64, SocketAddr, bool)> {
+    if !store.is_etcd() {
+        let members = store.members().into_iter();
+        return members
+            .filter_map(|one| Some((one.id, one.contact.address.parse().ok()?, one.voter)))
+            .collect();
+    }
+    let snapshot = store.snapshot();
+    let registered = snapshot.range(&KeyRange::prefix(REGISTERED)).filter_map(|entry| {
+        let address = entry.key.strip_prefix(REGISTERED)?.parse().ok()?;
+        Some((serde_json::from_slice(&entry.value).ok()?, address, true))
+    });
+    registered.collect()
+}
+
+/// Address of the leading master.
+pub(crate) fn leader(store: &Store) -> Option<SocketAddr> {
+    let leader = store.leadership().borrow().leader?;
+    known(store).into_iter().find_map(|(id, address, _)| (id == leader).then_some(address))
+}
+
+impl Masters {
+    /// Sorted addresses of the voters, healthy or not. Never empty.
+    pub(crate) fn all(&self) -> Vec<SocketAddr> {
+        let known = known(&self.store).into_iter();
+        let mut all = Vec::from_iter(known.filter_map(|(_, at, voter)| voter.then_some(at)));
+        if all.is_empty() || self.store.is_etcd() {
+            all.push(self.own);
+        }
+        all.sort();
+        all.dedup();
+        all
+    }
+
+    /// Waits until [`Masters::all`] may have changed since this call.
+    pub(crate) fn changed(&self) -> impl Future<Output = ()> + Send + use<> {
+        let store = self.store.clone();
+        let (mut members, seen) = (store.members_changed(), store.revision());
+        async move {
+            let registered = async { store.watch(KeyRange::prefix(REGISTERED), seen)?.next().await };
+            let has_failed = match store.is_etcd() {
+                true => registered.await.is_err(),
+                false => members.changed().await.is_err(),
+            };
+            if has_failed {
+                sleep(PAUSE).await;
+            }
+        }
+    }
+
+    /// Checks the masters, and returns those that are ready.
+    pub(crate) async fn healthy(&self) -> Vec<SocketAddr> {
+        let all = self.all();
+        let ready = join_all(Vec::from_iter(all.iter().map(|at| self.is_ready(*at)))).await;
+        plan_healthy(all, &ready, !self.store.is_etcd())
+    }
+
+    async fn is_ready(&self, master: SocketAddr) -> bool {
+        let ask = async {
+            let request = http::Request::get("/readyz").body(Vec::new()).ok()?;
+            let client = self.pki.master_client(master).ok()?;
+            client.request_text(request).await.ok()
+        };
+        master == self.own || matches!(timeout(TIMEOUT, ask).await, Ok(Some(_)))
+    }
+
+    /// Waits until other masters than `published` are healthy.
+    pub(crate) async fn health_changed(&self, published: &[SocketAddr]) {
+        let mut failing = HashMap::new();
+        loop {
+            let changed = self.changed();
+            let all = self.all();
+            if all == [self.own] && all == published {
+                changed.await;
+            } else {
+                let _ = timeout(PAUSE, changed).await;
+            }
+            let healthy = self.healthy().await;
+            if healthy != published {
+                return tracing::info!(?healthy, "the healthy masters have changed");
+            }
+            for master in all {
+                let since = *failing.entry(master).or_insert_with(Instant::now);
+                let is_gone = !healthy.contains(&master) && since.elapsed() > FORGET_AFTER;
+                if is_gone && self.store.is_etcd() {
+                    failing.remove(&master);
+                    let _ = self.write(Write::Delete(format!("{REGISTERED}{master}").into())).await;
+                }
+            }
+        }
+    }
+
+    /// Keeps this master registered on etcd. Two masters with one address write once each.
+    pub(crate) async fn stay_registered(&self) {
+        let key = format!("{REGISTERED}{}", self.own);
+        let mut is_written = false;
+        while self.store.is_etcd() {
+            let changed = self.changed();
+            if !is_written || self.store.snapshot().get(&key).is_none() {
+                let bytes = self.store.stats().member.to_string().into();
+                let draft = Draft { bytes, revision_at: None, encrypted: false };
+                is_written = self.write(Write::Put(key.as_str().into(), draft)).await.is_ok();
+            }
+            if is_written { changed.await } else { sleep(PAUSE).await }
+        }
+    }
+
+    async fn write(&self, write: Write) -> Result<(), StoreError> {
+        let written = self.store.commit(Txn::default().write(write)).await.map(drop);
+        written.inspect_err(|error| tracing::warn!(%error, "cannot update the list of masters"))
+    }
+}
+
+/// The masters that are `ready`. A Raft leader that finds no other one still has their votes,
+/// so its own clock may be the wrong one, and it leaves none out.
+fn plan_healthy<T>(all: Vec<T>, ready: &[bool], has_their_votes: bool) -> Vec<T> {
+    if has_their_votes && ready.iter().filter(|ready| **ready).count() <= 1 {
+        return all;
+    }
+    all.into_iter().zip(ready).filter_map(|(master, ready)| ready.then_some(master)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failing_masters_are_left_out_unless_the_leader_is_the_odd_one() {
+        let cases = [
+            ([true, false, true], true, &[1, 3][..]),
+            ([true, false, false], true, &[1, 2, 3]),
+            ([true, false, false], false, &[1]),
+        ];
+        for (ready, has_their_votes, expected) in cases {
+            assert_eq!(plan_healthy(vec![1, 2, 3], &ready, has_their_votes), expected);
+        }
+    }
+}
