@@ -98,6 +98,16 @@ pub struct JoinRequest {
     pub address: String,
 }
 
+/// Body of a request to join that may repeat an unfinished one.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct JoinAttempt {
+    /// The new master.
+    #[serde(flatten)]
+    pub request: JoinRequest,
+    /// Id from its earlier attempt, under which it has received nothing.
+    pub replaces: Option<u64>,
+}
+
 /// Response to a new master: its id, and the cluster's keys and settings.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -190,13 +200,17 @@ impl From<MemberStatus> for Member {
 }
 
 async fn join(body: Body, store: &Store, config: &Config) -> Result<Response<Body>, ApiError> {
-    let request: JoinRequest = serde_json::from_slice(&read(body).await?)
+    let JoinAttempt { request, replaces } = serde_json::from_slice(&read(body).await?)
         .map_err(|error| ApiError::bad_request(format!("not a request to join: {error}")))?;
     if request.address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
         return Err(ApiError::bad_request("the address of a master is HOST:PORT"));
     }
     // A master without its keys adds no member.
     shared_keys(&config.data_dir)?;
+    let earlier = store.members().into_iter().find(|member| Some(member.id) == replaces);
+    if let Some(earlier) = earlier.filter(|earlier| !earlier.voter) {
+        apply(store, Change::Remove { id: earlier.id }).await?;
+    }
     let contact = Contact { address: request.address, name: request.name, promote: true };
     let id = apply(store, Change::AddLearner { id: 0, contact }).await?;
     // Read now, they include the key of any rotation that did not wait for the new member.
@@ -288,7 +302,9 @@ mod tests {
         assert_eq!(ask(&store, &config, Method::POST, JOIN_PATH, join).await, 200);
         let ids: Vec<_> = group(&store).members.iter().map(|member| member.id).collect();
         assert_eq!(ids, [1, 3], "ids are not reused");
-        assert_eq!(ask(&store, &config, Method::DELETE, "/skiff/v1/members/3", "").await, 200);
+        let corrected = r#"{"name":"two","address":"10.0.0.3:6443","replaces":3}"#;
+        assert_eq!(ask(&store, &config, Method::POST, JOIN_PATH, corrected).await, 200);
+        assert_eq!(ask(&store, &config, Method::DELETE, "/skiff/v1/members/4", "").await, 200);
         assert_eq!(group(&store).members.len(), 1);
     }
 

@@ -3,7 +3,8 @@
 //! The response of an existing master has the cluster's keys, the member's id
 //! and the address ranges. The keys are saved in their usual files, the rest in
 //! `DATA/master.json`, which is written last. A start with this file needs
-//! neither URL nor token.
+//! neither URL nor token. If it has both, and the leader has not reached this master
+//! yet, it joins again: its address may have been wrong.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
-use skiff_apiserver::members::{JOIN_PATH, JoinAnswer, JoinRequest, save_keys};
+use skiff_apiserver::members::{JOIN_PATH, JoinAnswer, JoinAttempt, JoinRequest, save_keys};
 use skiff_ip::Cidrs;
 
 use super::args::{ClusterArgs, ServerArgs};
@@ -24,6 +25,9 @@ const FILE: &str = "master.json";
 /// pause between attempts.
 const WARM_UP: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(200);
+
+/// Time-out for an answer. A master without quorum answers within ten seconds.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Saved data of a joined master.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -45,11 +49,12 @@ impl Membership {
         address: SocketAddr,
     ) -> anyhow::Result<Option<Self>> {
         let file = data_dir.join(FILE);
+        let request = JoinRequest { name: name.to_owned(), address: address.to_string() };
         match std::fs::read(&file) {
             Ok(text) => {
-                return serde_json::from_slice(&text)
-                    .map(Some)
-                    .with_context(|| format!("cannot read {}", file.display()));
+                let saved: Self = serde_json::from_slice(&text)
+                    .with_context(|| format!("cannot read {}", file.display()))?;
+                return saved.resume(args, data_dir, request).await.map(Some);
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => {
@@ -66,10 +71,31 @@ impl Membership {
         let Some(token) = &args.token else {
             bail!("--join needs a token; make one with `skiff token create --master`");
         };
-        let client = skiff_agent::token_client(url, token).await?;
-        let request = JoinRequest { name: name.to_owned(), address: address.to_string() };
-        let answer =
-            ask(&client, &request).await.with_context(|| format!("{url} does not let us join"))?;
+        let answer = ask_any(url, token, &JoinAttempt { request, replaces: None }).await?;
+        Self::save(data_dir, &answer).map(Some)
+    }
+
+    /// Joins again if the leader has never reached this master.
+    async fn resume(self, args: &ServerArgs, data_dir: &Path, request: JoinRequest) -> anyhow::Result<Self> {
+        let (Some(urls), Some(token)) = (&args.join, &args.token) else { return Ok(self) };
+        let store = store_marker::store_dir(data_dir);
+        if !skiff_store::awaits_group(&store) {
+            return Ok(self);
+        }
+        match ask_any(urls, token, &JoinAttempt { request, replaces: Some(self.id) }).await {
+            Ok(answer) => {
+                skiff_store::renumber(&store, answer.id)?;
+                Self::save(data_dir, &answer)
+            }
+            Err(error) => {
+                tracing::warn!(error = format!("{error:#}"), "going on as member {}", self.id);
+                Ok(self)
+            }
+        }
+    }
+
+    fn save(data_dir: &Path, answer: &JoinAnswer) -> anyhow::Result<Self> {
+        let file = data_dir.join(FILE);
         save_keys(data_dir, &answer.keys)?;
         let membership = Self {
             id: answer.id,
@@ -80,7 +106,7 @@ impl Membership {
         store_marker::remove(data_dir).context("cannot forget the former store")?;
         store_marker::write_durably(&file, &serde_json::to_vec_pretty(&membership)?)
             .with_context(|| format!("cannot write {}", file.display()))?;
-        Ok(Some(membership))
+        Ok(membership)
     }
 
     /// Replaces this master's flags by the cluster's settings, which must be
@@ -93,18 +119,35 @@ impl Membership {
     }
 }
 
-/// Sends the request. A master that has just started may refuse it until its
-/// permissions are loaded.
-async fn ask(client: &kube::Client, request: &JoinRequest) -> anyhow::Result<JoinAnswer> {
+/// Asks the masters in `urls` in turn, until one agrees.
+async fn ask_any(urls: &str, token: &str, request: &JoinAttempt) -> anyhow::Result<JoinAnswer> {
+    let mut refusals = Vec::new();
+    for url in urls.split(',').map(str::trim) {
+        match ask(url, token, request).await {
+            Ok(answer) => return Ok(answer),
+            Err(error) => refusals.push(format!("{url} does not let us join: {error:#}")),
+        }
+    }
+    bail!(refusals.join("; "))
+}
+
+/// Sends the request. A master that has just started may refuse it until it has its
+/// permissions and a leader.
+async fn ask(url: &str, token: &str, request: &JoinAttempt) -> anyhow::Result<JoinAnswer> {
+    let client = skiff_agent::token_client(url, token).await?;
     let give_up = skiff_clock::after(Instant::now(), WARM_UP);
     loop {
         let request = http::Request::post(JOIN_PATH)
             .header(http::header::CONTENT_TYPE, "application/json")
             .body(serde_json::to_vec(request)?)?;
-        match client.request(request).await {
-            Err(kube::Error::Api(status)) if status.is_forbidden() && Instant::now() < give_up => {
+        match tokio::time::timeout(TIMEOUT, client.request(request)).await.context("no answer")? {
+            Err(kube::Error::Api(status)) if matches!(status.code, 403 | 503 | 504) && Instant::now() < give_up => {
                 tokio::time::sleep(RETRY).await;
             }
+            Err(kube::Error::Api(status)) if matches!(status.code, 401 | 403) => bail!(
+                "the token has expired or is for nodes ({}); make one with `skiff token create --master`",
+                status.message
+            ),
             answer => return Ok(answer?),
         }
     }

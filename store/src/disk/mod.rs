@@ -145,6 +145,22 @@ fn identity(dir: &Path, config: &StoreConfig, log: &EngineLog) -> Result<u64, St
     }
 }
 
+/// Whether the store in `dir` has an id from a group and has received nothing from it. Such
+/// a member has never had a vote: its state begins with a snapshot.
+pub fn awaits_group(dir: &Path) -> bool {
+    let snapshots = std::fs::read_dir(dir.join("snapshot"));
+    dir.join("MEMBER").exists() && snapshots.is_ok_and(|mut files| files.next().is_none())
+}
+
+/// Gives a closed store a new id if it [awaits its group](awaits_group).
+pub fn renumber(dir: &Path, id: u64) -> Result<(), StoreError> {
+    if !awaits_group(dir) {
+        return Ok(());
+    }
+    let path = dir.join("MEMBER");
+    write_durably(&path, format!("{id}\n").as_bytes()).map_err(|error| disk(&path, &error))
+}
+
 /// Completes an adoption that a crash interrupted: a snapshot from the leader
 /// is complete, but the log is not replaced yet.
 fn adopt_received(dir: &Path, cipher: &Arc<Cipher>, log: &mut EngineLog) -> Result<(), StoreError> {
