@@ -1,4 +1,4 @@
-//! Detects a running server that has lost its quorum.
+//! Detects a running server that has lost its quorum, or fails in another way.
 //!
 //! Such a server still accepts connections, and its watches are silent, so its
 //! clients would stay connected until the partition ends. Only its responses
@@ -16,7 +16,7 @@ use kube::core::Status;
 /// The cause in such a response.
 const CAUSE: &str = "NoQuorum";
 
-/// Wraps a client. If the server responds that it has no quorum, `lost` is called
+/// Wraps a client. If a response shows that another server might do better, `lost` is called
 /// with the local address of the connection. The caller still gets the response.
 pub fn on_lost_quorum(client: Client, lost: impl Fn(SocketAddr) + Send + Sync + 'static) -> Client {
     let lost = Arc::new(lost);
@@ -24,19 +24,27 @@ pub fn on_lost_quorum(client: Client, lost: impl Fn(SocketAddr) + Send + Sync + 
         let (client, lost) = (client.clone(), Arc::clone(&lost));
         async move {
             let answer = client.send(request).await?;
-            if answer.status() != http::StatusCode::GATEWAY_TIMEOUT {
+            if !matches!(answer.status().as_u16(), 401 | 500..=504) {
                 return Ok(answer);
             }
             let own = answer.extensions().get::<HttpInfo>().map(HttpInfo::local_addr);
             let (head, body) = answer.into_parts();
             let body = body.collect_bytes().await?;
-            if let Some(own) = own.filter(|_| has_no_quorum(&body)) {
+            if let Some(own) = own.filter(|_| is_servers_fault(head.status.as_u16(), &body)) {
                 lost(own);
             }
             Ok::<_, kube::Error>(http::Response::from_parts(head, Body::from(body.to_vec())))
         }
     });
     Client::new(service, "default")
+}
+
+fn is_servers_fault(code: u16, body: &[u8]) -> bool {
+    match code {
+        504 => has_no_quorum(body),
+        // A server with a wrong clock refuses good credentials. A webhook fails on all servers.
+        _ => !String::from_utf8_lossy(body).contains("webhook"),
+    }
 }
 
 fn has_no_quorum(body: &[u8]) -> bool {
@@ -72,8 +80,10 @@ mod tests {
             ("", false),
         ];
         for (body, expected) in cases {
-            assert_eq!(has_no_quorum(body.as_bytes()), expected, "{body}");
+            assert_eq!(is_servers_fault(504, body.as_bytes()), expected, "{body}");
         }
+        assert!(is_servers_fault(401, b"") && is_servers_fault(500, b"the store failed"));
+        assert!(!is_servers_fault(500, b"failed calling webhook"));
     }
 
     #[tokio::test]

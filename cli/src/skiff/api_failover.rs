@@ -1,25 +1,26 @@
 //! Client-side load balancer: forwards a loopback port to a healthy master.
 //!
 //! Clients use the port like a master (every master's certificate is valid for
-//! 127.0.0.1). Each connection goes to the first master that accepts it, in the
+//! 127.0.0.1). Each connection goes to the first healthy master, in the
 //! order of the [`ServerList`]. When a master dies, its connections break and
-//! the next ones go elsewhere. When a master has lost its quorum or left the
+//! the next ones go elsewhere. When a master fails otherwise or has left the
 //! cluster, the load balancer closes its connections. So clients need not know
 //! the masters.
 //!
-//! It has two users. A node sees the responses, and reports those that mean a
-//! lost quorum ([`LoadBalancer::lost_quorum`]). The front proxy of a lab
-//! forwards encrypted data, so it checks the health of a master when a
-//! connection begins, and again while its client sends requests
-//! ([`LoadBalancer::with_health_check`]). Idle connections cause no checks.
+//! The data is encrypted, so a master's health is checked apart from it: when a connection
+//! begins, and while a client sends requests. A node sees the responses and reports bad ones
+//! ([`LoadBalancer::lost_quorum`]), so only its unanswered requests cause checks. Idle
+//! connections cause none, and neither does a single master.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _, Shared};
 use skiff_panics::{Work, guard};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
@@ -47,6 +48,11 @@ const SILENCES: u32 = 3;
 /// Minimum interval between health checks of a master for open connections.
 const ASK_PAUSE: Duration = Duration::from_secs(1);
 
+/// Time-out of a node's health check, and the time from its start for which new connections
+/// rely on it.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+const CHECK_VALID: Duration = Duration::from_secs(5);
+
 /// Health check of a master. Returns within a time-out.
 type Ready = Arc<dyn Fn(SocketAddr) -> BoxFuture<'static, bool> + Send + Sync>;
 
@@ -55,14 +61,16 @@ type Ready = Arc<dyn Fn(SocketAddr) -> BoxFuture<'static, bool> + Send + Sync>;
 pub(super) struct LoadBalancer {
     state: Arc<Mutex<State>>,
     ready: Option<Ready>,
+    /// Whether the clients report bad responses.
+    gets_reports: bool,
 }
 
 struct State {
     servers: ServerList,
     /// Connections by the client's address.
     connections: HashMap<SocketAddr, Connection>,
-    /// Time of each master's last health check for open connections.
-    checked: HashMap<SocketAddr, Instant>,
+    /// Start and result of each master's last health check.
+    checked: HashMap<SocketAddr, (Instant, Shared<BoxFuture<'static, bool>>)>,
 }
 
 struct Connection {
@@ -72,14 +80,12 @@ struct Connection {
 }
 
 impl State {
-    /// False if another connection has begun a check since `asked_at`. Its result applies
-    /// to all connections to the master.
-    fn begin_check(&mut self, master: SocketAddr, asked_at: Instant) -> bool {
-        let is_due = self.checked.get(&master).is_none_or(|last| *last < asked_at);
-        if is_due {
-            self.checked.insert(master, Instant::now());
+    /// Tries a failing master last, and closes its connections.
+    fn leave(&mut self, master: SocketAddr) {
+        if self.servers.failed(master, Instant::now()) {
+            info!(%master, "this master fails, going to another one");
+            self.close(|other| other == master);
         }
-        is_due
     }
 
     fn close(&self, which: impl Fn(SocketAddr) -> bool) {
@@ -95,7 +101,7 @@ impl LoadBalancer {
             connections: HashMap::new(),
             checked: HashMap::new(),
         };
-        Self { state: Arc::new(Mutex::new(state)), ready: None }
+        Self { state: Arc::new(Mutex::new(state)), ready: None, gets_reports: false }
     }
 
     /// Creates a load balancer that prefers masters with a successful health
@@ -105,6 +111,24 @@ impl LoadBalancer {
         ready: impl Fn(SocketAddr) -> BoxFuture<'static, bool> + Send + Sync + 'static,
     ) -> Self {
         Self { ready: Some(Arc::new(ready)), ..Self::new(given) }
+    }
+
+    /// Creates the load balancer of a node, which checks masters with its own credentials.
+    pub(super) fn for_node(given: Vec<SocketAddr>, token: Option<&str>, data_dir: &Path, name: &str) -> Self {
+        let node = (token.map(str::to_owned), data_dir.to_owned(), name.to_owned());
+        let ready = move |master| {
+            let (token, data_dir, name) = node.clone();
+            let check = async move {
+                let asked = timeout(CHECK_TIMEOUT, ask_as_node(master, token, &data_dir, &name));
+                let Err(error) = asked.await.unwrap_or_else(|late| Err(late.into())) else {
+                    return true;
+                };
+                info!(%master, error = format!("{error:#}"), "this master is not healthy");
+                false
+            };
+            check.boxed()
+        };
+        Self { gets_reports: true, ..Self::with_health_check(given, ready) }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -119,15 +143,11 @@ impl LoadBalancer {
     }
 
     /// Reports that the master behind the connection of the client address
-    /// `own` has no quorum.
+    /// `own` has no quorum, or fails in another way.
     pub(super) fn lost_quorum(&self, own: SocketAddr) {
         let mut state = self.state();
-        let Some(master) = state.connections.get(&own).map(|connections| connections.master) else {
-            return;
-        };
-        if state.servers.lost_quorum(master, Instant::now()) {
-            info!(%master, "this master has no quorum, going to another one");
-            state.close(|other| other == master);
+        if let Some(master) = state.connections.get(&own).map(|connection| connection.master) {
+            state.leave(master);
         }
     }
 
@@ -151,11 +171,17 @@ impl LoadBalancer {
         let cut = CancellationToken::new();
         self.state().connections.insert(own, Connection { master, cut: cut.clone() });
         let _ = client.set_nodelay(true);
-        let asked = Notify::new();
-        let client = InspectReader::new(client, |_: &[u8]| asked.notify_one());
+        let (asked, unanswered) = (Notify::new(), AtomicBool::new(false));
+        let client = InspectReader::new(client, |sent: &[u8]| {
+            if !sent.is_empty() {
+                unanswered.store(true, Ordering::Relaxed);
+                asked.notify_one();
+            }
+        });
+        let stream = InspectReader::new(stream, |_: &[u8]| unanswered.store(false, Ordering::Relaxed));
         tokio::select! {
             () = skiff_client::tunnel(client, stream, BUFFER) => {}
-            () = self.check_health(master, own, &asked) => {}
+            () = self.check_health(master, &asked, &unanswered) => {}
             () = cut.cancelled() => {}
         }
         self.state().connections.remove(&own);
@@ -163,26 +189,42 @@ impl LoadBalancer {
 
     /// Checks the master's health while the client sends requests. Never
     /// returns.
-    async fn check_health(&self, master: SocketAddr, own: SocketAddr, asked: &Notify) {
-        let Some(ready) = &self.ready else { return std::future::pending().await };
+    async fn check_health(&self, master: SocketAddr, asked: &Notify, unanswered: &AtomicBool) {
         loop {
-            tokio::time::sleep(ASK_PAUSE).await;
             asked.notified().await;
-            let asked_at = Instant::now();
-            let last = self.state().checked.get(&master).map(Instant::elapsed);
-            tokio::time::sleep(ASK_PAUSE.saturating_sub(last.unwrap_or(ASK_PAUSE))).await;
-            let is_due = self.state().begin_check(master, asked_at);
-            if is_due && !ready(master).await && self.is_another_ready(ready, master).await {
-                self.lost_quorum(own);
+            tokio::time::sleep(ASK_PAUSE).await;
+            let is_unanswered = unanswered.load(Ordering::Relaxed);
+            if (self.gets_reports && !is_unanswered) || self.is_ready(master, ASK_PAUSE).await {
+                continue;
+            }
+            if self.is_another_ready(master).await {
+                self.state().leave(master);
+            }
+            if is_unanswered {
+                // Another master may be healthy later.
+                asked.notify_one();
             }
         }
     }
 
+    /// The result of a check that began less than `max_age` ago. Connections share checks.
+    async fn is_ready(&self, master: SocketAddr, max_age: Duration) -> bool {
+        let check = {
+            let mut state = self.state();
+            let has_choice = state.servers.order().len() > 1;
+            let Some(ready) = self.ready.as_ref().filter(|_| has_choice) else { return true };
+            state.checked.retain(|of, (began, _)| *of != master || began.elapsed() < max_age);
+            let begin = || (Instant::now(), ready(master).shared());
+            state.checked.entry(master).or_insert_with(begin).1.clone()
+        };
+        check.await
+    }
+
     /// Whether another master is healthy. If none is, a change would not help.
-    async fn is_another_ready(&self, ready: &Ready, than: SocketAddr) -> bool {
+    async fn is_another_ready(&self, than: SocketAddr) -> bool {
         let others = self.state().servers.order().to_vec();
         for other in others.into_iter().filter(|other| *other != than) {
-            if ready(other).await {
+            if self.is_ready(other, ASK_PAUSE).await {
                 return true;
             }
         }
@@ -193,7 +235,8 @@ impl LoadBalancer {
     /// that accepts, whose response then shows the problem.
     async fn connect(&self) -> Option<(SocketAddr, TcpStream)> {
         let masters = self.state().servers.order().to_vec();
-        let mut unready = None;
+        let max_age = if self.gets_reports { CHECK_VALID } else { Duration::ZERO };
+        let mut unready = Vec::new();
         for (place, master) in masters.into_iter().enumerate() {
             let stream = match timeout(CONNECT_TIMEOUT, dial(master)).await {
                 Ok(Ok(stream)) => stream,
@@ -206,19 +249,40 @@ impl LoadBalancer {
                     continue;
                 }
             };
-            if let Some(ready) = &self.ready
-                && !ready(master).await
-            {
-                unready.get_or_insert((master, stream));
+            if !self.is_ready(master, max_age).await {
+                unready.push((master, stream));
                 continue;
             }
             if place > 0 {
                 info!(%master, "speaking to another master");
-                self.state().servers.prefer(master);
+                let mut state = self.state();
+                state.servers.prefer(master);
+                // Their watches would stay open and silent.
+                state.close(|other| unready.iter().any(|(failing, _)| *failing == other));
             }
             return Some((master, stream));
         }
-        unready
+        unready.into_iter().next()
+    }
+}
+
+/// Requests a master's `/readyz` with the node's certificate, or before its join with `token`.
+async fn ask_as_node(master: SocketAddr, token: Option<String>, data_dir: &Path, name: &str) -> anyhow::Result<()> {
+    // Behind NAT the certificate lacks the master's address, so this too uses the loopback.
+    let frontend = LoadBalancer::new(vec![master]).listen().await?;
+    let url = format!("https://{}", frontend.address);
+    let ask = async {
+        let client = match token.filter(|token| !skiff_agent::has_joined(data_dir, token)) {
+            Some(token) => skiff_agent::token_client(&url, &token).await?,
+            None => skiff_agent::join(&url, None, data_dir, name, |_| {}).await?.client,
+        };
+        let request = http::Request::get("/readyz").body(Vec::new())?;
+        client.request_text(request).await?;
+        anyhow::Ok(())
+    };
+    tokio::select! {
+        asked = ask => asked,
+        ended = frontend.serve(CancellationToken::new()) => ended,
     }
 }
 
@@ -399,6 +463,23 @@ mod tests {
         broken(stays).await;
         broken(stays_too).await;
         open(1).await;
+        cancel.cancel();
+        serving.await;
+    }
+
+    #[tokio::test]
+    async fn one_unanswered_request_makes_a_node_leave_a_master_that_hangs() {
+        let (one, two) = (patient_master(1).await, patient_master(2).await);
+        let hangs = AtomicBool::new(false);
+        let masters = LoadBalancer::with_health_check(vec![one, two], move |master| {
+            Box::pin(std::future::ready(master == two || !hangs.swap(true, Ordering::Relaxed)))
+        });
+        let (port, cancel, serving) = serve(&LoadBalancer { gets_reports: true, ..masters }).await;
+        let mut stream = TcpStream::connect(port).await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), 1);
+        stream.write_all(b"?").await.unwrap();
+        stream.read_u8().await.unwrap_err();
+        assert_eq!(TcpStream::connect(port).await.unwrap().read_u8().await.unwrap(), 2);
         cancel.cancel();
         serving.await;
     }

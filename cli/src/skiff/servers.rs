@@ -4,7 +4,7 @@
 //! and finally addresses from the command line that the cluster does not know,
 //! such as that of an external load balancer.
 //!
-//! A master without quorum moves to the end. If no master has one, changing
+//! A master that fails moves to the end. If all of them fail, changing
 //! between them does not help, so the pause between two changes grows.
 
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ pub(super) struct ServerList {
     /// Addresses from the command line.
     given: Vec<SocketAddr>,
     order: Vec<SocketAddr>,
-    /// Time of the last change because of a lost quorum, and the pause after
+    /// Time of the last change because of a failure, and the pause after
     /// it.
     moved: Option<(Instant, Duration)>,
 }
@@ -57,9 +57,9 @@ impl ServerList {
         }
     }
 
-    /// Moves a master without quorum to the end. Returns whether its
+    /// Moves a failing master to the end. Returns whether its
     /// connections should be closed.
-    pub(super) fn lost_quorum(&mut self, master: SocketAddr, now: Instant) -> bool {
+    pub(super) fn failed(&mut self, master: SocketAddr, now: Instant) -> bool {
         let pause = match self.moved {
             Some((at, pause)) if now.duration_since(at) < pause => return false,
             Some((at, pause)) if now.duration_since(at) < SETTLED => {
@@ -112,11 +112,11 @@ mod tests {
         let [one, two, three] = [1, 2, 3].map(|port| masters(&[port])[0]);
         let now = Instant::now();
         let mut servers = ServerList::new(vec![one, two, three]);
-        assert!(servers.lost_quorum(one, now));
+        assert!(servers.failed(one, now));
         assert_eq!(servers.order(), [two, three, one]);
-        assert!(!servers.lost_quorum(masters(&[4])[0], now + SETTLED), "an unknown master");
+        assert!(!servers.failed(masters(&[4])[0], now + SETTLED), "an unknown master");
         let mut alone = ServerList::new(vec![one]);
-        assert!(!alone.lost_quorum(one, now), "there is no other");
+        assert!(!alone.failed(one, now), "there is no other");
     }
 
     #[test]
@@ -126,7 +126,7 @@ mod tests {
         let moves = |servers: &mut ServerList, seconds: std::ops::Range<u64>| {
             // Every second the first master reports that it has no quorum.
             let moved = |second: &u64| {
-                servers.lost_quorum(servers.order()[0], start + Duration::from_secs(*second))
+                servers.failed(servers.order()[0], start + Duration::from_secs(*second))
             };
             seconds.filter(moved).collect::<Vec<_>>()
         };
