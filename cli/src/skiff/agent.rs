@@ -21,7 +21,7 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     preflight::need_root("skiff agent")?;
     preflight::need_unused(&args.common.data_dir)?;
     let lock = preflight::lock_namespace(&args.node)?;
-    let servers = server_addresses(&args.server)?;
+    let servers = usable_servers(&args.server, cluster_info::remembered_masters(&args.common.data_dir))?;
     let Some(server) = servers.first().copied() else { bail!("--server names no master") };
     let known = match args.common.node_ip {
         Some(given) => given,
@@ -35,7 +35,7 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &args.node.docker_socket).await?;
     let mut supervisor = Supervisor::new();
-    let balancer = LoadBalancer::new(servers.clone());
+    let balancer = LoadBalancer::for_node(servers.clone(), args.token.as_deref(), &data_dir.path, &name);
     balancer.follow(&cluster_info::remembered_masters(&data_dir.path));
     let frontend = balancer.listen().await?;
     let url = format!("https://{}", frontend.address);
@@ -106,6 +106,24 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     ended?.unless(stopped)
 }
 
+/// Like [`server_addresses`], but a name that cannot be resolved is an error only if no other
+/// master is named or `remembered`. The name server may be a pod of this node.
+fn usable_servers(urls: &str, remembered: Vec<SocketAddr>) -> anyhow::Result<Vec<SocketAddr>> {
+    plan_servers(urls.split(',').map(|url| server_address(url.trim())).collect(), remembered)
+}
+
+fn plan_servers(named: Vec<anyhow::Result<SocketAddr>>, remembered: Vec<SocketAddr>) -> anyhow::Result<Vec<SocketAddr>> {
+    let found = Vec::from_iter(named.iter().flatten().copied());
+    let servers = if found.is_empty() { remembered } else { found };
+    for error in named.into_iter().filter_map(Result::err) {
+        if servers.is_empty() || !error.is::<std::io::Error>() {
+            return Err(error);
+        }
+        tracing::warn!(error = format!("{error:#}"), "going on with the other known masters");
+    }
+    Ok(servers)
+}
+
 /// Resolves `https://HOST:PORT`, or several of them separated by commas.
 pub(super) fn server_addresses(urls: &str) -> anyhow::Result<Vec<SocketAddr>> {
     urls.split(',').map(|url| server_address(url.trim())).collect()
@@ -137,5 +155,15 @@ mod tests {
         let both = server_addresses("https://10.0.0.1, https://10.0.0.2:7443").unwrap();
         assert_eq!(both.len(), 2);
         assert!(server_addresses("https://10.0.0.1,").is_err());
+    }
+
+    #[test]
+    fn an_unresolved_name_is_left_out_if_another_master_is_known() {
+        let master = SocketAddr::from(([10, 0, 0, 1], 6443));
+        let unresolved = || Err(std::io::Error::other("no name server")).context("cannot find");
+        assert_eq!(plan_servers(vec![unresolved(), Ok(master)], vec![]).unwrap(), [master]);
+        assert_eq!(plan_servers(vec![unresolved()], vec![master]).unwrap(), [master]);
+        plan_servers(vec![unresolved()], vec![]).unwrap_err();
+        usable_servers("10.0.0.1", vec![master]).unwrap_err();
     }
 }
