@@ -76,7 +76,8 @@ impl Masters {
         let store = self.store.clone();
         let (mut members, seen) = (store.members_changed(), store.revision());
         async move {
-            let registered = async { store.watch(KeyRange::prefix(REGISTERED), seen)?.next().await };
+            let registered =
+                async { store.watch(KeyRange::prefix(REGISTERED), seen)?.next().await };
             let has_failed = match store.is_etcd() {
                 true => registered.await.is_err(),
                 false => members.changed().await.is_err(),

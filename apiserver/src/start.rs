@@ -426,10 +426,7 @@ impl ApiServer {
 }
 
 /// Writes the objects without which no cluster works.
-async fn ensure_essentials(
-    service: ApiService,
-    masters: Masters,
-) -> Result<(), kube::Error> {
+async fn ensure_essentials(service: ApiService, masters: Masters) -> Result<(), kube::Error> {
     let client = service.unreviewed_client(UserInfo::loopback());
     let State { registry, config, .. } = &*service.0;
     // As the first step, this also finds out whether there is a quorum.

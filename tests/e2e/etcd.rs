@@ -98,8 +98,17 @@ fn etcd_as_the_store() {
         None,
     );
     copied.ok();
-    let _second = Running::start(server(&other, free_port(), etcd_port));
+    let port = free_port();
+    let _second = Running::start(server(&other, port, etcd_port));
     serves(&other);
+    kubectl(&other, "delete configmap skiff-cluster -n kube-public --wait=false").ok();
+    eventually("nodes are told of it", LIMIT, || {
+        let said =
+            kubectl(&other, "get configmap skiff-cluster -n kube-public -o yaml").result()?;
+        if said.contains(&format!(":{port}")) { Ok(()) } else { Err(said) }
+    });
+    let status = run(skiff(&["status", "--data-dir", other.to_str().unwrap()]), None).ok();
+    assert!(status.contains("store     etcd"), "{status}");
     first.end(Signal::SIGKILL);
     kubectl(&other, "get namespace shop").ok();
     kubectl(&other, "create namespace again").ok();

@@ -89,8 +89,11 @@ fn failover_loses_no_acknowledged_write() {
     let account = ["get", "serviceaccount", "default", "-n", "second", "-o", "name"];
     lab.wait("a service account", LIMIT, &account, |said| said.contains("default"));
 
-    step("the old leader returns");
+    step("the old leader is no endpoint of the API until it returns");
+    let endpoints = ["get", "endpoints", "kubernetes", "-o", "jsonpath={..ip}"];
+    lab.wait("two endpoints", LIMIT, &endpoints, |said| said.split_whitespace().count() == 2);
     lab.lab(&["start", &first]).ok();
+    lab.wait("three endpoints", LIMIT, &endpoints, |said| said.split_whitespace().count() == 3);
     lab.wait_for_machines(LIMIT);
     stop.store(true, Ordering::Relaxed);
     let acknowledged = writer.join().unwrap();

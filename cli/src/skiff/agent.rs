@@ -21,7 +21,8 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     preflight::need_root("skiff agent")?;
     preflight::need_unused(&args.common.data_dir)?;
     let lock = preflight::lock_namespace(&args.node)?;
-    let servers = usable_servers(&args.server, cluster_info::remembered_masters(&args.common.data_dir))?;
+    let servers =
+        usable_servers(&args.server, cluster_info::remembered_masters(&args.common.data_dir))?;
     let Some(server) = servers.first().copied() else { bail!("--server names no master") };
     let known = match args.common.node_ip {
         Some(given) => given,
@@ -35,7 +36,8 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &args.node.docker_socket).await?;
     let mut supervisor = Supervisor::new();
-    let balancer = LoadBalancer::for_node(servers.clone(), args.token.as_deref(), &data_dir.path, &name);
+    let balancer =
+        LoadBalancer::for_node(servers.clone(), args.token.as_deref(), &data_dir.path, &name);
     balancer.follow(&cluster_info::remembered_masters(&data_dir.path));
     let frontend = balancer.listen().await?;
     let url = format!("https://{}", frontend.address);
@@ -112,7 +114,10 @@ fn usable_servers(urls: &str, remembered: Vec<SocketAddr>) -> anyhow::Result<Vec
     plan_servers(urls.split(',').map(|url| server_address(url.trim())).collect(), remembered)
 }
 
-fn plan_servers(named: Vec<anyhow::Result<SocketAddr>>, remembered: Vec<SocketAddr>) -> anyhow::Result<Vec<SocketAddr>> {
+fn plan_servers(
+    named: Vec<anyhow::Result<SocketAddr>>,
+    remembered: Vec<SocketAddr>,
+) -> anyhow::Result<Vec<SocketAddr>> {
     let found = Vec::from_iter(named.iter().flatten().copied());
     let servers = if found.is_empty() { remembered } else { found };
     for error in named.into_iter().filter_map(Result::err) {

@@ -114,7 +114,12 @@ impl LoadBalancer {
     }
 
     /// Creates the load balancer of a node, which checks masters with its own credentials.
-    pub(super) fn for_node(given: Vec<SocketAddr>, token: Option<&str>, data_dir: &Path, name: &str) -> Self {
+    pub(super) fn for_node(
+        given: Vec<SocketAddr>,
+        token: Option<&str>,
+        data_dir: &Path,
+        name: &str,
+    ) -> Self {
         let node = (token.map(str::to_owned), data_dir.to_owned(), name.to_owned());
         let ready = move |master| {
             let (token, data_dir, name) = node.clone();
@@ -178,7 +183,8 @@ impl LoadBalancer {
                 asked.notify_one();
             }
         });
-        let stream = InspectReader::new(stream, |_: &[u8]| unanswered.store(false, Ordering::Relaxed));
+        let stream =
+            InspectReader::new(stream, |_: &[u8]| unanswered.store(false, Ordering::Relaxed));
         tokio::select! {
             () = skiff_client::tunnel(client, stream, BUFFER) => {}
             () = self.check_health(master, &asked, &unanswered) => {}
@@ -267,7 +273,12 @@ impl LoadBalancer {
 }
 
 /// Requests a master's `/readyz` with the node's certificate, or before its join with `token`.
-async fn ask_as_node(master: SocketAddr, token: Option<String>, data_dir: &Path, name: &str) -> anyhow::Result<()> {
+async fn ask_as_node(
+    master: SocketAddr,
+    token: Option<String>,
+    data_dir: &Path,
+    name: &str,
+) -> anyhow::Result<()> {
     // Behind NAT the certificate lacks the master's address, so this too uses the loopback.
     let frontend = LoadBalancer::new(vec![master]).listen().await?;
     let url = format!("https://{}", frontend.address);
@@ -474,7 +485,8 @@ mod tests {
         let masters = LoadBalancer::with_health_check(vec![one, two], move |master| {
             Box::pin(std::future::ready(master == two || !hangs.swap(true, Ordering::Relaxed)))
         });
-        let (port, cancel, serving) = serve(&LoadBalancer { gets_reports: true, ..masters }).await;
+        let masters = LoadBalancer { gets_reports: true, ..masters };
+        let (port, cancel, serving) = serve(&masters).await;
         let mut stream = TcpStream::connect(port).await.unwrap();
         assert_eq!(stream.read_u8().await.unwrap(), 1);
         stream.write_all(b"?").await.unwrap();

@@ -306,7 +306,8 @@ async fn publish(
     client: Client,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let key = skiff_apiserver::object_keys::object("", "configmaps", "kube-public", "skiff-cluster");
+    let key =
+        skiff_apiserver::object_keys::object("", "configmaps", "kube-public", "skiff-cluster");
     let pass = || async {
         let masters_changed = api.masters_changed();
         let mut published = store.watch(KeyRange::one(&key), store.revision())?;

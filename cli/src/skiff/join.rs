@@ -76,7 +76,12 @@ impl Membership {
     }
 
     /// Joins again if the leader has never reached this master.
-    async fn resume(self, args: &ServerArgs, data_dir: &Path, request: JoinRequest) -> anyhow::Result<Self> {
+    async fn resume(
+        self,
+        args: &ServerArgs,
+        data_dir: &Path,
+        request: JoinRequest,
+    ) -> anyhow::Result<Self> {
         let (Some(urls), Some(token)) = (&args.join, &args.token) else { return Ok(self) };
         let store = store_marker::store_dir(data_dir);
         if !skiff_store::awaits_group(&store) {
@@ -141,7 +146,9 @@ async fn ask(url: &str, token: &str, request: &JoinAttempt) -> anyhow::Result<Jo
             .header(http::header::CONTENT_TYPE, "application/json")
             .body(serde_json::to_vec(request)?)?;
         match tokio::time::timeout(TIMEOUT, client.request(request)).await.context("no answer")? {
-            Err(kube::Error::Api(status)) if matches!(status.code, 403 | 503 | 504) && Instant::now() < give_up => {
+            Err(kube::Error::Api(status))
+                if matches!(status.code, 403 | 503 | 504) && Instant::now() < give_up =>
+            {
                 tokio::time::sleep(RETRY).await;
             }
             Err(kube::Error::Api(status)) if matches!(status.code, 401 | 403) => bail!(

@@ -148,9 +148,11 @@ impl Channel {
     /// Returns the current connection, or a new one if it is broken.
     async fn connection(&self) -> Result<Connection, CallError> {
         let mut state = self.state.lock().await;
-        if let Some(mut connection) = state.connection.take() && connection.sender.ready().await.is_ok() {
-                state.connection = Some(connection.clone());
-                return Ok(connection);
+        if let Some(mut connection) = state.connection.take()
+            && connection.sender.ready().await.is_ok()
+        {
+            state.connection = Some(connection.clone());
+            return Ok(connection);
         }
         let mut last = failed("no endpoints");
         for _ in 0..self.endpoints.len() {
