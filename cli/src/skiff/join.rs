@@ -62,6 +62,9 @@ impl Membership {
             }
         }
         let Some(url) = &args.join else { return Ok(None) };
+        if args.cluster.store.store.is_some() {
+            bail!("--join is for the built-in store; a master on etcd needs only the same `pki`");
+        }
         if store_marker::has_store(data_dir) || store_marker::uses_etcd(data_dir) {
             bail!(
                 "{} holds a cluster of its own; join with an empty --data-dir",
