@@ -8,24 +8,15 @@
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::SystemTime;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, Record, RecordType};
-use hickory_resolver::TokioResolver;
-use hickory_resolver::config::{
-    NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts, ServerOrderingStrategy,
-};
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::net::{DnsError, NetError};
-use skiff_client::chain;
 use tracing::debug;
 
 use super::places::Places;
-
-/// Time-out per server.
-const TIMEOUT: Duration = Duration::from_secs(2);
+use super::upstream::{Server, ask_any};
 
 /// Parts of a DNS response that a server sets.
 #[derive(Debug, Clone)]
@@ -73,8 +64,7 @@ pub struct Forwarder {
 #[derive(Default)]
 struct Upstream {
     read_at: Option<SystemTime>,
-    /// `None` without upstream servers.
-    resolver: Option<TokioResolver>,
+    servers: Vec<Arc<Server>>,
 }
 
 impl Forwarder {
@@ -95,34 +85,20 @@ impl Forwarder {
             debug!(%client, "too many queries wait for upstream name servers");
             return Reply::failure(ResponseCode::ServFail);
         };
-        let Some(resolver) = self.resolver() else {
-            return Reply::failure(ResponseCode::ServFail);
-        };
-        match resolver.lookup(name, kind).await {
-            Ok(lookup) => Reply { answers: lookup.answers().to_vec(), ..Reply::default() },
-            Err(NetError::Dns(DnsError::NoRecordsFound(none))) => Reply {
-                code: none.response_code,
-                authorities: none.soa.map(|soa| soa.into_record_of_rdata()).into_iter().collect(),
-                ..Reply::default()
-            },
-            Err(NetError::Dns(DnsError::ResponseCode(code))) => Reply::failure(code),
-            Err(err) => {
-                debug!(error = chain(&err), "no upstream name server answered");
-                Reply::failure(ResponseCode::ServFail)
-            }
-        }
+        ask_any(&self.servers(), &name, kind).await
     }
 
-    /// The resolver for the current resolv.conf.
-    fn resolver(&self) -> Option<TokioResolver> {
+    /// The servers of the current resolv.conf.
+    fn servers(&self) -> Vec<Arc<Server>> {
         let changed_at = fs::metadata(&self.resolv_conf).and_then(|meta| meta.modified()).ok();
         let mut upstream = self.upstream.lock().unwrap_or_else(PoisonError::into_inner);
-        if upstream.read_at != changed_at || upstream.resolver.is_none() {
+        if upstream.read_at != changed_at || upstream.servers.is_empty() {
             let text = fs::read_to_string(&self.resolv_conf).unwrap_or_default();
-            let servers = plan_upstream(&text, &self.own);
-            *upstream = Upstream { read_at: changed_at, resolver: build_resolver(servers) };
+            let servers = plan_upstream(&text, &self.own).into_iter();
+            let servers = servers.filter_map(|ip| Server::new((ip, 53).into())).collect();
+            *upstream = Upstream { read_at: changed_at, servers };
         }
-        upstream.resolver.clone()
+        upstream.servers.clone()
     }
 }
 
@@ -132,34 +108,11 @@ fn plan_upstream(resolv_conf: &str, own: &[SocketAddr]) -> Vec<IpAddr> {
         .lines()
         .filter_map(|line| line.trim().strip_prefix("nameserver"))
         // The resolver library does not support IPv6 zones (`%eth0`).
-        .filter_map(|rest| rest.split('%').next()?.trim().parse().ok())
+        .filter_map(|rest| {
+            rest.split(['%', '#', ';']).next()?.split_whitespace().next()?.parse().ok()
+        })
         .filter(|ip| !own.contains(&SocketAddr::new(*ip, 53)))
         .collect()
-}
-
-fn build_resolver(servers: Vec<IpAddr>) -> Option<TokioResolver> {
-    if servers.is_empty() {
-        return None;
-    }
-    let servers = servers.into_iter().map(NameServerConfig::udp_and_tcp).collect();
-    let config = ResolverConfig::from_parts(None, Vec::new(), servers);
-    let mut options = ResolverOpts::default();
-    options.timeout = TIMEOUT;
-    options.attempts = 1;
-    options.ndots = 0;
-    options.use_hosts_file = ResolveHosts::Never;
-    options.preserve_intermediates = true;
-    options.num_concurrent_reqs = 1;
-    options.server_ordering_strategy = ServerOrderingStrategy::UserProvidedOrder;
-    let mut builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-    *builder.options_mut() = options;
-    match builder.build() {
-        Ok(resolver) => Some(resolver),
-        Err(err) => {
-            debug!(error = chain(&err), "no resolver for these name servers");
-            None
-        }
-    }
 }
 
 #[cfg(test)]
@@ -178,6 +131,10 @@ mod tests {
             ("# nameserver 192.0.2.1\n  nameserver\t192.0.2.2  \n", vec!["192.0.2.2"]),
             ("nameserver fe80::1%eth0", vec!["fe80::1"]),
             ("search example.org\nnameserver nonsense", vec![]),
+            (
+                "nameserver 192.0.2.1 # router\r\nnameserver 192.0.2.2 old",
+                vec!["192.0.2.1", "192.0.2.2"],
+            ),
             ("", vec![]),
         ];
         for (text, expected) in cases {
@@ -202,9 +159,8 @@ mod tests {
         // A query that waits for a server that never answers.
         let _waiting = forwarder.places.take(CLIENT).unwrap();
         let name = Name::from_ascii("example.org.").unwrap();
-        let asked = std::time::Instant::now();
         let reply = forwarder.forward(CLIENT, name, RecordType::A).await;
         assert_eq!(reply.code, ResponseCode::ServFail);
-        assert!(asked.elapsed() < TIMEOUT, "nobody was asked");
+        assert!(forwarder.upstream.lock().unwrap().read_at.is_none(), "nobody was asked");
     }
 }

@@ -13,6 +13,7 @@
 pub mod answer;
 pub mod forward;
 mod places;
+mod upstream;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
