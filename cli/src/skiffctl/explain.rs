@@ -9,8 +9,6 @@ use super::discover::Kind;
 
 /// Width of descriptions.
 const WIDTH: usize = 80;
-/// Limit for nested fields: schemas of custom kinds refer to themselves.
-const DEPTH: usize = 30;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -112,7 +110,7 @@ fn explain(
     let inner = inner(schemas, schema);
     if inner["properties"].is_object() {
         text.push_str("FIELDS:\n");
-        list_fields(schemas, inner, recursive, 1, &mut text);
+        list_fields(schemas, inner, recursive, &[], &mut text);
         if !recursive {
             return Ok(text + "\n");
         }
@@ -120,7 +118,10 @@ fn explain(
     Ok(text + "\n")
 }
 
-fn list_fields(schemas: &Value, schema: &Value, recursive: bool, level: usize, text: &mut String) {
+fn list_fields(schemas: &Value, schema: &Value, recursive: bool, above: &[&Value], text: &mut String) {
+// A type may contain itself.
+if above.iter().any(|outer| std::ptr::eq(*outer, schema)) { return; }
+let (level, path) = (above.len() + 1, [above, &[schema]].concat());
     let required = schema["required"].as_array().map_or(&[][..], Vec::as_slice);
     let mut fields: Vec<_> = schema["properties"].as_object().into_iter().flatten().collect();
     fields.sort_by_key(|(name, _)| *name);
@@ -130,9 +131,7 @@ fn list_fields(schemas: &Value, schema: &Value, recursive: bool, level: usize, t
         text.push_str(&format!("{indent}{name}\t<{}>{mark}\n", type_of(schemas, field)));
         text.push_str(&enumeration(field, level));
         if recursive {
-            if level < DEPTH {
-                list_fields(schemas, inner(schemas, field), true, level + 1, text);
-            }
+            list_fields(schemas, inner(schemas, field), true, &path, text);
         } else {
             let description = describe(schemas, field);
             let description =

@@ -88,7 +88,7 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
         ("base64decode", [Value::String(text)]) => {
             let bytes =
                 crate::skiffctl::output::from_base64(text).context("template: not base64")?;
-            String::from_utf8_lossy(&bytes).into_owned().into()
+            String::from_utf8(bytes).context("template: the value is binary; print it with -o jsonpath, and pipe it to `base64 -d`")?.into()
         }
         (
             "and" | "or" | "not" | "len" | "index" | "slice" | "exists" | "eq" | "ne" | "lt" | "le"
