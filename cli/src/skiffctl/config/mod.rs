@@ -3,6 +3,8 @@
 //! The files are edited as plain YAML, so fields that this program does not know
 //! stay.
 
+mod property;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
@@ -95,7 +97,19 @@ enum Action {
         #[arg(long)]
         embed_certs: bool,
     },
-    /// Rename a context
+    /// Set one field, such as clusters.lab.server
+Set {
+/// current-context, or LIST.NAME.FIELD
+property: String,
+/// The value
+value: String,
+},
+/// Remove a field or an entry, such as users.jane
+Unset {
+/// current-context, LIST.NAME or LIST.NAME.FIELD
+property: String,
+},
+/// Rename a context
     RenameContext {
         /// The old name
         from: String,
@@ -316,7 +330,9 @@ pub(super) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
             files.set(USERS, &name, &fields)?;
             println!("User {name:?} set.");
         }
-        Action::RenameContext { from, to } => rename(&mut files, &from, &to)?,
+        Action::Set { property, value } => property::set(&mut files, &property, Some(&value))?,
+Action::Unset { property } => property::set(&mut files, &property, None)?,
+Action::RenameContext { from, to } => rename(&mut files, &from, &to)?,
         Action::DeleteContext { name } => {
             if files.current().as_deref() == Some(&name) {
                 eprintln!(
