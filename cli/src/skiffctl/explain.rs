@@ -118,10 +118,18 @@ fn explain(
     Ok(text + "\n")
 }
 
-fn list_fields(schemas: &Value, schema: &Value, recursive: bool, above: &[&Value], text: &mut String) {
-// A type may contain itself.
-if above.iter().any(|outer| std::ptr::eq(*outer, schema)) { return; }
-let (level, path) = (above.len() + 1, [above, &[schema]].concat());
+fn list_fields(
+    schemas: &Value,
+    schema: &Value,
+    recursive: bool,
+    above: &[&Value],
+    text: &mut String,
+) {
+    // A type may contain itself.
+    if above.iter().any(|outer| std::ptr::eq(*outer, schema)) {
+        return;
+    }
+    let (level, path) = (above.len() + 1, [above, &[schema]].concat());
     let required = schema["required"].as_array().map_or(&[][..], Vec::as_slice);
     let mut fields: Vec<_> = schema["properties"].as_object().into_iter().flatten().collect();
     fields.sort_by_key(|(name, _)| *name);

@@ -106,10 +106,12 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
     config.tls_server_name = global.tls_server_name.clone().or(config.tls_server_name.take());
     let user = &mut config.auth_info;
     // `kube` would send the line break at the end of the file.
-if let Some(Ok(text)) = user.token_file.as_ref().map(std::fs::read_to_string) && text.ends_with('\n') {
-user.token = Some(text.trim().to_owned().into());
-}
-if let Some(token) = &global.token {
+    if let Some(Ok(text)) = user.token_file.as_ref().map(std::fs::read_to_string)
+        && text.ends_with('\n')
+    {
+        user.token = Some(text.trim().to_owned().into());
+    }
+    if let Some(token) = &global.token {
         drop_credentials(user);
         user.token = Some(token.clone().into());
     }

@@ -98,18 +98,18 @@ enum Action {
         embed_certs: bool,
     },
     /// Set one field, such as clusters.lab.server
-Set {
-/// current-context, or LIST.NAME.FIELD
-property: String,
-/// The value
-value: String,
-},
-/// Remove a field or an entry, such as users.jane
-Unset {
-/// current-context, LIST.NAME or LIST.NAME.FIELD
-property: String,
-},
-/// Rename a context
+    Set {
+        /// current-context, or LIST.NAME.FIELD
+        property: String,
+        /// The value
+        value: String,
+    },
+    /// Remove a field or an entry, such as users.jane
+    Unset {
+        /// current-context, LIST.NAME or LIST.NAME.FIELD
+        property: String,
+    },
+    /// Rename a context
     RenameContext {
         /// The old name
         from: String,
@@ -331,8 +331,8 @@ pub(super) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
             println!("User {name:?} set.");
         }
         Action::Set { property, value } => property::set(&mut files, &property, Some(&value))?,
-Action::Unset { property } => property::set(&mut files, &property, None)?,
-Action::RenameContext { from, to } => rename(&mut files, &from, &to)?,
+        Action::Unset { property } => property::set(&mut files, &property, None)?,
+        Action::RenameContext { from, to } => rename(&mut files, &from, &to)?,
         Action::DeleteContext { name } => {
             if files.current().as_deref() == Some(&name) {
                 eprintln!(

@@ -23,34 +23,39 @@ const FIELDS: [((&str, &str), &str); 3] = [
 
 /// Sets a property, or removes it without a value.
 pub(super) fn set(files: &mut Files, property: &str, value: Option<&str>) -> anyhow::Result<()> {
-match (property, value) {
-("current-context", Some(name)) => files.choose(name)?,
-("current-context", None) => {
-let has = |file: &Value| file[property].as_str().is_some_and(|name| !name.is_empty());
-if let Some((path, file)) = files.0.iter_mut().find(|(_, file)| has(file)) {
-file.put(&[property], "");
-save(path, file)?;
-}
-}
-_ => set_in_list(files, property, value)?,
-}
-println!("Property {property:?} {}.", if value.is_some() { "set" } else { "unset" });
-Ok(())
+    match (property, value) {
+        ("current-context", Some(name)) => files.choose(name)?,
+        ("current-context", None) => {
+            let has = |file: &Value| file[property].as_str().is_some_and(|name| !name.is_empty());
+            if let Some((path, file)) = files.0.iter_mut().find(|(_, file)| has(file)) {
+                file.put(&[property], "");
+                save(path, file)?;
+            }
+        }
+        _ => set_in_list(files, property, value)?,
+    }
+    println!("Property {property:?} {}.", if value.is_some() { "set" } else { "unset" });
+    Ok(())
 }
 
 fn set_in_list(files: &mut Files, property: &str, value: Option<&str>) -> anyhow::Result<()> {
-let (list, rest) = property.split_once('.').unwrap_or_default();
-let known = FIELDS.into_iter().find(|(known, _)| known.0 == list);
-let (list, fields) = known.with_context(|| format!("{property:?} is not in contexts, clusters or users"))?;
-let split = rest.rsplit_once('.').filter(|(_, last)| fields.split(' ').any(|one| one == *last));
-let Some((name, field)) = split else {
-if value.is_some() { bail!("{property:?} has to end with one of: {fields}"); }
-return files.remove(list, rest).map(drop);
-};
-let value: Value = match value {
-None if files.entry(list, name).is_none() => bail!("the kubeconfig has no {} {name}", list.1),
-Some(text) if field == "insecure-skip-tls-verify" => text.parse::<bool>()?.into(),
-text => text.into(),
-};
-files.set(list, name, &[(field, Some(value))]).map(drop)
+    let (list, rest) = property.split_once('.').unwrap_or_default();
+    let known = FIELDS.into_iter().find(|(known, _)| known.0 == list);
+    let (list, fields) =
+        known.with_context(|| format!("{property:?} is not in contexts, clusters or users"))?;
+    let split = rest.rsplit_once('.').filter(|(_, last)| fields.split(' ').any(|one| one == *last));
+    let Some((name, field)) = split else {
+        if value.is_some() {
+            bail!("{property:?} has to end with one of: {fields}");
+        }
+        return files.remove(list, rest).map(drop);
+    };
+    let value: Value = match value {
+        None if files.entry(list, name).is_none() => {
+            bail!("the kubeconfig has no {} {name}", list.1)
+        }
+        Some(text) if field == "insecure-skip-tls-verify" => text.parse::<bool>()?.into(),
+        text => text.into(),
+    };
+    files.set(list, name, &[(field, Some(value))]).map(drop)
 }

@@ -28,11 +28,11 @@ pub(super) fn secret(page: &mut Page, secret: &Value) {
     put!(page, 0, "\nType:  {}", text(&secret["type"]));
     put!(page, 0, "\nData\n====");
     for (key, value) in fields(&secret["data"]) {
-if key == "token" && secret["type"] == "kubernetes.io/service-account-token" {
-let token = from_base64(&text(value)).unwrap_or_default();
-put!(page, 0, "{key}:\t{}", String::from_utf8_lossy(&token));
-continue;
-}
+        if key == "token" && secret["type"] == "kubernetes.io/service-account-token" {
+            let token = from_base64(&text(value)).unwrap_or_default();
+            put!(page, 0, "{key}:\t{}", String::from_utf8_lossy(&token));
+            continue;
+        }
         put!(page, 0, "{key}:\t{} bytes", length(value));
     }
 }
@@ -181,12 +181,8 @@ pub(super) fn rules(rules: &[Value]) -> Vec<Vec<String>> {
                 let group = text(group);
                 let suffix = if group.is_empty() { group } else { format!(".{group}") };
                 let mut resource = text(resource);
-resource.insert_str(resource.find('/').unwrap_or(resource.len()), &suffix);
-rows.push(vec![resource,
-                    "[]".into(),
-                    names.clone(),
-                    verbs.clone(),
-                ]);
+                resource.insert_str(resource.find('/').unwrap_or(resource.len()), &suffix);
+                rows.push(vec![resource, "[]".into(), names.clone(), verbs.clone()]);
             }
         }
     }
