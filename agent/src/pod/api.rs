@@ -2,6 +2,7 @@
 //! volumes.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
@@ -25,7 +26,7 @@ use crate::images::Policy;
 use crate::revision::{Revision, revision_of};
 use crate::runtime::Tar;
 use crate::volume::{Lookup, NoImage, Token, persistent};
-use skiff_api::pod::{spec, uid};
+use skiff_api::pod::{is_terminal, spec, uid};
 use skiff_client::{Api, chain};
 use skiff_clock::later;
 
@@ -145,8 +146,8 @@ impl Lookup for ApiLookup<'_> {
     }
 
     async fn token(&self, projection: &ServiceAccountTokenProjection) -> Result<Token, String> {
-        let key =
-            format!("{}\0{}", projection.audience.as_deref().unwrap_or_default(), projection.path);
+        let audience = projection.audience.as_deref().unwrap_or_default();
+        let key = format!("{audience}\0{}\0{:?}", projection.path, projection.expiration_seconds);
         let now = skiff_clock::now();
         let known = self.tokens.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
         if let Some(token) = known.filter(|token| token.renew_at > now) {
@@ -203,6 +204,11 @@ impl Lookup for ApiLookup<'_> {
             self.ctx.single_pod_claims.take(self.pod, claim, &self.ctx.pods.pods())?;
         }
         Ok(volume)
+    }
+
+    fn active_pod_dirs(&self) -> Vec<PathBuf> {
+        let active = self.ctx.pods.pods().into_iter().filter(|pod| !is_terminal(pod));
+        active.map(|pod| self.ctx.config.pod_dir(uid(&pod))).collect()
     }
 
     async fn image(&self, source: &ImageVolumeSource) -> Result<Tar, NoImage> {

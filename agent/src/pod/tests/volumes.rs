@@ -65,7 +65,7 @@ async fn fs_group_is_applied_once_per_pod() {
     std::fs::write(&key, "").unwrap();
     let mut spec = labelled(vec![claim(&node, data.path())]);
     spec["securityContext"] = json!({"fsGroup": nix::unistd::getegid().as_raw()});
-    node.apply("p", spec);
+    node.apply("p", spec.clone());
     node.until("Ready", ready).await;
     let mode = || std::fs::metadata(&key).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode() & 0o660, 0o660);
@@ -77,6 +77,10 @@ async fn fs_group_is_applied_once_per_pod() {
     node.start();
     refresh(&node, "b").await;
     assert_eq!(mode(), 0o600, "the next agent knows");
+    node.apply("backup", spec);
+    let runs = |pod: &Value| pod["status"]["phase"] == "Running";
+    node.until_at("/api/v1/namespaces/ns/pods/backup", "Running", runs).await;
+    assert_eq!(mode(), 0o600, "a second pod joins");
     node.stop().await;
 }
 
