@@ -296,7 +296,7 @@ fn pods_that_exceed_their_limits_do_not_affect_others() {
     let said = r#"Usage of EmptyDir volume "scratch" exceeds the limit "1Mi". "#;
     assert_eq!(field("hoarder", "message"), said.trim_end());
     let target = "conditions[?(@.type=='DisruptionTarget')].reason";
-    assert_eq!(field("hoarder", target), "TerminationByKubelet");
+    assert_eq!(field("hoarder", target), "", "the failure is its own");
     let uid = kubectl("get pod hoarder -o jsonpath={.metadata.uid}").ok();
     until("its containers are gone", || {
         docker(&["ps", "-aq", "--filter", &format!("label=skiff.pod.uid={uid}")]).ok().is_empty()

@@ -68,6 +68,12 @@ impl Disruption {
         }
     }
 
+    /// Whether the pod has exceeded a disk limit of its own. It then gets no condition
+    /// `DisruptionTarget`: a Job that ignores disruptions would repeat it forever.
+    pub(crate) fn is_own_fault(&self) -> bool {
+        [" exceeds the ", " exceeded its "].iter().any(|words| self.message().contains(words))
+    }
+
     /// The message of the condition `DisruptionTarget` while the pod ends.
     pub fn condition(&self) -> &str {
         match self {

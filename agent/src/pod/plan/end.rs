@@ -42,6 +42,10 @@ pub(super) fn plan_end(pod: &Pod, gone: bool, observed: &Observed, now: Timestam
     }
     let grace = end_grace(pod, gone, observed, now);
     let grace = shutdown_grace(observed, now).map_or(grace, |left| left.min(grace));
+    let grace = match observed.disruption {
+        Some(Disruption::Evicted { grace: limit, .. }) => grace.min(limit),
+        _ => grace,
+    };
     stop_all(pod, grace, "", observed, now, &mut plan);
     if plan.actions.is_empty() && observed.busy.is_empty() {
         plan.actions.push(Action::CleanUp);

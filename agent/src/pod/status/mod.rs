@@ -234,7 +234,7 @@ impl View<'_> {
             let verdict = Verdict::because(true, pending.reason, pending.message.clone());
             verdicts.push((RESIZE_PENDING, verdict));
         }
-        if let Some(why) = &self.observed.disruption {
+        if let Some(why) = self.observed.disruption.as_ref().filter(|why| !why.is_own_fault()) {
             let verdict = Verdict::because(true, BY_NODE, why.condition().to_owned());
             verdicts.push((DISRUPTION_TARGET, verdict));
         }

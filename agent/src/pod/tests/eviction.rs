@@ -185,6 +185,7 @@ async fn pods_beyond_their_disk_limit_are_evicted() {
     assert_eq!(pod["status"]["reason"], "Evicted");
     let said = "Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\". ";
     assert_eq!(pod["status"]["message"], said);
+    assert!(condition(&pod, "DisruptionTarget").is_null(), "{pod:#}");
 
     let other = node.app("a").await;
     let used = crate::runtime::DiskUse { layer_bytes: 1 << 20, log_bytes: 1 };
@@ -209,5 +210,20 @@ async fn ended_containers_do_not_count_against_disk_limits() {
         .set_disk_use(&first, crate::runtime::DiskUse { layer_bytes: 2 << 20, log_bytes: 0 });
     tokio::time::sleep(Duration::from_secs(40)).await;
     assert_eq!(node.api.get(POD).unwrap()["status"]["phase"], "Running");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_shortage_ends_the_grace_period_of_a_deleted_pod() {
+    let mut node = hollow().await;
+    node.apply("p", one());
+    node.until_phase("Running").await;
+    let stop = format!("stop {}", node.app("a").await.id);
+    node.runtime.slow_stops(Duration::from_secs(3600));
+    node.delete("p").await;
+    node.until("the stop", |_| node.runtime.calls().contains(&stop)).await;
+    node.runtime.slow_stops(Duration::ZERO);
+    set_short(&node, true);
+    node.until_empty().await;
     node.stop().await;
 }
