@@ -38,7 +38,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, ImageVolumeSource, PersistentVolume, Pod, Secret, ServiceAccountTokenProjection,
     Volume,
 };
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 use ownership::GroupChange;
 use persistent::Source;
@@ -371,10 +371,12 @@ pub async fn remove(pod_dir: &Path) -> std::io::Result<()> {
     blocking(move || mounts::remove_tree(&dir)).await
 }
 
-/// The first bytes of a file that a container can write and therefore make arbitrarily
+/// The last bytes of a file that a container can write and therefore make arbitrarily
 /// long.
-pub(crate) async fn read_start(path: &Path, bytes: usize) -> std::io::Result<Vec<u8>> {
-    let file = tokio::fs::File::open(path).await?;
+pub(crate) async fn read_end(path: &Path, bytes: usize) -> std::io::Result<Vec<u8>> {
+    let mut file = tokio::fs::File::open(path).await?;
+    let start = file.metadata().await?.len().saturating_sub(bytes as u64);
+    file.seek(std::io::SeekFrom::Start(start)).await?;
     let mut read = Vec::new();
     file.take(bytes as u64).read_to_end(&mut read).await?;
     Ok(read)

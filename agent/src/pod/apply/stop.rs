@@ -41,7 +41,7 @@ pub async fn termination_message(
     let path = termination_log(ctx, pod, name, attempt.number);
     // A container that failed to start has no file; an unreadable one counts as
     // missing.
-    let written = volume::read_start(&path, MESSAGE_BYTES).await.unwrap_or_default();
+    let written = volume::read_end(&path, MESSAGE_BYTES).await.unwrap_or_default();
     if !written.is_empty() {
         return String::from_utf8_lossy(&written).into_owned();
     }
