@@ -61,19 +61,11 @@ pub fn connect(
         }
         Credentials::Certificate(resolver) => (Some(resolver), None),
     };
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
-    tcp.set_nodelay(true);
-    // Watches are silent for minutes; keep-alive detects dead connections.
-    tcp.set_keepalive(Some(KEEPALIVE));
-    tcp.set_keepalive_interval(Some(KEEPALIVE));
-    tcp.set_tcp_user_timeout(Some(UNANSWERED));
-    tcp.set_connect_timeout(Some(UNANSWERED));
     let https = hyper_rustls::HttpsConnectorBuilder::new()
         .with_tls_config(skiff_http::client_config(Trust::Roots(Arc::new(roots)), identity, &[]))
         .https_only()
         .enable_http1()
-        .wrap_connector(tcp);
+        .wrap_connector(connector());
     let service = ServiceBuilder::new()
         .map_request(move |mut request: http::Request<Body>| {
             let headers = request.headers_mut();
@@ -86,6 +78,25 @@ pub fn connect(
     Ok(Client::new(service, "default"))
 }
 
+fn connector() -> HttpConnector {
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    // Watches are silent for minutes; keep-alive detects dead connections.
+    tcp.set_keepalive(Some(KEEPALIVE));
+    tcp.set_keepalive_interval(Some(KEEPALIVE));
+    tcp.set_tcp_user_timeout(Some(UNANSWERED));
+    tcp.set_connect_timeout(Some(UNANSWERED));
+    tcp
+}
+
+/// Makes the client of a pod's ServiceAccount. Unlike that of `kube`, it notices a master that
+/// is switched off.
+pub fn connect_in_pod(config: kube::Config) -> kube::Result<Client> {
+    let tls = config.rustls_client_config()?;
+    with_config(config, tls)
+}
+
 /// Makes the client of a kubeconfig, with an `identity` that `kube` cannot load itself, such as
 /// a version 1 certificate.
 pub fn connect_as(mut config: kube::Config, identity: CertifiedKey) -> kube::Result<Client> {
@@ -94,13 +105,16 @@ pub fn connect_as(mut config: kube::Config, identity: CertifiedKey) -> kube::Res
     (user.client_key, user.client_key_data) = (None, None);
     let mut tls = config.rustls_client_config()?;
     tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
+    with_config(config, tls)
+}
+
+fn with_config(config: kube::Config, tls: rustls::ClientConfig) -> kube::Result<Client> {
     let mut https = hyper_rustls::HttpsConnectorBuilder::new().with_tls_config(tls).https_only();
     if let Some(name) = &config.tls_server_name {
         let name = skiff_http::server_name(name).map_err(|why| kube::Error::Service(why.into()))?;
         https = https.with_server_name_resolver(hyper_rustls::FixedServerNameResolver::new(name));
     }
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
+    let mut tcp = connector();
     tcp.set_connect_timeout(config.connect_timeout);
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
