@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use skiff_store::{Draft, KeyRange, Store, StoreError, Txn, Write};
+use skiff_store::{Draft, KeyRange, Leadership, Store, StoreError, Txn, Write};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::pki::Pki;
@@ -27,6 +28,9 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time of failed checks after which a registration is deleted.
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
+
+/// Time without a leader after which a master disconnects its clients.
+const LEADERLESS: Duration = Duration::from_secs(10);
 
 /// The masters, as one of them sees them.
 #[derive(Clone)]
@@ -56,6 +60,16 @@ pub(crate) fn known(store: &Store) -> Vec<(u64, SocketAddr, bool)> {
 pub(crate) fn leader(store: &Store) -> Option<SocketAddr> {
     let leader = store.leadership().borrow().leader?;
     known(store).into_iter().find_map(|(id, address, _)| (id == leader).then_some(address))
+}
+
+/// Waits until this master has been without a leader for much longer than an election takes.
+pub(crate) async fn quorum_lost(mut leadership: watch::Receiver<Leadership>) {
+    while leadership.wait_for(|now| now.leader.is_none()).await.is_ok() {
+        let elected = async { leadership.wait_for(|now| now.leader.is_some()).await.is_ok() };
+        if timeout(LEADERLESS, elected).await != Ok(true) {
+            return;
+        }
+    }
 }
 
 impl Masters {
@@ -173,6 +187,17 @@ mod tests {
         ];
         for (ready, has_their_votes, expected) in cases {
             assert_eq!(plan_healthy(vec![1, 2, 3], &ready, has_their_votes), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_election_is_no_lost_quorum() {
+        let leadership_tx = watch::Sender::new(Leadership::default());
+        let lost = tokio::spawn(quorum_lost(leadership_tx.subscribe()));
+        for (leader, seconds, expected) in [(None, 9, false), (Some(1), 60, false), (None, 11, true)] {
+            leadership_tx.send_modify(|now| now.leader = leader);
+            sleep(Duration::from_secs(seconds)).await;
+            assert_eq!(lost.is_finished(), expected, "{seconds}");
         }
     }
 }
