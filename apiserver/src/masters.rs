@@ -194,7 +194,9 @@ mod tests {
     async fn an_election_is_no_lost_quorum() {
         let leadership_tx = watch::Sender::new(Leadership::default());
         let lost = tokio::spawn(quorum_lost(leadership_tx.subscribe()));
-        for (leader, seconds, expected) in [(None, 9, false), (Some(1), 60, false), (None, 11, true)] {
+        for (leader, seconds, expected) in
+            [(None, 9, false), (Some(1), 60, false), (None, 11, true)]
+        {
             leadership_tx.send_modify(|now| now.leader = leader);
             sleep(Duration::from_secs(seconds)).await;
             assert_eq!(lost.is_finished(), expected, "{seconds}");

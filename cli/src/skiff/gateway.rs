@@ -41,7 +41,9 @@ pub struct GatewayArgs {
 pub(super) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
     let client = match &args.kubeconfig {
         Some(file) => super::token::client(file)?,
-        None => skiff_client::connect_in_pod(kube::Config::incluster().context("not in a pod; pass --kubeconfig")?)?,
+        None => skiff_client::connect_in_pod(
+            kube::Config::incluster().context("not in a pod; pass --kubeconfig")?,
+        )?,
     };
     let mut terminate = signal(SignalKind::terminate())?;
     let stop = async move {

@@ -48,7 +48,9 @@ pub(super) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
         });
     }
     if let (Some(urls), Some(token)) = (&args.server, &args.token) {
-        findings.extend(trust(urls, token).await);
+        for url in urls.split(',') {
+            findings.extend(trust(url.trim(), token).await);
+        }
     }
     if args.master.kubeconfig().exists() {
         match state(&args).await {
@@ -104,8 +106,7 @@ async fn ranges(args: &CheckArgs) -> anyhow::Result<Vec<Finding>> {
 }
 
 /// Checks the master's certificate by the token, and its clock.
-async fn trust(urls: &str, token: &str) -> Vec<Finding> {
-    let url = urls.split(',').next().unwrap_or_default().trim();
+async fn trust(url: &str, token: &str) -> Vec<Finding> {
     let client = match skiff_agent::token_client(url, token).await {
         Ok(client) => client,
         Err(error) => {
