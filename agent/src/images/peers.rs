@@ -19,7 +19,6 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use http_body_util::{BodyExt, Empty, Limited};
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
 use rustls::ClientConfig;
@@ -86,7 +85,7 @@ impl ClusterPeers {
     async fn tls(&self) -> anyhow::Result<Arc<ClientConfig>> {
         let mut identity = self.identity.lock().await;
         let fresh = |identity: &Identity| {
-            renewal_at(&identity.certificate_pem).is_ok_and(|at| at > Timestamp::now())
+            renewal_at(&identity.certificate_pem).is_ok_and(|at| at > skiff_clock::now())
         };
         let current = match identity.take().filter(fresh) {
             Some(current) => current,

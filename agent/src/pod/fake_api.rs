@@ -180,7 +180,8 @@ impl FakeApi {
 
     fn create(&self, path: &str, mut object: Value) -> Answer {
         if path.ends_with("/token") {
-            object["status"] = json!({"token": "t", "expirationTimestamp": jiff::Timestamp::now() + jiff::SignedDuration::from_hours(1)});
+            object["status"] = json!({"token": "t", "expirationTimestamp": skiff_clock::now() + jiff::SignedDuration::from_hours(1)});
+self.put(path, json!({"metadata": {}, "status": object["status"]}));
             return reply(&object);
         }
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
@@ -220,7 +221,7 @@ impl FakeApi {
             let grace = object["spec"]["terminationGracePeriodSeconds"].as_i64().unwrap_or(30);
             let grace = options["gracePeriodSeconds"].as_i64().unwrap_or(grace);
             let wait = jiff::SignedDuration::from_secs(grace);
-            let due = skiff_clock::later(jiff::Timestamp::now(), wait);
+            let due = skiff_clock::later(skiff_clock::now(), wait);
             object["metadata"]["deletionTimestamp"] = json!(due.to_string());
             object["metadata"]["deletionGracePeriodSeconds"] = json!(grace);
             self.put(path, object.clone());

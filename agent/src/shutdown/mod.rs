@@ -23,7 +23,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use skiff_api::pod::uid;
 use skiff_clock::{later, signed};
@@ -188,7 +187,7 @@ impl Shutdown {
         let last = turns.len().saturating_sub(1);
         let mut told = Vec::new();
         for (number, turn) in turns.iter().enumerate() {
-            let until = Some(later(Timestamp::now(), signed(turn.grace)));
+            let until = Some(later(skiff_clock::now(), signed(turn.grace)));
             let uids: Vec<_> = turn.pods.iter().map(|pod| uid(pod)).collect();
             info!(pods = uids.len(), seconds = turn.grace.as_secs(), "ending pods");
             for uid in &uids {

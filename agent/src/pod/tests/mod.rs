@@ -4,6 +4,7 @@
 mod admission;
 mod cgroups;
 mod changes;
+mod clock;
 mod devices;
 mod docker_faults;
 mod eviction;

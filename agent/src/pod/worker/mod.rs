@@ -42,7 +42,7 @@ use crate::volume::Volumes;
 use mirror::Mirror;
 pub(super) use results::JobResult;
 use skiff_api::pod::{container_named, spec, uid};
-use skiff_clock::left;
+use skiff_clock::WallTimer;
 
 /// Back-off after a failed step.
 #[derive(Default)]
@@ -111,6 +111,8 @@ pub struct Worker {
     pub(super) deleted: bool,
     /// The runtime is down. Nothing is planned until its containers are listed again.
     runtime_lost: bool,
+    /// Started before the last plan.
+    timer: WallTimer,
 }
 
 impl Worker {
@@ -159,6 +161,7 @@ impl Worker {
             probed: BTreeSet::new(),
             deleted: false,
             runtime_lost: false,
+timer: WallTimer::start(),
         }
     }
 
@@ -167,7 +170,7 @@ impl Worker {
         self.fill_in().await;
         loop {
             // Observe: complete the picture that news and finished jobs have left.
-            let now = Timestamp::now();
+let now = self.read_clock();
             self.note_deletion(now);
             self.recall_addresses(now);
             self.settle_resize();
@@ -204,6 +207,17 @@ impl Worker {
         }
     }
 
+/// The time for a plan. If the clock was set back, the pod's tokens are not valid yet, and
+/// so they are due.
+fn read_clock(&mut self) -> Timestamp {
+if std::mem::replace(&mut self.timer, WallTimer::start()).jump().is_negative() {
+let mut tokens = self.shared.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+tokens.values_mut().for_each(|token| token.renew_at = Timestamp::MIN);
+self.volumes_stale |= !tokens.is_empty();
+}
+skiff_clock::now()
+}
+
     /// The time of the next plan, if nothing happens before.
     fn due(&self, plan: &Plan, now: Timestamp) -> Option<Timestamp> {
         let due = [
@@ -225,12 +239,7 @@ impl Worker {
         due: Option<Timestamp>,
         cancel: &CancellationToken,
     ) -> ControlFlow<()> {
-        let sleep = async {
-            let Some(due) = due else { return std::future::pending().await };
-            // A little longer, in case the clocks differ.
-            let wait = left(due, Timestamp::now()).saturating_add(Duration::from_millis(1));
-            tokio::time::sleep(wait).await;
-        };
+let sleep = self.timer.wait_until(due.unwrap_or(Timestamp::MAX));
         let inbox = self.inbox.clone();
         tokio::select! {
             () = cancel.cancelled() => return ControlFlow::Break(()),

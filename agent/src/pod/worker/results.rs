@@ -35,7 +35,7 @@ pub(in crate::pod) enum JobResult {
 
 impl Worker {
     pub(super) async fn take_done(&mut self, done: JobResult) {
-        let now = Timestamp::now();
+        let now = skiff_clock::now();
         match done {
             JobResult::SetUp(result) => self.take_set_up(result, now).await,
             JobResult::Volumes(result) => self.take_volumes(result, now),
