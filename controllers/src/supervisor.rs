@@ -14,7 +14,7 @@ use tracing::info;
 use crate::Config;
 use crate::autoscaler::Autoscalers;
 use crate::context::{Caches, Context};
-use crate::cronjob::{self, CronJobs};
+use crate::cronjob::CronJobs;
 use crate::daemonset::DaemonSets;
 use crate::deployment::Deployments;
 use crate::disruption::{Disruptions, StaleDisruptions};
@@ -130,9 +130,6 @@ fn controllers(
     let caches = &context.caches;
     let quotas = ResourceQuotas::new(context);
     let deleted = resource_quota::on_deletion(&quotas.1, &caches.resource_quotas);
-    let cron_jobs = CronJobs::new(context);
-    let clock =
-        cronjob::follow_clock(caches.cron_jobs.clone(), cron_jobs.1.clone(), cancel.clone());
     let mut controllers = vec![
         start(quotas, cancel),
         start(ReplicaSets::new(context, &caches.replica_sets), cancel),
@@ -141,7 +138,7 @@ fn controllers(
         start(DaemonSets::new(context), cancel),
         start(StatefulSets::new(context), cancel),
         start(Jobs::new(context), cancel),
-        start(cron_jobs, cancel),
+        start(CronJobs::new(context), cancel),
         start(Autoscalers::new(context), cancel),
         start(Slices::new(context), cancel),
         start(LegacyEndpoints::new(context), cancel),
@@ -164,9 +161,6 @@ fn controllers(
         start(Expiry::new(context, &caches.signing_requests), cancel),
     ];
     controllers.extend(issue.map(|issue| start(TokenSecrets::new(context, issue), cancel)));
-    controllers.push(Box::new(|tasks| {
-        tasks.spawn(subtask(Work::Controller, || "clock of CronJobs".into(), clock));
-    }));
     let gateways = Gateways::new(context);
     let watches = Arc::clone(&gateways.0).watch(cancel.clone());
     controllers.push(start(gateways, cancel));

@@ -20,9 +20,6 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kube::api::{DeleteParams, PostParams};
 use skiff_api::shape::equal;
 use skiff_client::Api;
-use skiff_clock::ClockWatch;
-use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
 
 use self::plan::{Run, plan, record, run_of};
 use crate::cache::Cache;
@@ -215,7 +212,7 @@ impl Controller for CronJobs {
 
         let rescheduled =
             lock(&self.rescheduled).get(key).copied().or_else(|| stored_change(&cron));
-        let mut plan = plan(&cron, &jobs, rescheduled, Timestamp::now());
+        let mut plan = plan(&cron, &jobs, rescheduled, skiff_clock::now());
         for job in &plan.replaced {
             self.delete(key, &cron, job).await?;
         }
@@ -235,35 +232,6 @@ impl Controller for CronJobs {
         started?;
         Ok(plan.next.into())
     }
-}
-
-/// Queues every CronJob when the clock is set, since its next run is sooner or later
-/// then. Runs until cancelled.
-pub(crate) async fn follow_clock(
-    cron_jobs: Cache<CronJob>,
-    queue: Queue<Key>,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
-    let follow = async {
-        let clock = ClockWatch::new()?;
-        loop {
-            clock.was_set().await?;
-            let cron_jobs = cron_jobs.all();
-            if !cron_jobs.is_empty() {
-                info!("the clock was set, checking the schedules of CronJobs");
-            }
-            cron_jobs.iter().for_each(|cron| queue.add(Key::of(&cron.metadata)));
-        }
-    };
-    let failed: std::io::Result<()> = tokio::select! {
-        () = cancel.cancelled() => return Ok(()),
-        failed = follow => failed,
-    };
-    if let Err(error) = failed {
-        warn!(%error, "cannot watch the clock; when it is set, a CronJob may run late once");
-    }
-    cancel.cancelled().await;
-    Ok(())
 }
 
 /// Whether the CronJob that started this job has recorded the run. Before that, the
