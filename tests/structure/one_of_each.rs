@@ -88,20 +88,33 @@ fn input_is_read_as_kubernetes_reads_it() {
 
 /// Whether code reads the wall clock, subtracts times, and sleeps for a computed time.
 fn sleeps_towards_a_date(code: &str) -> bool {
-let has = |texts: &[&str]| texts.iter().any(|text| code.contains(text));
-let mut sleeps = ["sleep(", "sleep_until(", "timeout_at("].into_iter().flat_map(|call| code.split(call).skip(1));
-has(&["Timestamp::now", "SystemTime::now", "skiff_clock::now", "meta::now"])
-&& has(&["duration_since(", "duration_until(", " left(", "(left(", "::left(", " elapsed(", "::elapsed("])
-&& sleeps.any(|argument| argument.starts_with(char::is_lowercase))
+    let has = |texts: &[&str]| texts.iter().any(|text| code.contains(text));
+    let mut sleeps = ["sleep(", "sleep_until(", "timeout_at("]
+        .into_iter()
+        .flat_map(|call| code.split(call).skip(1));
+    has(&["Timestamp::now", "SystemTime::now", "skiff_clock::now", "meta::now"])
+        && has(&[
+            "duration_since(",
+            "duration_until(",
+            " left(",
+            "(left(",
+            "::left(",
+            " elapsed(",
+            "::elapsed(",
+        ])
+        && sleeps.any(|argument| argument.starts_with(char::is_lowercase))
 }
 
 #[test]
 fn deadlines_of_the_wall_clock_have_one_timer() {
-assert!(sleeps_towards_a_date("sleep(left(due, Timestamp::now()))"));
-for file in crate::files(|name| name.ends_with(".rs")) {
-let path = file.strip_prefix(crate::repository()).unwrap().to_str().unwrap();
-if !["test", "bench/", "skiffctl/", "lib/clock/"].iter().any(|part| path.contains(part)) {
-assert!(!sleeps_towards_a_date(&crate::code(&file)), "{path}: Tokio's timers miss a suspend; wait for dates with skiff_clock::WallTimer");
-}
-}
+    assert!(sleeps_towards_a_date("sleep(left(due, Timestamp::now()))"));
+    for file in crate::files(|name| name.ends_with(".rs")) {
+        let path = file.strip_prefix(crate::repository()).unwrap().to_str().unwrap();
+        if !["test", "bench/", "skiffctl/", "lib/clock/"].iter().any(|part| path.contains(part)) {
+            assert!(
+                !sleeps_towards_a_date(&crate::code(&file)),
+                "{path}: Tokio's timers miss a suspend; wait for dates with skiff_clock::WallTimer"
+            );
+        }
+    }
 }

@@ -181,7 +181,7 @@ impl FakeApi {
     fn create(&self, path: &str, mut object: Value) -> Answer {
         if path.ends_with("/token") {
             object["status"] = json!({"token": "t", "expirationTimestamp": skiff_clock::now() + jiff::SignedDuration::from_hours(1)});
-self.put(path, json!({"metadata": {}, "status": object["status"]}));
+            self.put(path, json!({"metadata": {}, "status": object["status"]}));
             return reply(&object);
         }
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();

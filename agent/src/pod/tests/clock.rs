@@ -4,22 +4,22 @@ use super::*;
 
 #[tokio::test]
 async fn tokens_and_deadlines_follow_the_wall_clock() {
-const TOKEN: &str = "/api/v1/namespaces/ns/serviceaccounts/default/token";
-let move_hours = |hours| skiff_clock::move_clock(jiff::SignedDuration::from_hours(hours));
-let (node, mut spec) = (hollow().await, one());
-let sources = json!([{"serviceAccountToken": {"path": "token"}}]);
-spec["volumes"] = json!([{"name": "t", "projected": {"sources": sources}}]);
-spec["containers"][0]["volumeMounts"] = json!([{"name": "t", "mountPath": "/t"}]);
-spec["activeDeadlineSeconds"] = json!(24 * 3600);
-node.apply("p", spec);
-node.until("readiness", ready).await;
-for hours in [-2, 4] {
-let old = node.api.get(TOKEN).unwrap();
-move_hours(hours);
-node.until_at(TOKEN, "a new token", |token| *token != old).await;
-}
-move_hours(24);
-assert_eq!(node.until_phase("Failed").await["status"]["reason"], "DeadlineExceeded");
-node.delete("p").await;
-node.until("the deletion", Value::is_null).await;
+    const TOKEN: &str = "/api/v1/namespaces/ns/serviceaccounts/default/token";
+    let move_hours = |hours| skiff_clock::move_clock(jiff::SignedDuration::from_hours(hours));
+    let (node, mut spec) = (hollow().await, one());
+    let sources = json!([{"serviceAccountToken": {"path": "token"}}]);
+    spec["volumes"] = json!([{"name": "t", "projected": {"sources": sources}}]);
+    spec["containers"][0]["volumeMounts"] = json!([{"name": "t", "mountPath": "/t"}]);
+    spec["activeDeadlineSeconds"] = json!(24 * 3600);
+    node.apply("p", spec);
+    node.until("readiness", ready).await;
+    for hours in [-2, 4] {
+        let old = node.api.get(TOKEN).unwrap();
+        move_hours(hours);
+        node.until_at(TOKEN, "a new token", |token| *token != old).await;
+    }
+    move_hours(24);
+    assert_eq!(node.until_phase("Failed").await["status"]["reason"], "DeadlineExceeded");
+    node.delete("p").await;
+    node.until("the deletion", Value::is_null).await;
 }

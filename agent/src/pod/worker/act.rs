@@ -235,7 +235,8 @@ impl Worker {
     }
 
     fn refresh_volumes(&mut self) {
-        if self.observed.busy.contains_key(VOLUMES) || self.volumes_retry.waits(skiff_clock::now()) {
+        if self.observed.busy.contains_key(VOLUMES) || self.volumes_retry.waits(skiff_clock::now())
+        {
             return;
         }
         self.volumes_stale = false;
@@ -263,7 +264,8 @@ impl Worker {
             {
                 continue;
             }
-            let age = attempt.started().map_or(Duration::ZERO, |at| elapsed(at, skiff_clock::now()));
+            let age =
+                attempt.started().map_or(Duration::ZERO, |at| elapsed(at, skiff_clock::now()));
             let status = shown.as_ref().and_then(|shown| attempt.status_in(shown));
             targets.push((container.into_owned(), attempt.id().to_owned(), age, status));
         }

@@ -161,7 +161,7 @@ impl Worker {
             probed: BTreeSet::new(),
             deleted: false,
             runtime_lost: false,
-timer: WallTimer::start(),
+            timer: WallTimer::start(),
         }
     }
 
@@ -170,7 +170,7 @@ timer: WallTimer::start(),
         self.fill_in().await;
         loop {
             // Observe: complete the picture that news and finished jobs have left.
-let now = self.read_clock();
+            let now = self.read_clock();
             self.note_deletion(now);
             self.recall_addresses(now);
             self.settle_resize();
@@ -207,16 +207,16 @@ let now = self.read_clock();
         }
     }
 
-/// The time for a plan. If the clock was set back, the pod's tokens are not valid yet, and
-/// so they are due.
-fn read_clock(&mut self) -> Timestamp {
-if std::mem::replace(&mut self.timer, WallTimer::start()).jump().is_negative() {
-let mut tokens = self.shared.tokens.lock().unwrap_or_else(PoisonError::into_inner);
-tokens.values_mut().for_each(|token| token.renew_at = Timestamp::MIN);
-self.volumes_stale |= !tokens.is_empty();
-}
-skiff_clock::now()
-}
+    /// The time for a plan. If the clock was set back, the pod's tokens are not valid yet, and
+    /// so they are due.
+    fn read_clock(&mut self) -> Timestamp {
+        if std::mem::replace(&mut self.timer, WallTimer::start()).jump().is_negative() {
+            let mut tokens = self.shared.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+            tokens.values_mut().for_each(|token| token.renew_at = Timestamp::MIN);
+            self.volumes_stale |= !tokens.is_empty();
+        }
+        skiff_clock::now()
+    }
 
     /// The time of the next plan, if nothing happens before.
     fn due(&self, plan: &Plan, now: Timestamp) -> Option<Timestamp> {
@@ -239,7 +239,7 @@ skiff_clock::now()
         due: Option<Timestamp>,
         cancel: &CancellationToken,
     ) -> ControlFlow<()> {
-let sleep = self.timer.wait_until(due.unwrap_or(Timestamp::MAX));
+        let sleep = self.timer.wait_until(due.unwrap_or(Timestamp::MAX));
         let inbox = self.inbox.clone();
         tokio::select! {
             () = cancel.cancelled() => return ControlFlow::Break(()),
