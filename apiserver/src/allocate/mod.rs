@@ -27,6 +27,8 @@ use ranges::{Addresses, Ports};
 const ADDRESSES: &str = "/~allocations/clusterips/";
 const PORTS: &str = "/~allocations/nodeports/";
 
+const FULL: &str = "failed to allocate a nodePort: range is full";
+
 /// Allocates addresses and ports.
 #[derive(Debug, Clone)]
 pub(crate) struct Allocator {
@@ -103,10 +105,9 @@ impl Allocator {
         old: &Value,
     ) -> Result<Plan, ApiError> {
         let before = &held(old);
-        let mut taken = before.clone();
         let mut errors =
             self.fill_addresses(snapshot, service, old, before).err().unwrap_or_default();
-        self.fill_ports(snapshot, service, &mut taken, &mut errors);
+        self.fill_ports(snapshot, service, before, &mut errors);
         if !errors.is_empty() {
             return Err(ApiError::invalid("", "Service", text(service, "/metadata/name"), errors));
         }
@@ -182,20 +183,25 @@ impl Allocator {
         &self,
         snapshot: &Snapshot,
         service: &mut Value,
-        taken: &mut BTreeSet<String>,
+        before: &BTreeSet<String>,
         errors: &mut Vec<FieldError>,
     ) {
         if !takes_node_ports(service) {
             return;
         }
-        let before = taken.clone();
+        
         let free = |port: u16, own: &BTreeSet<String>| {
             let key = port_key(i64::from(port));
             !own.contains(&key) && (before.contains(&key) || snapshot.get(&key).is_none())
         };
-        let automatic = service.pointer("/spec/allocateLoadBalancerNodePorts")
-            != Some(&Value::Bool(false))
-            || text(service, "/spec/type") == "NodePort";
+        // A port that the Service has stays valid when the range changes.
+let check = |asked: i64, own: &BTreeSet<String>| {
+let key = port_key(asked);
+if before.contains(&key) && !own.contains(&key) { return Ok(()); }
+self.ports.check(asked, |port| free(port, own))
+};
+let automatic = picks_node_ports(service);
+let health = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
         // Two protocols of one Service may share a number.
         let mut own: BTreeSet<String> = BTreeSet::new();
         let mut ports = service.place(&["spec", "ports"]).take();
@@ -208,7 +214,7 @@ impl Allocator {
             if own.contains(&key) {
                 continue;
             }
-            if let Err(why) = self.ports.check(asked, |port| free(port, &own)) {
+            if let Err(why) = check(asked, &own) {
                 errors.push(invalid(&field, json!(asked), &why));
             }
             own.insert(key);
@@ -221,7 +227,7 @@ impl Allocator {
             if !automatic || node_port(port) != 0 {
                 continue;
             }
-            match self.ports.pick(|port| free(port, &own)) {
+            match self.ports.pick(|port| i64::from(port) != health && free(port, &own)) {
                 Some(picked) => {
                     own.insert(port_key(i64::from(picked)));
                     port.put(&["nodePort"], json!(picked));
@@ -232,29 +238,23 @@ impl Allocator {
                     errors.push(invalid(
                         &field,
                         json!(0),
-                        "failed to allocate a nodePort: range is full",
+                        FULL
                     ));
                 }
             }
         }
         service.put(&["spec", "ports"], ports);
         if needs_health_check(service) {
-            let asked = service["spec"]["healthCheckNodePort"].as_i64().filter(|asked| *asked != 0);
-            match asked {
-                Some(asked) => {
-                    if let Err(why) = self.ports.check(asked, |port| free(port, &own)) {
-                        errors.push(invalid("spec.healthCheckNodePort", json!(asked), &why));
-                    }
-                }
-                None => {
-                    if let Some(picked) = self.ports.pick(|port| free(port, &own)) {
-                        service.put(&["spec", "healthCheckNodePort"], json!(picked));
-                    }
-                }
-            }
-        }
-        taken.extend(own);
-    }
+let port = match health {
+0 => self.ports.pick(|port| free(port, &own)).map(i64::from).ok_or_else(|| FULL.to_owned()),
+asked => check(asked, &own).map(|()| asked),
+};
+match port {
+Ok(port) => { service.put(&["spec", "healthCheckNodePort"], port); }
+Err(why) => errors.push(invalid("spec.healthCheckNodePort", json!(health), &why)),
+}
+}
+}
 }
 
 /// Gives ports with the same number and different protocols the same node port,
@@ -291,19 +291,19 @@ pub(crate) fn carry_over(service: &mut Value, old: &Value) {
     let is = if is.is_empty() { "ClusterIP".to_owned() } else { is };
     let has_address = |kind: &str| kind != "ExternalName";
     let has_ports = |kind: &str| matches!(kind, "NodePort" | "LoadBalancer");
-    let spec = service.place(&["spec"]);
-    let before = &old["spec"];
+    let picks = picks_node_ports(service);
+let spec = service.place(&["spec"]); let before = &old["spec"];
     if has_address(&was) && has_address(&is) {
         families::carry_over(spec, before);
     }
     if has_address(&was) && !has_address(&is) {
-        for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
-            if spec[field] == before[field] {
+        for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] { if spec[field] == before[field] || spec[field] == "" {
                 remove(spec, field);
             }
         }
     }
-    if has_ports(&was) {
+    // Without automatic node ports, one that is missing has been removed on purpose.
+if has_ports(&was) && (picks || !has_ports(&is)) {
         carry_node_ports(spec.place(&["ports"]), &before["ports"], has_ports(&is));
     }
     let is_external = |kind: &str, spec: &Value| {
@@ -397,6 +397,11 @@ fn texts(list: &Value) -> Vec<&str> {
 
 fn takes_node_ports(service: &Value) -> bool {
     matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer")
+}
+
+/// Whether ports without a `nodePort` get one.
+fn picks_node_ports(service: &Value) -> bool {
+takes_node_ports(service) && (text(service, "/spec/type") == "NodePort" || service["spec"]["allocateLoadBalancerNodePorts"] != false)
 }
 
 fn needs_health_check(service: &Value) -> bool {

@@ -281,3 +281,35 @@ async fn the_second_address_comes_and_goes_with_the_policy() {
         assert_eq!(old["spec"]["clusterIP"], "10.96.0.7");
     }
 }
+
+#[test]
+fn updates_drop_the_fields_that_lose_their_use() {
+    let external = json!({"type": "ClusterIP", "externalIPs": ["192.0.2.1"], "externalTrafficPolicy": "Local"});
+    let balancer = json!({"type": "LoadBalancer", "ports": [{"nodePort": 30001}]});
+    let closed = json!({"allocateLoadBalancerNodePorts": false, "ports": [{}]});
+    let headless = json!({"type": "ClusterIP", "clusterIP": "None", "clusterIPs": ["None"]});
+    for (old, change, field, stays) in [
+        (&external, json!({"externalIPs": null}), "/externalTrafficPolicy", false),
+        (&external, json!({"type": "NodePort"}), "/externalTrafficPolicy", true),
+        (&balancer, json!({"ports": [{}]}), "/ports/0/nodePort", true),
+        (&balancer, closed, "/ports/0/nodePort", false),
+        (&headless, json!({"type": "ExternalName", "clusterIP": null}), "/clusterIPs", false),
+        (&headless, json!({"type": "ExternalName", "clusterIP": ""}), "/clusterIP", false),
+    ] {
+        let mut new = service(old.clone());
+        new["spec"].as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
+        carry_over(&mut new, &service(old.clone()));
+        assert_eq!(new["spec"].pointer(field).is_some(), stays, "{change}");
+    }
+}
+
+#[tokio::test]
+async fn a_small_port_range_limits_only_new_ports() {
+    let snapshot = Store::memory().await.unwrap().snapshot();
+    let small = Allocator::new(DUAL.parse().unwrap(), 20000..=20000);
+    let mut old = service(json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 80}]}));
+    let planned = small.plan_create(&snapshot, &mut old.clone());
+    assert_eq!(outcome(&planned, &old), "spec.healthCheckNodePort");
+    allocator().plan_create(&snapshot, &mut old).unwrap();
+    assert_eq!(small.plan_update(&snapshot, &mut old.clone(), &old).unwrap(), Plan::default());
+}
