@@ -21,6 +21,8 @@ use skiff_ip::Cidrs;
 use skiff_store::{Compare, Draft, Entry, Key, KeyRange, Snapshot, Write};
 
 use crate::error::ApiError;
+use crate::object_keys;
+use crate::stored::object;
 use ranges::{Addresses, Ports};
 
 /// Prefix of allocation keys. No API group starts with `~`.
@@ -82,12 +84,26 @@ impl Allocator {
     }
 
     /// Releases the allocations of a Service.
-    pub(crate) fn plan_delete(service: &Value) -> Plan {
+    fn plan_delete(service: &Value) -> Plan {
         let writes = held(service).into_iter().map(|key| Write::Delete(Arc::from(key))).collect();
         Plan { compares: Vec::new(), writes }
     }
 
-    /// Releases the allocations of the Service `owner` (`namespace/name`), found by their
+    /// As `plan_delete`, and deletes hand-made Endpoints, which a later Service of
+    /// this name would inherit. Those of a selector are left to their controller.
+pub(crate) fn plan_remove(snapshot: &Snapshot, service: &Value) -> Plan {
+let mut plan = Self::plan_delete(service);
+let (namespace, name) = (object::meta(service, "namespace"), object::meta(service, "name"));
+if service["spec"]["selector"].as_object().is_none_or(|labels| labels.is_empty())
+&& let Some(entry) = snapshot.get(&object_keys::object("", "endpoints", namespace, name))
+&& object::decode_entry(&entry).is_ok_and(|it| it["metadata"]["finalizers"][0].is_null()) {
+plan.compares.push(Compare::Unchanged(entry.key.clone(), entry.modified));
+plan.writes.push(Write::Delete(entry.key.clone()));
+}
+plan
+}
+
+/// Releases the allocations of the Service `owner` (`namespace/name`), found by their
     /// own keys. This is for a stored Service that cannot be parsed.
     pub(crate) fn plan_release(snapshot: &Snapshot, owner: &str) -> Plan {
         let held = [ADDRESSES, PORTS].into_iter().flat_map(|prefix| {

@@ -186,7 +186,7 @@ impl Registry {
             Plan::Remove => {
                 txn.writes.push(Write::Delete(key.clone()));
                 if Allocator::serves(call.stored) {
-                    txn.writes.extend(Allocator::plan_delete(&old).writes);
+                    Allocator::plan_remove(snapshot, &old).add_to(&mut txn);
                 }
             }
             Plan::Mark(mut marked) => {

@@ -213,7 +213,7 @@ impl Registry {
         if !Allocator::serves(call.stored) {
             Ok(Plan::default())
         } else if is_finished(call.stored, new) {
-            Ok(Allocator::plan_delete(old))
+            Ok(Allocator::plan_remove(snapshot, old))
         } else {
             self.allocator.plan_update(snapshot, new, old)
         }
