@@ -73,11 +73,12 @@ impl Controller for Mirror {
         let endpoints = caches.endpoints.get(key);
         let endpoints = endpoints.filter(|endpoints| {
             is_mirrored(endpoints, caches.services.get(key).as_deref())
-                && !meta::is_deleting(&endpoints.metadata)
+                
         });
         let desired = endpoints.as_deref().map_or_else(Vec::new, slices_of);
-        let plan = plan_mirror(desired, observed);
-        apply(&self.context, &self.expectations, key, plan).await?;
+        let mut plan = plan_mirror(desired, observed);
+if endpoints.is_some_and(|endpoints| meta::is_deleting(&endpoints.metadata)) { plan.create.clear(); }
+apply(&self.context, &self.expectations, key, plan).await?;
         Ok(Next::OnChange)
     }
 }
