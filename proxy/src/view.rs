@@ -414,7 +414,7 @@ pub fn read_slice(slice: &discovery::EndpointSlice) -> Option<(ObjectName, Slice
     let service = ObjectName::new(namespace, labels.get("kubernetes.io/service-name")?);
     let ports = slice.ports.iter().flatten().filter_map(|port| {
         let protocol = Protocol::parse(port.protocol.as_deref())?;
-        let number = u16::try_from(port.port?).ok()?;
+        let number = u16::try_from(port.port?).ok().filter(|number| *number != 0)?;
         Some(((port.name.clone().unwrap_or_default(), protocol), number))
     });
     let endpoints = slice.endpoints.iter().map(read_endpoint);
@@ -428,7 +428,7 @@ fn read_endpoint(endpoint: &discovery::Endpoint) -> Endpoint {
     Endpoint {
         addresses: endpoint.addresses.iter().filter_map(|ip| ip.parse().ok()).collect(),
         ready,
-        serving: conditions.and_then(|conditions| conditions.serving).unwrap_or(ready),
+        serving: conditions.and_then(|conditions| conditions.serving).unwrap_or(true),
         terminating: conditions.and_then(|conditions| conditions.terminating).unwrap_or(false),
         node: endpoint.node_name.clone(),
         hostname: endpoint.hostname.clone(),

@@ -259,7 +259,10 @@ fn udp_clients_reach_new_endpoints_after_a_restart() {
     assert!(ask(&early, node_port).unwrap().starts_with("one"), "sent before there was anybody");
     assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2");
 
-    // The endpoint changes while no agent is running.
+    scene.put(&service(), &[Endpoint { ready: false, terminating: true, ..pod(1) }, pod(2)]);
+assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2", "a terminating endpoint keeps its flows");
+
+// The endpoint changes while no agent is running.
     let name = ObjectName::new("shop", "web");
     let ports = BTreeMap::from([(("udp".to_owned(), Protocol::Udp), 8080)]);
     let slice = Slice { ports, endpoints: vec![pod(2)] };

@@ -117,7 +117,7 @@ fn local_balancer(world: &World, pods: &[Sandbox]) {
 }
 
 fn terminating(world: &World, pods: &[Sandbox]) {
-    step("a terminating endpoint serves until another is ready, then UDP flows move");
+    step("a terminating endpoint serves until another is ready, and keeps its UDP flows");
     for (at, ip) in cluster_ips(&world.service("manual", None, json!({}))).into_iter().enumerate() {
         let add = |pod: &Sandbox, ready: bool| {
             let slice = json!({
@@ -137,7 +137,7 @@ fn terminating(world: &World, pods: &[Sandbox]) {
             add(pod, ready);
             reaches(&pods[0], &[ip], name);
             eventually("the flow", LIMIT, || match probe::exchange(&flow, b"?") {
-                Ok(answer) if answer.starts_with(name.as_bytes()) => Ok(()),
+                Ok(answer) if answer.starts_with(b"c") => Ok(()),
                 other => Err(format!("{other:?}")),
             });
         }

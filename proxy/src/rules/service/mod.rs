@@ -124,7 +124,7 @@ pub fn plan_service(
     let Some(service) = entry.service.as_ref().filter(|service| !service.foreign_proxy) else {
         return fragment;
     };
-    if !service.has_family(node.family()) {
+    if service.headless || !service.has_family(node.family()) {
         return fragment;
     }
     for port in &service.ports {
@@ -204,7 +204,7 @@ impl Offer {
         };
         let comment = Some(self.owner.clone());
         if let Key::Address(_, Protocol::Udp, _) | Key::NodePort(Protocol::Udp, _) = key {
-            let all = self.choice.endpoints.iter().filter(|_| usable > 0);
+            let all = self.choice.serving.iter().filter(|_| usable > 0);
             fragment.datagrams.insert(key, all.copied().collect());
         }
         if usable == 0 {
