@@ -333,6 +333,7 @@ fn local_policies_stay_on_the_node() {
     assert_eq!(scene.who(&scene.node, "192.0.2.10:30080"), names(&["one", "two"]), "the host");
 
     scene.put(&local, &[remote]);
+assert_eq!(scene.one.call("203.0.113.7:80").unwrap(), "two 10.244.1.1", "a pod keeps its source");
     assert_eq!(scene.two.call(VIP), Err(ErrorKind::ConnectionRefused));
     assert_eq!(scene.neighbour.call("192.0.2.10:30080"), Err(ErrorKind::TimedOut), "dropped");
 }

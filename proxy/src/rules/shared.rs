@@ -9,7 +9,8 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use skiff_hostnet::nft::expr::{comes_from, fib, goto, has_ports, matches, random, verdict};
+use serde_json::Value as Json;
+use skiff_hostnet::nft::expr::{comes_from, fib, goto, has_ports, matches, meta, random, verdict};
 use skiff_ip::Family;
 
 use super::expr::{dnat_to_maps, mark};
@@ -123,7 +124,11 @@ impl Target {
                 let pick = Self::Pick(*scope, *span).to_string();
                 vec![vec![mark(), goto(&pick)].into()]
             }
-            Self::Local { scope, local, all } => local_rules(*scope, *local, *all, cluster_cidr),
+            Self::Local { scope, local, all } => {
+let pick = |span: &Span| Self::Pick(*scope, *span).to_string();
+let outside = if local.count == 0 { verdict("drop") } else { goto(&pick(local)) };
+local_rules(cluster_cidr, &pick(all), outside)
+}
         }
     }
 }
@@ -188,22 +193,23 @@ impl SharedChains {
     }
 }
 
+/// The rules for `externalTrafficPolicy: Local`. Pods of this node keep their address, because
+/// every reply to them passes this node.
+///
 /// ```text
+/// iifname "skiff*" iifname != "skiffvx0" goto service-pick-0-3
 /// ip saddr CLUSTER_CIDR meta mark set meta mark | 0x4000 goto service-pick-0-3
-/// fib saddr type local goto service-pick-0-3
+/// fib saddr type local meta mark set meta mark | 0x4000 goto service-pick-0-3
 /// goto service-pick-0-1                     # drop, where there is none
 /// ```
-fn local_rules(scope: Scope, local: Span, all: Span, cluster_cidr: IpNet) -> Vec<Rule> {
-    let pick_all = goto(&Target::Pick(scope, all).to_string());
-    let outside = match local.count {
-        0 => verdict("drop"),
-        _ => goto(&Target::Pick(scope, local).to_string()),
-    };
-    vec![
-        vec![comes_from(cluster_cidr), mark(), pick_all.clone()].into(),
-        vec![matches(fib(&["saddr"], "type"), "==", "local"), pick_all].into(),
-        vec![outside].into(),
-    ]
+pub(super) fn local_rules(cluster_cidr: IpNet, pick_all: &str, outside: Json) -> Vec<Rule> {
+let link = |test, name: &str| matches(meta("iifname"), test, name);
+vec![
+vec![link("==", "skiff*"), link("!=", "skiffvx0"), goto(pick_all)].into(),
+vec![comes_from(cluster_cidr), mark(), goto(pick_all)].into(),
+vec![matches(fib(&["saddr"], "type"), "==", "local"), mark(), goto(pick_all)].into(),
+vec![outside].into(),
+]
 }
 
 fn endpoint_chain(scope: Scope, index: u16) -> String {

@@ -37,12 +37,12 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use serde_json::json;
 use skiff_hostnet::nft::expr::{
-    comes_from, dnat, fib, goto, has_ports, ip, matches, random, verdict,
+    comes_from, dnat, goto, has_ports, ip, matches, random, verdict,
 };
 use skiff_ip::Family;
 
 use super::expr::mark;
-use super::shared::Target;
+use super::shared::{Target, local_rules};
 use super::{Chain, Element, Fragment, Key, MapName, Rule, SetType, Value, reserved};
 use crate::view::{Entry, ObjectName, Protocol, Service, ServicePort};
 use choice::{Choice, choose};
@@ -292,11 +292,7 @@ impl Sticky {
         // meta mark set meta mark | 0x4000 goto sticky/shop/web/tcp/80
         let external = vec![vec![mark(), goto(&pick_all)].into()];
         add(self.entry(Policy::External), external);
-        let external_local = vec![
-            vec![comes_from(cluster_cidr), mark(), goto(&pick_all)].into(),
-            vec![matches(fib(&["saddr"], "type"), "==", "local"), goto(&pick_all)].into(),
-            vec![goto(&pick_local)].into(),
-        ];
+        let external_local = local_rules(cluster_cidr, &pick_all, goto(&pick_local));
         add(self.entry(Policy::ExternalLocal), external_local);
         let sets = choice.endpoints.iter().map(|endpoint| self.clients(endpoint));
         fragment.sets.extend(sets.map(|name| (name, SetType::Clients(self.seconds))));
