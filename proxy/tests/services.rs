@@ -154,10 +154,8 @@ fn services_without_endpoints_reject_connections() {
         return;
     }
     let scene = Scene::new();
-    scene.put(&service(), &[]);
-    let started = Instant::now();
-    for client in [&scene.node, &scene.one] {
-        for to in [VIP, "10.96.0.7:81", "10.96.9.9:80", "192.0.2.10:30080"] {
+    scene.node.serve("the host's own", 80);
+scene.put(&Service { external_ips: BTreeSet::from([NODE.into()]), ..service() }, &[]); let started = Instant::now(); for client in [&scene.node, &scene.one] { for to in [VIP, "192.0.2.10:80", "10.96.0.7:81", "10.96.9.9:80", "192.0.2.10:30080"] {
             assert_eq!(client.call(to), Err(ErrorKind::ConnectionRefused), "{to}");
         }
         let refused = ask(&client.udp_client(), VIP).unwrap_err();

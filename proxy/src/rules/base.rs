@@ -34,6 +34,9 @@
 //!         meta l4proto icmp ct original ip daddr 10.96.0.10 drop
 //!         jump refuse
 //!     }
+//!     chain input { type filter hook input priority filter;
+//!         ct state new ip daddr . meta l4proto . th dport @refused goto reject
+//!     }
 //!     chain refuse {
 //!         ip daddr HOST_NETWORK return          # for each one within SERVICE_CIDR
 //!         ct state established,related return
@@ -148,7 +151,8 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
         // Refuse what leads to no endpoint.
         ("forward", hook("filter", "forward", 0), only(jump("refuse"))),
         ("output-filter", hook("filter", "output", 0), output_rules(family, config.cluster_dns)),
-        ("refuse", None, refuse_rules(family, config)),
+        ("input", hook("filter", "input", 0), input_rules(family)),
+("refuse", None, refuse_rules(family, config)),
         ("reject", None, reject_rules(family)),
         // Protect the host's loopback, and remember its settings.
         ("loopback-guard", hook("filter", "prerouting", -300), guard_rules(family)),
@@ -227,6 +231,13 @@ fn output_rules(family: Family, cluster_dns: IpAddr) -> Vec<Rule> {
         verdict("drop"),
     ]);
     dns_error.into_iter().chain([vec![jump("refuse")]]).map(Rule::from).collect()
+}
+
+/// An external IP may be the node's own. Its clients must not reach a program of the host.
+fn input_rules(family: Family) -> Vec<Rule> {
+let new = matches(json!({"ct": {"key": "state"}}), "in", "new");
+let refused = matches(frontend(family, Scope::Address), "==", "@refused");
+vec![vec![new, refused, goto("reject")].into()]
 }
 
 fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
