@@ -164,11 +164,7 @@ impl Handler {
             let mut listed = self.listed.clone();
             let _ = timeout_at(self.grace_ends, listed.wait_for(|listed| *listed)).await;
         }
-        match look_up() {
-            Answer::Records { mut answers, additionals } => {
-                // Most clients take the first address. Aliases stay in front of them.
-                let first = answers.partition_point(|record| !record.record_type().is_ip_addr());
-                answers[first..].shuffle(&mut rand::rng());
+        let mut reply = match look_up() { Answer::Records { answers, additionals } => {
                 Reply { authoritative: true, answers, additionals, ..Reply::default() }
             }
             Answer::NoData => self.negative(ResponseCode::NoError),
@@ -178,9 +174,13 @@ impl Handler {
                 // The alias belongs to the cluster, but its target does not.
                 let mut reply = self.forwarder.forward(client, target, kind).await;
                 reply.answers.splice(0..0, records);
-                reply
-            }
-        }
+// After NXDOMAIN a client would search on, and might find another host.
+if reply.code == ResponseCode::NXDomain { reply.code = ResponseCode::NoError; }
+reply } };
+// Most clients take the first address. Aliases stay in front of them.
+let last = reply.answers.iter().rposition(|record| !record.record_type().is_ip_addr());
+reply.answers[last.map_or(0, |at| at + 1)..].shuffle(&mut rand::rng());
+reply
     }
 
     fn negative(&self, code: ResponseCode) -> Reply {
