@@ -155,7 +155,10 @@ fn services_without_endpoints_reject_connections() {
     }
     let scene = Scene::new();
     scene.node.serve("the host's own", 80);
-scene.put(&Service { external_ips: BTreeSet::from([NODE.into()]), ..service() }, &[]); let started = Instant::now(); for client in [&scene.node, &scene.one] { for to in [VIP, "192.0.2.10:80", "10.96.0.7:81", "10.96.9.9:80", "192.0.2.10:30080"] {
+    scene.put(&Service { external_ips: BTreeSet::from([NODE.into()]), ..service() }, &[]);
+    let started = Instant::now();
+    for client in [&scene.node, &scene.one] {
+        for to in [VIP, "192.0.2.10:80", "10.96.0.7:81", "10.96.9.9:80", "192.0.2.10:30080"] {
             assert_eq!(client.call(to), Err(ErrorKind::ConnectionRefused), "{to}");
         }
         let refused = ask(&client.udp_client(), VIP).unwrap_err();
@@ -258,9 +261,9 @@ fn udp_clients_reach_new_endpoints_after_a_restart() {
     assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2");
 
     scene.put(&service(), &[Endpoint { ready: false, terminating: true, ..pod(1) }, pod(2)]);
-assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2", "a terminating endpoint keeps its flows");
+    assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2", "a terminating endpoint keeps its flows");
 
-// The endpoint changes while no agent is running.
+    // The endpoint changes while no agent is running.
     let name = ObjectName::new("shop", "web");
     let ports = BTreeMap::from([(("udp".to_owned(), Protocol::Udp), 8080)]);
     let slice = Slice { ports, endpoints: vec![pod(2)] };
@@ -331,7 +334,11 @@ fn local_policies_stay_on_the_node() {
     assert_eq!(scene.who(&scene.node, "192.0.2.10:30080"), names(&["one", "two"]), "the host");
 
     scene.put(&local, &[remote]);
-assert_eq!(scene.one.call("203.0.113.7:80").unwrap(), "two 10.244.1.1", "a pod keeps its source");
+    assert_eq!(
+        scene.one.call("203.0.113.7:80").unwrap(),
+        "two 10.244.1.1",
+        "a pod keeps its source"
+    );
     assert_eq!(scene.two.call(VIP), Err(ErrorKind::ConnectionRefused));
     assert_eq!(scene.neighbour.call("192.0.2.10:30080"), Err(ErrorKind::TimedOut), "dropped");
 }

@@ -30,7 +30,8 @@ pub(super) fn plan(
     let is_same = |field: &&str| spec[field] == old[field];
     if !old_ips.is_empty()
         && !families.is_empty()
-        && FIELDS.iter().all(is_same) && (ips != ["None"] || is_same(&"selector"))
+        && FIELDS.iter().all(is_same)
+        && (ips != ["None"] || is_same(&"selector"))
     {
         return Ok(families);
     }

@@ -91,19 +91,22 @@ impl Allocator {
 
     /// As `plan_delete`, and deletes hand-made Endpoints, which a later Service of
     /// this name would inherit. Those of a selector are left to their controller.
-pub(crate) fn plan_remove(snapshot: &Snapshot, service: &Value) -> Plan {
-let mut plan = Self::plan_delete(service);
-let (namespace, name) = (object::meta(service, "namespace"), object::meta(service, "name"));
-if service["spec"]["selector"].as_object().is_none_or(|labels| labels.is_empty())
-&& let Some(entry) = snapshot.get(&object_keys::object("", "endpoints", namespace, name))
-&& object::decode_entry(&entry).is_ok_and(|it| it["metadata"]["finalizers"][0].is_null()) {
-plan.compares.push(Compare::Unchanged(entry.key.clone(), entry.modified));
-plan.writes.push(Write::Delete(entry.key.clone()));
-}
-plan
-}
+    pub(crate) fn plan_remove(snapshot: &Snapshot, service: &Value) -> Plan {
+        let mut plan = Self::plan_delete(service);
+        let (namespace, name) = (object::meta(service, "namespace"), object::meta(service, "name"));
+        if service["spec"]["selector"].as_object().is_none_or(|labels| labels.is_empty())
+            && let Some(entry) =
+                snapshot.get(&object_keys::object("", "endpoints", namespace, name))
+            && object::decode_entry(&entry)
+                .is_ok_and(|it| it["metadata"]["finalizers"][0].is_null())
+        {
+            plan.compares.push(Compare::Unchanged(entry.key.clone(), entry.modified));
+            plan.writes.push(Write::Delete(entry.key.clone()));
+        }
+        plan
+    }
 
-/// Releases the allocations of the Service `owner` (`namespace/name`), found by their
+    /// Releases the allocations of the Service `owner` (`namespace/name`), found by their
     /// own keys. This is for a stored Service that cannot be parsed.
     pub(crate) fn plan_release(snapshot: &Snapshot, owner: &str) -> Plan {
         let held = [ADDRESSES, PORTS].into_iter().flat_map(|prefix| {
@@ -205,19 +208,21 @@ plan
         if !takes_node_ports(service) {
             return;
         }
-        
+
         let free = |port: u16, own: &BTreeSet<String>| {
             let key = port_key(i64::from(port));
             !own.contains(&key) && (before.contains(&key) || snapshot.get(&key).is_none())
         };
         // A port that the Service has stays valid when the range changes.
-let check = |asked: i64, own: &BTreeSet<String>| {
-let key = port_key(asked);
-if before.contains(&key) && !own.contains(&key) { return Ok(()); }
-self.ports.check(asked, |port| free(port, own))
-};
-let automatic = picks_node_ports(service);
-let health = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
+        let check = |asked: i64, own: &BTreeSet<String>| {
+            let key = port_key(asked);
+            if before.contains(&key) && !own.contains(&key) {
+                return Ok(());
+            }
+            self.ports.check(asked, |port| free(port, own))
+        };
+        let automatic = picks_node_ports(service);
+        let health = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
         // Two protocols of one Service may share a number.
         let mut own: BTreeSet<String> = BTreeSet::new();
         let mut ports = service.place(&["spec", "ports"]).take();
@@ -251,26 +256,28 @@ let health = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
                 }
                 None => {
                     let field = format!("spec.ports[{at}].nodePort");
-                    errors.push(invalid(
-                        &field,
-                        json!(0),
-                        FULL
-                    ));
+                    errors.push(invalid(&field, json!(0), FULL));
                 }
             }
         }
         service.put(&["spec", "ports"], ports);
         if needs_health_check(service) {
-let port = match health {
-0 => self.ports.pick(|port| free(port, &own)).map(i64::from).ok_or_else(|| FULL.to_owned()),
-asked => check(asked, &own).map(|()| asked),
-};
-match port {
-Ok(port) => { service.put(&["spec", "healthCheckNodePort"], port); }
-Err(why) => errors.push(invalid("spec.healthCheckNodePort", json!(health), &why)),
-}
-}
-}
+            let port = match health {
+                0 => self
+                    .ports
+                    .pick(|port| free(port, &own))
+                    .map(i64::from)
+                    .ok_or_else(|| FULL.to_owned()),
+                asked => check(asked, &own).map(|()| asked),
+            };
+            match port {
+                Ok(port) => {
+                    service.put(&["spec", "healthCheckNodePort"], port);
+                }
+                Err(why) => errors.push(invalid("spec.healthCheckNodePort", json!(health), &why)),
+            }
+        }
+    }
 }
 
 /// Gives ports with the same number and different protocols the same node port,
@@ -308,18 +315,20 @@ pub(crate) fn carry_over(service: &mut Value, old: &Value) {
     let has_address = |kind: &str| kind != "ExternalName";
     let has_ports = |kind: &str| matches!(kind, "NodePort" | "LoadBalancer");
     let picks = picks_node_ports(service);
-let spec = service.place(&["spec"]); let before = &old["spec"];
+    let spec = service.place(&["spec"]);
+    let before = &old["spec"];
     if has_address(&was) && has_address(&is) {
         families::carry_over(spec, before);
     }
     if has_address(&was) && !has_address(&is) {
-        for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] { if spec[field] == before[field] || spec[field] == "" {
+        for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
+            if spec[field] == before[field] || spec[field] == "" {
                 remove(spec, field);
             }
         }
     }
     // Without automatic node ports, one that is missing has been removed on purpose.
-if has_ports(&was) && (picks || !has_ports(&is)) {
+    if has_ports(&was) && (picks || !has_ports(&is)) {
         carry_node_ports(spec.place(&["ports"]), &before["ports"], has_ports(&is));
     }
     let is_external = |kind: &str, spec: &Value| {
@@ -417,7 +426,9 @@ fn takes_node_ports(service: &Value) -> bool {
 
 /// Whether ports without a `nodePort` get one.
 fn picks_node_ports(service: &Value) -> bool {
-takes_node_ports(service) && (text(service, "/spec/type") == "NodePort" || service["spec"]["allocateLoadBalancerNodePorts"] != false)
+    takes_node_ports(service)
+        && (text(service, "/spec/type") == "NodePort"
+            || service["spec"]["allocateLoadBalancerNodePorts"] != false)
 }
 
 fn needs_health_check(service: &Value) -> bool {

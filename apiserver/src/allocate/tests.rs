@@ -307,7 +307,9 @@ fn updates_drop_the_fields_that_lose_their_use() {
 async fn a_small_port_range_limits_only_new_ports() {
     let snapshot = Store::memory().await.unwrap().snapshot();
     let small = Allocator::new(DUAL.parse().unwrap(), 20000..=20000);
-    let mut old = service(json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 80}]}));
+    let mut old = service(
+        json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 80}]}),
+    );
     let planned = small.plan_create(&snapshot, &mut old.clone());
     assert_eq!(outcome(&planned, &old), "spec.healthCheckNodePort");
     allocator().plan_create(&snapshot, &mut old).unwrap();

@@ -71,14 +71,14 @@ impl Controller for Mirror {
             return Ok(Next::After(wait));
         }
         let endpoints = caches.endpoints.get(key);
-        let endpoints = endpoints.filter(|endpoints| {
-            is_mirrored(endpoints, caches.services.get(key).as_deref())
-                
-        });
+        let endpoints = endpoints
+            .filter(|endpoints| is_mirrored(endpoints, caches.services.get(key).as_deref()));
         let desired = endpoints.as_deref().map_or_else(Vec::new, slices_of);
         let mut plan = plan_mirror(desired, observed);
-if endpoints.is_some_and(|endpoints| meta::is_deleting(&endpoints.metadata)) { plan.create.clear(); }
-apply(&self.context, &self.expectations, key, plan).await?;
+        if endpoints.is_some_and(|endpoints| meta::is_deleting(&endpoints.metadata)) {
+            plan.create.clear();
+        }
+        apply(&self.context, &self.expectations, key, plan).await?;
         Ok(Next::OnChange)
     }
 }

@@ -56,7 +56,10 @@ fn owns_slices(queue: &Queue<Key>, context: &Context, is_ours: fn(&EndpointSlice
 fn concerns_endpoints(old: &Pod, new: &Pod) -> bool {
     fn view(pod: &Pod) -> impl PartialEq {
         let status = pod.status.as_ref();
-        ( meta::uid(&pod.metadata), meta::labels(&pod.metadata), meta::is_deleting(&pod.metadata),
+        (
+            meta::uid(&pod.metadata),
+            meta::labels(&pod.metadata),
+            meta::is_deleting(&pod.metadata),
             crate::pods::is_ready(pod),
             crate::pods::is_terminal(pod),
             status.and_then(|status| status.pod_ip.as_deref()),

@@ -162,7 +162,9 @@ fn plan_slices(
     for ((family, ports), desired) in group_endpoints(service, backends) {
         let ports = slice_ports(&ports);
         let own = observed.extract_if(.., |slice| {
-            is_owned(slice, service) && slice.address_type == family.as_str() && slice.ports.as_deref().unwrap_or_default() == ports
+            is_owned(slice, service)
+                && slice.address_type == family.as_str()
+                && slice.ports.as_deref().unwrap_or_default() == ports
         });
         // Keep each endpoint in its slice, then find room for the new ones.
         let (mut drafts, new) = keep_endpoints(own, desired);
@@ -172,25 +174,34 @@ fn plan_slices(
     }
     // Delete the slices of groups that no longer exist.
     plan.delete.extend(observed);
-reuse_slices(service, &mut plan);
-// A finalizer may keep the service for long, but new slices would hold up its deletion.
-if meta::is_deleting(&service.metadata) { plan.create.clear(); plan.delete.retain(|slice| is_owned(slice, service)); }
-plan }
+    reuse_slices(service, &mut plan);
+    // A finalizer may keep the service for long, but new slices would hold up its deletion.
+    if meta::is_deleting(&service.metadata) {
+        plan.create.clear();
+        plan.delete.retain(|slice| is_owned(slice, service));
+    }
+    plan
+}
 
 /// False for a slice of an earlier service of this name, which the garbage collector deletes.
 fn is_owned(slice: &EndpointSlice, service: &Service) -> bool {
-meta::is_controlled_by(&slice.metadata, meta::uid(&service.metadata))
+    meta::is_controlled_by(&slice.metadata, meta::uid(&service.metadata))
 }
 
 /// Turns pairs of a creation and a deletion into updates, so that proxies see one change.
 fn reuse_slices(service: &Service, plan: &mut SlicePlan) {
-for mut new in std::mem::take(&mut plan.create) {
-let fits = |old: &Arc<EndpointSlice>| old.address_type == new.address_type && is_owned(old, service);
-let Some(at) = plan.delete.iter().position(fits) else { plan.create.push(new); continue; };
-let old = Arc::unwrap_or_clone(plan.delete.swap_remove(at));
-new.metadata = ObjectMeta { labels: new.metadata.labels.take(), ..old.metadata };
-plan.update.push(new);
-}
+    for mut new in std::mem::take(&mut plan.create) {
+        let fits = |old: &Arc<EndpointSlice>| {
+            old.address_type == new.address_type && is_owned(old, service)
+        };
+        let Some(at) = plan.delete.iter().position(fits) else {
+            plan.create.push(new);
+            continue;
+        };
+        let old = Arc::unwrap_or_clone(plan.delete.swap_remove(at));
+        new.metadata = ObjectMeta { labels: new.metadata.labels.take(), ..old.metadata };
+        plan.update.push(new);
+    }
 }
 
 fn group_endpoints(
@@ -431,19 +442,19 @@ mod tests {
 
     #[test]
     fn slices_follow_the_life_of_their_service() {
-let mut service = service(80, None);
-let pods = backends(&service, &many(0..2));
-let slices = after(&plan_slices(&service, &pods, vec![]), vec![]);
-let mut successor = service.clone();
-successor.metadata.uid = Some("another".into());
-assert_eq!(shape(&plan_slices(&successor, &pods, slices.clone())), (1, 0, 1));
-service.metadata.deletion_timestamp = service.metadata.creation_timestamp.clone();
-assert_eq!(shape(&plan_slices(&service, &[], slices)), (0, 1, 0));
-assert_eq!(shape(&plan_slices(&service, &pods, vec![])), (0, 0, 0));
-}
+        let mut service = service(80, None);
+        let pods = backends(&service, &many(0..2));
+        let slices = after(&plan_slices(&service, &pods, vec![]), vec![]);
+        let mut successor = service.clone();
+        successor.metadata.uid = Some("another".into());
+        assert_eq!(shape(&plan_slices(&successor, &pods, slices.clone())), (1, 0, 1));
+        service.metadata.deletion_timestamp = service.metadata.creation_timestamp.clone();
+        assert_eq!(shape(&plan_slices(&service, &[], slices)), (0, 1, 0));
+        assert_eq!(shape(&plan_slices(&service, &pods, vec![])), (0, 0, 0));
+    }
 
-#[test]
-fn labels_follow_the_service() {
+    #[test]
+    fn labels_follow_the_service() {
         let mut service = service(80, None);
         service.spec.as_mut().unwrap().cluster_ip = Some("None".into());
         service.metadata.labels = crate::testing::labels(&[("team", "shop")]);

@@ -260,7 +260,7 @@ async fn hand_made_endpoints_become_slices() {
     endpoints.patch("db", &PatchParams::default(), &moved).await.unwrap();
     eventually("the new address", || leads_to(vec!["192.0.2.8"])).await;
     services.delete("db", &DeleteParams::default()).await.unwrap();
-assert_eq!(endpoints.get_opt("db").await.unwrap(), None, "they go with their Service");
+    assert_eq!(endpoints.get_opt("db").await.unwrap(), None, "they go with their Service");
     eventually("no slice", || async {
         slices.list(&mirrored).await.unwrap().items.is_empty().then_some(())
     })

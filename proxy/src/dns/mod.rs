@@ -164,7 +164,8 @@ impl Handler {
             let mut listed = self.listed.clone();
             let _ = timeout_at(self.grace_ends, listed.wait_for(|listed| *listed)).await;
         }
-        let mut reply = match look_up() { Answer::Records { answers, additionals } => {
+        let mut reply = match look_up() {
+            Answer::Records { answers, additionals } => {
                 Reply { authoritative: true, answers, additionals, ..Reply::default() }
             }
             Answer::NoData => self.negative(ResponseCode::NoError),
@@ -174,13 +175,17 @@ impl Handler {
                 // The alias belongs to the cluster, but its target does not.
                 let mut reply = self.forwarder.forward(client, target, kind).await;
                 reply.answers.splice(0..0, records);
-// After NXDOMAIN a client would search on, and might find another host.
-if reply.code == ResponseCode::NXDomain { reply.code = ResponseCode::NoError; }
-reply } };
-// Most clients take the first address. Aliases stay in front of them.
-let last = reply.answers.iter().rposition(|record| !record.record_type().is_ip_addr());
-reply.answers[last.map_or(0, |at| at + 1)..].shuffle(&mut rand::rng());
-reply
+                // After NXDOMAIN a client would search on, and might find another host.
+                if reply.code == ResponseCode::NXDomain {
+                    reply.code = ResponseCode::NoError;
+                }
+                reply
+            }
+        };
+        // Most clients take the first address. Aliases stay in front of them.
+        let last = reply.answers.iter().rposition(|record| !record.record_type().is_ip_addr());
+        reply.answers[last.map_or(0, |at| at + 1)..].shuffle(&mut rand::rng());
+        reply
     }
 
     fn negative(&self, code: ResponseCode) -> Reply {

@@ -90,9 +90,16 @@ impl Server {
 
     async fn ask(&self, name: &Name, kind: RecordType) -> Reply {
         let mut reply = match self.resolver.lookup(name.clone(), kind).await {
-            Ok(lookup) => Reply { answers: lookup.answers().to_vec(),
-// Load balancers read the addresses of SRV targets there.
-additionals: if kind == RecordType::SRV { lookup.additionals().to_vec() } else { Vec::new() }, ..Reply::default() },
+            Ok(lookup) => Reply {
+                answers: lookup.answers().to_vec(),
+                // Load balancers read the addresses of SRV targets there.
+                additionals: if kind == RecordType::SRV {
+                    lookup.additionals().to_vec()
+                } else {
+                    Vec::new()
+                },
+                ..Reply::default()
+            },
             Err(NetError::Dns(DnsError::NoRecordsFound(none))) => Reply {
                 code: none.response_code,
                 authorities: none.soa.map(|soa| soa.into_record_of_rdata()).into_iter().collect(),
@@ -107,7 +114,9 @@ additionals: if kind == RecordType::SRV { lookup.additionals().to_vec() } else {
             }
         };
         *self.silent_at() = None;
-        for record in reply.answers.iter_mut().chain(&mut reply.authorities).chain(&mut reply.additionals) {
+        for record in
+            reply.answers.iter_mut().chain(&mut reply.authorities).chain(&mut reply.additionals)
+        {
             record.ttl = record.ttl.min(MAX_TTL);
         }
         reply

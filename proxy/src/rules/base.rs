@@ -152,7 +152,7 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
         ("forward", hook("filter", "forward", 0), only(jump("refuse"))),
         ("output-filter", hook("filter", "output", 0), output_rules(family, config.cluster_dns)),
         ("input", hook("filter", "input", 0), input_rules(family)),
-("refuse", None, refuse_rules(family, config)),
+        ("refuse", None, refuse_rules(family, config)),
         ("reject", None, reject_rules(family)),
         // Protect the host's loopback, and remember its settings.
         ("loopback-guard", hook("filter", "prerouting", -300), guard_rules(family)),
@@ -235,9 +235,9 @@ fn output_rules(family: Family, cluster_dns: IpAddr) -> Vec<Rule> {
 
 /// An external IP may be the node's own. Its clients must not reach a program of the host.
 fn input_rules(family: Family) -> Vec<Rule> {
-let new = matches(json!({"ct": {"key": "state"}}), "in", "new");
-let refused = matches(frontend(family, Scope::Address), "==", "@refused");
-vec![vec![new, refused, goto("reject")].into()]
+    let new = matches(json!({"ct": {"key": "state"}}), "in", "new");
+    let refused = matches(frontend(family, Scope::Address), "==", "@refused");
+    vec![vec![new, refused, goto("reject")].into()]
 }
 
 fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {

@@ -125,10 +125,10 @@ impl Target {
                 vec![vec![mark(), goto(&pick)].into()]
             }
             Self::Local { scope, local, all } => {
-let pick = |span: &Span| Self::Pick(*scope, *span).to_string();
-let outside = if local.count == 0 { verdict("drop") } else { goto(&pick(local)) };
-local_rules(cluster_cidr, &pick(all), outside)
-}
+                let pick = |span: &Span| Self::Pick(*scope, *span).to_string();
+                let outside = if local.count == 0 { verdict("drop") } else { goto(&pick(local)) };
+                local_rules(cluster_cidr, &pick(all), outside)
+            }
         }
     }
 }
@@ -203,13 +203,13 @@ impl SharedChains {
 /// goto service-pick-0-1                     # drop, where there is none
 /// ```
 pub(super) fn local_rules(cluster_cidr: IpNet, pick_all: &str, outside: Json) -> Vec<Rule> {
-let link = |test, name: &str| matches(meta("iifname"), test, name);
-vec![
-vec![link("==", "skiff*"), link("!=", "skiffvx0"), goto(pick_all)].into(),
-vec![comes_from(cluster_cidr), mark(), goto(pick_all)].into(),
-vec![matches(fib(&["saddr"], "type"), "==", "local"), mark(), goto(pick_all)].into(),
-vec![outside].into(),
-]
+    let link = |test, name: &str| matches(meta("iifname"), test, name);
+    vec![
+        vec![link("==", "skiff*"), link("!=", "skiffvx0"), goto(pick_all)].into(),
+        vec![comes_from(cluster_cidr), mark(), goto(pick_all)].into(),
+        vec![matches(fib(&["saddr"], "type"), "==", "local"), mark(), goto(pick_all)].into(),
+        vec![outside].into(),
+    ]
 }
 
 fn endpoint_chain(scope: Scope, index: u16) -> String {

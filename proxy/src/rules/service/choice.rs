@@ -28,8 +28,8 @@ pub(super) struct Choice {
     pub(super) local: Range<usize>,
     /// The part for traffic policies `Cluster`.
     pub(super) all: Range<usize>,
-/// All endpoints that keep their UDP flows, even if they get no new ones.
-pub(super) serving: Vec<SocketAddr>,
+    /// All endpoints that keep their UDP flows, even if they get no new ones.
+    pub(super) serving: Vec<SocketAddr>,
 }
 
 impl Choice {
@@ -94,7 +94,7 @@ pub(super) fn choose(
     let local = 0..endpoints.len();
     endpoints.extend(select(all, false));
     let serving = ready.keys().chain(leaving.keys()).copied().collect();
-Choice { local, all: only_local..endpoints.len(), endpoints, serving }
+    Choice { local, all: only_local..endpoints.len(), endpoints, serving }
 }
 
 /// The endpoints whose hints name this node or zone, if those hints count.

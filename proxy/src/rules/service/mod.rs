@@ -36,9 +36,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use serde_json::json;
-use skiff_hostnet::nft::expr::{
-    comes_from, dnat, goto, has_ports, ip, matches, random, verdict,
-};
+use skiff_hostnet::nft::expr::{comes_from, dnat, goto, has_ports, ip, matches, random, verdict};
 use skiff_ip::Family;
 
 use super::expr::mark;

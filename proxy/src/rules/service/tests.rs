@@ -198,7 +198,7 @@ fn frontends_follow_their_traffic_policy() {
         ),
         ("no endpoints", exposed.clone(), vec![], vec!["refused 192.0.2.9:80/tcp"]),
         ("headless", Service { headless: true, ..exposed.clone() }, both(), vec![]),
-("somebody else's", Service { foreign_proxy: true, ..exposed }, both(), vec![]),
+        ("somebody else's", Service { foreign_proxy: true, ..exposed }, both(), vec![]),
     ];
     for (name, service, endpoints, expected) in cases {
         assert_eq!(verdicts(&plan(service, endpoints)), expected, "{name}");
