@@ -113,7 +113,8 @@ fn plan_unbound(
     let waits =
         class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some(WAIT_FOR_CONSUMER));
     let delayed = waits && meta::annotation(&claim.metadata, SELECTED_NODE).is_none();
-    let place = if delayed { Place::Undecided } else { Place::Anywhere };
+    // Only the scheduler knows which free volumes the pod can reach.
+    let place = if waits { Place::Undecided } else { Place::Anywhere };
     if let Some(volume) = best_match(claim, volumes.iter().copied(), place) {
         return Plan::Bind(meta::name(&volume.metadata).to_owned());
     }
@@ -142,7 +143,11 @@ fn plan_unbound(
             format!("storageclass.storage.k8s.io \"{name}\" not found"),
         )),
         // A class for volumes that users create.
-        Some(class) if class.provisioner == "kubernetes.io/no-provisioner" => Plan::WaitQuietly,
+        Some(class) if class.provisioner == "kubernetes.io/no-provisioner" => Plan::Wait(note(
+            Severity::Warning,
+            "ProvisioningFailed",
+            format!("no free volume fits, and StorageClass \"{name}\" has no provisioner"),
+        )),
         Some(_) => Plan::Provision,
     }
 }
@@ -211,7 +216,7 @@ mod tests {
                 plain(),
                 vec![],
                 Some(class("kubernetes.io/no-provisioner", "Immediate")),
-                "WaitQuietly",
+                "Wait ProvisioningFailed",
             ),
             ("no such class", plain(), vec![], None, "Wait ProvisioningFailed"),
             (
@@ -232,6 +237,8 @@ mod tests {
             ("waits for a pod", plain(), free(), later(), "Wait WaitForFirstConsumer"),
             ("kept for it while it waits", plain(), with(&mine), later(), "Bind v"),
             ("pod has come", chosen(), vec![], later(), "Provision"),
+            ("the scheduler passed over a free one", chosen(), free(), later(), "Provision"),
+            ("provisioned for its pod", chosen(), with(&mine), later(), "Bind v"),
             ("named and free", named("v"), free(), now(), "Bind v"),
             ("named, not there", named("v"), vec![], now(), "WaitQuietly"),
             ("named, of another", named("v"), with(&other), now(), "Wait FailedBinding"),
