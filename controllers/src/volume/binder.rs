@@ -19,12 +19,12 @@ use tracing::info;
 
 use super::bound::{self, Reclaim};
 use super::claim::{self, Note};
-use super::local::Local;
+use super::local::{self, Local};
 use super::write;
 use super::{claim_phase, claim_uid, volume_name, volume_phase};
 use crate::cache::Cache;
 use crate::context::Context;
-use crate::error::{Doing, Error};
+use crate::error::{Doing, Error, ignore_not_found};
 use crate::events::Severity;
 use crate::indexes::{by_claim, claim_key};
 use crate::meta::{self, Key};
@@ -149,7 +149,8 @@ impl VolumeBinder {
             claim::Plan::WaitQuietly => self.pending(claim).await?,
             claim::Plan::Lost(note) => {
                 if claim_phase(claim) != Some("Lost") {
-                    self.claim_status(claim, json!({"phase": "Lost"})).await?;
+                    let status = json!({"phase": "Lost", "accessModes": null, "capacity": null});
+                    self.claim_status(claim, status).await?;
                     self.record(claim, note);
                 }
             }
@@ -211,21 +212,29 @@ impl VolumeBinder {
                 json!({"metadata": {"annotations": annotations}, "spec": {"volumeName": name}});
             claim = self.patch(&claim, patch, false).await?;
         }
+        let spec = volume.spec.as_ref();
+        let modes = spec.and_then(|spec| spec.access_modes.as_ref());
         if claim_phase(&claim) != Some("Bound") {
-            let spec = volume.spec.as_ref();
             let status = json!({
                 "phase": "Bound",
-                "accessModes": spec.and_then(|spec| spec.access_modes.clone()),
+                "accessModes": modes,
                 "capacity": spec.and_then(|spec| spec.capacity.clone()),
             });
             self.claim_status(&claim, status).await?;
             info!(claim = %Key::of(&claim.metadata), volume = name, "bound");
+        } else if claim.status.as_ref().and_then(|status| status.access_modes.as_ref()) != modes {
+            self.claim_status(&claim, json!({"accessModes": modes})).await?;
         }
         Ok(())
     }
 
     async fn volume(&self, volume: &PersistentVolume) -> Result<Next, Error> {
         let claim = claim_key(volume).and_then(|key| self.context.caches.claims.get(&key));
+        if let Some(finalizers) = local::plan_finalizers(volume) {
+            // The event of this write queues the next pass.
+            self.patch(volume, json!({"metadata": {"finalizers": finalizers}}), false).await?;
+            return Ok(Next::OnChange);
+        }
         match bound::plan(volume, claim.as_deref()) {
             bound::Plan::Available => {
                 if volume_phase(volume) != Some("Available") {
@@ -249,25 +258,29 @@ impl VolumeBinder {
                 let volume = self.patch(volume, patch, false).await?;
                 self.volume_phase(&volume, "Available", "").await?;
             }
-            bound::Plan::Release(reclaim) => return self.release(volume, reclaim).await,
+            bound::Plan::Release(_) => return self.release(volume).await,
         }
         Ok(Next::OnChange)
     }
 
-    async fn release(&self, volume: &PersistentVolume, reclaim: Reclaim) -> Result<Next, Error> {
-        // The cache of claims may lag behind a binding that was just made.
-        if let Some(key) = claim_key(volume)
-            && self.claim_lives(&key, claim_uid(volume)).await?
-        {
-            return Err(Error::Unfinished(format!("claim {key} is not in the cache yet")));
-        }
-        let mut volume = volume.clone();
+    /// Plans again with the server's objects, since a deleted directory does not come back:
+    /// the caches may lag behind a new binding or a change of the policy.
+    async fn release(&self, cached: &PersistentVolume) -> Result<Next, Error> {
+        let key = Key::of(&cached.metadata);
+        let live = self.live::<PersistentVolume>(&key).await?;
+        let Some(mut volume) = live else { return Ok(Next::OnChange) };
+        let claim = match claim_key(&volume) {
+            Some(claim) => self.live::<PersistentVolumeClaim>(&claim).await?,
+            None => None,
+        };
+        let bound::Plan::Release(reclaim) = bound::plan(&volume, claim.as_ref()) else {
+            return Err(Error::Unfinished(format!("the caches lag behind volume {key}")));
+        };
         if !bound::is_released(&volume) {
             volume = self.volume_phase(&volume, "Released", "").await?;
         }
         match reclaim {
-            Reclaim::Others => {}
-            Reclaim::Retain => self.local.remove_finalizer(&volume).await?,
+            Reclaim::Others | Reclaim::Retain => {}
             // The node's return queues the next pass.
             Reclaim::DeleteDirectory if !self.local.may_delete(&volume) => {}
             Reclaim::DeleteDirectory => {
@@ -291,12 +304,12 @@ impl VolumeBinder {
         Ok(Next::OnChange)
     }
 
-    async fn claim_lives(&self, key: &Key, uid: Option<&str>) -> Result<bool, Error> {
-        let api: Api<PersistentVolumeClaim> =
-            Api::namespaced(self.context.client.clone(), &key.namespace);
-        let live = api.into_untyped().get_metadata_opt(&key.name).await;
-        let live = live.doing(|| format!("get claim {key}"))?;
-        Ok(live.is_some_and(|live| live.metadata.uid.as_deref() == uid))
+    async fn live<K: Resource<DynamicType = ()> + DeserializeOwned>(
+        &self,
+        key: &Key,
+    ) -> Result<Option<K>, Error> {
+        let api: Api<K> = Api::within(self.context.client.clone(), &key.namespace);
+        ignore_not_found(api.get(&key.name).await).doing(|| format!("get {} {key}", K::kind(&())))
     }
 
     async fn fail(
@@ -371,5 +384,24 @@ impl Controller for VolumeBinder {
                 None => Ok(Next::OnChange),
             },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing;
+
+    #[tokio::test]
+    async fn a_volume_is_not_reclaimed_on_the_word_of_the_cache() {
+        let (client, asked) = testing::server([404]);
+        let (binder, _queue) = VolumeBinder::new(&testing::context(client));
+        let volume = testing::typed(json!({
+            "metadata": {"name": "v"},
+            "spec": {"claimRef": {"name": "data", "namespace": "a", "uid": "u1"}},
+        }));
+        binder.volume(&volume).await.unwrap();
+        let expected = [("GET /api/v1/persistentvolumes/v".to_owned(), Value::Null)];
+        assert_eq!(*asked.lock().unwrap(), expected);
     }
 }

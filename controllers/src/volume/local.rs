@@ -14,12 +14,13 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{DeleteParams, PostParams};
 use serde_json::{Value, json};
-use skiff_api::node::{is_hollow, is_ready};
+use skiff_api::node::{is_hollow, is_ready, taints};
 use skiff_api::volume::{LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, PROVISIONED_BY, SELECTED_NODE};
 use skiff_client::Api;
 use tracing::info;
 
-use super::write;
+use super::bound::{self, Reclaim};
+use super::{claim_uid, write};
 use crate::context::Context;
 use crate::error::{Doing, Error, ignore_not_found, is_already_exists};
 use crate::events::Severity;
@@ -138,7 +139,7 @@ impl Local {
         Ok(())
     }
 
-    pub(super) async fn remove_finalizer(&self, volume: &PersistentVolume) -> Result<(), Error> {
+    async fn remove_finalizer(&self, volume: &PersistentVolume) -> Result<(), Error> {
         if !meta::has_finalizer(&volume.metadata, FINALIZER) {
             return Ok(());
         }
@@ -147,6 +148,19 @@ impl Local {
         let patch = json!({"metadata": {"finalizers": rest}});
         write::patch(&self.context.client, volume, patch, false).await.map(drop)
     }
+}
+
+/// The volume's finalizers if they have to change. It has ours while the end of a claim
+/// would delete its directory; otherwise nothing would remove it.
+pub(super) fn plan_finalizers(volume: &PersistentVolume) -> Option<Vec<&str>> {
+    let meta = &volume.metadata;
+    let needed = bound::reclaim(volume) == Reclaim::DeleteDirectory && claim_uid(volume).is_some();
+    let is_ending = meta::is_deleting(meta) || bound::is_released(volume);
+    if needed == meta::has_finalizer(meta, FINALIZER) || (needed && is_ending) {
+        return None;
+    }
+    let all = meta.finalizers.iter().flatten().map(String::as_str);
+    Some(all.filter(|one| *one != FINALIZER).chain(needed.then_some(FINALIZER)).collect())
 }
 
 /// The volume for a claim, or the reason why it gets none.
@@ -237,7 +251,8 @@ fn volume_hostname(volume: &PersistentVolume) -> Option<&str> {
     hostname.values.as_ref()?.first().map(String::as_str)
 }
 
-/// The ready node with the fewest local volumes, the first by name among equals.
+/// The ready node with the fewest local volumes, the first by name among equals. Nodes
+/// with taints come last: the claim's pod may not tolerate them.
 fn least_used<'a>(
     class: &StorageClass,
     nodes: &'a [Arc<Node>],
@@ -255,7 +270,8 @@ fn least_used<'a>(
             && allows(class, node)
     });
     able.min_by_key(|node| {
-        (kept.get(hostname(node)).copied().unwrap_or(0), meta::name(&node.metadata))
+        let repels = taints(node).iter().any(|taint| taint.effect != "PreferNoSchedule");
+        (repels, kept.get(hostname(node)).copied().unwrap_or(0), meta::name(&node.metadata))
     })
 }
 
@@ -342,5 +358,23 @@ mod tests {
         assert_eq!(meta::name(&node_of(&made, &nodes).unwrap().metadata), "a");
         let second = plan(&plain(None), &class(Value::Null), &nodes, &[Arc::new(made)]).unwrap();
         assert_eq!(volume_hostname(&second), Some("host-b"), "fewest volumes first");
+    }
+
+    #[test]
+    fn the_finalizer_follows_policy_and_claim() {
+        let cases = [
+            ("Delete", "u1", vec![FINALIZER], None),
+            ("Delete", "u1", vec!["x"], Some(vec!["x", FINALIZER])),
+            ("Delete", "", vec!["x", FINALIZER], Some(vec!["x"])),
+            ("Retain", "u1", vec![FINALIZER], Some(vec![])),
+            ("Retain", "u1", vec![], None),
+        ];
+        for (policy, uid, has, expected) in cases {
+            let volume = crate::testing::typed(json!({
+                "metadata": {"finalizers": has, "annotations": {PROVISIONED_BY: LOCAL_PROVISIONER}},
+                "spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": {"uid": uid}},
+            }));
+            assert_eq!(plan_finalizers(&volume), expected, "{policy} {uid} {has:?}");
+        }
     }
 }
