@@ -37,6 +37,7 @@ pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 /// Annotation that marks the default StorageClass.
 pub const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+const BETA_DEFAULT_CLASS: &str = "storageclass.beta.kubernetes.io/is-default-class";
 /// Skiff's built-in provisioner of directories on nodes.
 pub const LOCAL_PROVISIONER: &str = "skiff.dev/local";
 /// Annotation of a node: the parent directory of such volumes.
@@ -49,7 +50,7 @@ pub const WAIT_FOR_CONSUMER: &str = "WaitForFirstConsumer";
 pub enum Place<'a> {
     /// Anywhere.
     Anywhere,
-    /// No node is chosen yet: only a volume that is reserved for the claim fits.
+    /// The scheduler chooses: only a volume that is reserved for the claim fits.
     Undecided,
     /// Only volumes that this function accepts as reachable.
     Reached(&'a dyn Fn(&PersistentVolume) -> bool),
@@ -70,7 +71,9 @@ pub fn class_of_claim(claim: &PersistentVolumeClaim) -> Option<&str> {
 pub fn default_class<'a>(classes: impl IntoIterator<Item = &'a ObjectMeta>) -> Option<&'a str> {
     let is_default = |class: &&ObjectMeta| {
         let annotations = class.annotations.as_ref();
-        annotations.and_then(|all| all.get(DEFAULT_CLASS)).is_some_and(|text| text == "true")
+        [DEFAULT_CLASS, BETA_DEFAULT_CLASS].iter().any(|name| {
+            annotations.and_then(|all| all.get(*name)).is_some_and(|text| text == "true")
+        })
     };
     let defaults = classes.into_iter().filter(is_default);
     let first = defaults.min_by_key(|class| {
@@ -117,6 +120,9 @@ pub fn mismatch(
     claim: &PersistentVolumeClaim,
 ) -> Result<(), &'static str> {
     let (offer, ask) = (offer(volume), ask(claim));
+    if volume.metadata.deletion_timestamp.is_some() {
+        return Err("the volume is marked for deletion");
+    }
     if capacity(offer) < requested(ask) {
         return Err("requested PV is too small");
     }
@@ -154,6 +160,7 @@ pub fn best_match<'a>(
         if volume.metadata.deletion_timestamp.is_some()
             || (offer.claim_ref.is_some() && !is_bound_to(volume, claim))
             || size < requested(ask)
+            || !access_fits(offer, ask)
             || mode(offer.volume_mode.as_deref()) != mode(ask.volume_mode.as_deref())
         {
             continue;
@@ -171,7 +178,6 @@ pub fn best_match<'a>(
             || phase != Some("Available")
             || selector.as_ref().is_some_and(|selector| !selector.matches_labels(labels))
             || class_of_volume(volume) != class_of_claim(claim).unwrap_or_default()
-            || !access_fits(offer, ask)
             || !reached
         {
             continue;
@@ -295,6 +301,7 @@ mod tests {
                 json!({"claimRef": {"name": "data", "namespace": "a"}}),
                 true,
             ),
+            ("kept for it, access", json!({"accessModes": ["ReadWriteMany"]}), mine.clone(), false),
             ("kept for it, whatever the class", json!({"storageClassName": "slow"}), mine, true),
         ];
         for (name, ask, offer, fits) in cases {
