@@ -13,7 +13,7 @@ use skiff_api::volume::claim_name;
 use skiff_client::Api;
 
 use crate::context::Context;
-use crate::error::{Doing, Error, is_already_exists};
+use crate::error::{Doing, Error, chain, is_already_exists};
 use crate::events::Severity;
 use crate::meta::{self, Key};
 use crate::pods;
@@ -89,6 +89,35 @@ impl EphemeralVolumes {
         });
         (Arc::new(Self { context: context.clone() }), queue)
     }
+
+    async fn ensure_claim(&self, key: &Key, pod: &Pod, volume: &Volume) -> Result<(), Error> {
+        let (namespace, name) = (&key.namespace, claim_name(&key.name, volume).unwrap_or_default());
+        let known = self.context.caches.claims.get(&Key::new(namespace, &name));
+        match plan(pod, volume, known.as_deref()) {
+            Some(Plan::Create(claim)) => {
+                let api: Api<PersistentVolumeClaim> =
+                    Api::namespaced(self.context.client.clone(), namespace);
+                let made = api.create(&PostParams::default(), &claim).await;
+                if made.as_ref().is_err_and(is_already_exists) {
+                    // The cache lags behind; it will show the owner of the claim.
+                    return Err(Error::Unfinished(format!("claim {name} is not in the cache yet")));
+                }
+                made.doing(|| format!("create PVC {name}"))?;
+            }
+            Some(Plan::Taken(name)) => {
+                let why = format!("PVC {namespace}/{name} was not created for pod {key} (pod is not owner)");
+                self.warn(pod, volume, &why);
+            }
+            Some(Plan::Keep) | None => {}
+        }
+        Ok(())
+    }
+
+    fn warn(&self, pod: &Pod, volume: &Volume, why: &str) {
+        let (events, regarding) = (&self.context.events, meta::object_reference(pod));
+        let message = format!("ephemeral volume {}: {why}", volume.name);
+        events.record(COMPONENT, &regarding, Severity::Warning, "FailedBinding", message);
+    }
 }
 
 impl Controller for EphemeralVolumes {
@@ -98,37 +127,11 @@ impl Controller for EphemeralVolumes {
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let Some(pod) = self.context.caches.pods.get(key) else { return Ok(Next::OnChange) };
         for volume in wanted(&pod) {
-            let name = claim_name(&key.name, volume).unwrap_or_default();
-            let known = self.context.caches.claims.get(&Key::new(&key.namespace, &name));
-            match plan(&pod, volume, known.as_deref()) {
-                Some(Plan::Create(claim)) => {
-                    let api: Api<PersistentVolumeClaim> =
-                        Api::namespaced(self.context.client.clone(), &key.namespace);
-                    match api.create(&PostParams::default(), &claim).await {
-                        // The cache lags behind; it will show the owner of the claim.
-                        Err(error) if is_already_exists(&error) => {
-                            let message = format!("claim {name} is not in the cache yet");
-                            return Err(Error::Unfinished(message));
-                        }
-                        made => made.doing(|| format!("create claim {}/{name}", key.namespace))?,
-                    };
+            if let Err(error) = self.ensure_claim(key, &pod, volume).await {
+                if !error.is_expected() {
+                    self.warn(&pod, volume, &chain(&error));
                 }
-                Some(Plan::Taken(name)) => {
-                    let message = format!(
-                        "PVC {}/{name} was not created for pod {key} (pod is not owner)",
-                        key.namespace
-                    );
-                    let regarding = meta::object_reference(&*pod);
-                    let events = &self.context.events;
-                    events.record(
-                        COMPONENT,
-                        &regarding,
-                        Severity::Warning,
-                        "ClaimConflict",
-                        message,
-                    );
-                }
-                Some(Plan::Keep) | None => {}
+                return Err(error);
             }
         }
         Ok(Next::OnChange)

@@ -62,7 +62,12 @@ fn claims_used(pod: &Pod) -> impl Iterator<Item = Key> {
 fn holds(pod: &Pod, claim: &ObjectMeta) -> bool {
     let mut owners = claim.owner_references.iter().flatten();
     let is_owner = owners.any(|owner| owner.uid == meta::uid(&pod.metadata));
-    !(is_owner && is_shut_down(pod)) && claims_used(pod).any(|used| used == Key::of(claim))
+    // An ephemeral volume never uses another owner's claim of its name.
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let mut named = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
+    let is_named = named.any(|source| source.claim_name == meta::name(claim));
+    let may_use = if is_owner { !is_shut_down(pod) } else { is_named };
+    may_use && claims_used(pod).any(|used| used == Key::of(claim))
 }
 
 /// Whether only finalizers hold the pod. Its agent sets this when all containers have ended.
@@ -188,6 +193,7 @@ mod tests {
         pod.spec.as_mut().unwrap().node_name = Some("n".into());
         let names: Vec<String> = claims_used(&pod).map(|key| key.name).collect();
         assert_eq!(names, ["data", "web-b"]);
+        assert!(!holds(&pod, &testing::meta("web-b")), "it only has the name");
 
         pod.metadata.deletion_timestamp = Some(meta::time(meta::now()));
         let other = ObjectMeta { name: Some("data".into()), ..pod.metadata.clone() };
