@@ -4,15 +4,15 @@
 //! Reads Nodes, their leases in `kube-node-lease` and pods. Writes the conditions of
 //! nodes without heartbeats, the taints that follow from conditions, and
 //! `Ready=False` on the pods of a node that becomes unready, so that services stop
-//! sending to them. It marks pods only once: an agent that still works reports their
-//! real state again.
+//! sending to them. An agent that still works reports their real state again, so they
+//! are marked once more only if its heartbeats end.
 //!
 //! A heartbeat is any change of the lease's or the node status's time. The time of
 //! its arrival counts, not the time that the node wrote, since clocks differ. One
 //! timer per node waits for the end of the grace period; nothing polls. A node whose
 //! lease lasts longer than the grace period has until the end of its lease.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -45,8 +45,8 @@ pub(crate) struct NodeLifecycle {
     context: Context,
     heartbeats: Arc<Mutex<HashMap<String, Heartbeat>>>,
     zones: Arc<Mutex<Zones>>,
-    /// Unready nodes whose pods have been marked.
-    marked: Mutex<HashSet<String>>,
+    /// Unready nodes whose pods have been marked, with their readiness in the last pass.
+    marked: Mutex<HashMap<String, Readiness>>,
 }
 
 /// The last heartbeat of a node.
@@ -123,8 +123,12 @@ impl NodeLifecycle {
             let regarding = meta::object_reference(node);
             self.context.events.record(COMPONENT, &regarding, Normal, "NodeNotReady", message);
         }
-        // Conditions merge by type, so those of other clients stay.
-        let patch = json!({ "status": { "conditions": conditions } });
+        // Conditions merge by type, so those of other clients stay. The revision protects
+        // a report that has just arrived.
+        let patch = json!({
+            "metadata": { "resourceVersion": node.metadata.resource_version },
+            "status": { "conditions": conditions },
+        });
         let api: Api<Node> = Api::all(self.context.client.clone());
         let patched =
             api.patch_status(name, &PatchParams::default(), &Patch::Strategic(&patch)).await;
@@ -200,13 +204,22 @@ impl Controller for NodeLifecycle {
             return Ok(Next::OnChange);
         }
         let eviction = self.eviction(name, &node);
-        self.write_taints(name, &node, eviction).await?;
-        if readiness(&node) == Readiness::Ready {
-            lock(&self.marked).remove(name);
-        } else if !lock(&self.marked).contains(name) {
-            self.mark_pods(name).await?;
-            lock(&self.marked).insert(name.clone());
+        // Refused taints must not keep the pods in their services.
+        let tainted = self.write_taints(name, &node, eviction).await;
+        if tainted.as_ref().is_err_and(Error::is_expected) {
+            // The cache lags behind, and the node may be ready again.
+            return tainted.map(|()| Next::OnChange);
         }
+        let (before, now) = (lock(&self.marked).get(name).copied(), readiness(&node));
+        if now == Readiness::Ready {
+            lock(&self.marked).remove(name);
+        } else {
+            if before.is_none_or(|before| before != now && now == Readiness::Unknown) {
+                self.mark_pods(name).await?;
+            }
+            lock(&self.marked).insert(name.clone(), now);
+        }
+        tainted?;
         let turn = match eviction {
             Eviction::In(rest) => Some(rest),
             Eviction::Now | Eviction::Held | Eviction::Off => None,
@@ -240,12 +253,11 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The newest heartbeat in the conditions that the node reports. This controller
-/// writes `Unknown`, so that is no heartbeat.
+/// The heartbeat in the condition `Ready`. Other conditions may have writers that outlive
+/// the agent. This controller writes `Unknown`, so that is no heartbeat.
 fn reported(node: &Node) -> Option<Timestamp> {
-    let conditions = node.status.as_ref()?.conditions.as_ref()?;
-    let own = conditions.iter().filter(|condition| condition.status != "Unknown");
-    own.filter_map(|condition| condition.last_heartbeat_time.as_ref()).map(|time| time.0).max()
+    let ready = skiff_api::node::condition(node, "Ready").filter(|ready| ready.status != "Unknown")?;
+    ready.last_heartbeat_time.as_ref().map(|time| time.0)
 }
 
 fn renewed(lease: &Lease) -> Option<Timestamp> {
@@ -285,5 +297,31 @@ mod tests {
         assert_eq!(controller.grace_left("node-1", &node), Some(grace));
         tokio::time::advance(grace).await;
         assert_eq!(controller.grace_left("node-1", &node), None);
+    }
+
+    fn reporting(type_: &str, status: &str) -> Node {
+        let at = meta::time(testing::at(1));
+        let condition = json!({"type": type_, "status": status, "lastHeartbeatTime": at});
+        Node { status: testing::typed(json!({"conditions": [condition]})), ..testing::node(vec![]) }
+    }
+
+    #[test]
+    fn conditions_of_other_writers_are_no_heartbeat() {
+        assert_eq!(reported(&reporting("Ready", "False")), Some(testing::at(1)));
+        assert_eq!(reported(&reporting("KernelDeadlock", "False")), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pods_are_marked_again_when_an_unready_node_falls_silent() {
+        let (client, asked) = testing::server([403, 200, 403, 403, 200, 403]);
+        let context = testing::context(client);
+        let (controller, _queue) = NodeLifecycle::new(&context);
+        context.caches.pods.apply(testing::ready_pod("a", testing::at(0)));
+        for (status, marks) in [("False", 1), ("False", 1), ("Unknown", 2), ("Unknown", 2)] {
+            context.caches.nodes.apply(reporting("Ready", status));
+            controller.pass(&"node-1".to_owned()).await.expect_err("the taints are refused");
+            let asked = asked.lock().unwrap();
+            assert_eq!(asked.iter().filter(|one| one.0.contains("/pods/")).count(), marks);
+        }
     }
 }

@@ -113,7 +113,6 @@ pub(crate) fn plan_taints(node: &Node, eviction: Eviction, now: Timestamp) -> Op
                 key: key.into(),
                 effect: effect.into(),
                 value: None,
-                // The tolerationSeconds of pods count from here.
                 time_added: (effect == "NoExecute").then(|| meta::time(now)),
             });
         }
