@@ -25,6 +25,8 @@ const LARGE: usize = 50;
 const FEW: usize = 2;
 /// Percentage of unready nodes that indicates a fault of the zone.
 const MOST_PERCENT: usize = 55;
+/// Label of nodes whose readiness says nothing about their zone.
+const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 
 /// Whether an unready node evicts its pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,8 +51,8 @@ enum Rate {
 /// The nodes of the cluster by zone.
 #[derive(Debug, Default)]
 pub(crate) struct Zones {
-    /// Zone and readiness by name.
-    nodes: HashMap<String, (String, bool)>,
+    /// By name: the zone, whether the node is ready, and whether it counts there.
+    nodes: HashMap<String, (String, bool, bool)>,
     zones: BTreeMap<String, Zone>,
 }
 
@@ -88,7 +90,8 @@ impl Zones {
         now: Instant,
         grace: Duration,
     ) -> Vec<String> {
-        let state = node.map(|node| (zone_of(node), readiness(node) == Readiness::Ready));
+        let counts = node.is_some_and(|node| !meta::labels(&node.metadata).contains_key(EXCLUDED));
+        let state = node.map(|node| (zone_of(node), readiness(node) == Readiness::Ready, counts));
         if self.nodes.get(name) == state.as_ref() {
             return Vec::new();
         }
@@ -97,7 +100,7 @@ impl Zones {
             Some(state) => self.nodes.insert(name.to_owned(), state.clone()),
             None => self.nodes.remove(name),
         };
-        if let Some((zone, ready)) = before
+        if let Some((zone, ready, true)) = before
             && let Some(known) = self.zones.get_mut(&zone)
         {
             let count = if ready { &mut known.ready } else { &mut known.not_ready };
@@ -106,7 +109,7 @@ impl Zones {
                 self.zones.remove(&zone);
             }
         }
-        if let Some((zone, ready)) = state {
+        if let Some((zone, ready, true)) = state {
             let known = self.zones.entry(zone).or_default();
             let count = if ready { &mut known.ready } else { &mut known.not_ready };
             *count = count.saturating_add(1);
@@ -122,7 +125,7 @@ impl Zones {
         if was_off == off && rates == rates_now {
             return Vec::new();
         }
-        let concerned = self.nodes.iter().filter(|(_, (zone, ready))| {
+        let concerned = self.nodes.iter().filter(|(_, (zone, ready, _))| {
             !ready && (was_off != off || rates.get(zone) != rates_now.get(zone))
         });
         concerned.map(|(name, _)| name.clone()).collect()
@@ -134,8 +137,8 @@ impl Zones {
         if self.is_off() {
             return Eviction::Off;
         }
-        let zone = self.nodes.get(name).and_then(|(zone, _)| self.zones.get_mut(zone));
-        let Some(zone) = zone else { return Eviction::Held };
+        let Some((zone, ..)) = self.nodes.get(name) else { return Eviction::Held };
+        let zone = self.zones.entry(zone.clone()).or_default();
         let Rate::Every(interval) = zone.rate() else { return Eviction::Held };
         match &zone.last {
             // Its taint has not been written yet.
@@ -244,5 +247,17 @@ mod tests {
         assert_eq!(zones.update("n1", Some(&node("a", true)), later, GRACE).len(), 2);
         assert_eq!(zones.take_turn("n0", later), Eviction::In(GRACE), "time to come back");
         assert_eq!(zones.take_turn("n0", later + GRACE), Eviction::Now);
+    }
+
+    #[test]
+    fn an_excluded_node_does_not_count_but_evicts() {
+        let now = Instant::now();
+        for (ready, expected) in [(true, Eviction::Off), (false, Eviction::Now)] {
+            let mut excluded = node("", ready);
+            excluded.metadata.labels = testing::labels(&[(EXCLUDED, "")]);
+            let mut zones = zones(usize::from(!ready), 1, now);
+            zones.update("elsewhere", Some(&excluded), now, GRACE);
+            assert_eq!(zones.take_turn("elsewhere", now), expected);
+        }
     }
 }
