@@ -150,10 +150,12 @@ impl Controller for PodCollector {
                     self.context.caches.pods.all(),
                     self.context.config.terminated_pods_kept,
                 );
+                // A refused deletion must not hold up the others.
+                let mut outcome = Ok(Next::OnChange);
                 for pod in surplus {
-                    self.remove(&pod, Why::TooMany).await?;
+                    outcome = self.remove(&pod, Why::TooMany).await.and(outcome);
                 }
-                Ok(Next::OnChange)
+                outcome
             }
         }
     }
@@ -184,14 +186,17 @@ fn plan_removal(pod: &Pod, node: Option<&Node>, node_gone: bool) -> Option<Why> 
     (deleting && node.is_some_and(is_out_of_service)).then_some(Why::OutOfService)
 }
 
-/// The oldest ended pods beyond `kept`.
+/// The ended pods beyond `kept`: evicted ones first, then the oldest.
 fn plan_surplus(pods: Vec<Arc<Pod>>, kept: usize) -> Vec<Arc<Pod>> {
     let mut ended: Vec<Arc<Pod>> = pods
         .into_iter()
         .filter(|pod| pods::is_terminal(pod) && !meta::is_deleting(&pod.metadata))
         .collect();
     let surplus = ended.len().saturating_sub(kept);
-    ended.sort_by_key(|pod| pod.metadata.creation_timestamp.clone());
+    ended.sort_by_key(|pod| {
+        let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
+        (reason != Some("Evicted"), pod.metadata.creation_timestamp.clone())
+    });
     ended.truncate(surplus);
     ended
 }

@@ -54,7 +54,7 @@ impl TaintEvictions {
         queue.watches(&caches.pods, move |old, new| {
             let pod = new.or(old)?;
             let moved = |old: &Arc<Pod>| {
-                pods::node_name(old) != pods::node_name(pod) || tolerations(old) != tolerations(pod)
+                old.metadata.uid != pod.metadata.uid || pods::node_name(old) != pods::node_name(pod) || tolerations(old) != tolerations(pod)
             };
             if new.is_some() && !old.is_none_or(moved) {
                 return None;
@@ -96,7 +96,7 @@ impl Controller for TaintEvictions {
     const NAME: &'static str = "taint-eviction";
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
-        let pod = self.context.caches.pods.get(key).filter(|pod| pods::is_active(pod));
+        let pod = self.context.caches.pods.get(key).filter(|pod| !meta::is_deleting(&pod.metadata));
         let node = pod
             .as_ref()
             .and_then(|pod| self.context.caches.nodes.get(&Key::new("", pods::node_name(pod))));
