@@ -129,7 +129,16 @@ fn controllers(
     }
     let caches = &context.caches;
     let quotas = ResourceQuotas::new(context);
-    let deleted = resource_quota::on_deletion(&quotas.1, &caches.resource_quotas);
+    let recount = resource_quota::on_deletion(&quotas.1, &caches.resource_quotas);
+    let namespaces = Namespaces::new(context);
+    // Only the garbage collector sees the deletions of every kind.
+    let (queue, known) = (namespaces.1.clone(), caches.namespaces.clone());
+    let deleted: resource_quota::Deleted = Arc::new(move |group, plural, namespace| {
+        recount(group, plural, namespace);
+        if Namespaces::is_terminating(&known, namespace) {
+            queue.add(namespace.to_owned());
+        }
+    });
     let mut controllers = vec![
         start(quotas, cancel),
         start(ReplicaSets::new(context, &caches.replica_sets), cancel),
@@ -144,7 +153,7 @@ fn controllers(
         start(LegacyEndpoints::new(context), cancel),
         start(Mirror::new(context), cancel),
         start(LoadBalancers::new(context), cancel),
-        start(Namespaces::new(context), cancel),
+        start(namespaces, cancel),
         start(NamespaceDefaults::new(context), cancel),
         start(NodeAddresses::new(context), cancel),
         start(NodeLifecycle::new(context), cancel),

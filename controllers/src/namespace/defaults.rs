@@ -103,8 +103,9 @@ impl Controller for NamespaceDefaults {
     async fn pass(&self, namespace: &String) -> Result<Next, Error> {
         let observed = self.context.caches.namespaces.get(&Key::new("", namespace));
         if observed.is_some_and(|observed| !meta::is_deleting(&observed.metadata)) {
-            self.ensure_account(namespace).await?;
-            self.ensure_root_ca(namespace).await?;
+            // Pods of other accounts need the CA even if a policy refuses this one.
+            let account = self.ensure_account(namespace).await;
+            self.ensure_root_ca(namespace).await.and(account)?;
         }
         Ok(Next::OnChange)
     }

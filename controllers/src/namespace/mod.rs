@@ -8,7 +8,7 @@
 //! Pods are deleted first and the rest when they are gone, so that a terminating pod
 //! keeps its ConfigMaps, Secrets and network policies. Every pass begins anew with
 //! the existing objects. If finalizers hold some, the next pass follows with
-//! back-off; the end of the last pod queues one at once.
+//! back-off; the end of each object queues one at once.
 //!
 //! A namespace stays as long as the cluster's own store has objects of a served kind in
 //! it. For an aggregated API server that does not answer it waits only for a while;
@@ -29,6 +29,7 @@ use skiff_api::conditions;
 use tracing::warn;
 
 pub(crate) use self::defaults::NamespaceDefaults;
+use crate::cache::Cache;
 use crate::context::Context;
 use crate::countdown::Countdowns;
 use crate::discovery::{Served, discover};
@@ -56,13 +57,12 @@ impl Namespaces {
             let deleting = new.filter(|namespace| meta::is_deleting(&namespace.metadata));
             deleting.map(|namespace| meta::name(&namespace.metadata).to_owned())
         });
-        let namespaces = caches.namespaces.clone();
-        queue.watches(&caches.pods, move |old, new| {
-            let name = meta::namespace(&old.filter(|_| new.is_none())?.metadata);
-            let namespace = namespaces.get(&Key::new("", name))?;
-            meta::is_deleting(&namespace.metadata).then(|| name.to_owned())
-        });
         (Arc::new(Self { context: context.clone(), countdowns: Countdowns::new() }), queue)
+    }
+
+    /// Whether the deletion of an object in this namespace needs a pass.
+    pub(crate) fn is_terminating(namespaces: &Cache<Namespace>, name: &str) -> bool {
+        namespaces.get(&Key::new("", name)).is_some_and(|namespace| awaits_cleanup(&namespace))
     }
 
     /// Deletes the namespace's content and returns the rest.
@@ -90,11 +90,12 @@ impl Namespaces {
         left
     }
 
-    async fn write_conditions(&self, namespace: &Namespace, left: &Left) -> Result<(), Error> {
+    /// Returns whether they have changed.
+    async fn write_conditions(&self, namespace: &Namespace, left: &Left) -> Result<bool, Error> {
         let mut status = namespace.status.clone().unwrap_or_default();
         let conditions = plan_conditions(&status, left, meta::now());
         if status.conditions.as_ref() == Some(&conditions) {
-            return Ok(());
+            return Ok(false);
         }
         status.conditions = Some(conditions);
         let name = meta::name(&namespace.metadata);
@@ -102,7 +103,7 @@ impl Namespaces {
         let api = skiff_client::Api::<Namespace>::all(self.context.client.clone());
         let updated =
             ignore_not_found(api.replace_status(name, &PostParams::default(), &update).await);
-        updated.map(drop).doing(|| format!("update status of namespace {name}"))
+        updated.map(|_| true).doing(|| format!("update status of namespace {name}"))
     }
 
     /// Removes our finalizer, after which the server deletes the namespace.
@@ -147,6 +148,13 @@ impl Controller for Namespaces {
             }
             let groups = &left.unavailable;
             warn!(name, ?groups, "aggregated API servers may keep objects of a deleted namespace");
+        }
+        // If other finalizers keep the namespace, its conditions must not blame the content.
+        let in_spec = namespace.spec.iter().flat_map(|spec| &spec.finalizers);
+        let stays = in_spec.chain(&namespace.metadata.finalizers).flatten().count() > 1;
+        if stays && self.write_conditions(&namespace, &left).await? {
+            // The event of this write queues the next pass.
+            return Ok(Next::OnChange);
         }
         self.finalize(&namespace).await?;
         self.countdowns.forget(name);
@@ -201,9 +209,13 @@ impl Left {
         }
         let dynamic: Api<DynamicObject> = Api::namespaced_with(client.clone(), namespace, resource);
         let params = DeleteParams::background();
-        if served.deletes_collections {
-            dynamic.delete_collection(&params, &all).await?;
-        } else {
+        let deleted = served.deletes_collections
+            && match dynamic.delete_collection(&params, &all).await {
+                // An aggregated API server may announce a verb that it lacks.
+                Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => false,
+                deleted => deleted.map(|_| true)?,
+            };
+        if !deleted {
             for object in api.list(&all).await?.items {
                 match dynamic.delete(meta::name(&object.metadata), &params).await {
                     Ok(_) => {}
