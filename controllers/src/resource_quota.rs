@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ResourceQuota, Service};
+use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceRequirements, Service};
 use kube::Api;
 use kube::api::{DynamicObject, ListParams};
 use kube::core::{ApiResource, GroupVersionKind};
@@ -63,12 +63,12 @@ impl ResourceQuotas {
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let (queue, caches) = (Queue::new(), &context.caches);
         queue.watches(&caches.resource_quotas, |old, new| {
-            let changed = new.filter(|new| old.is_none_or(|old| old.spec != new.spec));
+            let changed = new.filter(|new| old.is_none_or(|old| old.spec != new.spec || old.metadata.uid != new.metadata.uid));
             changed.map(|quota| Key::of(&quota.metadata))
         });
         let quotas = caches.resource_quotas.clone();
         queue.watches(&caches.pods, move |old, new| match (old, new) {
-            (Some(old), Some(new)) if !pods::is_terminal(old) && pods::is_terminal(new) => {
+            (Some(old), Some(new)) if needs_recount(old, new) => {
                 counting(&quotas, "", "pods", meta::namespace(&new.metadata))
             }
             _ => Vec::new(),
@@ -77,6 +77,13 @@ impl ResourceQuotas {
         queue.watches(&caches.services, move |old, new| match (old, new) {
             (Some(old), Some(new)) if ports(old) != ports(new) => {
                 counting(&quotas, "", "services", meta::namespace(&new.metadata))
+            }
+            _ => Vec::new(),
+        });
+        let quotas = caches.resource_quotas.clone();
+        queue.watches(&caches.claims, move |old, new| match (old, new) {
+            (Some(old), Some(new)) if old.spec != new.spec || old.status != new.status => {
+                counting(&quotas, "", "persistentvolumeclaims", meta::namespace(&new.metadata))
             }
             _ => Vec::new(),
         });
@@ -166,18 +173,26 @@ impl Controller for ResourceQuotas {
         let spec = serde_json::to_value(&quota.spec).map_err(unreadable)?;
         let hard = quota::parse(&spec["hard"]);
         let now = meta::now();
-        let mut used = Usage::new();
+        let observed = serde_json::to_value(&quota.status).map_err(unreadable)?;
+        let (mut used, mut outcome) = (Usage::new(), Ok(Next::After(RESYNC)));
         for kind in quota::kinds(&hard) {
             let own = quota::relevant(&hard, &kind.0, &kind.1);
-            used.extend(self.count(&key.namespace, &spec, &own, &kind, now).await?);
+            match self.count(&key.namespace, &spec, &own, &kind, now).await {
+                Ok(counted) => used.extend(counted),
+                // A kind that cannot be listed keeps its numbers, and holds up no other.
+                Err(err) => {
+                    let noted = quota::parse(&observed["used"]);
+                    used.extend(noted.into_iter().filter(|(name, _)| own.contains_key(name)));
+                    outcome = Err(err);
+                }
+            }
         }
-        let observed = serde_json::to_value(&quota.status).map_err(unreadable)?;
         if !is_reported(&observed, &hard, &used) {
             let status = json!({ "hard": spec["hard"], "used": quota::render(&used) });
             quota.status = skiff_codec::decode(&status).map_err(unreadable)?;
             self.context.write_status("resource quota", key, &quota).await?;
         }
-        Ok(Next::After(RESYNC))
+        outcome
     }
 }
 
@@ -211,6 +226,17 @@ fn counts(quota: &ResourceQuota, group: &str, plural: &str) -> bool {
 /// Whether the status has these values already, in any spelling.
 fn is_reported(status: &Value, hard: &Usage, used: &Usage) -> bool {
     quota::parse(&status["hard"]) == *hard && quota::parse(&status["used"]) == *used
+}
+
+/// Whether the pod has ended, was resized, or has moved to the scope `Terminating`.
+fn needs_recount(old: &Pod, new: &Pod) -> bool {
+    fn actual(pod: &Pod) -> impl Iterator<Item = &ResourceRequirements> {
+        let main = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+        main.chain(pods::sidecar_statuses(pod)).filter_map(|status| status.resources.as_ref())
+    }
+    pods::is_terminal(old) != pods::is_terminal(new)
+        || old.metadata.generation != new.metadata.generation
+        || actual(old).zip(actual(new)).any(|(old, new)| old != new)
 }
 
 /// The parts of a service that quotas count.
