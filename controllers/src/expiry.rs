@@ -67,17 +67,19 @@ impl Expiring for CertificateSigningRequest {
 
     fn expires_at(&self) -> Option<Timestamp> {
         let conditions = self.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let is_issued = self.status.as_ref().is_some_and(|status| status.certificate.is_some());
         let answered = conditions
-            .filter(|condition| {
-                matches!(condition.type_.as_str(), "Approved" | "Denied" | "Failed")
+            .filter_map(|condition| {
+                let lifetime = match condition.type_.as_str() {
+                    // Its signer has not answered yet.
+                    "Approved" if !is_issued => PENDING_LIFETIME,
+                    "Approved" | "Denied" | "Failed" => ANSWERED_LIFETIME,
+                    _ => return None,
+                };
+                Some(skiff_clock::later(condition.last_update_time.as_ref()?.0, lifetime))
             })
-            .filter_map(|condition| condition.last_update_time.as_ref())
-            .map(|time| time.0)
-            .max();
-        match answered {
-            Some(at) => Some(skiff_clock::later(at, ANSWERED_LIFETIME)),
-            None => created(self).map(|at| skiff_clock::later(at, PENDING_LIFETIME)),
-        }
+            .min();
+        answered.or_else(|| created(self).map(|at| skiff_clock::later(at, PENDING_LIFETIME)))
     }
 }
 
@@ -178,6 +180,8 @@ mod tests {
             conditions: Some(vec![approved]),
             ..CertificateSigningRequestStatus::default()
         });
+        assert_eq!(request.expires_at(), Some(at(50 + 24 * 3600)), "it waits for its signer");
+        request.status.as_mut().unwrap().certificate = Some(ByteString("pem".into()));
         assert_eq!(request.expires_at(), Some(at(3650)));
     }
 }
