@@ -4,11 +4,11 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use skiff_api::volume::{
-    BIND_COMPLETED, Place, SELECTED_NODE, WAIT_FOR_CONSUMER, best_match, class_of_claim,
+    BIND_COMPLETED, LOCAL_PROVISIONER, Place, SELECTED_NODE, WAIT_FOR_CONSUMER, best_match, class_of_claim,
     is_bound_to, mismatch,
 };
 
-use super::volume_name;
+use super::{local, volume_name};
 use crate::events::Severity;
 use crate::indexes::claim_key;
 use crate::meta;
@@ -113,8 +113,11 @@ fn plan_unbound(
     let waits =
         class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some(WAIT_FOR_CONSUMER));
     let delayed = waits && meta::annotation(&claim.metadata, SELECTED_NODE).is_none();
-    // Only the scheduler knows which free volumes the pod can reach.
-    let place = if waits { Place::Undecided } else { Place::Anywhere };
+    // Only the scheduler knows which free volumes the pod can reach. But it does not
+    // choose again when Skiff's provisioner refuses the claim, so any volume is better then.
+    let refused = class.is_some_and(|class| class.provisioner == LOCAL_PROVISIONER)
+        && local::unsuited(claim).is_some();
+    let place = if delayed || (waits && !refused) { Place::Undecided } else { Place::Anywhere };
     if let Some(volume) = best_match(claim, volumes.iter().copied(), place) {
         return Plan::Bind(meta::name(&volume.metadata).to_owned());
     }
@@ -239,6 +242,13 @@ mod tests {
             ("pod has come", chosen(), vec![], later(), "Provision"),
             ("the scheduler passed over a free one", chosen(), free(), later(), "Provision"),
             ("provisioned for its pod", chosen(), with(&mine), later(), "Bind v"),
+            (
+                "only a static volume can serve it",
+                claim(json!({"selector": {}}), json!({SELECTED_NODE: "n1"})),
+                free(),
+                Some(class(LOCAL_PROVISIONER, WAIT_FOR_CONSUMER)),
+                "Bind v",
+            ),
             ("named and free", named("v"), free(), now(), "Bind v"),
             ("named, not there", named("v"), vec![], now(), "WaitQuietly"),
             ("named, of another", named("v"), with(&other), now(), "Wait FailedBinding"),

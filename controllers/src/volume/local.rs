@@ -163,6 +163,22 @@ pub(super) fn plan_finalizers(volume: &PersistentVolume) -> Option<Vec<&str>> {
     Some(all.filter(|one| *one != FINALIZER).chain(needed.then_some(FINALIZER)).collect())
 }
 
+/// The reason why a new directory cannot serve the claim.
+pub(super) fn unsuited(claim: &PersistentVolumeClaim) -> Option<&'static str> {
+    let spec = claim.spec.as_ref()?;
+    if spec.access_modes.iter().flatten().any(|mode| mode.ends_with("Many")) {
+        Some("a directory on one node cannot be ReadWriteMany or ReadOnlyMany")
+    } else if spec.volume_mode.as_deref() == Some("Block") {
+        Some("a directory cannot be a block device")
+    } else if spec.selector.is_some() {
+        Some("claim.spec.selector is not supported")
+    } else if spec.data_source.is_some() || spec.data_source_ref.is_some() {
+        Some("claim.spec.dataSource is not supported")
+    } else {
+        None
+    }
+}
+
 /// The volume for a claim, or the reason why it gets none.
 fn plan(
     claim: &PersistentVolumeClaim,
@@ -172,19 +188,8 @@ fn plan(
 ) -> Result<PersistentVolume, Refusal> {
     let spec = claim.spec.clone().unwrap_or_default();
     let modes = spec.access_modes.unwrap_or_default();
-    if modes.iter().any(|mode| mode.ends_with("Many")) {
-        return Err(Refusal::Unsuited(
-            "a directory on one node cannot be ReadWriteMany or ReadOnlyMany",
-        ));
-    }
-    if spec.volume_mode.as_deref() == Some("Block") {
-        return Err(Refusal::Unsuited("a directory cannot be a block device"));
-    }
-    if spec.selector.is_some() {
-        return Err(Refusal::Unsuited("claim.spec.selector is not supported"));
-    }
-    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
-        return Err(Refusal::Unsuited("claim.spec.dataSource is not supported"));
+    if let Some(why) = unsuited(claim) {
+        return Err(Refusal::Unsuited(why));
     }
     let selected = meta::annotation(&claim.metadata, SELECTED_NODE);
     let node = match selected {
