@@ -31,7 +31,7 @@ mod gateway_restriction;
 mod ingress_class;
 mod limit_ranger;
 pub(crate) mod matching;
-mod namespace_lifecycle;
+pub(crate) mod namespace_lifecycle;
 mod node_restriction;
 mod pem_fields;
 mod pod_cidrs;

@@ -2,9 +2,11 @@
 //! and the deletion of the cluster's own namespaces.
 
 use serde_json::Value;
+use skiff_store::{Compare, Key, Snapshot};
 
 use super::{Attributes, Operation, Plugin};
 use crate::error::{ApiError, Cause};
+use crate::stored::object;
 
 /// Namespaces that cannot be deleted.
 const PROTECTED: [&str; 3] = ["default", "kube-system", "kube-public"];
@@ -32,6 +34,20 @@ impl Plugin for NamespaceLifecycle {
         }
         Ok(())
     }
+}
+
+/// The condition of a creation on its namespace at `key`. The namespace's deletion may have
+/// begun since admission, and its controller would miss an object that comes after its list.
+pub(crate) fn still_active(
+    state: &Snapshot,
+    request: &Attributes<'_>,
+    key: &Key,
+) -> Result<Compare, ApiError> {
+    let Some(entry) = state.get(key) else { return Ok(Compare::Present(key.clone())) };
+    if is_terminating(&object::decode_entry(&entry)?) {
+        return Err(terminating(request, &request.info.namespace));
+    }
+    Ok(Compare::Unchanged(key.clone(), entry.modified))
 }
 
 fn is_terminating(namespace: &Value) -> bool {

@@ -10,7 +10,7 @@ use skiff_store::{Compare, Key, Snapshot, StoreError, Txn, Write};
 
 use super::create::{custom_kind, generated_name};
 use super::{Call, Registry, convert, key, written};
-use crate::admission::{Attributes, resource_quota};
+use crate::admission::{Attributes, namespace_lifecycle, resource_quota};
 use crate::allocate::Allocator;
 use crate::definitions;
 use crate::error::ApiError;
@@ -73,10 +73,13 @@ impl Registry {
         object: &Value,
         kind: Option<&Kind>,
     ) -> Result<Attempt, ApiError> {
-        // Conditions: the namespace exists, the name is free, the definition is the same.
+        // Conditions: the namespace is active, the name is free, the definition is the same.
         let keys = Keys::of(call, object, kind);
         let mut txn = Txn::default();
-        txn.compares.extend(keys.namespace.clone().map(Compare::Present));
+        if let Some(key) = &keys.namespace {
+            let active = |state: &Snapshot| namespace_lifecycle::still_active(state, attributes, key);
+            txn.compares.push(self.plan_or_catch_up(active).await?);
+        }
         txn.compares.push(Compare::Absent(keys.own.clone()));
         txn.compares.extend(kind.map(convert::unchanged));
 
@@ -105,9 +108,17 @@ impl Registry {
         }
         match self.commit(call, txn).await {
             Ok(committed) => Ok(Attempt::Created(written(&committed)?)),
-            Err(StoreError::Conflict { key, .. }) => Ok(Attempt::Blocked(keys.obstacle_at(&key))),
+            Err(StoreError::Conflict { key, .. }) => self.blocked(&keys, &key).await,
             Err(other) => Err(other.into()),
         }
+    }
+
+    /// The result of a commit whose condition on `key` has failed.
+    async fn blocked(&self, keys: &Keys, key: &Key) -> Result<Attempt, ApiError> {
+        let obstacle = keys.obstacle_at(key);
+        let only_changed =
+            matches!(obstacle, Obstacle::NoNamespace) && self.latest().await?.get(key).is_some();
+        Ok(Attempt::Blocked(if only_changed { Obstacle::AllocationTaken } else { obstacle }))
     }
 
     /// For a Service, adds its addresses and ports to `txn` and returns it with them.
@@ -180,7 +191,8 @@ enum Obstacle {
     NameTaken,
     /// The definition of a custom kind has changed since it checked the object.
     DefinitionChanged,
-    /// A concurrent write took an address, a port or the rest of a quota.
+    /// A concurrent write took an address, a port or the rest of a quota, or changed the
+    /// namespace.
     AllocationTaken,
 }
 
