@@ -63,7 +63,9 @@ impl ResourceQuotas {
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let (queue, caches) = (Queue::new(), &context.caches);
         queue.watches(&caches.resource_quotas, |old, new| {
-            let changed = new.filter(|new| old.is_none_or(|old| old.spec != new.spec || old.metadata.uid != new.metadata.uid));
+            let changed = new.filter(|new| {
+                old.is_none_or(|old| old.spec != new.spec || old.metadata.uid != new.metadata.uid)
+            });
             changed.map(|quota| Key::of(&quota.metadata))
         });
         let quotas = caches.resource_quotas.clone();

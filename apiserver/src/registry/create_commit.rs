@@ -77,7 +77,8 @@ impl Registry {
         let keys = Keys::of(call, object, kind);
         let mut txn = Txn::default();
         if let Some(key) = &keys.namespace {
-            let active = |state: &Snapshot| namespace_lifecycle::still_active(state, attributes, key);
+            let active =
+                |state: &Snapshot| namespace_lifecycle::still_active(state, attributes, key);
             txn.compares.push(self.plan_or_catch_up(active).await?);
         }
         txn.compares.push(Compare::Absent(keys.own.clone()));

@@ -54,7 +54,9 @@ impl TaintEvictions {
         queue.watches(&caches.pods, move |old, new| {
             let pod = new.or(old)?;
             let moved = |old: &Arc<Pod>| {
-                old.metadata.uid != pod.metadata.uid || pods::node_name(old) != pods::node_name(pod) || tolerations(old) != tolerations(pod)
+                old.metadata.uid != pod.metadata.uid
+                    || pods::node_name(old) != pods::node_name(pod)
+                    || tolerations(old) != tolerations(pod)
             };
             if new.is_some() && !old.is_none_or(moved) {
                 return None;

@@ -256,7 +256,8 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 /// The heartbeat in the condition `Ready`. Other conditions may have writers that outlive
 /// the agent. This controller writes `Unknown`, so that is no heartbeat.
 fn reported(node: &Node) -> Option<Timestamp> {
-    let ready = skiff_api::node::condition(node, "Ready").filter(|ready| ready.status != "Unknown")?;
+    let ready =
+        skiff_api::node::condition(node, "Ready").filter(|ready| ready.status != "Unknown")?;
     ready.last_heartbeat_time.as_ref().map(|time| time.0)
 }
 

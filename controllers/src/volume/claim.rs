@@ -4,8 +4,8 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use skiff_api::volume::{
-    BIND_COMPLETED, LOCAL_PROVISIONER, Place, SELECTED_NODE, WAIT_FOR_CONSUMER, best_match, class_of_claim,
-    is_bound_to, mismatch,
+    BIND_COMPLETED, LOCAL_PROVISIONER, Place, SELECTED_NODE, WAIT_FOR_CONSUMER, best_match,
+    class_of_claim, is_bound_to, mismatch,
 };
 
 use super::{local, volume_name};

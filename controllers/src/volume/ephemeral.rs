@@ -105,7 +105,9 @@ impl EphemeralVolumes {
                 made.doing(|| format!("create PVC {name}"))?;
             }
             Some(Plan::Taken(name)) => {
-                let why = format!("PVC {namespace}/{name} was not created for pod {key} (pod is not owner)");
+                let why = format!(
+                    "PVC {namespace}/{name} was not created for pod {key} (pod is not owner)"
+                );
                 self.warn(pod, volume, &why);
             }
             Some(Plan::Keep) | None => {}
