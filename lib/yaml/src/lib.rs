@@ -63,7 +63,7 @@ pub fn read_all(text: &str) -> Result<Vec<Value>, Error> {
 }
 
 /// Reads the resources or patches of a kustomization. Unlike in [`read_all`], a key stays as it
-/// is written, and a merge overrides none.
+/// is written, and a merge overrides none. `yes` and the object's annotations are text.
 pub fn read_all_as_kustomize(text: &str) -> Result<Vec<Value>, Error> {
     documents(text, Dialect::Kustomize)
 }

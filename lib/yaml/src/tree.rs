@@ -47,7 +47,7 @@ pub(crate) struct Tree {
 pub(crate) enum Dialect {
     #[default]
     Kubernetes,
-    /// A key stays as it is written, and a merge overrides none.
+    /// A key stays as it is written, and a merge overrides none. `yes` and annotations are text.
     Kustomize,
     /// A key stays as it is written. Words and numbers that only YAML 1.1 knows are text.
     Yaml12,
@@ -169,6 +169,7 @@ impl Builder {
                     None if self.dialect == Dialect::Yaml12 && is_text_in_1_2(&text) => {
                         Scalar::Text
                     }
+                    None if self.dialect == Dialect::Kustomize && self.is_kustomize_text(&text) => Scalar::Text,
                     None if plain => Scalar::of(&text),
                     None => Scalar::Text,
                 };
@@ -180,6 +181,20 @@ impl Builder {
             }
         }
         Ok(())
+    }
+
+    /// Whether Kustomize keeps the next scalar as it is written.
+    fn is_kustomize_text(&self, text: &str) -> bool {
+        let is_at = |open: &Open, key: &str| {
+            let last = open.children.last().map(|child| &child.node.content);
+            matches!(last, Some(Content::Scalar(_, text)) if text == key)
+        };
+        match (Scalar::of(text), &self.open[..]) {
+            (Scalar::Null, _) => false,
+            (_, [root, inner, _]) if is_at(root, "metadata") && is_at(inner, "annotations") => true,
+            (Scalar::Bool(_), _) => is_text_in_1_2(text),
+            _ => false,
+        }
     }
 
     /// Counts a node against the limits.
