@@ -169,7 +169,9 @@ impl Builder {
                     None if self.dialect == Dialect::Yaml12 && is_text_in_1_2(&text) => {
                         Scalar::Text
                     }
-                    None if self.dialect == Dialect::Kustomize && self.is_kustomize_text(&text) => Scalar::Text,
+                    None if self.dialect == Dialect::Kustomize && self.is_kustomize_text(&text) => {
+                        Scalar::Text
+                    }
                     None if plain => Scalar::of(&text),
                     None => Scalar::Text,
                 };

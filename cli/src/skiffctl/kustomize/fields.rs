@@ -4,14 +4,19 @@ use anyhow::bail;
 use serde_json::{Value, json};
 
 /// Advice for everything that is not supported.
-pub(super) const WAY_OUT: &str =
-    "build with the program `kustomize`, and apply its output with -f -";
+const WAY_OUT: &str = "build with the program `kustomize`, and apply its output with -f -";
 
-/// Fields that take a number or a boolean.
-const NOT_TEXT: &str = "count includeSelectors includeTemplates disableNameSuffixHash immutable";
+/// Fields by their type; all others take text.
+const BOOLEANS: &str = "includeSelectors includeTemplates disableNameSuffixHash immutable";
+const LISTS: &str = "resources bases components images replicas patches patchesStrategicMerge \
+                     patchesJson6902 configMapGenerator secretGenerator files literals envs";
+const MAPPINGS: &str = "labels annotations commonLabels commonAnnotations pairs";
 
 /// Refuses a field that the build would not read, or would misread.
 pub(super) fn check(kustomization: &Value) -> anyhow::Result<()> {
+    if !matches!(super::given(&kustomization["kind"]), None | Some("Kustomization" | "Component")) {
+        bail!("the kind has to be Kustomization or Component");
+    }
     check_below("", kustomization)
 }
 
@@ -39,23 +44,42 @@ fn supported(path: &str) -> Option<&'static str> {
     })
 }
 
-fn check_below(path: &str, value: &Value) -> anyhow::Result<()> {
-    if let Some(items) = value.as_array() {
-        return items.iter().try_for_each(|item| check_below(path, item));
-    }
-    // Without quotes, the tag 1.10 would arrive as 1.1.
-    if value.is_number() || value.is_boolean() {
-        let field = path.trim_end_matches('.');
-        bail!("the field {field} takes text, but is read as {value}; put it in quotes");
-    }
-    let supported = supported(path);
-    for (field, value) in value.as_object().into_iter().flatten() {
-        let is_in = |fields: &str| fields.split(' ').any(|known| known == field);
-        if !supported.is_none_or(is_in) && !is_default(field, value) {
-            bail!("the field {path}{field} is not supported; {WAY_OUT}");
+fn check_below(path: &str, mapping: &Value) -> anyhow::Result<()> {
+    let known = supported(path);
+    for (field, value) in mapping.as_object().into_iter().flatten() {
+        let is_in = |fields: &str| known.is_some() && fields.split(' ').any(|one| one == field);
+        let name = format!("{path}{field}");
+        if !known.is_none_or(is_in) {
+            if is_default(field, value) {
+                continue;
+            }
+            bail!("the field {name} is not supported; {WAY_OUT}");
         }
-        if supported.is_none() || !is_in(NOT_TEXT) {
-            check_below(&format!("{path}{field}."), value)?;
+        if value.is_null() || name == "metadata" {
+            continue;
+        }
+        let values = match (value, is_in(LISTS) || name == "labels") {
+            (Value::Array(items), true) => items.as_slice(),
+            (_, true) => bail!("the field {name} takes a list"),
+            (_, false) => std::slice::from_ref(value),
+        };
+        let below = format!("{name}.");
+        for value in values {
+            let (wanted, fits) = if is_in(MAPPINGS) || supported(&below).is_some() {
+                ("a mapping", value.is_object())
+            } else if is_in(BOOLEANS) {
+                ("true or false", value.is_boolean())
+            } else if is_in("count") {
+                ("a whole number", value.is_i64())
+            } else {
+                // Without quotes, the tag 1.10 would arrive as 1.1.
+                ("text", value.is_string())
+            };
+            if !fits {
+                let advice = if wanted == "text" { "; put it in quotes" } else { "" };
+                bail!("the field {name} takes {wanted}, but is read as {value}{advice}");
+            }
+            check_below(&below, value)?;
         }
     }
     Ok(())

@@ -3,169 +3,135 @@
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use regex::Regex;
 use serde_json::{Value, json};
 use skiff_api::catalogue;
-use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
+use skiff_api::patch::apply_json;
 use skiff_api::selector::LabelSelector;
-use skiff_api::untyped::items;
+use skiff_api::untyped::{Place as _, items, text};
 
 use super::super::manifest;
-use super::references::{find, names, namespaces};
-use super::{file_in, text};
+use super::merge::merge;
+use super::resource::{Resource, find, group_and_version};
+use super::{file_in, given};
 
-/// Applies a list of patches.
+/// Applies the patches in a field of a kustomization.
 pub(super) fn run(
     directory: &Path,
-    entries: &Value,
-    objects: &mut Vec<Value>,
+    kustomization: &Value,
+    field: &str,
+    resources: &mut Vec<Resource>,
 ) -> anyhow::Result<()> {
-    for entry in items(entries) {
+    for entry in items(&kustomization[field]) {
         // An entry of `patchesStrategicMerge` is a patch or its path.
         let entry = match entry.as_str() {
-            Some(text) if text.contains('\n') => &json!({"patch": text}),
+            Some(text) if text.contains(['\n', '{']) => &json!({"patch": text}),
             Some(path) => &json!({"path": path}),
             None => entry,
         };
-        let (content, shown) = match entry["path"].as_str() {
-            Some(path) => {
-                let read = manifest::read(&file_in(directory, path)?);
-                (read.with_context(|| format!("patch {path}"))?, path.to_owned())
+        let shown = || given(&entry["path"]).unwrap_or(field).to_owned();
+        for patch in read(directory, entry).with_context(shown)? {
+            for place in targets(&patch, &entry["target"], resources).with_context(shown)? {
+                // References do not follow a name that `patchesJson6902` sets.
+                if patch.is_array() && field == "patches" {
+                    resources[place].remember();
+                }
+                apply(&mut resources[place].object, &patch).with_context(shown)?;
             }
-            None => (text(&entry["patch"]), "patch".to_owned()),
-        };
-        for patch in skiff_yaml::read_all_as_kustomize(&content).with_context(|| shown.clone())? {
-            apply(&patch, &entry["target"], objects).with_context(|| shown.clone())?;
+            resources.retain(|resource| !resource.object.is_null());
         }
     }
     Ok(())
 }
 
-fn apply(patch: &Value, target: &Value, objects: &mut Vec<Value>) -> anyhow::Result<()> {
-    if target.is_null() && !patch.is_object() {
-        bail!("a list of operations needs a target");
+/// Compiles a regular expression that has to match a whole text.
+pub(super) fn pattern(wanted: &str) -> anyhow::Result<Regex> {
+    Regex::new(&format!("^(?:{wanted})$"))
+        .with_context(|| format!("{wanted:?} is not a regular expression"))
+}
+
+fn read(directory: &Path, entry: &Value) -> anyhow::Result<Vec<Value>> {
+    let content = match (given(&entry["path"]), given(&entry["patch"])) {
+        (Some(path), None) => manifest::read(&file_in(directory, path)?)?,
+        (None, Some(patch)) => patch.to_owned(),
+        _ => bail!("an entry takes either path or patch"),
+    };
+    let patches = skiff_yaml::read_all_as_kustomize(&content)?;
+    match &patches[..] {
+        // In operations, `yes` is a boolean.
+        [Value::Array(_)] => Ok(skiff_yaml::read_all(&content)?),
+        [list] if list["kind"] == "List" => Ok(items(&list["items"]).to_vec()),
+        [_, _, ..] if !entry["target"].is_null() => {
+            bail!("a target takes one patch; give each an entry")
+        }
+        _ => Ok(patches),
     }
-    let places = if target.is_null() {
+}
+
+/// Finds the resources that fulfil every field of a target, or the one that the patch names.
+fn targets(patch: &Value, target: &Value, resources: &[Resource]) -> anyhow::Result<Vec<usize>> {
+    let Some(target) = target.as_object() else {
+        if !patch.is_object() {
+            bail!("a list of operations needs a target");
+        }
         let (kind, name) = (text(&patch["kind"]), text(&patch["metadata"]["name"]));
         let missing =
             || format!("no object matches the patch for {kind} {name:?} and its namespace");
-        vec![find(objects, patch).with_context(missing)?]
-    } else {
-        select(target, objects)?
+        return Ok(vec![find(resources, patch)?.with_context(missing)?]);
     };
-    for place in places.into_iter().rev() {
-        if patch["$patch"] == "delete" {
-            objects.remove(place);
+    let mut places: Vec<usize> = (0..resources.len()).collect();
+    for (field, wanted) in target {
+        let Some(wanted) = given(wanted) else { continue };
+        if field.ends_with("Selector") {
+            let (selector, map) = (LabelSelector::parse(wanted)?, field.replace("Selector", "s"));
+            places.retain(|place| {
+                let pairs = &resources[*place].object["metadata"][&map];
+                selector.matches(|key| pairs[key].as_str())
+            });
         } else {
-            merge(&mut objects[place], patch)?;
+            let wanted = pattern(wanted)?;
+            places.retain(|place| fulfils(&resources[*place], field, &wanted));
         }
-    }
-    Ok(())
-}
-
-/// Finds the objects that fulfil every field of a target.
-fn select(target: &Value, objects: &[Value]) -> anyhow::Result<Vec<usize>> {
-    let mut places: Vec<usize> = (0..objects.len()).collect();
-    for (field, wanted) in target.as_object().context("the target is not a mapping")? {
-        if wanted.is_null() || wanted == "" {
-            continue;
-        }
-        let wanted =
-            wanted.as_str().with_context(|| format!("the target's {field} is not text"))?;
-        let mut kept = Vec::new();
-        for place in places {
-            if fulfils(&objects[place], field, wanted)? {
-                kept.push(place);
-            }
-        }
-        places = kept;
     }
     Ok(places)
 }
 
-fn fulfils(object: &Value, field: &str, wanted: &str) -> anyhow::Result<bool> {
-    let api_version = text(&object["apiVersion"]);
-    let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
-    let selects = |map: &str| {
-        Ok(LabelSelector::parse(wanted)?.matches(|key| object["metadata"][map][key].as_str()))
-    };
-    match field {
-        "group" => matches(wanted, &[group]),
-        "version" => matches(wanted, &[version]),
-        "kind" => matches(wanted, &[&text(&object["kind"])]),
-        "name" => matches(wanted, &names(object).each_ref().map(String::as_str)),
-        "namespace" => matches(wanted, &namespaces(object)),
-        "labelSelector" => selects("labels"),
-        "annotationSelector" => selects("annotations"),
-        _ => bail!("a target has no field {field}"),
-    }
+fn fulfils(resource: &Resource, field: &str, wanted: &Regex) -> bool {
+    let (group, version) = group_and_version(&resource.object);
+    [resource.id(), resource.original()].iter().any(|id| {
+        wanted.is_match(match field {
+            "group" => group,
+            "version" => version,
+            "name" => &id.name,
+            "namespace" => &id.namespace,
+            _ => text(&resource.object["kind"]),
+        })
+    })
 }
 
-/// Whether a regular expression of `|`, `.` and `*` matches one of the texts as a whole.
-fn matches(pattern: &str, texts: &[&str]) -> anyhow::Result<bool> {
-    fn whole(pattern: &[u8], text: &[u8]) -> bool {
-        let starts =
-            |wanted: u8| text.first().is_some_and(|first| [*first, b'.'].contains(&wanted));
-        match *pattern {
-            [] => text.is_empty(),
-            [one, b'*', ..] => {
-                whole(&pattern[2..], text) || starts(one) && whole(pattern, &text[1..])
-            }
-            [one, ..] => starts(one) && whole(&pattern[1..], &text[1..]),
-        }
-    }
-    let mut found = false;
-    for choice in pattern.split('|') {
-        let choice = choice.trim_start_matches('^').trim_end_matches('$');
-        if choice.starts_with('*') || choice.contains(|c| r"\+?()[]{}^$".contains(c)) {
-            bail!("the pattern {pattern:?} is not supported; {}", super::fields::WAY_OUT);
-        }
-        found |= texts.iter().any(|text| whole(choice.as_bytes(), text.as_bytes()));
-    }
-    Ok(found)
-}
-
-fn merge(object: &mut Value, patch: &Value) -> anyhow::Result<()> {
+/// Patches an object. A deleted one becomes `null`.
+fn apply(object: &mut Value, patch: &Value) -> anyhow::Result<()> {
     if patch.is_array() {
+        // Kustomize keeps its notes in annotations, so operations can count on that mapping.
+        if object["metadata"]["annotations"].is_null() {
+            object.put(&["metadata", "annotations"], json!({}));
+        }
         return Ok(apply_json(object, patch)?);
+    }
+    if !patch.is_object() {
+        bail!("the patch is neither a mapping nor a list");
     }
     // The object keeps its identity; that of the patch may be older, or a placeholder.
     let mut patch = patch.clone();
-    let fields = patch.as_object_mut().context("the patch is neither a mapping nor a list")?;
-    fields.retain(|field, _| field != "apiVersion" && field != "kind");
-    if let Some(metadata) = patch.get_mut("metadata").and_then(Value::as_object_mut) {
-        metadata.remove("name");
-        metadata.remove("namespace");
+    for field in ["apiVersion", "kind"] {
+        patch.put(&[field], object[field].clone());
     }
-    let api_version = text(&object["apiVersion"]);
-    let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
-    let shape = catalogue::find_kind(group, version, &text(&object["kind"]))
+    for field in ["name", "namespace"] {
+        patch.put(&["metadata", field], object["metadata"][field].clone());
+    }
+    let (group, version) = group_and_version(object);
+    let shape = catalogue::find_kind(group, version, text(&object["kind"]))
         .and_then(|resource| resource.behaviour.shape());
-    match shape {
-        Some(shape) => apply_strategic(object, &patch, shape)?,
-        None => apply_merge(object, &patch),
-    }
+    *object = merge(object.take(), &patch, shape)?;
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_may_be_patterns() {
-        let cases = [
-            ("web", "web", true),
-            ("web", "web-1", false),
-            ("web.*", "web-1", true),
-            (".*-1", "web-1", true),
-            ("^w.*1$", "web-1", true),
-            ("web|db", "db", true),
-            (".*-1", "a-1-1", true),
-            (".*x", "web", false),
-        ];
-        for (pattern, name, expected) in cases {
-            assert_eq!(matches(pattern, &[name]).unwrap(), expected, "{pattern} {name}");
-        }
-        assert!(matches("web-[12]", &["web-1"]).is_err());
-    }
 }

@@ -1,0 +1,108 @@
+//! Kustomize's strategic merge.
+//!
+//! It differs from the API server's: `$patch` works in custom resources too, a deleted
+//! mapping leaves no empty one, ports differ by protocol, and patched items come first.
+
+use anyhow::{Context, bail};
+use serde_json::{Map, Value};
+use skiff_api::shape::{Field, ListType, Merge, Shape, Struct};
+
+/// Merges a patch into a mapping of the type `shape`; `null` if the patch deletes it.
+pub(super) fn merge(
+    old: Value,
+    patch: &Value,
+    shape: Option<&'static Struct>,
+) -> anyhow::Result<Value> {
+    let Value::Object(changes) = patch else { return Ok(patch.clone()) };
+    let mut fields = match start(old, patch)? {
+        None => return Ok(Value::Null),
+        Some(Value::Object(fields)) => fields,
+        Some(Value::Null) => Map::new(),
+        Some(_) => bail!("the patch has a mapping where the object has another type"),
+    };
+    for (key, change) in changes.iter().filter(|(key, _)| *key != "$patch") {
+        if shape.is_some() && key.starts_with('$') && key != "$ref" && key != "$schema" {
+            bail!("the directive {key} is not supported; use $patch, or null to remove a field");
+        }
+        let field = shape.and_then(|shape| shape.field(key));
+        let old = fields.remove(key).unwrap_or_default();
+        let merged = match change {
+            Value::Array(changes) => merge_list(old, changes, field),
+            _ => merge(old, change, field.map(Field::shape).and_then(struct_of)),
+        };
+        let merged = merged.with_context(|| key.clone())?;
+        if !merged.is_null() {
+            fields.insert(key.clone(), merged);
+        }
+    }
+    Ok(fields.into())
+}
+
+/// The value into which a patch is merged, by its directive; `None` if it is deleted.
+fn start(old: Value, patch: &Value) -> anyhow::Result<Option<Value>> {
+    match patch["$patch"].as_str() {
+        None | Some("merge") => Ok(Some(old)),
+        Some("replace") => Ok(Some(Value::Null)),
+        Some("delete") => Ok(None),
+        Some(other) => bail!("$patch: {other} is not merge, replace or delete"),
+    }
+}
+
+fn struct_of(shape: Shape) -> Option<&'static Struct> {
+    match shape {
+        Shape::Struct(shape) => Some(shape),
+        Shape::List(item) => struct_of(item.shape()),
+        _ => None,
+    }
+}
+
+fn merge_list(old: Value, changes: &[Value], field: Option<&Field>) -> anyhow::Result<Value> {
+    let (directives, changes): (Vec<&Value>, Vec<&Value>) = changes
+        .iter()
+        .partition(|item| item.as_object().is_some_and(|fields| fields.keys().eq(["$patch"])));
+    let mut old = match start(old, directives.first().copied().unwrap_or(&Value::Null))? {
+        None => return Ok(Value::Null),
+        Some(Value::Array(old)) => old,
+        Some(_) => Vec::new(),
+    };
+    match field.map(|field| (field, field.merge)) {
+        Some((field, Merge::ByKey(key))) => return merge_by_key(old, &changes, field, key),
+        Some((_, Merge::Values)) => old.retain(|item| !changes.contains(&item)),
+        _ => old.clear(),
+    }
+    Ok(changes.into_iter().cloned().chain(old).collect())
+}
+
+fn merge_by_key(
+    mut old: Vec<Value>,
+    changes: &[&Value],
+    field: &Field,
+    key: &str,
+) -> anyhow::Result<Value> {
+    // A second key, such as the protocol of a port, counts if an item has it.
+    let keys = if let ListType::Map(keys) = field.list_type { keys } else { key };
+    let second = keys.split(',').find(|other| {
+        *other != key
+            && old.iter().chain(changes.iter().copied()).any(|item| !item[*other].is_null())
+    });
+    let mut front = Vec::new();
+    for change in changes {
+        if change[key].is_null() {
+            bail!("an item of the patch has no {key}; add it");
+        }
+        let fits = |item: &Value, second: &str| {
+            change[second].is_null() || change[second] == item[second].as_str().unwrap_or("TCP")
+        };
+        let place = old.iter().position(|item| {
+            item[key] == change[key] && second.is_none_or(|second| fits(item, second))
+        });
+        let before = place.map(|place| old[place].take()).unwrap_or_default();
+        let merged = merge(before, change, struct_of(field.shape()))?;
+        match (place, second) {
+            // In a list with two keys, patched items keep their place.
+            (Some(place), Some(_)) => old[place] = merged,
+            _ => front.push(merged),
+        }
+    }
+    Ok(front.into_iter().chain(old).filter(|item| !item.is_null()).collect())
+}

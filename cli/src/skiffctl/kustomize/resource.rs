@@ -1,0 +1,130 @@
+//! An object during a build, with the names and namespaces that it had before.
+//!
+//! This history is kept beside the object, where no patch can overwrite it.
+
+use std::collections::BTreeSet;
+
+use anyhow::bail;
+use serde_json::Value;
+use skiff_api::catalogue;
+use skiff_api::untyped::text;
+
+use super::given;
+
+/// Annotation of objects that only serve the build.
+const LOCAL: &str = "config.kubernetes.io/local-config";
+
+#[derive(Default)]
+pub(super) struct Resource {
+    pub(super) object: Value,
+    /// Earlier identities, first that from the file.
+    pub(super) earlier: Vec<Id>,
+    /// Prefixes of its name, innermost first. With the suffixes they tell overlays apart.
+    pub(super) prefixes: Vec<String>,
+    pub(super) suffixes: Vec<String>,
+    /// Its name gets a hash at the end of the build.
+    pub(super) hashed: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Id {
+    pub(super) kind: String,
+    /// Empty for cluster-wide objects; otherwise `default` if the object names none.
+    pub(super) namespace: String,
+    pub(super) name: String,
+}
+
+impl Id {
+    fn of(object: &Value) -> Self {
+        let (kind, metadata) = (text(&object["kind"]), &object["metadata"]);
+        // All versions of a kind have the same scope.
+        let known = catalogue::find_kind(group_and_version(object).0, "v1", kind);
+        let namespace = match known {
+            Some(known) if !known.namespaced => "",
+            None if kind == "APIService" => "",
+            _ => given(&metadata["namespace"]).unwrap_or("default"),
+        };
+        Self {
+            kind: kind.into(),
+            namespace: namespace.into(),
+            name: text(&metadata["name"]).into(),
+        }
+    }
+}
+
+impl Resource {
+    pub(super) fn new(object: Value) -> Self {
+        Self { object, ..Self::default() }
+    }
+
+    pub(super) fn id(&self) -> Id {
+        Id::of(&self.object)
+    }
+
+    pub(super) fn original(&self) -> Id {
+        self.earlier.first().cloned().unwrap_or_else(|| self.id())
+    }
+
+    /// Whether an earlier identity or the present one fits.
+    pub(super) fn was_ever(&self, fits: impl Fn(&Id) -> bool) -> bool {
+        fits(&self.id()) || self.earlier.iter().any(fits)
+    }
+
+    /// Records the present identity, before it changes.
+    pub(super) fn remember(&mut self) {
+        self.earlier.push(self.id());
+    }
+
+    /// The finished object, unless it is local.
+    pub(super) fn into_output(mut self) -> Option<Value> {
+        let annotations = &self.object["metadata"]["annotations"];
+        if annotations.get(LOCAL).is_some_and(|local| local != "false") {
+            return None;
+        }
+        if let Some(Value::Object(metadata)) = self.object.get_mut("metadata") {
+            metadata.retain(|field, value| field != "annotations" || !is_empty(value));
+        }
+        Some(self.object)
+    }
+}
+
+/// Whether a mapping is missing or has no keys.
+pub(super) fn is_empty(mapping: &Value) -> bool {
+    mapping.is_null() || mapping.as_object().is_some_and(|fields| fields.is_empty())
+}
+
+pub(super) fn group_and_version(object: &Value) -> (&str, &str) {
+    let api_version = text(&object["apiVersion"]);
+    api_version.split_once('/').unwrap_or(("", api_version))
+}
+
+/// Finds the one resource that a patch or a generator names.
+pub(super) fn find(resources: &[Resource], wanted: &Value) -> anyhow::Result<Option<usize>> {
+    let id = Id::of(wanted);
+    let mut found = resources.iter().enumerate().filter(|(_, one)| {
+        one.object["apiVersion"] == wanted["apiVersion"] && one.was_ever(|known| *known == id)
+    });
+    match (found.next(), found.next()) {
+        (first, None) => Ok(first.map(|(place, _)| place)),
+        _ => bail!(
+            "the {} {} fits several objects; use the present name and namespace of one",
+            id.kind,
+            id.name
+        ),
+    }
+}
+
+/// Refuses objects without a name, and two objects with one identity.
+pub(super) fn check_unique(resources: &[Resource]) -> anyhow::Result<()> {
+    let mut seen = BTreeSet::new();
+    for resource in resources {
+        let Id { kind, namespace, name } = resource.id();
+        if name.is_empty() {
+            bail!("a {kind} has no name; give it one, in quotes if it is a number");
+        }
+        if !seen.insert((text(&resource.object["apiVersion"]), resource.id())) {
+            bail!("two objects are the {kind} {name} of namespace {namespace:?}; rename one");
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,108 @@
+//! Builds of whole directories.
+
+use serde_json::json;
+
+use super::*;
+
+fn directory(files: &[(&str, &str)]) -> tempfile::TempDir {
+    let root = tempfile::tempdir().unwrap();
+    for (name, text) in files {
+        let path = root.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text).unwrap();
+    }
+    root
+}
+
+const WEB: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      containers:
+      - name: a
+        image: nginx:1
+        envFrom: [{configMapRef: {name: settings}}]
+";
+
+#[test]
+fn overlays_change_their_bases() {
+    let root = directory(&[
+        (
+            "base/kustomization.yaml",
+            "resources: [web.yaml]\nconfigMapGenerator:\n- {name: settings, literals: [a=b]}\n",
+        ),
+        ("base/web.yaml", WEB),
+        (
+            "over/kustomization.yaml",
+            "resources: [../base]\nnamespace: prod\nnamePrefix: p-\nimages: [{name: nginx, newTag: '2'}]\nreplicas: [{name: web, count: 3}]\nlabels: [{pairs: {env: prod}, includeSelectors: true}]\npatches:\n- patch: |\n    - {op: add, path: /spec/minReadySeconds, value: 5}\n  target: {kind: Deployment}\n",
+        ),
+    ]);
+    let objects = build(&root.path().join("over")).unwrap();
+    let [map, web] = objects.as_slice() else { panic!("{objects:?}") };
+    assert_eq!(
+        (&web["metadata"]["name"], &web["metadata"]["namespace"]),
+        (&json!("p-web"), &json!("prod"))
+    );
+    assert_eq!((&web["spec"]["replicas"], &web["spec"]["minReadySeconds"]), (&json!(3), &json!(5)));
+    assert_eq!(web["spec"]["selector"]["matchLabels"], json!({"app": "web", "env": "prod"}));
+    let container = &web["spec"]["template"]["spec"]["containers"][0];
+    assert_eq!(container["image"], "nginx:2");
+    let name = text(&map["metadata"]["name"]);
+    assert_eq!(name, "p-settings-4h2mbtbbt6", "the hash of the program kustomize");
+    assert_eq!(container["envFrom"][0]["configMapRef"]["name"], *name);
+    assert!(map["metadata"]["annotations"].is_null(), "marks are removed");
+}
+
+#[test]
+fn mistakes_are_named() {
+    let cases = [
+        ("", "one mapping"),
+        ("resources: a.yaml", "resources takes a list"),
+        ("commonLabels: [a]", "commonLabels takes a mapping"),
+        ("generatorOptions: {immutable: 'true'}", "true or false"),
+        ("patches: [{path: a, patch: b}]", "either path or patch"),
+        ("components: [.]", "kind Component"),
+        ("vars: []\n", "vars"),
+        ("configurations: [a]", "configurations"),
+        ("patches: [{target: {names: a}}]", "patches.target.names"),
+        ("patches: [{target: {name: 1}, patch: '[]'}]", "name"),
+        ("images: [{name: a, newTag: 8.0}]", "images.newTag takes text"),
+        ("namespace: no", "namespace takes text, but is read as false"),
+        ("commonLabels: {count: 1.10}", "commonLabels.count takes text"),
+        ("labels: [{fields: [{path: a}]}]", "labels.fields"),
+        ("secretGenerator: [{name: a, files: [..]}]", "not a file below"),
+        ("resources: [none.yaml]\n", "none.yaml"),
+        ("resources: ['.']\n", "refers to itself"),
+        ("replicas: [{name: x, count: 1}]\n", "\"x\""),
+    ];
+    for (text, expected) in cases {
+        let root = directory(&[("kustomization.yaml", text)]);
+        let told = format!("{:#}", build(root.path()).unwrap_err());
+        assert!(told.contains(expected), "{told}");
+    }
+    assert!(build(Path::new("/no/such")).is_err());
+}
+
+#[test]
+fn builds_equal_those_of_kubectl() {
+    for case in skiff_yaml::read_all(include_str!("cases.yaml")).unwrap() {
+        let files = case["files"].as_object().unwrap();
+        let files: Vec<_> = files.iter().map(|(name, file)| (&**name, text(file))).collect();
+        match build(directory(&files).path()) {
+            Ok(objects) => assert_eq!(json!(objects), case["objects"], "{}", case["name"]),
+            Err(error) => {
+                let told = format!("{error:#}");
+                assert!(
+                    given(&case["error"]).is_some_and(|part| told.contains(part)),
+                    "{}: {told}",
+                    case["name"]
+                );
+            }
+        }
+    }
+}
