@@ -139,5 +139,5 @@ pub(crate) fn transport(port: &Port) -> &'static str {
 /// services, of Skiff's API server, VXLAN, DNS and agent, and node ports.
 fn is_reserved(port: u16) -> bool {
     !matches!(port, 80 | 443)
-        && matches!(port, ..1024 | 6443 | 8472 | 10053 | 10250 | ADMIN_PORT | 30000..=32767)
+        && matches!(port, ..1024 | 6443 | 8472 | 8473 | 10053 | 10250 | ADMIN_PORT | 30000..=32767)
 }
