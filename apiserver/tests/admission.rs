@@ -284,3 +284,20 @@ async fn limit_ranges_set_defaults_and_limits() {
         "pods \"q\" is forbidden: maximum cpu usage per Container is 1, but limit is 2"
     );
 }
+
+#[tokio::test]
+async fn a_claim_outside_a_newer_limit_range_can_be_deleted() {
+    let server = start().await;
+    let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
+    let resources = json!({ "requests": { "storage": "2Gi" } });
+    let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": resources });
+    server.post(claims, json!({ "metadata": { "name": "c" }, "spec": spec })).await.expect(201);
+    let limits = json!([{ "type": "PersistentVolumeClaim", "max": { "storage": "1Gi" } }]);
+    let range = json!({ "metadata": { "name": "r" }, "spec": { "limits": limits } });
+    server.post("/api/v1/namespaces/default/limitranges", range).await.expect(201);
+    let (claim, release) = (format!("{claims}/c"), json!({ "metadata": { "finalizers": null } }));
+    server.patch(&claim, "merge-patch", release.clone()).await.expect(403);
+    server.delete(&claim, Value::Null).await.expect(200);
+    server.patch(&claim, "merge-patch", release).await.expect(200);
+    server.get(&claim).await.expect(404);
+}

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 use skiff_api::quantity::Quantity;
-use skiff_api::quota;
+use skiff_api::{meta, quota};
 use skiff_api::untyped::{Place as _, items};
 
 use super::{Attributes, Operation, Plugin};
@@ -64,12 +64,14 @@ impl Plugin for LimitRanger {
         if !claim && !resize && !request.creates("", "pods") {
             return Ok(());
         }
+        // A claim that is older than the range must be able to lose its finalizers.
+        if request.old.is_some_and(meta::is_deleting) { return Ok(()); }
         let mut broken = Vec::new();
         for range in request.objects.list("", "limitranges", &request.info.namespace) {
             for limit in items(&range["spec"]["limits"]) {
                 match (limit["type"].as_str(), claim) {
                     (Some("Container"), false) => {
-                        let lists = ["initContainers", "containers"];
+                        let lists = ["containers", "initContainers"];
                         for container in lists.iter().flat_map(|list| items(&object["spec"][*list]))
                         {
                             broken.extend(violations(limit, &container["resources"]));
@@ -133,6 +135,8 @@ fn amounts(resources: &Value) -> impl Iterator<Item = (String, Quantity)> {
 
 fn violations(limit: &Value, resources: &Value) -> Vec<String> {
     let kind = limit["type"].as_str().unwrap_or_default();
+    // A claim has only requests, no limits.
+    let claim = kind == "PersistentVolumeClaim";
     let amount = |side: &str, resource: &str| -> Option<Quantity> {
         resources[side][resource].as_str()?.parse().ok()
     };
@@ -145,12 +149,10 @@ fn violations(limit: &Value, resources: &Value) -> Vec<String> {
             (Some(request), _) if request < min => {
                 broken.push(format!("{bound}, but request is {request}"));
             }
-            (_, Some(cap)) if cap < min => broken.push(format!("{bound}, but limit is {cap}")),
+            (_, Some(cap)) if !claim && cap < min => broken.push(format!("{bound}, but limit is {cap}")),
             _ => {}
         }
     }
-    // A claim has only requests, no limits.
-    let claim = kind == "PersistentVolumeClaim";
     for (resource, max) in amounts(&limit["max"]) {
         let (request, cap) = (amount("requests", &resource), amount("limits", &resource));
         let bound = format!("maximum {resource} usage per {kind} is {max}");
@@ -166,24 +168,17 @@ fn violations(limit: &Value, resources: &Value) -> Vec<String> {
             _ => {}
         }
     }
-    for (resource, ratio) in amounts(&limit["maxLimitRequestRatio"]) {
-        let (request, cap) = (amount("requests", &resource), amount("limits", &resource));
-        let real = match (request, cap) {
-            (Some(request), Some(cap)) if !request.is_zero() => cap.as_f64() / request.as_f64(),
-            _ => {
-                broken.push(format!(
-                    "{resource} max limit to request ratio per {kind} is {ratio}, but no request \
-                     or limit is specified"
-                ));
-                continue;
-            }
+    for (resource, ratio) in amounts(&limit["maxLimitRequestRatio"]).filter(|_| !claim) {
+        // Whole numbers, because 2.1 / 0.7 is more than 3 in floating point.
+        let millis = |side| amount(side, &resource).map_or(0, |it| i128::from(it.millis()));
+        let why = match (millis("requests"), millis("limits")) {
+            (0, _) => "no request is specified or request is 0".to_owned(),
+            (_, 0) => "no limit is specified or limit is 0".to_owned(),
+            (request, cap) if cap * 1000 <= request * i128::from(ratio.millis()) => continue,
+            (request, cap) => format!("provided ratio is {:.6}", cap as f64 / request as f64),
         };
-        if real > ratio.as_f64() {
-            broken.push(format!(
-                "{resource} max limit to request ratio per {kind} is {ratio}, but provided ratio \
-                 is {real:.6}"
-            ));
-        }
+        let bound = format!("{resource} max limit to request ratio per {kind} is {ratio}");
+        broken.push(format!("{bound}, but {why}"));
     }
     broken
 }
@@ -220,6 +215,15 @@ mod tests {
         ];
         for (resources, expected) in cases {
             assert_eq!(violations(&limit, &resources), expected);
+        }
+    }
+
+    #[test]
+    fn a_ratio_may_be_reached_exactly() {
+        let limit = json!({ "type": "Container", "maxLimitRequestRatio": { "cpu": "3" } });
+        for (cap, broken) in [("2100m", 0), ("2101m", 1), ("0", 1)] {
+            let resources = json!({ "requests": { "cpu": "700m" }, "limits": { "cpu": cap } });
+            assert_eq!(violations(&limit, &resources).len(), broken, "{cap}");
         }
     }
 
