@@ -66,6 +66,11 @@ pub fn class_of_claim(claim: &PersistentVolumeClaim) -> Option<&str> {
         .map(String::as_str)
 }
 
+/// As [`class_of_claim`], for a claim in JSON.
+pub fn class_of_untyped_claim(claim: &serde_json::Value) -> Option<&str> {
+    crate::meta::annotation(claim, CLASS_ANNOTATION).or_else(|| claim["spec"]["storageClassName"].as_str())
+}
+
 /// Picks the default class from the metadata of all classes. If several are
 /// marked, the newest wins, then the first by name.
 pub fn default_class<'a>(classes: impl IntoIterator<Item = &'a ObjectMeta>) -> Option<&'a str> {

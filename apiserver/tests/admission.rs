@@ -127,6 +127,9 @@ async fn quotas_with_scopes_and_object_counts() {
     quota(&server, "counts", counts).await;
     server.post(PODS, pod("p")).await.expect(403);
     server.post(PODS, asking("p", "1m")).await.expect(201);
+    quota(&server, "jobs", json!({ "hard": { "pods": "0" }, "scopes": ["Terminating"] })).await;
+    let deadline = json!({ "spec": { "activeDeadlineSeconds": 9 } });
+    server.patch(&format!("{PODS}/p"), "merge-patch", deadline).await.expect(403);
     let deployments = "/apis/apps/v1/namespaces/default/deployments";
     server.post(deployments, crate::common::deployment("a")).await.expect(201);
     let refused = server.post(deployments, crate::common::deployment("b")).await.expect(403);

@@ -153,7 +153,7 @@ fn claim(claim: &Value) -> Usage {
     if let Some(storage) = storage {
         usage.insert("requests.storage".to_owned(), storage);
     }
-    let class = claim["spec"]["storageClassName"].as_str().unwrap_or_default();
+    let class = crate::volume::class_of_untyped_claim(claim).unwrap_or_default();
     if !class.is_empty() {
         let one = Quantity::from_units(1);
         usage.insert(format!("{class}{STORAGE_CLASS}persistentvolumeclaims"), one);

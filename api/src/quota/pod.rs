@@ -22,15 +22,35 @@ const REQUIRED: [&str; 6] =
 /// starts after them. Pod-level resources override the result. `overhead` adds
 /// the cost of the sandbox.
 pub fn amounts(pod: &Value, side: &str, overhead: bool) -> Usage {
+    total(pod, side, overhead, |container| parse(&container["resources"][side]))
+}
+
+/// As [`amounts`], but a container that is being resized counts with the larger of its sizes.
+fn held(pod: &Value, side: &str) -> Usage {
+    total(pod, side, true, |container| {
+        let mut own = parse(&container["resources"][side]);
+        let lists = ["containerStatuses", "initContainerStatuses"];
+        let mut statuses = lists.into_iter().flat_map(|list| items(&pod["status"][list]));
+        if let Some(status) = statuses.find(|status| status["name"] == container["name"]) {
+            raise(&mut own, parse(&status["resources"][side]));
+            if side == "requests" {
+                raise(&mut own, parse(&status["allocatedResources"]));
+            }
+        }
+        own
+    })
+}
+
+fn total(pod: &Value, side: &str, overhead: bool, of: impl Fn(&Value) -> Usage) -> Usage {
     let spec = &pod["spec"];
     let mut sum = Usage::new();
     for container in items(&spec["containers"]) {
-        add(&mut sum, &parse(&container["resources"][side]));
+        add(&mut sum, &of(container));
     }
     let (mut sidecars, mut peak) = (Usage::new(), Usage::new());
     for container in items(&spec["initContainers"]) {
-        let mut own = parse(&container["resources"][side]);
-        if container["restartPolicy"] == "Always" {
+        let mut own = of(container);
+ if container["restartPolicy"] == "Always" {
             add(&mut sum, &own);
             add(&mut sidecars, &own);
             own.clone_from(&sidecars);
@@ -89,13 +109,13 @@ pub(super) fn counts(pod: &Value, now: Timestamp) -> bool {
 /// The usage of a pod that counts.
 pub(super) fn usage(pod: &Value) -> Usage {
     let mut usage = Usage::new();
-    for (name, amount) in amounts(pod, "requests", true) {
+    for (name, amount) in held(pod, "requests") {
         if matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage") || is_huge_page(&name) {
             usage.insert(name.clone(), amount);
         }
         usage.insert(format!("requests.{name}"), amount);
     }
-    for (name, amount) in amounts(pod, "limits", true) {
+    for (name, amount) in held(pod, "limits") {
         usage.insert(format!("limits.{name}"), amount);
     }
     usage
@@ -109,12 +129,10 @@ fn is_huge_page(name: &str) -> bool {
 /// empty if all do. Such pods cannot be counted and are refused.
 pub fn unspecified(hard: &Usage, pod: &Value) -> Option<String> {
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    let whole = &pod["spec"]["resources"];
+    // Pod-level resources take the place of the containers'.
+    if ["requests", "limits"].iter().any(|side| !parse(&pod["spec"]["resources"][*side]).is_empty()) { return None; }
     for name in REQUIRED.into_iter().filter(|name| hard.contains_key(*name)) {
         let (side, resource) = name.split_once('.').unwrap_or(("requests", name));
-        if !whole[side][resource].is_null() {
-            continue;
-        }
         let lists = [&pod["spec"]["containers"], &pod["spec"]["initContainers"]];
         for container in lists.into_iter().flat_map(items) {
             if container["resources"][side][resource].is_null() {

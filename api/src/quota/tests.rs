@@ -195,6 +195,8 @@ fn containers_without_a_limited_resource_are_reported() {
         "must specify cpu for: b,i; limits.memory for: b,i"
     );
     assert_eq!(unspecified(&parse(&json!({ "pods": "1" })), &some), None);
+    let whole = json!({ "containers": [silent("a")], "resources": { "limits": { "cpu": "1" } } });
+    assert_eq!(unspecified(&hard, &pod(whole)), None);
 }
 
 #[test]
@@ -209,4 +211,21 @@ fn the_message_names_the_exceeded_limits() {
         exceeded("q", &hard, &used, &asked).unwrap(),
         "exceeded quota: q, requested: requests.cpu=600m, used: requests.cpu=600m, limited: requests.cpu=1"
     );
+}
+
+#[test]
+fn a_class_in_the_annotation_counts() {
+    let annotations = json!({ "volume.beta.kubernetes.io/storage-class": "gold" });
+    let claim = json!({ "metadata": { "annotations": annotations } });
+    let usage = usage("", "persistentvolumeclaims", &claim, now());
+    assert_eq!(usage["gold.storageclass.storage.k8s.io/persistentvolumeclaims"].units(), 1);
+}
+
+#[test]
+fn a_pending_resize_counts_with_the_larger_size() {
+    let sized = |cpu, memory| [container("c", json!({ "cpu": cpu }), json!({ "memory": memory }))];
+    let mut pod = pod(json!({ "containers": sized("2", "1Gi") }));
+    pod["status"] = json!({ "containerStatuses": sized("1", "8Gi") });
+    let usage = usage("", "pods", &pod, now());
+    assert_eq!([usage["cpu"], usage["limits.memory"]], ["2", "8Gi"].map(amount));
 }

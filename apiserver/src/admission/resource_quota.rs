@@ -66,7 +66,7 @@ pub(crate) fn plan(
     new: &Value,
 ) -> Result<Plan, ApiError> {
     let mut plan = Plan::default();
-    if !is_charged(request) {
+    if !is_charged(request) && !changes_scope(request, new) {
         return Ok(plan);
     }
     let info = request.info;
@@ -86,7 +86,8 @@ pub(crate) fn plan(
         {
             return Err(request.forbidden(format!("failed quota: {name}: {why}")));
         }
-        let asked = growth(request, new, &hard, now);
+        let old = request.old.filter(|old| quota::matches(spec, group, resource, old));
+ let asked = growth(&Attributes { old, ..*request }, new, &hard, now);
         if asked.is_empty() {
             continue;
         }
@@ -139,6 +140,12 @@ fn is_charged(request: &Attributes<'_>) -> bool {
         }
         Operation::Delete | Operation::Connect => false,
     }
+}
+
+/// Whether an update moves a pod from the scope `NotTerminating` to `Terminating`.
+fn changes_scope(request: &Attributes<'_>, new: &Value) -> bool {
+    let has_deadline = |pod: &Value| !pod["spec"]["activeDeadlineSeconds"].is_null();
+    request.is("", "pods") && request.old.is_some_and(|old| has_deadline(old) != has_deadline(new))
 }
 
 /// Usage of the new object beyond that of the old one.

@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use skiff_api::quantity::Quantity;
 use skiff_api::untyped::{Place as _, items};
-use skiff_api::volume::{CLAIM_PROTECTION, VOLUME_PROTECTION, default_class};
+use skiff_api::volume::{CLAIM_PROTECTION, VOLUME_PROTECTION, class_of_untyped_claim, default_class};
 
 use super::{Attributes, Operation, Plugin, list_mut};
 use crate::error::ApiError;
@@ -17,12 +17,7 @@ pub(super) struct DefaultStorageClass;
 
 impl Plugin for DefaultStorageClass {
     fn mutate(&self, request: &Attributes<'_>, claim: &mut Value) -> Result<(), ApiError> {
-        let names_class = |claim: &Value| {
-            let annotated =
-                &claim["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"];
-            claim["spec"]["storageClassName"].is_string() || annotated.is_string()
-        };
-        if !request.creates("", "persistentvolumeclaims") || names_class(claim) {
+        if !request.creates("", "persistentvolumeclaims") || class_of_untyped_claim(claim).is_some() {
             return Ok(());
         }
         let classes = request.objects.list(GROUP, "storageclasses", "");
@@ -76,7 +71,7 @@ impl Plugin for PersistentVolumeClaimResize {
         if size(claim) <= size(old) {
             return Ok(());
         }
-        let class = claim["spec"]["storageClassName"].as_str().unwrap_or_default();
+        let class = class_of_untyped_claim(claim).unwrap_or_default();
         let class = request.objects.get(GROUP, "storageclasses", "", class);
         if class.is_some_and(|class| class["allowVolumeExpansion"] == true) {
             return Ok(());
