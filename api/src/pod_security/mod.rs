@@ -124,7 +124,7 @@ impl fmt::Display for Policy {
 impl Policies {
     /// Reads a namespace's labels. Missing labels mean `privileged` and `latest`.
     /// An invalid label is an error; an invalid `enforce` level also counts as
-    /// `restricted`.
+    /// `restricted`. A missing `warn` follows `enforce`.
     pub fn of(namespace: &Value) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
         let labels = &namespace["metadata"]["labels"];
@@ -153,11 +153,19 @@ impl Policies {
             }
             policy
         };
-        let policies = Self {
+        let mut policies = Self {
             enforce: read("enforce", Level::Restricted),
             audit: read("audit", Level::Privileged),
             warn: read("warn", Level::Privileged),
         };
+        // Without a warning, a workload whose pods are all refused would look accepted.
+        let label = |name: &str| labels[format!("{PREFIX}{name}")].as_str();
+        if let (None, Some(Ok(level))) = (label("warn"), label("enforce").map(Level::from_str)) {
+            policies.warn.level = level;
+            if label("warn-version").is_none() {
+                policies.warn.version = policies.enforce.version;
+            }
+        }
         (policies, errors)
     }
 }

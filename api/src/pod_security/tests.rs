@@ -213,6 +213,11 @@ fn labels_set_policies() {
         [policies.enforce, policies.audit, policies.warn].map(|policy| policy.to_string()),
         ["baseline:latest", "privileged:latest", "restricted:v1.30"]
     );
+    let (policies, _) = Policies::of(&namespace(json!({
+        "pod-security.kubernetes.io/enforce": "baseline",
+        "pod-security.kubernetes.io/enforce-version": "v1.30",
+    })));
+    assert_eq!(policies.warn, policies.enforce);
     let (policies, errors) = Policies::of(&namespace(json!({
         "pod-security.kubernetes.io/enforce": "lax",
         "pod-security.kubernetes.io/audit": "lax",

@@ -79,14 +79,14 @@ fn changes_containers(old: &Value, new: &Value) -> bool {
     })
 }
 
-/// Refuses invalid labels, unless the namespace has invalid ones already. Warns
+/// Refuses invalid labels, unless the namespace has the same ones already. Warns
 /// of existing pods that violate a stricter level.
 fn check_namespace(request: &Attributes<'_>, namespace: &Value) -> Result<(), ApiError> {
     let (new, errors) = Policies::of(namespace);
     let Some((old, old_errors)) = request.old.map(Policies::of) else {
         return refuse(request, errors);
     };
-    if old_errors.is_empty() {
+    if old_errors != errors {
         refuse(request, errors)?;
     }
     let (new, old) = (new.enforce, old.enforce);
