@@ -304,3 +304,15 @@ async fn a_claim_outside_a_newer_limit_range_can_be_deleted() {
     server.patch(&claim, "merge-patch", release).await.expect(200);
     server.get(&claim).await.expect(404);
 }
+
+#[tokio::test]
+async fn priorities_survive_updates_and_system_classes_stay() {
+    let server = start().await;
+    let created = server.post(PODS, pod("p")).await.expect(201);
+    let omit = json!({ "spec": { "priority": null, "preemptionPolicy": null } });
+    let updated = server.patch(&format!("{PODS}/p"), "merge-patch", omit).await.expect(200);
+    assert_eq!(updated["spec"], created["spec"]);
+    assert_eq!(updated["metadata"]["generation"], created["metadata"]["generation"]);
+    let class = "/apis/scheduling.k8s.io/v1/priorityclasses/system-node-critical";
+    server.delete(class, Value::Null).await.expect(403);
+}

@@ -81,7 +81,6 @@ static PLUGINS: &[&dyn Plugin] = &[
     &priority::Priority,
     &pod_defaults::DefaultTolerationSeconds,
     &pod_defaults::TaintNodesByCondition,
-    &affinity_keys::AffinityKeys,
     &storage::DefaultStorageClass,
     &storage::StorageObjectInUseProtection,
     &endpoint_topology::EndpointTopology,
@@ -288,6 +287,8 @@ impl Chain {
             rounds.again();
             self.mutate_round(request, object, &mut rounds).await?;
         }
+        // Last, because it needs the pod's final labels.
+        affinity_keys::AffinityKeys.mutate(request, object)?;
         Ok(rounds.changed())
     }
 

@@ -16,7 +16,7 @@ pub(super) struct NamespaceLifecycle;
 impl Plugin for NamespaceLifecycle {
     fn mutate(&self, request: &Attributes<'_>, _: &mut Value) -> Result<(), ApiError> {
         let namespace = request.info.namespace.as_str();
-        let is_namespace = request.info.resource == "namespaces";
+        let is_namespace = request.is("", "namespaces");
         if request.operation != Operation::Create || namespace.is_empty() || is_namespace {
             return Ok(());
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::{Attributes, Plugin};
+use super::{Attributes, Operation, Plugin};
 use crate::error::ApiError;
 
 const GROUP: &str = "scheduling.k8s.io";
@@ -14,6 +14,14 @@ pub(super) struct Priority;
 
 impl Plugin for Priority {
     fn mutate(&self, request: &Attributes<'_>, pod: &mut Value) -> Result<(), ApiError> {
+        if let Some(old) = request.old.filter(|_| request.is("", "pods")) {
+            // A client that sends its manifest again omits these immutable fields.
+            for field in ["priority", "preemptionPolicy"] {
+                if pod["spec"][field].is_null() && !old["spec"][field].is_null() {
+                    pod.put(&["spec", field], old["spec"][field].clone());
+                }
+            }
+        }
         if !request.creates("", "pods") {
             return Ok(());
         }
@@ -67,6 +75,10 @@ impl Plugin for Priority {
     }
 
     fn validate(&self, request: &Attributes<'_>, class: &Value) -> Result<(), ApiError> {
+        let deletes = request.operation == Operation::Delete && request.is(GROUP, "priorityclasses");
+        if deletes && builtin(&request.info.name).is_some() {
+            return Err(request.forbidden("a system priority class cannot be deleted"));
+        }
         let writes_class = request.is_write() && request.is(GROUP, "priorityclasses");
         if !writes_class || class["globalDefault"] != true {
             return Ok(());

@@ -10,6 +10,7 @@ use crate::error::ApiError;
 
 /// Mount path of the token, the CA and the namespace.
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const VOLUME_PREFIX: &str = "kube-api-access-";
 const MIRROR: &str = "kubernetes.io/config.mirror";
 /// One hour and seven seconds, as upstream: no other default, so these tokens can
 /// be told apart.
@@ -83,7 +84,10 @@ fn automount(pod: &Value, account: &Value) -> bool {
 /// Adds the volume, and mounts it in each container that has no other mount at the
 /// path.
 fn mount(pod: &mut Value) {
-    let name = format!("kube-api-access-{}", suffix());
+    // A sidecar that a webhook has added shares the volume of the first round.
+    let mut names = items(&pod["spec"]["volumes"]).iter().filter_map(|one| one["name"].as_str());
+    let present = names.find(|name| name.starts_with(VOLUME_PREFIX)).map(str::to_owned);
+    let name = present.clone().unwrap_or_else(|| format!("{VOLUME_PREFIX}{}", suffix()));
     let mut mounted = false;
     for list in ["initContainers", "containers"] {
         for container in pod.place(&["spec", list]).as_array_mut().into_iter().flatten() {
@@ -99,7 +103,7 @@ fn mount(pod: &mut Value) {
             }
         }
     }
-    if !mounted {
+    if !mounted || present.is_some() {
         return;
     }
     if let Some(volumes) = list_mut(pod.place(&["spec"]), "volumes") {

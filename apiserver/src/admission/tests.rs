@@ -101,6 +101,12 @@ async fn a_pod_gets_account_token_priority_and_tolerations() {
     let mount = &pod["spec"]["containers"][0]["volumeMounts"][0];
     assert_eq!(mount["name"], volume["name"]);
     assert_eq!(mount["mountPath"], "/var/run/secrets/kubernetes.io/serviceaccount");
+
+    let mut injected = pod.clone();
+    injected["spec"]["initContainers"] = json!([{ "name": "sidecar" }]);
+    let injected = admit(&chain, &jane, &create_pod("a"), None, injected).await.unwrap();
+    assert_eq!(injected["spec"]["volumes"], pod["spec"]["volumes"]);
+    assert_eq!(injected["spec"]["initContainers"][0]["volumeMounts"][0], *mount);
 }
 
 #[tokio::test]
