@@ -63,6 +63,8 @@ async fn a_serving_request_is_signed_once_its_node_reports_the_address() {
     let body = request("n", "system:node:n", &["system:nodes"], vec!["192.0.2.1".into()]);
     let node = UserInfo::new("system:node:n", ["system:nodes"]);
     let media = [("content-type", "application/json")];
+    let other = UserInfo::new("system:node:other", ["system:nodes"]);
+    server.send_as(other, Method::POST, REQUESTS, &media, body.to_string()).await.expect(403);
     server.send_as(node, Method::POST, REQUESTS, &media, body.to_string()).await.expect(201);
     // The signer serves requests in order, so after this it has seen the node's.
     issue_to_jane(&server).await;

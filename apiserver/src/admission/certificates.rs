@@ -11,11 +11,12 @@ use skiff_api::untyped::Place as _;
 use skiff_http::x509::{self, RequestError, SigningRequest};
 
 use super::{Attributes, Operation, Plugin};
-use crate::{error::ApiError, user::MASTERS};
+use crate::{authz::node::node_name, error::ApiError, user::MASTERS};
 
 const GROUP: &str = "certificates.k8s.io";
 const RESOURCE: &str = "certificatesigningrequests";
 const USER_CLIENT: &str = "kubernetes.io/kube-apiserver-client";
+const NODE_SIGNERS: [&str; 2] = ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
 
 /// Records the requester in a new request. The signer trusts these fields, so
 /// they replace whatever the client wrote there.
@@ -56,6 +57,14 @@ impl Plugin for CertificateRequester {
                 return Err(invalid(request, "spec.request", pem.clone(), error.to_string()));
             }
         };
+        // An administrator who approves for a node sees the requester, not the subject.
+        let user = &request.user.name;
+        if node_name(request.user).is_some()
+            && NODE_SIGNERS.iter().any(|signer| object["spec"]["signerName"] == *signer)
+            && subject.common_name() != user
+        {
+            return Err(request.forbidden(format!("a node can only request CN={user}")));
+        }
         // The signer would refuse it too, but only after the client has its 201.
         if object["spec"]["signerName"] == USER_CLIENT
             && subject.organizations().iter().any(|group| group == MASTERS)
