@@ -51,6 +51,11 @@ async fn a_lagging_master_catches_up_before_refusing() {
     ahead.delete(&format!("{maps}/c"), Value::Null).await.expect(200);
     assert_eq!(events.brief().await, "DELETED c");
 
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    let account = json!({"metadata": {"name": "bot"}});
+    behind(&network, lagging, ahead.post(accounts, account)).await.expect(201);
+    late.post(&format!("{accounts}/bot/token"), json!({"spec": {}})).await.expect(201);
+
     // An address released through one master can be allocated through the other.
     let services = "/api/v1/namespaces/default/services";
     let service = |name: &str| {

@@ -306,7 +306,8 @@ impl Chain {
     /// Lets every plug-in and webhook refuse the object in its final form; for a deletion
     /// the stored one.
     pub async fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        self.check(request, object)?;
+        rbac_escalation::catch_up(request).await?;
+self.check(request, object)?;
         if request.operation != Operation::Delete {
             self.policies.validate(request, Some(object)).await?;
             return self.webhooks.validate(request, Some(object)).await;

@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::{Attributes, Plugin};
 use crate::{
     authz::{
-        coverage::uncovered,
+        CATCH_UP, coverage::uncovered,
         rbac::{GROUP, RoleRef, Rule, read_rules},
     },
     error::ApiError,
@@ -17,8 +17,7 @@ pub(super) struct RbacEscalation;
 
 impl Plugin for RbacEscalation {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        let is_rbac = request.is_write() && request.info.api_group == GROUP;
-        if !is_rbac || request.user.in_group(MASTERS) {
+        if !is_checked(request) {
             return Ok(());
         }
         // The garbage collector holds few permissions, and must release any role or binding.
@@ -65,6 +64,19 @@ impl Plugin for RbacEscalation {
             _ => Ok(()),
         }
     }
+}
+
+/// Waits for the newest roles before a check: a binding usually follows its role at once.
+pub(super) async fn catch_up(request: &Attributes<'_>) -> Result<(), ApiError> {
+    if is_checked(request) {
+        request.objects.store().snapshot_latest().await?;
+        request.policy_cache.catch_up(CATCH_UP).await;
+    }
+    Ok(())
+}
+
+fn is_checked(request: &Attributes<'_>) -> bool {
+    request.is_write() && request.info.api_group == GROUP && !request.user.in_group(MASTERS)
 }
 
 /// An object without the fields that cannot grant anything. Labels can, through aggregation.

@@ -18,7 +18,8 @@ pub mod token_review;
 
 use std::sync::Arc;
 
-use http::{HeaderMap, header};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use http::{HeaderMap, HeaderValue, header};
 use jiff::Timestamp;
 use rustls_pki_types::CertificateDer;
 
@@ -119,6 +120,25 @@ impl Authenticator {
         self.authenticate_at(headers, peer, skiff_clock::now())
     }
 
+    /// Catches up with the other masters if the cluster has signed `token`, and returns whether
+    /// it has. A refused token may belong to an account or pod that has not arrived here yet.
+    pub(crate) async fn catch_up_for(&self, token: Option<&str>) -> Result<bool, ApiError> {
+        let is_signed = token.is_some_and(|token| self.claims(token).is_some());
+        if is_signed {
+            self.objects.store().snapshot_latest().await?;
+        }
+        Ok(is_signed)
+    }
+
+    /// As [`Self::authenticate`], also for the token of a browser and on a lagging master.
+    pub(crate) async fn authenticate_request(&self, headers: &mut HeaderMap, peer: &Peer) -> Result<UserInfo, ApiError> {
+        move_protocol_token(headers).ok_or_else(ApiError::unauthorized)?;
+        match self.authenticate(headers, peer) {
+            Err(_) if self.catch_up_for(bearer(headers)?).await? => self.authenticate(headers, peer),
+            result => result,
+        }
+    }
+
     fn authenticate_at(
         &self,
         headers: &HeaderMap,
@@ -179,6 +199,25 @@ fn authenticated(mut user: UserInfo) -> UserInfo {
         user.groups.push(user::AUTHENTICATED.to_owned());
     }
     user
+}
+
+/// Moves a token from the WebSocket subprotocols, the only header that a browser can set, to
+/// `Authorization`, which is never forwarded to nodes or pods. `None` if it is malformed.
+fn move_protocol_token(headers: &mut HeaderMap) -> Option<()> {
+    const PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
+    let lines = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter();
+    let offered = lines.flat_map(|line| line.to_str().unwrap_or_default().split(','));
+    let (tokens, others): (Vec<_>, Vec<_>) = offered.map(str::trim).partition(|one| one.starts_with(PREFIX));
+    let token = match tokens[..] {
+        [] => return Some(()),
+        [one] if !others.is_empty() => BASE64_URL_SAFE_NO_PAD.decode(one.strip_prefix(PREFIX)?).ok()?,
+        _ => return None,
+    };
+    let token = HeaderValue::from_bytes(&[b"Bearer ".as_slice(), &token].concat()).ok()?;
+    let others = HeaderValue::from_str(&others.join(",")).ok()?;
+    headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others);
+    headers.entry(header::AUTHORIZATION).or_insert(token);
+    Some(())
 }
 
 /// The bearer token of a request. Other schemes are ignored, as upstream. A header

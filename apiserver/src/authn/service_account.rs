@@ -31,7 +31,7 @@ const SKEW_SECONDS: i64 = 60;
 /// Claims of either kind of token.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Token {
+pub(super) enum Token {
     Requested(Box<Claims>),
     InSecret(secret_token::Claims),
 }
@@ -99,7 +99,7 @@ impl Authenticator {
         Some((user, meant))
     }
 
-    fn claims(&self, token: &str) -> Option<Arc<Token>> {
+    pub(super) fn claims(&self, token: &str) -> Option<Arc<Token>> {
         let digest: [u8; 32] = Sha256::digest(token).into();
         let known = |tokens: &VerifiedTokens| {
             tokens.0.lock().unwrap_or_else(PoisonError::into_inner).get(&digest).cloned()

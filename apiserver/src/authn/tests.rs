@@ -221,3 +221,20 @@ async fn tokens_have_a_minute_of_leeway_and_mounted_ones_last_a_year() {
         assert_eq!(valid, [false, true, true, false], "{spec}");
     }
 }
+
+#[tokio::test]
+async fn a_token_among_websocket_protocols_counts_and_is_removed() {
+    let fixture = Fixture::new().await;
+    let token = BASE64_URL_SAFE_NO_PAD.encode(fixture.token(json!({})).unwrap());
+    let token = format!("base64url.bearer.authorization.k8s.io.{token}");
+    let ask = async |offered: String| {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::SEC_WEBSOCKET_PROTOCOL, offered.parse().unwrap());
+        let user = fixture.authenticator.authenticate_request(&mut headers, &Peer::Unknown).await;
+        user.map(|user| format!("{} {:?}", user.uid, headers[header::SEC_WEBSOCKET_PROTOCOL]))
+    };
+    assert_eq!(ask(format!("a, {token}, b")).await.unwrap(), r#"sa-1 "a,b""#);
+    for malformed in [format!("a,{token}!"), format!("a,{token},{token}"), token] {
+        assert_eq!(ask(malformed).await.unwrap_err().code, 401);
+    }
+}

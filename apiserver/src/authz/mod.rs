@@ -26,7 +26,7 @@ use policy_cache::PolicyCache;
 pub use crate::compat::authz::*;
 
 /// Time that a refusal waits for the newest roles.
-const CATCH_UP: Duration = Duration::from_millis(500);
+pub(crate) const CATCH_UP: Duration = Duration::from_millis(500);
 
 /// One access to authorize.
 #[derive(Debug, Clone, Copy)]

@@ -50,7 +50,14 @@ impl Registry {
                     "token is required for TokenReview in authentication",
                 ));
             }
-            "tokenreviews" => self.authenticator.review_token(review),
+            "tokenreviews" => {
+                let answer = self.authenticator.review_token(review);
+                let refused = answer["spec"]["token"].as_str().filter(|_| answer["status"]["authenticated"] != true);
+                match self.authenticator.catch_up_for(refused).await? {
+                    true => self.authenticator.review_token(answer),
+                    false => answer,
+                }
+            }
             "selfsubjectreviews" => token_review::review_self(&call.user, review),
             "selfsubjectaccessreviews" => self.authorizer.review_self(&call.user, review).await?,
             "selfsubjectrulesreviews" => self.authorizer.review_rules(&call.user, review).await?,

@@ -99,11 +99,10 @@ impl Registry {
                 errors.into_vec(),
             ));
         }
-        let uid = object::meta(&request, "uid");
-        if !uid.is_empty() {
-            let account = object::decode_entry(&*self.entry(call, name).await?)?;
-            check_uid(call, name, uid, object::meta(&account, "uid"))?;
-        }
+        // This read also catches up with an account or pod that another master has just written.
+        let account = self.latest().await?.get(&call.key(name));
+        let account = object::decode_entry(&*account.ok_or_else(|| call.not_found(name))?)?;
+        check_uid(call, name, object::meta(&request, "uid"), object::meta(&account, "uid"))?;
         // A node only gets tokens for its own pods.
         let info = Self::admission_info(call, &call.info.name);
         let attributes = self.attributes(call, &info, Operation::Create, None);

@@ -185,8 +185,8 @@ impl State {
             Some(user) => user,
             None => {
                 let peer = parts.extensions.get::<Arc<Peer>>();
-                self.authenticator
-                    .authenticate(&parts.headers, peer.map_or(&Peer::Unknown, |peer| peer))?
+                let peer = peer.map_or(&Peer::Unknown, |peer| peer);
+ self.authenticator.authenticate_request(&mut parts.headers, peer).await?
             }
         };
         let audit = audit.map(|audit| (audit, sender.clone()));
