@@ -54,8 +54,7 @@ pub async fn impersonate(
 /// `None` without impersonation.
 fn plan(headers: &HeaderMap) -> Result<Option<(UserInfo, Vec<Permission>)>, ApiError> {
     let text = |value: &http::HeaderValue| {
-        value
-            .to_str()
+        str::from_utf8(value.as_bytes())
             .map(str::to_owned)
             .map_err(|_| ApiError::bad_request("impersonation headers must be text"))
     };
@@ -83,7 +82,7 @@ fn plan(headers: &HeaderMap) -> Result<Option<(UserInfo, Vec<Permission>)>, ApiE
         ask("", "groups", "", "", &group);
         user.groups.push(group);
     }
-    if let Some(uid) = headers.get(UID) {
+    if let Some(uid) = headers.get(UID).filter(|uid| !uid.is_empty()) {
         user.uid = text(uid)?;
         ask("authentication.k8s.io", "uids", "", "", &user.uid);
     }
@@ -113,7 +112,7 @@ fn plan(headers: &HeaderMap) -> Result<Option<(UserInfo, Vec<Permission>)>, ApiE
         ];
     }
     let everybody = if user.name == ANONYMOUS { UNAUTHENTICATED } else { AUTHENTICATED };
-    if !user.in_group(everybody) {
+    if !user.in_group(everybody) && !user.in_group(UNAUTHENTICATED) {
         user.groups.push(everybody.to_owned());
     }
     Ok(Some((user, asked)))
@@ -131,7 +130,7 @@ mod tests {
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let mut map = HeaderMap::new();
         for (key, value) in pairs {
-            map.append(*key, http::HeaderValue::from_static(value));
+            map.append(*key, value.parse().unwrap());
         }
         map
     }
@@ -162,6 +161,9 @@ mod tests {
         assert_eq!((asked[0].resource, asked[0].namespace.as_str()), ("serviceaccounts", "a"));
         let (user, _) = plan(&headers(&[(USER, ANONYMOUS)])).unwrap().unwrap();
         assert_eq!(user.groups, [UNAUTHENTICATED]);
+        let guest = headers(&[(USER, "zoë"), (GROUP, UNAUTHENTICATED), (UID, "")]);
+        let (user, asked) = plan(&guest).unwrap().unwrap();
+        assert_eq!((user, asked.len()), (UserInfo::new("zoë", [UNAUTHENTICATED]), 2));
     }
 
     #[test]

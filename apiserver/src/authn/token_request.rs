@@ -125,9 +125,9 @@ impl Authenticator {
         let text = |key: &str| reference[key].as_str().unwrap_or_default();
         let (kind, name) = (text("kind"), text("name"));
         let (resource, scope) = match (text("apiVersion"), kind) {
-            ("v1", "Pod") => ("pods", namespace),
-            ("v1", "Secret") => ("secrets", namespace),
-            ("v1", "Node") => ("nodes", ""),
+            ("v1" | "", "Pod") => ("pods", namespace),
+            ("v1" | "", "Secret") => ("secrets", namespace),
+            ("v1" | "", "Node") => ("nodes", ""),
             (version, kind) => {
                 return Err(ApiError::bad_request(format!(
                     "cannot bind token for serviceaccount {account:?} to object of kind {kind:?} \
