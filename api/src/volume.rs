@@ -68,7 +68,8 @@ pub fn class_of_claim(claim: &PersistentVolumeClaim) -> Option<&str> {
 
 /// As [`class_of_claim`], for a claim in JSON.
 pub fn class_of_untyped_claim(claim: &serde_json::Value) -> Option<&str> {
-    crate::meta::annotation(claim, CLASS_ANNOTATION).or_else(|| claim["spec"]["storageClassName"].as_str())
+    crate::meta::annotation(claim, CLASS_ANNOTATION)
+        .or_else(|| claim["spec"]["storageClassName"].as_str())
 }
 
 /// Picks the default class from the metadata of all classes. If several are

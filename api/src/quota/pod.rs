@@ -50,7 +50,7 @@ fn total(pod: &Value, side: &str, overhead: bool, of: impl Fn(&Value) -> Usage) 
     let (mut sidecars, mut peak) = (Usage::new(), Usage::new());
     for container in items(&spec["initContainers"]) {
         let mut own = of(container);
- if container["restartPolicy"] == "Always" {
+        if container["restartPolicy"] == "Always" {
             add(&mut sum, &own);
             add(&mut sidecars, &own);
             own.clone_from(&sidecars);
@@ -130,7 +130,10 @@ fn is_huge_page(name: &str) -> bool {
 pub fn unspecified(hard: &Usage, pod: &Value) -> Option<String> {
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     // Pod-level resources take the place of the containers'.
-    if ["requests", "limits"].iter().any(|side| !parse(&pod["spec"]["resources"][*side]).is_empty()) { return None; }
+    if ["requests", "limits"].iter().any(|side| !parse(&pod["spec"]["resources"][*side]).is_empty())
+    {
+        return None;
+    }
     for name in REQUIRED.into_iter().filter(|name| hard.contains_key(*name)) {
         let (side, resource) = name.split_once('.').unwrap_or(("requests", name));
         let lists = [&pod["spec"]["containers"], &pod["spec"]["initContainers"]];

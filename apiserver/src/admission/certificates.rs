@@ -16,7 +16,8 @@ use crate::{authz::node::node_name, error::ApiError, user::MASTERS};
 const GROUP: &str = "certificates.k8s.io";
 const RESOURCE: &str = "certificatesigningrequests";
 const USER_CLIENT: &str = "kubernetes.io/kube-apiserver-client";
-const NODE_SIGNERS: [&str; 2] = ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
+const NODE_SIGNERS: [&str; 2] =
+    ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
 
 /// Records the requester in a new request. The signer trusts these fields, so
 /// they replace whatever the client wrote there.

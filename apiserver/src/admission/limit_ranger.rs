@@ -3,8 +3,8 @@
 
 use serde_json::{Value, json};
 use skiff_api::quantity::Quantity;
-use skiff_api::{meta, quota};
 use skiff_api::untyped::{Place as _, items};
+use skiff_api::{meta, quota};
 
 use super::{Attributes, Operation, Plugin};
 use crate::error::ApiError;
@@ -65,7 +65,9 @@ impl Plugin for LimitRanger {
             return Ok(());
         }
         // A claim that is older than the range must be able to lose its finalizers.
-        if request.old.is_some_and(meta::is_deleting) { return Ok(()); }
+        if request.old.is_some_and(meta::is_deleting) {
+            return Ok(());
+        }
         let mut broken = Vec::new();
         for range in request.objects.list("", "limitranges", &request.info.namespace) {
             for limit in items(&range["spec"]["limits"]) {
@@ -149,7 +151,9 @@ fn violations(limit: &Value, resources: &Value) -> Vec<String> {
             (Some(request), _) if request < min => {
                 broken.push(format!("{bound}, but request is {request}"));
             }
-            (_, Some(cap)) if !claim && cap < min => broken.push(format!("{bound}, but limit is {cap}")),
+            (_, Some(cap)) if !claim && cap < min => {
+                broken.push(format!("{bound}, but limit is {cap}"))
+            }
             _ => {}
         }
     }

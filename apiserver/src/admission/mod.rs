@@ -307,7 +307,7 @@ impl Chain {
     /// the stored one.
     pub async fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
         rbac_escalation::catch_up(request).await?;
-self.check(request, object)?;
+        self.check(request, object)?;
         if request.operation != Operation::Delete {
             self.policies.validate(request, Some(object)).await?;
             return self.webhooks.validate(request, Some(object)).await;

@@ -75,7 +75,8 @@ impl Plugin for Priority {
     }
 
     fn validate(&self, request: &Attributes<'_>, class: &Value) -> Result<(), ApiError> {
-        let deletes = request.operation == Operation::Delete && request.is(GROUP, "priorityclasses");
+        let deletes =
+            request.operation == Operation::Delete && request.is(GROUP, "priorityclasses");
         if deletes && builtin(&request.info.name).is_some() {
             return Err(request.forbidden("a system priority class cannot be deleted"));
         }

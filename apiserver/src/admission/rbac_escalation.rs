@@ -6,7 +6,8 @@ use serde_json::Value;
 use super::{Attributes, Plugin};
 use crate::{
     authz::{
-        CATCH_UP, coverage::uncovered,
+        CATCH_UP,
+        coverage::uncovered,
         rbac::{GROUP, RoleRef, Rule, read_rules},
     },
     error::ApiError,

@@ -87,7 +87,7 @@ pub(crate) fn plan(
             return Err(request.forbidden(format!("failed quota: {name}: {why}")));
         }
         let old = request.old.filter(|old| quota::matches(spec, group, resource, old));
- let asked = growth(&Attributes { old, ..*request }, new, &hard, now);
+        let asked = growth(&Attributes { old, ..*request }, new, &hard, now);
         if asked.is_empty() {
             continue;
         }

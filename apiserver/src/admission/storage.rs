@@ -5,7 +5,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use skiff_api::quantity::Quantity;
 use skiff_api::untyped::{Place as _, items};
-use skiff_api::volume::{CLAIM_PROTECTION, VOLUME_PROTECTION, class_of_untyped_claim, default_class};
+use skiff_api::volume::{
+    CLAIM_PROTECTION, VOLUME_PROTECTION, class_of_untyped_claim, default_class,
+};
 
 use super::{Attributes, Operation, Plugin, list_mut};
 use crate::error::ApiError;
@@ -17,7 +19,8 @@ pub(super) struct DefaultStorageClass;
 
 impl Plugin for DefaultStorageClass {
     fn mutate(&self, request: &Attributes<'_>, claim: &mut Value) -> Result<(), ApiError> {
-        if !request.creates("", "persistentvolumeclaims") || class_of_untyped_claim(claim).is_some() {
+        if !request.creates("", "persistentvolumeclaims") || class_of_untyped_claim(claim).is_some()
+        {
             return Ok(());
         }
         let classes = request.objects.list(GROUP, "storageclasses", "");

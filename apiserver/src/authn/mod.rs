@@ -131,10 +131,16 @@ impl Authenticator {
     }
 
     /// As [`Self::authenticate`], also for the token of a browser and on a lagging master.
-    pub(crate) async fn authenticate_request(&self, headers: &mut HeaderMap, peer: &Peer) -> Result<UserInfo, ApiError> {
+    pub(crate) async fn authenticate_request(
+        &self,
+        headers: &mut HeaderMap,
+        peer: &Peer,
+    ) -> Result<UserInfo, ApiError> {
         move_protocol_token(headers).ok_or_else(ApiError::unauthorized)?;
         match self.authenticate(headers, peer) {
-            Err(_) if self.catch_up_for(bearer(headers)?).await? => self.authenticate(headers, peer),
+            Err(_) if self.catch_up_for(bearer(headers)?).await? => {
+                self.authenticate(headers, peer)
+            }
             result => result,
         }
     }
@@ -207,10 +213,13 @@ fn move_protocol_token(headers: &mut HeaderMap) -> Option<()> {
     const PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
     let lines = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter();
     let offered = lines.flat_map(|line| line.to_str().unwrap_or_default().split(','));
-    let (tokens, others): (Vec<_>, Vec<_>) = offered.map(str::trim).partition(|one| one.starts_with(PREFIX));
+    let (tokens, others): (Vec<_>, Vec<_>) =
+        offered.map(str::trim).partition(|one| one.starts_with(PREFIX));
     let token = match tokens[..] {
         [] => return Some(()),
-        [one] if !others.is_empty() => BASE64_URL_SAFE_NO_PAD.decode(one.strip_prefix(PREFIX)?).ok()?,
+        [one] if !others.is_empty() => {
+            BASE64_URL_SAFE_NO_PAD.decode(one.strip_prefix(PREFIX)?).ok()?
+        }
         _ => return None,
     };
     let token = HeaderValue::from_bytes(&[b"Bearer ".as_slice(), &token].concat()).ok()?;

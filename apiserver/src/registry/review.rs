@@ -52,7 +52,9 @@ impl Registry {
             }
             "tokenreviews" => {
                 let answer = self.authenticator.review_token(review);
-                let refused = answer["spec"]["token"].as_str().filter(|_| answer["status"]["authenticated"] != true);
+                let refused = answer["spec"]["token"]
+                    .as_str()
+                    .filter(|_| answer["status"]["authenticated"] != true);
                 match self.authenticator.catch_up_for(refused).await? {
                     true => self.authenticator.review_token(answer),
                     false => answer,

@@ -128,7 +128,7 @@ impl Registry {
         let info = Self::admission_info(call, &call.info.name);
         let attributes = self.attributes(call, &info, Operation::Update, Some(&old));
         let is_completed = part == Part::Main && call.stored.plural == "pods";
- if self.admission.mutate(&attributes, &mut new).await? || is_completed {
+        if self.admission.mutate(&attributes, &mut new).await? || is_completed {
             call.stored.behaviour.prepare_update(&mut new, &old, part);
         }
 

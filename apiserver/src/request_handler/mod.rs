@@ -186,7 +186,7 @@ impl State {
             None => {
                 let peer = parts.extensions.get::<Arc<Peer>>();
                 let peer = peer.map_or(&Peer::Unknown, |peer| peer);
- self.authenticator.authenticate_request(&mut parts.headers, peer).await?
+                self.authenticator.authenticate_request(&mut parts.headers, peer).await?
             }
         };
         let audit = audit.map(|audit| (audit, sender.clone()));
