@@ -50,8 +50,10 @@ fn generate(
     if let Some(Value::Object(values)) = object.get_mut(encoded) {
         for value in values.values_mut().filter(|value| text(value).len() >= LINE) {
             let lines = text(value).as_bytes().chunks(LINE);
-            *value =
-                lines.map(|line| String::from_utf8_lossy(line) + "\n").collect::<String>().into();
+            *value = lines
+                .map(|line| String::from_utf8_lossy(line).into_owned() + "\n")
+                .collect::<String>()
+                .into();
         }
     } else if kind == "Secret" {
         object.put(&["data"], Map::new());

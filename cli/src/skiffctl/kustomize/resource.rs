@@ -41,7 +41,6 @@ impl Id {
         let known = catalogue::find_kind(group_and_version(object).0, "v1", kind);
         let namespace = match known {
             Some(known) if !known.namespaced => "",
-            None if kind == "APIService" => "",
             _ => given(&metadata["namespace"]).unwrap_or("default"),
         };
         Self {
