@@ -193,16 +193,14 @@ async fn a_node_outlives_a_boot_in_the_past_and_a_long_suspend() {
 
 #[tokio::test]
 async fn an_expired_node_names_the_command_for_a_token() {
-    move_days(-100);
+    move_days(-300);
     let cluster = Cluster::start().await;
     let (token, data) = (cluster.token().await, cluster.dir.path().join("n1"));
     let joined = skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
-    // Opens the connection while TLS accepts the server's certificate.
-    joined.client.apiserver_version().await.unwrap();
-    move_days(100);
+move_days(300);
     let fresh = cluster.dir.path().join("n2");
     let late = skiff_agent::join(&cluster.url, Some(&token), &fresh, "n2", |_| ()).await;
-    move_days(300);
+    move_days(100);
     let ended = tokio::time::timeout(Duration::from_secs(60), joined.renewal.keep_valid()).await;
     for error in [late.err().unwrap(), ended.unwrap()] {
         assert!(error.to_string().contains("skiff token create"), "{error}");
