@@ -197,7 +197,7 @@ async fn an_expired_node_names_the_command_for_a_token() {
     let cluster = Cluster::start().await;
     let (token, data) = (cluster.token().await, cluster.dir.path().join("n1"));
     let joined = skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
-move_days(300);
+    move_days(300);
     let fresh = cluster.dir.path().join("n2");
     let late = skiff_agent::join(&cluster.url, Some(&token), &fresh, "n2", |_| ()).await;
     move_days(100);
