@@ -259,6 +259,7 @@ async fn versions_are_converted_and_storage_moves() {
     let made =
         server.post(DEFINITIONS, definition("widgets", "Widget", both("v1"))).await.expect(201);
     server.post(WIDGETS, widget("a", json!({"size": 1, "old": "x"}))).await.expect(201);
+    let mut last = server.post(WIDGETS, widget("b", json!({"size": 1}))).await.expect(201);
     let newer = WIDGETS.replace("v1", "v2");
     let seen = server.get(&format!("{newer}/a")).await.expect(200);
     assert_eq!((&seen["apiVersion"], &seen["spec"]), (&json!("a.example/v2"), &json!({"size": 1})));
@@ -278,6 +279,13 @@ async fn versions_are_converted_and_storage_moves() {
         let list = server.get(uri).await.expect(200);
         let version = uri.split('/').nth(3).unwrap();
         assert_eq!(list["items"][0]["apiVersion"], format!("a.example/{version}"));
+    }
+    // An empty patch migrates an object, once.
+    for is_written in [true, false] {
+        let now = server.patch(&format!("{WIDGETS}/b"), "merge-patch", json!({})).await.expect(200);
+        let [before, after] = [&last, &now].map(|one| &one["metadata"]["resourceVersion"]);
+        assert_eq!(before != after, is_written);
+        last = now;
     }
     // A version that may still be stored cannot go.
     let mut without = moved.clone();

@@ -136,7 +136,7 @@ impl Registry {
         takeover::complete(call, snapshot, &mut new, &old)?;
         self.check_update(call, part, &mut new, &old)?;
         self.admission.validate(&attributes, &new).await?;
-        if is_unchanged(&new, &old) && managers.is_unchanged() {
+        if is_unchanged(&new, &old) && managers.is_unchanged() && !needs_migration(call, &entry) {
             return Ok(Replaced::Unchanged(entry.value.clone()));
         }
 
@@ -259,6 +259,14 @@ impl Registry {
             Err(other) => Ok(Replaced::Failed(other.into())),
         }
     }
+}
+
+/// Whether a custom object is stored in a former storage version. Tools migrate such objects
+/// by updates that change nothing.
+fn needs_migration(call: &Call, entry: &Entry) -> bool {
+    call.stored.behaviour.custom().is_some_and(|kind| {
+        object::stored_type(&entry.value).is_some_and(|(_, version)| version != kind.storage_version())
+    })
 }
 
 /// Decodes the object that a call is about to change.
