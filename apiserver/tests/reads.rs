@@ -421,3 +421,15 @@ async fn a_bound_pod_is_added_to_the_watch_of_its_node() {
     let event = events.next().await.unwrap();
     assert_eq!([&event["type"], &event["object"]["spec"]["nodeName"]], ["ADDED", "n1"]);
 }
+
+#[tokio::test]
+async fn a_read_shows_all_concurrent_patches() {
+    let server = start().await;
+    server.post(MAPS, json!({"metadata": {"name": "a"}})).await.expect(201);
+    let uri = format!("{MAPS}/a");
+    let patch = |key: usize| server.patch(&uri, "merge-patch", json!({"data": {key.to_string(): "x"}}));
+    for answer in futures::future::join_all((0..40).map(patch)).await {
+        answer.expect(200);
+    }
+    assert_eq!(server.get(&uri).await.expect(200)["data"].as_object().unwrap().len(), 40);
+}

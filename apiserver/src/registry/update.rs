@@ -21,7 +21,8 @@ use crate::definitions;
 use crate::error::ApiError;
 use crate::stored::object;
 
-/// Attempts to apply a change without a resourceVersion before the client gets a conflict.
+/// Attempts to change the same version of an object before the client gets a conflict. While
+/// other writers succeed, only the request's time-out limits them.
 const ATTEMPTS: usize = 30;
 
 /// The part of a pod that the scheduler writes.
@@ -78,12 +79,16 @@ impl Registry {
         F: FnMut(&Value, &Entry) -> Result<Value, ApiError> + Send,
     {
         let key: Key = Arc::from(call.key(name));
-        for attempt in 0..ATTEMPTS {
+        let (mut attempts, mut version) = (0, None);
+while attempts < ATTEMPTS {
             // The first attempt uses this member's own state. If that is old, the commit
             // fails on its condition. All other results must come from the newest state.
-            let newest = attempt > 0;
+            let newest = attempts > 0;
             let snapshot = if newest { self.latest().await? } else { self.store.snapshot() };
-            match self.try_replace(call, &key, part, &snapshot, &mut make).await {
+            let found = snapshot.get(&key).map(|entry| entry.modified);
+attempts = if found == version { attempts + 1 } else { 1 };
+version = found;
+match self.try_replace(call, &key, part, &snapshot, &mut make).await {
                 Ok(Replaced::Written(bytes)) => return Ok(bytes),
                 Ok(Replaced::Unchanged(bytes)) if newest => return Ok(bytes),
                 Err(refused) if newest => return Err(refused),
