@@ -151,6 +151,14 @@ async fn watches_begin_with_existing_objects() {
     assert_eq!(end["type"], "BOOKMARK");
     assert_eq!(end["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
     server.get(&format!("{MAPS}?watch=1&sendInitialEvents=true")).await.expect(422);
+
+    let revision = end["object"]["metadata"]["resourceVersion"].as_str().unwrap();
+    server.post(MAPS, configmap("c")).await.expect(201);
+    let since = format!("watch=1&resourceVersionMatch=NotOlderThan&resourceVersion={revision}");
+    for (initial, first) in [(true, "ADDED a"), (false, "ADDED c")] {
+        let mut events = server.watch(&format!("{MAPS}?{since}&sendInitialEvents={initial}")).await;
+        assert_eq!(events.brief().await, first);
+    }
 }
 
 #[tokio::test]

@@ -93,7 +93,7 @@ impl Registry {
     ) -> Result<(), ApiError> {
         let wanted = call.options.resource_version.filter(|revision| *revision != 0);
         let after = match (send_initial, wanted) {
-            (None, Some(wanted)) => {
+            (None | Some(false), Some(wanted)) => {
                 // The revision may come from a member that is ahead of this one.
                 self.not_older(Some(wanted)).await?;
                 Revision(wanted)
@@ -111,7 +111,7 @@ impl Registry {
                     let entries: Vec<Arc<Entry>> = snapshot.range(&range).cloned().collect();
                     stream.initial = entries.into_iter();
                 }
-                stream.initial_end = (asked == Some(true)).then_some(newest);
+                stream.initial_end = (asked == Some(true) && stream.bookmarks).then_some(newest);
                 newest
             }
         };
@@ -137,10 +137,6 @@ fn check_options(call: &Call) -> Result<Option<bool>, ApiError> {
         (None, Some(_)) => refuse(
             "resourceVersionMatch",
             "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
-        ),
-        (Some(true), _) if !options.bookmarks => refuse(
-            "allowWatchBookmarks",
-            "sendInitialEvents requires setting allowWatchBookmarks to true",
         ),
         (asked, _) => Ok(asked),
     }
@@ -235,9 +231,9 @@ impl Stream {
             let woken = tokio::select! {
                 biased;
                 () = self.closing.cancelled() => Woken::Closing,
+                () = self.deadline.as_mut() => Woken::Deadline,
                 events = watch.next() => Woken::Events(events),
                 () = redefined => Woken::Redefined,
-                () = self.deadline.as_mut() => Woken::Deadline,
                 () = self.bookmark.as_mut(), if self.bookmarks => Woken::Bookmark,
             };
             match woken {
