@@ -286,27 +286,29 @@ pub(super) fn plan_delete(
     }
     let decided = || object::finalizers(object).iter().any(|f| *f == ORPHAN || *f == FOREGROUND);
     let default = || (resource.orphans && !decided()).then_some(Policy::Orphan);
-    let held = set_policy_finalizers(&mut marked, options.policy.or_else(default));
+    // The garbage collector ignores Events, so their finalizer would stay forever.
+    let is_event = resource.group.is_empty() && resource.plural == "events";
+    let policy = if is_event { Some(Policy::Background) } else { options.policy.or_else(default) };
+    let held = set_policy_finalizers(&mut marked, policy);
     let deleting = object::is_deleting(object);
     if is_namespace(resource) {
         marked.put(&["status", "phase"], json!("Terminating"));
         if !deleting {
             marked.put(&["metadata", "deletionTimestamp"], json!(object::timestamp(now)));
         }
-    } else {
-        let grace = grace_seconds(resource, object, options.grace_period_seconds);
-        let current = object["metadata"]["deletionGracePeriodSeconds"].as_i64();
-        let shorter = options.grace_period_seconds.is_some()
-            && current.is_some_and(|current| grace < current);
-        match (deleting, grace) {
-            (false, grace) => mark(&mut marked, now, grace),
-            // A second deletion can only shorten the grace period, and only if it sets a
-            // shorter one.
-            (true, grace) if shorter => {
-                let begun = begun_at(object).unwrap_or(now);
-                mark(&mut marked, begun, grace);
-            }
-            (true, _) => {}
+    } else if !deleting {
+        mark(&mut marked, now, grace_seconds(resource, object, options.grace_period_seconds));
+    } else if let Some(current @ 1..) = object["metadata"]["deletionGracePeriodSeconds"].as_i64() {
+        // During the grace period a deletion has an effect only if it sets a shorter one.
+        let asked = options.grace_period_seconds.map(|asked| if asked < 0 { 1 } else { asked });
+        let Some(grace) = asked.filter(|asked| *asked < current) else { return Plan::Pending };
+        let begun = begun_at(object).unwrap_or(now);
+        if now.duration_since(begun) > SignedDuration::from_secs(grace) {
+            // That period is over. Only a forced deletion may skip the node.
+            mark(&mut marked, now, 0);
+            marked.put(&["metadata", "deletionGracePeriodSeconds"], json!(grace.min(1)));
+        } else {
+            mark(&mut marked, begun, grace);
         }
     }
     if !held && is_finished(resource, &marked) {
@@ -451,6 +453,11 @@ mod tests {
         assert_eq!(plan_delete(pods, &marked, &with(0), now), Plan::Remove);
         let Plan::Mark(shorter) = plan_delete(pods, &marked, &with(3), now) else { panic!() };
         assert_eq!(shorter["metadata"]["deletionTimestamp"], "2026-01-01T00:00:03Z");
+        assert_eq!(plan_delete(pods, &ended, &with(30), now), Plan::Pending);
+        let later = "2026-01-01T00:00:07Z".parse().unwrap();
+        let Plan::Mark(over) = plan_delete(pods, &marked, &with(3), later) else { panic!() };
+        assert_eq!(over["metadata"]["deletionTimestamp"], "2026-01-01T00:00:07Z");
+        assert_eq!(over["metadata"]["deletionGracePeriodSeconds"], 1);
     }
 
     #[test]
@@ -476,6 +483,9 @@ mod tests {
             // A later deletion with the policy `Background` removes the finalizer.
             assert_eq!(plan(&marked, Some(Policy::Background)), Plan::Remove);
         }
+        let events = skiff_api::catalogue::find("events.k8s.io", "v1", "events").unwrap().stored();
+        let options = DeleteOptions { policy: Some(Policy::Foreground), ..DeleteOptions::default() };
+        assert_eq!(plan_delete(events, &plain, &options, now), Plan::Remove);
         // The pods of Jobs stay by default.
         let jobs = skiff_api::catalogue::find("batch", "v1", "jobs").unwrap();
         let job = |policy, finalizers: Value| {
