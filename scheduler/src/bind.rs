@@ -14,7 +14,7 @@ use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Client, Resource};
 use serde_json::json;
 use skiff_api::untyped::Place as _;
-use skiff_api::volume::{BOUND_BY_CONTROLLER, SELECTED_NODE};
+use skiff_api::volume::{BOUND_BY_CONTROLLER, SELECTED_NODE, is_bound_to};
 use skiff_client::{Api, Event, Recorder, Severity, chain};
 use tracing::warn;
 
@@ -85,13 +85,14 @@ impl Binder {
         for choice in choices {
             match choice {
                 Choice::Take(claim, volume) => {
-                    let patch = json!({
-                        "metadata": {
-                            "resourceVersion": volume.metadata.resource_version,
-                            "annotations": {BOUND_BY_CONTROLLER: "yes"},
-                        },
+                    let mut patch = json!({
+                        "metadata": {"resourceVersion": volume.metadata.resource_version},
                         "spec": {"claimRef": claim.object_ref(&())},
                     });
+                    // The mark lets the controller undo a reservation, which a user's must survive.
+                    if !is_bound_to(volume, claim) {
+                        patch.put(&["metadata", "annotations", BOUND_BY_CONTROLLER], "yes");
+                    }
                     let name = volume.metadata.name.as_deref().unwrap_or_default();
                     let api: Api<PersistentVolume> = Api::all(self.client.clone());
                     api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;

@@ -94,7 +94,7 @@ impl fmt::Display for Refusal {
                 "node(s) didn't satisfy existing pods anti-affinity rules"
             }
             Self::VolumeTaken => {
-                "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode"
+                "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod"
             }
             Self::VolumeElsewhere => "node(s) didn't match PersistentVolume's node affinity",
             Self::NoVolume => "node(s) didn't find available persistent volumes to bind",

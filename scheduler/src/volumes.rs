@@ -94,6 +94,10 @@ fn volume_name(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
 }
 
+fn claim_uid(volume: &PersistentVolume) -> Option<&str> {
+    volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_deref().filter(|uid| !uid.is_empty())
+}
+
 fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     volume_name(claim).is_some() && annotation(claim, BIND_COMPLETED).is_some()
 }
@@ -110,9 +114,8 @@ impl Volumes {
     /// bound, or when the provisioner rejects the node.
     pub fn upsert_claim(&mut self, claim: PersistentVolumeClaim) {
         let key = key_of(&claim);
-        let selected = |claim: &PersistentVolumeClaim| annotation(claim, SELECTED_NODE).is_some();
-        let given_back =
-            self.claims.get(&key).is_some_and(|old| selected(old) && !selected(&claim));
+        let selected = self.claims.get(&key).and_then(|old| annotation(old, SELECTED_NODE));
+let given_back = selected.is_some() && selected != annotation(&claim, SELECTED_NODE);
         if is_bound(&claim) || given_back {
             self.assumed.remove(&key);
         }
@@ -126,14 +129,17 @@ impl Volumes {
         self.claims.remove(&key);
     }
 
-    /// Adds or replaces a volume.
+    /// Adds or replaces a volume. Its assumed choice ends when its reservation does.
     pub fn upsert_volume(&mut self, volume: PersistentVolume) {
         let name = volume.metadata.name.clone().unwrap_or_default();
-        self.volumes.insert(name, Arc::new(volume));
+        let reserved = self.volumes.get(&name).and_then(|old| claim_uid(old));
+if reserved.is_some() && reserved != claim_uid(&volume) { self.remove_volume(&volume); }
+self.volumes.insert(name, Arc::new(volume));
     }
 
     /// Removes a volume.
     pub fn remove_volume(&mut self, volume: &PersistentVolume) {
+self.assumed.retain(|_, assumed| assumed.volume != volume.metadata.name);
         self.volumes.remove(volume.metadata.name.as_deref().unwrap_or_default());
     }
 
@@ -148,14 +154,16 @@ impl Volumes {
         self.classes.remove(class.metadata.name.as_deref().unwrap_or_default());
     }
 
-    /// Removes all claims before a new list. Assumed choices stay.
+    /// Removes all claims before a new list, and the assumed choices: their end may be missed.
     pub fn clear_claims(&mut self) {
         self.claims.clear();
+self.assumed.clear();
     }
 
-    /// Removes all volumes.
+    /// Removes all volumes and the assumed choices.
     pub fn clear_volumes(&mut self) {
         self.volumes.clear();
+self.assumed.clear();
     }
 
     /// Removes all classes.
@@ -194,17 +202,15 @@ impl Volumes {
         pods: impl Iterator<Item = &'a Arc<PodInfo>> + Clone,
     ) -> Result<Wants<'a>, String> {
         let mut wants = Wants::default();
-        for key in claims_of(pod) {
-            let name = &key.1;
-            let Some(claim) = self.claims.get(&key) else {
-                return Err(format!("persistentvolumeclaim \"{name}\" not found"));
-            };
-            if claim.metadata.deletion_timestamp.is_some() {
-                return Err(format!("persistentvolumeclaim \"{name}\" is being deleted"));
-            }
+        for source in pod.spec.volumes.iter().flatten() {
+let Some(name) = claim_name(&pod.name, source) else { continue };
+let key = (pod.namespace.clone(), name.clone());
+let claim = self.usable_claim(pod, &key, source.ephemeral.is_some())?;
+if wants.delayed.iter().any(|known| Arc::ptr_eq(known, claim)) { continue; }
             if is_bound(claim) {
                 let volume = volume_name(claim).unwrap_or_default();
-                let Some(found) = self.volumes.get(volume) else {
+                let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
+let Some(found) = self.volumes.get(volume).filter(|_| phase != Some("Lost")) else {
                     return Err(format!(
                         "persistentvolumeclaim \"{name}\" bound to non-existent persistentvolume \"{volume}\""
                     ));
@@ -226,6 +232,28 @@ impl Volumes {
         Ok(wants)
     }
 
+    fn usable_claim(&self, pod: &PodInfo, key: &ClaimKey, is_ephemeral: bool) -> Result<&Arc<PersistentVolumeClaim>, String> {
+        let (namespace, name) = key;
+        let named = || format!("persistentvolumeclaim \"{name}\"");
+        let claim = self.claims.get(key).ok_or_else(|| match is_ephemeral {
+            true => format!("waiting for ephemeral volume controller to create the {}", named()),
+            false => format!("{} not found", named()),
+        })?;
+        if claim.metadata.deletion_timestamp.is_some() {
+            return Err(format!("{} is being deleted", named()));
+        }
+        // The claim of an earlier pod with this name is about to go. If the pod were bound
+        // now, nobody would choose a node for its own claim.
+        let mut owners = claim.metadata.owner_references.iter().flatten();
+        if is_ephemeral && !owners.any(|one| one.uid == pod.uid && one.controller == Some(true)) {
+            let pod = &pod.name;
+            return Err(format!(
+                "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
+            ));
+        }
+        Ok(claim)
+    }
+
     fn waits(&self, claim: &PersistentVolumeClaim) -> bool {
         let class = class_of_claim(claim).and_then(|name| self.classes.get(name));
         class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some(WAIT_FOR_CONSUMER))
@@ -241,7 +269,7 @@ impl Volumes {
         if !wants.users.iter().all(|user| is_victim(user)) {
             return Err(Refusal::VolumeTaken);
         }
-        if !wants.bound.iter().all(|volume| reaches(volume, node)) {
+        if !wants.bound.iter().all(|volume| reaches(volume, node) && is_in_zone(volume, node)) {
             return Err(Refusal::VolumeElsewhere);
         }
         if wants.delayed.is_empty() { Ok(()) } else { self.choose(wants, node).map(drop) }
@@ -265,7 +293,8 @@ impl Volumes {
                 !used.contains(volume.metadata.name.as_deref().unwrap_or_default())
             });
             let here = |volume: &PersistentVolume| reaches(volume, node);
-            let found = best_match(claim, free, Place::Reached(&here))
+            // With a selected node, a provisioner is at work already.
+let found = best_match(claim, free, Place::Reached(&here)).filter(|_| annotation(claim, SELECTED_NODE).is_none())
                 .and_then(|volume| self.volumes.get(volume.metadata.name.as_ref()?));
             if let Some(volume) = found {
                 used.insert(volume.metadata.name.as_deref().unwrap_or_default());
@@ -295,6 +324,17 @@ impl Volumes {
             });
         allowed && class.provisioner != "kubernetes.io/no-provisioner"
     }
+}
+
+/// Whether the node is in the zone and region that the volume's labels name. A node with
+/// neither label is in all of them.
+fn is_in_zone(volume: &PersistentVolume, node: &NodeInfo) -> bool {
+    let keys = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
+    let agrees = |key: &str| {
+        let places = volume.metadata.labels.as_ref().and_then(|labels| labels.get(key));
+        places.is_none_or(|places| places.split("__").any(|one| node.label(key) == Some(one)))
+    };
+    keys.iter().all(|key| node.label(key).is_none()) || keys.into_iter().all(agrees)
 }
 
 /// Whether the volume is accessible from the node.
@@ -402,8 +442,7 @@ mod tests {
                 Ok("a"),
             ),
             (
-                "provisioning on another node",
-                vec![claim("data", "later", json!({SELECTED_NODE: "b"}), ""), class("x/y")],
+                "provisioning on another node", vec![claim("data", "later", json!({SELECTED_NODE: "b"}), ""), class("x/y"), volume("v", "a")],
                 Ok("b"),
             ),
         ];
@@ -455,6 +494,44 @@ mod tests {
     }
 
     #[test]
+    fn an_ephemeral_volume_needs_the_pods_own_claim() {
+        let pod = pod("p", json!({"volumes": [{"name": "v", "ephemeral": {}}]}));
+        for (uid, fits) in [("p", true), ("earlier", false)] {
+            let mut claim = claim("p-v", "later", json!({BIND_COMPLETED: "yes"}), "v");
+            claim["metadata"]["ownerReferences"] = json!([{"uid": uid, "controller": true}]);
+            assert_eq!(place(&pod, &cluster(vec![claim, volume("v", "b")])).is_ok(), fits, "{uid}");
+        }
+    }
+
+    #[test]
+    fn a_choice_ends_with_its_volume_its_reservation_or_a_new_list() {
+        let ends: [fn(&mut Volumes); 3] = [
+            |volumes| volumes.remove_volume(&typed(volume("v", "b"))),
+            |volumes| volumes.upsert_volume(typed(volume("v", "b"))),
+            Volumes::clear_claims,
+        ];
+        for end in ends {
+            let (mut volumes, mut data) = (Volumes::default(), claim("data", "", Value::Null, ""));
+            data["metadata"]["namespace"] = json!("default");
+            let mut taken = volume("v", "b");
+            volumes.assume("b", &[Choice::Take(Arc::new(typed(data)), Arc::new(typed(taken.clone())))]);
+            taken["spec"]["claimRef"] = json!({"uid": "data"});
+            volumes.upsert_volume(typed(taken));
+            assert!(volumes.has_assumed(&user("p")));
+            end(&mut volumes);
+            assert!(!volumes.has_assumed(&user("p")));
+        }
+    }
+
+    #[test]
+    fn zone_labels_of_a_volume_select_nodes() {
+        use crate::testing::{cluster, zone};
+        let cluster = cluster(&[("a", zone("x")), ("b", zone("z")), ("c", json!({}))], vec![]);
+        let fits = cluster.nodes().iter().map(|node| is_in_zone(&typed(zone("y__z")), node));
+        assert_eq!(Vec::from_iter(fits), [false, true, true]);
+    }
+
+    #[test]
     fn read_write_once_pod_allows_one_pod() {
         let mut once = claim("data", "later", json!({BIND_COMPLETED: "yes"}), "v");
         once["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
@@ -463,7 +540,7 @@ mod tests {
         cluster.upsert_pod(Arc::new(PodInfo { node: Some("b".into()), ..user("q") }));
         assert_eq!(
             place(&user("p"), &cluster).unwrap_err().to_string(),
-            "0/2 nodes are available: 2 node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode."
+            "0/2 nodes are available: 2 node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod."
         );
     }
 }

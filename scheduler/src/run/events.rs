@@ -129,6 +129,7 @@ impl Scheduler {
             }
             Update::NotChosen(pod, claims) => {
                 self.cluster.volumes_mut().forget_assumed(claims);
+self.changes = self.changes | Changes::STORAGE;
                 if self.waiting.remove(&pod.uid).is_some() {
                     self.free(&pod.uid);
                     self.queue.back_off(pod, Instant::now());

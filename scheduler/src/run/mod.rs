@@ -247,7 +247,7 @@ impl Scheduler {
                 return Ok(self.queue.advance(now));
             }
             let changes = std::mem::take(&mut self.changes);
-            if changes.meets(Changes::STORAGE) {
+            if changes.meets(Changes::STORAGE | Changes::NODE) {
                 self.bind_waiting();
             }
             self.wake(changes, now);
@@ -490,7 +490,7 @@ impl Scheduler {
             if served {
                 self.waiting.remove(&pod.uid);
                 self.bind(pod, node);
-            } else if !volumes.has_assumed(&pod) {
+            } else if !volumes.has_assumed(&pod) || self.cluster.node(&node).is_none() {
                 self.waiting.remove(&pod.uid);
                 self.free(&pod.uid);
                 self.queue.back_off(pod, Instant::now());
