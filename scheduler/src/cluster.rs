@@ -194,8 +194,8 @@ impl Cluster {
                     self.pods.get(&uid).into_iter().for_each(|pod| info.add(pod.clone()));
                 }
                 self.nodes.insert(index, info);
-                self.versions.insert(index, 0);
                 self.restructure();
+self.versions.insert(index, self.version);
                 true
             }
         }

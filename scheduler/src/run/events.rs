@@ -260,7 +260,10 @@ self.changes = self.changes | Changes::STORAGE;
                 (info.terminating, info.preempted) = (true, true);
             }
             self.queue.remove(&info.uid);
-            self.changes = self.changes | changes_by(self.cluster.pods_by_uid(&info.uid), &info);
+            // Somebody else may have bound it.
+self.waiting.remove(&info.uid);
+if self.cluster.nominated_node(&info.uid).is_some() { self.free(&info.uid); }
+self.changes = self.changes | changes_by(self.cluster.pods_by_uid(&info.uid), &info);
             self.cluster.upsert_pod(Arc::new(info));
         } else if !ours || gated || info.terminating {
             self.queue.remove(&info.uid);
@@ -291,7 +294,7 @@ self.changes = self.changes | Changes::STORAGE;
 fn changes_by(before: Option<&Arc<PodInfo>>, pod: &PodInfo) -> Changes {
     let Some(before) = before else { return Changes::POD_PLACED };
     let mut changes = Changes::NONE;
-    if before.labels != pod.labels {
+    if before.labels != pod.labels || before.node != pod.node {
         changes = Changes::POD_PLACED | Changes::POD_GONE;
     }
     if before.terminating != pod.terminating || before.requests != pod.requests {

@@ -227,6 +227,25 @@ async fn a_binding_that_took_effect_keeps_its_room_despite_an_error() {
 }
 
 #[tokio::test]
+async fn a_new_node_wakes_pods_that_lack_room() {
+    let mut scheduler = full().await;
+    scheduler.see_pod("web", None, wants_all(0));
+    scheduler.settle().await;
+    scheduler.see_node("b", json!({}));
+    scheduler.settle().await;
+    assert_eq!(scheduler.node_of("web"), Some("b"));
+}
+
+#[tokio::test]
+async fn a_nominee_that_others_bind_keeps_no_room() {
+    let mut scheduler = full().await;
+    scheduler.see_pod("high", None, wants_all(10));
+    scheduler.settle().await;
+    scheduler.see_bound("high", "b", 10);
+    assert_eq!(scheduler.cluster.nominated_node("high"), None);
+}
+
+#[tokio::test]
 async fn a_gated_pod_waits_for_its_gates() {
     let mut scheduler = scheduler();
     scheduler.see_node("a", json!({}));
