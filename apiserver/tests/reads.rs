@@ -435,7 +435,8 @@ async fn a_read_shows_all_concurrent_patches() {
     let server = start().await;
     server.post(MAPS, json!({"metadata": {"name": "a"}})).await.expect(201);
     let uri = format!("{MAPS}/a");
-    let patch = |key: usize| server.patch(&uri, "merge-patch", json!({"data": {key.to_string(): "x"}}));
+    let patch =
+        |key: usize| server.patch(&uri, "merge-patch", json!({"data": {key.to_string(): "x"}}));
     for answer in futures::future::join_all((0..40).map(patch)).await {
         answer.expect(200);
     }

@@ -147,7 +147,7 @@ impl Binder {
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &pod.namespace);
         match api.patch_status(&pod.name, &PatchParams::default(), &Patch::Strategic(status)).await
         {
-            Err(kube::Error::Api(status)) if status.is_not_found() => {}
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {}
             Err(error) => {
                 warn!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "cannot say why a pod has no node")
             }
@@ -234,7 +234,7 @@ fn refusal(pod: &PodInfo, refused: &Refused, now: jiff::Timestamp) -> serde_json
         Nomination::Set(node) => status.put(&["nominatedNodeName"], json!(node)),
         Nomination::Clear => status.put(&["nominatedNodeName"], json!(null)),
     }
-    json!({"status": status})
+    json!({"metadata": {"uid": pod.uid}, "status": status})
 }
 
 fn time(at: jiff::Timestamp) -> String {

@@ -195,7 +195,7 @@ impl Cluster {
                 }
                 self.nodes.insert(index, info);
                 self.restructure();
-self.versions.insert(index, self.version);
+                self.versions.insert(index, self.version);
                 true
             }
         }

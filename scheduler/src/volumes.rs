@@ -115,7 +115,7 @@ impl Volumes {
     pub fn upsert_claim(&mut self, claim: PersistentVolumeClaim) {
         let key = key_of(&claim);
         let selected = self.claims.get(&key).and_then(|old| annotation(old, SELECTED_NODE));
-let given_back = selected.is_some() && selected != annotation(&claim, SELECTED_NODE);
+        let given_back = selected.is_some() && selected != annotation(&claim, SELECTED_NODE);
         if is_bound(&claim) || given_back {
             self.assumed.remove(&key);
         }
@@ -133,13 +133,15 @@ let given_back = selected.is_some() && selected != annotation(&claim, SELECTED_N
     pub fn upsert_volume(&mut self, volume: PersistentVolume) {
         let name = volume.metadata.name.clone().unwrap_or_default();
         let reserved = self.volumes.get(&name).and_then(|old| claim_uid(old));
-if reserved.is_some() && reserved != claim_uid(&volume) { self.remove_volume(&volume); }
-self.volumes.insert(name, Arc::new(volume));
+        if reserved.is_some() && reserved != claim_uid(&volume) {
+            self.remove_volume(&volume);
+        }
+        self.volumes.insert(name, Arc::new(volume));
     }
 
     /// Removes a volume.
     pub fn remove_volume(&mut self, volume: &PersistentVolume) {
-self.assumed.retain(|_, assumed| assumed.volume != volume.metadata.name);
+        self.assumed.retain(|_, assumed| assumed.volume != volume.metadata.name);
         self.volumes.remove(volume.metadata.name.as_deref().unwrap_or_default());
     }
 
@@ -157,13 +159,13 @@ self.assumed.retain(|_, assumed| assumed.volume != volume.metadata.name);
     /// Removes all claims before a new list, and the assumed choices: their end may be missed.
     pub fn clear_claims(&mut self) {
         self.claims.clear();
-self.assumed.clear();
+        self.assumed.clear();
     }
 
     /// Removes all volumes and the assumed choices.
     pub fn clear_volumes(&mut self) {
         self.volumes.clear();
-self.assumed.clear();
+        self.assumed.clear();
     }
 
     /// Removes all classes.
@@ -203,14 +205,16 @@ self.assumed.clear();
     ) -> Result<Wants<'a>, String> {
         let mut wants = Wants::default();
         for source in pod.spec.volumes.iter().flatten() {
-let Some(name) = claim_name(&pod.name, source) else { continue };
-let key = (pod.namespace.clone(), name.clone());
-let claim = self.usable_claim(pod, &key, source.ephemeral.is_some())?;
-if wants.delayed.iter().any(|known| Arc::ptr_eq(known, claim)) { continue; }
+            let Some(name) = claim_name(&pod.name, source) else { continue };
+            let key = (pod.namespace.clone(), name.clone());
+            let claim = self.usable_claim(pod, &key, source.ephemeral.is_some())?;
+            if wants.delayed.iter().any(|known| Arc::ptr_eq(known, claim)) {
+                continue;
+            }
             if is_bound(claim) {
                 let volume = volume_name(claim).unwrap_or_default();
                 let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
-let Some(found) = self.volumes.get(volume).filter(|_| phase != Some("Lost")) else {
+                let Some(found) = self.volumes.get(volume).filter(|_| phase != Some("Lost")) else {
                     return Err(format!(
                         "persistentvolumeclaim \"{name}\" bound to non-existent persistentvolume \"{volume}\""
                     ));
@@ -232,7 +236,12 @@ let Some(found) = self.volumes.get(volume).filter(|_| phase != Some("Lost")) els
         Ok(wants)
     }
 
-    fn usable_claim(&self, pod: &PodInfo, key: &ClaimKey, is_ephemeral: bool) -> Result<&Arc<PersistentVolumeClaim>, String> {
+    fn usable_claim(
+        &self,
+        pod: &PodInfo,
+        key: &ClaimKey,
+        is_ephemeral: bool,
+    ) -> Result<&Arc<PersistentVolumeClaim>, String> {
         let (namespace, name) = key;
         let named = || format!("persistentvolumeclaim \"{name}\"");
         let claim = self.claims.get(key).ok_or_else(|| match is_ephemeral {
@@ -294,7 +303,8 @@ let Some(found) = self.volumes.get(volume).filter(|_| phase != Some("Lost")) els
             });
             let here = |volume: &PersistentVolume| reaches(volume, node);
             // With a selected node, a provisioner is at work already.
-let found = best_match(claim, free, Place::Reached(&here)).filter(|_| annotation(claim, SELECTED_NODE).is_none())
+            let found = best_match(claim, free, Place::Reached(&here))
+                .filter(|_| annotation(claim, SELECTED_NODE).is_none())
                 .and_then(|volume| self.volumes.get(volume.metadata.name.as_ref()?));
             if let Some(volume) = found {
                 used.insert(volume.metadata.name.as_deref().unwrap_or_default());
@@ -442,7 +452,12 @@ mod tests {
                 Ok("a"),
             ),
             (
-                "provisioning on another node", vec![claim("data", "later", json!({SELECTED_NODE: "b"}), ""), class("x/y"), volume("v", "a")],
+                "provisioning on another node",
+                vec![
+                    claim("data", "later", json!({SELECTED_NODE: "b"}), ""),
+                    class("x/y"),
+                    volume("v", "a"),
+                ],
                 Ok("b"),
             ),
         ];
@@ -514,7 +529,10 @@ mod tests {
             let (mut volumes, mut data) = (Volumes::default(), claim("data", "", Value::Null, ""));
             data["metadata"]["namespace"] = json!("default");
             let mut taken = volume("v", "b");
-            volumes.assume("b", &[Choice::Take(Arc::new(typed(data)), Arc::new(typed(taken.clone())))]);
+            volumes.assume(
+                "b",
+                &[Choice::Take(Arc::new(typed(data)), Arc::new(typed(taken.clone())))],
+            );
             taken["spec"]["claimRef"] = json!({"uid": "data"});
             volumes.upsert_volume(typed(taken));
             assert!(volumes.has_assumed(&user("p")));

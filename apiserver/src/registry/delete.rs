@@ -484,7 +484,8 @@ mod tests {
             assert_eq!(plan(&marked, Some(Policy::Background)), Plan::Remove);
         }
         let events = skiff_api::catalogue::find("events.k8s.io", "v1", "events").unwrap().stored();
-        let options = DeleteOptions { policy: Some(Policy::Foreground), ..DeleteOptions::default() };
+        let options =
+            DeleteOptions { policy: Some(Policy::Foreground), ..DeleteOptions::default() };
         assert_eq!(plan_delete(events, &plain, &options, now), Plan::Remove);
         // The pods of Jobs stay by default.
         let jobs = skiff_api::catalogue::find("batch", "v1", "jobs").unwrap();

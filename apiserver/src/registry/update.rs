@@ -80,15 +80,15 @@ impl Registry {
     {
         let key: Key = Arc::from(call.key(name));
         let (mut attempts, mut version) = (0, None);
-while attempts < ATTEMPTS {
+        while attempts < ATTEMPTS {
             // The first attempt uses this member's own state. If that is old, the commit
             // fails on its condition. All other results must come from the newest state.
             let newest = attempts > 0;
             let snapshot = if newest { self.latest().await? } else { self.store.snapshot() };
             let found = snapshot.get(&key).map(|entry| entry.modified);
-attempts = if found == version { attempts + 1 } else { 1 };
-version = found;
-match self.try_replace(call, &key, part, &snapshot, &mut make).await {
+            attempts = if found == version { attempts + 1 } else { 1 };
+            version = found;
+            match self.try_replace(call, &key, part, &snapshot, &mut make).await {
                 Ok(Replaced::Written(bytes)) => return Ok(bytes),
                 Ok(Replaced::Unchanged(bytes)) if newest => return Ok(bytes),
                 Err(refused) if newest => return Err(refused),
@@ -270,7 +270,8 @@ match self.try_replace(call, &key, part, &snapshot, &mut make).await {
 /// by updates that change nothing.
 fn needs_migration(call: &Call, entry: &Entry) -> bool {
     call.stored.behaviour.custom().is_some_and(|kind| {
-        object::stored_type(&entry.value).is_some_and(|(_, version)| version != kind.storage_version())
+        object::stored_type(&entry.value)
+            .is_some_and(|(_, version)| version != kind.storage_version())
     })
 }
 

@@ -129,7 +129,7 @@ impl Scheduler {
             }
             Update::NotChosen(pod, claims) => {
                 self.cluster.volumes_mut().forget_assumed(claims);
-self.changes = self.changes | Changes::STORAGE;
+                self.changes = self.changes | Changes::STORAGE;
                 if self.waiting.remove(&pod.uid).is_some() {
                     self.free(&pod.uid);
                     self.queue.back_off(pod, Instant::now());
@@ -261,9 +261,11 @@ self.changes = self.changes | Changes::STORAGE;
             }
             self.queue.remove(&info.uid);
             // Somebody else may have bound it.
-self.waiting.remove(&info.uid);
-if self.cluster.nominated_node(&info.uid).is_some() { self.free(&info.uid); }
-self.changes = self.changes | changes_by(self.cluster.pods_by_uid(&info.uid), &info);
+            self.waiting.remove(&info.uid);
+            if self.cluster.nominated_node(&info.uid).is_some() {
+                self.free(&info.uid);
+            }
+            self.changes = self.changes | changes_by(self.cluster.pods_by_uid(&info.uid), &info);
             self.cluster.upsert_pod(Arc::new(info));
         } else if !ours || gated || info.terminating {
             self.queue.remove(&info.uid);

@@ -281,14 +281,14 @@ impl Scheduler {
             let attempted = Instant::now();
             let Some(pod) = self.queue.pop() else { return Ok(any) };
             let kept = self.cluster.nominated_node(&pod.uid).map(str::to_owned);
-let decide = || self.schedule_one(pod.clone(), &mut refused);
+            let decide = || self.schedule_one(pod.clone(), &mut refused);
             let result = catch(Work::Scheduling, || Subject::pending(&pod).name, decide)
                 .map_err(|_| Rebuild::Without(Subject::pending(&pod)))?;
             if kept.is_some() && kept.as_deref() != self.cluster.nominated_node(&pod.uid) {
-// Others may take the room that was kept for it.
-self.changes = self.changes | Changes::POD_GONE;
-}
-any = true;
+                // Others may take the room that was kept for it.
+                self.changes = self.changes | Changes::POD_GONE;
+            }
+            any = true;
             metrics::attempt(result, attempted.elapsed());
             if began.elapsed() >= TIME_SLICE {
                 metrics::pending(self.queue.lengths());
