@@ -22,6 +22,7 @@ pub(super) struct RecoveryHint {
 impl RecoveryHint {
     /// Adds instructions to an error of the store, if there are any.
     pub(super) fn add_to(&self, error: anyhow::Error) -> anyhow::Error {
+        let text = format!("{error:#}");
         let hint = match error.downcast_ref() {
             Some(StoreError::Damaged(_)) => self.after_damage(),
             Some(StoreError::Removed) => format!(
@@ -29,14 +30,14 @@ impl RecoveryHint {
                 self.join()
             ),
             // The store's libraries pass the system's error on as text.
-            _ if format!("{error:#}").contains("No space left on device") => format!(
+            _ if text.contains("No space left on device") || text.contains("nospace") => format!(
                 "The disk of {} is full, and no acknowledged write is lost. Make room, for \
                  example with `docker image prune`, and start again; a service does that by itself",
                 self.dir.display()
             ),
             _ => return error,
         };
-        anyhow::anyhow!("{error:#}. {hint}")
+        anyhow::anyhow!("{text}. {hint}")
     }
 
     /// Instructions to join again with a new store.
@@ -118,7 +119,16 @@ mod tests {
              and start with the printed `skiff server --join URL --token TOKEN`"
         );
         assert!(told(None, StoreError::Removed).contains("move /var/lib/skiff/store away"));
-        let full = StoreError::Disk("no space left".into());
-        assert_eq!(told(Some(3), full.clone()), full.to_string(), "no instructions");
+        for (why, is_full) in [
+            ("error when append: nospace", true),
+            ("No space left on device", true),
+            ("I/O error", false),
+        ] {
+            assert_eq!(
+                told(None, StoreError::Disk(why.into())).contains("Make room"),
+                is_full,
+                "{why}"
+            );
+        }
     }
 }

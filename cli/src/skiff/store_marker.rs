@@ -302,7 +302,8 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         std::fs::write(data.path().join(FILE), "{}").unwrap();
         // Blocks the temporary file.
-        std::fs::create_dir(data.path().join("store.new")).unwrap();
+        let temporary = format!("{KNOWN}.{}.new", std::process::id());
+        std::fs::create_dir(data.path().join(temporary)).unwrap();
         let hint = RecoveryHint { dir: store_dir(data.path()), joined_as: None };
         assert!(check(data.path(), Backend::Etcd, &hint).unwrap().is_some());
         assert!(!data.path().join(KNOWN).exists());
