@@ -224,6 +224,7 @@ fn a_json_patch_may_have_surrogate_pairs() {
 fn kustomize_keeps_keys_and_lets_no_merge_override_them() {
     let read = read_all_as_kustomize("y: a\non: b\nk: own\n<<: {k: base, l: base}").unwrap();
     assert_eq!(read, [json!({"y": "a", "on": "b", "k": "own", "l": "base"})]);
+    assert!(read_all_as_kustomize("k: a\nk: b").unwrap_err().to_string().contains("repeated"));
 }
 
 #[test]

@@ -264,6 +264,7 @@ impl Builder {
         if self.dialect == Dialect::Kustomize {
             pairs.sort_by_key(|[key, _]| !key.is_merge_key);
         }
+        let mut own = HashSet::new();
         for [key, value] in pairs {
             if key.is_merge_key {
                 let why = "map merge requires map or sequence of maps as the value";
@@ -283,6 +284,11 @@ impl Builder {
                 _ => None,
             };
             let name = name.ok_or_else(|| Error::new(key.line, "a key must be a text"))?;
+            if self.dialect == Dialect::Kustomize && !own.insert(name.clone()) {
+                let why =
+                    format!("key {name:?} is repeated; remove one, or put --- between objects");
+                return Err(Error::new(key.line, why));
+            }
             lines.push(value.line);
             entries.push((name, Rc::clone(&value.node)));
         }
