@@ -18,6 +18,7 @@ use crate::request_info::RequestInfo;
 use crate::request_options::Options;
 use crate::response::{self, json_response};
 use crate::scheduling::Scheduling;
+use crate::stream::watch_socket::WatchSocket;
 use crate::user::UserInfo;
 use crate::{backup, key_rotation, members, pod_identity, resource_metrics, watch_limit};
 
@@ -27,15 +28,22 @@ impl State {
         &self,
         info: RequestInfo,
         user: UserInfo,
-        parts: Parts,
+        mut parts: Parts,
         body: Body,
         recorder: &Arc<Recorder>,
     ) -> Result<Response<Body>, ApiError> {
         let permit = (info.verb == "watch").then(|| self.registry.watch_limit.permit(&user));
         let permit = permit.transpose().inspect_err(|_| self.metrics.rejected.inc())?;
-        let response = self.route(info, user, parts, body, recorder).await?;
-        Ok(match permit {
-            Some(permit) => watch_limit::hold(permit, response),
+        // Aggregated servers upgrade their own watches.
+        let is_own_watch =
+            permit.is_some() && self.aggregation.find(&info.api_group, &info.api_version).is_none();
+        let socket = if is_own_watch { WatchSocket::requested(&mut parts).await } else { None };
+        let mut response = self.route(info, user, parts, body, recorder).await?;
+        if let Some(permit) = permit {
+            response = watch_limit::hold(permit, response);
+        }
+        Ok(match socket {
+            Some(socket) => socket.serve(response),
             None => response,
         })
     }

@@ -10,6 +10,7 @@ mod agent_connection;
 mod html_links;
 pub(crate) mod proxy;
 mod target;
+pub(crate) mod watch_socket;
 
 use std::sync::Arc;
 

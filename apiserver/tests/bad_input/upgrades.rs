@@ -1,4 +1,4 @@
-//! Stream requests to an agent that refuses the upgrade or redirects.
+//! Upgrades of watches, and of streams to an agent that refuses them or redirects.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -115,4 +115,19 @@ async fn redirects_of_agents_are_not_followed() {
     let nobody = timeout(Duration::from_millis(200), elsewhere.accept()).await;
     assert!(nobody.is_err(), "the redirect was followed");
     serves(&server).await;
+}
+
+#[tokio::test]
+async fn only_a_valid_watch_becomes_a_websocket() {
+    let server = start().await;
+    for name in ["a", "b"] {
+        server.post(PODS, pod(name)).await.expect(201);
+    }
+    let watch = |query: &str| upgrade(&format!("{PODS}?watch=1&{query}")).into_bytes();
+    let answer = exchange(&server, watch("timeoutSeconds=1")).await;
+    assert_eq!(parse(&answer).0, 101);
+    // The head of a text frame has four bytes.
+    let is_event = |bytes: &&[u8]| bytes[0] == 0x81 && bytes.ends_with(br#"{"type":"ADDED""#);
+    assert_eq!(answer.windows(19).filter(is_event).count(), 2);
+    refused("the selector", &parse(&exchange(&server, watch("fieldSelector=x")).await), 400);
 }
