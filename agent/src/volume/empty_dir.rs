@@ -153,7 +153,7 @@ mod tests {
         let dir = parent.path().join("v");
         let group = nix::unistd::getegid().as_raw();
         // Left over from an interrupted attempt.
-        fs::create_dir(parent.path().join(".v")).unwrap();
+        fs::create_dir(parent.path().join(".skiff-new-directory")).unwrap();
         ensure(&dir, &Medium::Disk, Some(group)).unwrap();
         let found = fs::metadata(&dir).unwrap();
         assert_eq!((found.permissions().mode() & 0o7777, found.gid()), (0o2777, group));
