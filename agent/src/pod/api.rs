@@ -16,6 +16,7 @@ use kube::Client;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use serde_json::{Value, json};
 use skiff_api::conditions;
+use skiff_api::placement::NodeView;
 use skiff_api::untyped::Place as _;
 
 use super::apply::find_image;
@@ -197,7 +198,10 @@ impl Lookup for ApiLookup<'_> {
             volume.ok_or_else(|| format!("persistentvolumeclaim \"{claim}\" is not bound"))?;
         let volumes: Api<PersistentVolume> = Api::all(self.ctx.client.clone());
         let volume = volumes.get(volume).await.map_err(|error| chain(&error))?;
-        if let Some(why) = persistent::refused_volume(&volume, &found) {
+        let labels = self.ctx.node.borrow().labels.clone();
+        let node = NodeView { name: &self.ctx.config.node_name, labels: &labels };
+        let refused = persistent::refused_volume(&volume, &found);
+        if let Some(why) = refused.or_else(|| persistent::refused_node(&volume, node)) {
             return Err(why);
         }
         if is_read_write_once_pod(&volume) {

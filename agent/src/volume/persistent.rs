@@ -12,7 +12,8 @@ use std::path::{Component, Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use skiff_api::volume::{LOCAL_PROVISIONER, PROVISIONED_BY};
+use skiff_api::placement::NodeView;
+use skiff_api::volume::{CLAIM_PROTECTION, LOCAL_PROVISIONER, PROVISIONED_BY};
 
 use super::mount_points;
 use super::mounts::{ensure_dir, in_host_namespace};
@@ -44,6 +45,10 @@ pub fn refused_claim(claim: &PersistentVolumeClaim, pod: &Pod, owned: bool) -> O
         let part = |part: &Option<String>| part.clone().unwrap_or_default();
         format!("{}/{}", part(&meta.namespace), part(&meta.name))
     };
+    let is_protected = claim.metadata.finalizers.iter().flatten().any(|one| one == CLAIM_PROTECTION);
+    if claim.metadata.deletion_timestamp.is_some() && !is_protected {
+        return Some(format!("PVC {} is being deleted", name(&claim.metadata)));
+    }
     (owned && !is_own).then(|| {
         let (claim, pod) = (name(&claim.metadata), name(&pod.metadata));
         format!("PVC {claim} was not created for pod {pod} (pod is not owner)")
@@ -57,6 +62,20 @@ pub fn refused_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     (claim.metadata.uid.as_deref() != Some(bound)).then(|| {
         format!("found PV object {name} with its pv.Spec.ClaimRef.UID \"{bound}\" not point to the expected PVC UID")
+    })
+}
+
+/// Reason why the volume is not on this node, where its path would hold other data or none.
+/// Pods with a `nodeName` bypass the scheduler's check.
+pub(crate) fn refused_node(volume: &PersistentVolume, node: NodeView<'_>) -> Option<String> {
+    let required = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
+    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    (!node.matches(required)).then(|| {
+        format!(
+            "NodeAffinity check failed: PersistentVolume {name} is not on node {}; \
+             create the pod without nodeName",
+            node.name
+        )
     })
 }
 
@@ -200,6 +219,11 @@ mod tests {
             refused_claim(&claim("other"), &pod, true).as_deref(),
             Some("PVC ns/p-v was not created for pod ns/p (pod is not owner)")
         );
+        for (finalizer, is_refused) in [(CLAIM_PROTECTION, false), ("other", true)] {
+            let meta = json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [finalizer]});
+            let deleted = serde_json::from_value(json!({"metadata": meta})).unwrap();
+            assert_eq!(refused_claim(&deleted, &pod, false).is_some(), is_refused, "{finalizer}");
+        }
         let bound = |uid: &str| volume("v", None, json!({"claimRef": {"name": "p-v", "uid": uid}}));
         assert_eq!(refused_volume(&bound("c"), &claim("u")), None);
         assert!(refused_volume(&bound("before"), &claim("u")).is_some());

@@ -189,3 +189,21 @@ async fn only_used_volumes_are_set_up_and_only_until_the_pod_ends() {
     assert!(!scratch.exists() && data.path().join("kept").exists());
     node.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_is_mounted_only_on_its_node() {
+    let mut node = hollow().await;
+    let data = tempfile::tempdir().unwrap();
+    let spec = labelled(vec![claim(&node, data.path())]);
+    let mut volume = node.api.get("/api/v1/persistentvolumes/v").unwrap();
+    volume["spec"]["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [
+        {"matchExpressions": [{"key": "disk", "operator": "Exists"}]}]}});
+    node.api.put("/api/v1/persistentvolumes/v", volume);
+    node.apply("p", spec);
+    node.until_event("FailedMount").await;
+    assert!(node.containers().await.is_empty());
+    node.facts.send_modify(|facts| facts.labels = [("disk".into(), "a".into())].into());
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    node.until_phase("Running").await;
+    node.stop().await;
+}
