@@ -1,6 +1,6 @@
 //! Selects ended containers that can be removed to free disk space. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -8,9 +8,9 @@ use skiff_api::pod::{is_terminal_phase, uid};
 
 use crate::runtime::{Container, State, labels};
 
-/// Ids of containers that are kept only for their logs: all of terminal pods, and all
-/// but the newest of each name in other pods. The newest one holds the restart count.
-pub(super) fn removable(found: &[Container], pods: &[Arc<Pod>]) -> Vec<String> {
+/// Ids of containers that are kept only for their logs: all of terminal and `evicted` pods,
+/// and all but the newest of each name in other pods. That one holds the restart count.
+pub(super) fn removable(found: &[Container], pods: &[Arc<Pod>], evicted: &BTreeSet<String>) -> Vec<String> {
     let phases: BTreeMap<&str, &str> = pods
         .iter()
         .map(|pod| {
@@ -31,6 +31,7 @@ pub(super) fn removable(found: &[Container], pods: &[Arc<Pod>]) -> Vec<String> {
         matches!(one.state, State::Exited { .. }) && one.label(labels::CONTAINER) != labels::SANDBOX
     });
     let removable = dead.filter(|one| match phases.get(one.label(labels::POD_UID)) {
+        _ if evicted.contains(one.label(labels::POD_UID)) => true,
         Some(phase) if is_terminal_phase(phase) => true,
         Some(_) => newest.get(&of(one)).is_some_and(|newest| number(one) < *newest),
         // The worker of a deleted pod removes its containers.
@@ -68,8 +69,8 @@ mod tests {
         for (phase, expected) in cases {
             let mut pod = pod(serde_json::json!({"containers": []}));
             pod.status.get_or_insert_default().phase = Some(phase.into());
-            assert_eq!(removable(&found, &[Arc::new(pod)]), expected, "{phase}");
+            assert_eq!(removable(&found, &[Arc::new(pod)], &BTreeSet::new()), expected, "{phase}");
         }
-        assert!(removable(&found, &[]).is_empty(), "of a pod that nobody knows");
+        assert!(removable(&found, &[], &BTreeSet::new()).is_empty(), "of a pod that nobody knows");
     }
 }

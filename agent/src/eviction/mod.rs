@@ -161,7 +161,6 @@ impl Evictor {
         let message = format!("Attempting to reclaim {}", kind.resource());
         self.recorder.node(&node, Severity::Warning, "EvictionThresholdMet", message);
         let mut pods = self.workers.pods();
-        self.evicted.retain(|known| pods.iter().any(|pod| uid(pod) == known));
         pods.retain(|pod| !self.evicted.contains(uid(pod)));
         let uses = if is_disk {
             measure::disk(self.runtime.as_ref(), &self.config, &pods, kind, place).await?
@@ -171,7 +170,6 @@ impl Evictor {
         if let Some(pod) = rank::victim(kind, &pods, &uses) {
             let used = uses.get(uid(pod)).cloned().unwrap_or_default();
             let grace = self.config.thresholds.pod_grace(short.is_hard, spec_grace(pod));
-            self.evicted.insert(uid(pod).to_owned());
             self.evict(pod, rank::message(short, pod, &used), grace);
         }
         Ok(())
@@ -192,7 +190,7 @@ impl Evictor {
     async fn tidy(&self) -> Result<usize> {
         let wanted = labels::of_node(&self.config.instance, &self.config.node_name);
         let found = self.runtime.list(&wanted).await?;
-        let dead = dead_containers::removable(&found, &self.workers.pods());
+        let dead = dead_containers::removable(&found, &self.workers.pods(), &self.evicted);
         let mut count = 0;
         for id in &dead {
             match self.runtime.remove(id).await {
@@ -274,6 +272,9 @@ impl Evictor {
     }
 
     fn evict(&mut self, pod: &Pod, message: String, grace: Duration) {
+        let pods = self.workers.pods();
+        self.evicted.retain(|known| pods.iter().any(|pod| uid(pod) == known));
+        self.evicted.insert(uid(pod).to_owned());
         let patience = after(Instant::now(), PATIENCE.saturating_add(grace));
         self.going = Some(Going { uid: uid(pod).to_owned(), patience, grace });
         self.workers.disrupt(uid(pod), Disruption::Evicted { message, grace });

@@ -227,3 +227,27 @@ async fn a_shortage_ends_the_grace_period_of_a_deleted_pod() {
     node.until_empty().await;
     node.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn without_the_api_the_layer_of_an_evicted_pod_goes_before_another_pod() {
+    let mut node = hollow().await;
+    node.apply("p", one());
+    node.until_phase("Running").await;
+    let large = node.app("a").await.id;
+    node.runtime.set_disk_use(&large, crate::runtime::DiskUse { layer_bytes: 9 << 20, log_bytes: 0 });
+    let mut spec = one();
+    spec["containers"][0]["name"] = json!("b");
+    node.apply("other", spec);
+    node.until_at(OTHER, "the other is Ready", ready).await;
+    node.api.set_down(true);
+    let urgent = Some(Shortage { signal: Signal::Imagefs, least: 2, left: 1, is_hard: true });
+    while node.runtime.spec(&large).is_some() {
+        node.pressures.send_replace(Pressures { disk: true, urgent, ..Pressures::default() });
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert!(node.app("b").await.is_running());
+    }
+    node.api.set_down(false);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!(node.until_phase("Failed").await["status"]["reason"], "Evicted");
+    node.stop().await;
+}
