@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::rank::PodUse;
 use crate::pod::disk_limits::{
-    container_limit, containers, limit_bytes, limited_volumes, pod_limit,
+    container_limit, limit_bytes, limited_volumes, pod_limit,
 };
 
 /// The message for the limit that the pod exceeds, as the kubelet words it.
@@ -31,7 +31,7 @@ pub fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {
             "Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "
         ));
     }
-    containers(pod).find_map(|container| {
+    skiff_api::pod::spec(pod).containers.iter().find_map(|container| {
         let limit = container_limit(container)?;
         let used = used.containers.get(&container.name).copied();
         beyond(used, limit).then(|| {
@@ -76,7 +76,7 @@ mod tests {
         sidecar["restartPolicy"] = json!("Always");
         let inits = json!({"initContainers": [sidecar, limited("i", "10Mi")], "containers": []});
         let cases = [
-            ("beside a sidecar", inits, used(&[("s", 9), ("i", 9)], &[]), None),
+            ("beside a sidecar", inits, used(&[("s", 7), ("i", 11)], &[]), None),
             ("a volume within", volume(), used(&[], &[("scratch", 10)]), None),
             (
                 "a volume beyond",

@@ -148,7 +148,10 @@ impl Tree {
             found.files += 1;
             Ok(entry.is_dir())
         };
-        tree::walk(root, count, |_, _| Ok(()))?;
+        // A directory that the pod moves ends the walk. The part before it still counts.
+        if let Err(error) = tree::walk(root, count, |_, _| Ok(())) {
+            tracing::debug!(%error, root = %root.display(), "disk use measured in part");
+        }
         Ok(found)
     }
 }

@@ -64,8 +64,11 @@ pub fn pod_limits(
     node: &BTreeMap<String, Quantity>,
 ) -> Option<Limits> {
     let whole = limited(spec(pod).resources.as_ref());
-    let Limits { cpu_quota_us, memory_bytes, .. } =
-        limits_of(0, cpu_milli(whole), memory_bytes(whole));
+    let [cpu, memory] = [cpu_milli, memory_bytes].map(|amount| {
+        let limit = amount(whole).filter(|limit| *limit > 0)?;
+        Some(limit.saturating_add(amount(spec(pod).overhead.as_ref()).unwrap_or(0)))
+    });
+    let Limits { cpu_quota_us, memory_bytes, .. } = limits_of(0, cpu, memory);
     let asked = requests(pod, None);
     let asked = |name: &str| asked.get(name).copied().unwrap_or_default();
     let there =
@@ -245,7 +248,7 @@ mod tests {
         assert_eq!(of(0), all(500, 16 << 20), "what it has of its own");
         assert_eq!(of(1), all(750, 64 << 20), "half of what is left");
         assert_eq!(of(1), of(2));
-        let together = Limits { cpu_shares: Some(2058), ..all(0, 64 << 20) };
+        let together = Limits { cpu_shares: Some(2058), cpu_quota_us: Some(301_000), ..all(0, 64 << 20) };
         let pod_limits = |pids| pod_limits(&pod, pids, &BTreeMap::new());
         assert_eq!(pod_limits(None), Some(together.clone()));
         assert_eq!(pod_limits(Some(9)), Some(Limits { pids: Some(9), ..together }));
