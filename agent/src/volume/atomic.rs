@@ -6,8 +6,8 @@
 //!
 //! ```text
 //! key      -> ..data/key
-//! ..data   -> ..1764929411000000000
-//! ..1764929411000000000/key
+//! ..data   -> ..2025_12_05_10_10_11.123456789
+//! ..2025_12_05_10_10_11.123456789/key
 //! ```
 
 use std::collections::BTreeSet;
@@ -15,6 +15,7 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 
 use super::mounts::ensure_dir;
 use super::ownership::give_to_group;
@@ -32,12 +33,17 @@ pub(super) fn is_written(dir: &Path) -> bool {
 pub(super) fn write(dir: &Path, files: &Files, group: Option<i64>) -> io::Result<()> {
     let cleaned = files.iter().map(|(path, file)| Ok((clean(path)?, file.clone())));
     let files = &cleaned.collect::<io::Result<Files>>()?;
+    // A pod's set-up and a refresh may overlap, and each would remove the other's version.
+    static WRITING: Mutex<()> = Mutex::new(());
+    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
     let old = fs::read_link(dir.join(DATA)).ok();
     if old.as_ref().is_some_and(|old| holds(&dir.join(old), files)) {
         // An earlier update may have stopped after it replaced the link.
         return show(dir, files);
     }
-    let version = format!("..{}", jiff::Timestamp::now().as_nanosecond());
+    // The kubelet's pattern, by which programs skip these directories.
+    let now = jiff::Timestamp::now();
+    let version = format!("..{}.{:09}", now.strftime("%Y_%m_%d_%H_%M_%S"), now.subsec_nanosecond());
     let next = dir.join(&version);
     ensure_dir(&next, 0o755)?;
     for (path, file) in files {
@@ -147,6 +153,20 @@ mod tests {
         let file =
             |text: &str| FileContent { content: text.as_bytes().to_vec(), mode: 0o640, user: None };
         entries.iter().map(|(path, text)| ((*path).to_owned(), file(text))).collect()
+    }
+
+    #[test]
+    fn concurrent_writers_leave_a_whole_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        std::thread::scope(|scope| {
+            for byte in 0..8 {
+                let file = crate::volume::payload::FileContent { content: vec![byte], mode: 0o644, user: None };
+                let files: Files = (0..20).map(|name| (name.to_string(), file.clone())).collect();
+                scope.spawn(move || write(dir, &files, None).unwrap());
+            }
+        });
+        assert_eq!(count(&dir.join(DATA)).unwrap(), 20);
     }
 
     #[test]
