@@ -36,8 +36,7 @@ pub(super) fn value(text: &str, key: &str) -> Result<Option<String>, String> {
         let (left, next) = after.split_once('\n').unwrap_or((after, ""));
         let left = left.trim_end_matches('\r');
         let comment = left.trim_start_matches([' ', '\t']);
-        let parted = comment.len() < left.len();
-        if !(comment.is_empty() || parted && comment.starts_with('#')) {
+        if !(comment.is_empty() || comment.starts_with('#')) {
             return Err(wrong("unexpected content after closing quote"));
         }
         if name == key {
@@ -55,7 +54,7 @@ mod tests {
 
     #[test]
     fn values_are_taken_literally_between_quotes() {
-        let file = "# first\n\n   A='one'\n\tB='two # not a comment' # a comment\nC=''\n\
+        let file = "# first\n\n   A='one'\n\tB='two # not a comment' # a comment\nC=''#\n\
                     D='a=b $HOME \\n \"q\"'\nE='1\n\n  3'\nF='last'";
         let cases = [
             ("A", Some("one")),
@@ -83,7 +82,7 @@ mod tests {
             ("A=1", "at line 1: value must be enclosed in single quotes"),
             ("A=\"1\"", "at line 1: value must be enclosed in single quotes"),
             ("A='1\n2'\nB='1''2'", "at line 3: unexpected content after closing quote"),
-            ("A='1'#", "at line 1: unexpected content after closing quote"),
+            ("A='1'x#", "at line 1: unexpected content after closing quote"),
             ("A='1", "at line 1: unclosed single quote"),
         ];
         for (file, expected) in cases {

@@ -134,7 +134,7 @@ fn value_from(
         resource_value(pod, container, resource, &defaults).map(Some)
     } else if let Some(key) = &from.config_map_key_ref {
         let map = sources.config_maps.get(&key.name).cloned().flatten();
-        let found = map.as_ref().map(|map| config_map_value(map, &key.key));
+        let found = map.as_ref().map(|map| map.data.as_ref()?.get(&key.key).cloned());
         let kind = ("configmap", "ConfigMap");
         referenced(found, key.optional, kind, namespace, &key.name, &key.key)
     } else if let Some(key) = &from.secret_key_ref {
@@ -150,14 +150,6 @@ fn value_from(
     } else {
         Ok(Some(String::new()))
     }
-}
-
-fn config_map_value(map: &ConfigMap, key: &str) -> Option<String> {
-    let text = map.data.as_ref().and_then(|data| data.get(key)).cloned();
-    text.or_else(|| {
-        let bytes = map.binary_data.as_ref().and_then(|data| data.get(key));
-        bytes.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned())
-    })
 }
 
 /// The value of a config map or secret key; `None` when it is optional and missing.

@@ -237,6 +237,7 @@ pub async fn release_sandbox(
     if spec(pod).host_network != Some(true) {
         ctx.detach(pod).await?;
     }
+    ctx.objects.release(uid(pod));
     // Before the sandbox, whose presence makes the next plan try again.
     let released = volume::release(&ctx.config.pod_dir(uid(pod))).await;
     released.map_err(|error| format!("volumes not removed: {error}"))?;
