@@ -10,7 +10,11 @@ use crate::runtime::{Container, State, labels};
 
 /// Ids of containers that are kept only for their logs: all of terminal and `evicted` pods,
 /// and all but the newest of each name in other pods. That one holds the restart count.
-pub(super) fn removable(found: &[Container], pods: &[Arc<Pod>], evicted: &BTreeSet<String>) -> Vec<String> {
+pub(super) fn removable(
+    found: &[Container],
+    pods: &[Arc<Pod>],
+    evicted: &BTreeSet<String>,
+) -> Vec<String> {
     let phases: BTreeMap<&str, &str> = pods
         .iter()
         .map(|pod| {

@@ -8,9 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::rank::PodUse;
-use crate::pod::disk_limits::{
-    container_limit, limit_bytes, limited_volumes, pod_limit,
-};
+use crate::pod::disk_limits::{container_limit, limit_bytes, limited_volumes, pod_limit};
 
 /// The message for the limit that the pod exceeds, as the kubelet words it.
 pub fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {

@@ -248,7 +248,8 @@ mod tests {
         assert_eq!(of(0), all(500, 16 << 20), "what it has of its own");
         assert_eq!(of(1), all(750, 64 << 20), "half of what is left");
         assert_eq!(of(1), of(2));
-        let together = Limits { cpu_shares: Some(2058), cpu_quota_us: Some(301_000), ..all(0, 64 << 20) };
+        let together =
+            Limits { cpu_shares: Some(2058), cpu_quota_us: Some(301_000), ..all(0, 64 << 20) };
         let pod_limits = |pids| pod_limits(&pod, pids, &BTreeMap::new());
         assert_eq!(pod_limits(None), Some(together.clone()));
         assert_eq!(pod_limits(Some(9)), Some(Limits { pids: Some(9), ..together }));

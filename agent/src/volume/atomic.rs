@@ -161,7 +161,11 @@ mod tests {
         let dir = dir.path();
         std::thread::scope(|scope| {
             for byte in 0..8 {
-                let file = crate::volume::payload::FileContent { content: vec![byte], mode: 0o644, user: None };
+                let file = crate::volume::payload::FileContent {
+                    content: vec![byte],
+                    mode: 0o644,
+                    user: None,
+                };
                 let files: Files = (0..20).map(|name| (name.to_string(), file.clone())).collect();
                 scope.spawn(move || write(dir, &files, None).unwrap());
             }

@@ -45,7 +45,8 @@ pub fn refused_claim(claim: &PersistentVolumeClaim, pod: &Pod, owned: bool) -> O
         let part = |part: &Option<String>| part.clone().unwrap_or_default();
         format!("{}/{}", part(&meta.namespace), part(&meta.name))
     };
-    let is_protected = claim.metadata.finalizers.iter().flatten().any(|one| one == CLAIM_PROTECTION);
+    let is_protected =
+        claim.metadata.finalizers.iter().flatten().any(|one| one == CLAIM_PROTECTION);
     if claim.metadata.deletion_timestamp.is_some() && !is_protected {
         return Some(format!("PVC {} is being deleted", name(&claim.metadata)));
     }
@@ -220,7 +221,8 @@ mod tests {
             Some("PVC ns/p-v was not created for pod ns/p (pod is not owner)")
         );
         for (finalizer, is_refused) in [(CLAIM_PROTECTION, false), ("other", true)] {
-            let meta = json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [finalizer]});
+            let meta =
+                json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [finalizer]});
             let deleted = serde_json::from_value(json!({"metadata": meta})).unwrap();
             assert_eq!(refused_claim(&deleted, &pod, false).is_some(), is_refused, "{finalizer}");
         }

@@ -234,7 +234,8 @@ async fn without_the_api_the_layer_of_an_evicted_pod_goes_before_another_pod() {
     node.apply("p", one());
     node.until_phase("Running").await;
     let large = node.app("a").await.id;
-    node.runtime.set_disk_use(&large, crate::runtime::DiskUse { layer_bytes: 9 << 20, log_bytes: 0 });
+    node.runtime
+        .set_disk_use(&large, crate::runtime::DiskUse { layer_bytes: 9 << 20, log_bytes: 0 });
     let mut spec = one();
     spec["containers"][0]["name"] = json!("b");
     node.apply("other", spec);
