@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from control_planes import PATIENCE_SECONDS, ControlPlane, until
+from real_nodes import IMAGE
 
-Json = Anyfrom real_nodes import IMAGE
-
+Json = Any
 # Servers close connections that are idle for long.
 KEEP_ALIVE_SECONDS = 20
 
