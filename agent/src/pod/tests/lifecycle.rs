@@ -357,3 +357,17 @@ async fn a_crash_before_the_first_list_of_pods_is_noticed() {
     node.until("a restart", |pod| pod["status"]["containerStatuses"][0]["restartCount"] == 1).await;
     node.stop().await;
 }
+
+#[tokio::test]
+async fn a_vanished_container_is_not_probed() {
+    let mut node = probed().await;
+    let old = node.app("a").await.id;
+    node.runtime.remove(&old).await.unwrap();
+    node.until("a restart", |pod| pod["status"]["containerStatuses"][0]["restartCount"] == 1).await;
+    let since = node.runtime.calls().len();
+    let probes =
+        || node.runtime.calls().into_iter().skip(since).filter(|call| call.starts_with("exec "));
+    node.until("two probes", |_| probes().count() >= 2).await;
+    assert!(probes().all(|call| !call.contains(&old)));
+    node.stop().await;
+}

@@ -175,6 +175,7 @@ impl Worker {
             self.recall_addresses(now);
             self.settle_resize();
             self.publish_running();
+            self.forget_probes().await;
             // Registered first, so that a new container is not started before its
             // startup probe.
             self.watch_probes().await;
@@ -552,24 +553,18 @@ impl Worker {
     }
 
     async fn observe(&mut self, container: Container) {
-        let id = container.id.clone();
         self.observed.insert(container);
         self.fill_in().await;
-        let ended = self
-            .observed
-            .containers
-            .values()
-            .flatten()
-            .any(|attempt| attempt.id() == id && !attempt.is_running());
-        if ended {
-            // Shown until the next attempt runs.
-            let killed = |health: &Health| health.kill_request.is_some();
-            if !self.observed.health.get(&id).is_some_and(killed) {
-                self.observed.health.remove(&id);
-            }
-            if self.probed.remove(&id) {
-                self.ctx.probes.forget(&id).await;
-            }
+    }
+
+    /// Ends the probes of containers that have ended or vanished.
+    async fn forget_probes(&mut self) {
+        let running = self.running_tx.borrow().clone();
+        // The reason for a kill decides on the restart.
+        self.observed.health.retain(|id, one| running.contains(id) || one.kill_request.is_some());
+        for id in &self.probed - &running {
+            self.probed.remove(&id);
+            self.ctx.probes.forget(&id).await;
         }
     }
 }
