@@ -371,3 +371,16 @@ async fn a_vanished_container_is_not_probed() {
     assert!(probes().all(|call| !call.contains(&old)));
     node.stop().await;
 }
+
+#[tokio::test]
+async fn a_sandbox_that_a_user_restarts_is_replaced() {
+    let mut node = hollow().await;
+    node.apply("p", one());
+    node.until_phase("Running").await;
+    let sandbox = node.app(labels::SANDBOX).await.id;
+    node.runtime.exit(&sandbox, 0);
+    node.runtime.start(&sandbox).await.unwrap();
+    node.until("a restart", |pod| pod["status"]["containerStatuses"][0]["restartCount"] == 1).await;
+    assert_eq!(node.network.attached.load(Ordering::Relaxed), 2);
+    node.stop().await;
+}

@@ -553,7 +553,18 @@ impl Worker {
     }
 
     async fn observe(&mut self, container: Container) {
+        let known = self.observed.sandbox.as_ref().map(|known| &known.container);
+        let ran = known.filter(|known| known.id == container.id && known.state != State::Created);
+        let before = ran.map(|known| known.state.clone());
         self.observed.insert(container);
+        // After `docker restart` a sandbox has new, empty namespaces. It is replaced like a
+        // lost one.
+        if let (Some(before), Some(live)) = (before, self.observed.live_sandbox())
+            && live.container.state != before
+            && let Err(error) = self.ctx.runtime.kill(live.id(), "SIGKILL").await
+        {
+            tracing::warn!(%error, id = live.id(), "restarted sandbox not killed");
+        }
         self.fill_in().await;
     }
 
