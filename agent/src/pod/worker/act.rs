@@ -226,7 +226,8 @@ impl Worker {
         if self.observed.cleaned || self.gone || self.observed.live_sandbox().is_none() {
             return None;
         }
-        if self.observed.busy.contains_key(VOLUMES) {
+        // A refresh beside the pod's clean-up would mount the volumes again.
+        if [VOLUMES, labels::SANDBOX].iter().any(|job| self.observed.busy.contains_key(*job)) {
             return None;
         }
         let stale = self.volumes_stale.then_some(now);
