@@ -41,6 +41,10 @@ const QUEUE: usize = 256;
 /// so with the status updates that follow a start.
 const YOUNG: Duration = Duration::from_secs(2);
 
+/// Longest period for a container that is not ready. The kubelet probes it with each of
+/// its periodic passes over the pod.
+const UNREADY_PERIOD: Duration = Duration::from_secs(60);
+
 /// Type of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
@@ -270,7 +274,8 @@ impl Task {
         }
         let age = entry.target.age.saturating_add(since.duration_since(entry.since));
         let mut period = machine.period();
-        let is_first = age < machine.initial_delay().saturating_add(period);
+        // A postStart hook may have taken longer than the initial delay.
+        let is_first = age < machine.initial_delay().max(entry.target.age).saturating_add(period);
         let mut others = Vec::new();
         let mut more = true;
         let change = match outcome {
@@ -316,6 +321,9 @@ impl Task {
         if entry.health != before {
             (self.report)(&entry.target.about.uid, id, entry.health.clone());
         }
+        if kind == Kind::Readiness && entry.health.ready == Some(false) {
+            period = period.min(UNREADY_PERIOD);
+        }
         let now = Instant::now();
         if more {
             // A probe that took longer than its period runs again at once.
@@ -352,7 +360,7 @@ fn event(kind: Kind, outcome: &Outcome) -> Option<(&'static str, String)> {
 fn first_wait(machine: &Machine, age: Duration) -> Duration {
     let delay = machine.initial_delay().saturating_sub(age);
     if delay.is_zero() {
-        machine.period().mul_f64(rand::rng().random_range(0.0..0.1))
+        (machine.period() / 10).min(Duration::from_secs(1)).mul_f64(rand::rng().random())
     } else {
         delay
     }
@@ -438,6 +446,28 @@ mod tests {
         assert!(health_rx.try_recv().is_err(), "nothing else is found out");
         cancel.cancel();
         task.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_first_failure_neither_kills_nor_costs_a_long_period() {
+        let (runtime, id) = running().await;
+        let (health_tx, mut health_rx) = mpsc::unbounded_channel();
+        let report: Report = Arc::new(move |_: &str, _: &str, health| drop(health_tx.send(health)));
+        let (probes, task) =
+            Probes::new(runtime.clone(), Recorder::silent(), report, CancellationToken::new());
+        tokio::spawn(task);
+        let probe =
+            json!({"exec": {"command": ["ask"]}, "periodSeconds": 600, "failureThreshold": 1});
+        let container: Container =
+            typed(json!({"name": "c", "readinessProbe": probe, "livenessProbe": probe}));
+        let known = initial_health(&container, None);
+        let (about, age, since) = (About::default(), Duration::from_secs(900), Instant::now());
+        runtime.set_exec_code("ask", 1);
+        probes.watch(Target { about, container, id, host: None, known, age }).await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        runtime.set_exec_code("ask", 0);
+        assert_eq!(health_rx.recv().await, Some(Health { ready: Some(true), ..Health::default() }));
+        assert_eq!(since.elapsed().as_secs(), 60);
     }
 
     #[tokio::test(start_paused = true)]
