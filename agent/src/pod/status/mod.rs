@@ -62,6 +62,8 @@ pub fn compute(pod: &Pod, observed: &Observed, node_ips: &[IpAddr], now: Timesta
     let ips = view.addresses(node_ips, done, &old);
     let [inits, containers, ephemeral] = view.containers(done, &old);
     let (reason, message) = view.reason(done).unzip();
+    // Reason and message explain one phase. A static pod runs again after a shutdown.
+    let stays = old.phase.as_deref() == Some(phase);
     PodStatus {
         conditions: Some(view.conditions(phase, old.conditions.as_deref().unwrap_or_default())),
         container_statuses: containers,
@@ -69,13 +71,13 @@ pub fn compute(pod: &Pod, observed: &Observed, node_ips: &[IpAddr], now: Timesta
         ephemeral_container_statuses: ephemeral,
         host_ip: node_ips.first().map(IpAddr::to_string),
         host_ips: Some(node_ips.iter().map(|ip| HostIP { ip: ip.to_string() }).collect()),
-        message: message.or(old.message),
+        message: message.or(old.message.filter(|_| stays)),
         observed_generation: pod.metadata.generation,
         phase: Some(phase.to_owned()),
         pod_ip: ips.first().map(|ip| ip.ip.clone()),
         pod_ips: (!ips.is_empty()).then_some(ips),
         qos_class: Some(old.qos_class.clone().unwrap_or_else(|| qos_class(spec(pod)).to_owned())),
-        reason: reason.or(old.reason),
+        reason: reason.or(old.reason.filter(|_| stays)),
         start_time: Some(old.start_time.clone().unwrap_or_else(|| seconds(now))),
         // Other fields belong to other clients.
         ..old
@@ -128,7 +130,8 @@ impl View<'_> {
     }
 
     fn addresses(&self, node_ips: &[IpAddr], done: bool, old: &PodStatus) -> Vec<PodIP> {
-        let on_host = spec(self.pod).host_network == Some(true) && self.observed.sandbox.is_some();
+        let is_here = self.ended.is_none() || self.observed.sandbox.is_some();
+        let on_host = spec(self.pod).host_network == Some(true) && is_here;
         let ips = if on_host { node_ips } else { &self.observed.ips };
         if ips.is_empty() && (done || self.pod.metadata.deletion_timestamp.is_some()) {
             // The addresses remain visible after the network is removed.

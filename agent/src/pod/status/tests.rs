@@ -442,3 +442,12 @@ fn a_running_container_keeps_its_image_and_revives_no_failed_pod() {
     assert_eq!(after.phase.as_deref(), Some("Failed"));
     assert_eq!(after.container_statuses, before.container_statuses);
 }
+
+#[test]
+fn a_reason_ends_with_its_phase_and_a_host_address_needs_no_sandbox() {
+    let mut pod = pod(json!({"containers": [{"name": "a"}], "hostNetwork": true}));
+    pod.status = crate::pod::testing::typed(json!({"phase": "Pending", "reason": "Why"}));
+    let waits = compute(&pod, &Observed::default(), &[IpAddr::from([192, 0, 2, 1])], at(1000));
+    assert_eq!([waits.reason.unwrap(), waits.pod_ip.unwrap()], ["Why", "192.0.2.1"]);
+    assert_eq!(compute(&pod, &observed(vec![container("a", 0, RUN)]), &[], at(1000)).reason, None);
+}
