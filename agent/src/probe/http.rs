@@ -4,6 +4,8 @@
 //! in searches.
 
 use std::net::IpAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +13,7 @@ use http_body_util::{BodyExt, Empty, Limited};
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
 use skiff_api::pod::port_number;
 use skiff_http::{HandshakeFailure, Stream};
+use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::net::TcpStream;
 
 pub use crate::compat::probe_http::{get, is_plain_answer};
@@ -251,7 +254,30 @@ fn said(error: &hyper::Error) -> String {
     if error.is_incomplete_message() { "EOF".to_owned() } else { error.to_string() }
 }
 
+/// An empty reader that is pending once, so that hyper writes before it reads. It refuses a
+/// response that comes before the request, as that of `echo … | nc -l` does.
+#[derive(Default)]
+struct RequestFirst {
+    has_waited: bool,
+}
+
+impl AsyncRead for RequestFirst {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        _: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        if std::mem::replace(&mut self.has_waited, true) {
+            return Poll::Ready(Ok(()));
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    }
+}
+
 async fn send(request: &Request, stream: impl Stream) -> Result<Answer, String> {
+    let (reader, writer) = tokio::io::split(stream);
+    let stream = tokio::io::join(RequestFirst::default().chain(reader), writer);
     let mut builder = http::Request::get(&request.path).header("connection", "close");
     let has =
         |name: &str| request.headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name));
@@ -287,7 +313,7 @@ async fn send(request: &Request, stream: impl Stream) -> Result<Answer, String> 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -329,6 +355,13 @@ mod tests {
         let action = json!({"path": path, "port": port, "host": "127.0.0.1"});
         let action: HTTPGetAction = serde_json::from_value(action).unwrap();
         Request::of(&action, None, &Container::default(), Purpose::Probe).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_response_may_come_before_the_request() {
+        let (stream, mut server) = tokio::io::duplex(1024);
+        server.write_all(b"HTTP/1.1 204 OK\n\n").await.unwrap();
+        assert_eq!(send(&request("/", 80), stream).await.unwrap().status, 204);
     }
 
     /// Answers each connection with the next response, then closes the port.
