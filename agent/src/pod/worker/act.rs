@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use skiff_api::pod::{container_named, spec};
+use skiff_api::pod::{container_named, is_ready, spec};
 use skiff_clock::{elapsed, later, signed};
 use tracing::{debug, warn};
 
@@ -272,6 +272,8 @@ impl Worker {
         }
         for (container, id, age, status) in targets {
             let mut known = initial_health(&container, status);
+            // A pod that was marked as not ready while no agent ran must pass a probe first.
+            known.ready = known.ready.map(|was| was && shown.as_deref().is_some_and(is_ready));
             if let Some(health) = self.observed.health.get(&id) {
                 known.kill_request.clone_from(&health.kill_request);
             }
