@@ -149,14 +149,12 @@ impl Failure {
         matches!(self.reason, "ErrImagePull" | "ErrImageNeverPull" | "InvalidImageName")
     }
 
-    /// Time of the next attempt; `None` for now. Pulls and crashes back off; errors
-    /// that a change in the API may resolve are retried more often.
+    /// Time of the next attempt; `None` for now. Pulls back off; errors that a
+    /// change in the API or on the node may resolve are retried more often.
     pub fn waits_until(&self, now: Timestamp) -> Option<Timestamp> {
         let wait = match self.reason {
-            "CreateContainerConfigError" | "FailedMount" | "FailedCreatePodSandBox" => {
-                back_off(self.count).min(SignedDuration::from_secs(20))
-            }
-            _ => back_off(self.count),
+            "ErrImagePull" | "InvalidImageName" => back_off(self.count),
+            _ => back_off(self.count).min(SignedDuration::from_secs(20)),
         };
         waits_until(self.at, wait, now)
     }

@@ -213,6 +213,7 @@ fn failed_steps_are_retried_later() {
             &[],
             Some(1010),
         ),
+        ("an image may be built", one(), failed("ErrImageNeverPull", 9, 990), &[], Some(1010)),
         ("create error", one(), failed("CreateContainerError", 1, 999), &[], Some(1009)),
     ]);
 }
