@@ -254,7 +254,10 @@ fn holds_back(pod: &Pod, container: &Container, observed: &Observed) -> bool {
             let starts = observed.busy.get(&container.name) == Some(&Work::Starting);
             starts || (attempt.is_running() && health.is_some_and(|health| health.hook_pending))
         }
-        None => !ended_for_good(pod, container),
+        None => match observed.latest(&container.name) {
+            Some(attempt) => is_replaced(pod, container, attempt, observed),
+            None => !ended_for_good(pod, container),
+        },
     }
 }
 

@@ -301,7 +301,10 @@ impl View<'_> {
     fn is_initialized(&self, init: &Container) -> bool {
         let spec = spec(self.pod);
         // After a main container has run, initialization is complete.
-        if spec.containers.iter().any(|container| self.observed.latest(&container.name).is_some()) {
+        let has_run = |name: &str| {
+            self.observed.latest(name).is_some() || known_restarts(self.pod, name).is_some()
+        };
+        if spec.containers.iter().any(|container| has_run(&container.name)) {
             return true;
         }
         match self.observed.latest(&init.name) {

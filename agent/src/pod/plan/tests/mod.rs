@@ -417,7 +417,10 @@ fn later_containers_wait_for_the_post_start_hook() {
     let mut failed = with(vec![container("a", 0, RUN)]);
     let failure = Failure { reason: "ErrImagePull", message: String::new(), at: at(995), count: 1 };
     failed.failures.insert("proxy".into(), failure);
+    let job = json!({"containers": spec()["containers"], "restartPolicy": "OnFailure"});
+    let rebooted = observed(vec![sandbox(1, true), container("proxy", 0, exited(0, 900))]);
     check(vec![
+        ("it has succeeded", job, rebooted, &["start a 0 0", "start b 0 0"], None),
         (
             "those before it do not wait",
             spec(),
