@@ -150,7 +150,7 @@ fn kubectl_describe() {
     );
     let described = namespace.kubectl(&format!("describe pod {}", pod_of_web(&namespace))).ok();
     for expected in
-        ["Successfully assigned describe/", "Started container httpd", "Readiness:", "QoS Class:"]
+        ["Successfully assigned describe/", "Container started", "Readiness:", "QoS Class:"]
     {
         assert!(described.contains(expected), "{expected} in {described}");
     }
@@ -536,7 +536,7 @@ fn skiffctl_logs_exec_and_describe() {
     assert_eq!(ctl(&format!("logs {pod}")).ok(), "serving");
     assert_eq!(ctl(&format!("exec {pod} -- cat /www/index.html")).ok(), "hello");
     assert_eq!(ctl(&format!("exec {pod} -- false")).code, 1);
-    assert!(ctl(&format!("describe pod {pod}")).ok().contains("Started container httpd"));
+    assert!(ctl(&format!("describe pod {pod}")).ok().contains("Container started"));
 }
 
 #[test]

@@ -256,6 +256,7 @@ fn new_back_offs(
                 // together.
                 let rest =
                     message.split_once(" restarting ").map_or(message.as_str(), |(_, rest)| rest);
+                let rest = rest.replace(" pod=", " in pod ").replace('=', " ");
                 (name, Severity::Warning, format!("Back-off restarting {rest}"))
             } else {
                 let message = message.split(": ").next().unwrap_or_default();

@@ -48,7 +48,7 @@ fn a_deployment_is_applied_scaled_and_entered() {
     browser.click(".tabs [value=Usage]");
     browser.see(".usage", "Mi");
     browser.click(".tabs [value=Events]");
-    browser.see("aside td", "Started container web");
+    browser.see("aside td", "Container started");
 
     step("keyboard and a narrow window");
     browser.resize(360, 740);

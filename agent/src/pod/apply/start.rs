@@ -46,7 +46,7 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
         ctx.metrics.start_errors.inc();
         Failed::new("CreateContainerError", error)
     })?;
-    say(Severity::Normal, "Created", format!("Created container: {}", start.name));
+    say(Severity::Normal, "Created", "Container created".to_owned());
     let started = ctx.runtime.start(&id).await;
     drop(permit);
     timer.observe_duration();
@@ -57,7 +57,7 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
     ctx.metrics.start_errors.inc_by(started.is_err().into());
     match started {
         Ok(()) => {
-            say(Severity::Normal, "Started", format!("Started container {}", start.name));
+            say(Severity::Normal, "Started", "Container started".to_owned());
             found.map_err(|error| Failed::new("RunContainerError", error))
         }
         Err(error) => {
