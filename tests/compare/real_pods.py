@@ -9,13 +9,13 @@ from report import Listed
 from scenes import Scene, State
 from session import Session, in_parallel
 from steps import Actor, Step, read_scripts
-from values import Json, merged, pick
+from values import Json, pick
 
 # Members of a status that name the machine, its runtime or a time.
 INCOMPARABLE = {
     "containerID", "image", "imageID", "hostIP", "hostIPs", "podIP", "podIPs", "startedAt", "finishedAt", "lastProbeTime",
 }
-DEFAULTS = {"spec": {"nodeSelector": None, "terminationGracePeriodSeconds": 2}}
+SPEC_DEFAULTS = {"nodeSelector": None, "terminationGracePeriodSeconds": 2}
 
 
 def run(session: Session) -> None:
@@ -30,7 +30,8 @@ class PodScene(Scene):
     def script(self, steps: list[Step]) -> list[Step]:
         def complete(step: Step) -> Step:
             is_new_pod = step.verb == "create" and step.target.startswith("pods/")
-            return step._replace(body=with_commands(merged(DEFAULTS, step.body) if is_new_pod else step.body))
+            body = step.body | {"spec": SPEC_DEFAULTS | step.body["spec"]} if is_new_pod else step.body
+            return step._replace(body=with_commands(body))
 
         return list(map(complete, steps))
 
