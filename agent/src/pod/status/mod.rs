@@ -157,7 +157,7 @@ impl View<'_> {
         regular.sort_by(|a, b| a.name.cmp(&b.name));
         let ephemeral = spec.ephemeral_containers.iter().flatten().map(ephemeral_as_container);
         let ephemeral =
-            ephemeral.map(|own| ContainerStatus { ready: false, ..self.container(&own, false) });
+            ephemeral.map(|own| ContainerStatus { ready: false, started: None, ..self.container(&own, false) });
         [inits, regular, ephemeral.collect()].map(|all| (!all.is_empty()).then_some(all))
     }
 
@@ -199,7 +199,10 @@ impl View<'_> {
             .map(|container| container.name.as_str())
             .collect();
 
+        // The last status of a deleted pod is written before its sandbox is removed.
+        let is_last = is_terminal_phase(phase) && self.pod.metadata.deletion_timestamp.is_some();
         let sandbox_ready = self.observed.live_sandbox().is_some()
+            && !is_last
             && (!self.observed.ips.is_empty() || spec.host_network == Some(true));
         let initialized = match phase {
             "Succeeded" => Verdict::because(true, "PodCompleted", String::new()),
