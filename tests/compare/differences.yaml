@@ -17,7 +17,7 @@ any:
     skiff: nothing acts on
   - meant: The items of a list keep their kind and version, as those of custom resources do upstream.
     class: object
-    case: ^(scenes|sequences (lists|rbac))
+    case: ^(scenes|pods|sequences (lists|rbac))
     where: ^(\.items\[\])?\.(kind|apiVersion)$
     upstream: <absent>
   - left: Go writes an unset time as null, and upstream records an owner for it. Skiff stores no such member.
@@ -147,7 +147,7 @@ ConfigMap:
     case: \?timeout=x
   - left: kube-root-ca.crt has no description.
     class: object
-    case: ^scenes accounts
+    case: ^(scenes accounts|pods )
     upstream: '^\{"kubernetes\.io/description": "Contains a CA bundle'
 
 CustomResourceDefinition:
@@ -230,6 +230,33 @@ PersistentVolume:
     case: ^scenes
 
 Pod:
+  - meant: A container that cannot start has Docker's exit code and message (docs/pods.md).
+    class: object
+    case: ^pods endings
+    where: \.state\.terminated\.(exitCode|message)$
+    upstream: ^(128$|failed to create containerd task)
+  - meant: The run before the last one stays in the status of an ended container (docs/pods.md).
+    class: object
+    case: ^pods (restarts|init-containers)
+    where: \.lastState\.terminated$
+    upstream: <absent>
+  - version: containerd 1 does not report a container's user.
+    class: object
+    case: '^pods '
+    where: Statuses\[\]\.user$
+    upstream: <absent>
+  - meant: A request for the log of a removed container fails (docs/pods.md).
+    class: object
+    case: '^pods hooks: deleted'
+    where: ^\.logs\.c\.(HTTP 400|unable to retrieve)
+  - meant: A container without a seccomp profile gets the runtime's (docs/nodes.md).
+    class: object
+    case: ^pods rights
+    where: '^\.logs\.\w+\.Seccomp:'
+  - meant: The directory of a volume from API objects has mode 0755 (docs/volumes.md).
+    class: object
+    case: ^pods files
+    where: '/(absent|both|config|tls|serviceaccount) directory [123]?7(55|77) '
   - meant: Skiff obeys `stopSignal`, which upstream drops as an alpha feature (docs/api.md).
     class: object, managed
     where: lifecycle\.(f:)?stopSignal$

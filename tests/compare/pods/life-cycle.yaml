@@ -29,7 +29,7 @@ init-containers:
   - create pods/fails: {spec: {restartPolicy: Never, initContainers: [{name: a, sh: exit 2}], containers: [*sleeper]}}
   - create pods/retries: {spec: {<<: *marked, initContainers: [{<<: *fails-once, name: a}]}}
   - create pods/sidecar: {spec: {restartPolicy: Never, initContainers: [{name: a, sh: sleep 999, restartPolicy: Always}], containers: [{sh: "true"}]}}
-  - see settled: {pods/waits: {status.initContainerStatuses.1.state.running: "*"}, pods/fails: *failed, pods/retries: *ready, pods/sidecar: *succeeded}
+  - see settled: {pods/waits: {status.initContainerStatuses.1.started: true}, pods/fails: *failed, pods/retries: *ready, pods/sidecar: *succeeded}
 
 obstacles:
   - create pods/no-image: {spec: {containers: [{<<: *sleeper, image: "absent:1"}]}}

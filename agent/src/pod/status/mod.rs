@@ -156,8 +156,11 @@ impl View<'_> {
         }
         regular.sort_by(|a, b| a.name.cmp(&b.name));
         let ephemeral = spec.ephemeral_containers.iter().flatten().map(ephemeral_as_container);
-        let ephemeral =
-            ephemeral.map(|own| ContainerStatus { ready: false, started: None, ..self.container(&own, false) });
+        let ephemeral = ephemeral.map(|own| ContainerStatus {
+            ready: false,
+            started: None,
+            ..self.container(&own, false)
+        });
         [inits, regular, ephemeral.collect()].map(|all| (!all.is_empty()).then_some(all))
     }
 
