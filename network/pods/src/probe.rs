@@ -12,6 +12,9 @@
 //! sees no difference between them. If only plain ones are answered, the network is the cause.
 //! The agent tells the peer its verdict, and both use the tunnel if either needs it.
 //!
+//! A node outside the subnet gets the verdict without a probe. It may have a shorter prefix and
+//! take this node for a neighbour, as a WireGuard server with /24 does its clients with /32.
+//!
 //! Silence changes nothing: the peer may be stopped, behind a firewall, or of a version that
 //! would not use the tunnel. A verdict lasts until one of the two agents starts again.
 
@@ -55,9 +58,10 @@ pub(super) fn probe_address(pod_cidr: IpNet) -> IpAddr {
     pod_cidr.broadcast()
 }
 
-/// The path to one node of the subnet.
+/// The path to one node.
 struct Path {
-    target: IpAddr,
+    /// The probe address; `None` if this node uses the tunnel in any case.
+    target: Option<IpAddr>,
     /// Our verdict and the peer's: whether bare packets are dropped.
     found: bool,
     told: bool,
@@ -88,7 +92,7 @@ impl Prober {
     }
 
     /// The peers that need the tunnel, each with its probe address.
-    pub(super) fn tunnelled(&self) -> BTreeMap<IpAddr, IpAddr> {
+    pub(super) fn tunnelled(&self) -> BTreeMap<IpAddr, Option<IpAddr>> {
         let dropping = self.paths.iter().filter(|(_, path)| path.found || path.told);
         dropping.map(|(peer, path)| (*peer, path.target)).collect()
     }
@@ -96,16 +100,16 @@ impl Prober {
     /// Sets the peers, each with its probe address and the verdict of an earlier run.
     pub(super) async fn follow(
         &mut self,
-        near: BTreeMap<IpAddr, (IpAddr, bool)>,
+        peers: BTreeMap<IpAddr, (Option<IpAddr>, bool)>,
     ) -> io::Result<()> {
-        self.paths.retain(|peer, path| near.get(peer).is_some_and(|now| now.0 == path.target));
-        if self.socket.is_none() && !near.is_empty() {
+        self.paths.retain(|peer, path| peers.get(peer).is_some_and(|now| now.0 == path.target));
+        if self.socket.is_none() && !peers.is_empty() {
             self.socket = Some(UdpSocket::bind((self.own, PROBE_PORT)).await?);
         }
-        for (peer, (target, found)) in near {
+        for (peer, (target, found)) in peers {
             let new = Path { target, found, told: false, probing: None };
             if self.paths.entry(peer).or_insert(new).probing.is_none() {
-                self.start(peer, true);
+                self.start(peer, target.is_some());
             }
         }
         Ok(())
@@ -128,7 +132,7 @@ impl Prober {
                 }
             }
         }
-        info!(nodes = self.tunnelled().len(), "nodes of this subnet that need the tunnel");
+        info!(nodes = self.tunnelled().len(), "nodes that need the tunnel");
     }
 
     fn answer(&mut self, datagram: [u8; 3], from: SocketAddr) {
@@ -169,11 +173,11 @@ impl Prober {
 }
 
 /// Finds out whether bare packets are dropped, and tells the peer. Fails if it is silent.
-async fn attempt(own: IpAddr, peer: IpAddr, target: IpAddr, asks: bool) -> io::Result<bool> {
+async fn attempt(own: IpAddr, peer: IpAddr, target: Option<IpAddr>, asks: bool) -> io::Result<bool> {
     let (plain, bare) = (UdpSocket::bind((own, 0)).await?, UdpSocket::bind((own, 0)).await?);
     plain.connect((peer, PROBE_PORT)).await?;
     let mut dropped = true;
-    for _ in 0..LOSSES {
+    for target in [target; LOSSES].into_iter().flatten() {
         // WireGuard reports its drop as an error.
         let _ = bare.send_to(&[QUESTION], (target, PROBE_PORT)).await;
         // The peer answers in order, so a slow peer does not look like a loss.

@@ -309,23 +309,29 @@ impl PodNetwork {
             peer.pod_cidr.primary() != self.config.pod_cidr.primary()
                 || peer.ips.primary() == own.primary()
         });
-        let (mut near, mut desired) = (BTreeMap::new(), BTreeMap::new());
+        let (mut paths, mut desired) = (BTreeMap::new(), BTreeMap::new());
         if family == own.family() {
             for (net, next_hop) in plan_next_hops(family, &peers, own, local) {
-                let NextHop::Direct { address, .. } = next_hop else { continue };
+                let address = match next_hop {
+NextHop::Direct { address, .. } => address,
+NextHop::Tunnel(end) => {
+paths.insert(end.node, (None, false));
+continue;
+}
+};
                 let target = probe_address(net);
                 let has_failed = observed.iter().any(|route| {
                     destination(route) == Some(target.into()) && gateway(route) == Some(address)
                 });
-                near.insert(address, (target, has_failed));
+                paths.insert(address, (Some(target), has_failed));
                 desired.insert(IpNet::from(target), next_hop);
             }
-            if let Err(error) = prober.follow(near).await {
+            if let Err(error) = prober.follow(paths).await {
                 warn!(%error, port = PROBE_PORT, "cannot probe whether this subnet needs the tunnel");
             }
         }
         let failed = prober.tunnelled();
-        desired.retain(|net, _| failed.values().any(|target| *target == net.addr()));
+        desired.retain(|net, _| failed.values().any(|target| *target == Some(net.addr())));
         let peers = peers.into_iter().map(|peer| Peer {
             needs_tunnel: peer.needs_tunnel || peer.ips.iter().any(|ip| failed.contains_key(&ip)),
             ..peer

@@ -37,7 +37,7 @@ const TUNNEL_ID: u32 = 115;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TunnelEnd {
-    node: IpAddr,
+    pub(super) node: IpAddr,
     mac: [u8; 6],
 }
 

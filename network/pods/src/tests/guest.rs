@@ -99,6 +99,18 @@ fn nodes_connect_over_a_vpn_with_its_own_routing_table() {
 }
 
 #[test]
+fn nodes_with_different_prefixes_agree_on_the_tunnel() {
+    if skipped(ROOT) {
+        return;
+    }
+    let (nodes, configs) = pair(24);
+    nodes[1].ip("address add 192.0.2.2/32 dev eth0");
+    nodes[1].ip("address del 192.0.2.2/24 dev eth0");
+    nodes[1].ip("route add 192.0.2.0/24 dev eth0");
+    connect_by_tunnel(&nodes, &configs);
+}
+
+#[test]
 fn the_host_keeps_its_routes_and_connections() {
     if skipped(ROOT) {
         return;
