@@ -12,6 +12,11 @@
 //!         type nat hook prerouting priority dstnat; policy accept;
 //!         ip daddr 10.244.1.255 udp dport 8473 dnat to NODE_IP:8473
 //!     }
+//!     chain tunnel-guard {
+//!         type filter hook prerouting priority filter; policy accept;
+//!         udp dport 8472 @th,96,24 115 iifname "skiff*" ip daddr != 10.244.0.0/16 drop
+//!         udp dport 8472 @th,96,24 115 ip daddr != NODE_IP fib daddr type != unicast drop
+//!     }
 //!     chain saved { return comment "net.ipv4.ip_forward=0" }
 //!     # and the chains of host ports, see `host_ports`
 //! }
@@ -25,6 +30,10 @@
 //! the tunnel: a reply to the node's own address would take the direct route, and the
 //! remote node's reverse path filter could drop the request.
 //!
+//! The kernel unpacks VXLAN at every address of the host, and the packet inside may have any
+//! source. `tunnel-guard` keeps out pods, which could evade network policies, and packets for
+//! other addresses, such as the public one of a node in a VPN.
+//!
 //! `saved` is never called. Its comments store earlier values of kernel settings, and
 //! last as long as the settings: until teardown or reboot.
 
@@ -33,7 +42,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
-use skiff_hostnet::nft::expr::{comes_from, dnat, header, ip, masquerade, matches, meta, prefix};
+use skiff_hostnet::nft::expr::{comes_from, dnat, fib, header, ip, masquerade, matches, meta, prefix, verdict};
 use skiff_hostnet::nft::{Hook, Rule, Table, objects};
 use skiff_hostnet::setting::Setting;
 use skiff_ip::Family;
@@ -41,6 +50,7 @@ use skiff_ip::Family;
 use super::TABLE;
 use super::host_ports::{self, Forwards};
 use super::probe::{PROBE_PORT, probe_address};
+use super::tunnel::{TUNNEL, TUNNEL_ID, TUNNEL_PORT};
 
 /// Parameters of the table's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,7 +77,7 @@ pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
         masquerade(),
     ];
     let into_tunnel = vec![
-        matches(meta("oifname"), "==", super::tunnel::TUNNEL),
+        matches(meta("oifname"), "==", TUNNEL),
         matches(ip(family, "saddr"), "!=", prefix(desired.cluster_cidr)),
         masquerade(),
     ];
@@ -91,12 +101,32 @@ pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
         let hook = Hook { kind: "nat", hook: "prerouting", priority: -100 };
         commands.push(table.add_chain("probe", Some(hook)));
         commands.push(table.rule("add", "probe", &probe.into()));
+commands.extend(plan_tunnel_guard(desired));
     }
     let notes = desired.saved.iter().map(|setting| Rule::note(setting.to_string()));
     commands.extend(notes.map(|note| table.rule("add", "saved", &note)));
     commands.extend(plan_node_elements(table, &desired.nodes));
     commands.extend(host_ports::plan_chains(family, &desired.forwards));
     commands
+}
+
+fn plan_tunnel_guard(desired: &Desired) -> [Value; 3] {
+    let family = Family::of(desired.node_ip);
+    let table = Table::of(family, TABLE);
+    let rule = |one: Value, other: Value| {
+        let port = matches(header("udp", "dport"), "==", TUNNEL_PORT);
+        let id = json!({"payload": {"base": "th", "offset": 96, "len": 24}});
+        let statements = vec![port, matches(id, "==", TUNNEL_ID), one, other, verdict("drop")];
+        table.rule("add", "tunnel-guard", &statements.into())
+    };
+    let not_to = |address: Value| matches(ip(family, "daddr"), "!=", address);
+    let to_host = matches(fib(&["daddr"], "type"), "!=", "unicast");
+    let hook = Hook { kind: "filter", hook: "prerouting", priority: 0 };
+    [
+        table.add_chain("tunnel-guard", Some(hook)),
+        rule(matches(meta("iifname"), "==", "skiff*"), not_to(prefix(desired.cluster_cidr))),
+        rule(not_to(json!(desired.node_ip)), to_host),
+    ]
 }
 
 /// Commands that replace the elements of the set `nodes`.

@@ -30,10 +30,10 @@ pub(super) const TUNNEL: &str = "skiffvx0";
 pub(super) const HOST_INTERFACE: &str = "skiffhost0";
 
 /// Linux's default UDP port for VXLAN.
-const TUNNEL_PORT: u16 = 8472;
+pub(super) const TUNNEL_PORT: u16 = 8472;
 
 /// The VXLAN network identifier, equal on all nodes.
-const TUNNEL_ID: u32 = 115;
+pub(super) const TUNNEL_ID: u32 = 115;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TunnelEnd {

@@ -111,6 +111,28 @@ fn nodes_with_different_prefixes_agree_on_the_tunnel() {
 }
 
 #[test]
+fn the_tunnel_is_closed_to_pods_and_at_other_addresses() {
+    if skipped(ROOT) {
+        return;
+    }
+    let (([node, peer], configs), pod) = (pair(24), Sandbox::start());
+    node.ip("address add 192.0.2.9/24 dev eth0");
+    bring_up(&node, &configs[0], &configs, &pod);
+    let port = node.enter(|| std::net::UdpSocket::bind("0.0.0.0:8472").unwrap());
+    port.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    // Ours is followed by the header of another program's VXLAN, which always passes.
+    let (pod, peer) = (pod.namespace.udp_client(), peer.udp_client());
+    for (client, to, first) in [(&pod, "192.0.2.1", 1), (&peer, "192.0.2.9", 1), (&peer, "192.0.2.1", 115)] {
+        for id in [115, 1] {
+            client.send_to(&[8, 0, 0, 0, 0, 0, id, 0], (to, 8472)).unwrap();
+        }
+        let mut header = [0; 8];
+        port.recv(&mut header).unwrap();
+        assert_eq!(header[6], first, "to {to}");
+    }
+}
+
+#[test]
 fn the_host_keeps_its_routes_and_connections() {
     if skipped(ROOT) {
         return;
