@@ -237,13 +237,34 @@ fn removing_an_endpoint_breaks_no_connection() {
     scene.put(&service(), &[leaving.clone(), pod(2)]);
     assert_eq!(scene.who(&scene.neighbour, VIP), names(&["two"]));
     assert_eq!(echo(&mut stream, "still there"), "still there");
-    assert_eq!(ask(&udp, VIP).unwrap().split(' ').next(), Some("two"), "a UDP client moves on");
+    assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2", "a UDP flow stays, too");
 
     // Without other endpoints, a terminating one is used.
     scene.put(&service(), &[leaving]);
     assert_eq!(scene.who(&scene.two, VIP), names(&["one"]));
     scene.put(&service(), &[]);
     assert_eq!(echo(&mut stream, "still there"), "still there");
+}
+
+#[test]
+fn an_invalid_segment_resets_no_connection() {
+    if skipped(ROOT) {
+        return;
+    }
+    let scene = Scene::new();
+    scene.put(&service(), &[pod(1)]);
+    for sender in [&scene.two, &scene.one] {
+        let (_, mut stream) = scene.two.connect(VIP).unwrap();
+        sender.nft(
+            "table ip spoil {
+                chain first-segment {
+                    type filter hook output priority 0;
+                    tcp flags psh numgen inc mod 1000 == 0 tcp flags set fin | syn | ack
+                }
+            }",
+        );
+        assert_eq!(echo(&mut stream, "sent again"), "sent again");
+    }
 }
 
 #[test]

@@ -29,7 +29,11 @@
 //!         ct status dnat ct mark & 0x4000 == 0x4000 meta mark set meta mark | 0x4000
 //!         ct status dnat ct original ip daddr SERVICE_CIDR ct original ip saddr != CLUSTER_CIDR meta mark set meta mark | 0x4000
 //!     }
-//!     chain forward         { type filter hook forward priority filter;  jump refuse }
+//!     chain forward         { type filter hook forward priority filter;
+//!         ct state invalid meta l4proto tcp iifname "skiff*" drop
+//!         ct state invalid meta l4proto tcp oifname "skiff*" drop
+//!         jump refuse
+//!     }
 //!     chain output-filter   { type filter hook output priority filter;
 //!         meta l4proto icmp ct original ip daddr 10.96.0.10 drop
 //!         jump refuse
@@ -60,6 +64,9 @@
 //! rejected at once, so that clients get no time-out. Other machines may have addresses in
 //! the range too, so replies and the host's own networks pass. Conntrack takes a connection
 //! that is older than the first rule for a new one; the TCP flags tell them apart.
+//!
+//! **Invalid segments,** such as late retransmissions, are not translated. Their receiver or
+//! `refuse` would answer with a reset, which ends a healthy connection.
 //!
 //! **Source.** A process of the node gets its source address from the route to the service
 //! range. If the endpoint is behind another interface, it may have no way back to that address.
@@ -149,7 +156,7 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
         ("postrouting", hook("nat", "postrouting", 100), masquerade_rules(family, config)),
         ("transit", hook("filter", "forward", -1), transit_rules(family, config)),
         // Refuse what leads to no endpoint.
-        ("forward", hook("filter", "forward", 0), only(jump("refuse"))),
+        ("forward", hook("filter", "forward", 0), forward_rules()),
         ("output-filter", hook("filter", "output", 0), output_rules(family, config.cluster_dns)),
         ("input", hook("filter", "input", 0), input_rules(family)),
         ("refuse", None, refuse_rules(family, config)),
@@ -222,6 +229,18 @@ fn masquerade_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let from_node = [&from_outside[..2], &other_interface[..]].concat();
     let rule = |tests: &[_]| [&[translated()], tests, &[masquerade()]].concat().into();
     vec![rule(&[marked()]), rule(&from_loopback), rule(&from_outside), rule(&from_node)]
+}
+
+fn forward_rules() -> Vec<Rule> {
+    let invalid = |side| {
+        vec![
+            matches(json!({"ct": {"key": "state"}}), "in", "invalid"),
+            matches(meta("l4proto"), "==", "tcp"),
+            matches(meta(side), "==", "skiff*"),
+            verdict("drop"),
+        ]
+    };
+    [invalid("iifname"), invalid("oifname"), vec![jump("refuse")]].map(Rule::from).into()
 }
 
 fn output_rules(family: Family, cluster_dns: IpAddr) -> Vec<Rule> {
