@@ -36,6 +36,7 @@
 //!     }
 //!     chain output-filter   { type filter hook output priority filter;
 //!         meta l4proto icmp ct original ip daddr 10.96.0.10 drop
+//!         ip daddr SERVICE_CIDR oifname != "lo" meta l4proto { tcp, udp, sctp } th dport { 53, 6443, … } accept
 //!         jump refuse
 //!     }
 //!     chain input { type filter hook input priority filter;
@@ -45,6 +46,7 @@
 //!         ip daddr HOST_NETWORK return          # for each one within SERVICE_CIDR
 //!         ct state established,related return
 //!         ip saddr != CLUSTER_CIDR tcp flags & (syn | ack) != syn return
+//!         ct status dnat oifname != "lo" return
 //!         ip daddr SERVICE_CIDR goto reject
 //!         ip daddr . meta l4proto . th dport @refused goto reject
 //!     }
@@ -62,7 +64,8 @@
 //! **Refusing.** After the translation no packet has a destination in the service
 //! range. A remaining one belongs to no Service, or to one without endpoints, and is
 //! rejected at once, so that clients get no time-out. Other machines may have addresses in
-//! the range too, so replies and the host's own networks pass. Conntrack takes a connection
+//! the range too, so these pass: replies, the host's own networks, endpoints, and the ports that
+//! the host needs at name servers and at the cluster's machines. Conntrack takes a connection
 //! that is older than the first rule for a new one; the TCP flags tell them apart.
 //!
 //! **Invalid segments,** such as late retransmissions, are not translated. Their receiver or
@@ -107,6 +110,10 @@ use super::expr::{frontend, mark, marked, vmap};
 use super::shared::Target;
 use super::{Chain, Element, Fragment, Hook, Key, MapName, Rule, Scope, SetType, Value};
 use crate::view::Protocol;
+
+/// Ports that a node must reach at any machine: DNS, the API server, the tunnel, its probe and
+/// the agent.
+const VITAL_PORTS: [u16; 5] = [53, 6443, 8472, 8473, 10250];
 
 /// Parameters of the base chains.
 #[derive(Debug, Clone)]
@@ -157,7 +164,7 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
         ("transit", hook("filter", "forward", -1), transit_rules(family, config)),
         // Refuse what leads to no endpoint.
         ("forward", hook("filter", "forward", 0), forward_rules()),
-        ("output-filter", hook("filter", "output", 0), output_rules(family, config.cluster_dns)),
+        ("output-filter", hook("filter", "output", 0), output_rules(family, config)),
         ("input", hook("filter", "input", 0), input_rules(family)),
         ("refuse", None, refuse_rules(family, config)),
         ("reject", None, reject_rules(family)),
@@ -243,13 +250,21 @@ fn forward_rules() -> Vec<Rule> {
     [invalid("iifname"), invalid("oifname"), vec![jump("refuse")]].map(Rule::from).into()
 }
 
-fn output_rules(family: Family, cluster_dns: IpAddr) -> Vec<Rule> {
+fn output_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
+let cluster_dns = config.cluster_dns;
     let dns_error = (Family::of(cluster_dns) == family).then_some(vec![
         matches(meta("l4proto"), "==", family.pick(IPPROTO_ICMP, IPPROTO_ICMPV6)),
         matches(ct_ip("original", family, "daddr"), "==", cluster_dns.to_string()),
         verdict("drop"),
     ]);
-    dns_error.into_iter().chain([vec![jump("refuse")]]).map(Rule::from).collect()
+let vital = vec![
+matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),
+matches(meta("oifname"), "!=", "lo"),
+has_ports(),
+matches(header("th", "dport"), "==", json!({"set": VITAL_PORTS})),
+verdict("accept"),
+];
+    dns_error.into_iter().chain([vital, vec![jump("refuse")]]).map(Rule::from).collect()
 }
 
 /// An external IP may be the node's own. Its clients must not reach a program of the host.
@@ -269,6 +284,7 @@ fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let rules = [
         vec![known, verdict("return")],
         vec![not_a_pod, midstream, verdict("return")],
+vec![translated(), matches(meta("oifname"), "!=", "lo"), verdict("return")],
         vec![untranslated, goto("reject")],
         vec![refused, goto("reject")],
     ];
