@@ -1,11 +1,12 @@
 //! Address ranges that the host uses for other purposes than Skiff.
 //!
 //! Reads the routes of all tables, which include one for each address of the host. A client
-//! behind the default route has no route of its own, so connected sockets count as well.
+//! behind the default route has no route of its own, so connected sockets and name servers
+//! count as well.
 
 use std::fmt;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 
 use ipnet::IpNet;
 use nix::net::if_::if_indextoname;
@@ -17,12 +18,15 @@ use crate::route;
 /// Routes with a shorter prefix are parts of a default route, such as a VPN's 0.0.0.0/1.
 const WIDEST_NETWORK: u8 = 8;
 
+/// Files that list name servers. The second has those behind systemd-resolved.
+const RESOLVERS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+
 /// A range that the host uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Used {
     /// An address or the destination of a route, with the interface if there is just one.
     Network(IpNet, Option<String>),
-    /// The other end of a connection.
+    /// The other end of a connection, or a name server.
     Peer(IpAddr),
 }
 
@@ -66,7 +70,14 @@ pub async fn used() -> io::Result<Vec<Used>> {
         std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default()
     });
     let peers = sockets.iter().flat_map(|listing| listing.lines()).filter_map(parse_peer);
-    let peers = peers.filter(|ip| !ours.iter().any(|net| net.contains(ip)));
+    let resolvers = RESOLVERS.map(|file| std::fs::read_to_string(file).unwrap_or_default());
+    let servers = resolvers.iter().flat_map(|text| text.lines()).filter_map(parse_name_server);
+    // A network namespace, such as a lab's, shares the files but may not reach the servers.
+    // Connecting a UDP socket only looks up the route.
+    let servers = servers.filter(|ip| {
+        UdpSocket::bind((Family::of(*ip).unspecified(), 0)).and_then(|socket| socket.connect((*ip, 53))).is_ok()
+    });
+    let peers = peers.chain(servers).filter(|ip| !ours.iter().any(|net| net.contains(ip)));
     Ok(routes.iter().filter_map(network).chain(peers.map(Used::Peer)).collect())
 }
 
@@ -81,6 +92,10 @@ pub fn network(route: &RouteMessage) -> Option<Used> {
     let name = name.map(|name| name.to_string_lossy().into_owned());
     let is_ours = name.as_ref().is_some_and(|name| name.starts_with("skiff"));
     (!is_ours).then_some(Used::Network(net, name))
+}
+
+fn parse_name_server(line: &str) -> Option<IpAddr> {
+    line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok()
 }
 
 /// The remote address in a line of `/proc/net/tcp`, if the socket is connected. The kernel
@@ -101,6 +116,13 @@ fn parse_peer(line: &str) -> Option<IpAddr> {
 #[cfg(all(test, target_endian = "little"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn name_servers_are_read() {
+        let text = "#nameserver 10.0.0.1\nnameserver\t10.96.0.10 # ours\nnameserver\nsearch lan";
+        let servers: Vec<_> = text.lines().filter_map(parse_name_server).collect();
+        assert_eq!(servers, [IpAddr::from([10, 96, 0, 10])]);
+    }
 
     #[test]
     fn peers_of_connected_sockets_are_read() {
