@@ -15,6 +15,10 @@ use skiff_ip::Family;
 
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
+/// Labels of Services that get no rules.
+const NOT_PROXIED: [&str; 2] =
+    ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
+
 /// Namespace and name of an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectName {
@@ -373,7 +377,7 @@ pub fn read_service(service: &core::Service) -> Service {
         external_local: spec.external_traffic_policy.as_deref() == Some("Local"),
         publish_not_ready: spec.publish_not_ready_addresses.unwrap_or(false),
         foreign_proxy: labels
-            .is_some_and(|labels| labels.contains_key("service.kubernetes.io/service-proxy-name")),
+            .is_some_and(|labels| NOT_PROXIED.iter().any(|label| labels.contains_key(*label))),
     }
 }
 

@@ -335,7 +335,11 @@ fn machines_in_the_service_range_keep_their_connections() {
     let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
     let stop = cancel.clone();
     let run = move || async move {
-        let api = Api { services: vec![web()], slices: vec![web_slice(1, "10.96.7.7")], ..Api::default() };
+        let api = Api {
+            services: vec![web()],
+            slices: vec![web_slice(1, "10.96.7.7")],
+            ..Api::default()
+        };
         skiff_proxy::run(config, api.client(), ready_tx, cancel).await.unwrap();
     };
     thread::scope(|scope| {
@@ -344,8 +348,8 @@ fn machines_in_the_service_range_keep_their_connections() {
         futures::executor::block_on(ready_rx.wait_for(|ready| *ready)).unwrap();
         assert_eq!(echo(&mut early, "still there"), "still there");
         assert_eq!(outside.call("192.0.2.10:22").unwrap(), "node 10.96.7.7");
-assert_eq!(node.call("10.96.7.7:53").unwrap(), "name server 192.0.2.10");
-assert_eq!(node.call("10.96.0.7:80").unwrap(), "endpoint 192.0.2.10");
+        assert_eq!(node.call("10.96.7.7:53").unwrap(), "name server 192.0.2.10");
+        assert_eq!(node.call("10.96.0.7:80").unwrap(), "endpoint 192.0.2.10");
         assert_eq!(node.call("10.96.7.7:22"), Err(std::io::ErrorKind::ConnectionRefused));
         assert_eq!(resolve(&node, "web.shop.svc.cluster.local.").1, ["10.96.0.7"]);
 

@@ -75,7 +75,9 @@ pub async fn used() -> io::Result<Vec<Used>> {
     // A network namespace, such as a lab's, shares the files but may not reach the servers.
     // Connecting a UDP socket only looks up the route.
     let servers = servers.filter(|ip| {
-        UdpSocket::bind((Family::of(*ip).unspecified(), 0)).and_then(|socket| socket.connect((*ip, 53))).is_ok()
+        UdpSocket::bind((Family::of(*ip).unspecified(), 0))
+            .and_then(|socket| socket.connect((*ip, 53)))
+            .is_ok()
     });
     let peers = peers.chain(servers).filter(|ip| !ours.iter().any(|net| net.contains(ip)));
     Ok(routes.iter().filter_map(network).chain(peers.map(Used::Peer)).collect())

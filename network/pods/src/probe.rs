@@ -173,7 +173,12 @@ impl Prober {
 }
 
 /// Finds out whether bare packets are dropped, and tells the peer. Fails if it is silent.
-async fn attempt(own: IpAddr, peer: IpAddr, target: Option<IpAddr>, asks: bool) -> io::Result<bool> {
+async fn attempt(
+    own: IpAddr,
+    peer: IpAddr,
+    target: Option<IpAddr>,
+    asks: bool,
+) -> io::Result<bool> {
     let (plain, bare) = (UdpSocket::bind((own, 0)).await?, UdpSocket::bind((own, 0)).await?);
     plain.connect((peer, PROBE_PORT)).await?;
     let mut dropped = true;

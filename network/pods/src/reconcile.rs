@@ -313,12 +313,12 @@ impl PodNetwork {
         if family == own.family() {
             for (net, next_hop) in plan_next_hops(family, &peers, own, local) {
                 let address = match next_hop {
-NextHop::Direct { address, .. } => address,
-NextHop::Tunnel(end) => {
-paths.insert(end.node, (None, false));
-continue;
-}
-};
+                    NextHop::Direct { address, .. } => address,
+                    NextHop::Tunnel(end) => {
+                        paths.insert(end.node, (None, false));
+                        continue;
+                    }
+                };
                 let target = probe_address(net);
                 let has_failed = observed.iter().any(|route| {
                     destination(route) == Some(target.into()) && gateway(route) == Some(address)

@@ -42,7 +42,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
-use skiff_hostnet::nft::expr::{comes_from, dnat, fib, header, ip, masquerade, matches, meta, prefix, verdict};
+use skiff_hostnet::nft::expr::{
+    comes_from, dnat, fib, header, ip, masquerade, matches, meta, prefix, verdict,
+};
 use skiff_hostnet::nft::{Hook, Rule, Table, objects};
 use skiff_hostnet::setting::Setting;
 use skiff_ip::Family;
@@ -101,7 +103,7 @@ pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
         let hook = Hook { kind: "nat", hook: "prerouting", priority: -100 };
         commands.push(table.add_chain("probe", Some(hook)));
         commands.push(table.rule("add", "probe", &probe.into()));
-commands.extend(plan_tunnel_guard(desired));
+        commands.extend(plan_tunnel_guard(desired));
     }
     let notes = desired.saved.iter().map(|setting| Rule::note(setting.to_string()));
     commands.extend(notes.map(|note| table.rule("add", "saved", &note)));

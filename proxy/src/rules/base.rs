@@ -251,19 +251,19 @@ fn forward_rules() -> Vec<Rule> {
 }
 
 fn output_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
-let cluster_dns = config.cluster_dns;
+    let cluster_dns = config.cluster_dns;
     let dns_error = (Family::of(cluster_dns) == family).then_some(vec![
         matches(meta("l4proto"), "==", family.pick(IPPROTO_ICMP, IPPROTO_ICMPV6)),
         matches(ct_ip("original", family, "daddr"), "==", cluster_dns.to_string()),
         verdict("drop"),
     ]);
-let vital = vec![
-matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),
-matches(meta("oifname"), "!=", "lo"),
-has_ports(),
-matches(header("th", "dport"), "==", json!({"set": VITAL_PORTS})),
-verdict("accept"),
-];
+    let vital = vec![
+        matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),
+        matches(meta("oifname"), "!=", "lo"),
+        has_ports(),
+        matches(header("th", "dport"), "==", json!({"set": VITAL_PORTS})),
+        verdict("accept"),
+    ];
     dns_error.into_iter().chain([vital, vec![jump("refuse")]]).map(Rule::from).collect()
 }
 
@@ -284,7 +284,7 @@ fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let rules = [
         vec![known, verdict("return")],
         vec![not_a_pod, midstream, verdict("return")],
-vec![translated(), matches(meta("oifname"), "!=", "lo"), verdict("return")],
+        vec![translated(), matches(meta("oifname"), "!=", "lo"), verdict("return")],
         vec![untranslated, goto("reject")],
         vec![refused, goto("reject")],
     ];

@@ -122,7 +122,9 @@ fn the_tunnel_is_closed_to_pods_and_at_other_addresses() {
     port.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     // Ours is followed by the header of another program's VXLAN, which always passes.
     let (pod, peer) = (pod.namespace.udp_client(), peer.udp_client());
-    for (client, to, first) in [(&pod, "192.0.2.1", 1), (&peer, "192.0.2.9", 1), (&peer, "192.0.2.1", 115)] {
+    for (client, to, first) in
+        [(&pod, "192.0.2.1", 1), (&peer, "192.0.2.9", 1), (&peer, "192.0.2.1", 115)]
+    {
         for id in [115, 1] {
             client.send_to(&[8, 0, 0, 0, 0, 0, id, 0], (to, 8472)).unwrap();
         }
