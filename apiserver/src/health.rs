@@ -3,24 +3,43 @@
 //! A server without a quorum counts as live: a restart would bring no member back,
 //! and would remove one that can vote. So only `/readyz` checks the store. A store
 //! that has failed permanently ends the process by itself.
+//!
+//! A member whose disk hangs still names its last leader, so the check is a linearizable read.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
+use jiff::fmt::rfc2822::DateTimePrinter;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 
 use crate::registry::Registry;
+
+/// Time-out of the read, and the time for which a success answers further checks.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_VALID: Duration = Duration::from_secs(1);
+
+/// Time of failed reads after which the store counts as stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(15);
 
 /// State of the server that the pages report, beyond the store's.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     bootstrapped: AtomicBool,
+    /// Time of the last read if it succeeded, else of the first in a row that failed.
+    reads: Mutex<Option<Result<Instant, Instant>>>,
+    /// Notified by each check that finds the store stalled.
+    pub(crate) stalled: Notify,
 }
 
 /// Inputs of the checks.
 #[derive(Debug, Clone, Copy)]
 struct State {
     has_leader: bool,
+    can_read: bool,
     bootstrapped: bool,
     closing: bool,
 }
@@ -35,7 +54,7 @@ impl Health {
     }
 
     /// Answers a health path, `None` for any other.
-    pub(crate) fn page(
+    pub(crate) async fn page(
         &self,
         path: &str,
         query: &str,
@@ -48,8 +67,12 @@ impl Health {
             "readyz" => true,
             _ => return None,
         };
+        let has_leader = registry.store.leadership().borrow().leader.is_some();
+        let read = async { registry.store.snapshot_latest().await.is_ok() };
+        let can_read = ready && has_leader && self.can_read(read).await;
         let state = State {
-            has_leader: registry.store.leadership().borrow().leader.is_some(),
+            has_leader,
+            can_read,
             bootstrapped: self.bootstrapped.load(Ordering::Acquire),
             closing: registry.closing.is_cancelled(),
         };
@@ -72,6 +95,23 @@ impl Health {
             }
         }
     }
+
+    /// Whether `read` succeeds in time, or another has just done so.
+    async fn can_read(&self, read: impl Future<Output = bool>) -> bool {
+        let reads = || self.reads.lock().unwrap_or_else(PoisonError::into_inner);
+        if matches!(*reads(), Some(Ok(at)) if at.elapsed() < READ_VALID) {
+            return true;
+        }
+        let succeeded = timeout(READ_TIMEOUT, read).await == Ok(true);
+        let mut last = reads();
+        match *last {
+            _ if succeeded => *last = Some(Ok(Instant::now())),
+            Some(Err(since)) if since.elapsed() >= STALLED_AFTER => self.stalled.notify_waiters(),
+            Some(Err(_)) => {}
+            None | Some(Ok(_)) => *last = Some(Err(Instant::now())),
+        }
+        succeeded
+    }
 }
 
 /// The checks of a page: liveness, and with `ready` also readiness.
@@ -83,7 +123,7 @@ fn checks(ready: bool, state: State) -> Vec<Check> {
     let good = |good: bool, why: &'static str| if good { Ok(()) } else { Err(why) };
     vec![
         ping,
-        ("store", good(state.has_leader, "no leader")),
+        ("store", good(state.has_leader, "no leader").and(good(state.can_read, "no answer"))),
         ("bootstrap", good(state.bootstrapped, "not finished")),
         ("shutdown", good(!state.closing, "process is shutting down")),
     ]
@@ -109,6 +149,10 @@ fn report(page: &str, checks: &[Check], verbose: bool) -> Response<Body> {
     }
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, plain);
+    // Others compare their clocks with it. hyper's own date stands still after a step back.
+    let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&skiff_clock::now());
+    let date = date.ok().and_then(|date| HeaderValue::try_from(date).ok());
+    response.headers_mut().extend(date.map(|date| (header::DATE, date)));
     response
 }
 
@@ -119,7 +163,7 @@ mod tests {
 
     #[test]
     fn only_readiness_needs_a_quorum() {
-        let good = State { has_leader: true, bootstrapped: true, closing: false };
+        let good = State { has_leader: true, can_read: true, bootstrapped: true, closing: false };
         let cases = [
             ("healthy", good, &[][..]),
             ("no leader", State { has_leader: false, ..good }, &["store"]),
@@ -128,6 +172,7 @@ mod tests {
                 State { has_leader: false, bootstrapped: false, ..good },
                 &["store", "bootstrap"],
             ),
+            ("hung disk", State { can_read: false, ..good }, &["store"]),
             ("shutting down", State { closing: true, ..good }, &["shutdown"]),
         ];
         for (name, state, unready) in cases {
@@ -157,5 +202,18 @@ mod tests {
         let bad: [Check; 2] = [("ping", Ok(())), ("store", Err("no leader"))];
         let expected = "[+]ping ok\n[-]store failed: no leader\nreadyz check failed\n";
         assert_eq!(text(report("readyz", &bad, false)).await, (500, expected.to_owned()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_that_hangs_is_unready_and_later_stalled() {
+        let (health, hangs) = (Health::default(), std::future::pending::<bool>);
+        assert!(health.can_read(async { true }).await);
+        for (pause, ready, stalled) in [(0, true, false), (60, false, false), (20, false, true)] {
+            tokio::time::sleep(Duration::from_secs(pause)).await;
+            let notified = health.stalled.notified();
+            assert_eq!(health.can_read(hangs()).await, ready, "{pause}");
+            assert_eq!(timeout(Duration::ZERO, notified).await.is_ok(), stalled, "{pause}");
+        }
+        assert!(health.can_read(async { true }).await);
     }
 }

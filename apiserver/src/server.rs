@@ -187,7 +187,8 @@ async fn serve(
     // Proxied responses of a pod may look like the HTTP library's errors.
     let foreign = Tunnel::default();
     let stream = HeaderErrors::new(stream, foreign.clone());
-    let quorum_lost = crate::masters::quorum_lost(service.0.registry.store.leadership());
+    let state = Arc::clone(&service.0);
+    let quorum_lost = crate::masters::quorum_lost(state.registry.store.leadership());
     let requested = Arc::new(Notify::new());
     let request_seen = Arc::clone(&requested);
     let refused = CancellationToken::new();
@@ -240,6 +241,7 @@ async fn serve(
         ended = connection.as_mut() => return ended,
         // Its watches would stay silent; the next connection may reach a healthy master.
         () = quorum_lost => connection.as_mut().graceful_shutdown(),
+        () = state.health.stalled.notified() => connection.as_mut().graceful_shutdown(),
         () = refused.cancelled() => connection.as_mut().graceful_shutdown(),
         _ = closing.cancelled().then(|()| timeout(ARRIVAL, requested.notified())) => {
             connection.as_mut().graceful_shutdown();

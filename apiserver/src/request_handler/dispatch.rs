@@ -166,7 +166,7 @@ impl State {
             "/openid/v1/jwks" => return Ok(json(&self.authenticator.jwks())),
             _ => {}
         }
-        if let Some(answer) = self.health.page(path, query, &self.registry) {
+        if let Some(answer) = Box::pin(self.health.page(path, query, &self.registry)).await {
             return Ok(answer);
         }
         // Boxed, so that the future of every other request stays small.
