@@ -5,7 +5,8 @@
 //!
 //! No event tells of a master that hangs or has an unusable certificate. So the leader asks
 //! the others for `/readyz` on a new connection, as a pod would. That writes nothing, and
-//! a single master has nobody to ask.
+//! a single master has nobody to ask. The answer's date reveals a clock that lags: such a
+//! master refuses the new tokens of the others.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -13,6 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use jiff::fmt::rfc2822::DateTimeParser;
+use kube::client::Body;
+use skiff_clock::WallTimer;
 use skiff_store::{Draft, KeyRange, Leadership, Store, StoreError, Txn, Write};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -25,6 +29,9 @@ const REGISTERED: &str = "/~store/masters/";
 /// Pause between health checks, and their time-out.
 const PAUSE: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Difference between clocks that ServiceAccount tokens tolerate.
+const SKEW_SECONDS: i64 = 60;
 
 /// Time of failed checks after which a registration is deleted.
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -105,17 +112,41 @@ impl Masters {
     /// Checks the masters, and returns those that are ready.
     pub(crate) async fn healthy(&self) -> Vec<SocketAddr> {
         let all = self.all();
-        let ready = join_all(Vec::from_iter(all.iter().map(|at| self.is_ready(*at)))).await;
-        plan_healthy(all, &ready, !self.store.is_etcd())
+        let clocks = self.check_all(&all).await;
+        plan_healthy(all, &clocks, !self.store.is_etcd())
     }
 
-    async fn is_ready(&self, master: SocketAddr) -> bool {
-        let ask = async {
-            let request = http::Request::get("/readyz").body(Vec::new()).ok()?;
-            let client = self.pki.master_client(master).ok()?;
-            client.request_text(request).await.ok()
-        };
-        master == self.own || matches!(timeout(TIMEOUT, ask).await, Ok(Some(_)))
+    async fn check_all(&self, all: &[SocketAddr]) -> Vec<Option<i64>> {
+        join_all(Vec::from_iter(all.iter().map(|at| self.check(*at)))).await
+    }
+
+    /// Seconds by which a master's clock is ahead of this one's; `None` if it is not ready.
+    async fn check(&self, master: SocketAddr) -> Option<i64> {
+        if master == self.own {
+            return Some(0);
+        }
+        let request = http::Request::get("/readyz").body(Body::empty()).ok()?;
+        let client = self.pki.master_client(master).ok()?;
+        let answer = timeout(TIMEOUT, client.send(request)).await.ok()?.ok()?;
+        let date = answer.headers().get(http::header::DATE)?;
+        let date = DateTimeParser::new().parse_timestamp(date.as_bytes()).ok()?;
+        answer.status().is_success().then(|| date.duration_since(skiff_clock::now()).as_secs())
+    }
+
+    /// Hands the leadership over whenever this master's clock jumps away from all others. It
+    /// could neither judge their health, nor sign certificates and keep schedules.
+    pub(crate) async fn resign_with_odd_clock(&self) {
+        let mut timer = WallTimer::start();
+        while !self.store.is_etcd() {
+            timer.jumped().await;
+            timer = WallTimer::start();
+            // All clocks may have jumped, and the certificates are being renewed.
+            sleep(PAUSE).await;
+            if is_odd_one(&self.check_all(&self.all()).await) {
+                tracing::warn!("no other master has this machine's time; check its clock");
+                let _ = self.store.hand_over().await;
+            }
+        }
     }
 
     /// Waits until other masters than `published` are healthy.
@@ -165,13 +196,24 @@ impl Masters {
     }
 }
 
-/// The masters that are `ready`. A Raft leader that finds no other one still has their votes,
-/// so its own clock may be the wrong one, and it leaves none out.
-fn plan_healthy<T>(all: Vec<T>, ready: &[bool], has_their_votes: bool) -> Vec<T> {
-    if has_their_votes && ready.iter().filter(|ready| **ready).count() <= 1 {
+/// The masters that are ready, and whose clock does not lag behind the median. A Raft leader
+/// that finds no other one still has their votes, so its own clock may be the wrong one, and it
+/// leaves none out.
+fn plan_healthy<T>(all: Vec<T>, clocks: &[Option<i64>], has_their_votes: bool) -> Vec<T> {
+    let mut ready = Vec::from_iter(clocks.iter().flatten());
+    if has_their_votes && ready.len() <= 1 {
         return all;
     }
-    all.into_iter().zip(ready).filter_map(|(master, ready)| ready.then_some(master)).collect()
+    ready.sort();
+    let earliest = ready.get(ready.len() / 2).map_or(0, |median| **median) - SKEW_SECONDS;
+    let healthy = all.into_iter().zip(clocks).filter(|(_, clock)| **clock >= Some(earliest));
+    healthy.map(|(master, _)| master).collect()
+}
+
+/// Whether the other masters are a majority, and none of them confirms this one's time.
+fn is_odd_one(clocks: &[Option<i64>]) -> bool {
+    let agreeing = clocks.iter().flatten().filter(|ahead| ahead.abs() <= SKEW_SECONDS);
+    clocks.len() > 2 && agreeing.count() <= 1
 }
 
 #[cfg(test)]
@@ -181,13 +223,18 @@ mod tests {
     #[test]
     fn failing_masters_are_left_out_unless_the_leader_is_the_odd_one() {
         let cases = [
-            ([true, false, true], true, &[1, 3][..]),
-            ([true, false, false], true, &[1, 2, 3]),
-            ([true, false, false], false, &[1]),
+            ([Some(0), None, Some(-5)], true, &[1, 3][..], false),
+            ([Some(0), None, None], true, &[1, 2, 3], true),
+            ([Some(0), None, None], false, &[1], true),
+            ([Some(0), Some(-300), Some(1)], true, &[1, 3], false),
+            ([Some(0), Some(300), Some(1)], true, &[1, 2, 3], false),
+            ([Some(0), Some(300), Some(301)], true, &[2, 3], true),
         ];
-        for (ready, has_their_votes, expected) in cases {
-            assert_eq!(plan_healthy(vec![1, 2, 3], &ready, has_their_votes), expected);
+        for (clocks, has_their_votes, healthy, is_odd) in cases {
+            assert_eq!(plan_healthy(vec![1, 2, 3], &clocks, has_their_votes), healthy);
+            assert_eq!(is_odd_one(&clocks), is_odd, "{clocks:?}");
         }
+        assert!(!is_odd_one(&[Some(0)]));
     }
 
     #[tokio::test(start_paused = true)]

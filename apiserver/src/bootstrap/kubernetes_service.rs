@@ -23,6 +23,10 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Writes the objects now, and after each change of them or of the masters' health.
 pub(crate) async fn keep(masters: &Masters, config: &Config, client: Client) {
+    tokio::join!(publish(masters, config, client), masters.resign_with_odd_clock());
+}
+
+async fn publish(masters: &Masters, config: &Config, client: Client) {
     loop {
         // Changes during the pass must trigger another one.
         let seen = masters.store.revision();
