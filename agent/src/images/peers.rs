@@ -28,7 +28,7 @@ use tokio::sync::Mutex;
 use tracing::debug;
 
 use super::access::Access;
-use crate::join::{Identity, obtain_client, renewal_at};
+use crate::join::{Identity, obtain_client};
 use crate::runtime::image_name::canonical;
 use crate::runtime::{Result as Answer, RuntimeError, sandbox_image};
 use crate::tls;
@@ -84,10 +84,8 @@ impl ClusterPeers {
 
     async fn tls(&self) -> anyhow::Result<Arc<ClientConfig>> {
         let mut identity = self.identity.lock().await;
-        let fresh = |identity: &Identity| {
-            renewal_at(&identity.certificate_pem).is_ok_and(|at| at > skiff_clock::now())
-        };
-        let current = match identity.take().filter(fresh) {
+        let now = skiff_clock::now();
+        let current = match identity.take().filter(|kept| kept.due(now) > now) {
             Some(current) => current,
             None => obtain_client(&self.client, &self.node).await?.into(),
         };

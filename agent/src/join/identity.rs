@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use rustls::{SignatureScheme, client::ResolvesClientCert, crypto::ring, sign::CertifiedKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use serde::{Deserialize, Serialize};
-use skiff_clock::earlier;
+use skiff_clock::{EARLIEST_PLAUSIBLE, earlier};
 use skiff_files::Access;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -67,6 +67,12 @@ impl Identity {
     /// Whether the certificate has ended at `now`.
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
         !validity(&self.certificate_pem).is_ok_and(|(_, not_after)| now < not_after)
+    }
+
+    /// Whether a start keeps this identity although it has a token. While the clock is not set,
+    /// the master's may not be either, and a new certificate would end with their correction.
+    pub(super) fn is_kept(&self, now: Timestamp) -> bool {
+        self.is_valid(now) || (now < EARLIEST_PLAUSIBLE && !self.has_expired(EARLIEST_PLAUSIBLE))
     }
 
     /// Time of the next renewal: `now` for a certificate that is not valid.
@@ -122,7 +128,7 @@ fn certified(identity: &Identity) -> Result<Arc<CertifiedKey>, String> {
 }
 
 /// Renewal time: after two thirds of the certificate's lifetime.
-pub(crate) fn renewal_at(certificate_pem: &str) -> Result<Timestamp, String> {
+fn renewal_at(certificate_pem: &str) -> Result<Timestamp, String> {
     let (not_before, not_after) = validity(certificate_pem)?;
     Ok(earlier(not_after, not_after.duration_since(not_before) / 3))
 }
@@ -206,6 +212,8 @@ mod tests {
         ] {
             assert_eq!(identity.is_valid(at(now)), valid, "{now}");
         }
+        assert!(identity.is_kept(Timestamp::UNIX_EPOCH));
+        assert!(!identity.is_kept(at("2026-01-31T00:00:00Z")));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use kube::Client;
 use skiff_client::Credentials;
 
 use identity::CurrentIdentity;
-pub(crate) use identity::{Identity, renewal_at};
+pub(crate) use identity::Identity;
 pub use renewal::Renewal;
 use request::Purpose;
 pub use request::RequestError;
@@ -106,7 +106,7 @@ pub async fn join(
     let dir = data_dir.join(PKI_DIR);
     let now = skiff_clock::now();
     let identity = match (kept_identity(&dir, node_name, token.as_ref())?, token) {
-        (Some(kept), _) if kept.is_valid(now) => kept,
+        (Some(kept), _) if kept.is_kept(now) => kept,
         (kept, token) => {
             let new = match token {
                 Some(token) => {
@@ -187,7 +187,7 @@ pub fn has_joined(data_dir: &Path, token: &str) -> bool {
         return false;
     };
     let kept = kept_identity(&data_dir.join(PKI_DIR), &name, Some(&token));
-    matches!(kept, Ok(Some(kept)) if kept.is_valid(skiff_clock::now()))
+    matches!(kept, Ok(Some(kept)) if kept.is_kept(skiff_clock::now()))
 }
 
 /// The stored identity, unless `token` is for another cluster.

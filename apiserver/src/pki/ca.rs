@@ -21,7 +21,7 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject};
-use skiff_clock::{earlier, later};
+use skiff_clock::{EARLIEST_PLAUSIBLE, earlier, later};
 use skiff_http::x509;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
@@ -32,8 +32,6 @@ use super::{
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 3600);
-/// 2026-01-01. A clock that shows an earlier time has not been set.
-const EARLIEST_PLAUSIBLE: Timestamp = Timestamp::constant(1_767_225_600, 0);
 /// Start of the name of an authority that Skiff has made.
 const NAME_PREFIX: &str = "skiff-ca@";
 /// Time by which leaf certificates are backdated, so that they are valid on machines whose

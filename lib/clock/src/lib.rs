@@ -5,7 +5,7 @@ mod wall;
 mod watch;
 
 pub use arithmetic::{after, earlier, elapsed, later, left, signed};
-pub use wall::{WallTimer, move_clock, now};
+pub use wall::{EARLIEST_PLAUSIBLE, WallTimer, move_clock, now};
 pub use watch::ClockWatch;
 
 /// Sleeps until a deadline of the monotonic clock, or forever if there is none.

@@ -15,6 +15,9 @@ use tokio::sync::Notify;
 
 use crate::{ClockWatch, later, left};
 
+/// 2026-01-01. A clock that shows an earlier time has not been set.
+pub const EARLIEST_PLAUSIBLE: Timestamp = Timestamp::constant(1_767_225_600, 0);
+
 /// Time between two comparisons of the clocks, for jumps that the kernel does not report.
 const COMPARE_PERIOD: Duration = Duration::from_secs(20);
 /// Smaller corrections wake nobody until they add up to this.
