@@ -30,7 +30,7 @@ pub use request::RequestError;
 pub(crate) use request::{obtain_client, obtain_serving};
 pub use token::{JoinToken, TokenError};
 
-/// Number of further requests of a node that joins again, and the pause before each. After a
+/// Number of further requests of a node that joins, and the pause before each. After a
 /// cluster was off, the node's name counts as taken until its Node stops being Ready.
 const REJOIN_RETRIES: u32 = 15;
 const REJOIN_PAUSE: Duration = Duration::from_secs(5);
@@ -157,6 +157,10 @@ async fn by_token(
             Ok(issued) => return Ok(Identity { ca_pem, ..Identity::from(issued) }),
             Err(RequestError::Denied(why)) if is_known && retries.next().is_some() => {
                 tracing::info!(why, "waiting for the node's name");
+                tokio::time::sleep(REJOIN_PAUSE).await;
+            }
+            Err(error) if error.is_interrupted() && retries.next().is_some() => {
+                tracing::warn!(%error, "lost the master during the join, will try again");
                 tokio::time::sleep(REJOIN_PAUSE).await;
             }
             Err(error) if error.is_unauthorized() => {

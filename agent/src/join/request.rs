@@ -63,6 +63,14 @@ pub enum RequestError {
 }
 
 impl RequestError {
+    /// Whether the connection has broken. The next one may reach another master.
+    pub(super) fn is_interrupted(&self) -> bool {
+        match self {
+            Self::Refused(error) => !matches!(**error, kube::Error::Api(_)),
+            other => matches!(other, Self::Wait(_)),
+        }
+    }
+
     /// Whether the server does not accept the token or certificate.
     pub(super) fn is_unauthorized(&self) -> bool {
         let Self::Refused(error) = self else { return false };

@@ -108,17 +108,17 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     ended?.unless(stopped)
 }
 
-/// Like [`server_addresses`], but a name that cannot be resolved is an error only if no other
-/// master is named or `remembered`. The name server may be a pod of this node.
+/// All addresses of the masters in `urls`. A name that cannot be resolved is an error only if no
+/// other master is named or `remembered`. The name server may be a pod of this node.
 fn usable_servers(urls: &str, remembered: Vec<SocketAddr>) -> anyhow::Result<Vec<SocketAddr>> {
-    plan_servers(urls.split(',').map(|url| server_address(url.trim())).collect(), remembered)
+    plan_servers(urls.split(',').map(|url| resolve(url.trim())).collect(), remembered)
 }
 
 fn plan_servers(
-    named: Vec<anyhow::Result<SocketAddr>>,
+    named: Vec<anyhow::Result<Vec<SocketAddr>>>,
     remembered: Vec<SocketAddr>,
 ) -> anyhow::Result<Vec<SocketAddr>> {
-    let found = Vec::from_iter(named.iter().flatten().copied());
+    let found = Vec::from_iter(named.iter().flatten().flatten().copied());
     let servers = if found.is_empty() { remembered } else { found };
     for error in named.into_iter().filter_map(Result::err) {
         if servers.is_empty() || !error.is::<std::io::Error>() {
@@ -134,16 +134,20 @@ pub(super) fn server_addresses(urls: &str) -> anyhow::Result<Vec<SocketAddr>> {
     urls.split(',').map(|url| server_address(url.trim())).collect()
 }
 
-/// Resolves `https://HOST:PORT`.
 fn server_address(url: &str) -> anyhow::Result<SocketAddr> {
+    resolve(url)?.first().copied().with_context(|| format!("{url} has no address"))
+}
+
+/// Resolves `https://HOST:PORT`. One name may stand for several masters.
+fn resolve(url: &str) -> anyhow::Result<Vec<SocketAddr>> {
     let usage = || format!("--server {url} is not of the form https://HOST:PORT");
     let parsed: http::Uri = url.parse().with_context(usage)?;
     let (Some("https"), Some(host)) = (parsed.scheme_str(), parsed.host()) else { bail!(usage()) };
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let port = parsed.port_u16().unwrap_or(DEFAULT_PORT);
-    let mut addresses =
+    let addresses =
         (host, port).to_socket_addrs().with_context(|| format!("cannot find the server {host}"))?;
-    addresses.next().with_context(|| format!("the name {host} has no address"))
+    Ok(addresses.collect())
 }
 
 #[cfg(test)]
@@ -166,7 +170,7 @@ mod tests {
     fn an_unresolved_name_is_left_out_if_another_master_is_known() {
         let master = SocketAddr::from(([10, 0, 0, 1], 6443));
         let unresolved = || Err(std::io::Error::other("no name server")).context("cannot find");
-        assert_eq!(plan_servers(vec![unresolved(), Ok(master)], vec![]).unwrap(), [master]);
+        assert_eq!(plan_servers(vec![unresolved(), Ok(vec![master])], vec![]).unwrap(), [master]);
         assert_eq!(plan_servers(vec![unresolved()], vec![master]).unwrap(), [master]);
         plan_servers(vec![unresolved()], vec![]).unwrap_err();
         usable_servers("10.0.0.1", vec![master]).unwrap_err();

@@ -37,6 +37,8 @@ const NAME: &str = "skiff-cluster";
 const COPY: &str = "cluster.json";
 /// Time-out for the first read, and pause between attempts.
 const PATIENCE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_millis(200));
+/// Time-out of one attempt. A master that hangs still accepts connections.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The settings that all machines of a cluster share.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -116,7 +118,8 @@ pub(super) async fn fetch(client: &Client, data_dir: &Path) -> anyhow::Result<Cl
     let copy = data_dir.join(COPY);
     let deadline = skiff_clock::after(tokio::time::Instant::now(), PATIENCE.0);
     loop {
-        match read(client).await {
+        let answer = tokio::time::timeout(ANSWER_TIMEOUT, read(client)).await;
+        match answer.unwrap_or_else(|late| Err(late.into())) {
             Ok(info) => {
                 save(&info, &copy);
                 return Ok(info);
