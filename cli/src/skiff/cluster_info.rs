@@ -22,7 +22,7 @@ use skiff_api::untyped::Place as _;
 use skiff_client::{Api, Change, Reflector};
 use skiff_files::Access;
 use skiff_ip::Cidrs;
-use skiff_store::Store;
+use skiff_store::{KeyRange, Revision, Store, StoreError};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -70,6 +70,18 @@ pub(super) fn stored(store: &Store) -> Option<ClusterInfo> {
     map.and_then(|map| parse(&map))
         .inspect_err(|error| warn!(error = format!("{error:#}"), "the cluster's settings"))
         .ok()
+}
+
+/// Waits until a published object is changed or deleted after `seen`.
+pub(super) async fn changed(store: &Store, seen: Revision) -> Result<(), StoreError> {
+    const RBAC: &str = "rbac.authorization.k8s.io";
+    let mut changes = Vec::new();
+    for (group, resource) in [("", "configmaps"), (RBAC, "roles"), (RBAC, "rolebindings")] {
+        let key = skiff_apiserver::object_keys::object(group, resource, NAMESPACE, NAME);
+        let mut watch = store.watch(KeyRange::one(&key), seen)?;
+        changes.push(Box::pin(async move { watch.next().await.map(drop) }));
+    }
+    futures::future::select_all(changes).await.0
 }
 
 /// Publishes the settings. Writes only changes.
@@ -240,6 +252,11 @@ mod tests {
         cancel.cancel();
         follower.await.unwrap();
         assert_eq!(remembered_masters(dir.path()), masters(&[2, 3]), "for the next start");
+
+        let (seen, roles) = (store.revision(), Api::<Role>::namespaced(admin, NAMESPACE));
+        let label = Patch::Merge(json!({"metadata": {"labels": {"a": "b"}}}));
+        roles.patch(NAME, &PatchParams::default(), &label).await.unwrap();
+        changed(&store, seen).await.unwrap();
 
         let others: Api<ConfigMap> = Api::namespaced(node, NAMESPACE);
         let refused = others.list(&Default::default()).await.unwrap_err();

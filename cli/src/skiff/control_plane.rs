@@ -13,7 +13,7 @@ use skiff_apiserver::authn::secret_token;
 use skiff_apiserver::config::Limits;
 use skiff_apiserver::user::UserInfo;
 use skiff_ip::{Family, Ips};
-use skiff_store::{Contact, KeyRange, Leadership, PeerConfig, Store, StoreConfig};
+use skiff_store::{Contact, Leadership, PeerConfig, Store, StoreConfig};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -298,7 +298,7 @@ impl Leader {
 }
 
 /// Publishes the cluster's settings for nodes, again after every change of the masters or of
-/// the published object.
+/// the published objects.
 async fn publish(
     api: &ApiServer,
     info: &ClusterInfo,
@@ -306,16 +306,14 @@ async fn publish(
     client: Client,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let key =
-        skiff_apiserver::object_keys::object("", "configmaps", "kube-public", "skiff-cluster");
     let pass = || async {
         let masters_changed = api.masters_changed();
-        let mut published = store.watch(KeyRange::one(&key), store.revision())?;
+        let seen = store.revision();
         let info = ClusterInfo { masters: api.masters(), ..info.clone() };
         cluster_info::publish(&client, &info).await?;
         tokio::select! {
             () = masters_changed => {}
-            changed = published.next() => drop(changed?),
+            changed = cluster_info::changed(store, seen) => changed?,
         }
         anyhow::Ok(())
     };
