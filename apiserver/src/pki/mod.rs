@@ -211,8 +211,12 @@ impl Pki {
         let url = format!("https://{}", SocketAddr::new(host, server.port()));
         let path = self.config.data_dir.join("admin.kubeconfig");
         let text = kubeconfig::render(&url, self.ca_pem(), "kubernetes-admin", &admin)?;
-        if files::read(&path)?.as_deref() != Some(text.as_str()) {
-            files::write(&path, text.as_bytes(), Access::Private)?;
+        let old = files::read(&path)?;
+        if old.as_deref() != Some(text.as_str()) {
+            match files::write(&path, text.as_bytes(), Access::Private) {
+                Err(error) if old.is_some() => tracing::warn!(%error, "kubeconfig not renewed"),
+                written => written?,
+            }
         }
         Ok(path)
     }
