@@ -8,7 +8,7 @@
 //! predecessor, or nothing.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use k8s_openapi::ByteString;
@@ -36,7 +36,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 pub(crate) struct TokenSecrets {
     context: Context,
     issue: IssueToken,
-    started: Timestamp,
+    /// Monotonic, because the clock may not have been set then.
+    started: Instant,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -84,7 +85,7 @@ fn plan<'a>(
         }
         Some(account) => Plan::Fill(account),
         // Versions without this controller have stored such Secrets with their users' own data.
-        None if !has_ca && created < started => {
+        None if !has_ca && !(started..=skiff_clock::later(now, PATIENCE)).contains(&created) => {
             Plan::Warn("no account has that name and uid; create it, or delete the Secret")
         }
         None if uid.is_none() && !wait.is_zero() => Plan::Wait(wait),
@@ -106,7 +107,9 @@ impl Controller for TokenSecrets {
         let Some(secret) = caches.token_secrets.get(key) else {
             return self.remove_reference(task).await.map(|()| Next::OnChange);
         };
-        let plan = |account| plan(&secret, account, &config.ca_pem, self.started, meta::now());
+        let started = skiff_clock::earlier(skiff_clock::now(), self.started.elapsed());
+        let started = meta::whole_seconds(started);
+        let plan = |account| plan(&secret, account, &config.ca_pem, started, meta::now());
         let account = account_key(&secret);
         let cached = caches.accounts.get(&account);
         if plan(cached.as_deref()) == Plan::Keep {
@@ -149,7 +152,7 @@ impl TokenSecrets {
             let Some(account) = new.or(old) else { return Vec::new() };
             secrets.indexed(&Key::of(&account.metadata).to_string()).iter().map(Task::of).collect()
         });
-        (Arc::new(Self { context: context.clone(), issue, started: meta::now() }), queue)
+        (Arc::new(Self { context: context.clone(), issue, started: Instant::now() }), queue)
     }
 
     /// The Secret with the values that it lacks, and with the cluster's CA.
@@ -231,6 +234,7 @@ mod tests {
             ("CA changed", secret(60, "u", "other", "t"), ["Fill", "Delete"]),
             ("of an earlier account", secret(60, "old", "ca", "t"), ["Delete", "Delete"]),
             ("stored with foreign data", secret(1, "far", "other", "t"), ["Warn", "Warn"]),
+            ("the same, booted in the past", secret(900, "far", "other", "t"), ["Warn", "Warn"]),
             ("immutable", immutable, ["Warn", "Delete"]),
         ] {
             for (account, expected) in [Some(&account), None].into_iter().zip(expected) {
