@@ -229,6 +229,11 @@ pub(super) fn is_tracked(pod: &Pod) -> bool {
     meta::has_finalizer(&pod.metadata, TRACKING)
 }
 
+/// Whether the pod's end is a result. Surplus pods lose their finalizer and are then deleted.
+pub(super) fn has_result(pod: &Pod) -> bool {
+    is_tracked(pod) || !meta::is_deleting(&pod.metadata)
+}
+
 /// Whether the pod's index is within the job's current `completions`.
 pub(super) fn is_in_range(spec: &JobSpec, pod: &Pod) -> bool {
     !is_indexed(spec) || index_of(pod).is_some_and(|index| index < spec.completions.unwrap_or(0))

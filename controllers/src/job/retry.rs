@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::JobSpec;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::accounting::{ended_at, is_tracked};
+use super::accounting::{ended_at, has_result};
 use super::policy::has_failed;
 use crate::{meta, pods};
 
@@ -37,10 +37,7 @@ impl Retries {
         observed: &[Arc<Pod>],
         now: Timestamp,
     ) -> Option<Duration> {
-        // Surplus pods lose their finalizer before they are deleted; their end is no result.
-        for pod in
-            observed.iter().filter(|pod| is_tracked(pod) || !meta::is_deleting(&pod.metadata))
-        {
+        for pod in observed.iter().filter(|pod| has_result(pod)) {
             if pods::phase(pod) == "Succeeded" {
                 self.success = self.success.max(ended_at(pod));
             } else if has_failed(spec, pod) {

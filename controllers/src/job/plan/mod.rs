@@ -9,7 +9,7 @@ use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::job;
 
-use super::accounting::{self, Tally, index_of, is_in_range, is_tracked};
+use super::accounting::{self, Tally, has_result, index_of, is_in_range, is_tracked};
 use super::conditions::{self, Ending};
 use super::is_indexed;
 use super::policy::{Failure, has_failed, is_enough, judge, replaces_only_failed};
@@ -136,7 +136,7 @@ fn failure(
     tally: &Tally,
     deadline: Option<Duration>,
 ) -> Option<Ending> {
-    let failed = || observed.iter().filter(|pod| has_failed(spec, pod));
+    let failed = || observed.iter().filter(|pod| has_result(pod) && has_failed(spec, pod));
     let by_policy = spec.pod_failure_policy.as_ref().and_then(|_| {
         failed().find_map(|pod| match judge(spec, pod) {
             Failure::EndsJob(message) => Some(message),

@@ -483,3 +483,19 @@ fn the_index_decides_the_host_name() {
         World::new(json!({ "completions": 1, "completionMode": "Indexed", "template": template }));
     assert_eq!(world.pods[0].spec.as_ref().unwrap().hostname.as_deref(), Some("sum-0"));
 }
+
+#[test]
+fn the_failure_policy_spares_pods_that_a_suspension_deleted() {
+    let rule =
+        json!({ "action": "FailJob", "onExitCodes": { "operator": "NotIn", "values": [7] } });
+    let mut world = World::new(json!({ "podFailurePolicy": { "rules": [rule] } }));
+    let mut job = world.job.clone();
+    job.spec.as_mut().unwrap().suspend = Some(true);
+    world.end(None, 143);
+    assert_eq!(world.end_of(), Some(("Failed", "PodFailurePolicy")));
+    // The same end of a pod that lost its finalizer and was deleted.
+    world.job = job;
+    world.pods[0].metadata.deletion_timestamp = Some(meta::time(at(world.now)));
+    world.settle();
+    assert_eq!((world.counts(), world.end_of()), ((0, 0), None));
+}
