@@ -273,7 +273,9 @@ impl Pods<'_> {
         let mut sorted = active.to_vec();
         sorted.sort_by_key(|pod| {
             let is_bound = !pods::node_name(pod).is_empty();
-            let state = (is_bound, pods::phase(pod) == "Running", pods::is_ready(pod));
+            // An earlier pass may have released a pod and failed to delete it.
+            let state =
+                (is_tracked(pod), is_bound, pods::phase(pod) == "Running", pods::is_ready(pod));
             let created = pod.metadata.creation_timestamp.clone();
             (std::cmp::Reverse(state), pods::ready_since(pod), pods::restarts(pod), created)
         });

@@ -499,3 +499,12 @@ fn the_failure_policy_spares_pods_that_a_suspension_deleted() {
     world.settle();
     assert_eq!((world.counts(), world.end_of()), ((0, 0), None));
 }
+
+#[test]
+fn a_lower_parallelism_keeps_no_pod_whose_result_would_be_lost() {
+    let mut world = World::new(json!({ "completions": 2, "parallelism": 2 }));
+    world.pods[0].metadata.finalizers = None;
+    world.job.spec.as_mut().unwrap().parallelism = Some(1);
+    world.settle();
+    assert_eq!((world.pods.len(), meta::name(&world.pods[0].metadata)), (1, "sum-2"));
+}
