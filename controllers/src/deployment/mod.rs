@@ -184,12 +184,12 @@ impl Deployments {
     }
 
     /// Writes a set unless another client has written it meanwhile.
-    async fn write_set(&self, key: &Key, desired: &ReplicaSet) -> Result<(), Error> {
+    async fn write_set(&self, key: &Key, desired: &ReplicaSet) -> Result<ReplicaSet, Error> {
         let name = meta::name(&desired.metadata);
         let written = self.sets_api(key).replace(name, &PostParams::default(), desired).await;
         let written = written.doing(|| format!("update replica set {}/{name}", key.namespace))?;
         self.expectations.wrote(key, &written.metadata);
-        Ok(())
+        Ok(written)
     }
 
     fn record_scaling(&self, deployment: &Deployment, set: &str, from: i32, to: i32) {
@@ -200,12 +200,12 @@ impl Deployments {
     }
 
     /// Updates the new set's annotations and `minReadySeconds`, and the Deployment's
-    /// revision, to match the current template. Returns whether it wrote anything.
+    /// revision, to match the current template. Returns whether it wrote the Deployment.
     async fn mark_revision(
         &self,
         key: &Key,
         deployment: &Deployment,
-        sets: &Sets,
+        sets: &mut Sets,
     ) -> Result<bool, Error> {
         let Some(new) = &sets.new else { return Ok(false) };
         let annotations =
@@ -225,7 +225,8 @@ impl Deployments {
             if let Some(spec) = &mut desired.spec {
                 spec.min_ready_seconds = min_ready;
             }
-            self.write_set(key, &desired).await?;
+            // The pass goes on: a webhook may undo this write every time.
+            sets.new = Some(Arc::new(self.write_set(key, &desired).await?));
         }
         if meta::annotation(&deployment.metadata, REVISION) != Some(revision.as_str()) {
             // Through the status, or the annotation would raise the generation.
@@ -240,7 +241,7 @@ impl Deployments {
             // on the object's new revision.
             return Ok(true);
         }
-        Ok(outdated)
+        Ok(false)
     }
 
     /// Adopts and releases sets by the selector. `None` if the Deployment has no usable one.
@@ -315,13 +316,13 @@ impl Controller for Deployments {
         }
 
         // Claim: find its sets. The one with the current template is new, all others are old.
-        let Some(sets) = self.claim_sets(key, &deployment).await? else {
+        let Some(mut sets) = self.claim_sets(key, &deployment).await? else {
             return Ok(Next::OnChange);
         };
         if meta::is_deleting(&deployment.metadata) {
             return self.write_status(key, &deployment, &sets, Outcome::Looked).await;
         }
-        if self.mark_revision(key, &deployment, &sets).await? {
+        if self.mark_revision(key, &deployment, &mut sets).await? {
             return Ok(Next::OnChange);
         }
 
@@ -339,5 +340,26 @@ impl Controller for Deployments {
                 Ok(next)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{self, labels};
+
+    #[tokio::test]
+    async fn a_set_is_scaled_though_its_annotations_stay_outdated() {
+        let (client, asked) = testing::server([200]);
+        let context = testing::context(client);
+        let mut deployment = fixtures::deployment(2, "web:1");
+        deployment.metadata.annotations = labels(&[(REVISION, "1"), ("changed-by", "jane")]);
+        deployment.spec.as_mut().unwrap().selector.match_labels = labels(&[("app", "web")]);
+        let mut set = Arc::unwrap_or_clone(fixtures::set("web:1", 1, 1));
+        set.metadata.labels = labels(&[("app", "web")]);
+        context.caches.deployments.apply(deployment);
+        context.caches.replica_sets.apply(set);
+        Deployments::new(&context).0.pass(&Key::new("default", "web")).await.unwrap();
+        assert_eq!(asked.lock().unwrap().last().unwrap().1["spec"]["replicas"], 2);
     }
 }
