@@ -245,6 +245,8 @@ fn request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, St
     if let (None, Some(amount)) = (container, amount(whole)) {
         return Ok(amount);
     }
+    // With requests of the whole pod, containers need none of their own.
+    let is_optional = container.is_none() && whole.is_some_and(|whole| !whole.is_empty());
     let sidecars = spec.init_containers.iter().flatten().filter(|one| pods::is_sidecar(one));
     let all = spec.containers.iter().chain(sidecars);
     let counted: Vec<_> = all.filter(|one| container.is_none_or(|name| one.name == name)).collect();
@@ -254,7 +256,7 @@ fn request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, St
     let mut total = 0_i64;
     for one in counted {
         let requests = one.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-        let amount = amount(requests).ok_or_else(|| {
+        let amount = amount(requests).or(is_optional.then_some(0)).ok_or_else(|| {
             format!("missing request for {resource} in container {} of Pod {name}", one.name)
         })?;
         total = total.saturating_add(amount);
@@ -401,6 +403,9 @@ mod tests {
         assert_eq!(refused("cpu", Some("x")), "container x not found in Pod web-0");
         let mut whole = ready("web-0");
         whole.spec.as_mut().unwrap().resources = typed(json!({ "requests": { "cpu": "1" } }));
-        assert_eq!(requests(&[Arc::new(whole)], "cpu", None).unwrap()["web-0"], 1000);
+        assert_eq!(request(&whole, "cpu", None), Ok(1000));
+        whole.spec.as_mut().unwrap().containers[0].resources =
+            typed(json!({ "requests": { "memory": "5" } }));
+        assert_eq!(request(&whole, "memory", None), Ok(5000));
     }
 }
