@@ -61,10 +61,10 @@ pub(crate) async fn answer(
     };
     // A list with a field selector for one name is authorized for only that name.
     measured.retain(|object| info.name.is_empty() || object["metadata"]["name"] == info.name);
+    measured.retain(|object| selector.matches_object(object));
     let summaries = summaries(streams, nodes_of(info, &measured)).await;
     let items: Vec<Value> = measured
         .iter()
-        .filter(|object| selector.matches_object(object))
         .filter_map(|object| match *kind {
             "NodeMetrics" => node_metrics(object, &summaries),
             _ => pod_metrics(object, &summaries),
