@@ -170,7 +170,7 @@ impl Schedule {
 }
 
 fn is_any(field: &str) -> bool {
-    field.split(',').any(|part| matches!(part, "*" | "?") || part == "*/1")
+    field.split(',').any(|part| matches!(part, "*" | "?" | "*/1" | "?/1"))
 }
 
 impl Field {
