@@ -146,10 +146,8 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     }
 
     /// Stores a changed object and notifies the subscribers.
-    pub(crate) fn apply(&self, mut object: K) {
-        object.meta_mut().managed_fields = None;
-        (self.0.shape.strip)(&mut object);
-        let object = Arc::new(object);
+    pub(crate) fn apply(&self, object: K) {
+        let object = self.stripped(object);
         let key = Key::of(object.meta());
         let old = self.write().put(key, Arc::clone(&object), self.0.shape.index);
         self.notify(old.as_ref(), Some(&object));
@@ -168,22 +166,27 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         }
     }
 
-    /// Stores a listed object, unless the cache has this revision of it.
-    fn apply_listed(&self, object: K) {
-        let known = self.get(&Key::of_object(&object));
-        let version = &object.meta().resource_version;
-        if known.is_none_or(|known| known.meta().resource_version != *version) {
-            self.apply(object);
+    /// Stores a complete list in one step, then notifies the subscribers of the differences.
+    /// Passes run meanwhile and trust `revision`, which a part of the list would raise.
+    fn replace(&self, listed: Vec<Arc<K>>, keys: &BTreeSet<Key>) {
+        let (mut state, index, mut changes) = (self.write(), self.0.shape.index, Vec::new());
+        for object in listed {
+            let (key, version) = (Key::of(object.meta()), &object.meta().resource_version);
+            if state.objects.get(&key).is_none_or(|old| old.meta().resource_version != *version) {
+                changes.push((state.put(key, Arc::clone(&object), index), Some(object)));
+            }
         }
+        let gone: Vec<_> =
+            state.objects.keys().filter(|key| !keys.contains(key)).cloned().collect();
+        changes.extend(gone.iter().map(|key| (state.take(key, index), None)));
+        drop(state);
+        changes.iter().for_each(|(old, new)| self.notify(old.as_ref(), new.as_ref()));
     }
 
-    /// Drops the objects that a complete list did not have.
-    fn retain(&self, listed: &BTreeSet<Key>) {
-        let gone: Vec<_> = (self.read().objects.iter())
-            .filter(|(key, _)| !listed.contains(key))
-            .map(|(_, object)| Arc::clone(object))
-            .collect();
-        gone.iter().for_each(|object| self.remove(object));
+    fn stripped(&self, mut object: K) -> Arc<K> {
+        object.meta_mut().managed_fields = None;
+        (self.0.shape.strip)(&mut object);
+        Arc::new(object)
     }
 }
 
@@ -241,17 +244,17 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         events: BoxStream<'static, watcher::Result<Event<K>>>,
         cancel: CancellationToken,
     ) {
-        // Passes run meanwhile and trust `revision`, which a part of a list would raise.
+        let mut listed = Vec::new();
         let reflector = Reflector::over(kind, events).keyed(Key::of_object).whole_lists();
         let mut reflector = reflector.list_delays(RECONNECT).logging(warnings!());
         while let Some(change) = cancel.run_until_cancelled(reflector.next()).await {
             match change {
                 Change::Listing => {}
-                Change::Put(object) if reflector.is_listing() => self.apply_listed(object),
+                Change::Put(object) if reflector.is_listing() => listed.push(self.stripped(object)),
                 Change::Put(object) => self.apply(object),
                 Change::Delete(object) => self.remove(&object),
                 Change::Listed(keys) => {
-                    self.retain(&keys);
+                    self.replace(std::mem::take(&mut listed), &keys);
                     self.0.synced.send_replace(true);
                     debug!(kind, objects = keys.len(), "listed");
                 }
@@ -313,6 +316,17 @@ mod tests {
         assert!(cache.indexed("blue").is_empty());
         assert_eq!(names(&cache.in_namespace("b")), ["two"]);
         assert_eq!(cache.revision(), 4);
+    }
+
+    #[test]
+    fn no_reader_sees_a_part_of_a_list() {
+        let (cache, seen) = (cache(), Arc::new(Mutex::new(Vec::new())));
+        let (reader, log) = (cache.clone(), Arc::clone(&seen));
+        cache.subscribe(move |_, _| {
+            log.lock().unwrap().push((reader.revision(), reader.all().len()))
+        });
+        list(&cache, vec![object("a", "later", 9, "red"), object("b", "earlier", 5, "red")]);
+        assert_eq!(*seen.lock().unwrap(), [(9, 2); 2]);
     }
 
     #[test]
