@@ -131,6 +131,11 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
         &["metadata.annotations[kubernetes.io/enforce-mountable-secrets]: true"],
         "pods can mount every Secret of the namespace",
     ),
+    (
+        &["Deployment"],
+        &["metadata.annotations[deprecated.deployment.rollback.to]"],
+        "the template stays; use kubectl rollout undo",
+    ),
     (&["Node"], &["spec.configSource", "spec.externalID"], "agents take their settings from flags"),
     (&["EndpointSlice"], &["addressType: FQDN"], "Services forward only to IP addresses"),
     (
