@@ -139,7 +139,7 @@ class Scene:
 
 def sort_key(item: Json) -> str:
     """Pairs objects whose names are generated."""
-    telling = ("spec.nodeName", "status.phase", "status.conditions.Ready.status", "ports")
+    telling = ("spec.nodeName", "status.phase", "status.conditions.Ready.status", "ports", "metadata.deletionTimestamp")
     return json.dumps([pick(item, path) for path in telling], sort_keys=True)
 
 

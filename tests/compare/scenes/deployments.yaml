@@ -44,3 +44,13 @@ replica-failure:
   - see refused: {pods: 1, replicasets: 1, deployments/web: {status.readyReplicas: 1, status.conditions.ReplicaFailure.status: "True"}}
   - delete deployments/web
   - see freed: {pods: 0, resourcequotas/q: {status.used.pods: "0"}}
+
+rollover:
+  - create replicasets/web: {metadata: {labels: {app: web}}, spec: {replicas: 2}}
+  - see alone: {replicasets/web: {status.readyReplicas: 2}}
+  - create deployments/web: {spec: {replicas: 2, template: {spec: {containers: [{name: c, image: "app:unready"}]}}}}
+  - see stuck: {pods: 3, deployments/web: {status.updatedReplicas: 1}}
+  - merge deployments/web/scale: {spec: {replicas: 0}}
+  - see stopped: {pods: 0}
+  - strategic deployments/web: {spec: {replicas: 2, minReadySeconds: 1, template: {spec: {containers: [{name: c, image: "app:2"}]}}}}
+  - see rolled: {pods: 2, replicasets: 3, deployments/web: {status.availableReplicas: 2}}

@@ -57,3 +57,36 @@ daemons:
   - see on one node: {pods: 1}
   - strategic daemonsets/agent: {spec: {updateStrategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}, template: {spec: {containers: [{name: c, image: "app:unready"}]}}}}
   - see surged: {pods: 2, controllerrevisions: 3}
+
+daemons-lost-node:
+  - create nodes/$ns-b
+  - create daemonsets/agent: {spec: {template: {spec: {nodeName: ""}}}}
+  - see ready: {daemonsets/agent: {status.numberReady: 2}}
+  - get pods?fieldSelector=spec.nodeName=$ns-b:
+    save: {lost: items.0.metadata.name}
+  - merge pods/$lost: {metadata: {annotations: {act: hang}}}
+  - delete pods/$lost
+  - merge nodes/$ns-b: {spec: {taints: [{key: lost, effect: NoSchedule}]}}
+  - strategic daemonsets/agent: {spec: {template: {spec: {containers: [{name: c, image: "app:2"}]}}}}
+  - see held back: {pods: 2, daemonsets/agent: {status.observedGeneration: 2}}
+  - merge pods/$lost: {metadata: {annotations: {act: null}}}
+  - see rolled: {pods: 1, daemonsets/agent: {status.updatedNumberScheduled: 1}}
+
+sets-orphaned:
+  - create statefulsets/db
+  - create daemonsets/agent
+  - see ready: &both {pods: 2, controllerrevisions: 2, statefulsets/db: {status.readyReplicas: 1}, daemonsets/agent: {status.numberReady: 1}}
+  - merge pods/db-0: {metadata: {annotations: {is: the first}}}
+  - delete statefulsets/db?propagationPolicy=Orphan
+  - delete daemonsets/agent?propagationPolicy=Orphan
+  - see orphaned: {pods: 2, statefulsets: 0, daemonsets: 0}
+  - create statefulsets/db
+  - create daemonsets/agent
+  - see adopted: *both
+
+stateful-refused:
+  - create pods/db-1
+  - create statefulsets/db: {spec: {replicas: 2, podManagementPolicy: Parallel}}
+  - see one: {pods/db-0: {status.phase: Running}}
+  - merge pods/db-0: {metadata: {annotations: {act: exit-1}}}
+  - see replaced: {pods/db-0: {status.phase: Running, metadata.annotations: null}}
