@@ -8,6 +8,7 @@ use clap::Args;
 
 use super::connect::Session;
 use super::discover::encode;
+use super::process::Process;
 use super::target::{self, Purpose};
 use super::{errors, streams};
 
@@ -69,7 +70,7 @@ pub(super) async fn attach(
     // Without input, a raw terminal would swallow Ctrl-C.
     let tty = streams::terminal(tty && stdin);
     let params = streams::params(container, stdin, tty);
-    let process = streams::pods(session, namespace)?.attach(pod, &params).await?;
+    let process = Process::open(session, namespace, pod, &[], &params).await?;
     if stdin && !quiet {
         eprintln!("If you don't see a command prompt, try pressing enter.");
     }

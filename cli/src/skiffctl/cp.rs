@@ -1,18 +1,17 @@
 //! `cp`: copies files to and from containers, with the container's `tar`.
 
 use std::io::{Read, Write};
+use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::Args;
-use kube::api::AttachParams;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::fs::File;
+use tokio::io::{AsyncWrite, empty, sink};
 
 use super::connect::Session;
+use super::process::{Broken, Process};
 use super::streams;
-
-/// Size of the pieces that are copied, in bytes.
-const BUFFER: usize = 64 * 1024;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,8 +39,8 @@ pub(super) struct CpArgs {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the connection broke")]
-struct Broken;
+#[error("tar in the container failed: {0}")]
+struct Failed(String);
 
 /// A path in a pod.
 #[derive(Debug, PartialEq)]
@@ -89,41 +88,34 @@ fn remote(text: &str) -> anyhow::Result<Option<Remote>> {
     Ok(Some(Remote { namespace, pod: pod.to_owned(), path: path.to_owned() }))
 }
 
-/// Starts a command in the container.
+/// Runs a command in the container.
 async fn command(
     session: &Session,
     args: &CpArgs,
     remote: &Remote,
     words: &[&str],
-    stdin: bool,
-) -> anyhow::Result<kube::api::AttachedProcess> {
+    stdin: Option<File>, stdout: impl AsyncWrite + Unpin) -> anyhow::Result<()> {
     let namespace = remote.namespace.as_deref().unwrap_or(&session.namespace);
     let pods = session.kinds().await?.find("pods")?;
     let pod = session.get(&pods.object_path(namespace, &remote.pod)).await?;
     let container = streams::container(&pod, args.container.as_deref(), false)?;
-    let params =
-        AttachParams::default().container(container).stdin(stdin).stdout(true).stderr(true);
-    let params = params.max_stdin_buf_size(BUFFER).max_stdout_buf_size(BUFFER);
-    // Messages are read after the archive, and must not block it. The buffer grows on demand.
-    let params = params.max_stderr_buf_size(1024 * BUFFER);
-    Ok(streams::pods(session, namespace)?.exec(&remote.pod, words.to_vec(), &params).await?)
-}
-
-/// Waits for the end of the command. Returns its messages if it failed.
-async fn finish(mut process: kube::api::AttachedProcess) -> anyhow::Result<()> {
-    let mut told = String::new();
-    if let Some(stderr) = process.stderr() {
-        stderr.take(BUFFER as u64).read_to_string(&mut told).await?;
-    }
-    let status = process.take_status().context("the server gives no exit status")?.await;
-    let status = serde_json::to_value(status.ok_or(Broken)?)?;
+    let params = streams::params(&container, stdin.is_some(), false);
+let process = Process::open(session, namespace, &remote.pod, words, &params).await?;
+let (sizes, mut told) = (futures::stream::empty(), Vec::new());
+let status = match stdin {
+Some(stdin) => process.run(stdin, sizes, stdout, &mut told).await?,
+None => process.run(empty(), sizes, stdout, &mut told).await?,
+};
     if status["status"] == "Success" {
         return Ok(());
     }
-    let told = told.trim();
+    let told = String::from_utf8_lossy(&told);
+let told = told.trim();
     let told = if told.is_empty() { status["message"].as_str().unwrap_or_default() } else { told };
-    bail!("tar in the container failed: {told}")
+    bail!(Failed(told.to_owned()))
 }
+
+fn pipe_end(end: impl Into<OwnedFd>) -> File { File::from_std(std::fs::File::from(end.into())) }
 
 async fn download(
     session: &Session,
@@ -133,24 +125,18 @@ async fn download(
 ) -> anyhow::Result<()> {
     let path = from.path.trim_end_matches('/');
     let path = if path.is_empty() { "/" } else { path };
-    let mut process = command(session, args, from, &["tar", "cf", "-", "--", path], false).await?;
-    let mut stdout = process.stdout().context("the server sends no output")?;
     let (reader, writer) = std::io::pipe()?;
     let (prefix, to) = (clean(path), to.to_owned());
     let unpacking = tokio::task::spawn_blocking(move || unpack(reader, &prefix, &to));
-    let mut writer =
-        tokio::fs::File::from_std(std::fs::File::from(std::os::fd::OwnedFd::from(writer)));
-    // A failed write means that unpacking ended; it knows why.
-    let copied = tokio::io::copy(&mut stdout, &mut writer).await.map(drop);
-    let flushed = writer.flush().await;
-    drop((writer, stdout));
-    let unpacked = unpacking.await?;
-    let finished = if copied.is_ok() { finish(process).await } else { Ok(()) };
-    finished?;
-    if !unpacked? {
-        bail!("{} has no file {path}", from.pod);
-    }
-    Ok(copied.and(flushed)?)
+    let words = ["tar", "cf", "-", "--", path];
+let sent = command(session, args, from, &words, None, pipe_end(writer)).await;
+match (sent, unpacking.await?) {
+// A failed write means that unpacking ended; it knows why.
+(Err(error), Err(cause)) if error.is::<std::io::Error>() => Err(cause),
+(Err(error), _) | (_, Err(error)) => Err(error),
+(Ok(()), Ok(false)) => bail!("{} has no file {path}", from.pod),
+(Ok(()), Ok(true)) => Ok(()),
+}
 }
 
 /// A path as `tar` stores it: relative, without `.` and `..`.
@@ -205,10 +191,10 @@ async fn upload(session: &Session, args: &CpArgs, from: &Path, to: &Remote) -> a
         bail!("{} doesn't exist in local filesystem", from.display());
     }
     let mut path = to.path.trim_end_matches('/').to_owned();
-    let is_directory = path.is_empty() || {
-        let process = command(session, args, to, &["test", "-d", &path], false).await?;
-        finish(process).await.is_ok()
-    };
+    let is_directory = path.is_empty() || match command(session, args, to, &["test", "-d", &path], None, sink()).await {
+Err(error) if !error.is::<Failed>() => return Err(error),
+tested => tested.is_ok(),
+};
     if is_directory {
         // The name as it is spelt: `site/.` is the content, and a link keeps its own.
         let from = if from.ends_with("..") { from.canonicalize()? } else { from.to_owned() };
@@ -226,21 +212,11 @@ async fn upload(session: &Session, args: &CpArgs, from: &Path, to: &Remote) -> a
     if args.no_preserve {
         words.extend(["--no-same-permissions", "--no-same-owner"]);
     }
-    let mut process = command(session, args, to, &words, true).await?;
-    let mut stdin = process.stdin().context("the server takes no input")?;
     let (reader, writer) = std::io::pipe()?;
     let (from, name) = (from.to_owned(), name.to_owned());
     let packing = tokio::task::spawn_blocking(move || pack(writer, &from, &name));
-    let mut reader =
-        tokio::fs::File::from_std(std::fs::File::from(std::os::fd::OwnedFd::from(reader)));
-    let sending = async move {
-        let copied = tokio::io::copy(&mut reader, &mut stdin).await;
-        Ok(copied.and(stdin.shutdown().await))
-    };
-    // A `tar` that fails reads no further.
-    let (sent, ()) = tokio::try_join!(sending, finish(process))?;
-    packing.await??;
-    Ok(sent?)
+    command(session, args, to, &words, Some(pipe_end(reader)), sink()).await?;
+packing.await?
 }
 
 /// Writes an archive of a file or directory, named `name`.

@@ -7,6 +7,7 @@ use clap::Args;
 use skiff_api::pod::is_terminal_phase;
 
 use super::connect::Session;
+use super::process::Process;
 use super::streams;
 use super::target::{self, Purpose};
 
@@ -49,7 +50,7 @@ pub(super) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exi
     let container = streams::container(&pod, args.container.as_deref(), args.quiet)?;
     let tty = streams::terminal(args.tty && args.stdin);
     let params = streams::params(&container, args.stdin, tty);
-    let api = streams::pods(session, &session.namespace)?;
-    let process = api.exec(name, &args.command, &params).await?;
+    let command: Vec<&str> = args.command.iter().map(String::as_str).collect();
+let process = Process::open(session, &session.namespace, name, &command, &params).await?;
     streams::connect(process, tty).await
 }

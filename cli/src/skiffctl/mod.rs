@@ -70,6 +70,7 @@ mod why_connect;
 mod duration;
 mod go_template;
 mod output;
+mod process;
 mod streams;
 mod tabs;
 

@@ -4,15 +4,17 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
+use futures::{StreamExt, future, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
-use kube::api::{AttachParams, AttachedProcess, TerminalSize};
+use kube::api::{AttachParams, TerminalSize};
 use nix::sys::termios::{self, SetArg, Termios};
 use serde_json::Value;
-use tokio::io::{AsyncWriteExt, copy};
+use tokio::io::{stderr, stdin, stdout};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::connect::Session;
+use super::process::Process;
 
 /// Annotation that names the container for commands that name none.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
@@ -76,41 +78,12 @@ pub(super) fn params(container: &str, stdin: bool, tty: bool) -> AttachParams {
 }
 
 /// Forwards the streams until the process ends. Returns its exit code.
-pub(super) async fn connect(mut process: AttachedProcess, tty: bool) -> anyhow::Result<ExitCode> {
+pub(super) async fn connect(process: Process, tty: bool) -> anyhow::Result<ExitCode> {
     let _raw = if tty { Some(RawTerminal::enter()?) } else { None };
-    let resizing =
-        process.terminal_size().filter(|_| tty).map(|sizes| tokio::spawn(follow_size(sizes)));
-    if let Some(mut stdin) = process.stdin() {
-        // Standard input may never end, so only the end of the command is
-        // awaited.
-        tokio::spawn(async move {
-            let copied = copy(&mut tokio::io::stdin(), &mut stdin).await;
-            let closed = stdin.shutdown().await;
-            copied.map(drop).and(closed)
-        });
-    }
-    let (stdout, stderr) = (process.stdout(), process.stderr());
-    let status = process.take_status().context("the server gives no exit status")?;
-    let forward_out = async {
-        if let Some(mut stdout) = stdout {
-            forward(&mut stdout, tokio::io::stdout()).await?;
-        }
-        anyhow::Ok(())
-    };
-    let forward_err = async {
-        if let Some(mut stderr) = stderr {
-            forward(&mut stderr, tokio::io::stderr()).await?;
-        }
-        anyhow::Ok(())
-    };
-    let (forwarded_out, forwarded_err, status) = tokio::join!(forward_out, forward_err, status);
-    if let Some(task) = resizing {
-        task.abort();
-    }
-    forwarded_out.and(forwarded_err)?;
-    let status = status.context("the connection broke before the command ended")?;
-    let status = serde_json::to_value(status)?;
-    exit_code(&status)
+    let mut resized = signal(SignalKind::window_change())?;
+let changes = stream::iter([()]).chain(stream::poll_fn(|context| resized.poll_recv(context)));
+let sizes = changes.filter_map(|()| future::ready(terminal_size().filter(|_| tty)));
+exit_code(&process.run(stdin(), sizes, stdout(), stderr()).await?)
 }
 
 /// Exit code of a command from the status that ends its connection.
@@ -131,23 +104,6 @@ pub(super) fn exit_code(status: &Value) -> anyhow::Result<ExitCode> {
     }
 }
 
-async fn forward(
-    from: &mut (impl tokio::io::AsyncRead + Unpin),
-    mut to: impl tokio::io::AsyncWrite + Unpin,
-) -> anyhow::Result<()> {
-    use tokio::io::AsyncReadExt;
-    let mut buffer = vec![0; 16 * 1024];
-    loop {
-        let length = from.read(&mut buffer).await?;
-        if length == 0 {
-            return Ok(());
-        }
-        to.write_all(&buffer[..length]).await?;
-        // A prompt may have no line break.
-        to.flush().await?;
-    }
-}
-
 /// A terminal in raw mode. Dropping it restores the earlier settings.
 struct RawTerminal(Termios);
 
@@ -165,19 +121,6 @@ impl Drop for RawTerminal {
     fn drop(&mut self) {
         // The terminal may be closed; then there is nothing to restore.
         let _ = termios::tcsetattr(std::io::stdin(), SetArg::TCSANOW, &self.0);
-    }
-}
-
-async fn follow_size(
-    mut sizes: futures::channel::mpsc::Sender<TerminalSize>,
-) -> anyhow::Result<()> {
-    use futures::SinkExt;
-    let mut changed = signal(SignalKind::window_change())?;
-    loop {
-        if let Some(size) = terminal_size() {
-            sizes.send(size).await?;
-        }
-        changed.recv().await;
     }
 }
 
