@@ -126,7 +126,9 @@ async fn download(
     let path = from.path.trim_end_matches('/');
     let path = if path.is_empty() { "/" } else { path };
     let (reader, writer) = std::io::pipe()?;
-    let (prefix, to) = (clean(path), to.to_owned());
+    // `tar` stores only what follows the last `..`.
+let stored = path.rsplit("/../").next().unwrap_or(path);
+let (prefix, to) = (clean(stored), to.to_owned());
     let unpacking = tokio::task::spawn_blocking(move || unpack(reader, &prefix, &to));
     let words = ["tar", "cf", "-", "--", path];
 let sent = command(session, args, from, &words, None, pipe_end(writer)).await;
@@ -177,7 +179,11 @@ fn unpack(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result<bool> {
             let mut file = std::fs::File::create(&target)
                 .with_context(|| format!("cannot create {}", target.display()))?;
             std::io::copy(&mut entry, &mut file)?;
-        } else {
+        } else if kind.is_hard_link() {
+let first = clean(&entry.link_name()?.unwrap_or_default().to_string_lossy());
+let first = to.join(first.strip_prefix(prefix).context("tar contents corrupted")?);
+std::fs::copy(first, &target).with_context(|| format!("cannot create {}", target.display()))?;
+} else {
             eprintln!("warning: skipping {}, which is no regular file", path.display());
         }
     }
@@ -222,14 +228,21 @@ packing.await?
 /// Writes an archive of a file or directory, named `name`.
 fn pack(writer: impl Write, from: &Path, name: &str) -> anyhow::Result<()> {
     let mut archive = tar::Builder::new(writer);
-    let read = || format!("cannot read {}", from.display());
-    if from.is_dir() {
-        archive.follow_symlinks(false);
-        archive.append_dir_all(name, from).with_context(read)?;
-    } else {
-        archive.append_path_with_name(from, name).with_context(read)?;
-    }
-    Ok(archive.into_inner()?.flush()?)
+    archive.follow_symlinks(false);
+// The `tar` of BusyBox knows no sparse files.
+archive.sparse(false);
+let packed = append(&mut archive, &from.canonicalize()?, Path::new(name));
+packed.with_context(|| format!("cannot read {}", from.display()))?;
+Ok(archive.into_inner()?.flush()?)
+}
+
+/// Adds a tree. Only an empty directory gets an entry, because `tar` would give an existing
+/// one the local owner and mode.
+fn append(archive: &mut tar::Builder<impl Write>, from: &Path, name: &Path) -> std::io::Result<()> {
+let mut entries = Vec::new();
+if from.symlink_metadata()?.is_dir() { entries = from.read_dir()?.collect::<Result<Vec<_>, _>>()?; }
+if entries.is_empty() && name != Path::new(".") { return archive.append_path_with_name(from, name); }
+entries.iter().try_for_each(|entry| append(archive, &entry.path(), &name.join(entry.file_name())))
 }
 
 #[cfg(test)]
@@ -269,7 +282,7 @@ mod tests {
             header.set_size(0);
             if *kind == tar::EntryType::Symlink {
                 header.set_link_name("/etc").unwrap();
-            }
+            } else if kind.is_hard_link() { header.set_link_name("srv/log/a").unwrap(); }
             header.set_cksum();
             builder.append(&header, std::io::empty()).unwrap();
         }
@@ -283,12 +296,12 @@ mod tests {
         let to = root.path().join("to");
         let sent = archive(&[
             ("srv/log/", Directory),
-            ("srv/log/a", Regular),
+            ("srv/log/a", Regular), ("srv/log/hard", tar::EntryType::Link),
             ("srv/log/../../../b", Regular),
             ("srv/log/link", Symlink),
         ]);
         assert!(unpack(sent.as_slice(), &clean("/srv/log"), &to).unwrap());
-        assert!(to.join("a").exists() && !to.join("link").exists());
+        assert!(to.join("a").exists() && to.join("hard").exists() && !to.join("link").exists());
         assert!(to.join("b").exists() && !root.path().join("b").exists());
         assert!(!unpack(archive(&[]).as_slice(), &clean("/x"), &to).unwrap());
         let file = archive(&[("tmp/one", Regular)]);
@@ -304,6 +317,8 @@ mod tests {
         std::fs::write(from.join("sub/a"), "text").unwrap();
         let mut packed = Vec::new();
         pack(&mut packed, &from, "site").unwrap();
+let entries = tar::Archive::new(packed.as_slice()).entries().unwrap().count();
+assert_eq!(entries, 1, "directories keep their owner and mode");
         let to = root.path().join("to");
         assert!(unpack(packed.as_slice(), Path::new("site"), &to).unwrap());
         assert_eq!(std::fs::read_to_string(to.join("sub/a")).unwrap(), "text");
