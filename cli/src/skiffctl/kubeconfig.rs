@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use hyper_util::client::proxy::matcher::Matcher;
 use kube::Client;
 use kube::config::{AuthInfo, Cluster, KubeConfigOptions, Kubeconfig, NamedCluster, NamedContext};
 
@@ -40,6 +41,14 @@ pub(super) async fn connect(global: &GlobalArgs) -> anyhow::Result<(String, Clie
         },
     };
     override_config(&mut config, global)?;
+if config.proxy_url.is_some() {
+let variable = |name: &str| { let values = [name.to_owned(), name.to_lowercase()].map(std::env::var); values.into_iter().flatten().find(|text| !text.is_empty()).unwrap_or_default() };
+// The kubeconfig's own `proxy-url` has no exceptions.
+let is_inherited = config.proxy_url.take() == variable("HTTPS_PROXY").parse::<http::Uri>().ok();
+if !(is_inherited && is_direct(&config.cluster_url, &variable("NO_PROXY"))) {
+bail!("skiffctl cannot reach {} through a proxy; add its host to NO_PROXY, or remove proxy-url from the kubeconfig", config.cluster_url);
+}
+}
     // Watches and logs may be silent for hours.
     config.read_timeout = None;
     config.write_timeout = None;
@@ -48,12 +57,19 @@ pub(super) async fn connect(global: &GlobalArgs) -> anyhow::Result<(String, Clie
     let (namespace, server) = (config.default_namespace.clone(), config.cluster_url.clone());
     let client =
         Client::try_from(config.clone()).or_else(|error| match (&error, identity(&config)) {
-            (kube::Error::RustlsTls(_), Some(identity)) if config.proxy_url.is_none() => {
+            (kube::Error::RustlsTls(_), Some(identity)) => {
                 skiff_client::connect_as(config, identity)
             }
             _ => Err(error),
         })?;
     Ok((namespace, client, server))
+}
+
+/// Whether `HTTPS_PROXY` does not apply to a server. `kube` applies it to all.
+fn is_direct(server: &http::Uri, exceptions: &str) -> bool {
+let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
+let rules = Matcher::builder().https("http://proxy").no(exceptions).build();
+host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback()) || exceptions == "*" || rules.intercept(server).is_none()
 }
 
 /// An empty flag counts as not given.
@@ -103,7 +119,7 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
     }
     config.accept_invalid_certs =
         global.insecure_skip_tls_verify.unwrap_or(config.accept_invalid_certs);
-    config.tls_server_name = global.tls_server_name.clone().or(config.tls_server_name.take());
+    config.tls_server_name = given(&global.tls_server_name).or(config.tls_server_name.take());
     let user = &mut config.auth_info;
     // `kube` would send the line break at the end of the file.
     if let Some(Ok(text)) = user.token_file.as_ref().map(std::fs::read_to_string)
@@ -123,11 +139,11 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
         (user.client_key, user.client_key_data) = (Some(text(path)), None);
     }
     let as_user = given(&global.as_user);
-    if as_user.is_none() && (!global.as_group.is_empty() || global.as_uid.is_some()) {
+    if as_user.is_none() && (!global.as_group.is_empty() || given(&global.as_uid).is_some()) {
         bail!("--as-group and --as-uid need --as");
     }
     user.impersonate = as_user.or(user.impersonate.take());
-    user.impersonate_uid = global.as_uid.clone().or(user.impersonate_uid.take());
+    user.impersonate_uid = given(&global.as_uid).or(user.impersonate_uid.take());
     if !global.as_group.is_empty() {
         user.impersonate_groups = Some(global.as_group.clone());
     }
@@ -207,6 +223,14 @@ mod tests {
     use super::*;
 
     #[test]
+fn loopback_and_exceptions_need_no_proxy() {
+for (host, expected) in [("127.0.0.1", true), ("[::1]", true), ("10.1.2.3", true), ("a.lan", true), ("a.test", false)] {
+let server = format!("https://{host}:6443").parse().unwrap();
+assert_eq!(is_direct(&server, "10.0.0.0/8,.lan"), expected, "{host}");
+}
+}
+
+#[test]
     fn credentials_travel_only_over_tls() {
         let cases = [("a:1", true, "https"), ("a:1", false, "http"), ("http://a:1", true, "http")];
         for (server, has_authority, scheme) in cases {
