@@ -5,6 +5,8 @@
 
 mod property;
 
+use std::fs::File;
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
@@ -257,7 +259,17 @@ impl Files {
     }
 }
 
-/// Writes a file that only the user can read.
+/// Keeps other `skiffctl` commands from changing a file, if it exists and can be locked.
+fn lock(path: &Path) -> Option<File> {
+loop {
+let file = path.is_file().then(|| File::open(path))?.ok()?;
+file.lock().ok()?;
+// The previous holder may have replaced the file.
+if file.metadata().ok()?.ino() == path.metadata().ok()?.ino() { return Some(file); }
+}
+}
+
+/// Writes a file that only its owner can read.
 fn save(path: &Path, file: &Value) -> anyhow::Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;
@@ -265,13 +277,24 @@ fn save(path: &Path, file: &Value) -> anyhow::Result<()> {
     // A link stays a link.
     let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let text = skiff_yaml::write(file)?;
-    let written = skiff_files::replace(&target, text.as_bytes(), skiff_files::Access::Private);
-    written.with_context(|| format!("cannot write {}", path.display()))
+    let old = target.metadata();
+let written = skiff_files::replace(&target, text.as_bytes(), skiff_files::Access::Private);
+written.with_context(|| format!("cannot write {}", path.display()))?;
+if let Ok(old) = old {
+// Under `sudo` the file stays the user's. Others may not give files away.
+let _ = lchown(&target, Some(old.uid()), Some(old.gid()));
+}
+Ok(())
 }
 
 pub(super) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<()> {
     let global = &session.global;
-    let mut files = Files::read(session)?;
+    let _lock = match args.action {
+// A pager would hold the lock.
+Action::View { .. } => None,
+_ => kubeconfig_paths(global).iter().find_map(|path| lock(path)),
+};
+let mut files = Files::read(session)?;
     let text = |value: &Option<String>| value.clone().map(Value::from);
     match args.action {
         Action::View { minify, flatten, raw, output } => {
@@ -471,7 +494,9 @@ fn view(
     for list in [CONTEXTS, CLUSTERS, USERS] {
         merged.put(&[list.0], files.list(list).into_iter().cloned().collect::<Vec<_>>());
     }
-    if minify {
+    let extensions = files.list(("extensions", "extension"));
+if !extensions.is_empty() { merged.put(&["extensions"], json!(extensions)); }
+if minify {
         let current = current.context("current-context must exist in order to minify")?;
         let context = files.entry(CONTEXTS, &current).context("cannot locate context")?;
         let context = context["context"].clone();
