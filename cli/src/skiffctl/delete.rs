@@ -12,6 +12,7 @@ use super::args::DryRun;
 use super::connect::{Session, warn};
 use super::discover::Kind;
 use super::errors::{Failures, is_not_found, is_refused};
+use super::manifest::NoObjects;
 use super::select::SelectArgs;
 use super::write::suffix;
 use super::{duration, target, wait};
@@ -91,8 +92,8 @@ pub(super) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
             args.output.unwrap_or_default()
         );
     }
-    let limit = duration::parse(&args.timeout)?;
-    let victims = victims(session, &args).await?;
+    let limit = duration::timeout(&args.timeout)?;
+    let victims = match victims(session, &args).await { Err(error) if error.is::<NoObjects>() => Vec::new(), found => found?, };
     if victims.is_empty() {
         println!("No resources found");
         return Ok(());

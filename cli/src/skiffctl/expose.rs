@@ -92,7 +92,7 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
     }
     let mut service = json!({
         "apiVersion": "v1", "kind": "Service",
-        "metadata": {"name": args.name.as_deref().unwrap_or(name)},
+        "metadata": {"name": args.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(name)},
         "spec": {"selector": selector, "ports": ports}
     });
     if let Some(text) = &args.labels {
@@ -149,7 +149,7 @@ fn plan_ports(args: &ExposeArgs, object: &Value) -> Vec<Value> {
     let mut ports = Vec::new();
     for (place, (number, own)) in (1..).zip(&declared) {
         let protocols = args.protocol.as_deref().map_or(own.clone(), |given| vec![given]);
-        let target = args.target_port.as_ref().map_or(json!(number), |target| {
+        let target = args.target_port.as_ref().filter(|port| !port.is_empty()).map_or(json!(number), |target| {
             target.parse::<u16>().map_or_else(|_| json!(target), Value::from)
         });
         for protocol in &protocols {

@@ -262,7 +262,7 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
             })
             .collect::<anyhow::Result<Map<String, Value>>>()
     };
-    let labels = match &args.labels {
+    let labels = match args.labels.as_ref().filter(|text| !text.is_empty()) {
         Some(text) => map(&mut text.split(','))?,
         None => Map::from_iter([("run".to_owned(), args.name.clone().into())]),
     };

@@ -113,7 +113,6 @@ fn is_meant(taint: &Value, key: &str, effect: Option<&str>) -> bool {
 fn plan(node: &Value, changes: &Changes, overwrite: bool) -> anyhow::Result<(Value, &'static str)> {
     let name = node["metadata"]["name"].as_str().unwrap_or_default();
     let mut taints = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
-    let mut replaced = false;
     for (key, effect) in &changes.removed {
         let before = taints.len();
         taints.retain(|taint| !is_meant(taint, key, effect.as_deref()));
@@ -132,12 +131,11 @@ fn plan(node: &Value, changes: &Changes, overwrite: bool) -> anyhow::Result<(Val
                 );
             }
             taints.remove(existing);
-            replaced = true;
         }
         taints.push(wanted.clone());
     }
     let done = match () {
-        () if !changes.set.is_empty() && !changes.removed.is_empty() || replaced => "modified",
+        () if !changes.set.is_empty() && !changes.removed.is_empty() || overwrite => "modified",
         () if changes.set.is_empty() => "untainted",
         () => "tainted",
     };

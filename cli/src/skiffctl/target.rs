@@ -152,8 +152,9 @@ pub(super) async fn parse(session: &Session, words: &[String]) -> anyhow::Result
         bail!("you must say what; a type such as `pods`, or TYPE/NAME");
     };
     let mut targets = Vec::new();
-    for word in types.split(',').filter(|word| !word.is_empty()) {
-        for kind in kinds.expand(word)? {
+    let mut seen = std::collections::BTreeSet::new();
+for word in types.split(',').filter(|word| !word.is_empty()) {
+        for kind in kinds.expand(word)?.into_iter().filter(|kind| seen.insert(kind.path(None))) {
             if names.is_empty() {
                 targets.push(target(kind, None)?);
             }

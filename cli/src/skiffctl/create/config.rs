@@ -235,7 +235,7 @@ impl Generator for DockerRegistry {
                 let file = file.split_once('=').map_or(file.as_str(), |(_, file)| file);
                 std::fs::read(file).with_context(|| format!("error reading {file}"))?
             }
-            (None, Some(user), Some(password)) => {
+            (None, Some(user), Some(password)) if !user.is_empty() && !password.is_empty() => {
                 let auth = to_base64(format!("{user}:{password}").as_bytes());
                 let mut entry = json!({"username": user, "password": password, "auth": auth});
                 if let Some(email) = &self.docker_email {

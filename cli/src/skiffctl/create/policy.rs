@@ -1,9 +1,12 @@
 //! Generators of namespaces, identities and limits.
 
+use std::io::IsTerminal;
+
 use anyhow::{Context, bail};
 use clap::Args;
 use http::Method;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
+use skiff_api::selector::{LabelSelector, Operator, Requirement};
 use skiff_api::untyped::Place as _;
 
 use super::super::connect::Session;
@@ -58,10 +61,7 @@ impl TokenArgs {
         let mut spec = json!({});
         if let Some(life) = &self.duration {
             let seconds = duration::seconds(life)?;
-            if seconds == 0 {
-                bail!("--duration must be greater than 0");
-            }
-            spec.put(&["expirationSeconds"], seconds);
+            if seconds > 0 { spec.put(&["expirationSeconds"], seconds); }
         }
         if !self.audience.is_empty() {
             spec.put(&["audiences"], json!(self.audience));
@@ -82,7 +82,9 @@ impl TokenArgs {
         if let Some(output) = &self.output {
             return Format::parse(output)?.print(vec![(accounts.clone(), answer)], true);
         }
-        println!("{}", answer["status"]["token"].as_str().context("the server returned no token")?);
+        let token = answer["status"]["token"].as_str().context("the server returned no token")?;
+// In a file the line break would become part of the token.
+print!("{token}{}", if std::io::stdout().is_terminal() { "\n" } else { "" });
         Ok(())
     }
 }
@@ -120,10 +122,28 @@ pub(super) struct DisruptionBudget {
     max_unavailable: Option<String>,
 }
 
+/// The object form of a label selector.
+fn selector(text: &str) -> anyhow::Result<Value> {
+let (mut selector, mut expressions) = (json!({}), Vec::new());
+for Requirement { key, operator } in LabelSelector::parse(text)?.requirements {
+let (operator, values) = match operator {
+Operator::In(values) if values.len() == 1 && selector["matchLabels"][&key].is_null() => { selector.put(&["matchLabels", &key], values.concat()); continue; }
+Operator::In(values) => ("In", values),
+Operator::NotIn(values) => ("NotIn", values),
+Operator::Exists => ("Exists", Vec::new()),
+Operator::DoesNotExist => ("DoesNotExist", Vec::new()),
+_ => bail!("--selector cannot compare {key} with < or >; list the values with `in`"),
+};
+expressions.push(json!({"key": key, "operator": operator, "values": values}));
+}
+if !expressions.is_empty() { selector.put(&["matchExpressions"], expressions); }
+if selector == json!({}) { bail!("--selector is empty; give terms such as KEY=VALUE"); }
+Ok(selector)
+}
+
 impl Generator for DisruptionBudget {
     async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        let labels: Vec<String> = self.selector.split(',').map(str::to_owned).collect();
-        let labels: Map<String, Value> = pairs(&labels)?;
+        let selector = selector(&self.selector)?;
         let number = |text: &String| {
             text.parse::<u32>().map_or_else(|_| json!(text), |number| json!(number))
         };
@@ -134,7 +154,7 @@ impl Generator for DisruptionBudget {
         };
         Ok(json!({
             "apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": name},
-            "spec": {"selector": {"matchLabels": labels}, field: value}
+            "spec": {"selector": selector, field: value}
         }))
     }
 }

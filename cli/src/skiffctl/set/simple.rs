@@ -45,7 +45,7 @@ pub(super) fn labels(words: &[String]) -> anyhow::Result<Map<String, Value>> {
     let labels = terms
         .map(|term| {
             let (key, value) =
-                term.split_once('=').with_context(|| format!("{term:?} is not KEY=VALUE"))?;
+                term.split_once("==").or(term.split_once('=')).with_context(|| format!("{term:?} is not KEY=VALUE"))?;
             Ok((key.to_owned(), value.into()))
         })
         .collect::<anyhow::Result<Map<String, Value>>>()?;
