@@ -285,7 +285,7 @@ async fn tables(
         if let Some(path) = &args.sort_by {
             sort(&mut rows, path, |row| &row["object"])?;
         }
-        if shown > 0 {
+        if shown > 0 && !args.no_headers {
             println!();
         }
         shown += rows.len();
@@ -365,9 +365,9 @@ impl<'a> Layout<'a> {
         if self.with_namespace {
             cells.push(cell(&meta["namespace"]));
         }
-        for (index, (place, _)) in self.places.iter().enumerate() {
+        for (place, header) in &self.places {
             let text = table_cell(&row["cells"][*place]);
-            cells.push(if index == 0 && self.with_kind {
+            cells.push(if header == "NAME" && self.with_kind {
                 format!("{}/{text}", self.kind.full_singular())
             } else {
                 text

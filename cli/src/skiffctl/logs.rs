@@ -166,8 +166,10 @@ async fn print(
         format!("{}/log?{}", kind.object_path(&session.namespace, pod), query(args, container)?);
     let mut stream = session.stream(&path, "*/*").await?;
     let mut stdout = tokio::io::stdout();
-    if args.prefix || args.all_pods {
-        let mut line = format!("[pod/{pod}/{container}] ").into_bytes();
+    let is_named = args.prefix || args.all_pods;
+// Logs that are followed together must not cut into each other's lines.
+if is_named || (args.follow && (args.all_containers || args.selector.is_given())) {
+let mut line = if is_named { format!("[pod/{pod}/{container}] ").into_bytes() } else { Vec::new() };
         let prefix = line.len();
         while stream.read_until(b'\n', &mut line).await? > 0 {
             if !line.ends_with(b"\n") {

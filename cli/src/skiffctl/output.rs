@@ -48,7 +48,7 @@ impl Format {
         if argument.is_empty() && (name.contains("template") || name.contains("jsonpath")) {
             bail!("template format specified but no template given; write -o {name}=…");
         }
-        Ok(match name {
+        Ok(match name.to_lowercase().as_str() {
             "" => Self::Table { wide: false },
             "wide" => Self::Table { wide: true },
             "json" => Self::Json { whole: false },
@@ -90,7 +90,10 @@ impl Format {
 
     /// Prints objects: a single one (`alone`) as itself, otherwise a list.
     pub(super) fn print(&self, mut objects: Vec<(Kind, Value)>, alone: bool) -> anyhow::Result<()> {
-        if matches!(self, Self::Json { whole: false } | Self::Yaml { whole: false }) {
+        // A command prints one header, and separates its documents.
+static PRINTED: AtomicBool = AtomicBool::new(false);
+let is_first = !PRINTED.swap(true, Ordering::Relaxed);
+if matches!(self, Self::Json { whole: false } | Self::Yaml { whole: false }) {
             objects.iter_mut().for_each(|(_, object)| hide_managed_fields(object));
         }
         match self {
@@ -105,7 +108,7 @@ impl Format {
             }
             Self::Columns { columns: paths, headed } => {
                 let header = paths.iter().map(|(header, _)| header.clone()).collect::<Vec<_>>();
-                let mut rows = if *headed { vec![header] } else { Vec::new() };
+                let mut rows = if *headed && is_first { vec![header] } else { Vec::new() };
                 let row = |object: &Value| {
                     paths.iter().map(|(_, path)| path.render_or_none(object)).collect()
                 };
@@ -115,9 +118,7 @@ impl Format {
             Self::Json { .. } => print!("{}", json_text(document(objects, alone))?),
             Self::Yaml { .. } => {
                 let text = skiff_yaml::write(&document(objects, alone))?;
-                // Documents of one command are separated.
-                static PRINTED: AtomicBool = AtomicBool::new(false);
-                let separator = if PRINTED.swap(true, Ordering::Relaxed) { "---\n" } else { "" };
+                let separator = if is_first { "" } else { "---\n" };
                 print!("{separator}{text}");
             }
             Self::JsonPath(template) => {
