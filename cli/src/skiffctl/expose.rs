@@ -66,7 +66,8 @@ pub(super) async fn run(session: &Session, args: ExposeArgs) -> anyhow::Result<(
     let services = session.kinds().await?.find("services")?;
     let select = SelectArgs::of_files(&args.files);
     for found in target::find(session, &args.targets, &select, false).await? {
-        let service = plan_service(&args, &found.object, found.name())?;
+        let mut service = plan_service(&args, &found.object, found.name())?;
+if let Some(namespace) = session.global.given_namespace() { service.put(&["metadata", "namespace"], namespace); }
         let made =
             create(session, &args.write, "expose", services, &found.namespace, service).await?;
         report.show(services, made, "exposed")?;
