@@ -189,16 +189,22 @@ impl KeyedList<'_> {
         modified: &[Value],
         current: &[Value],
     ) {
-        let ours: HashSet<String> = self.ids(original).into_iter().chain(self.ids(modified)).collect();
-let (current, others): (Vec<_>, Vec<_>) = current.iter().enumerate().partition(|(_, item)| ours.contains(&identity(item, Some(self.merge_key))));
-let same = modified.len() == current.len()
+        let ours: HashSet<String> =
+            self.ids(original).into_iter().chain(self.ids(modified)).collect();
+        let (current, others): (Vec<_>, Vec<_>) = current
+            .iter()
+            .enumerate()
+            .partition(|(_, item)| ours.contains(&identity(item, Some(self.merge_key))));
+        let same = modified.len() == current.len()
             && modified.iter().enumerate().all(|(index, item)| {
                 self.diff_item(original.get(index), item, current[index].1).is_none()
             });
         if !same {
             let mut items = vec![json!({directive::PATCH: "replace"})];
             items.extend(modified.iter().cloned());
-for (index, item) in others { items.insert(items.len().min(index + 1), item.clone()); }
+            for (index, item) in others {
+                items.insert(items.len().min(index + 1), item.clone());
+            }
             patch.insert(self.name.to_owned(), Value::Array(items));
         }
     }
@@ -356,11 +362,11 @@ mod tests {
         let patch = three_way(&ports(53), &ports(54), &current, Some(service));
         apply_strategic(&mut current, &patch, service).unwrap();
         assert_eq!(current, ports(54));
-let of_others = json!({"name": "metrics", "port": 9153});
-current["spec"]["ports"].as_array_mut().unwrap().push(of_others.clone());
-assert_eq!(three_way(&ports(54), &ports(54), &current, Some(service)), json!({}));
-let patch = three_way(&ports(54), &ports(55), &current, Some(service));
-assert_eq!(patch["spec"]["ports"][3], of_others);
+        let of_others = json!({"name": "metrics", "port": 9153});
+        current["spec"]["ports"].as_array_mut().unwrap().push(of_others.clone());
+        assert_eq!(three_way(&ports(54), &ports(54), &current, Some(service)), json!({}));
+        let patch = three_way(&ports(54), &ports(55), &current, Some(service));
+        assert_eq!(patch["spec"]["ports"][3], of_others);
     }
 
     /// Manifests over the fields where merging is subtle.

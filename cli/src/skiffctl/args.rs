@@ -254,11 +254,11 @@ pub(super) fn normalize(words: impl Iterator<Item = OsString>) -> Vec<OsString> 
             // The next word is a value, even if a verb has the same name.
             (Some(arg), _) if flag == text && needs_value(arg) => {
                 // clap would take it for a flag.
-if let Some(value) = words.next_if(|next| is_value_with_hyphen(next, current)) {
-normal.push(format!("{flag}={}", value.display()).into());
-continue;
-}
-normal.push(word);
+                if let Some(value) = words.next_if(|next| is_value_with_hyphen(next, current)) {
+                    normal.push(format!("{flag}={}", value.display()).into());
+                    continue;
+                }
+                normal.push(word);
                 normal.extend(words.next());
             }
             _ => normal.push(word),
@@ -269,8 +269,10 @@ normal.push(word);
 
 /// A word such as `-1`. A flag stays one: `-n $UNSET --dry-run` has to fail.
 fn is_value_with_hyphen(word: &std::ffi::OsStr, command: &clap::Command) -> bool {
-let start: String = word.to_string_lossy().chars().take(2).collect();
-start.starts_with('-') && !start.ends_with('-') && !command.get_arguments().any(|arg| spells(&start, arg))
+    let start: String = word.to_string_lossy().chars().take(2).collect();
+    start.starts_with('-')
+        && !start.ends_with('-')
+        && !command.get_arguments().any(|arg| spells(&start, arg))
 }
 
 /// Whether a word is the long or the short form of a flag.
@@ -426,7 +428,7 @@ mod tests {
             ("skiffctl rollout status -w a", "skiffctl rollout status -w=true a"),
             ("skiffctl create -n cm secret tls a", "skiffctl create secret tls -n cm a"),
             ("skiffctl logs --tail -1 -c -f", "skiffctl logs --tail=-1 -c -f"),
-("skiffctl get a --user=b", "skiffctl get a --user=b"),
+            ("skiffctl get a --user=b", "skiffctl get a --user=b"),
             ("skiffctl set subject a --user=b", "skiffctl set subject a --subject-user=b"),
         ];
         for (line, expected) in cases {

@@ -94,28 +94,32 @@ async fn command(
     args: &CpArgs,
     remote: &Remote,
     words: &[&str],
-    stdin: Option<File>, stdout: impl AsyncWrite + Unpin) -> anyhow::Result<()> {
+    stdin: Option<File>,
+    stdout: impl AsyncWrite + Unpin,
+) -> anyhow::Result<()> {
     let namespace = remote.namespace.as_deref().unwrap_or(&session.namespace);
     let pods = session.kinds().await?.find("pods")?;
     let pod = session.get(&pods.object_path(namespace, &remote.pod)).await?;
     let container = streams::container(&pod, args.container.as_deref(), false)?;
     let params = streams::params(&container, stdin.is_some(), false);
-let process = Process::open(session, namespace, &remote.pod, words, &params).await?;
-let (sizes, mut told) = (futures::stream::empty(), Vec::new());
-let status = match stdin {
-Some(stdin) => process.run(stdin, sizes, stdout, &mut told).await?,
-None => process.run(empty(), sizes, stdout, &mut told).await?,
-};
+    let process = Process::open(session, namespace, &remote.pod, words, &params).await?;
+    let (sizes, mut told) = (futures::stream::empty(), Vec::new());
+    let status = match stdin {
+        Some(stdin) => process.run(stdin, sizes, stdout, &mut told).await?,
+        None => process.run(empty(), sizes, stdout, &mut told).await?,
+    };
     if status["status"] == "Success" {
         return Ok(());
     }
     let told = String::from_utf8_lossy(&told);
-let told = told.trim();
+    let told = told.trim();
     let told = if told.is_empty() { status["message"].as_str().unwrap_or_default() } else { told };
     bail!(Failed(told.to_owned()))
 }
 
-fn pipe_end(end: impl Into<OwnedFd>) -> File { File::from_std(std::fs::File::from(end.into())) }
+fn pipe_end(end: impl Into<OwnedFd>) -> File {
+    File::from_std(std::fs::File::from(end.into()))
+}
 
 async fn download(
     session: &Session,
@@ -127,18 +131,18 @@ async fn download(
     let path = if path.is_empty() { "/" } else { path };
     let (reader, writer) = std::io::pipe()?;
     // `tar` stores only what follows the last `..`.
-let stored = path.rsplit("/../").next().unwrap_or(path);
-let (prefix, to) = (clean(stored), to.to_owned());
+    let stored = path.rsplit("/../").next().unwrap_or(path);
+    let (prefix, to) = (clean(stored), to.to_owned());
     let unpacking = tokio::task::spawn_blocking(move || unpack(reader, &prefix, &to));
     let words = ["tar", "cf", "-", "--", path];
-let sent = command(session, args, from, &words, None, pipe_end(writer)).await;
-match (sent, unpacking.await?) {
-// A failed write means that unpacking ended; it knows why.
-(Err(error), Err(cause)) if error.is::<std::io::Error>() => Err(cause),
-(Err(error), _) | (_, Err(error)) => Err(error),
-(Ok(()), Ok(false)) => bail!("{} has no file {path}", from.pod),
-(Ok(()), Ok(true)) => Ok(()),
-}
+    let sent = command(session, args, from, &words, None, pipe_end(writer)).await;
+    match (sent, unpacking.await?) {
+        // A failed write means that unpacking ended; it knows why.
+        (Err(error), Err(cause)) if error.is::<std::io::Error>() => Err(cause),
+        (Err(error), _) | (_, Err(error)) => Err(error),
+        (Ok(()), Ok(false)) => bail!("{} has no file {path}", from.pod),
+        (Ok(()), Ok(true)) => Ok(()),
+    }
 }
 
 /// A path as `tar` stores it: relative, without `.` and `..`.
@@ -180,10 +184,11 @@ fn unpack(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result<bool> {
                 .with_context(|| format!("cannot create {}", target.display()))?;
             std::io::copy(&mut entry, &mut file)?;
         } else if kind.is_hard_link() {
-let first = clean(&entry.link_name()?.unwrap_or_default().to_string_lossy());
-let first = to.join(first.strip_prefix(prefix).context("tar contents corrupted")?);
-std::fs::copy(first, &target).with_context(|| format!("cannot create {}", target.display()))?;
-} else {
+            let first = clean(&entry.link_name()?.unwrap_or_default().to_string_lossy());
+            let first = to.join(first.strip_prefix(prefix).context("tar contents corrupted")?);
+            std::fs::copy(first, &target)
+                .with_context(|| format!("cannot create {}", target.display()))?;
+        } else {
             eprintln!("warning: skipping {}, which is no regular file", path.display());
         }
     }
@@ -197,10 +202,11 @@ async fn upload(session: &Session, args: &CpArgs, from: &Path, to: &Remote) -> a
         bail!("{} doesn't exist in local filesystem", from.display());
     }
     let mut path = to.path.trim_end_matches('/').to_owned();
-    let is_directory = path.is_empty() || match command(session, args, to, &["test", "-d", &path], None, sink()).await {
-Err(error) if !error.is::<Failed>() => return Err(error),
-tested => tested.is_ok(),
-};
+    let is_directory = path.is_empty()
+        || match command(session, args, to, &["test", "-d", &path], None, sink()).await {
+            Err(error) if !error.is::<Failed>() => return Err(error),
+            tested => tested.is_ok(),
+        };
     if is_directory {
         // The name as it is spelt: `site/.` is the content, and a link keeps its own.
         let from = if from.ends_with("..") { from.canonicalize()? } else { from.to_owned() };
@@ -222,27 +228,33 @@ tested => tested.is_ok(),
     let (from, name) = (from.to_owned(), name.to_owned());
     let packing = tokio::task::spawn_blocking(move || pack(writer, &from, &name));
     command(session, args, to, &words, Some(pipe_end(reader)), sink()).await?;
-packing.await?
+    packing.await?
 }
 
 /// Writes an archive of a file or directory, named `name`.
 fn pack(writer: impl Write, from: &Path, name: &str) -> anyhow::Result<()> {
     let mut archive = tar::Builder::new(writer);
     archive.follow_symlinks(false);
-// The `tar` of BusyBox knows no sparse files.
-archive.sparse(false);
-let packed = append(&mut archive, &from.canonicalize()?, Path::new(name));
-packed.with_context(|| format!("cannot read {}", from.display()))?;
-Ok(archive.into_inner()?.flush()?)
+    // The `tar` of BusyBox knows no sparse files.
+    archive.sparse(false);
+    let packed = append(&mut archive, &from.canonicalize()?, Path::new(name));
+    packed.with_context(|| format!("cannot read {}", from.display()))?;
+    Ok(archive.into_inner()?.flush()?)
 }
 
 /// Adds a tree. Only an empty directory gets an entry, because `tar` would give an existing
 /// one the local owner and mode.
 fn append(archive: &mut tar::Builder<impl Write>, from: &Path, name: &Path) -> std::io::Result<()> {
-let mut entries = Vec::new();
-if from.symlink_metadata()?.is_dir() { entries = from.read_dir()?.collect::<Result<Vec<_>, _>>()?; }
-if entries.is_empty() && name != Path::new(".") { return archive.append_path_with_name(from, name); }
-entries.iter().try_for_each(|entry| append(archive, &entry.path(), &name.join(entry.file_name())))
+    let mut entries = Vec::new();
+    if from.symlink_metadata()?.is_dir() {
+        entries = from.read_dir()?.collect::<Result<Vec<_>, _>>()?;
+    }
+    if entries.is_empty() && name != Path::new(".") {
+        return archive.append_path_with_name(from, name);
+    }
+    entries
+        .iter()
+        .try_for_each(|entry| append(archive, &entry.path(), &name.join(entry.file_name())))
 }
 
 #[cfg(test)]
@@ -282,7 +294,9 @@ mod tests {
             header.set_size(0);
             if *kind == tar::EntryType::Symlink {
                 header.set_link_name("/etc").unwrap();
-            } else if kind.is_hard_link() { header.set_link_name("srv/log/a").unwrap(); }
+            } else if kind.is_hard_link() {
+                header.set_link_name("srv/log/a").unwrap();
+            }
             header.set_cksum();
             builder.append(&header, std::io::empty()).unwrap();
         }
@@ -296,7 +310,8 @@ mod tests {
         let to = root.path().join("to");
         let sent = archive(&[
             ("srv/log/", Directory),
-            ("srv/log/a", Regular), ("srv/log/hard", tar::EntryType::Link),
+            ("srv/log/a", Regular),
+            ("srv/log/hard", tar::EntryType::Link),
             ("srv/log/../../../b", Regular),
             ("srv/log/link", Symlink),
         ]);
@@ -317,8 +332,8 @@ mod tests {
         std::fs::write(from.join("sub/a"), "text").unwrap();
         let mut packed = Vec::new();
         pack(&mut packed, &from, "site").unwrap();
-let entries = tar::Archive::new(packed.as_slice()).entries().unwrap().count();
-assert_eq!(entries, 1, "directories keep their owner and mode");
+        let entries = tar::Archive::new(packed.as_slice()).entries().unwrap().count();
+        assert_eq!(entries, 1, "directories keep their owner and mode");
         let to = root.path().join("to");
         assert!(unpack(packed.as_slice(), Path::new("site"), &to).unwrap());
         assert_eq!(std::fs::read_to_string(to.join("sub/a")).unwrap(), "text");

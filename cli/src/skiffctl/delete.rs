@@ -93,7 +93,10 @@ pub(super) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
         );
     }
     let limit = duration::timeout(&args.timeout)?;
-    let victims = match victims(session, &args).await { Err(error) if error.is::<NoObjects>() => Vec::new(), found => found?, };
+    let victims = match victims(session, &args).await {
+        Err(error) if error.is::<NoObjects>() => Vec::new(),
+        found => found?,
+    };
     if victims.is_empty() {
         println!("No resources found");
         return Ok(());

@@ -166,7 +166,8 @@ impl Kinds {
     /// `deployments.v1.apps`).
     pub(super) fn find(&self, word: &str) -> anyhow::Result<&Kind> {
         let word = word.to_lowercase();
-        let (name, rest) = word.trim_end_matches('.').split_once('.').unwrap_or((word.trim_end_matches('.'), ""));
+        let (name, rest) =
+            word.trim_end_matches('.').split_once('.').unwrap_or((word.trim_end_matches('.'), ""));
         let is_meant = |kind: &Kind| {
             let versioned = if kind.group.is_empty() {
                 kind.version.clone()

@@ -51,6 +51,6 @@ pub(super) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exi
     let tty = streams::terminal(args.tty && args.stdin);
     let params = streams::params(&container, args.stdin, tty);
     let command: Vec<&str> = args.command.iter().map(String::as_str).collect();
-let process = Process::open(session, &session.namespace, name, &command, &params).await?;
+    let process = Process::open(session, &session.namespace, name, &command, &params).await?;
     streams::connect(process, tty).await
 }

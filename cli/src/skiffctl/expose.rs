@@ -67,7 +67,9 @@ pub(super) async fn run(session: &Session, args: ExposeArgs) -> anyhow::Result<(
     let select = SelectArgs::of_files(&args.files);
     for found in target::find(session, &args.targets, &select, false).await? {
         let mut service = plan_service(&args, &found.object, found.name())?;
-if let Some(namespace) = session.global.given_namespace() { service.put(&["metadata", "namespace"], namespace); }
+        if let Some(namespace) = session.global.given_namespace() {
+            service.put(&["metadata", "namespace"], namespace);
+        }
         let made =
             create(session, &args.write, "expose", services, &found.namespace, service).await?;
         report.show(services, made, "exposed")?;
@@ -150,9 +152,13 @@ fn plan_ports(args: &ExposeArgs, object: &Value) -> Vec<Value> {
     let mut ports = Vec::new();
     for (place, (number, own)) in (1..).zip(&declared) {
         let protocols = args.protocol.as_deref().map_or(own.clone(), |given| vec![given]);
-        let target = args.target_port.as_ref().filter(|port| !port.is_empty()).map_or(json!(number), |target| {
-            target.parse::<u16>().map_or_else(|_| json!(target), Value::from)
-        });
+        let target = args
+            .target_port
+            .as_ref()
+            .filter(|port| !port.is_empty())
+            .map_or(json!(number), |target| {
+                target.parse::<u16>().map_or_else(|_| json!(target), Value::from)
+            });
         for protocol in &protocols {
             let mut port = json!({"port": number, "protocol": protocol, "targetPort": target});
             if protocols.len() > 1 {

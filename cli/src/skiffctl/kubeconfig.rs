@@ -41,14 +41,21 @@ pub(super) async fn connect(global: &GlobalArgs) -> anyhow::Result<(String, Clie
         },
     };
     override_config(&mut config, global)?;
-if config.proxy_url.is_some() {
-let variable = |name: &str| { let values = [name.to_owned(), name.to_lowercase()].map(std::env::var); values.into_iter().flatten().find(|text| !text.is_empty()).unwrap_or_default() };
-// The kubeconfig's own `proxy-url` has no exceptions.
-let is_inherited = config.proxy_url.take() == variable("HTTPS_PROXY").parse::<http::Uri>().ok();
-if !(is_inherited && is_direct(&config.cluster_url, &variable("NO_PROXY"))) {
-bail!("skiffctl cannot reach {} through a proxy; add its host to NO_PROXY, or remove proxy-url from the kubeconfig", config.cluster_url);
-}
-}
+    if config.proxy_url.is_some() {
+        let variable = |name: &str| {
+            let values = [name.to_owned(), name.to_lowercase()].map(std::env::var);
+            values.into_iter().flatten().find(|text| !text.is_empty()).unwrap_or_default()
+        };
+        // The kubeconfig's own `proxy-url` has no exceptions.
+        let is_inherited =
+            config.proxy_url.take() == variable("HTTPS_PROXY").parse::<http::Uri>().ok();
+        if !(is_inherited && is_direct(&config.cluster_url, &variable("NO_PROXY"))) {
+            bail!(
+                "skiffctl cannot reach {} through a proxy; add its host to NO_PROXY, or remove proxy-url from the kubeconfig",
+                config.cluster_url
+            );
+        }
+    }
     // Watches and logs may be silent for hours.
     config.read_timeout = None;
     config.write_timeout = None;
@@ -67,9 +74,12 @@ bail!("skiffctl cannot reach {} through a proxy; add its host to NO_PROXY, or re
 
 /// Whether `HTTPS_PROXY` does not apply to a server. `kube` applies it to all.
 fn is_direct(server: &http::Uri, exceptions: &str) -> bool {
-let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
-let rules = Matcher::builder().https("http://proxy").no(exceptions).build();
-host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback()) || exceptions == "*" || rules.intercept(server).is_none()
+    let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
+    let rules = Matcher::builder().https("http://proxy").no(exceptions).build();
+    host == "localhost"
+        || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
+        || exceptions == "*"
+        || rules.intercept(server).is_none()
 }
 
 /// An empty flag counts as not given.
@@ -223,14 +233,20 @@ mod tests {
     use super::*;
 
     #[test]
-fn loopback_and_exceptions_need_no_proxy() {
-for (host, expected) in [("127.0.0.1", true), ("[::1]", true), ("10.1.2.3", true), ("a.lan", true), ("a.test", false)] {
-let server = format!("https://{host}:6443").parse().unwrap();
-assert_eq!(is_direct(&server, "10.0.0.0/8,.lan"), expected, "{host}");
-}
-}
+    fn loopback_and_exceptions_need_no_proxy() {
+        for (host, expected) in [
+            ("127.0.0.1", true),
+            ("[::1]", true),
+            ("10.1.2.3", true),
+            ("a.lan", true),
+            ("a.test", false),
+        ] {
+            let server = format!("https://{host}:6443").parse().unwrap();
+            assert_eq!(is_direct(&server, "10.0.0.0/8,.lan"), expected, "{host}");
+        }
+    }
 
-#[test]
+    #[test]
     fn credentials_travel_only_over_tls() {
         let cases = [("a:1", true, "https"), ("a:1", false, "http"), ("http://a:1", true, "http")];
         for (server, has_authority, scheme) in cases {

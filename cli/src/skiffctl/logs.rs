@@ -167,9 +167,10 @@ async fn print(
     let mut stream = session.stream(&path, "*/*").await?;
     let mut stdout = tokio::io::stdout();
     let is_named = args.prefix || args.all_pods;
-// Logs that are followed together must not cut into each other's lines.
-if is_named || (args.follow && (args.all_containers || args.selector.is_given())) {
-let mut line = if is_named { format!("[pod/{pod}/{container}] ").into_bytes() } else { Vec::new() };
+    // Logs that are followed together must not cut into each other's lines.
+    if is_named || (args.follow && (args.all_containers || args.selector.is_given())) {
+        let mut line =
+            if is_named { format!("[pod/{pod}/{container}] ").into_bytes() } else { Vec::new() };
         let prefix = line.len();
         while stream.read_until(b'\n', &mut line).await? > 0 {
             if !line.ends_with(b"\n") {

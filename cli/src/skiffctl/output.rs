@@ -91,9 +91,9 @@ impl Format {
     /// Prints objects: a single one (`alone`) as itself, otherwise a list.
     pub(super) fn print(&self, mut objects: Vec<(Kind, Value)>, alone: bool) -> anyhow::Result<()> {
         // A command prints one header, and separates its documents.
-static PRINTED: AtomicBool = AtomicBool::new(false);
-let is_first = !PRINTED.swap(true, Ordering::Relaxed);
-if matches!(self, Self::Json { whole: false } | Self::Yaml { whole: false }) {
+        static PRINTED: AtomicBool = AtomicBool::new(false);
+        let is_first = !PRINTED.swap(true, Ordering::Relaxed);
+        if matches!(self, Self::Json { whole: false } | Self::Yaml { whole: false }) {
             objects.iter_mut().for_each(|(_, object)| hide_managed_fields(object));
         }
         match self {

@@ -52,13 +52,18 @@ impl Process {
         command: &[&str],
         params: &AttachParams,
     ) -> anyhow::Result<Self> {
-        let pods = kube::core::Request::new(format!("/api/v1/namespaces/{}/pods", encode(namespace)));
+        let pods =
+            kube::core::Request::new(format!("/api/v1/namespaces/{}/pods", encode(namespace)));
         let request = match command {
             [] => pods.attach(pod, params)?,
             words => pods.exec(pod, words.iter().copied(), params)?,
         };
         let connection = session.in_time(session.client()?.connect(request)).await??;
-        let end = if connection.supports_stream_close() { frame(CLOSE, &[STDIN]) } else { Message::Close(None) };
+        let end = if connection.supports_stream_close() {
+            frame(CLOSE, &[STDIN])
+        } else {
+            Message::Close(None)
+        };
         Ok(Self { socket: connection.into_stream(), end_of_input: params.stdin.then_some(end) })
     }
 }
@@ -137,7 +142,9 @@ mod tests {
             let cat = async move {
                 let mut socket = WebSocketStream::from_raw_socket(far, Role::Server, None).await;
                 socket.send(frame(STATUS, b"")).await.unwrap();
-                while let [STDIN, data @ ..] = &socket.next().await.unwrap().unwrap().into_data()[..] {
+                while let [STDIN, data @ ..] =
+                    &socket.next().await.unwrap().unwrap().into_data()[..]
+                {
                     socket.send(frame(STDOUT, data)).await.unwrap();
                 }
                 if has_status {
@@ -147,9 +154,13 @@ mod tests {
             let socket = WebSocketStream::from_raw_socket(near, Role::Client, None).await;
             let process = Process { socket, end_of_input: Some(frame(CLOSE, &[STDIN])) };
             let (input, mut output) = (vec![7_u8; 4 * PIECE], Vec::<u8>::new());
-            let run = process.run(&input[..], futures::stream::empty(), &mut output, tokio::io::sink());
+            let run =
+                process.run(&input[..], futures::stream::empty(), &mut output, tokio::io::sink());
             let (status, ()) = tokio::join!(run, cat);
-            assert_eq!(status.err().map(|error| error.is::<Broken>()), (!has_status).then_some(true));
+            assert_eq!(
+                status.err().map(|error| error.is::<Broken>()),
+                (!has_status).then_some(true)
+            );
             assert!(output == input);
         }
     }

@@ -81,9 +81,9 @@ pub(super) fn params(container: &str, stdin: bool, tty: bool) -> AttachParams {
 pub(super) async fn connect(process: Process, tty: bool) -> anyhow::Result<ExitCode> {
     let _raw = if tty { Some(RawTerminal::enter()?) } else { None };
     let mut resized = signal(SignalKind::window_change())?;
-let changes = stream::iter([()]).chain(stream::poll_fn(|context| resized.poll_recv(context)));
-let sizes = changes.filter_map(|()| future::ready(terminal_size().filter(|_| tty)));
-exit_code(&process.run(stdin(), sizes, stdout(), stderr()).await?)
+    let changes = stream::iter([()]).chain(stream::poll_fn(|context| resized.poll_recv(context)));
+    let sizes = changes.filter_map(|()| future::ready(terminal_size().filter(|_| tty)));
+    exit_code(&process.run(stdin(), sizes, stdout(), stderr()).await?)
 }
 
 /// Exit code of a command from the status that ends its connection.

@@ -153,7 +153,7 @@ pub(super) async fn parse(session: &Session, words: &[String]) -> anyhow::Result
     };
     let mut targets = Vec::new();
     let mut seen = std::collections::BTreeSet::new();
-for word in types.split(',').filter(|word| !word.is_empty()) {
+    for word in types.split(',').filter(|word| !word.is_empty()) {
         for kind in kinds.expand(word)?.into_iter().filter(|kind| seen.insert(kind.path(None))) {
             if names.is_empty() {
                 targets.push(target(kind, None)?);

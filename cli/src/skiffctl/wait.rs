@@ -135,12 +135,20 @@ fn parse(text: &str) -> anyhow::Result<Goal> {
     }
     if let Some(path) = text.strip_prefix("jsonpath=") {
         // Filters in brackets may contain `=`.
-let mut depth = 0;
-let split = path.split_once(|one: char| { depth += i32::from(one == '[') - i32::from(one == ']'); one == '=' && depth == 0 });
-let (path, value) = split.map_or((path, None), |(path, value)| (path, Some(value.trim_matches(['"', '\'']).to_owned())));
-if path.ends_with(['!', '<', '>', ' ']) || path.contains('}') != path.ends_with('}') || value.as_ref().is_some_and(|value| value.is_empty() || value.starts_with('=')) {
-bail!("{text:?} is neither jsonpath='{{PATH}}' nor jsonpath='{{PATH}}'=VALUE");
-}
+        let mut depth = 0;
+        let split = path.split_once(|one: char| {
+            depth += i32::from(one == '[') - i32::from(one == ']');
+            one == '=' && depth == 0
+        });
+        let (path, value) = split.map_or((path, None), |(path, value)| {
+            (path, Some(value.trim_matches(['"', '\'']).to_owned()))
+        });
+        if path.ends_with(['!', '<', '>', ' '])
+            || path.contains('}') != path.ends_with('}')
+            || value.as_ref().is_some_and(|value| value.is_empty() || value.starts_with('='))
+        {
+            bail!("{text:?} is neither jsonpath='{{PATH}}' nor jsonpath='{{PATH}}'=VALUE");
+        }
         return Ok(Goal::Path(Template::parse_path(path)?, value));
     }
     bail!(
@@ -371,13 +379,21 @@ mod tests {
             ("jsonpath={.status.ip}", false),
             ("jsonpath={.status.parts[?(@.id==\"a\")].n}=1", true),
             ("jsonpath=.status.parts[?(@.id==\"a\")].n=1", true),
-("create", true),
+            ("create", true),
         ];
         for (text, expected) in cases {
             let goal = parse(&text.replace('\'', "")).unwrap();
             assert_eq!(fulfils(&object, &goal).unwrap(), expected, "{text}");
         }
-        for text in ["ready", "", "jsonpath={.a}=", "jsonpath={.a}!=b", "jsonpath={.a}>1", "jsonpath={.a}==b", "jsonpath={.a["] {
+        for text in [
+            "ready",
+            "",
+            "jsonpath={.a}=",
+            "jsonpath={.a}!=b",
+            "jsonpath={.a}>1",
+            "jsonpath={.a}==b",
+            "jsonpath={.a[",
+        ] {
             assert!(parse(text).is_err(), "{text}");
         }
     }

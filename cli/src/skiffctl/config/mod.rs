@@ -261,12 +261,14 @@ impl Files {
 
 /// Keeps other `skiffctl` commands from changing a file, if it exists and can be locked.
 fn lock(path: &Path) -> Option<File> {
-loop {
-let file = path.is_file().then(|| File::open(path))?.ok()?;
-file.lock().ok()?;
-// The previous holder may have replaced the file.
-if file.metadata().ok()?.ino() == path.metadata().ok()?.ino() { return Some(file); }
-}
+    loop {
+        let file = path.is_file().then(|| File::open(path))?.ok()?;
+        file.lock().ok()?;
+        // The previous holder may have replaced the file.
+        if file.metadata().ok()?.ino() == path.metadata().ok()?.ino() {
+            return Some(file);
+        }
+    }
 }
 
 /// Writes a file that only its owner can read.
@@ -278,23 +280,23 @@ fn save(path: &Path, file: &Value) -> anyhow::Result<()> {
     let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let text = skiff_yaml::write(file)?;
     let old = target.metadata();
-let written = skiff_files::replace(&target, text.as_bytes(), skiff_files::Access::Private);
-written.with_context(|| format!("cannot write {}", path.display()))?;
-if let Ok(old) = old {
-// Under `sudo` the file stays the user's. Others may not give files away.
-let _ = lchown(&target, Some(old.uid()), Some(old.gid()));
-}
-Ok(())
+    let written = skiff_files::replace(&target, text.as_bytes(), skiff_files::Access::Private);
+    written.with_context(|| format!("cannot write {}", path.display()))?;
+    if let Ok(old) = old {
+        // Under `sudo` the file stays the user's. Others may not give files away.
+        let _ = lchown(&target, Some(old.uid()), Some(old.gid()));
+    }
+    Ok(())
 }
 
 pub(super) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<()> {
     let global = &session.global;
     let _lock = match args.action {
-// A pager would hold the lock.
-Action::View { .. } => None,
-_ => kubeconfig_paths(global).iter().find_map(|path| lock(path)),
-};
-let mut files = Files::read(session)?;
+        // A pager would hold the lock.
+        Action::View { .. } => None,
+        _ => kubeconfig_paths(global).iter().find_map(|path| lock(path)),
+    };
+    let mut files = Files::read(session)?;
     let text = |value: &Option<String>| value.clone().map(Value::from);
     match args.action {
         Action::View { minify, flatten, raw, output } => {
@@ -495,8 +497,10 @@ fn view(
         merged.put(&[list.0], files.list(list).into_iter().cloned().collect::<Vec<_>>());
     }
     let extensions = files.list(("extensions", "extension"));
-if !extensions.is_empty() { merged.put(&["extensions"], json!(extensions)); }
-if minify {
+    if !extensions.is_empty() {
+        merged.put(&["extensions"], json!(extensions));
+    }
+    if minify {
         let current = current.context("current-context must exist in order to minify")?;
         let context = files.entry(CONTEXTS, &current).context("cannot locate context")?;
         let context = context["context"].clone();

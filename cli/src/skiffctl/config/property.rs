@@ -49,9 +49,15 @@ fn set_in_list(files: &mut Files, property: &str, value: Option<&str>) -> anyhow
             bail!("{property:?} has to end with one of: {fields}");
         }
         // The rest may also be a misspelt field of an entry.
-let is_named = |entry: &&Value| entry["name"].as_str().is_some_and(|name| format!("{rest}.").starts_with(&format!("{name}.")));
-if files.list(list).iter().any(is_named) { files.remove(list, rest)?; }
-return Ok(());
+        let is_named = |entry: &&Value| {
+            entry["name"]
+                .as_str()
+                .is_some_and(|name| format!("{rest}.").starts_with(&format!("{name}.")))
+        };
+        if files.list(list).iter().any(is_named) {
+            files.remove(list, rest)?;
+        }
+        return Ok(());
     };
     let value: Value = match value {
         None if files.entry(list, name).is_none() => {

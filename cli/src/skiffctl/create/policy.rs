@@ -61,7 +61,9 @@ impl TokenArgs {
         let mut spec = json!({});
         if let Some(life) = &self.duration {
             let seconds = duration::seconds(life)?;
-            if seconds > 0 { spec.put(&["expirationSeconds"], seconds); }
+            if seconds > 0 {
+                spec.put(&["expirationSeconds"], seconds);
+            }
         }
         if !self.audience.is_empty() {
             spec.put(&["audiences"], json!(self.audience));
@@ -83,8 +85,8 @@ impl TokenArgs {
             return Format::parse(output)?.print(vec![(accounts.clone(), answer)], true);
         }
         let token = answer["status"]["token"].as_str().context("the server returned no token")?;
-// In a file the line break would become part of the token.
-print!("{token}{}", if std::io::stdout().is_terminal() { "\n" } else { "" });
+        // In a file the line break would become part of the token.
+        print!("{token}{}", if std::io::stdout().is_terminal() { "\n" } else { "" });
         Ok(())
     }
 }
@@ -124,21 +126,30 @@ pub(super) struct DisruptionBudget {
 
 /// The object form of a label selector.
 fn selector(text: &str) -> anyhow::Result<Value> {
-let (mut selector, mut expressions) = (json!({}), Vec::new());
-for Requirement { key, operator } in LabelSelector::parse(text)?.requirements {
-let (operator, values) = match operator {
-Operator::In(values) if values.len() == 1 && selector["matchLabels"][&key].is_null() => { selector.put(&["matchLabels", &key], values.concat()); continue; }
-Operator::In(values) => ("In", values),
-Operator::NotIn(values) => ("NotIn", values),
-Operator::Exists => ("Exists", Vec::new()),
-Operator::DoesNotExist => ("DoesNotExist", Vec::new()),
-_ => bail!("--selector cannot compare {key} with < or >; list the values with `in`"),
-};
-expressions.push(json!({"key": key, "operator": operator, "values": values}));
-}
-if !expressions.is_empty() { selector.put(&["matchExpressions"], expressions); }
-if selector == json!({}) { bail!("--selector is empty; give terms such as KEY=VALUE"); }
-Ok(selector)
+    let (mut selector, mut expressions) = (json!({}), Vec::new());
+    for Requirement { key, operator } in LabelSelector::parse(text)?.requirements {
+        let (operator, values) = match operator {
+            Operator::In(values)
+                if values.len() == 1 && selector["matchLabels"][&key].is_null() =>
+            {
+                selector.put(&["matchLabels", &key], values.concat());
+                continue;
+            }
+            Operator::In(values) => ("In", values),
+            Operator::NotIn(values) => ("NotIn", values),
+            Operator::Exists => ("Exists", Vec::new()),
+            Operator::DoesNotExist => ("DoesNotExist", Vec::new()),
+            _ => bail!("--selector cannot compare {key} with < or >; list the values with `in`"),
+        };
+        expressions.push(json!({"key": key, "operator": operator, "values": values}));
+    }
+    if !expressions.is_empty() {
+        selector.put(&["matchExpressions"], expressions);
+    }
+    if selector == json!({}) {
+        bail!("--selector is empty; give terms such as KEY=VALUE");
+    }
+    Ok(selector)
 }
 
 impl Generator for DisruptionBudget {

@@ -11,7 +11,8 @@ use super::{Generator, pairs};
 const GROUP: &str = "rbac.authorization.k8s.io";
 const VERSION: &str = "rbac.authorization.k8s.io/v1";
 const UNSERVED: [&str; 5] = ["users", "groups", "uids", "userextras", "signers"];
-const VERBS: &str = "* get list watch create update patch delete deletecollection proxy use bind escalate";
+const VERBS: &str =
+    "* get list watch create update patch delete deletecollection proxy use bind escalate";
 const SPECIAL_VERBS: [&str; 4] = ["impersonate", "approve", "sign", "attest"];
 
 #[derive(Debug, Args)]
@@ -35,8 +36,12 @@ async fn rules(
     names: &[String],
 ) -> anyhow::Result<Vec<Value>> {
     let kinds = session.kinds().await?;
-    for verb in verbs { if !VERBS.split(' ').chain(SPECIAL_VERBS).any(|known| known == verb) { warn(&format!("'{verb}' is not a standard resource verb")); } }
-let mut groups: Vec<(String, Vec<String>)> = Vec::new();
+    for verb in verbs {
+        if !VERBS.split(' ').chain(SPECIAL_VERBS).any(|known| known == verb) {
+            warn(&format!("'{verb}' is not a standard resource verb"));
+        }
+    }
+    let mut groups: Vec<(String, Vec<String>)> = Vec::new();
     for word in resources {
         let (resource, below) = word.split_once('/').unwrap_or((word, ""));
         let (name, group) = resource.split_once('.').unwrap_or((resource, ""));

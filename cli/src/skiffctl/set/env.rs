@@ -103,7 +103,9 @@ fn parse(words: &[String], more: &[String]) -> anyhow::Result<Changes> {
         read = super::super::manifest::read("-".as_ref())?;
     }
     let all = words.iter().chain(more).map(String::as_str).filter(|word| *word != "-");
-    for word in all.chain(read.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'))) {
+    for word in all.chain(
+        read.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')),
+    ) {
         match (word.split_once('='), word.strip_suffix('-')) {
             (Some((name, value)), _) if !name.is_empty() => {
                 changes.set.push(json!({"name": name, "value": value}));

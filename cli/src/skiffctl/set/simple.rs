@@ -44,8 +44,10 @@ pub(super) fn labels(words: &[String]) -> anyhow::Result<Map<String, Value>> {
     let terms = words.iter().flat_map(|word| word.split(','));
     let labels = terms
         .map(|term| {
-            let (key, value) =
-                term.split_once("==").or(term.split_once('=')).with_context(|| format!("{term:?} is not KEY=VALUE"))?;
+            let (key, value) = term
+                .split_once("==")
+                .or(term.split_once('='))
+                .with_context(|| format!("{term:?} is not KEY=VALUE"))?;
             Ok((key.to_owned(), value.into()))
         })
         .collect::<anyhow::Result<Map<String, Value>>>()?;
