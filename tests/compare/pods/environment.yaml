@@ -44,7 +44,7 @@ files:
         containers:
           - sh: |
               exec 2>&1; id
-              find /v /var/run/secrets/*/* /dev/termination-log -exec stat -c '%N %F %a %u:%g' {} + | sed -E 's/\.\.[0-9][0-9_.]+/..TIME/'
+              find /v /var/run/secrets/*/* /dev/termination-log -exec stat -c '%N %F %a %u:%g' {} + | sed -E 's/\.\.20[0-9_.]+/..TIME/'
               grep -H '' /v/config/a /v/file /v/both/labels
               df -k /v/memory /dev/shm | awk '{print $6, $2}'
               awk '$2 ~ "^/v/" {print $2, substr($4, 1, 2)}' /proc/mounts

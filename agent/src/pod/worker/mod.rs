@@ -573,7 +573,8 @@ impl Worker {
         let running = self.running_tx.borrow().clone();
         // The reason for a kill decides on the restart.
         self.observed.health.retain(|id, one| running.contains(id) || one.kill_request.is_some());
-        for id in &self.probed - &running {
+        let ended: Vec<_> = self.probed.difference(&running).cloned().collect();
+        for id in ended {
             self.probed.remove(&id);
             self.ctx.probes.forget(&id).await;
         }
