@@ -204,6 +204,11 @@ impl Images {
         self.records.access(image)
     }
 
+    /// The error, if the pull records are unreadable.
+    pub(crate) fn damage(&self) -> Option<&str> {
+        self.records.damage()
+    }
+
     /// Pulls the image: tries each login, then the other nodes of the cluster. `told`
     /// gets the progress, unless another task is already pulling it.
     pub async fn pull(
@@ -325,7 +330,7 @@ impl Images {
         own: Option<&Image>,
         why: &mut Vec<String>,
     ) -> Option<(Pulled, Access)> {
-        if name.contains('@') {
+        if name.contains('@') || own.is_some_and(|image| !self.access(image).permits(pod)) {
             return None;
         }
         let mut offers = self.peers.offers(name, pod).await;

@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -53,23 +54,51 @@ pub struct PullRecords {
     images: Mutex<BTreeMap<String, PullRecord>>,
     /// Whether the last write of the file failed.
     unsaved: AtomicBool,
+    damage: Option<Damage>,
+}
+
+/// State of an agent that cannot read its records. Any local image may be private.
+#[derive(Debug)]
+struct Damage {
+    message: String,
+    /// Access by image id, from the pulls and loads since the agent's start.
+    verified: Mutex<BTreeMap<String, Access>>,
 }
 
 impl PullRecords {
-    /// Opens the records in this data directory. An unreadable file is replaced by an
-    /// empty one: then no image is removed, and all pods may use them.
+    /// Opens the records in this data directory. An unreadable file is left as it is, and
+    /// no pod may use an image before it is pulled or loaded again.
     pub fn open(data_dir: &Path) -> Self {
         let file = data_dir.join("agent").join("images.json");
-        let images: BTreeMap<String, PullRecord> = match std::fs::read(&file) {
-            Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
-                tracing::warn!(%error, file = %file.display(), "the image pull records are damaged, starting anew");
-                BTreeMap::new()
-            }),
-            Err(_) => BTreeMap::new(),
+        let images = match read(&file) {
+            Ok(images) => images,
+            Err(error) => {
+                let message = format!(
+                    "local images are withheld because {} is unreadable ({error}); restore it, or \
+                     remove it to give all pods all local images, then restart the agent",
+                    file.display()
+                );
+                tracing::error!("{message}");
+                let damage = Some(Damage { message, verified: Mutex::default() });
+                return Self { damage, ..Self::default() };
+            }
         };
         // Early versions stored names as pods spell them.
         let images = images.into_iter().map(|(name, image)| (canonical(&name), image)).collect();
         Self { file: Some(file), images: Mutex::new(images), ..Self::default() }
+    }
+
+    /// The error, if the file is unreadable.
+    pub(super) fn damage(&self) -> Option<&str> {
+        self.damage.as_ref().map(|damage| damage.message.as_str())
+    }
+
+    /// Adds to the verified access of an image, and returns it; `None` if the file is sound.
+    fn verify(&self, id: &str, more: &Access) -> Option<Access> {
+        let mut all = self.damage.as_ref()?.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        let access = all.entry(id.to_owned()).or_insert_with(|| Access::of([]));
+        access.extend(more.clone());
+        Some(access.clone())
     }
 
     /// Records the start of a pull whose result only these pods may use.
@@ -115,6 +144,7 @@ impl PullRecords {
     /// Records a pulled image and its access. The image that had the name is kept under
     /// its id.
     pub fn brought(&self, name: &str, id: &str, access: Access, now: Timestamp) {
+        self.verify(id, &access);
         self.change(|images| {
             let image = PullRecord { id: id.to_owned(), used: now, access, pulling: None };
             let before = images.insert(canonical(name), image);
@@ -128,6 +158,7 @@ impl PullRecords {
 
     /// Extends the access to an image that Skiff pulled.
     pub fn opened(&self, id: &str, access: &Access) {
+        self.verify(id, access);
         self.change(|images| {
             let mut changed = false;
             for image in images.values_mut().filter(|image| image.id == id) {
@@ -140,6 +171,9 @@ impl PullRecords {
     /// The pods that may use a local image. An image with a name that another user gave
     /// it is available to all.
     pub fn access(&self, image: &Image) -> Access {
+        if let Some(verified) = self.verify(&image.id, &Access::of([])) {
+            return verified;
+        }
         let images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
         let names: Vec<String> = image.tags.iter().map(|tag| canonical(tag)).collect();
         if !names.iter().all(|name| images.get(name).is_some_and(|known| known.is(image))) {
@@ -198,6 +232,13 @@ impl PullRecords {
     }
 }
 
+fn read(file: &Path) -> io::Result<BTreeMap<String, PullRecord>> {
+    match std::fs::read(file) {
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(BTreeMap::new()),
+        text => Ok(serde_json::from_slice(&text?)?),
+    }
+}
+
 fn write(file: &Path, images: &BTreeMap<String, PullRecord>) -> io::Result<()> {
     if let Some(dir) = file.parent() {
         std::fs::create_dir_all(dir)?;
@@ -217,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn records_survive_a_restart_and_damaged_files_are_replaced() {
+    fn records_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let at = Timestamp::from_second(10).unwrap();
         let records = PullRecords::open(dir.path());
@@ -236,8 +277,6 @@ mod tests {
             PullRecords::open(dir.path()).all()["docker.io/library/a:1"].access,
             Access::Everybody
         );
-        std::fs::write(&file, "{").unwrap();
-        assert!(PullRecords::open(dir.path()).all().is_empty());
     }
 
     #[test]

@@ -176,3 +176,25 @@ async fn a_local_image_does_not_wait_for_a_pull() {
     let found = tokio::time::timeout(SILENCE, images.local("a:1")).await;
     assert!(found.unwrap().unwrap().is_some());
 }
+
+#[tokio::test]
+async fn damaged_records_open_no_image() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("agent")).unwrap();
+    std::fs::write(dir.path().join("agent/images.json"), "{").unwrap();
+    for start in ["first", "second"] {
+        let fake = Arc::new(FakeRuntime::new());
+        fake.add_image("a:1");
+        let others = Arc::new(Others(vec![("n", Does::Send)]));
+        let images = Images::new(fake.clone()).with(others, PullRecords::open(dir.path()));
+        assert!(images.damage().unwrap().contains("images.json"), "{start}");
+        let image = images.now("a:1").await.unwrap().unwrap();
+        images.pull("a:1", &[secret("wrong")], &|_| {}).await.unwrap_err();
+        assert_eq!(images.access(&image), Access::of([]), "{start}");
+        fake.add_remote_image("a:1");
+        images.pull("a:1", &[secret("right")], &|_| {}).await.unwrap();
+        assert_eq!(images.access(&image), Access::of(&[secret("right")]), "{start}");
+        images.load(archive("a:1")).await.unwrap();
+        assert_eq!(images.access(&image), Access::Everybody, "{start}");
+    }
+}

@@ -60,6 +60,9 @@ pub(in crate::pod) async fn find_image(
                 );
                 return Ok(image);
             }
+            if let Some(damage) = ctx.images.damage() {
+                report.event(Severity::Warning, "Failed", damage.to_owned());
+            }
             if policy == Policy::Never {
                 return Err(report.failed(&ImageError::Withheld(asked.to_owned())));
             }
