@@ -240,9 +240,18 @@ impl Images {
         secrets: &[PullSecret],
         told: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Pulled, ImageError> {
-        let before = self.runtime.image(name).await.ok().flatten();
-        let known = before.as_ref().filter(|image| !self.is_unverified(name, image));
+        // Without this answer the user's own image would pass for a pulled one.
+        let before = self.runtime.image(name).await;
+        let before = before.map_err(|error| ImageError::Pull { message: error.to_string() })?;
+        let known = before.as_ref().filter(|image| !self.records.is_unverified(name, image));
         let known_id = known.map(|image| &image.id);
+        let own = known.filter(|image| self.records.get(name).is_none_or(|one| one.id != image.id));
+        if let Some(own) = own
+            && !secrets.is_empty()
+            && self.access(own) == Access::Everybody
+        {
+            self.records.preloaded(name, &own.id, Timestamp::now());
+        }
         let mut why = Vec::new();
         for (credentials, access) in self.attempts(name, secrets).await {
             let pull = async {
@@ -259,7 +268,6 @@ impl Images {
         }
         why.dedup();
         let pod = Access::of(secrets);
-        let own = known.filter(|image| self.records.get(name).is_none_or(|one| one.id != image.id));
         if let Some((pulled, access)) = self.fetch(name, &pod, own, &mut why).await {
             self.note(name, &pulled.image, known_id, access);
             return Ok(pulled);
@@ -312,11 +320,6 @@ impl Images {
         let Some(file) = self.records.unsaved() else { return Ok(()) };
         let file = file.display();
         Err(RuntimeError::Refused(format!("cannot record the pull in {file}; is its disk full?")))
-    }
-
-    /// Whether the image may have come by a pull whose end was not recorded.
-    fn is_unverified(&self, name: &str, image: &Image) -> bool {
-        self.records.get(name).is_some_and(|one| one.pulling.is_some() && one.id != image.id)
     }
 
     /// Fetches the image from another node that has it for `pod`, with its access;

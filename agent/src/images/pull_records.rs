@@ -8,7 +8,8 @@
 //! under its id.
 //!
 //! A pull with a secret is recorded before it starts: otherwise an agent that dies
-//! during the pull would leave a private image open to all pods.
+//! during the pull would leave a private image open to all pods. Until the pull ends, a
+//! second record names the user's own image of that name, which stays available.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,6 +24,9 @@ use serde::{Deserialize, Serialize};
 use super::access::Access;
 use crate::runtime::Image;
 use crate::runtime::image_name::canonical;
+
+/// Ends the key of a record for a user's own image. No image has such a name.
+const PRELOADED: &str = " (preloaded)";
 
 /// One pulled image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,6 +122,19 @@ impl PullRecords {
         });
     }
 
+    /// Notes the user's own image before a pull of its name, whose start writes the file.
+    pub(super) fn preloaded(&self, name: &str, id: &str, used: Timestamp) {
+        let own = PullRecord { id: id.to_owned(), used, access: Access::Everybody, pulling: None };
+        let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
+        images.insert(canonical(name) + PRELOADED, own);
+    }
+
+    /// Whether the image may have come by a pull whose end was not recorded.
+    pub(super) fn is_unverified(&self, name: &str, image: &Image) -> bool {
+        self.get(name).is_some_and(|one| one.pulling.is_some() && one.id != image.id)
+            && self.get(&(canonical(name) + PRELOADED)).is_none_or(|own| own.id != image.id)
+    }
+
     /// The record of a name.
     pub(super) fn get(&self, name: &str) -> Option<PullRecord> {
         self.images.lock().unwrap_or_else(PoisonError::into_inner).get(&canonical(name)).cloned()
@@ -131,6 +148,7 @@ impl PullRecords {
     /// Records the end of a pull that brought no new image.
     pub fn failed(&self, name: &str) {
         self.change(|images| {
+            images.remove(&(canonical(name) + PRELOADED));
             let name = canonical(name);
             let Some(entry) = images.get_mut(&name) else { return false };
             let changed = entry.pulling.take().is_some();
@@ -147,6 +165,7 @@ impl PullRecords {
         self.verify(id, &access);
         self.change(|images| {
             let image = PullRecord { id: id.to_owned(), used: now, access, pulling: None };
+            images.remove(&(canonical(name) + PRELOADED));
             let before = images.insert(canonical(name), image);
             if let Some(before) = before.filter(|old| !old.id.is_empty() && old.id != id) {
                 let nameless = PullRecord { pulling: None, ..before };
@@ -210,12 +229,17 @@ impl PullRecords {
 
     /// Removes a record.
     pub fn gone(&self, name: &str) {
-        self.change(|images| images.remove(&canonical(name)).is_some());
+        self.change(|images| {
+            images.remove(&(canonical(name) + PRELOADED));
+            images.remove(&canonical(name)).is_some()
+        });
     }
 
-    /// All records.
+    /// The records of all pulls.
     pub fn all(&self) -> BTreeMap<String, PullRecord> {
-        self.images.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        let mut all = self.images.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        all.retain(|name, _| !name.ends_with(PRELOADED));
+        all
     }
 
     /// Applies `edit`, and writes the file if it returns true.

@@ -1,5 +1,6 @@
 //! Tests of look-ups and pulls, on the fake runtime.
 
+use futures::FutureExt as _;
 use futures::stream::{self, BoxStream};
 use serde_json::json;
 
@@ -197,4 +198,24 @@ async fn damaged_records_open_no_image() {
         images.load(archive("a:1")).await.unwrap();
         assert_eq!(images.access(&image), Access::Everybody, "{start}");
     }
+}
+
+#[tokio::test]
+async fn an_interrupted_pull_does_not_withhold_the_users_image() {
+    struct Silent;
+    #[async_trait::async_trait]
+    impl Peers for Silent {
+        async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<peers::Offer, String>> {
+            Box::pin(stream::pending())
+        }
+    }
+    let (fake, dir) = (Arc::new(FakeRuntime::new()), tempfile::tempdir().unwrap());
+    fake.add_image("a:1");
+    let start = || Images::new(fake.clone()).with(Arc::new(Silent), PullRecords::open(dir.path()));
+    assert!(start().pull("a:1", &[secret("a")], &|_| {}).now_or_never().is_none());
+    let images = start();
+    let own = images.now("a:1").await.unwrap().unwrap();
+    assert_eq!(images.access(&own), Access::Everybody);
+    let pulled = Image { id: "sha256:other".into(), ..own };
+    assert_eq!(images.access(&pulled), Access::of([]));
 }
