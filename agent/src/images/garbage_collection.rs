@@ -70,13 +70,16 @@ fn plan(
         .collect();
     idle.sort_by_key(|(brought, name, _)| (brought.used, *name));
     let mut freed: u64 = 0;
-    let mut names = Vec::new();
+    let (mut names, mut counted) = (Vec::new(), BTreeSet::new());
     for (_, name, image) in idle {
         if freed >= bytes {
             break;
         }
-        freed = freed.saturating_add(u64::try_from(image.size).unwrap_or(0));
         names.push(name.clone());
+        // Only the removal of its last tag frees an image's space.
+        if image.tags.iter().all(|tag| names.contains(&canonical(tag))) && counted.insert(&image.id) {
+            freed = freed.saturating_add(u64::try_from(image.size).unwrap_or(0));
+        }
     }
     names
 }
@@ -99,12 +102,33 @@ impl Images {
             if let Err(error) = self.make_room().await {
                 warn!(%error, "image garbage collection failed");
             }
+            if let Err(error) = self.prune().await {
+                warn!(%error, "outdated image pull records stay");
+            }
             tokio::select! {
                 () = cancel.cancelled() => return,
                 () = self.came.notified() => {}
                 () = tokio::time::sleep(PERIOD) => {}
             }
         }
+    }
+
+    /// Removes the records of images that are gone, and of interrupted pulls that brought
+    /// nothing. They would claim an image that the user pulls or builds later.
+    async fn prune(&self) -> Result<(), RuntimeError> {
+        for name in self.records.all().into_keys() {
+            let Ok(_no_pull) = self.slot(&name).try_lock_owned() else { continue };
+            let Some(record) = self.records.get(&name) else { continue };
+            if record.pulling.is_some() {
+                let image = self.runtime.image(&name).await?;
+                if image.is_none_or(|image| !self.records.is_unverified(&name, &image)) {
+                    self.records.failed(&name);
+                }
+            } else if self.runtime.image(&record.id).await?.is_none() {
+                self.records.gone(&name);
+            }
+        }
+        Ok(())
     }
 
     /// Frees space if the runtime's disk is nearly full. Returns the number of removed
@@ -264,5 +288,32 @@ mod tests {
         fake.remove(&container).await.unwrap();
         assert_eq!(images.remove_unused(at(2100)).await.unwrap(), 0);
         assert_eq!(images.remove_unused(at(2120)).await.unwrap(), 1);
+    }
+
+    #[test]
+    fn only_the_last_tag_frees_space() {
+        let (records, at) = (PullRecords::default(), Timestamp::UNIX_EPOCH);
+        let tags = vec!["a:1".to_owned(), "a:2".to_owned()];
+        tags.iter().for_each(|tag| records.brought(tag, "sha256:a", Access::Everybody, at));
+        let image = Image { id: "sha256:a".into(), tags, size: 10, ..Image::default() };
+        assert_eq!(plan(&records.all(), &[image], &BTreeSet::new(), 1, at).len(), 2);
+    }
+
+    #[tokio::test]
+    async fn records_without_an_image_are_pruned() {
+        let (fake, at) = (Arc::new(FakeRuntime::new()), Timestamp::UNIX_EPOCH);
+        let images = Images::new(fake.clone());
+        for name in ["r.io/kept:1", "r.io/removed:1"] {
+            images.records.brought(name, &format!("sha256:{name}"), Access::of([]), at);
+        }
+        for name in ["r.io/arrived:1", "r.io/cancelled:1", "r.io/running:1"] {
+            images.records.begins(name, &Access::of([]), at);
+        }
+        fake.add_image("r.io/kept:1");
+        fake.add_image("r.io/arrived:1");
+        let _pull = images.slot("r.io/running:1").lock_owned().await;
+        images.prune().await.unwrap();
+        let left = Vec::from_iter(images.records.all().into_keys());
+        assert_eq!(left, ["r.io/arrived:1", "r.io/kept:1", "r.io/running:1"]);
     }
 }
