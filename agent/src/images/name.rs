@@ -62,6 +62,8 @@ pub fn normalized(name: &str) -> Option<String> {
             valid.then(|| name.to_owned())
         }
         (Some(_), None) => Some(name.to_owned()),
+        // An id without its algorithm.
+        (None, None) if name.len() == 64 && name.chars().all(|c| c.is_ascii_hexdigit()) => None,
         (None, None) => Some(format!("{name}:latest")),
     }
 }
@@ -101,6 +103,7 @@ mod tests {
             ("localhost:5000/a/b", Some("localhost:5000/a/b:latest")),
             ("registry.k8s.io/pause", Some("registry.k8s.io/pause:latest")),
             (digest.as_str(), Some(digest.as_str())),
+            (&digest[13..], None),
             ("", None),
             ("Redis", None),
             ("a b", None),

@@ -156,7 +156,9 @@ struct PullSecrets<'a> {
 
 async fn pull_secrets<'a>(ctx: &Context, pod: &'a Pod, image: &str) -> PullSecrets<'a> {
     let (mut secrets, mut missing) = (Vec::new(), Vec::new());
-    for reference in spec(pod).image_pull_secrets.iter().flatten() {
+    // Charts often leave an entry without a name.
+    let references = spec(pod).image_pull_secrets.iter().flatten();
+    for reference in references.filter(|reference| !reference.name.is_empty()) {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         match ctx.objects.secrets.get(namespace, &reference.name, uid(pod)).await {
             Ok(Some(secret)) => secrets.push(secret),
