@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::io::ErrorKind::{InvalidInput, NotFound};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::lchown;
 use std::path::{Component, Path, PathBuf};
@@ -30,6 +31,8 @@ use crate::runtime::Tar;
 const WHITEOUT: &[u8] = b".wh.";
 /// Name that hides the lower layers' content of a directory.
 const OPAQUE: &[u8] = b".wh..wh..opq";
+/// Number of links that one path may pass, as in Linux.
+const MAX_LINKS: u8 = 40;
 
 /// The volume's path, or `Err` with its future path if it is not unpacked yet.
 pub(super) fn find(pod_dir: &Path, volume: &str) -> Result<PathBuf, PathBuf> {
@@ -204,10 +207,18 @@ fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
         if known.is_some_and(|known| !(known.is_dir() && kind.is_dir())) {
             remove_tree(&target)?;
         }
+        fs::create_dir_all(target.parent().unwrap_or(root))?;
+        // The library would look for a hard link's source outside `root`.
+        if kind.is_hard_link() {
+            let source = beneath(root, &entry.link_name()?.unwrap_or_default())?;
+            fs::hard_link(source.ok_or_else(|| wrong("a hard link has no source"))?, &target)?;
+            continue;
+        }
+        entry.unpack(&target)?;
         // Images that were not built by Docker may lack an owner.
         let id = |id: io::Result<u64>| id.ok().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
         let (user, group) = (id(entry.header().uid()), id(entry.header().gid()));
-        if entry.unpack_in(root)? && gives_away && !kind.is_hard_link() {
+        if gives_away {
             lchown(&target, Some(user), Some(group))?;
         }
     }
@@ -228,22 +239,34 @@ fn hide_lower(dir: &Path, written: &BTreeSet<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// The target path of an entry; `None` if it is outside `root`, for example through a
-/// link of an earlier layer.
+/// The target path of an entry, with no link among its parents; `None` for the root.
 fn beneath(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
-    // Some builders write absolute names.
-    let path = path.strip_prefix("/").unwrap_or(path);
-    let plain =
-        path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
-    let Some(name) = path.file_name().filter(|_| plain) else { return Ok(None) };
-    let parent = root.join(path.parent().unwrap_or(Path::new("")));
-    match (parent.canonicalize(), root.canonicalize()?) {
-        (Ok(parent), root) if parent.starts_with(&root) => Ok(Some(parent.join(name))),
-        (Ok(_), _) => Ok(None),
-        // Its parent directory is created with it.
-        (Err(error), root) if error.kind() == io::ErrorKind::NotFound => Ok(Some(root.join(path))),
-        (Err(error), _) => Err(error),
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
+    let (mut inside, mut links_left) = (PathBuf::new(), MAX_LINKS);
+    walk(root, &mut inside, parent, &mut links_left)?;
+    Ok(Some(root.join(inside).join(name)))
+}
+
+/// Moves `inside` along `path`. Resolves `/`, `..` and links as if `root` were `/`.
+fn walk(root: &Path, inside: &mut PathBuf, path: &Path, links_left: &mut u8) -> io::Result<()> {
+    for part in path.components() {
+        match part {
+            Component::RootDir => inside.clear(),
+            Component::ParentDir => {
+                inside.pop();
+            }
+            Component::Normal(name) => match fs::read_link(root.join(&*inside).join(name)) {
+                Ok(target) => {
+                    *links_left = links_left.checked_sub(1).ok_or_else(|| wrong("its links loop"))?;
+                    walk(root, inside, &target, links_left)?;
+                }
+                Err(error) if matches!(error.kind(), InvalidInput | NotFound) => inside.push(name),
+                Err(error) => return Err(error),
+            },
+            Component::CurDir | Component::Prefix(_) => {}
+        }
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -259,6 +282,7 @@ mod tests {
     enum Part<'a> {
         File(&'a str, &'a str, u32),
         Link(&'a str, &'a str),
+        HardLink(&'a str, &'a str),
         Device(&'a str),
     }
 
@@ -274,6 +298,11 @@ mod tests {
                 Part::Link(name, target) => {
                     header.set_entry_type(tar::EntryType::Symlink);
                     header.set_link_name_literal(target).unwrap();
+                    (*name, "")
+                }
+                Part::HardLink(name, source) => {
+                    header.set_entry_type(tar::EntryType::Link);
+                    header.set_link_name_literal(source).unwrap();
                     (*name, "")
                 }
                 Part::Device(name) => {
@@ -361,7 +390,7 @@ mod tests {
         ];
         for (index, parts) in cases.iter().enumerate() {
             let volume = dir.path().join(format!("volumes/v{index}"));
-            // Both refusing and skipping are fine.
+            // It may be refused or unpacked inside.
             let laid = lay_out(image(&[layer(parts)]), &volume).await;
             let kept = fs::read_to_string(outside.join("file"));
             assert_eq!(kept.unwrap(), "mine", "case {index}: {laid:?}");
@@ -398,5 +427,21 @@ mod tests {
             lay_out(image(&[layer]), &root).await.unwrap();
             assert!(root.join("a/.early").exists() && root.join("absolute").exists(), "{name}");
         }
+    }
+
+    #[test]
+    fn links_are_resolved_inside_the_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, outside) = (dir.path().join("v"), dir.path().join("outside"));
+        fs::write(&outside, "mine").unwrap();
+        let absolute = outside.to_str().unwrap();
+        let put = |parts: &[Part<'_>]| apply(layer(parts).as_slice(), &root);
+        for source in [absolute, "../outside"] {
+            assert!(put(&[Part::HardLink("b", source)]).is_err(), "{source}");
+        }
+        assert!(put(&[Part::Link("loop", "loop"), Part::File("loop/a", "", 0o644)]).is_err());
+        put(&[Part::Link("var/run", absolute), Part::File("var/run/a", "1", 0o644)]).unwrap();
+        put(&[Part::HardLink("b", &format!("{absolute}/a"))]).unwrap();
+        assert_eq!(fs::read_to_string(root.join("b")).unwrap(), "1");
     }
 }
