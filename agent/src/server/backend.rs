@@ -267,13 +267,12 @@ fn pick(mut containers: Vec<Container>, previous: bool) -> Option<Container> {
     let attempt =
         |container: &Container| container.label(labels::ATTEMPT).parse::<u64>().unwrap_or(0);
     // A new pod of the same name may exist while the old one is cleaned up.
-    containers.sort_by_key(|container| (container.created, attempt(container)));
-    if !previous {
-        return containers.pop();
-    }
-    let newest = containers.pop()?;
+    let newest = containers.iter().max_by_key(|container| container.created)?;
     let uid = newest.label(labels::POD_UID).to_owned();
-    containers.into_iter().rev().find(|container| container.label(labels::POD_UID) == uid)
+    containers.retain(|container| container.label(labels::POD_UID) == uid);
+    // The clock may have been set back between two attempts.
+    containers.sort_by_key(|container| (attempt(container), container.created));
+    containers.into_iter().nth_back(usize::from(previous))
 }
 
 #[cfg(test)]
@@ -346,6 +345,8 @@ mod tests {
         assert_eq!(id(pick(all(), false)).as_deref(), Some("c2"));
         assert_eq!(id(pick(all(), true)).as_deref(), Some("c1"));
         assert_eq!(id(pick(vec![], false)), None);
+        let set_back = vec![container("c1", "new", "0", 20), container("c2", "new", "1", 5)];
+        assert_eq!(id(pick(set_back, false)).as_deref(), Some("c2"));
         let fresh = vec![container("c1", "new", "0", 20), container("old", "old", "5", 10)];
         assert_eq!(id(pick(fresh, true)), None, "another pod's container is no previous one");
     }
