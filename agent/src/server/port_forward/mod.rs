@@ -209,7 +209,8 @@ async fn copy(socket: tokio::net::TcpStream, stream: Stream) -> std::io::Result<
         result = outward => result,
         result = async {
             (&mut inward).await?;
-            std::future::pending().await
+            outgoing.abandoned().await;
+            Ok(())
         } => result,
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    sync::mpsc,
+    sync::{mpsc, watch},
     time::timeout,
 };
 
@@ -54,6 +54,8 @@ impl Stream {
 pub struct StreamWriter {
     id: u32,
     frames: mpsc::Sender<Command>,
+    /// Its receiver is dropped when the client resets the stream.
+    wanted_tx: watch::Sender<()>,
 }
 
 /// The client has disconnected.
@@ -79,6 +81,11 @@ impl StreamWriter {
     /// Closes the stream in both directions.
     pub async fn reset(&self) -> Result<(), Gone> {
         self.frame(Frame::Reset { id: self.id, status: Reset::Cancel as u32 }).await
+    }
+
+    /// Waits until the client resets the stream or disconnects.
+    pub(in crate::server) async fn abandoned(&self) {
+        self.wanted_tx.closed().await;
     }
 
     async fn frame(&self, frame: Frame) -> Result<(), Gone> {
@@ -145,6 +152,7 @@ async fn read<R: AsyncRead + Unpin>(
     let mut decoder = Decoder::default();
     let mut buffer = BytesMut::new();
     let mut streams: HashMap<u32, byte_queue::Sender<Bytes>> = HashMap::new();
+    let mut wanted: HashMap<u32, watch::Receiver<()>> = HashMap::new();
     let mut newest = 0;
     loop {
         while let Some(frame) = frame::decode(&mut buffer)? {
@@ -162,7 +170,11 @@ async fn read<R: AsyncRead + Unpin>(
                         if !fin {
                             streams.insert(id, incoming_tx);
                         }
-                        let outgoing = StreamWriter { id, frames: frames.clone() };
+                        let (wanted_tx, wanted_rx) = watch::channel(());
+                        // Forgets streams without writers.
+                        wanted.retain(|_, wanted_rx| wanted_rx.has_changed().is_ok());
+                        wanted.insert(id, wanted_rx);
+                        let outgoing = StreamWriter { id, frames: frames.clone(), wanted_tx };
                         // The reply must be the first frame on the stream, so it is
                         // queued before the stream is handed over.
                         if frames.send(Command::Reply(id)).await.is_err()
@@ -202,6 +214,7 @@ async fn read<R: AsyncRead + Unpin>(
                     return Err(SpdyError::Protocol("a reply to a stream nobody opened"));
                 }
                 Frame::Reset { id, .. } => {
+                    wanted.remove(&id);
                     streams.remove(&id);
                     None
                 }
@@ -335,5 +348,16 @@ mod tests {
         drop(accepted);
         assert!(served.await.unwrap().is_ok());
         assert_eq!(client.next().await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reset_abandons_a_stream_but_a_half_close_does_not() {
+        let (mut client, mut accepted, _served) = start();
+        client.open(1, "data").await;
+        let stream = accepted.recv().await.unwrap();
+        client.send(Frame::Data { id: 1, fin: true, payload: Bytes::new() }).await;
+        assert!(timeout(FAREWELL, stream.outgoing.abandoned()).await.is_err());
+        client.send(Frame::Reset { id: 1, status: Reset::Cancel as u32 }).await;
+        timeout(FAREWELL, stream.outgoing.abandoned()).await.unwrap();
     }
 }
