@@ -23,7 +23,7 @@ use super::super::connect::Session;
 use super::super::discover::encode;
 use super::super::output;
 use super::context::pack;
-use super::{load_one, nodes};
+use super::{Failures, load_one, nodes};
 
 /// Default socket of Docker.
 const SOCKET: &str = "/var/run/docker.sock";
@@ -88,7 +88,7 @@ pub(super) async fn run(
         if args.load || !wanted.is_empty() {
             return Err(error);
         }
-        eprintln!("note: the nodes were not asked for the image: {error:#}");
+        eprintln!("note: nodes may lack the image or keep an earlier build: {error:#}");
     }
     let tag = &args.tag[0];
     let latest = !tag.rsplit('/').next().unwrap_or(tag).contains(':') || tag.ends_with(":latest");
@@ -233,21 +233,26 @@ async fn distribute(
 ) -> anyhow::Result<()> {
     let nodes = nodes(session, wanted).await?;
     let (mut missing, mut outdated) = (Vec::new(), Vec::new());
+    let (mut failures, mut is_on_a_node) = (Failures::default(), false);
     for node in &nodes {
-        let listed = session.get(&format!("/api/v1/nodes/{}/proxy/images", encode(node))).await?;
+        let listed = session.get(&format!("/api/v1/nodes/{}/proxy/images", encode(node))).await;
+        let listed = listed.map_err(|error| failures.add(format!("node {node}"), &error));
+        let Ok(listed) = listed else { continue };
         let ids: Vec<_> = args.tag.iter().map(|tag| id_of(&listed, tag)).collect();
         if ids.iter().any(|found| *found != Some(id)) {
             missing.push(node);
+        } else {
+            is_on_a_node = true;
         }
         if ids.iter().flatten().any(|found| *found != id) {
             outdated.push(node);
         }
     }
-    if missing.len() < nodes.len() && !args.load && wanted.is_empty() {
+    if is_on_a_node && !args.load && wanted.is_empty() {
         missing = outdated;
     }
     if missing.is_empty() {
-        return Ok(());
+        return failures.result();
     }
     let names: Vec<String> = args.tag.iter().map(|tag| format!("names={}", encode(tag))).collect();
     let empty: Body = Full::default().map_err(|never| match never {}).boxed();
@@ -257,11 +262,12 @@ async fn distribute(
         .body(empty)?;
     let tar = docker(request).await?.into_body().collect().await?.to_bytes();
     for node in missing {
-        let loaded = load_one(session, node, tar.clone()).await;
-        let loaded = loaded.with_context(|| format!("the image is not loaded on node {node}"))?;
-        loaded.iter().for_each(|image| println!("{image} loaded on node/{node}"));
+        match load_one(session, node, tar.clone()).await {
+            Ok(loaded) => loaded.iter().for_each(|image| println!("{image} loaded on node/{node}")),
+            Err(error) => failures.add(format!("the image is not loaded on node {node}"), &error),
+        }
     }
-    Ok(())
+    failures.result()
 }
 
 #[cfg(test)]

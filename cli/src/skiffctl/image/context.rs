@@ -24,6 +24,8 @@ pub(super) fn pack(directory: &Path, file: Option<&Path>, out: impl Write) -> an
     let rules = Rules::parse(&ignore)?;
     let mut archive = tar::Builder::new(out);
     archive.follow_symlinks(false);
+    // Docker refuses the entry type of files with holes.
+    archive.sparse(false);
     // Docker hides these two files from `COPY` if the second one names them.
     let ignore = format!("{ignore}\n{DOCKERFILE}\n").into_bytes();
     for (name, content) in [(DOCKERFILE, dockerfile), (IGNORE, ignore)] {
@@ -161,8 +163,10 @@ mod tests {
         {
             std::fs::write(root.path().join(name), text).unwrap();
         }
+        std::fs::File::create(root.path().join("src/a")).unwrap().set_len(1 << 16).unwrap();
         let mut packed = Vec::new();
         pack(root.path(), None, &mut packed).unwrap();
+        assert!(packed.len() > 1 << 16, "holes are filled");
         let mut archive = tar::Archive::new(packed.as_slice());
         let names = archive
             .entries()
