@@ -63,10 +63,11 @@ fn logins(config: &Value, ask: impl Fn(&str, &str) -> Option<Value>) -> Value {
 
 fn ask_helper(helper: &str, server: &str) -> anyhow::Result<Value> {
     let mut command = Command::new(format!("docker-credential-{helper}"));
-    let mut child = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    // The exit status tells whether a helper that does not read has failed.
-    let _ = child.stdin.take().map(|mut input| input.write_all(server.as_bytes()));
-    let output = child.wait_with_output()?;
+    // Written first: a helper that ends without reading would end this process by SIGPIPE.
+    let (input, mut question) = std::io::pipe()?;
+    question.write_all(server.as_bytes())?;
+    drop(question);
+    let output = command.arg("get").stdin(input).stderr(Stdio::inherit()).output()?;
     anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout).trim());
     Ok(serde_json::from_slice(&output.stdout)?)
 }
