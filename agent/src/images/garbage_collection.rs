@@ -116,7 +116,12 @@ impl Images {
     /// Removes the records of images that are gone, and of interrupted pulls that brought
     /// nothing. They would claim an image that the user pulls or builds later.
     async fn prune(&self) -> Result<(), RuntimeError> {
-        for name in self.records.all().into_keys() {
+        let mut records = self.records.all();
+        if !records.is_empty() {
+            let ids = BTreeSet::from_iter(self.all().await?.into_iter().map(|image| image.id));
+            records.retain(|_, record| record.pulling.is_some() || !ids.contains(&record.id));
+        }
+        for name in records.into_keys() {
             let Ok(_no_pull) = self.slot(&name).try_lock_owned() else { continue };
             let Some(record) = self.records.get(&name) else { continue };
             if record.pulling.is_some() {
