@@ -51,6 +51,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// removed.
 const SEEN: Duration = Duration::from_secs(10);
 
+/// Longest wait for a command's process id. Docker may lock a session that has just ended.
+const EXEC_LOOK_UP: Duration = Duration::from_millis(500);
+
 /// Docker client.
 pub struct Docker {
     socket: PathBuf,
@@ -382,6 +385,15 @@ impl Runtime for Docker {
     async fn exec_exit_code(&self, session: &str) -> Result<Option<i64>> {
         let found = self.client().await?.inspect_exec(session).await.map_err(from_docker)?;
         Ok(if found.running.unwrap_or(false) { None } else { found.exit_code })
+    }
+
+    async fn exec_ended(&self, session: &str) {
+        let pid = async { self.client().await.ok()?.inspect_exec(session).await.ok()?.pid };
+        if let Ok(Some(pid)) = timeout(EXEC_LOOK_UP, pid).await
+            && let Err(error) = processes::ended(i32::try_from(pid).unwrap_or_default()).await
+        {
+            debug!(%error, pid, "cannot wait for the end of a command");
+        }
     }
 
     async fn end_exec(&self, session: &str) -> Result<()> {

@@ -171,6 +171,10 @@ pub trait Runtime: Send + Sync + 'static {
     /// The exit code of an exec session, `None` while it runs.
     async fn exec_exit_code(&self, session: &str) -> Result<Option<i64>>;
 
+    /// Waits for the end of an exec session's process, whose output may still be unread.
+    /// Returns early if the runtime cannot tell.
+    async fn exec_ended(&self, _session: &str) {}
+
     /// Kills the process of an abandoned exec session.
     async fn end_exec(&self, session: &str) -> Result<()>;
 

@@ -47,6 +47,22 @@ pub(super) fn kill_first(pid: i32, container: &str) -> io::Result<()> {
     }
 }
 
+/// Waits for the end of a process.
+pub(super) async fn ended(pid: i32) -> io::Result<()> {
+    let Some(raw) = process::Pid::from_raw(pid) else { return Ok(()) };
+    let process = pidfd_open(raw, PidfdFlags::empty())?;
+    // Dropping this future closes the pipe, which ends the thread.
+    let (cancelled, _waiting) = io::pipe()?;
+    let (ended_tx, ended_rx) = tokio::sync::oneshot::channel();
+    std::thread::Builder::new().name("skiff-exec".to_owned()).spawn(move || {
+        let mut waits =
+            [process.as_fd(), cancelled.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+        ended_tx.send(poll(&mut waits, PollTimeout::NONE))
+    })?;
+    ended_rx.await.map_err(io::Error::other)??;
+    Ok(())
+}
+
 /// User and group ids of the process `pid` of this container.
 pub(super) fn user(pid: i32, container: &str) -> Option<User> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -117,5 +133,16 @@ mod tests {
         other.kill().unwrap();
         other.wait().unwrap();
         kill(pid, "0123456789abcdef").unwrap();
+    }
+
+    #[tokio::test]
+    async fn the_end_of_a_process_is_noticed() {
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        let mut end = Box::pin(ended(i32::try_from(child.id()).unwrap()));
+        let early = tokio::time::timeout(std::time::Duration::from_millis(20), &mut end).await;
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(early.is_err());
+        end.await.unwrap();
     }
 }

@@ -4,7 +4,7 @@
 //! copies between these and the runtime's session, and finally sends a `Status` on the
 //! error channel.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use axum::{
     extract::{Path, RawQuery, Request, State},
@@ -12,27 +12,23 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use futures::StreamExt;
-use serde_json::{Value, json};
-use tokio::{io::AsyncWriteExt, sync::mpsc};
+use serde_json::Value;
+use tokio::sync::mpsc;
 
 use super::{
     Node,
     backend::{Backend, BackendError},
     byte_queue::{self, Weigh},
+    exec_session::{failure, pump},
     upgrade::{self, Asked},
     websocket::Channels,
 };
-use crate::runtime::{AttachOptions, ExecOptions, Output, Session, Terminal, TerminalSize};
+use crate::runtime::{AttachOptions, ExecOptions, Session, Terminal, TerminalSize};
 
 /// Number of output messages that wait for the client; then the process blocks.
 pub(super) const QUEUE: usize = 32;
 /// Bytes of input that wait for the process; then the client blocks.
 pub(super) const INCOMING_BYTES: u32 = 1 << 20;
-/// Number of polls for the exit code, which the runtime has only some time after the
-/// output ends.
-const EXIT_POLLS: u32 = 50;
-const EXIT_POLL: Duration = Duration::from_millis(20);
 
 const SPDY: [&str; 1] = ["v4.channel.k8s.io"];
 
@@ -205,7 +201,7 @@ async fn run(
     outgoing: mpsc::Sender<Outgoing>,
 ) {
     let status = match start(node, job).await {
-        Ok((session, terminal)) => pump(node, job, session, terminal, incoming, &outgoing).await,
+        Ok((session, terminal)) => pump(node.runtime(), job.wanted(), session, &terminal, incoming, &outgoing).await,
         Err(error) => Some(failure(&error.to_string())),
     };
     if let Some(status) = status {
@@ -236,125 +232,6 @@ async fn start(node: &dyn Backend, job: &Job) -> Result<(Session, Terminal), Bac
             Ok((session, Terminal::Container(container.clone())))
         }
     }
-}
-
-/// Copies data in both directions. Returns the final status; `None` if the client has
-/// disconnected.
-async fn pump(
-    node: &dyn Backend,
-    job: &Job,
-    session: Session,
-    terminal: Terminal,
-    mut incoming: byte_queue::Receiver<Incoming>,
-    outgoing: &mpsc::Sender<Outgoing>,
-) -> Option<Value> {
-    let Session { id, mut output, input } = session;
-    let feed = async {
-        let mut input = Some(input);
-        while let Some(piece) = incoming.recv().await {
-            match piece {
-                Incoming::Stdin(bytes) => {
-                    if let Some(open) = &mut input
-                        && let Err(error) = open.write_all(&bytes).await
-                    {
-                        // The process closed its input; its output continues.
-                        tracing::debug!(%error, "standard input was closed");
-                        input = None;
-                    } else if let Some(open) = &mut input {
-                        // The data above may still be buffered.
-                        if open.flush().await.is_err() {
-                            input = None;
-                        }
-                    }
-                }
-                Incoming::StdinClosed => {
-                    if let Some(mut open) = input.take()
-                        && let Err(error) = open.shutdown().await
-                    {
-                        tracing::debug!(%error, "standard input was closed");
-                    }
-                }
-                Incoming::Resize(size) => {
-                    // Also arrives shortly after the process has ended.
-                    if let Err(error) = node.runtime().resize(&terminal, size).await {
-                        tracing::debug!(%error, "cannot resize a terminal");
-                    }
-                }
-            }
-        }
-    };
-    let drain = async {
-        while let Some(piece) = output.next().await {
-            let piece = match piece {
-                Ok(Output::Stdout(_)) if !job.wanted().stdout => continue,
-                Ok(Output::Stdout(bytes)) => Outgoing::Stdout(bytes),
-                Ok(Output::Stderr(bytes)) => Outgoing::Stderr(bytes),
-                Err(error) => return Some(failure(&error.to_string())),
-            };
-            if outgoing.send(piece).await.is_err() {
-                // The client disconnected; the output branch notices that.
-                std::future::pending::<()>().await;
-            }
-        }
-        Some(match job {
-            Job::Exec { .. } => exit_status(node, &id).await,
-            Job::Attach { .. } => success(),
-        })
-    };
-    // A client that closed its input may still read the output.
-    let feed = async {
-        feed.await;
-        std::future::pending::<()>().await;
-    };
-    tokio::select! {
-        status = drain => return status,
-        () = feed => {}
-        () = outgoing.closed() => {}
-    }
-    // Otherwise an abandoned command would run forever, and its output would still be
-    // read. The container's own process keeps running.
-    if let Job::Exec { .. } = job
-        && let Err(error) = node.runtime().end_exec(&id).await
-    {
-        tracing::debug!(%error, "cannot end a command after its client disconnected");
-    }
-    None
-}
-
-async fn exit_status(node: &dyn Backend, session: &str) -> Value {
-    for _ in 0..EXIT_POLLS {
-        match node.runtime().exec_exit_code(session).await {
-            Ok(Some(0)) => return success(),
-            Ok(Some(code)) => return exited(code),
-            Ok(None) => tokio::time::sleep(EXIT_POLL).await,
-            Err(error) => return failure(&error.to_string()),
-        }
-    }
-    failure("the command closed its output and runs on")
-}
-
-fn success() -> Value {
-    json!({ "metadata": {}, "status": "Success" })
-}
-
-fn exited(code: i64) -> Value {
-    json!({
-        "metadata": {},
-        "status": "Failure",
-        "reason": "NonZeroExitCode",
-        "message": format!("command terminated with non-zero exit code: exit status {code}"),
-        "details": { "causes": [{ "reason": "ExitCode", "message": code.to_string() }] },
-    })
-}
-
-fn failure(why: &str) -> Value {
-    json!({
-        "metadata": {},
-        "status": "Failure",
-        "reason": "InternalError",
-        "message": why,
-        "code": 500,
-    })
 }
 
 /// Parses `{"Width":80,"Height":24}`, with names in any case, as Go does.

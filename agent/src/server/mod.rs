@@ -14,6 +14,7 @@ pub mod backend;
 mod byte_queue;
 pub mod configz;
 mod exec;
+mod exec_session;
 mod exec_spdy;
 mod images;
 mod logs;
