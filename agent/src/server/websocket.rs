@@ -194,6 +194,7 @@ impl Channels {
                 None
             }
         };
+        drop((incoming, outgoing));
         close(sink, stream, broken).await;
     }
 }
@@ -206,8 +207,8 @@ enum Meaning {
     Broken(&'static str),
 }
 
-/// Time for the client to answer a close frame.
-const FAREWELL: Duration = Duration::from_secs(5);
+/// Time for the client to read the megabytes that sockets buffer, and answer a close frame.
+const FAREWELL: Duration = Duration::from_secs(120);
 
 /// Sends a close frame, with an error for invalid messages, and reads until the client
 /// sends its own (RFC 6455, section 7.1.1). Closing a connection with unread data would

@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// Time for the client to close its side after the server has closed.
-const LINGER: Duration = Duration::from_secs(30);
+/// Time for the client to read the rest and close its side after the server has closed.
+const LINGER: Duration = Duration::from_secs(120);
 
 /// Copies bytes between `client` and `server` until both have closed. An error
 /// counts as a close, and a side that accepts no more data may still be read.

@@ -21,8 +21,8 @@ use super::{
     headers::{Decoder, Encoder, Headers},
 };
 
-/// Time for the client to disconnect at the end.
-const FAREWELL: Duration = Duration::from_secs(5);
+/// Time for the client to read the megabytes that sockets buffer, and disconnect.
+const FAREWELL: Duration = Duration::from_secs(120);
 /// Number of frames that wait for the client; then senders wait.
 const QUEUE: usize = 32;
 /// Bytes that wait for the reader of one stream; then the client waits.
@@ -342,7 +342,7 @@ mod tests {
         assert_eq!(client.next().await, Some(expected));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn dropping_the_receiver_ends_the_connection() {
         let (mut client, accepted, served) = start();
         drop(accepted);
