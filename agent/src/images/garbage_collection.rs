@@ -77,7 +77,8 @@ fn plan(
         }
         names.push(name.clone());
         // Only the removal of its last tag frees an image's space.
-        if image.tags.iter().all(|tag| names.contains(&canonical(tag))) && counted.insert(&image.id) {
+        if image.tags.iter().all(|tag| names.contains(&canonical(tag))) && counted.insert(&image.id)
+        {
             freed = freed.saturating_add(u64::try_from(image.size).unwrap_or(0));
         }
     }

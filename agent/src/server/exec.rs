@@ -201,7 +201,9 @@ async fn run(
     outgoing: mpsc::Sender<Outgoing>,
 ) {
     let status = match start(node, job).await {
-        Ok((session, terminal)) => pump(node.runtime(), job.wanted(), session, &terminal, incoming, &outgoing).await,
+        Ok((session, terminal)) => {
+            pump(node.runtime(), job.wanted(), session, &terminal, incoming, &outgoing).await
+        }
         Err(error) => Some(failure(&error.to_string())),
     };
     if let Some(status) = status {

@@ -257,7 +257,8 @@ fn walk(root: &Path, inside: &mut PathBuf, path: &Path, links_left: &mut u8) -> 
             }
             Component::Normal(name) => match fs::read_link(root.join(&*inside).join(name)) {
                 Ok(target) => {
-                    *links_left = links_left.checked_sub(1).ok_or_else(|| wrong("its links loop"))?;
+                    *links_left =
+                        links_left.checked_sub(1).ok_or_else(|| wrong("its links loop"))?;
                     walk(root, inside, &target, links_left)?;
                 }
                 Err(error) if matches!(error.kind(), InvalidInput | NotFound) => inside.push(name),
