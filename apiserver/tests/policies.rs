@@ -397,3 +397,15 @@ async fn mutations_cannot_grow_an_object_without_end() {
         assert!(status["message"].as_str().unwrap().contains(expected), "{status}");
     }
 }
+
+#[tokio::test]
+async fn streams_cannot_pass_for_something_else() {
+    let server = start().await;
+    let pods = "/api/v1/namespaces/default/pods";
+    server.post(pods, pod("p")).await.expect(201);
+    let rules = json!({ "validations": [{ "expression": "request.dryRun || !has(object.stdin)" }] });
+    validating(&server, "no-input", &["pods/exec"], rules, json!({})).await;
+    let exec = format!("{pods}/p/exec?command=sh&input=1");
+    server.get(&exec).await.expect(422);
+    refused(server.get(&format!("{exec}&dryRun=All")).await, 400, "dryRun is not supported");
+}

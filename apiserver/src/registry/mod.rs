@@ -9,6 +9,7 @@ mod apply;
 mod binding;
 mod body;
 mod components;
+mod connect_options;
 mod continue_token;
 mod convert;
 mod create;

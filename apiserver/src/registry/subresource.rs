@@ -5,10 +5,10 @@ use axum::body::Body;
 use http::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 use skiff_api::field::{Errors, Path};
-use skiff_api::untyped::{Place as _, truthy};
+use skiff_api::untyped::Place as _;
 
 use super::update::check_uid;
-use super::{Call, Registry, body, decode, delete, managed, view};
+use super::{Call, Registry, body, connect_options, decode, delete, managed, view};
 use crate::admission::Operation;
 use crate::error::ApiError;
 use crate::stored::object;
@@ -54,7 +54,7 @@ impl Registry {
     async fn stream(
         &self,
         call: Call,
-        parts: http::request::Parts,
+        mut parts: http::request::Parts,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         // `proxy` takes `[scheme:]name[:port]`.
@@ -68,10 +68,17 @@ impl Registry {
             self.latest().await?.get(&call.key(&name)).ok_or_else(|| call.not_found(&name))?;
         let object = object::decode_entry(&entry)?;
         if call.info.subresource != "log" {
+            if call.options.dry_run {
+                return Err(ApiError::bad_request("dryRun is not supported"));
+            }
             let info = Self::admission_info(&call, &name);
             let attributes = self.attributes(&call, &info, Operation::Connect, None);
-            let options = connect_options(&call, parts.uri.query().unwrap_or_default());
-            self.admission.review(&attributes, options).await?;
+            let options = connect_options::of(&call, parts.uri.query().unwrap_or_default());
+            let options = self.admission.review(&attributes, options).await?;
+            if call.info.subresource != "proxy" {
+                let uri = format!("{}?{}", parts.uri.path(), connect_options::query(&options));
+                parts.uri = uri.parse().map_err(|_| ApiError::bad_request("the query is too long"))?;
+            }
         }
         self.streams.connect(&call.info, &object, Request::from_parts(parts, body)).await
     }
@@ -112,36 +119,6 @@ impl Registry {
             self.authenticator.request_token(&call.info.namespace, &call.info.name, request)?;
         view::value(call, StatusCode::CREATED, &answer)
     }
-}
-
-/// The options of a stream as the object that webhooks review, such as `PodExecOptions`.
-fn connect_options(call: &Call, query: &str) -> Value {
-    let subresource = call.resource.subresource(&call.info.subresource);
-    let mut options = json!({"kind": subresource.map(|one| one.kind), "apiVersion": "v1"});
-    for (key, value) in form_urlencoded::parse(query.as_bytes()) {
-        match &*key {
-            "stdin" | "stdout" | "stderr" | "tty" if truthy(&value) => options.put(&[&key], true),
-            "container" => options.put(&[&key], &*value),
-            "command" | "ports" => {
-                let value = match value.parse::<u16>() {
-                    Ok(port) if key == "ports" => json!(port),
-                    _ => json!(value),
-                };
-                let list = options.place(&[&key]);
-                if !list.is_array() {
-                    *list = json!([]);
-                }
-                if let Some(list) = list.as_array_mut() {
-                    list.push(value);
-                }
-            }
-            _ => {}
-        }
-    }
-    if call.info.subresource == "proxy" {
-        options.put(&["path"], format!("/{}", call.info.rest));
-    }
-    options
 }
 
 /// The response to a create without a resulting object, as upstream.
