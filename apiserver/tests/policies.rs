@@ -409,3 +409,22 @@ async fn streams_cannot_pass_for_something_else() {
     server.get(&exec).await.expect(422);
     refused(server.get(&format!("{exec}&dryRun=All")).await, 400, "dryRun is not supported");
 }
+
+#[tokio::test]
+async fn policies_see_the_addresses_and_ports_that_a_service_gets() {
+    let server = start().await;
+    let rule = "object.spec.clusterIP + ':' + string(object.spec.ports[0].?nodePort.orValue(0))";
+    let rules = json!({ "validations": [{ "expression": "false", "messageExpression": rule }] });
+    validating(&server, "tell", &["services"], rules, json!({ "validationActions": ["Warn"] })).await;
+    let services = "/api/v1/namespaces/default/services";
+    let service = json!({ "metadata": { "name": "s" }, "spec": { "ports": [{ "port": 80 }] } });
+    let created = server.post(services, service).await;
+    let change = json!({ "spec": { "type": "NodePort" } });
+    let changed = server.patch(&format!("{services}/s"), "merge-patch", change).await;
+    for (answer, code) in [(created, 201), (changed, 200)] {
+        let told = answer.warnings().concat();
+        let spec = answer.expect(code)["spec"].clone();
+        let port = spec["ports"][0]["nodePort"].as_u64().unwrap_or(0);
+        assert!(told.contains(&format!("{}:{port}", spec["clusterIP"].as_str().unwrap())), "{told}");
+    }
+}

@@ -15,6 +15,7 @@ use skiff_store::Revision;
 
 use super::{Call, Registry, Reply, body, managed};
 use crate::admission::{Attributes, Operation, cel_policy};
+use crate::allocate::Allocator;
 use crate::definitions;
 use crate::error::ApiError;
 use crate::request_info::RequestInfo;
@@ -81,6 +82,10 @@ impl Registry {
         check_new(call, &object)?;
         cel_policy::check_types(&self.kinds, call.stored, &mut object);
         let attributes = self.attributes(call, &info, Operation::Create, None);
+        if Allocator::serves(call.stored) {
+            managed::attach(&mut object, managers)?;
+            return Box::pin(self.create_service(call, &attributes, object, name_base, seen)).await;
+        }
         self.admit_new(&attributes, &object, seen).await?;
 
         // Commit: write it to the store, if its name is still free.
@@ -125,7 +130,7 @@ impl Registry {
     }
 
     /// Runs validating admission.
-    async fn admit_new(
+    pub(super) async fn admit_new(
         &self,
         attributes: &Attributes<'_>,
         object: &Value,

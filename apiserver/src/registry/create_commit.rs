@@ -6,10 +6,10 @@
 use bytes::Bytes;
 use serde_json::Value;
 use skiff_api::custom::Kind;
-use skiff_store::{Compare, Key, Snapshot, StoreError, Txn, Write};
+use skiff_store::{Compare, Key, Revision, Snapshot, StoreError, Txn, Write};
 
 use super::create::{custom_kind, generated_name};
-use super::{Call, Registry, convert, key, written};
+use super::{Call, Registry, convert, key, managed, written};
 use crate::admission::{Attributes, namespace_lifecycle, resource_quota};
 use crate::allocate::Allocator;
 use crate::definitions;
@@ -61,6 +61,32 @@ impl Registry {
                     let why = "failed to allocate: too many writes at once, try again";
                     return Err(ApiError::internal(why));
                 }
+            }
+        }
+    }
+
+    /// Admits and commits a Service. Validating admission sees its addresses and ports, so it
+    /// runs again if another Service takes one of them meanwhile.
+    pub(super) async fn create_service(
+        &self,
+        call: &Call,
+        attributes: &Attributes<'_>,
+        asked: Value,
+        name_base: Option<String>,
+        seen: Revision,
+    ) -> Result<Bytes, ApiError> {
+        let mut attempts = 1;
+        loop {
+            let service = self.allocate(call, &asked, &mut Txn::default()).await?;
+            let service = service.unwrap_or_else(|| asked.clone());
+            let mut shown = service.clone();
+            managed::take(&mut shown);
+            self.admit_new(attributes, &shown, seen).await?;
+            match self.commit_new(call, attributes, service, None, name_base.clone()).await {
+                Err(taken) if taken.reason == "Invalid" && attempts < ALLOCATION_ATTEMPTS => {
+                    attempts += 1;
+                }
+                result => return result,
             }
         }
     }

@@ -140,6 +140,7 @@ impl Registry {
         // Validate: the rules of the kind, and then admission, may refuse the change.
         takeover::complete(call, snapshot, &mut new, &old)?;
         self.check_update(call, part, &mut new, &old)?;
+        let allocations = self.reallocate(call, snapshot, &mut new, &old)?;
         self.admission.validate(&attributes, &new).await?;
         if is_unchanged(&new, &old) && managers.is_unchanged() && !needs_migration(call, &entry) {
             return Ok(Replaced::Unchanged(entry.value.clone()));
@@ -148,7 +149,7 @@ impl Registry {
         // Commit, if neither the object nor the definition of its kind has changed meanwhile.
         let mut txn = Txn::default().when(Compare::Unchanged(key.clone(), entry.modified));
         txn.compares.extend(kind.as_ref().map(convert::unchanged));
-        self.reallocate(call, snapshot, &mut new, &old)?.add_to(&mut txn);
+        allocations.add_to(&mut txn);
         resource_quota::plan(snapshot, &attributes, &new)?.add_to(&mut txn);
         managers.attach(&mut new)?;
         self.commit_update(call, key, txn, &new, &old).await
