@@ -428,3 +428,14 @@ async fn policies_see_the_addresses_and_ports_that_a_service_gets() {
         assert!(told.contains(&format!("{}:{port}", spec["clusterIP"].as_str().unwrap())), "{told}");
     }
 }
+
+#[tokio::test]
+async fn names_are_generated_from_the_mutated_prefix() {
+    let server = start().await;
+    let patch = "[JSONPatch{op: 'add', path: '/metadata/generateName', value: 'team-'}]";
+    mutating(&server, "prefix", &["configmaps"], patch, json!({})).await;
+    for (field, start) in [("generateName", "team-"), ("name", "own")] {
+        let made = server.post(MAPS, json!({ "metadata": { field: "own" } })).await.expect(201);
+        assert!(made["metadata"]["name"].as_str().unwrap().starts_with(start), "{made}");
+    }
+}

@@ -286,6 +286,8 @@ impl Chain {
             // The plug-ins have not seen the changes yet.
             rounds.again();
             self.mutate_round(request, object, &mut rounds).await?;
+            // Signers trust the requester, so no webhook has the last word on it.
+            certificates::CertificateRequester.mutate(request, object)?;
         }
         // Last, because it needs the pod's final labels.
         affinity_keys::AffinityKeys.mutate(request, object)?;

@@ -125,6 +125,13 @@ impl Registry {
                 *name_base = None;
                 object::meta(object, "name").clone_into(&mut info.name);
             }
+            let base = object::meta(object, "generateName").to_owned();
+            let is_new = name_base.as_ref().map_or(info.name.is_empty(), |old| *old != base);
+            if is_new && !base.is_empty() {
+                info.name = generated_name(&base);
+                object::meta_mut(object)?.insert("name".into(), info.name.clone().into());
+                *name_base = Some(base);
+            }
         }
         Ok(info)
     }

@@ -49,11 +49,11 @@ impl Registry {
         let eviction = decode::EVICTION.parse(call, &bytes)?;
         let name = call.info.name.as_str();
         decode::check_name(call, &eviction)?;
-        let options = DeleteOptions::read(&call.options, &eviction["deleteOptions"])?;
         let info = Self::admission_info(call, name);
         let attributes = self.attributes(call, &info, Operation::Create, None);
         self.admission.check(&attributes, &eviction)?;
-        self.admission.review(&attributes, eviction).await?;
+        let eviction = self.admission.review(&attributes, eviction).await?;
+        let options = DeleteOptions::read(&call.options, &eviction["deleteOptions"])?;
 
         for _ in 0..ATTEMPTS {
             match self.try_evict(call, &options).await {
