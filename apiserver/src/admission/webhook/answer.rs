@@ -54,6 +54,7 @@ impl Verdict {
         let patch = skiff_json::bytes(&response.patch)
             .ok_or("response.patch is neither base64 nor a list of bytes")?;
         let patch = Some(patch).filter(|patch| !patch.is_empty());
+        let allowed = response.allowed.unwrap_or(false);
         if version == ReviewVersion::V1 {
             let got = response.uid.unwrap_or_default();
             if got != uid {
@@ -66,9 +67,12 @@ impl Verdict {
                     "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got {got}, Kind={kind}"
                 ));
             }
-            check_patch(patch.is_some(), response.patch_type.as_deref(), mutating)?;
+            let kind = response.patch_type.as_deref();
+            check_patch(patch.is_some(), kind, mutating, allowed)?;
         }
         let patch = match patch.filter(|_| mutating) {
+            // A broken patch must not turn a refusal into a failure, which may be ignored.
+            Some(_) if !allowed => None,
             Some(bytes) => Some(decode(&bytes)?).filter(|patch| *patch != json!([])),
             None => None,
         };
@@ -76,7 +80,7 @@ impl Verdict {
         let one_line = |text: String| text.replace(|c: char| c.is_control(), " ");
         let annotations = response.audit_annotations.into_iter().flatten();
         Ok(Self {
-            allowed: response.allowed.unwrap_or(false),
+            allowed,
             status: response.status,
             patch,
             annotations: annotations.map(|(key, text)| (key, text.unwrap_or_default())).collect(),
@@ -85,11 +89,11 @@ impl Verdict {
     }
 }
 
-fn check_patch(patched: bool, kind: Option<&str>, mutating: bool) -> Result<(), String> {
+fn check_patch(patched: bool, kind: Option<&str>, mutating: bool, allowed: bool) -> Result<(), String> {
     let problem = match (mutating, patched, kind) {
         (true, true, None) => "webhook returned response.patch but not response.patchType",
         (true, false, Some(_)) => "webhook returned response.patchType but not response.patch",
-        (true, true, Some(kind)) if kind != "JSONPatch" => {
+        (true, true, Some(kind)) if allowed && kind != "JSONPatch" => {
             return Err(format!("webhook returned invalid response.patchType of {kind:?}"));
         }
         (false, true, _) => "validating webhook may not return response.patch",
@@ -169,6 +173,7 @@ mod tests {
             (with(json!({"patch": patch, "patchType": "Merge"})), true, r#"webhook returned invalid response.patchType of "Merge""#),
             (with(json!({"patch": patch, "patchType": "JSONPatch"})), false, "validating webhook may not return response.patch"),
             (with(json!({"patchType": "JSONPatch"})), false, "validating webhook may not return response.patchType"),
+            (with(json!({"allowed": false, "patch": "e30=", "patchType": "Merge"})), true, ""),
             (json!(null), true, "webhook response was absent"),
         ];
         for (response, mutating, expected) in cases {
@@ -176,7 +181,7 @@ mod tests {
             assert_eq!(got, expected, "{response}");
         }
         // The older version is not checked.
-        let verdict = read(json!({"patch": patch}), ReviewVersion::V1Beta1, true).unwrap();
+        let verdict = read(json!({"allowed": true, "patch": patch}), ReviewVersion::V1Beta1, true).unwrap();
         assert_eq!(verdict.patch.unwrap()[0]["op"], "add");
         let plain = Verdict::read(json!({"response": {"uid": "u"}}), ReviewVersion::V1, "u", true);
         let expected =
@@ -207,7 +212,7 @@ mod tests {
     #[test]
     fn answers_are_read_as_go_reads_them() {
         for patch in [json!("W3t9XQ=="), json!("W3t9\nXQ==\n"), json!(b"[{}]")] {
-            let response = json!({"uid": "u", "patch": patch, "patchType": "JSONPatch",
+            let response = json!({"uid": "u", "allowed": true, "patch": patch, "patchType": "JSONPatch",
                 "warnings": [null], "auditAnnotations": {"a": null}, "status": null});
             assert_eq!(read(response, ReviewVersion::V1, true).unwrap().patch, Some(json!([{}])));
         }
