@@ -33,7 +33,7 @@ fn split(token: &str) -> Option<(&str, &str)> {
 fn check(object: &Value, id: &str, secret: &str, now: Timestamp) -> Option<UserInfo> {
     let field = |key: &str| {
         let text = object["data"][key].as_str()?;
-        String::from_utf8(skiff_json::base64(text)?).ok()
+        Some(String::from_utf8_lossy(&skiff_json::base64(text)?).into_owned())
     };
     if object["type"] != SECRET_TYPE || !object["metadata"]["deletionTimestamp"].is_null() {
         return None;
@@ -45,7 +45,7 @@ fn check(object: &Value, id: &str, secret: &str, now: Timestamp) -> Option<UserI
     if field("token-id")? != id || !same {
         return None;
     }
-    if let Some(expiration) = field("expiration") {
+    if let Some(expiration) = field("expiration").filter(|text| !text.is_empty()) {
         // A token with an unreadable expiry is refused.
         let expires: Timestamp = expiration.parse().ok()?;
         if expires <= now {
@@ -109,6 +109,7 @@ mod tests {
                 right,
                 true,
             ),
+            ("empty expiry", secret(&[("expiration", Some(""))]), right, true),
             ("wrong secret", secret(&[]), "0123456789abcdee", false),
             ("expired", secret(&[("expiration", Some("2025-12-31T23:59:59Z"))]), right, false),
             ("unreadable expiry", secret(&[("expiration", Some("soon"))]), right, false),

@@ -134,7 +134,7 @@ async fn token_reviews_check_the_audience() {
     let fixture = Fixture::new().await;
     let token = fixture.token(json!({ "audiences": ["vault"] })).unwrap();
     let review = |audiences: Value| {
-        let review = json!({ "spec": { "token": token, "audiences": audiences } });
+        let review = json!({ "spec": { "token": format!("{token}\n"), "audiences": audiences } });
         fixture.authenticator.review_token(review)["status"].clone()
     };
     let good = review(json!(["vault", "x"]));

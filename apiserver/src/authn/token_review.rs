@@ -20,7 +20,7 @@ impl Authenticator {
         if audiences.is_empty() {
             audiences.push(self.issuer());
         }
-        let token = review["spec"]["token"].as_str().unwrap_or_default();
+        let token = review["spec"]["token"].as_str().unwrap_or_default().trim_end();
         review.put(
             &["status"],
             match self.token(token, &audiences, skiff_clock::now()) {
