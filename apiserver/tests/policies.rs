@@ -403,7 +403,8 @@ async fn streams_cannot_pass_for_something_else() {
     let server = start().await;
     let pods = "/api/v1/namespaces/default/pods";
     server.post(pods, pod("p")).await.expect(201);
-    let rules = json!({ "validations": [{ "expression": "request.dryRun || !has(object.stdin)" }] });
+    let rules =
+        json!({ "validations": [{ "expression": "request.dryRun || !has(object.stdin)" }] });
     validating(&server, "no-input", &["pods/exec"], rules, json!({})).await;
     let exec = format!("{pods}/p/exec?command=sh&input=1");
     server.get(&exec).await.expect(422);
@@ -415,7 +416,8 @@ async fn policies_see_the_addresses_and_ports_that_a_service_gets() {
     let server = start().await;
     let rule = "object.spec.clusterIP + ':' + string(object.spec.ports[0].?nodePort.orValue(0))";
     let rules = json!({ "validations": [{ "expression": "false", "messageExpression": rule }] });
-    validating(&server, "tell", &["services"], rules, json!({ "validationActions": ["Warn"] })).await;
+    validating(&server, "tell", &["services"], rules, json!({ "validationActions": ["Warn"] }))
+        .await;
     let services = "/api/v1/namespaces/default/services";
     let service = json!({ "metadata": { "name": "s" }, "spec": { "ports": [{ "port": 80 }] } });
     let created = server.post(services, service).await;
@@ -425,7 +427,10 @@ async fn policies_see_the_addresses_and_ports_that_a_service_gets() {
         let told = answer.warnings().concat();
         let spec = answer.expect(code)["spec"].clone();
         let port = spec["ports"][0]["nodePort"].as_u64().unwrap_or(0);
-        assert!(told.contains(&format!("{}:{port}", spec["clusterIP"].as_str().unwrap())), "{told}");
+        assert!(
+            told.contains(&format!("{}:{port}", spec["clusterIP"].as_str().unwrap())),
+            "{told}"
+        );
     }
 }
 

@@ -77,7 +77,8 @@ impl Registry {
             let options = self.admission.review(&attributes, options).await?;
             if call.info.subresource != "proxy" {
                 let uri = format!("{}?{}", parts.uri.path(), connect_options::query(&options));
-                parts.uri = uri.parse().map_err(|_| ApiError::bad_request("the query is too long"))?;
+                parts.uri =
+                    uri.parse().map_err(|_| ApiError::bad_request("the query is too long"))?;
             }
         }
         self.streams.connect(&call.info, &object, Request::from_parts(parts, body)).await

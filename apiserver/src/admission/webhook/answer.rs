@@ -89,7 +89,12 @@ impl Verdict {
     }
 }
 
-fn check_patch(patched: bool, kind: Option<&str>, mutating: bool, allowed: bool) -> Result<(), String> {
+fn check_patch(
+    patched: bool,
+    kind: Option<&str>,
+    mutating: bool,
+    allowed: bool,
+) -> Result<(), String> {
     let problem = match (mutating, patched, kind) {
         (true, true, None) => "webhook returned response.patch but not response.patchType",
         (true, false, Some(_)) => "webhook returned response.patchType but not response.patch",
@@ -181,7 +186,8 @@ mod tests {
             assert_eq!(got, expected, "{response}");
         }
         // The older version is not checked.
-        let verdict = read(json!({"allowed": true, "patch": patch}), ReviewVersion::V1Beta1, true).unwrap();
+        let verdict =
+            read(json!({"allowed": true, "patch": patch}), ReviewVersion::V1Beta1, true).unwrap();
         assert_eq!(verdict.patch.unwrap()[0]["op"], "add");
         let plain = Verdict::read(json!({"response": {"uid": "u"}}), ReviewVersion::V1, "u", true);
         let expected =
