@@ -82,7 +82,11 @@ impl Scheduler {
         update: Update,
         quarantine: &Quarantine,
     ) -> Result<(), Rebuild> {
-        match update.subject() {
+        if matches!(&update, Update::Pod(change) if matches!(**change, Change::Listing))
+ && self.cluster.pods().any(|pod| self.queue.get(&pod.uid).is_some()) {
+ return Err(Rebuild::AfterWrites);
+}
+match update.subject() {
             Some(subject) if quarantine.holds(&subject) => {}
             Some(subject) => {
                 catch(Work::Scheduling, || subject.name.clone(), || self.handle(update))

@@ -93,6 +93,8 @@ enum Rebuild {
     Without(Subject),
     /// The quarantine of an object is over.
     WithReleased,
+    /// Pods are listed again, and the list may miss bindings that are under way.
+    AfterWrites,
     /// Something else panicked.
     AfterPause,
 }

@@ -305,3 +305,12 @@ async fn replicas_that_cause_a_panic_are_left_out_for_a_while() {
         assert_eq!(rebuilt(&quarantine).await.unwrap(), [true; 3], "{place}");
     }
 }
+
+#[tokio::test]
+async fn a_new_list_of_pods_waits_for_bindings() {
+    let (mut scheduler, quarantine) = (full().await, Quarantine::default());
+    let list = || Update::Pod(Box::new(Change::Listing));
+    assert!(matches!(scheduler.handle_guarded(list(), &quarantine), Err(Rebuild::AfterWrites)));
+    scheduler.see_bound("low", "a", 0);
+    assert!(scheduler.handle_guarded(list(), &quarantine).is_ok());
+}
