@@ -134,7 +134,9 @@ impl Cluster {
     /// The requirements of the pod's claims, or the reason why no node can meet them.
     pub(crate) fn wants(&self, pod: &PodInfo) -> Result<Wants<'_>, String> {
         self.resource_claims.check(pod)?;
-        self.volumes.wants_among(pod, self.pods.values())
+        let nominees = self.nominated.values().map(|(nominee, _)| nominee);
+let ahead = nominees.filter(|nominee| nominee.priority >= pod.priority);
+self.volumes.wants_among(pod, self.pods.values().chain(ahead))
     }
 
     /// PodDisruptionBudgets.

@@ -102,6 +102,10 @@ fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     volume_name(claim).is_some() && annotation(claim, BIND_COMPLETED).is_some()
 }
 
+fn is_lost(claim: &PersistentVolumeClaim) -> bool {
+    claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Lost")
+}
+
 /// The claims of a pod.
 pub fn claims_of(pod: &PodInfo) -> impl Iterator<Item = ClaimKey> {
     let volumes = pod.spec.volumes.iter().flatten();
@@ -196,8 +200,16 @@ impl Volumes {
         claims_of(pod).any(|claim| self.assumed.contains_key(&claim))
     }
 
+    /// Whether one of the pod's claims is still getting its volume. The watches may show a bound
+    /// claim before its new volume.
+    pub(crate) fn is_binding(&self, pod: &PodInfo) -> bool {
+        let mut claims = claims_of(pod).filter_map(|key| self.claims.get(&key));
+        let is_unknown = |name: &str| !self.volumes.contains_key(name);
+        self.has_assumed(pod) || claims.any(|claim| is_bound(claim) && !is_lost(claim) && volume_name(claim).is_some_and(is_unknown))
+    }
+
     /// Returns the requirements of the pod's claims, or the reason why no node
-    /// can meet them. `pods` are all that have a node.
+    /// can meet them. `pods` are all that have a node, and the nominees that go first.
     pub(crate) fn wants_among<'a>(
         &'a self,
         pod: &PodInfo,
@@ -213,8 +225,7 @@ impl Volumes {
             }
             if is_bound(claim) {
                 let volume = volume_name(claim).unwrap_or_default();
-                let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
-                let Some(found) = self.volumes.get(volume).filter(|_| phase != Some("Lost")) else {
+                let Some(found) = self.volumes.get(volume).filter(|_| !is_lost(claim)) else {
                     return Err(format!(
                         "persistentvolumeclaim \"{name}\" bound to non-existent persistentvolume \"{volume}\""
                     ));
@@ -555,7 +566,10 @@ mod tests {
         once["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
         let mut cluster = cluster(vec![once, volume("v", "b")]);
         assert_eq!(place(&user("p"), &cluster), Ok("b".into()));
-        cluster.upsert_pod(Arc::new(PodInfo { node: Some("b".into()), ..user("q") }));
+        cluster.nominate(Arc::new(user("q")), "b");
+assert!(place(&user("p"), &cluster).is_err(), "the claim is kept for a nominee");
+cluster.withdraw("q");
+cluster.upsert_pod(Arc::new(PodInfo { node: Some("b".into()), ..user("q") }));
         assert_eq!(
             place(&user("p"), &cluster).unwrap_err().to_string(),
             "0/2 nodes are available: 2 node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod."

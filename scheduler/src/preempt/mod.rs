@@ -51,11 +51,11 @@ pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool
 }
 
 /// Whether `pod` may run on one of the `changed` nodes: it fits, or it could preempt
-/// others. While it awaits its victims it cannot.
+/// others. While it awaits its victims it cannot. If its nominated node is gone, all nodes count.
 pub(crate) fn may_run(pod: &PodInfo, changed: &[usize], cluster: &Cluster) -> bool {
     let nominated = cluster.nominated_node(&pod.uid);
     let awaits = nominated.is_some_and(|node| awaits_victims(pod, node, cluster));
-    changed.iter().any(|index| may_run_on(pod, &cluster.nodes()[*index], awaits))
+    nominated.is_some_and(|node| cluster.node(node).is_none()) || changed.iter().any(|index| may_run_on(pod, &cluster.nodes()[*index], awaits))
 }
 
 fn may_run_on(pod: &PodInfo, node: &NodeInfo, awaits: bool) -> bool {

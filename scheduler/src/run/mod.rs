@@ -248,10 +248,8 @@ impl Scheduler {
             if !self.synced.all() {
                 return Ok(self.queue.advance(now));
             }
-            let changes = std::mem::take(&mut self.changes);
-            if changes.meets(Changes::STORAGE | Changes::NODE) {
-                self.bind_waiting();
-            }
+            if self.changes.meets(Changes::STORAGE | Changes::NODE) { self.bind_waiting(); }
+let changes = std::mem::take(&mut self.changes);
             self.wake(changes, now);
             let next_due = self.queue.advance(now);
             // An unschedulable pod may need the pod that was just placed
@@ -497,7 +495,7 @@ impl Scheduler {
             if served {
                 self.waiting.remove(&pod.uid);
                 self.bind(pod, node);
-            } else if !volumes.has_assumed(&pod) || self.cluster.node(&node).is_none() {
+            } else if !volumes.is_binding(&pod) || self.cluster.node(&node).is_none() {
                 self.waiting.remove(&pod.uid);
                 self.free(&pod.uid);
                 self.queue.back_off(pod, Instant::now());

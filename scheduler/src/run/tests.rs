@@ -314,3 +314,37 @@ async fn a_new_list_of_pods_waits_for_bindings() {
     scheduler.see_bound("low", "a", 0);
     assert!(scheduler.handle_guarded(list(), &quarantine).is_ok());
 }
+
+#[tokio::test]
+async fn a_nominee_whose_node_is_deleted_preempts_elsewhere() {
+    let mut scheduler = full().await;
+    scheduler.see_node("b", json!({"status": {"allocatable": {"cpu": "1"}}}));
+    scheduler.see_bound("middle", "b", 5);
+    scheduler.see_pod("high", None, wants_all(10));
+    scheduler.settle().await;
+    assert_eq!(scheduler.cluster.nominated_node("high"), Some("a"));
+    scheduler.handle(Update::Node(Box::new(Change::Delete(node("a", json!({}))))));
+    scheduler.settle().await;
+    assert_eq!(scheduler.cluster.nominated_node("high"), Some("b"));
+}
+
+#[tokio::test]
+async fn a_pod_keeps_its_room_until_its_new_volume_is_known_or_lost() {
+    let mut scheduler = scheduler();
+    scheduler.see_node("a", json!({"status": {"allocatable": {"cpu": "1"}}}));
+    let class = json!({"metadata": {"name": "later"}, "provisioner": "x/y", "volumeBindingMode": "WaitForFirstConsumer"});
+    scheduler.cluster.volumes_mut().upsert_class(typed(class));
+    let mut spec = wants_all(0);
+    spec["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    scheduler.see_pod("db", None, spec);
+    scheduler.see_pod("web", None, wants_all(0));
+    for (phase, volume, placed) in [("Pending", "", "db"), ("Bound", "v", "db"), ("Lost", "v", "web")] {
+        let claim = json!({
+            "metadata": {"name": "data", "namespace": "default", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
+            "spec": {"storageClassName": "later", "volumeName": volume}, "status": {"phase": phase},
+        });
+        scheduler.handle(Update::Claim(Box::new(Change::Put(typed(claim)))));
+        scheduler.decide().await.unwrap();
+        assert_eq!(scheduler.node_of(placed), Some("a"), "{phase}");
+    }
+}
