@@ -112,13 +112,16 @@ impl Binder {
         Ok(())
     }
 
-    /// Reports on the pod and in an event why it has no node.
-    pub(crate) async fn refuse(&self, pod: &PodInfo, refused: Refused) {
+    /// Reports on the pod and in an event why it has no node. Returns false if that failed.
+    pub(crate) async fn refuse(&self, pod: &PodInfo, refused: Refused) -> bool {
+let is_done =
         self.patch_status(pod, refusal(pod, &refused, jiff::Timestamp::now())).await;
         if refused.report.is_some() {
-            let note = refused.message;
-            self.record(Severity::Warning, "FailedScheduling", "Scheduling", pod, None, note);
-        }
+            self.record_failure(pod, refused.message); }
+is_done }
+
+    pub(crate) fn record_failure(&self, pod: &PodInfo, note: String) {
+        self.record(Severity::Warning, "FailedScheduling", "Scheduling", pod, None, note);
     }
 
     fn record(
@@ -143,15 +146,16 @@ impl Binder {
         self.recorder.send(Event { component, regarding, severity, reason, message, action });
     }
 
-    async fn patch_status(&self, pod: &PodInfo, status: serde_json::Value) {
+    async fn patch_status(&self, pod: &PodInfo, status: serde_json::Value) -> bool {
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &pod.namespace);
         match api.patch_status(&pod.name, &PatchParams::default(), &Patch::Strategic(status)).await
         {
-            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {}
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => true,
             Err(error) => {
-                warn!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "cannot say why a pod has no node")
+                warn!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "cannot say why a pod has no node");
+                false
             }
-            Ok(_) => {}
+            Ok(_) => true,
         }
     }
 

@@ -139,7 +139,8 @@ match update.subject() {
                     self.queue.back_off(pod, Instant::now());
                 }
             }
-            Update::Gone(pod) => self.free(&pod.uid),
+            Update::NotReported(pod) => self.queue.forget_report(&pod.uid),
+Update::Gone(pod) => self.free(&pod.uid),
             // The watch has shown its binding or its deletion.
             Update::NotBound(pod) if self.queue.get(&pod.uid).is_none() => {}
             Update::NotBound(pod) => {
@@ -151,7 +152,7 @@ match update.subject() {
                 if self.evicting.remove(&victim.uid).is_some() {
                     self.cluster.upsert_pod(victim);
                 }
-                if self.queue.get(&pod.uid).is_some() {
+                if self.queue.get(&pod.uid).is_some() && self.cluster.pods_by_uid(&pod.uid).is_none() {
                     self.queue.back_off(pod, Instant::now());
                 }
             }
@@ -291,8 +292,10 @@ match update.subject() {
             if is_refused(pod) {
                 self.queue.mark_reported(&uid);
             }
-        }
-        // Otherwise its binding is being written and this event is outdated.
+        } else {
+// It waits for its claims or its binding.
+self.queue.refresh(Arc::new(info));
+}
     }
 }
 

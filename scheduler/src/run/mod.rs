@@ -78,6 +78,8 @@ enum Update {
     Question(Question),
     /// The choice for a pod's claims was not written.
     NotChosen(Arc<PodInfo>, Vec<ClaimKey>),
+    /// The reason why a pod has no node was not written.
+    NotReported(Arc<PodInfo>),
     /// A binding failed and may be tried again.
     NotBound(Arc<PodInfo>),
     /// A binding was refused because the pod is deleted.
@@ -514,7 +516,11 @@ let changes = std::mem::take(&mut self.changes);
                         kube::Error::Api(status) if status.is_not_found() => Update::Gone(pod),
                         // It is bound already: the watch reports its node.
                         kube::Error::Api(status) if status.code == 409 => return,
-                        _ => Update::NotBound(pod),
+                        _ => {
+                            let note = format!("Binding to {node} rejected: {}", chain(&error));
+                            binder.record_failure(&pod, note);
+                            Update::NotBound(pod)
+                        }
                     };
                     // A closed channel means that the scheduler is stopping.
                     let _ = updates_tx.send(update).await;
@@ -526,8 +532,11 @@ let changes = std::mem::take(&mut self.changes);
     /// Lets the pod wait, and reports why it has no node.
     fn refuse(&mut self, pod: &Arc<PodInfo>, why: &Unschedulable, nomination: Nomination) {
         if let Some(refused) = self.refusal(pod, why, nomination) {
-            let pod = pod.clone();
-            self.write(|binder| async move { binder.refuse(&pod, refused).await });
+            let (pod, updates_tx) = (pod.clone(), self.updates_tx.clone());
+self.write(|binder| async move { if !binder.refuse(&pod, refused).await {
+// A closed channel means that the scheduler is stopping.
+let _ = updates_tx.send(Update::NotReported(pod)).await;
+} });
         }
     }
 

@@ -348,3 +348,12 @@ async fn a_pod_keeps_its_room_until_its_new_volume_is_known_or_lost() {
         assert_eq!(scheduler.node_of(placed), Some("a"), "{phase}");
     }
 }
+
+#[tokio::test]
+async fn a_change_during_a_failed_binding_counts_for_the_next_attempt() {
+    let mut scheduler = full().await;
+    let pod = scheduler.queue.get("low").unwrap().clone();
+    scheduler.see_pod("low", None, json!({"tolerations": [{"operator": "Exists"}]}));
+    scheduler.handle(Update::NotBound(pod));
+    assert!(scheduler.queue.get("low").unwrap().spec.tolerations.is_some());
+}
