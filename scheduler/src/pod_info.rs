@@ -94,7 +94,7 @@ impl PodInfo {
     pub(crate) fn asks_like(&self, other: &Self) -> bool {
         self.namespace == other.namespace
             && self.owner == other.owner
-            && self.priority == other.priority
+            && self.priority == other.priority && self.may_preempt == other.may_preempt
             && self.requests == other.requests
             && self.node == other.node
             && self.spec.volumes.is_none()
@@ -187,7 +187,8 @@ impl SharedSpecs {
             && let Some(spec) = spec.upgrade().filter(|spec| *spec == pod.spec)
         {
             pod.spec = spec;
-            if let Some(terms) = terms.as_ref().and_then(Weak::upgrade) {
+            // Terms also depend on the namespace.
+if let Some(terms) = terms.as_ref().and_then(Weak::upgrade) && pod.terms.as_ref() == Some(&terms) {
                 pod.terms = Some(terms);
             }
             return;
