@@ -43,7 +43,7 @@ impl Registry {
         let key = call.key(name);
         for _ in 0..ATTEMPTS {
             // Create the object if it is missing.
-            if part == Part::Main && self.store.snapshot().get(&key).is_none() {
+            if part == Part::Main && self.is_missing(&key).await? {
                 match self.create_applied(call, &config).await {
                     Err(taken) if taken.reason == "AlreadyExists" => {}
                     made => {

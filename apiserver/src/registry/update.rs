@@ -49,14 +49,21 @@ impl Registry {
                 return Err(call.not_found(name));
             }
             self.require_create(call).await?;
-            let bytes = self.create_object(call, new, None).await?;
-            return Ok(Reply { code: StatusCode::CREATED, bytes, warnings });
+            match self.create_object(call, new.clone(), None).await {
+Err(taken) if taken.reason == "AlreadyExists" => {}
+made => return Ok(Reply { code: StatusCode::CREATED, bytes: made?, warnings }),
+}
         }
         if object::meta(&new, "resourceVersion").is_empty() && call.stored.needs_version {
             return Err(must_be_specified(call, name));
         }
         let bytes = self.replace(call, name, part, |_, _| Ok(new.clone())).await?;
         Ok(Reply { code: StatusCode::OK, bytes, warnings })
+    }
+
+    /// Whether an object does not exist. Another master may just have created it.
+    pub(super) async fn is_missing(&self, key: &str) -> Result<bool, ApiError> {
+        Ok(self.store.snapshot().get(key).is_none() && self.latest().await?.get(key).is_none())
     }
 
     /// Authorizes the creation of the missing object of an update or apply.
