@@ -97,7 +97,8 @@ impl Term {
             None => self.namespaces.contains(namespace),
             Some(selector) => {
                 self.namespaces.contains(namespace)
-                    || selector.as_ref().is_some_and(|selector| selector.is_empty()) || namespace_labels().is_some_and(|labels| matches(selector, labels))
+                    || selector.as_ref().is_some_and(|selector| selector.is_empty())
+                    || namespace_labels().is_some_and(|labels| matches(selector, labels))
             }
         };
         in_scope && matches(&self.selector, labels)

@@ -114,11 +114,12 @@ impl Binder {
 
     /// Reports on the pod and in an event why it has no node. Returns false if that failed.
     pub(crate) async fn refuse(&self, pod: &PodInfo, refused: Refused) -> bool {
-let is_done =
-        self.patch_status(pod, refusal(pod, &refused, jiff::Timestamp::now())).await;
+        let is_done = self.patch_status(pod, refusal(pod, &refused, jiff::Timestamp::now())).await;
         if refused.report.is_some() {
-            self.record_failure(pod, refused.message); }
-is_done }
+            self.record_failure(pod, refused.message);
+        }
+        is_done
+    }
 
     pub(crate) fn record_failure(&self, pod: &PodInfo, note: String) {
         self.record(Severity::Warning, "FailedScheduling", "Scheduling", pod, None, note);

@@ -135,8 +135,8 @@ impl Cluster {
     pub(crate) fn wants(&self, pod: &PodInfo) -> Result<Wants<'_>, String> {
         self.resource_claims.check(pod)?;
         let nominees = self.nominated.values().map(|(nominee, _)| nominee);
-let ahead = nominees.filter(|nominee| nominee.priority >= pod.priority);
-self.volumes.wants_among(pod, self.pods.values().chain(ahead))
+        let ahead = nominees.filter(|nominee| nominee.priority >= pod.priority);
+        self.volumes.wants_among(pod, self.pods.values().chain(ahead))
     }
 
     /// PodDisruptionBudgets.

@@ -94,7 +94,8 @@ impl PodInfo {
     pub(crate) fn asks_like(&self, other: &Self) -> bool {
         self.namespace == other.namespace
             && self.owner == other.owner
-            && self.priority == other.priority && self.may_preempt == other.may_preempt
+            && self.priority == other.priority
+            && self.may_preempt == other.may_preempt
             && self.requests == other.requests
             && self.node == other.node
             && self.spec.volumes.is_none()
@@ -188,7 +189,9 @@ impl SharedSpecs {
         {
             pod.spec = spec;
             // Terms also depend on the namespace.
-if let Some(terms) = terms.as_ref().and_then(Weak::upgrade) && pod.terms.as_ref() == Some(&terms) {
+            if let Some(terms) = terms.as_ref().and_then(Weak::upgrade)
+                && pod.terms.as_ref() == Some(&terms)
+            {
                 pod.terms = Some(terms);
             }
             return;

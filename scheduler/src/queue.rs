@@ -143,12 +143,16 @@ impl Queue {
 
     /// Replaces a pod that is in flight, in case it needs another attempt.
     pub(crate) fn refresh(&mut self, pod: Arc<PodInfo>) {
-        if let Some(waiting) = self.pods.get_mut(&pod.uid) { waiting.pod = pod; }
+        if let Some(waiting) = self.pods.get_mut(&pod.uid) {
+            waiting.pod = pod;
+        }
     }
 
     /// Notes that a report was not written, so that the next attempt repeats it.
     pub(crate) fn forget_report(&mut self, uid: &str) {
-        if let Some(waiting) = self.pods.get_mut(uid) { (waiting.last_message, waiting.was_reported) = (None, false); }
+        if let Some(waiting) = self.pods.get_mut(uid) {
+            (waiting.last_message, waiting.was_reported) = (None, false);
+        }
     }
 
     /// Removes a pod that has a node or is deleted.
@@ -204,7 +208,9 @@ impl Queue {
     /// Delays a pod whose binding failed, twice as long each time.
     pub(crate) fn back_off(&mut self, pod: Arc<PodInfo>, now: Instant) {
         let uid = pod.uid.clone();
-if !self.pods.contains_key(&uid) { self.upsert(pod); }
+        if !self.pods.contains_key(&uid) {
+            self.upsert(pod);
+        }
         let Some(waiting) = self.pods.get_mut(&uid) else { return };
         let due = after(now, doubled(FIRST_DELAY, waiting.failures));
         waiting.failures = waiting.failures.saturating_add(1);

@@ -205,7 +205,10 @@ impl Volumes {
     pub(crate) fn is_binding(&self, pod: &PodInfo) -> bool {
         let mut claims = claims_of(pod).filter_map(|key| self.claims.get(&key));
         let is_unknown = |name: &str| !self.volumes.contains_key(name);
-        self.has_assumed(pod) || claims.any(|claim| is_bound(claim) && !is_lost(claim) && volume_name(claim).is_some_and(is_unknown))
+        self.has_assumed(pod)
+            || claims.any(|claim| {
+                is_bound(claim) && !is_lost(claim) && volume_name(claim).is_some_and(is_unknown)
+            })
     }
 
     /// Returns the requirements of the pod's claims, or the reason why no node
@@ -567,9 +570,9 @@ mod tests {
         let mut cluster = cluster(vec![once, volume("v", "b")]);
         assert_eq!(place(&user("p"), &cluster), Ok("b".into()));
         cluster.nominate(Arc::new(user("q")), "b");
-assert!(place(&user("p"), &cluster).is_err(), "the claim is kept for a nominee");
-cluster.withdraw("q");
-cluster.upsert_pod(Arc::new(PodInfo { node: Some("b".into()), ..user("q") }));
+        assert!(place(&user("p"), &cluster).is_err(), "the claim is kept for a nominee");
+        cluster.withdraw("q");
+        cluster.upsert_pod(Arc::new(PodInfo { node: Some("b".into()), ..user("q") }));
         assert_eq!(
             place(&user("p"), &cluster).unwrap_err().to_string(),
             "0/2 nodes are available: 2 node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod."

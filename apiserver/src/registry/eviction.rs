@@ -176,6 +176,12 @@ fn plan_disruption(budget: &Value, pod: &str, at: &str) -> Result<Value, ApiErro
             "DisruptedPods map too big - too many evictions not confirmed by PDB controller",
         ));
     }
+    let condition = conditions::find(conditions::of(status), "DisruptionAllowed");
+    if let Some(failed) = condition.filter(|one| allowed == 0 && one["reason"] == "SyncFailed") {
+        let cause = failed["message"].as_str().unwrap_or_default();
+        let why = format!("The disruption budget {name} cannot be computed: {cause}");
+        return Err(too_many(why, None));
+    }
     if allowed == 0 {
         let (desired, healthy) = (count("desiredHealthy"), count("currentHealthy"));
         let why = format!(
@@ -186,7 +192,6 @@ fn plan_disruption(budget: &Value, pod: &str, at: &str) -> Result<Value, ApiErro
     let mut new = budget.clone();
     new.put(&["status", "disruptionsAllowed"], json!(allowed - 1));
     new.put(&["status", "disruptedPods", pod], json!(at));
-    let condition = conditions::find(conditions::of(status), "DisruptionAllowed");
     if let Some(mut condition) = condition.filter(|_| allowed == 1).cloned() {
         condition.put(&["status"], "False");
         condition.put(&["reason"], "InsufficientPods");
@@ -279,6 +284,12 @@ mod tests {
             cause["message"],
             "The disruption budget web needs 3 healthy pods and has 2 currently"
         );
+
+        let mut failed = taken;
+        failed["status"]["conditions"] =
+            json!([{"type": "DisruptionAllowed", "reason": "SyncFailed", "message": "no scale"}]);
+        let refused = plan_disruption(&failed, "q", at).unwrap_err();
+        assert!(refused.causes[0].message.ends_with("no scale"));
 
         let mut stale = budget("web", "web", 1);
         stale["metadata"]["generation"] = json!(2);

@@ -160,6 +160,10 @@ impl Registry {
                 "specifying resource version is not allowed when using continue",
             ));
         }
+        if call.options.version_match.is_some() {
+            let why = "resourceVersionMatch is forbidden when continue is provided";
+            return Err(list_options_invalid("resourceVersionMatch", "", why));
+        }
         // -1: the client accepts the newest state for the rest.
         let Ok(revision) = u64::try_from(token.rv) else { return self.latest().await };
         if token.is_expired(Timestamp::now()) {

@@ -54,7 +54,7 @@ impl Registry {
             self.replace(call, name, part, |old, _| plan_scale(old, &wanted, paths)).await?
         };
         call.warn(warnings);
-        scale_of(call.stored, paths, &object::decode(&written)?)
+        scale_of(call.stored, paths, &object::decode(&call.converter.read(written).await?)?)
     }
 }
 

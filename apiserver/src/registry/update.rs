@@ -50,9 +50,9 @@ impl Registry {
             }
             self.require_create(call).await?;
             match self.create_object(call, new.clone(), None).await {
-Err(taken) if taken.reason == "AlreadyExists" => {}
-made => return Ok(Reply { code: StatusCode::CREATED, bytes: made?, warnings }),
-}
+                Err(taken) if taken.reason == "AlreadyExists" => {}
+                made => return Ok(Reply { code: StatusCode::CREATED, bytes: made?, warnings }),
+            }
         }
         if object::meta(&new, "resourceVersion").is_empty() && call.stored.needs_version {
             return Err(must_be_specified(call, name));

@@ -55,7 +55,8 @@ pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool
 pub(crate) fn may_run(pod: &PodInfo, changed: &[usize], cluster: &Cluster) -> bool {
     let nominated = cluster.nominated_node(&pod.uid);
     let awaits = nominated.is_some_and(|node| awaits_victims(pod, node, cluster));
-    nominated.is_some_and(|node| cluster.node(node).is_none()) || changed.iter().any(|index| may_run_on(pod, &cluster.nodes()[*index], awaits))
+    nominated.is_some_and(|node| cluster.node(node).is_none())
+        || changed.iter().any(|index| may_run_on(pod, &cluster.nodes()[*index], awaits))
 }
 
 fn may_run_on(pod: &PodInfo, node: &NodeInfo, awaits: bool) -> bool {

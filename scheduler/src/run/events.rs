@@ -83,10 +83,11 @@ impl Scheduler {
         quarantine: &Quarantine,
     ) -> Result<(), Rebuild> {
         if matches!(&update, Update::Pod(change) if matches!(**change, Change::Listing))
- && self.cluster.pods().any(|pod| self.queue.get(&pod.uid).is_some()) {
- return Err(Rebuild::AfterWrites);
-}
-match update.subject() {
+            && self.cluster.pods().any(|pod| self.queue.get(&pod.uid).is_some())
+        {
+            return Err(Rebuild::AfterWrites);
+        }
+        match update.subject() {
             Some(subject) if quarantine.holds(&subject) => {}
             Some(subject) => {
                 catch(Work::Scheduling, || subject.name.clone(), || self.handle(update))
@@ -140,7 +141,7 @@ match update.subject() {
                 }
             }
             Update::NotReported(pod) => self.queue.forget_report(&pod.uid),
-Update::Gone(pod) => self.free(&pod.uid),
+            Update::Gone(pod) => self.free(&pod.uid),
             // The watch has shown its binding or its deletion.
             Update::NotBound(pod) if self.queue.get(&pod.uid).is_none() => {}
             Update::NotBound(pod) => {
@@ -152,7 +153,9 @@ Update::Gone(pod) => self.free(&pod.uid),
                 if self.evicting.remove(&victim.uid).is_some() {
                     self.cluster.upsert_pod(victim);
                 }
-                if self.queue.get(&pod.uid).is_some() && self.cluster.pods_by_uid(&pod.uid).is_none() {
+                if self.queue.get(&pod.uid).is_some()
+                    && self.cluster.pods_by_uid(&pod.uid).is_none()
+                {
                     self.queue.back_off(pod, Instant::now());
                 }
             }
@@ -293,9 +296,9 @@ Update::Gone(pod) => self.free(&pod.uid),
                 self.queue.mark_reported(&uid);
             }
         } else {
-// It waits for its claims or its binding.
-self.queue.refresh(Arc::new(info));
-}
+            // It waits for its claims or its binding.
+            self.queue.refresh(Arc::new(info));
+        }
     }
 }
 

@@ -250,8 +250,10 @@ impl Scheduler {
             if !self.synced.all() {
                 return Ok(self.queue.advance(now));
             }
-            if self.changes.meets(Changes::STORAGE | Changes::NODE) { self.bind_waiting(); }
-let changes = std::mem::take(&mut self.changes);
+            if self.changes.meets(Changes::STORAGE | Changes::NODE) {
+                self.bind_waiting();
+            }
+            let changes = std::mem::take(&mut self.changes);
             self.wake(changes, now);
             let next_due = self.queue.advance(now);
             // An unschedulable pod may need the pod that was just placed
@@ -533,10 +535,12 @@ let changes = std::mem::take(&mut self.changes);
     fn refuse(&mut self, pod: &Arc<PodInfo>, why: &Unschedulable, nomination: Nomination) {
         if let Some(refused) = self.refusal(pod, why, nomination) {
             let (pod, updates_tx) = (pod.clone(), self.updates_tx.clone());
-self.write(|binder| async move { if !binder.refuse(&pod, refused).await {
-// A closed channel means that the scheduler is stopping.
-let _ = updates_tx.send(Update::NotReported(pod)).await;
-} });
+            self.write(|binder| async move {
+                if !binder.refuse(&pod, refused).await {
+                    // A closed channel means that the scheduler is stopping.
+                    let _ = updates_tx.send(Update::NotReported(pod)).await;
+                }
+            });
         }
     }
 

@@ -24,7 +24,7 @@ pub async fn run(
             match run_once(client.clone(), &mut questions, &quarantine).await {
                 Rebuild::Without(subject) => quarantine.add(subject),
                 Rebuild::WithReleased => quarantine.release(),
-Rebuild::AfterWrites => {}
+                Rebuild::AfterWrites => {}
                 Rebuild::AfterPause => tokio::time::sleep(backoff.failed()).await,
             }
         }

@@ -338,7 +338,9 @@ async fn a_pod_keeps_its_room_until_its_new_volume_is_known_or_lost() {
     spec["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
     scheduler.see_pod("db", None, spec);
     scheduler.see_pod("web", None, wants_all(0));
-    for (phase, volume, placed) in [("Pending", "", "db"), ("Bound", "v", "db"), ("Lost", "v", "web")] {
+    for (phase, volume, placed) in
+        [("Pending", "", "db"), ("Bound", "v", "db"), ("Lost", "v", "web")]
+    {
         let claim = json!({
             "metadata": {"name": "data", "namespace": "default", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
             "spec": {"storageClassName": "later", "volumeName": volume}, "status": {"phase": phase},
