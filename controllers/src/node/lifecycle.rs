@@ -43,6 +43,7 @@ const LATE: Duration = Duration::from_secs(5);
 
 pub(crate) struct NodeLifecycle {
     context: Context,
+    queue: Queue<String>,
     heartbeats: Arc<Mutex<HashMap<String, Heartbeat>>>,
     zones: Arc<Mutex<Zones>>,
     /// Unready nodes whose pods have been marked, with their readiness in the last pass.
@@ -65,6 +66,7 @@ impl NodeLifecycle {
         let (queue, caches) = (Queue::new(), &context.caches);
         let controller = Arc::new(Self {
             context: context.clone(),
+ queue: queue.clone(),
             heartbeats: Arc::default(),
             zones: Arc::default(),
             marked: Mutex::default(),
@@ -203,6 +205,11 @@ impl Controller for NodeLifecycle {
             self.mark_unreachable(name, &node).await?;
             return Ok(Next::OnChange);
         }
+        // The back-off of a failing pass must not outlast the grace period: a late pass
+        // would begin it anew.
+        if let Some(left) = grace_left {
+            self.queue.add_after(name.clone(), left);
+        }
         let eviction = self.eviction(name, &node);
         // Refused taints must not keep the pods in their services.
         let tainted = self.write_taints(name, &node, eviction).await;
@@ -220,11 +227,7 @@ impl Controller for NodeLifecycle {
             lock(&self.marked).insert(name.clone(), now);
         }
         tainted?;
-        let turn = match eviction {
-            Eviction::In(rest) => Some(rest),
-            Eviction::Now | Eviction::Held | Eviction::Off => None,
-        };
-        Ok(grace_left.into_iter().chain(turn).min().into())
+        Ok(match eviction { Eviction::In(rest) => Next::After(rest), Eviction::Now | Eviction::Held | Eviction::Off => Next::OnChange, })
     }
 }
 
@@ -324,5 +327,17 @@ mod tests {
             let asked = asked.lock().unwrap();
             assert_eq!(asked.iter().filter(|one| one.0.contains("/pods/")).count(), marks);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_grace_period_ends_in_time_though_passes_fail() {
+        let context = testing::context(testing::server([403]).0);
+        let (controller, queue) = NodeLifecycle::new(&context);
+        context.caches.nodes.apply(reporting("Ready", "False"));
+        let name = queue.next().await;
+        controller.pass(&name).await.expect_err("the taints are refused");
+        queue.done(&name);
+        let next = tokio::time::timeout(context.config.node_monitor_grace.saturating_add(LATE), queue.next());
+        assert_eq!(next.await, Ok(name));
     }
 }
