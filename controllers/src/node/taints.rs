@@ -91,7 +91,8 @@ pub(crate) fn plan_taints(node: &Node, eviction: Eviction, now: Timestamp) -> Op
     };
     if let Some(key) = unready {
         desired.push((key, "NoSchedule"));
-        if eviction == Eviction::Now {
+        // A node that has not reported yet has its grace period.
+        if eviction == Eviction::Now && condition(node, "Ready").is_some() {
             desired.push((key, "NoExecute"));
         }
     }
@@ -175,8 +176,7 @@ mod tests {
             ),
             (
                 "new",
-                node(&[], &[]),
-                Some(vec![(NOT_READY, "NoSchedule"), (NOT_READY, "NoExecute")]),
+                node(&[], &[]), Some(vec![(NOT_READY, "NoSchedule")]),
             ),
             (
                 "short of memory",
