@@ -204,7 +204,7 @@ fn plan(
         return Err(Refusal::NodeGone(meta::name(&node.metadata).to_owned()));
     };
     let name = format!("pvc-{}", meta::uid(&claim.metadata));
-    let capacity = spec.resources.and_then(|resources| resources.requests);
+    let capacity = spec.resources.and_then(|resources| resources.requests?.remove("storage"));
     let object = json!({
         "apiVersion": "v1",
         "kind": "PersistentVolume",
@@ -214,7 +214,7 @@ fn plan(
             "finalizers": [FINALIZER],
         },
         "spec": {
-            "capacity": capacity,
+            "capacity": {"storage": capacity},
             "accessModes": modes,
             "volumeMode": "Filesystem",
             "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
@@ -381,5 +381,12 @@ mod tests {
             }));
             assert_eq!(plan_finalizers(&volume), expected, "{policy} {uid} {has:?}");
         }
+    }
+
+    #[test]
+    fn only_the_request_for_storage_becomes_capacity() {
+        let claim = claim(json!({"resources": {"requests": {"storage": "1", "iops": "2"}}}), None);
+        let made = plan(&claim, &class(Value::Null), &[node("a", "east", "True")], &[]).unwrap();
+        assert_eq!(json!(made.spec.unwrap().capacity), json!({"storage": "1"}));
     }
 }
