@@ -15,6 +15,7 @@ use skiff_api::volume::{
     default_class,
 };
 use skiff_client::Api;
+use tokio::sync::Semaphore;
 use tracing::info;
 
 use super::bound::{self, Reclaim};
@@ -35,6 +36,8 @@ use crate::runner::{Controller, Next};
 const COMPONENT: &str = "persistentvolume-controller";
 /// The same annotation as [`PROVISIONER`], which older provisioners look for.
 const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
+/// Number of passes that may wait for the deletion of a directory. New claims need passes too.
+const DELETIONS: usize = 12;
 
 /// Subject of a pass.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -60,6 +63,7 @@ fn claim_tasks(
 pub(crate) struct VolumeBinder {
     context: Context,
     local: Local,
+ deletions: Semaphore,
 }
 
 impl VolumeBinder {
@@ -109,7 +113,8 @@ impl VolumeBinder {
             released.retain(|volume| bound::is_released(volume));
             volume_tasks(&released)
         });
-        (Arc::new(Self { context: context.clone(), local: Local::new(context) }), queue)
+        let (local, deletions) = (Local::new(context), Semaphore::new(DELETIONS));
+(Arc::new(Self { context: context.clone(), local, deletions }), queue)
     }
 
     fn record<K: Resource<DynamicType = ()>>(&self, object: &K, note: Note) {
@@ -284,6 +289,8 @@ impl VolumeBinder {
             // The node's return queues the next pass.
             Reclaim::DeleteDirectory if !self.local.may_delete(&volume) => {}
             Reclaim::DeleteDirectory => {
+let busy = |_| Error::Unfinished(format!("volume {key} waits for other deletions"));
+let _permit = self.deletions.try_acquire().map_err(busy)?;
                 if let Err(error) = self.local.delete(&volume).await {
                     let message = crate::error::chain(&error);
                     self.fail(&volume, "VolumeFailedDelete", &message).await?;
