@@ -30,6 +30,13 @@ pub(crate) struct Kind {
     pub(crate) kind: String,
 }
 
+impl Kind {
+    /// Whether the `kind` of a reference means this one. Kubernetes accepts lower case too.
+    pub(crate) fn is_called(&self, kind: &str) -> bool {
+        self.kind == kind || self.kind.to_ascii_lowercase() == kind
+    }
+}
+
 /// The metadata of an object that the collector needs.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Object {
@@ -67,7 +74,7 @@ impl Object {
     /// Whether `owner`, a reference of `dependent` with this object's uid, is valid. An
     /// object in another namespace is no owner, whatever its uid.
     fn can_own(&self, dependent: &Self, owner: &OwnerReference) -> bool {
-        (&self.name, &self.kind.kind) == (&owner.name, &owner.kind)
+        self.name == owner.name && self.kind.is_called(&owner.kind)
             && (self.namespace.is_empty() || self.namespace == dependent.namespace)
     }
 

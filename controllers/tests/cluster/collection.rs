@@ -92,7 +92,8 @@ async fn references_to_missing_owners_are_removed() {
     let owner = create("owner", json!([])).await;
     let real = json!({ "apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": owner.metadata.uid });
     let lost = json!({ "apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": "00000000-0000-0000-0000-000000000000" });
-    create("both", json!([real, lost])).await;
+    let lower_case = json!({ "apiVersion": "v1", "kind": "configmap", "name": "x", "uid": "1" });
+    create("both", json!([real, lost, lower_case])).await;
     create("only-lost", json!([lost])).await;
     eventually("the object without an owner to go", || async {
         maps.get_opt("only-lost").await.unwrap().is_none().then_some(())
