@@ -31,7 +31,7 @@ use self::graph::{Action, FOREGROUND, Graph, Kind, ORPHAN, Object, Policy, Uid, 
 use self::kinds::{Kinds, Metadata};
 use crate::context::Context;
 use crate::discovery::Served;
-use crate::error::{Doing, Error, is_not_found, unless_absent};
+use crate::error::{Doing, Error, is_conflict, is_not_found, unless_absent};
 use crate::events::Severity::Warning;
 use crate::meta;
 use crate::queue::Queue;
@@ -249,8 +249,16 @@ impl Collector {
             Policy::Foreground => DeleteParams::foreground(),
             Policy::Background => DeleteParams::background(),
         };
-        let params = params.preconditions(meta::unchanged(&live.meta));
-        let deleted = live.api.delete(&object.name, &params).await;
+        let exact = params.clone().preconditions(meta::unchanged(&live.meta));
+        let mut deleted = live.api.delete(&object.name, &exact).await;
+        // An object that is written all the time would win every race.
+        if deleted.as_ref().is_err_and(is_conflict)
+            && let Some(live) = self.live(uid, object).await?
+            && Object::of(&object.kind, &live.meta) == *object
+        {
+            let params = params.preconditions(meta::identity(&live.meta));
+            deleted = live.api.delete(&object.name, &params).await;
+        }
         unless_absent(&object.name, deleted)
             .doing(|| format!("delete {} {}", object.kind.kind, object.name))?;
         debug!(kind = object.kind.kind, name = object.name, ?policy, "collected");
@@ -270,13 +278,13 @@ impl Collector {
                 Ok(())
             }
             Action::Orphan(dependents) => {
-                for dependent in dependents {
+                // One dependent that cannot be written must not hold up the others.
+let mut outcome = Ok(());
+for dependent in dependents {
                     let Some(object) = self.graph().get(&dependent).cloned() else { continue };
-                    self.edit_owners(&dependent, &object, |owners| {
-                        owners.retain(|owner| owner.uid != uid)
-                    })
-                    .await?;
-                }
+                    let edited = self.edit_owners(&dependent, &object, |owners| { owners.retain(|owner| owner.uid != uid) });
+outcome = edited.await.and(outcome); }
+outcome?;
                 self.graph().note_orphaning(uid);
                 self.remove_finalizer(uid, object, ORPHAN).await
             }
