@@ -204,14 +204,16 @@ impl Left {
         let api: Api<PartialObjectMeta<DynamicObject>> =
             Api::namespaced_with(client.clone(), namespace, resource);
         let all = ListParams::default();
-        if api.list(&all).await?.items.is_empty() {
-            return Ok(());
-        }
+        let is_empty = match api.list(&all).await {
+ // An aggregated API server may announce a verb that it lacks.
+ Err(kube::Error::Api(status)) if status.code == 405 => true,
+ listed => listed?.items.is_empty(),
+};
+if is_empty { return Ok(()); }
         let dynamic: Api<DynamicObject> = Api::namespaced_with(client.clone(), namespace, resource);
         let params = DeleteParams::background();
         let deleted = served.deletes_collections
             && match dynamic.delete_collection(&params, &all).await {
-                // An aggregated API server may announce a verb that it lacks.
                 Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => false,
                 deleted => deleted.map(|_| true)?,
             };
