@@ -374,3 +374,29 @@ async fn a_webhook_that_calls_itself_ends_in_a_status() {
         .await
         .expect(201);
 }
+
+#[tokio::test]
+async fn a_creation_fails_if_its_namespace_is_deleted_during_admission() {
+    let server = start().await;
+    let meeting = Arc::new(tokio::sync::Barrier::new(2));
+    let shared = Arc::clone(&meeting);
+    let hook = serve(move |_, review| {
+        let meeting = Arc::clone(&shared);
+        Box::pin(async move {
+            meeting.wait().await;
+            meeting.wait().await;
+            reviewed(&review, json!({ "allowed": true }))
+        })
+    })
+    .await;
+    server.post("/api/v1/namespaces", json!({ "metadata": { "name": "a" } })).await.expect(201);
+    let change = json!({ "clientConfig": hook.by_url("/"), "timeoutSeconds": 30 });
+    register(&server, "validating", "slow", json!(["deployments"]), change).await;
+    let delete = async {
+        meeting.wait().await;
+        server.delete("/api/v1/namespaces/a", Value::Null).await.expect(200);
+        meeting.wait().await;
+    };
+    let create = server.post("/apis/apps/v1/namespaces/a/deployments", deployment("late"));
+    tokio::join!(create, delete).0.expect(403);
+}
