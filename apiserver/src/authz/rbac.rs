@@ -242,15 +242,22 @@ impl Policy {
             if role.selectors.is_empty() {
                 continue;
             }
-            let mut desired: Vec<Rule> = Vec::new();
-            for other in names.iter().filter(|other| **other != name) {
-                let part = &self.cluster_roles[*other];
-                if role.selectors.iter().any(|selector| selects(selector, &part.labels)) {
+            // Selected aggregates count by their parts. Their stored rules would circle for
+            // ever among roles that select each other.
+            let (mut desired, mut seen, mut open) = (Vec::new(), HashSet::new(), vec![name]);
+            while let Some(next) = open.pop() {
+                let part = &self.cluster_roles[next];
+                if part.selectors.is_empty() {
                     for rule in &part.rules {
                         if !desired.contains(rule) {
                             desired.push(rule.clone());
                         }
                     }
+                } else if seen.insert(next) {
+                    open.extend(names.iter().rev().copied().filter(|other| {
+                        let labels = &self.cluster_roles[*other].labels;
+                        part.selectors.iter().any(|selector| selects(selector, labels))
+                    }));
                 }
             }
             if desired != role.rules {

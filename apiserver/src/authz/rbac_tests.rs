@@ -152,3 +152,15 @@ fn aggregation_collects_labelled_roles_once() {
     policy.apply("clusterroles", "", "view", Some(&written));
     assert_eq!(policy.plan_aggregation(), vec![]);
 }
+
+#[test]
+fn roles_that_aggregate_each_other_keep_only_the_rules_of_their_parts() {
+    let mut policy = Policy::default();
+    let [kept, revoked] = ["get", "delete"].map(|verb| vec![rule(&[""], &["pods"], &[verb])]);
+    policy.apply("clusterroles", "", "part", Some(&json!({ "rules": kept })));
+    for (name, rules) in [("a", &kept), ("b", &revoked)] {
+        let all = json!({ "aggregationRule": { "clusterRoleSelectors": [{}] }, "rules": rules });
+        policy.apply("clusterroles", "", name, Some(&all));
+    }
+    assert_eq!(policy.plan_aggregation(), [("b".to_owned(), kept)]);
+}
