@@ -119,7 +119,8 @@ impl PodCollector {
                 "lastTransitionTime": meta::time(meta::now()),
                 "observedGeneration": pod.metadata.generation,
             });
-            let mut status = json!({ "phase": "Failed", "observedGeneration": pod.metadata.generation });
+            let mut status =
+                json!({ "phase": "Failed", "observedGeneration": pod.metadata.generation });
             if why == Why::NodeGone {
                 status.put(&["conditions"], json!([condition]));
             }

@@ -74,7 +74,8 @@ impl Object {
     /// Whether `owner`, a reference of `dependent` with this object's uid, is valid. An
     /// object in another namespace is no owner, whatever its uid.
     fn can_own(&self, dependent: &Self, owner: &OwnerReference) -> bool {
-        self.name == owner.name && self.kind.is_called(&owner.kind)
+        self.name == owner.name
+            && self.kind.is_called(&owner.kind)
             && (self.namespace.is_empty() || self.namespace == dependent.namespace)
     }
 

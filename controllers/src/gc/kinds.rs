@@ -141,9 +141,11 @@ impl Kinds {
     /// The resource of a kind.
     pub(super) fn served(&self, kind: &Kind) -> Result<Served, Error> {
         let known = self.known.borrow();
-let mut in_group = known.iter().filter(|(one, _)| one.group == kind.group);
-let found = known.get_key_value(kind).or_else(|| in_group.find(|(one, _)| one.is_called(&kind.kind)));
-found.map(|(_, known)| known.served.clone()).ok_or_else(|| {
+        let mut in_group = known.iter().filter(|(one, _)| one.group == kind.group);
+        let found = known
+            .get_key_value(kind)
+            .or_else(|| in_group.find(|(one, _)| one.is_called(&kind.kind)));
+        found.map(|(_, known)| known.served.clone()).ok_or_else(|| {
             self.discover_again();
             Error::Unfinished(format!("the server does not serve {}.{}", kind.kind, kind.group))
         })

@@ -279,12 +279,15 @@ impl Collector {
             }
             Action::Orphan(dependents) => {
                 // One dependent that cannot be written must not hold up the others.
-let mut outcome = Ok(());
-for dependent in dependents {
+                let mut outcome = Ok(());
+                for dependent in dependents {
                     let Some(object) = self.graph().get(&dependent).cloned() else { continue };
-                    let edited = self.edit_owners(&dependent, &object, |owners| { owners.retain(|owner| owner.uid != uid) });
-outcome = edited.await.and(outcome); }
-outcome?;
+                    let edited = self.edit_owners(&dependent, &object, |owners| {
+                        owners.retain(|owner| owner.uid != uid)
+                    });
+                    outcome = edited.await.and(outcome);
+                }
+                outcome?;
                 self.graph().note_orphaning(uid);
                 self.remove_finalizer(uid, object, ORPHAN).await
             }

@@ -205,11 +205,13 @@ impl Left {
             Api::namespaced_with(client.clone(), namespace, resource);
         let all = ListParams::default();
         let is_empty = match api.list(&all).await {
- // An aggregated API server may announce a verb that it lacks.
- Err(kube::Error::Api(status)) if status.code == 405 => true,
- listed => listed?.items.is_empty(),
-};
-if is_empty { return Ok(()); }
+            // An aggregated API server may announce a verb that it lacks.
+            Err(kube::Error::Api(status)) if status.code == 405 => true,
+            listed => listed?.items.is_empty(),
+        };
+        if is_empty {
+            return Ok(());
+        }
         let dynamic: Api<DynamicObject> = Api::namespaced_with(client.clone(), namespace, resource);
         let params = DeleteParams::background();
         let deleted = served.deletes_collections

@@ -66,7 +66,7 @@ impl NodeLifecycle {
         let (queue, caches) = (Queue::new(), &context.caches);
         let controller = Arc::new(Self {
             context: context.clone(),
- queue: queue.clone(),
+            queue: queue.clone(),
             heartbeats: Arc::default(),
             zones: Arc::default(),
             marked: Mutex::default(),
@@ -227,7 +227,10 @@ impl Controller for NodeLifecycle {
             lock(&self.marked).insert(name.clone(), now);
         }
         tainted?;
-        Ok(match eviction { Eviction::In(rest) => Next::After(rest), Eviction::Now | Eviction::Held | Eviction::Off => Next::OnChange, })
+        Ok(match eviction {
+            Eviction::In(rest) => Next::After(rest),
+            Eviction::Now | Eviction::Held | Eviction::Off => Next::OnChange,
+        })
     }
 }
 
@@ -337,7 +340,10 @@ mod tests {
         let name = queue.next().await;
         controller.pass(&name).await.expect_err("the taints are refused");
         queue.done(&name);
-        let next = tokio::time::timeout(context.config.node_monitor_grace.saturating_add(LATE), queue.next());
+        let next = tokio::time::timeout(
+            context.config.node_monitor_grace.saturating_add(LATE),
+            queue.next(),
+        );
         assert_eq!(next.await, Ok(name));
     }
 }

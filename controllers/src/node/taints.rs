@@ -174,10 +174,7 @@ mod tests {
                 node(&[("Ready", "False")], &sick),
                 Some(vec![custom, (NOT_READY, "NoSchedule"), (NOT_READY, "NoExecute")]),
             ),
-            (
-                "new",
-                node(&[], &[]), Some(vec![(NOT_READY, "NoSchedule")]),
-            ),
+            ("new", node(&[], &[]), Some(vec![(NOT_READY, "NoSchedule")])),
             (
                 "short of memory",
                 node(&[("Ready", "True"), ("MemoryPressure", "True")], &[]),

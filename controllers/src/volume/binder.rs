@@ -63,7 +63,7 @@ fn claim_tasks(
 pub(crate) struct VolumeBinder {
     context: Context,
     local: Local,
- deletions: Semaphore,
+    deletions: Semaphore,
 }
 
 impl VolumeBinder {
@@ -114,7 +114,7 @@ impl VolumeBinder {
             volume_tasks(&released)
         });
         let (local, deletions) = (Local::new(context), Semaphore::new(DELETIONS));
-(Arc::new(Self { context: context.clone(), local, deletions }), queue)
+        (Arc::new(Self { context: context.clone(), local, deletions }), queue)
     }
 
     fn record<K: Resource<DynamicType = ()>>(&self, object: &K, note: Note) {
@@ -289,8 +289,8 @@ impl VolumeBinder {
             // The node's return queues the next pass.
             Reclaim::DeleteDirectory if !self.local.may_delete(&volume) => {}
             Reclaim::DeleteDirectory => {
-let busy = |_| Error::Unfinished(format!("volume {key} waits for other deletions"));
-let _permit = self.deletions.try_acquire().map_err(busy)?;
+                let busy = |_| Error::Unfinished(format!("volume {key} waits for other deletions"));
+                let _permit = self.deletions.try_acquire().map_err(busy)?;
                 if let Err(error) = self.local.delete(&volume).await {
                     let message = crate::error::chain(&error);
                     self.fail(&volume, "VolumeFailedDelete", &message).await?;
