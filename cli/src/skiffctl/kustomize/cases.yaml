@@ -334,3 +334,23 @@ files:
 objects:
 - {apiVersion: v1, kind: ServiceAccount, metadata: {name: p-a, namespace: s}}
 - {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: p-b, namespace: s}, subjects: [{kind: ServiceAccount, name: p-a, namespace: s}, {kind: ServiceAccount, name: p-a, namespace: s}]}
+---
+name: a repeated variable is deleted
+files:
+  kustomization.yaml: |
+    resources: [r]
+    patches: [{path: p}]
+  r: |
+    apiVersion: v1
+    kind: Pod
+    metadata:
+      name: a
+    spec: {containers: [{name: c, env: [{name: A, value: a}, {name: B, value: x}, {name: A, value: b}]}]}
+  p: |
+    apiVersion: v1
+    kind: Pod
+    metadata:
+      name: a
+    spec: {containers: [{name: c, env: [{name: A, $patch: delete}]}]}
+objects:
+- {apiVersion: v1, kind: Pod, metadata: {name: a}, spec: {containers: [{env: [{name: B, value: x}], name: c}]}}

@@ -85,20 +85,23 @@ fn merge_by_key(
         *other != key
             && old.iter().chain(changes.iter().copied()).any(|item| !item[*other].is_null())
     });
+    let second_of = |item: &Value| second.map(|key| item[key].as_str().unwrap_or("TCP").to_owned());
     let mut front = Vec::new();
     for change in changes {
         if change[key].is_null() {
             bail!("an item of the patch has no {key}; add it");
         }
-        let fits = |item: &Value, second: &str| {
-            change[second].is_null() || change[second] == item[second].as_str().unwrap_or("TCP")
-        };
-        let place = old.iter().position(|item| {
-            item[key] == change[key] && second.is_none_or(|second| fits(item, second))
-        });
-        let before = place.map(|place| old[place].take()).unwrap_or_default();
+        let has_key = |item: &Value| item[key] == change[key];
+        let mut places: Vec<_> = (0..old.len())
+            .filter(|at| has_key(&old[*at]) && second_of(&old[*at]) == second_of(change))
+            .collect();
+        if places.is_empty() && second.is_some_and(|second| change[second].is_null()) {
+            places.extend(old.iter().position(has_key));
+        }
+        // Repeated items become one, or a later variable would override the patched one.
+        let before = places.iter().fold(Value::Null, |_, at| old[*at].take());
         let merged = merge(before, change, struct_of(field.shape()))?;
-        match (place, second) {
+        match (places.pop(), second) {
             // In a list with two keys, patched items keep their place.
             (Some(place), Some(_)) => old[place] = merged,
             _ => front.push(merged),

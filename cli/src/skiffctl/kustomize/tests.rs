@@ -106,3 +106,14 @@ fn builds_equal_those_of_kubectl() {
         }
     }
 }
+
+#[test]
+fn a_port_without_a_protocol_means_tcp_first() {
+    let service = |ports: Value| json!({"spec": {"ports": ports}});
+    let shape = skiff_api::shape::Struct::named("core.v1.Service");
+    let udp = json!({"port": 53, "protocol": "UDP"});
+    let patch = service(json!([{"port": 53, "$patch": "delete"}]));
+    for (old, expected) in [(json!([udp, {"port": 53}]), json!([udp])), (json!([udp]), json!([]))] {
+        assert_eq!(merge::merge(service(old), &patch, shape).unwrap(), service(expected));
+    }
+}
