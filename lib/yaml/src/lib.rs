@@ -63,7 +63,8 @@ pub fn read_all(text: &str) -> Result<Vec<Value>, Error> {
 }
 
 /// Reads the resources or patches of a kustomization. Unlike in [`read_all`], a key stays as it
-/// is written, and a merge overrides none. `yes` and the object's annotations are text.
+/// is written, and a merge overrides none. `yes` and the object's labels and annotations are
+/// text, and the last line gets no line break.
 pub fn read_all_as_kustomize(text: &str) -> Result<Vec<Value>, Error> {
     documents(text, Dialect::Kustomize)
 }
@@ -77,7 +78,7 @@ fn documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
     // kubectl splits a file by lines. So the last one gets a line break, and each of several
     // files that were joined may have a byte order mark.
     let mut text = text.replace("---\n\u{feff}", "---\n").replace("---\r\n\u{feff}", "---\n");
-    if !text.ends_with('\n') {
+    if dialect == Dialect::Kubernetes && !text.ends_with('\n') {
         text.push('\n');
     }
     let tree = match Tree::parse_with(&text, Size::for_file(&text), dialect) {

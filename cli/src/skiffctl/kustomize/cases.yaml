@@ -354,3 +354,118 @@ files:
     spec: {containers: [{name: c, env: [{name: A, $patch: delete}]}]}
 objects:
 - {apiVersion: v1, kind: Pod, metadata: {name: a}, spec: {containers: [{env: [{name: B, value: x}], name: c}]}}
+---
+name: blank labels in a patch with a target
+files:
+  kustomization.yaml: |
+    resources: [r]
+    patches: [{path: p, target: {name: a}}]
+  r: |
+    apiVersion: v1
+    kind: ConfigMap
+    metadata:
+      name: a
+      labels: {a: b, c: d}
+      annotations: {a: b, c: d}
+    data: {a: b}
+  p: |
+    apiVersion: v1
+    kind: ConfigMap
+    metadata:
+      name: a
+      labels:
+      annotations:
+objects:
+- {apiVersion: v1, data: {a: b}, kind: ConfigMap, metadata: {annotations: {a: b, c: d}, labels: {a: b, c: d}, name: a}}
+---
+name: patched labels are text
+files:
+  kustomization.yaml: |
+    resources: [r]
+    patches: [{path: p, target: {name: a}}]
+  r: |
+    apiVersion: v1
+    kind: ConfigMap
+    metadata:
+      name: a
+      labels: {a: b, c: d}
+      annotations: {a: b, c: d}
+    data: {a: b}
+  p: |
+    apiVersion: v1
+    kind: ConfigMap
+    metadata:
+      name: a
+      labels: {v: 1.10, t: true}
+objects:
+- {apiVersion: v1, data: {a: b}, kind: ConfigMap, metadata: {annotations: {a: b, c: d}, labels: {a: b, c: d, t: 'true', v: '1.10'}, name: a}}
+---
+name: annotations from operations are text
+files:
+  kustomization.yaml: |
+    resources: [r]
+    patches: [{path: p, target: {name: a}}]
+  r: |
+    apiVersion: v1
+    kind: ConfigMap
+    metadata:
+      name: a
+      labels: {a: b, c: d}
+      annotations: {a: b, c: d}
+    data: {a: b}
+  p: |
+    - {op: add, path: /metadata/annotations/x, value: true}
+    - {op: add, path: /metadata/annotations/z, value: 9090}
+objects:
+- {apiVersion: v1, data: {a: b}, kind: ConfigMap, metadata: {annotations: {a: b, c: d, x: 'true', z: '9090'}, labels: {a: b, c: d}, name: a}}
+---
+name: annotations in JSON are text
+files:
+  kustomization.yaml: |
+    resources: [r]
+  r: |
+    {"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"a","annotations":{"a":1,"config.kubernetes.io/local-config":false}}}
+objects:
+- {apiVersion: v1, kind: ConfigMap, metadata: {annotations: {a: '1', config.kubernetes.io/local-config: 'false'}, name: a}}
+---
+name: a block ends a patch
+files:
+  kustomization.yaml: |
+    resources: [r]
+    patches:
+    - patch: |-
+        apiVersion: v1
+        kind: Secret
+        metadata: {name: a}
+        stringData:
+          a: >
+            x
+  r: |
+    apiVersion: v1
+    kind: Secret
+    metadata:
+      name: a
+objects:
+- {apiVersion: v1, kind: Secret, metadata: {name: a}, stringData: {a: x}}
+---
+name: a block ends an operation
+files:
+  kustomization.yaml: |
+    resources: [r]
+    patches:
+    - target: {name: a}
+      patch: |-
+        - op: add
+          path: /data/z
+          value: |
+            x
+  r: |
+    apiVersion: v1
+    kind: ConfigMap
+    metadata:
+      name: a
+      labels: {a: b, c: d}
+      annotations: {a: b, c: d}
+    data: {a: b}
+objects:
+- {apiVersion: v1, data: {a: b, z: x}, kind: ConfigMap, metadata: {annotations: {a: b, c: d}, labels: {a: b, c: d}, name: a}}

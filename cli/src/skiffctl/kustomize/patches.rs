@@ -12,7 +12,7 @@ use skiff_api::untyped::{Place as _, items, text};
 
 use super::super::manifest;
 use super::merge::merge;
-use super::resource::{Resource, find, group_and_version};
+use super::resource::{Resource, find, group_and_version, quote_annotations};
 use super::{file_in, given};
 
 /// Applies the patches in a field of a kustomization.
@@ -30,7 +30,7 @@ pub(super) fn run(
             None => entry,
         };
         let shown = || given(&entry["path"]).unwrap_or(field).to_owned();
-        for patch in read(directory, entry).with_context(shown)? {
+        for patch in read(directory, entry, field).with_context(shown)? {
             for place in targets(&patch, &entry["target"], resources).with_context(shown)? {
                 // References do not follow a name that `patchesJson6902` sets.
                 if patch.is_array() && field == "patches" {
@@ -50,16 +50,27 @@ pub(super) fn pattern(wanted: &str) -> anyhow::Result<Regex> {
         .with_context(|| format!("{wanted:?} is not a regular expression"))
 }
 
-fn read(directory: &Path, entry: &Value) -> anyhow::Result<Vec<Value>> {
+fn read(directory: &Path, entry: &Value, field: &str) -> anyhow::Result<Vec<Value>> {
     let content = match (given(&entry["path"]), given(&entry["patch"])) {
         (Some(path), None) => manifest::read(&file_in(directory, path)?)?,
+        (None, Some(patch)) if field == "patches" => patch.trim_end().to_owned(),
         (None, Some(patch)) => patch.to_owned(),
         _ => bail!("an entry takes either path or patch"),
     };
-    let patches = skiff_yaml::read_all_as_kustomize(&content)?;
+    let mut patches = skiff_yaml::read_all_as_kustomize(&content)?;
+    // With a target, a blank `labels:` or `annotations:` deletes nothing.
+    if !entry["target"].is_null()
+        && let [patch] = &mut patches[..]
+        && let Some(Value::Object(metadata)) = patch.get_mut("metadata")
+    {
+        metadata.retain(|key, value| !(value.is_null() && (key == "labels" || key == "annotations")));
+    }
     match &patches[..] {
         // In operations, `yes` is a boolean.
-        [Value::Array(_)] => Ok(skiff_yaml::read_all(&content)?),
+        [Value::Array(_)] => Ok(vec![skiff_yaml::read(&content)?]),
+        [one] if one["op"].is_string() && one["kind"].is_null() => {
+ bail!("operations have to be a list; put a dash before op")
+}
         [list] if list["kind"] == "List" => Ok(items(&list["items"]).to_vec()),
         [_, _, ..] if !entry["target"].is_null() => {
             bail!("a target takes one patch; give each an entry")
@@ -116,7 +127,9 @@ fn apply(object: &mut Value, patch: &Value) -> anyhow::Result<()> {
         if object["metadata"]["annotations"].is_null() {
             object.put(&["metadata", "annotations"], json!({}));
         }
-        return Ok(apply_json(object, patch)?);
+        apply_json(object, patch)?;
+        quote_annotations(object);
+        return Ok(());
     }
     if !patch.is_object() {
         bail!("the patch is neither a mapping nor a list");

@@ -52,7 +52,8 @@ impl Id {
 }
 
 impl Resource {
-    pub(super) fn new(object: Value) -> Self {
+    pub(super) fn new(mut object: Value) -> Self {
+        quote_annotations(&mut object);
         Self { object, ..Self::default() }
     }
 
@@ -84,6 +85,15 @@ impl Resource {
             metadata.retain(|field, value| field != "annotations" || !is_empty(value));
         }
         Some(self.object)
+    }
+}
+
+/// Turns annotations that are numbers or booleans into text.
+pub(super) fn quote_annotations(object: &mut Value) {
+    if let Some(Value::Object(pairs)) = object.pointer_mut("/metadata/annotations") {
+        for value in pairs.values_mut().filter(|value| value.is_number() || value.is_boolean()) {
+            *value = value.to_string().into();
+        }
     }
 }
 

@@ -66,6 +66,7 @@ fn mistakes_are_named() {
         ("commonLabels: [a]", "commonLabels takes a mapping"),
         ("generatorOptions: {immutable: 'true'}", "true or false"),
         ("patches: [{path: a, patch: b}]", "either path or patch"),
+        ("patches: [{target: {}, patch: 'op: add'}]", "put a dash"),
         ("components: [.]", "kind Component"),
         ("vars: []\n", "vars"),
         ("configurations: [a]", "configurations"),
