@@ -469,3 +469,30 @@ files:
     data: {a: b}
 objects:
 - {apiVersion: v1, data: {a: b, z: x}, kind: ConfigMap, metadata: {annotations: {a: b, c: d}, labels: {a: b, c: d}, name: a}}
+---
+name: references do not follow custom resources
+files:
+  kustomization.yaml: |
+    resources: [r]
+    namePrefix: p-
+  r: |
+    apiVersion: gcp.io/v1beta1
+    kind: ServiceAccount
+    metadata:
+      name: a
+    ---
+    apiVersion: iam.io/v1
+    kind: Role
+    metadata:
+      name: a
+    ---
+    apiVersion: rbac.authorization.k8s.io/v1
+    kind: RoleBinding
+    metadata:
+      name: a
+    roleRef: {kind: Role, name: a, apiGroup: rbac.authorization.k8s.io}
+    subjects: [{kind: ServiceAccount, name: a}]
+objects:
+- {apiVersion: gcp.io/v1beta1, kind: ServiceAccount, metadata: {name: p-a}}
+- {apiVersion: iam.io/v1, kind: Role, metadata: {name: p-a}}
+- {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: p-a}, roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: a}, subjects: [{kind: ServiceAccount, name: a}]}

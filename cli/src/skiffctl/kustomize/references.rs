@@ -5,8 +5,8 @@ use serde_json::Value;
 use skiff_api::untyped::{Place as _, items, text};
 
 use super::given;
-use super::places::{for_each_reference, is_one_of};
-use super::resource::Resource;
+use super::places::{SCALABLE, for_each_reference, is_one_of};
+use super::resource::{Resource, group_and_version};
 
 /// Corrects all references, once the names are final.
 pub(super) fn follow(resources: &mut [Resource]) -> anyhow::Result<()> {
@@ -47,7 +47,7 @@ fn candidates<'a>(
     let name = text(reference.get("name").unwrap_or(reference));
     let mut found: Vec<_> = (all.iter())
         .filter(|one| one.earlier.iter().any(|id| id.name == name))
-        .filter(|one| is_one_of(&one.object, kind) && reaches(referrer, one))
+        .filter(|one| is_meant(&one.object, kind) && reaches(referrer, one))
         .collect();
     if let Some(namespace) = reference["namespace"].as_str() {
         // The namespace of a file goes before one that a kustomization has set.
@@ -71,6 +71,18 @@ fn candidates<'a>(
         }
     }
     found
+}
+
+/// Tells a kind from custom resources of the same name. Like Kustomize, it knows core kinds
+/// by their version alone.
+fn is_meant(object: &Value, kind: &str) -> bool {
+    let (group, version) = group_and_version(object);
+    object["kind"] == kind
+        && match kind {
+            "Role" | "ClusterRole" => group == "rbac.authorization.k8s.io",
+            "StorageClass" | "PriorityClass" | "ValidatingAdmissionPolicy" => group.ends_with(".k8s.io"),
+            _ => version == "v1" || is_one_of(object, SCALABLE),
+        }
 }
 
 /// Whether their namespaces allow one resource to refer to the other.
