@@ -193,7 +193,12 @@ impl Builder {
         };
         match (Scalar::of(text), &self.open[..]) {
             (Scalar::Null, _) => false,
-            (_, [root, inner, _]) if is_at(root, "metadata") && (is_at(inner, "annotations") || is_at(inner, "labels")) => true,
+            (_, [root, inner, _])
+                if is_at(root, "metadata")
+                    && (is_at(inner, "annotations") || is_at(inner, "labels")) =>
+            {
+                true
+            }
             (Scalar::Bool(_), _) => is_text_in_1_2(text),
             _ => false,
         }

@@ -496,3 +496,50 @@ objects:
 - {apiVersion: gcp.io/v1beta1, kind: ServiceAccount, metadata: {name: p-a}}
 - {apiVersion: iam.io/v1, kind: Role, metadata: {name: p-a}}
 - {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: p-a}, roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: a}, subjects: [{kind: ServiceAccount, name: a}]}
+---
+name: an image is a placeholder
+files:
+  kustomization.yaml: |
+    resources: [r]
+    images: [{name: "${IMAGE}", newName: b}, {name: "{{image}}", newName: c}]
+  r: |
+    apiVersion: v1
+    kind: Pod
+    metadata:
+      name: a
+    spec: {containers: [{name: c, image: "{{image}}"}]}
+objects:
+- {apiVersion: v1, kind: Pod, metadata: {name: a}, spec: {containers: [{image: c, name: c}]}}
+---
+name: a tag is a variable
+files:
+  kustomization.yaml: |
+    resources: [r]
+    images: [{name: a, newTag: b}]
+  r: |
+    apiVersion: v1
+    kind: Pod
+    metadata:
+      name: a
+    spec: {containers: [{name: c, image: "a:${TAG}"}]}
+objects:
+- {apiVersion: v1, kind: Pod, metadata: {name: a}, spec: {containers: [{image: 'a:${TAG}', name: c}]}}
+---
+name: unsupported fields are empty
+files:
+  kustomization.yaml: |
+    resources: [r]
+    vars: []
+    replacements:
+    transformers: []
+    helmCharts: []
+  r: |
+    apiVersion: v1
+    kind: ConfigMap
+    metadata:
+      name: a
+      labels: {a: b, c: d}
+      annotations: {a: b, c: d}
+    data: {a: b}
+objects:
+- {apiVersion: v1, data: {a: b}, kind: ConfigMap, metadata: {annotations: {a: b, c: d}, labels: {a: b, c: d}, name: a}}

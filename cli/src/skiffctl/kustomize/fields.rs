@@ -17,6 +17,11 @@ pub(super) fn check(kustomization: &Value) -> anyhow::Result<()> {
     if !matches!(super::given(&kustomization["kind"]), None | Some("Kustomization" | "Component")) {
         bail!("the kind has to be Kustomization or Component");
     }
+    // `--prune` would delete the objects of a base whose file was cut short.
+    let mut fields = kustomization.as_object().into_iter().flatten();
+    if fields.all(|(field, value)| value.is_null() || field == "apiVersion" || field == "kind") {
+        bail!("the kustomization is empty; if that is meant, write `resources: []`");
+    }
     check_below("", kustomization)
 }
 
@@ -88,7 +93,8 @@ fn check_below(path: &str, mapping: &Value) -> anyhow::Result<()> {
 /// Whether an unsupported field asks for what happens anyway.
 fn is_default(field: &str, value: &Value) -> bool {
     match field {
-        "buildMetadata" | "configurations" | "crds" | "openapi" | "options" => {
+        "buildMetadata" | "configurations" | "crds" | "openapi" | "options" | "vars"
+        | "replacements" | "generators" | "transformers" | "validators" | "helmCharts" => {
             [Value::Null, json!([]), json!({})].contains(value)
         }
         "sortOptions" => *value == json!({"order": "legacy"}),

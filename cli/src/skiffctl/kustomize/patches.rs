@@ -46,7 +46,10 @@ pub(super) fn run(
 
 /// Compiles a regular expression that has to match a whole text.
 pub(super) fn pattern(wanted: &str) -> anyhow::Result<Regex> {
-    Regex::new(&format!("^(?:{wanted})$"))
+    let whole = format!("^(?:{wanted})$");
+    Regex::new(&whole)
+        // In Go, braces without a count are text, as in the placeholder `{{image}}`.
+        .or_else(|_| Regex::new(&whole.replace('{', r"\{")))
         .with_context(|| format!("{wanted:?} is not a regular expression"))
 }
 
@@ -63,14 +66,15 @@ fn read(directory: &Path, entry: &Value, field: &str) -> anyhow::Result<Vec<Valu
         && let [patch] = &mut patches[..]
         && let Some(Value::Object(metadata)) = patch.get_mut("metadata")
     {
-        metadata.retain(|key, value| !(value.is_null() && (key == "labels" || key == "annotations")));
+        metadata
+            .retain(|key, value| !(value.is_null() && (key == "labels" || key == "annotations")));
     }
     match &patches[..] {
         // In operations, `yes` is a boolean.
         [Value::Array(_)] => Ok(vec![skiff_yaml::read(&content)?]),
         [one] if one["op"].is_string() && one["kind"].is_null() => {
- bail!("operations have to be a list; put a dash before op")
-}
+            bail!("operations have to be a list; put a dash before op")
+        }
         [list] if list["kind"] == "List" => Ok(items(&list["items"]).to_vec()),
         [_, _, ..] if !entry["target"].is_null() => {
             bail!("a target takes one patch; give each an entry")

@@ -80,7 +80,9 @@ fn is_meant(object: &Value, kind: &str) -> bool {
     object["kind"] == kind
         && match kind {
             "Role" | "ClusterRole" => group == "rbac.authorization.k8s.io",
-            "StorageClass" | "PriorityClass" | "ValidatingAdmissionPolicy" => group.ends_with(".k8s.io"),
+            "StorageClass" | "PriorityClass" | "ValidatingAdmissionPolicy" => {
+                group.ends_with(".k8s.io")
+            }
             _ => version == "v1" || is_one_of(object, SCALABLE),
         }
 }

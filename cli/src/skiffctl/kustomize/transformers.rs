@@ -103,7 +103,7 @@ pub(super) fn set_replicas(resources: &mut [Resource], wanted: &Value) -> anyhow
 
 /// Applies an entry of `images`. Its name is a regular expression, and may include a tag.
 pub(super) fn set_images(resources: &mut [Resource], change: &Value) -> anyhow::Result<()> {
-    let wanted = pattern(&format!("(?:{})(:[^/@]*)?(@.*)?", text(&change["name"])))?;
+    let wanted = pattern(&format!("(?:{})(:[a-zA-Z0-9_.{{}}-]*)?(@.*)?", text(&change["name"])))?;
     for resource in resources {
         places::for_each_image(&mut resource.object, &mut |image| {
             if wanted.is_match(text(image)) {
