@@ -20,6 +20,7 @@ use std::sync::{Mutex, PoisonError};
 use super::mounts::ensure_dir;
 use super::ownership::give_to_group;
 use super::payload::Files;
+use super::subpath::MOUNT_POINT;
 
 const DATA: &str = "..data";
 const DATA_NEXT: &str = "..data_tmp";
@@ -135,11 +136,17 @@ fn holds(dir: &Path, files: &Files) -> bool {
     same && count(dir).is_ok_and(|count| count == files.len())
 }
 
+/// Counts files without mount points, which are no reason for a new version.
 fn count(dir: &Path) -> io::Result<usize> {
     let mut total = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        total += if entry.file_type()?.is_dir() { count(&entry.path())? } else { 1 };
+        let found = entry.metadata()?;
+        if found.is_dir() {
+            total += count(&entry.path())?;
+        } else if found.mode() & MOUNT_POINT == 0 {
+            total += 1;
+        }
     }
     Ok(total)
 }
@@ -216,6 +223,17 @@ mod tests {
         names.sort();
         let version = fs::read_link(dir.path().join(DATA)).unwrap();
         assert_eq!(names, [version.to_str().unwrap(), DATA, "a"]);
+    }
+
+    #[test]
+    fn mount_points_outlast_a_refresh_without_changes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, wanted) = (dir.path(), files(&[("sub/a", "1")]));
+        write(dir, &wanted, None).unwrap();
+        let point = Path::new("sub/key");
+        super::super::subpath::ensure_mount_point(dir, point, &dir.join("sub/a")).unwrap();
+        write(dir, &wanted, None).unwrap();
+        assert!(dir.join(point).is_file());
     }
 
     #[test]

@@ -9,7 +9,7 @@
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path};
 
 use nix::errno::Errno;
@@ -19,6 +19,9 @@ use nix::sys::stat::{Mode, mkdirat};
 
 use super::mount_points::is_mount_point;
 use super::mounts::{ensure_dir, in_host_namespace, unmount};
+
+/// Mode of files that are only mount points: the sticky bit, which no item of a volume has.
+pub(super) const MOUNT_POINT: u32 = 0o1000;
 
 /// Binds `root`/`sub` to `target`. With `create`, a missing `sub` becomes a directory.
 pub(super) fn bind(root: &Path, sub: &Path, target: &Path, create: bool) -> io::Result<()> {
@@ -30,7 +33,8 @@ pub(super) fn ensure_mount_point(root: &Path, sub: &Path, source: &Path) -> io::
     in_host_namespace(|| {
         let is_dir = source.is_dir();
         open_beneath(root, sub.parent().filter(|_| !is_dir).unwrap_or(sub), true)?;
-        match File::create_new(root.join(sub)) {
+        let mode = MOUNT_POINT | 0o644;
+        match File::options().write(true).create_new(true).mode(mode).open(root.join(sub)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => Ok(()),
         }
