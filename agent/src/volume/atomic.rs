@@ -38,6 +38,8 @@ pub(super) fn write(dir: &Path, files: &Files, group: Option<i64>) -> io::Result
     static WRITING: Mutex<()> = Mutex::new(());
     let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
     let old = fs::read_link(dir.join(DATA)).ok();
+    // Otherwise every failed attempt would leave a version behind.
+    remove_others(dir, &old.clone().unwrap_or_default().to_string_lossy())?;
     if old.as_ref().is_some_and(|old| holds(&dir.join(old), files)) {
         // An earlier update may have stopped after it replaced the link.
         return show(dir, files);
@@ -234,6 +236,19 @@ mod tests {
         super::super::subpath::ensure_mount_point(dir, point, &dir.join("sub/a")).unwrap();
         write(dir, &wanted, None).unwrap();
         assert!(dir.join(point).is_file());
+    }
+
+    #[test]
+    fn failed_updates_do_not_pile_up() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), &files(&[("a", "1")]), None).unwrap();
+        let fail = || {
+            assert!(write(dir.path(), &files(&[("a", "2"), ("a/b", "3")]), None).is_err());
+            fs::read_dir(dir.path()).unwrap().count()
+        };
+        let entries = fail();
+        assert_eq!(fail(), entries);
+        assert_eq!(fs::read_to_string(dir.path().join("a")).unwrap(), "1");
     }
 
     #[test]
