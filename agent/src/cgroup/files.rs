@@ -37,7 +37,8 @@ impl Hierarchies {
     /// Hierarchies as mounted for the process `pid`, or for this process.
     pub fn of_process(pid: Option<i32>) -> io::Result<Self> {
         let of = pid.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
-        let mounts = std::fs::read_to_string(format!("/proc/{of}/mountinfo"))?;
+        let mounts = std::fs::read(format!("/proc/{of}/mountinfo"))?;
+        let mounts = String::from_utf8_lossy(&mounts);
         Ok(Self::parse(&mounts, &PathBuf::from(format!("/proc/{of}/root"))))
     }
 

@@ -105,12 +105,16 @@ fn is_mounted(look: &Statx) -> Option<bool> {
 
 /// The mounts of the calling thread's namespace, in the order of mounting.
 fn table() -> io::Result<Vec<Row>> {
-    let table = fs::read_to_string("/proc/thread-self/mountinfo")?;
+    Ok(rows_of(&fs::read("/proc/thread-self/mountinfo")?))
+}
+
+/// Parses the table. Other programs' mount points need not be UTF-8.
+fn rows_of(table: &[u8]) -> Vec<Row> {
     let row = |line: &str| {
         let mut fields = line.split(' ').skip(4);
         Some((unescaped(fields.next()?), fields.next()?.to_owned()))
     };
-    Ok(table.lines().filter_map(row).collect())
+    String::from_utf8_lossy(table).lines().filter_map(row).collect()
 }
 
 /// The kernel escapes special characters in paths as octal numbers.
@@ -135,6 +139,12 @@ mod tests {
     fn mount_points_are_unescaped() {
         assert_eq!(unescaped("/a\\040b\\134c"), Path::new("/a b\\c"));
         assert_eq!(unescaped("/plain"), Path::new("/plain"));
+    }
+
+    #[test]
+    fn a_name_in_another_encoding_does_not_hide_the_table() {
+        let rows = rows_of(b"2 1 8:1 / /media/\xe9 rw\n3 1 0:9 / /pod ro\n");
+        assert_eq!(rows.last(), Some(&(PathBuf::from("/pod"), "ro".to_owned())));
     }
 
     #[test]
