@@ -423,15 +423,16 @@ impl Plan {
     }
 
     /// Keeps the newest attempt and the one before it for their logs, and removes the
-    /// rest.
+    /// rest. An earlier attempt that runs again, as after `docker restart`, is removed too:
+    /// it would share ports and volumes with its successor.
     fn remove_old(&mut self, observed: &Observed) {
         let old = observed
             .containers
             .iter()
             .filter(|(name, _)| !observed.busy.contains_key(*name))
-            .flat_map(|(_, attempts)| attempts.iter().rev().skip(2))
-            .filter(|attempt| !attempt.is_running())
-            .map(|attempt| attempt.id().to_owned());
+            .flat_map(|(_, attempts)| attempts.iter().rev().enumerate().skip(1))
+            .filter(|(age, attempt)| *age > 1 || attempt.is_running())
+            .map(|(_, attempt)| attempt.id().to_owned());
         let ids: Vec<_> = old.collect();
         if !ids.is_empty() {
             self.actions.push(Action::Remove { ids });

@@ -384,3 +384,19 @@ async fn a_sandbox_that_a_user_restarts_is_replaced() {
     assert_eq!(node.network.attached.load(Ordering::Relaxed), 2);
     node.stop().await;
 }
+
+#[tokio::test]
+async fn a_container_that_a_user_restarts_does_not_run_twice() {
+    let mut node = hollow().await;
+    node.apply("p", one());
+    node.until_phase("Running").await;
+    let old = node.app("a").await.id;
+    node.runtime.slow_creates(Duration::from_millis(100));
+    node.runtime.exit(&old, 0);
+    let creates = || node.runtime.calls().iter().filter(|call| call.starts_with("create ")).count();
+    node.until("the successor's creation", |_| creates() == 3).await;
+    node.runtime.start(&old).await.unwrap();
+    node.until("the removal", |_| node.runtime.spec(&old).is_none()).await;
+    assert!(node.app("a").await.is_running());
+    node.stop().await;
+}

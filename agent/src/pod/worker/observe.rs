@@ -63,8 +63,9 @@ impl Worker {
             }
         }
         for id in news.started {
-            // The job that starts the container inspects it.
-            if self.starting.is_empty() && !self.is_known_to_run(&id) {
+            // The job that starts a container inspects it. A user may start an earlier one.
+            let is_of_job = !self.starting.is_empty() && self.observed.find(&id).is_none();
+            if !is_of_job && !self.is_known_to_run(&id) {
                 self.inspect(&id).await;
             }
         }
