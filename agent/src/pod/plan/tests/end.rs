@@ -188,16 +188,17 @@ fn on_shutdown_pods_get_the_rest_of_their_turn() {
 #[test]
 fn sidecars_run_pre_stop_hooks_with_the_others_and_stop_last() {
     let spec = json!({"initContainers": [{"name": "s", "restartPolicy": "Always"}, {"name": "t", "restartPolicy": "Always"}],
-        "containers": [{"name": "a"}, {"name": "b"}]});
+        "containers": [{"name": "a"}, {"name": "b"}], "ephemeralContainers": [{"name": "e"}]});
     let mut pod = pod(spec);
     pod.metadata.deletion_timestamp = Some(crate::time::seconds(at(1030)));
-    let names = ["s", "t", "a", "b"].map(|name| container(name, 0, RUN));
+    let names = ["s", "t", "a", "b", "e"].map(|name| container(name, 0, RUN));
     let found = observed(std::iter::once(sandbox(0, true)).chain(names).collect());
     assert_eq!(
         short(&plan_pod(&pod, false, &found, at(1000))),
         [
             "stop a 30s",
             "stop b 30s",
+"stop e 30s",
             "stop t 30s after a-0 after b-0",
             "stop s 30s after a-0 after b-0 after t-0",
         ]
