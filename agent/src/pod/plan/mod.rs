@@ -393,7 +393,11 @@ impl Plan {
             observed.health.get(attempt.id()).and_then(|health| health.kill_request.as_ref());
         let (message, grace) = if let Some(kill_request) = kill_request {
             let own = kill_request.grace_seconds.and_then(|seconds| u64::try_from(seconds).ok());
-            (kill_request.message.clone(), own.map_or(grace, Duration::from_secs))
+            let message = match kill_request.message.strip_suffix(", will be restarted") {
+                Some(cause) if !restarts(pod, container, 137) => cause,
+                _ => kill_request.message.as_str(),
+            };
+            (message.to_owned(), own.map_or(grace, Duration::from_secs))
         } else if !attempt.is_made_from(container) {
             (format!("Container {} definition changed, will be restarted", container.name), grace)
         } else {

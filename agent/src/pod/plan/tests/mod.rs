@@ -492,3 +492,15 @@ fn init_containers_run_once_in_each_sandbox() {
             .into(),
     );
 }
+
+#[test]
+fn a_kill_announces_a_restart_only_if_one_follows() {
+    let full = "failed, will be restarted";
+    let mut found = observed(vec![sandbox(0, true), container("a", 0, RUN)]);
+    let kill_request = Some(KillRequest { message: full.into(), grace_seconds: None });
+    found.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
+    for (policy, expected) in [("OnFailure", full), ("Never", "failed")] {
+        let plan = plan_pod(&pod(with_policy(policy)), false, &found, at(1000));
+        assert!(matches!(&plan.actions[0], Action::Stop { message, .. } if message == expected));
+    }
+}
