@@ -133,7 +133,9 @@ impl View<'_> {
         let is_here = self.ended.is_none() || self.observed.sandbox.is_some();
         let on_host = spec(self.pod).host_network == Some(true) && is_here;
         let ips = if on_host { node_ips } else { &self.observed.ips };
-        if ips.is_empty() && (done || self.pod.metadata.deletion_timestamp.is_some()) {
+        // An adopted pod whose setup fails still has the network of its containers.
+        let is_used = self.observed.containers.keys().any(|name| self.observed.current(name).is_some());
+        if ips.is_empty() && (done || is_used || self.pod.metadata.deletion_timestamp.is_some()) {
             // The addresses remain visible after the network is removed.
             return old.pod_ips.clone().unwrap_or_default();
         }

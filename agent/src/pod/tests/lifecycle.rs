@@ -400,3 +400,17 @@ async fn a_container_that_a_user_restarts_does_not_run_twice() {
     assert!(node.app("a").await.is_running());
     node.stop().await;
 }
+
+#[tokio::test]
+async fn an_adopted_pod_whose_setup_fails_reports_a_crash() {
+    let mut node = hollow().await;
+    node.apply("p", one());
+    node.until_phase("Running").await;
+    node.stop().await;
+    node.network.fails.store(true, Ordering::Relaxed);
+    node.runtime.exit(&node.app("a").await.id, 1);
+    node.start();
+    let crashed = |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["terminated"].is_object();
+    assert_eq!(node.until("the crash", crashed).await["status"]["podIP"], "10.244.0.9");
+    node.stop().await;
+}

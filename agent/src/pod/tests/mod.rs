@@ -18,7 +18,7 @@ mod volumes;
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -61,6 +61,8 @@ struct FakeNetwork {
     detached: AtomicUsize,
     /// Number of attachments that will panic.
     panics: AtomicUsize,
+    /// Whether attachments fail.
+    fails: AtomicBool,
 }
 
 #[async_trait]
@@ -75,6 +77,9 @@ impl Network for FakeNetwork {
         if panics > 0 {
             self.panics.store(panics - 1, Ordering::Relaxed);
             panic!("asked to");
+        }
+        if self.fails.load(Ordering::Relaxed) {
+            return Err("asked to".into());
         }
         self.attached.fetch_add(1, Ordering::Relaxed);
         Ok(IpAddr::from([10, 244, 0, 9]).into())
