@@ -64,7 +64,8 @@ impl Worker {
         let base = self.base(&shown);
         // After a restart the address is unknown until the sandbox was inspected; until
         // then, or until that fails, the API's status stays.
-        let unknown = self.observed.live_sandbox().is_some() && self.observed.ips.is_empty()
+        let unknown = self.observed.live_sandbox().is_some()
+            && self.observed.ips.is_empty()
             && self.observed.setup_failure.is_none();
         let told = base.status.as_ref().is_some_and(|status| status.pod_ip.is_some());
         if unknown && told && self.reported.is_none() && spec(&self.pod).host_network != Some(true)

@@ -114,11 +114,13 @@ pub(super) fn stop_all(
         Some(Work::Starting | Work::Resizing | Work::Clearing) => false,
     };
     // A debugging shell ignores its signal, and would use up the sidecars' time.
-    let is_ephemeral = |name: &str| spec(pod).ephemeral_containers.iter().flatten().any(|one| one.name == name);
+    let is_ephemeral =
+        |name: &str| spec(pod).ephemeral_containers.iter().flatten().any(|one| one.name == name);
     let mut running: Vec<_> = observed.running().collect();
     running.sort_by_key(|(name, _)| turn(name));
     for (name, attempt) in running.iter().filter(|(name, _)| open(name)) {
-        let before = running.iter().filter(|(other, _)| turn(other) < turn(name) && !is_ephemeral(other));
+        let before =
+            running.iter().filter(|(other, _)| turn(other) < turn(name) && !is_ephemeral(other));
         plan.actions.push(Action::Stop {
             container: (*name).to_owned(),
             id: attempt.id().to_owned(),

@@ -134,7 +134,8 @@ impl View<'_> {
         let on_host = spec(self.pod).host_network == Some(true) && is_here;
         let ips = if on_host { node_ips } else { &self.observed.ips };
         // An adopted pod whose setup fails still has the network of its containers.
-        let is_used = self.observed.containers.keys().any(|name| self.observed.current(name).is_some());
+        let is_used =
+            self.observed.containers.keys().any(|name| self.observed.current(name).is_some());
         if ips.is_empty() && (done || is_used || self.pod.metadata.deletion_timestamp.is_some()) {
             // The addresses remain visible after the network is removed.
             return old.pod_ips.clone().unwrap_or_default();

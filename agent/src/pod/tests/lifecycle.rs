@@ -410,7 +410,8 @@ async fn an_adopted_pod_whose_setup_fails_reports_a_crash() {
     node.network.fails.store(true, Ordering::Relaxed);
     node.runtime.exit(&node.app("a").await.id, 1);
     node.start();
-    let crashed = |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["terminated"].is_object();
+    let crashed =
+        |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["terminated"].is_object();
     assert_eq!(node.until("the crash", crashed).await["status"]["podIP"], "10.244.0.9");
     node.stop().await;
 }

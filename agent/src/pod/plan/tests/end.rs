@@ -198,7 +198,7 @@ fn sidecars_run_pre_stop_hooks_with_the_others_and_stop_last() {
         [
             "stop a 30s",
             "stop b 30s",
-"stop e 30s",
+            "stop e 30s",
             "stop t 30s after a-0 after b-0",
             "stop s 30s after a-0 after b-0 after t-0",
         ]

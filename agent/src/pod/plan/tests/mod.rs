@@ -398,8 +398,10 @@ fn only_the_last_two_attempts_are_kept() {
         container("a", 2, RUN),
     ];
     let twice = vec![sandbox(0, true), container("a", 0, RUN), container("a", 1, RUN)];
-    check(vec![("the oldest goes", one(), observed(all), &["remove a-0"], None),
-        ("only the newest may run", one(), observed(twice), &["remove a-0"], None)]);
+    check(vec![
+        ("the oldest goes", one(), observed(all), &["remove a-0"], None),
+        ("only the newest may run", one(), observed(twice), &["remove a-0"], None),
+    ]);
 }
 
 #[test]
