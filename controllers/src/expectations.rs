@@ -22,12 +22,17 @@ use tokio::time::Instant;
 
 use crate::meta;
 
-/// Lifetime of an expectation: longer than any lag of a watch, shorter than a
-/// user's patience.
+/// Lifetime of an expectation where a repeated write is refused or harmless. Also the
+/// longest wait, because an event that queues another key may fulfil an expectation.
 const EXPIRY: Duration = Duration::from_secs(30);
+/// Lifetime for pods, as upstream: a repeated creation runs the work twice.
+const POD_EXPIRY: Duration = Duration::from_secs(300);
 
 /// Outstanding writes per key.
-pub(crate) struct Expectations<K>(Mutex<HashMap<K, Expected>>);
+pub(crate) struct Expectations<K> {
+    all: Mutex<HashMap<K, Expected>>,
+    expiry: Duration,
+}
 
 struct Expected {
     revision: u64,
@@ -37,7 +42,12 @@ struct Expected {
 
 impl<K: Clone + Eq + Hash> Expectations<K> {
     pub(crate) fn new() -> Self {
-        Self(Mutex::new(HashMap::new()))
+        Self { all: Mutex::default(), expiry: EXPIRY }
+    }
+
+    /// Expectations that outlast a longer stall of the watch.
+    pub(crate) fn of_pods() -> Self {
+        Self { expiry: POD_EXPIRY, ..Self::new() }
     }
 
     /// Expects the cache to reach the revision of an object just written.
@@ -78,11 +88,11 @@ impl<K: Clone + Eq + Hash> Expectations<K> {
         let expected = all.get_mut(key)?;
         expected.deleted.retain(|uid| is_live(uid));
         let age = expected.since.elapsed();
-        if (expected.revision <= observed && expected.deleted.is_empty()) || age >= EXPIRY {
+        if (expected.revision <= observed && expected.deleted.is_empty()) || age >= self.expiry {
             all.remove(key);
             return None;
         }
-        Some(EXPIRY.saturating_sub(age))
+        Some(self.expiry.saturating_sub(age).min(EXPIRY))
     }
 
     fn entry<'a>(all: &'a mut HashMap<K, Expected>, key: &K) -> &'a mut Expected {
@@ -97,7 +107,7 @@ impl<K: Clone + Eq + Hash> Expectations<K> {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<K, Expected>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -129,11 +139,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn expectations_expire() {
-        let expectations = Expectations::new();
-        expectations.wrote(&"web", &written(100));
-        tokio::time::advance(EXPIRY - Duration::from_secs(1)).await;
-        assert_eq!(expectations.wait(&"web", 0, |_| true), Some(Duration::from_secs(1)));
-        tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!(expectations.wait(&"web", 0, |_| true), None);
+        for (expectations, seconds) in [(Expectations::new(), 30), (Expectations::of_pods(), 300)] {
+            expectations.wrote(&"web", &written(100));
+            assert_eq!(expectations.wait(&"web", 0, |_| true), Some(EXPIRY));
+            tokio::time::advance(Duration::from_secs(seconds - 1)).await;
+            assert_eq!(expectations.wait(&"web", 0, |_| true), Some(Duration::from_secs(1)));
+            tokio::time::advance(Duration::from_secs(1)).await;
+            assert_eq!(expectations.wait(&"web", 0, |_| true), None);
+        }
     }
 }

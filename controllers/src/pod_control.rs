@@ -66,7 +66,7 @@ impl PodControl {
 
     /// The same, with events in other words.
     pub(crate) fn worded(context: &Context, component: &'static str, wording: Wording) -> Self {
-        let (context, expectations) = (context.clone(), Expectations::new());
+        let (context, expectations) = (context.clone(), Expectations::of_pods());
         Self { context, component, wording, expectations }
     }
 
