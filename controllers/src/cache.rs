@@ -110,8 +110,13 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
 
     /// The objects indexed under `term`.
     pub(crate) fn indexed(&self, term: &str) -> Vec<Arc<K>> {
+        self.indexed_each(&[term])
+    }
+
+    /// The objects under each term at one moment, so that none moves between them unseen.
+    pub(crate) fn indexed_each(&self, terms: &[&str]) -> Vec<Arc<K>> {
         let state = self.read();
-        let keys = state.index.get(term).into_iter().flatten();
+        let keys = terms.iter().filter_map(|term| state.index.get(*term)).flatten();
         keys.filter_map(|key| state.objects.get(key).cloned()).collect()
     }
 
@@ -312,6 +317,7 @@ mod tests {
         cache.apply(object("a", "one", 3, "blue"));
         assert_eq!(names(&cache.indexed("red")), ["two"]);
         assert_eq!(names(&cache.indexed("blue")), ["one"]);
+        assert_eq!(names(&cache.indexed_each(&["red", "green", "blue"])), ["two", "one"]);
         cache.remove(&object("a", "one", 4, "blue"));
         assert!(cache.indexed("blue").is_empty());
         assert_eq!(names(&cache.in_namespace("b")), ["two"]);

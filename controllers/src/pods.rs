@@ -97,9 +97,7 @@ pub(crate) fn host_ports(pod: &Pod) -> impl Iterator<Item = (i32, &str)> {
 
 /// The live pods that count for or might be adopted by the controller `uid`.
 pub(crate) fn candidates(pods: &Cache<Pod>, namespace: &str, uid: &str) -> Vec<Arc<Pod>> {
-    let mut found = pods.indexed(&by_controller(namespace, uid));
-    found.extend(pods.indexed(&orphans_in(namespace)));
-    found
+    pods.indexed_each(&[&by_controller(namespace, uid), &orphans_in(namespace)])
 }
 
 /// Whether the pod of this uid is among `pods` and not being deleted.
