@@ -156,7 +156,9 @@ impl Jobs {
 
     /// Takes the finalizer off a pod of the job `key`.
     async fn untrack(&self, key: &Key, pod: &Pod) -> Result<(), Error> {
-        if let Some(patched) = self.set_finalizer(pod, false).await? {
+        if accounting::is_tracked(pod)
+            && let Some(patched) = self.set_finalizer(pod, false).await?
+        {
             self.pods.expectations.wrote(key, &patched.metadata);
         }
         Ok(())
@@ -181,16 +183,20 @@ impl Jobs {
 
     async fn apply(&self, key: &Key, job: &Job, plan: Plan) -> Result<(), Error> {
         // Surplus pods lose their finalizer first, so that their end is no failure.
-        let released = plan.untrack.iter().chain(&plan.surplus);
-        let released = released.filter(|pod| meta::has_finalizer(&pod.metadata, TRACKING));
+        let released = plan.surplus.iter().chain(&plan.untrack);
         let released = join_all(released.map(|pod| self.untrack(key, pod))).await;
+        // Each released one must stop, whatever happens to the others: its result would be lost.
+        let mut stopped: Vec<_> = (plan.surplus.into_iter().zip(&released))
+            .filter_map(|(pod, released)| released.is_ok().then_some(pod))
+            .collect();
         let released = released.into_iter().collect::<Result<(), _>>();
-        // A conflict asks for a new plan. A lasting refusal must not stop the other pods.
-        if released.as_ref().is_err_and(|err| err.is_expected() || !plan.surplus.is_empty()) {
-            return released;
-        }
         let pods = self.pods.of(key, job);
-        let deleted = pods.delete(&[plan.delete, plan.surplus].concat()).await;
+        // A conflict asks for a new plan. A lasting refusal must not stop the other pods.
+        if released.as_ref().is_err_and(Error::is_expected) {
+            return pods.delete(&stopped).await.and(released);
+        }
+        stopped.extend(plan.delete);
+        let deleted = pods.delete(&stopped).await;
         let new: Vec<Pod> = plan.create.iter().filter_map(|new| new_pod(job, key, new)).collect();
         let created = pods.create(new).await;
         released.and(deleted).and(created)
@@ -265,7 +271,6 @@ impl Jobs {
         if meta::is_deleting(&job.metadata) {
             // Its pods are deleted with it and need no count.
             let held = candidates.iter().filter(|pod| meta::is_controlled_by(&pod.metadata, uid));
-            let held = held.filter(|pod| meta::has_finalizer(&pod.metadata, TRACKING));
             return join_all(held.map(|pod| self.untrack(key, pod)))
                 .await
                 .into_iter()
@@ -354,4 +359,25 @@ fn new_pod(job: &Job, key: &Key, new: &NewPod) -> Option<Pod> {
         }
     }
     Some(pod)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing;
+
+    #[tokio::test]
+    async fn exactly_the_released_surplus_pods_are_deleted() {
+        let (client, asked) = testing::server([403, 200, 404]);
+        let surplus = ["a", "b"].map(|name| {
+            let mut pod = testing::pod(name);
+            pod.metadata.finalizers = Some(vec![TRACKING.into()]);
+            Arc::new(pod)
+        });
+        let plan = Plan { surplus: surplus.into(), ..Plan::default() };
+        let (jobs, _) = Jobs::new(&testing::context(client));
+        jobs.apply(&Key::new("default", "sum"), &Job::default(), plan).await.unwrap_err();
+        let asked: Vec<_> = asked.lock().unwrap().iter().map(|one| one.0.clone()).collect();
+        assert_eq!(asked[2..], [asked[1].replace("PATCH", "DELETE")]);
+    }
 }
