@@ -70,6 +70,7 @@ pub(crate) enum Task {
 pub(crate) struct Jobs {
     context: Context,
     pods: PodControl,
+    queue: Queue<Task>,
     /// Writes to the jobs themselves.
     own: Expectations<Key>,
     /// The back-off of each job, with the job's uid.
@@ -103,7 +104,8 @@ impl Jobs {
             selecting(&jobs, None, orphan, orphans::adopts).into_iter().map(Task::Job)
         });
         let (pods, own) = (PodControl::new(context, COMPONENT), Expectations::new());
-        (Arc::new(Self { context: context.clone(), pods, own, retries: Mutex::default() }), queue)
+        let (context, retries) = (context.clone(), Mutex::default());
+        (Arc::new(Self { context, pods, queue: queue.clone(), own, retries }), queue)
     }
 
     fn retries(&self) -> MutexGuard<'_, HashMap<Key, (String, Retries)>> {
@@ -293,9 +295,11 @@ impl Jobs {
         if !job.status.as_ref().is_some_and(|status| equal(status, &plan.status)) {
             self.write_status(key, &job, plan.status.clone()).await?;
         }
-        let next = plan.next.into_iter().chain(expires).min();
-        self.apply(key, &job, plan).await?;
-        Ok(next.into())
+        // The deadline holds even if pods are refused, whose back-off may be longer.
+        if let Some(next) = plan.next.into_iter().chain(expires).min() {
+            self.queue.add_after(Task::Job(key.clone()), next);
+        }
+        self.apply(key, &job, plan).await.map(|()| Next::OnChange)
     }
 }
 
@@ -379,5 +383,16 @@ mod tests {
         jobs.apply(&Key::new("default", "sum"), &Job::default(), plan).await.unwrap_err();
         let asked: Vec<_> = asked.lock().unwrap().iter().map(|one| one.0.clone()).collect();
         assert_eq!(asked[2..], [asked[1].replace("PATCH", "DELETE")]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_whose_pods_are_refused_gets_a_pass_at_its_deadline() {
+        let context = testing::context(testing::server([200, 403]).0);
+        let spec = json!({ "activeDeadlineSeconds": 5, "template": {} });
+        let job = json!({ "metadata": testing::meta("sum"), "spec": spec });
+        context.caches.jobs.apply(testing::typed(job));
+        let ((jobs, queue), task) = (Jobs::new(&context), Task::Job(Key::new("default", "sum")));
+        jobs.pass(&task).await.unwrap_err();
+        assert_eq!(tokio::time::timeout(meta::seconds(6), queue.next()).await, Ok(task));
     }
 }
