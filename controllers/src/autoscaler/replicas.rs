@@ -261,6 +261,9 @@ fn request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, St
         })?;
         total = total.saturating_add(amount);
     }
+    if is_optional && total == 0 {
+        return Err(format!("missing pod-level request for {resource} in Pod {name}"));
+    }
     Ok(total)
 }
 
@@ -404,6 +407,7 @@ mod tests {
         let mut whole = ready("web-0");
         whole.spec.as_mut().unwrap().resources = typed(json!({ "requests": { "cpu": "1" } }));
         assert_eq!(request(&whole, "cpu", None), Ok(1000));
+        assert!(request(&whole, "memory", None).unwrap_err().starts_with("missing pod-level"));
         whole.spec.as_mut().unwrap().containers[0].resources =
             typed(json!({ "requests": { "memory": "5" } }));
         assert_eq!(request(&whole, "memory", None), Ok(5000));
