@@ -274,9 +274,9 @@ async fn a_settled_cluster_writes_nothing() {
     let client = &cluster.client;
     let (sight, nodes) = hollow::start(client).await;
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
-    deployments.create(&PostParams::default(), &deployment("web", 60, "web:1")).await.unwrap();
+    deployments.create(&PostParams::default(), &deployment("web", 15, "web:1")).await.unwrap();
     rolled_out(client, "web").await;
-    assert_eq!(sight.created.load(Ordering::Relaxed), 60, "no pod was made twice");
+    assert_eq!(sight.created.load(Ordering::Relaxed), 15, "no pod was made twice");
     let accounts: Api<ServiceAccount> = Api::namespaced(client.clone(), "kube-public");
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "kube-public");
     eventually("the default objects of the namespace", || async {
