@@ -8,9 +8,13 @@
 //!     chain DOCKER-USER {                  # or FORWARD, where there is no Docker
 //!         iifname "skiff*" accept comment "skiff"
 //!         oifname "skiff*" accept comment "skiff"
-//!         meta mark & 0x4000 == 0x4000 accept comment "skiff"
+//!         jump skiff-marked comment "skiff"
 //!         ip saddr 10.244.0.0/16 accept comment "skiff"      # with other nodes
 //!         ip daddr 10.244.0.0/16 accept comment "skiff"
+//!     }
+//!     chain skiff-marked {
+//!         meta mark & 0x4000 != 0x4000 return comment "skiff"
+//!         accept comment "skiff"
 //!     }
 //!     chain INPUT {
 //!         iifname "skiff*" ip daddr 127.0.0.0/8 accept comment "skiff"
@@ -23,7 +27,8 @@
 //! endpoint on another node, passes none of our interfaces. The rules with addresses
 //! accept this transit; a single node does not get them. If the endpoint is outside the pod
 //! network, the proxy marks the packets. `ct status dnat` would also accept Docker's published
-//! ports, ahead of the user's rules for them.
+//! ports, ahead of the user's rules for them. `iptables-save` before 1.8.8 omits the match of a
+//! mark, so it stands with `return`: a saved copy accepts nothing instead of everything.
 //!
 //! **INPUT.** ufw drops incoming packets. Pods reach the node's DNS server and API
 //! server through Service addresses, which the proxy translates to loopback addresses.
@@ -42,7 +47,7 @@ use std::io;
 
 use serde_json::{Value, json};
 use skiff_hostnet::local;
-use skiff_hostnet::nft::expr::{has_service_mark, ip, matches, meta, prefix, verdict};
+use skiff_hostnet::nft::expr::{SERVICE_MARK, ip, jump, matches, meta, prefix, verdict};
 use skiff_hostnet::nft::{self, Rule, Table, objects};
 use skiff_ip::{Cidrs, Family};
 use tracing::warn;
@@ -54,6 +59,9 @@ const COMMENT: &str = "skiff";
 
 /// Docker's chain for user rules.
 const DOCKER_USER: &str = "DOCKER-USER";
+
+/// Our chain in foreign tables, which accepts the packets that the proxy has marked.
+const MARKED: &str = "skiff-marked";
 
 /// Adds missing accept rules. Returns whether any were missing.
 pub(super) async fn ensure_accepts(cluster: Cidrs, transit: bool) -> Result<bool, NetworkError> {
@@ -134,9 +142,11 @@ fn plan_accepts(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
         return Vec::new();
     }
     let mut commands = plan_cleanup(table);
+    if desired.contains_key(MARKED) {
+        commands.push(identity(table).add_chain(MARKED, None));
+    }
     for (chain, rules) in desired {
-        for mut statements in rules {
-            statements.push(verdict("accept"));
+        for statements in rules.into_iter().rev() {
             let rule = Rule { statements, comment: Some(COMMENT.into()) };
             commands.push(identity(table).rule("insert", chain, &rule));
         }
@@ -144,7 +154,7 @@ fn plan_accepts(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
     commands
 }
 
-/// The accept rules that each chain needs, as their matches.
+/// The rules that each chain needs, as their statements.
 fn desired_accepts(
     table: &Value,
     cluster: Cidrs,
@@ -159,17 +169,17 @@ fn desired_accepts(
         let passing = networks()
             .filter(|_| transit)
             .flat_map(|net| [within("saddr", net), within("daddr", net)]);
-        [pods("iifname"), pods("oifname"), has_service_mark(meta("mark"))]
+        [pods("iifname"), pods("oifname")]
             .into_iter()
             .chain(passing)
-            .map(|only| vec![only])
+            .map(|only| vec![only, verdict("accept")]).chain([vec![jump(MARKED)]])
             .collect()
     };
     let to_loopback =
-        |net| vec![pods("iifname"), within("daddr", local::loopback(Family::of(net)))];
+        |net| vec![pods("iifname"), within("daddr", local::loopback(Family::of(net))), verdict("accept")];
     let input = || networks().map(to_loopback).collect();
     let docker = chains().any(|chain| chain["name"] == DOCKER_USER);
-    let mut desired = BTreeMap::new();
+    let mut desired: BTreeMap<_, Vec<Vec<Value>>> = BTreeMap::new();
     if docker {
         desired.insert(DOCKER_USER, forward());
     }
@@ -180,6 +190,10 @@ fn desired_accepts(
             Some("input") => desired.insert(name, input()),
             _ => None,
         };
+    }
+    if desired.values().flatten().any(|rule| rule.contains(&jump(MARKED))) {
+        let unmarked = matches(json!({"&": [meta("mark"), SERVICE_MARK]}), "!=", SERVICE_MARK);
+        desired.insert(MARKED, vec![vec![unmarked, verdict("return")], vec![verdict("accept")]]);
     }
     desired
 }
@@ -206,13 +220,18 @@ fn plan_cleanup(table: &Value) -> Vec<Value> {
     let delete = |(handle, rule): (u64, &Value)| {
         identity(table).command("delete", "rule", json!({"chain": rule["chain"], "handle": handle}))
     };
-    our_rules(table).map(delete).collect()
+    let chain = objects(table).find(|object| object["chain"]["name"] == MARKED);
+    let chain = chain.map(|_| identity(table).named("delete", "chain", MARKED));
+    our_rules(table).map(delete).chain(chain).collect()
 }
 
-/// The rules with Skiff's comment, with their handles.
+/// Skiff's rules with their handles. After `iptables-restore`, nft cannot read their comments.
 fn our_rules(table: &Value) -> impl Iterator<Item = (u64, &Value)> {
     let rules = objects(table).filter_map(|object| object.get("rule"));
-    let ours = rules.filter(|rule| rule["comment"] == COMMENT);
+    let ours = rules.filter(|rule| {
+        let jumps = rule["expr"].as_array().is_some_and(|all| all.contains(&jump(MARKED)));
+        rule["comment"] == COMMENT || rule["chain"] == MARKED || jumps
+    });
     ours.filter_map(|rule| Some((rule["handle"].as_u64()?, rule)))
 }
 
@@ -260,16 +279,18 @@ mod tests {
             (
                 "ufw",
                 json!([forward("drop"), input("drop")]),
-                vec!["FORWARD", "FORWARD", "FORWARD", "INPUT"],
+                vec!["FORWARD", "FORWARD", "FORWARD", "INPUT", MARKED, MARKED],
             ),
-            ("docker", json!([forward("drop"), docker]), vec!["DOCKER-USER"; 3]),
+            ("docker", json!([forward("drop"), docker]), vec![DOCKER_USER, DOCKER_USER, DOCKER_USER, MARKED, MARKED]),
             (
                 "in place",
                 json!([
                     docker,
                     ours("DOCKER-USER", 3),
                     ours("DOCKER-USER", 4),
-                    ours("DOCKER-USER", 5)
+                    ours("DOCKER-USER", 5),
+                    ours(MARKED, 6),
+                    ours(MARKED, 7)
                 ]),
                 vec![],
             ),
@@ -287,7 +308,7 @@ mod tests {
         for (name, objects, chains) in cases {
             let planned = plan_accepts(&listing(objects), cluster(), false);
             let planned: Vec<_> =
-                planned.iter().map(|command| &command["insert"]["rule"]["chain"]).collect();
+                planned.iter().filter_map(|command| command["insert"]["rule"]["chain"].as_str()).collect();
             assert_eq!(planned, chains, "{name}");
         }
     }
@@ -303,7 +324,7 @@ mod tests {
         let planned = plan_accepts(&filter, cluster(), false);
         assert_eq!(planned[0]["delete"]["rule"]["handle"], 7);
         assert_eq!(planned[1]["delete"]["rule"]["handle"], 8);
-        assert_eq!(planned.len(), 5);
+        assert_eq!(planned.len(), 8);
         assert_eq!(plan_cleanup(&filter).len(), 2);
     }
 }

@@ -167,3 +167,25 @@ fn the_host_keeps_its_routes_and_connections() {
         assert_eq!(node.ip("route"), before, "{route}");
     }
 }
+
+#[test]
+fn a_saved_copy_of_the_rules_for_marks_is_replaced_and_removed() {
+    if skipped(ROOT) {
+        return;
+    }
+    let ([node, _peer], configs) = pair(24);
+    // As iptables 1.8.7 saves and restores them.
+    node.nft(
+        "table ip filter {
+            chain skiff-marked { counter return; counter accept; }
+            chain DOCKER-USER { counter jump skiff-marked; }
+            chain FORWARD { type filter hook forward priority filter; policy drop; }
+        }",
+    );
+    bring_up(&node, &configs[0], &configs, &Sandbox::start());
+    let chain = node.exec("nft list chain ip filter skiff-marked");
+    let (before, after) = chain.split_once("return").unwrap();
+    assert!(before.contains("!= 0x00004000") && after.contains("accept"), "{chain}");
+    node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
+    assert!(!node.exec("nft list ruleset").contains("skiff"));
+}

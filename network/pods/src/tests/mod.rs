@@ -437,11 +437,11 @@ fn accept_rules_are_restored_in_a_rebuilt_firewall() {
     let own = config([127, 0, 0, 1], "10.244.1.0/24");
     let _kept = Kept::start(&node, &own, std::slice::from_ref(&own), &a);
     let accepts = || node.exec("nft list table ip filter").matches("comment \"skiff\"").count();
-    assert_eq!(accepts(), 3);
+    assert_eq!(accepts(), 5);
     node.exec("nft delete table ip filter");
     node.nft(rebuild);
     let rebuilt = Instant::now();
-    while accepts() != 3 {
+    while accepts() != 5 {
         assert!(rebuilt.elapsed() < Duration::from_secs(5), "pods' packets are dropped");
     }
 }
