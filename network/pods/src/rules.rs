@@ -8,6 +8,10 @@
 //!         ip saddr 10.244.1.0/24 ip daddr != 10.244.0.0/16 ip daddr != @nodes oifname != "skiff*" masquerade fully-random
 //!         oifname "skiffvx0" ip saddr != 10.244.0.0/16 masquerade fully-random
 //!     }
+//!     chain clamp-mss {
+//!         type filter hook forward priority mangle; policy accept;
+//!         oifname "skiffvx0" tcp flags syn tcp option maxseg size set rt mtu
+//!     }
 //!     chain probe {                        # see `probe`
 //!         type nat hook prerouting priority dstnat; policy accept;
 //!         ip daddr 10.244.1.255 udp dport 8473 dnat to NODE_IP:8473
@@ -29,6 +33,9 @@
 //! others may drop a pod's address. The second rule keeps replies in
 //! the tunnel: a reply to the node's own address would take the direct route, and the
 //! remote node's reverse path filter could drop the request.
+//!
+//! Pods have a larger MTU than the tunnel. Without `clamp-mss`, an outside client that gets no
+//! ICMP errors would send segments that never fit.
 //!
 //! The kernel unpacks VXLAN at every address of the host, and the packet inside may have any
 //! source. `tunnel-guard` keeps out pods, which could evade network policies, and packets for
@@ -105,11 +112,23 @@ pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
         commands.push(table.rule("add", "probe", &probe.into()));
         commands.extend(plan_tunnel_guard(desired));
     }
+    commands.extend(plan_mss_clamp(table));
     let notes = desired.saved.iter().map(|setting| Rule::note(setting.to_string()));
     commands.extend(notes.map(|note| table.rule("add", "saved", &note)));
     commands.extend(plan_node_elements(table, &desired.nodes));
     commands.extend(host_ports::plan_chains(family, &desired.forwards));
     commands
+}
+
+fn plan_mss_clamp(table: Table<'_>) -> [Value; 2] {
+    let size = json!({"tcp option": {"name": "maxseg", "field": "size"}});
+    let clamp = vec![
+        matches(meta("oifname"), "==", TUNNEL),
+        matches(header("tcp", "flags"), "in", "syn"),
+        json!({"mangle": {"key": size, "value": {"rt": {"key": "mtu"}}}}),
+    ];
+    let hook = Hook { kind: "filter", hook: "forward", priority: -150 };
+    [table.add_chain("clamp-mss", Some(hook)), table.rule("add", "clamp-mss", &clamp.into())]
 }
 
 fn plan_tunnel_guard(desired: &Desired) -> [Value; 3] {

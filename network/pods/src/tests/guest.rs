@@ -46,6 +46,12 @@ fn connect_by_tunnel(nodes: &[Arc<Namespace>; 2], configs: &[Config; 2]) {
     let pods = [Sandbox::start(), Sandbox::start()];
     let kept = [0, 1].map(|at| Kept::start(&nodes[at], &configs[at], configs, &pods[at]));
     eventually("both ends use the tunnel", || nodes.iter().all(|node| tunnels(node)));
+    // TCP must not depend on path MTU discovery.
+    pods[0].namespace.nft(
+        "table ip deaf {
+            chain input { type filter hook input priority 0; ip protocol icmp drop; }
+        }",
+    );
     pods[1].namespace.serve("pod", 80);
     nodes[1].serve("node", 80);
     let far = format!("{}:80", kept[1].pod);
