@@ -194,6 +194,25 @@ fn packets_to_an_endpoint_outside_the_pod_network_are_marked_for_the_firewall() 
 }
 
 #[test]
+fn a_published_port_in_the_service_range_is_neither_marked_nor_masqueraded() {
+    if skipped(ROOT) {
+        return;
+    }
+    let (scene, container) = (Scene::new(), Namespace::new());
+    scene.node.join(("docker0", "198.51.100.10/24"), &container, ("eth0", "198.51.100.1/24"));
+    container.ip("route add default via 198.51.100.10");
+    container.serve("container", 80);
+    scene.node.ip("address add 10.96.5.1/24 dev eth0");
+    scene.node.nft(
+        "table ip docker {
+            chain ports { type nat hook prerouting priority -100; tcp dport 80 dnat to 198.51.100.1; }
+            chain unmarked { type filter hook forward priority 0; meta mark != 0 drop; }
+        }",
+    );
+    assert_eq!(scene.neighbour.call("10.96.5.1:80").as_deref(), Ok("container 192.0.2.20"));
+}
+
+#[test]
 fn dns_queries_during_a_restart_are_dropped_not_refused() {
     if skipped(ROOT) {
         return;

@@ -2,7 +2,10 @@
 //!
 //! ```text
 //! table ip skiff-proxy {
-//!     chain prerouting  { type nat hook prerouting priority dstnat;  jump dispatch }
+//!     chain prerouting  { type nat hook prerouting priority dstnat;
+//!         ip daddr SERVICE_CIDR ip saddr != CLUSTER_CIDR fib daddr type != local ct mark set ct mark | 0x4000
+//!         jump dispatch
+//!     }
 //!     chain output      { type nat hook output priority dstnat;      jump dispatch }
 //!     chain check-source { ip daddr . meta l4proto . th dport vmap @source-ranges }
 //!     chain dispatch {
@@ -19,15 +22,14 @@
 //!     chain postrouting { type nat hook postrouting priority srcnat;
 //!         ct status dnat meta mark & 0x4000 == 0x4000 masquerade fully-random
 //!         ct status dnat ip saddr 127.0.0.0/8 oifname != "lo" masquerade fully-random
-//!         ct status dnat ct original ip daddr SERVICE_CIDR ip saddr != CLUSTER_CIDR fib saddr type != local masquerade fully-random
-//!         ct status dnat ct original ip daddr SERVICE_CIDR ip saddr != CLUSTER_CIDR oifname != "lo" oifname != "skiff*" fib saddr . oif type != local masquerade fully-random
+//!         ct status dnat ct original ip daddr SERVICE_CIDR ct mark & 0x4000 == 0x4000 masquerade fully-random
+//!         ct status dnat ct original ip daddr SERVICE_CIDR ip saddr != CLUSTER_CIDR oifname != "lo" oifname != "skiff*" fib saddr type local fib saddr . oif type != local masquerade fully-random
 //!     }
 //!     chain transit { type filter hook forward priority filter - 1;
 //!         iifname "skiff*" return
 //!         oifname "skiff*" return
 //!         ct status dnat meta mark & 0x4000 == 0x4000 ct mark set ct mark | 0x4000
 //!         ct status dnat ct mark & 0x4000 == 0x4000 meta mark set meta mark | 0x4000
-//!         ct status dnat ct original ip daddr SERVICE_CIDR ct original ip saddr != CLUSTER_CIDR meta mark set meta mark | 0x4000
 //!     }
 //!     chain forward         { type filter hook forward priority filter;
 //!         ct state invalid meta l4proto tcp iifname "skiff*" drop
@@ -76,6 +78,7 @@
 //!
 //! **Transit.** The host's firewall accepts marked packets. Between a client and an endpoint
 //! that are both outside the pod network, every packet of both directions needs the mark.
+//! The host's own address may lie in the service range; Docker's ports there must not get it.
 //!
 //! **Restarts.** While the DNS server is not running, the kernel would answer queries
 //! with an ICMP error, which resolvers treat as final. Without it they retry after some
@@ -101,12 +104,12 @@ use nix::libc::{IPPROTO_ICMP, IPPROTO_ICMPV6};
 use serde_json::json;
 use skiff_hostnet::local;
 use skiff_hostnet::nft::expr::{
-    SERVICE_MARK, comes_from, ct_ip, dnat, fib, goto, has_ports, has_service_mark, header, ip,
+    comes_from, ct_ip, dnat, fib, goto, has_ports, header, ip,
     jump, masquerade, matches, meta, prefix, translated, verdict,
 };
 use skiff_ip::Family;
 
-use super::expr::{frontend, mark, marked, vmap};
+use super::expr::{connection_marked, frontend, mark, mark_connection, marked, vmap};
 use super::shared::Target;
 use super::{Chain, Element, Fragment, Hook, Key, MapName, Rule, Scope, SetType, Value};
 use crate::view::Protocol;
@@ -153,7 +156,7 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
     let only = |statement| vec![Rule::from(vec![statement])];
     let chains = [
         // Translate the destination.
-        ("prerouting", hook("nat", "prerouting", -100), only(jump("dispatch"))),
+        ("prerouting", hook("nat", "prerouting", -100), prerouting_rules(family, config)),
         ("output", hook("nat", "output", -100), only(jump("dispatch"))),
         ("dispatch", None, dispatch_rules(family)),
         ("check-source", None, only(vmap(family, Scope::Address, MapName::SourceRanges))),
@@ -161,7 +164,7 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
         // Translate the source, where the reply would take another way.
         ("hairpin", hook("filter", "prerouting", -99), hairpin_rules()),
         ("postrouting", hook("nat", "postrouting", 100), masquerade_rules(family, config)),
-        ("transit", hook("filter", "forward", -1), transit_rules(family, config)),
+        ("transit", hook("filter", "forward", -1), transit_rules()),
         // Refuse what leads to no endpoint.
         ("forward", hook("filter", "forward", 0), forward_rules()),
         ("output-filter", hook("filter", "output", 0), output_rules(family, config)),
@@ -205,35 +208,40 @@ pub(crate) fn spare(mut fragment: Fragment, networks: &[IpNet]) -> Fragment {
     fragment
 }
 
-fn transit_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
+/// Notes connections from outside the cluster to a cluster IP, and translates.
+fn prerouting_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
+    let from_outside = vec![
+        matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),
+        matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr)),
+        matches(fib(&["daddr"], "type"), "!=", "local"),
+        mark_connection(),
+    ];
+    vec![from_outside.into(), vec![jump("dispatch")].into()]
+}
+
+fn transit_rules() -> Vec<Rule> {
     let of_pod = |side| vec![matches(meta(side), "==", "skiff*"), verdict("return")];
-    let ct_mark = json!({"ct": {"key": "mark"}});
-    let remember = json!({"mangle": {"key": ct_mark, "value": {"|": [ct_mark, SERVICE_MARK]}}});
-    let to_range = matches(ct_ip("original", family, "daddr"), "==", prefix(config.service_cidr));
-    let outside = matches(ct_ip("original", family, "saddr"), "!=", prefix(config.cluster_cidr));
     let rules = [
         of_pod("iifname"),
         of_pod("oifname"),
-        vec![translated(), marked(), remember],
-        vec![translated(), has_service_mark(ct_mark), mark()],
-        vec![translated(), to_range, outside, mark()],
+        vec![translated(), marked(), mark_connection()],
+        vec![translated(), connection_marked(), mark()],
     ];
     rules.map(Rule::from).into()
 }
 
 fn masquerade_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let from_loopback = [comes_from(local::loopback(family)), matches(meta("oifname"), "!=", "lo")];
-    let from_outside = [
-        matches(ct_ip("original", family, "daddr"), "==", prefix(config.service_cidr)),
+    let to_range = matches(ct_ip("original", family, "daddr"), "==", prefix(config.service_cidr));
+    let from_outside = [to_range.clone(), connection_marked()];
+    let from_node = [
+        to_range,
         matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr)),
-        matches(fib(&["saddr"], "type"), "!=", "local"),
-    ];
-    let other_interface = [
         matches(meta("oifname"), "!=", "lo"),
         matches(meta("oifname"), "!=", "skiff*"),
+        matches(fib(&["saddr"], "type"), "==", "local"),
         matches(fib(&["saddr", "oif"], "type"), "!=", "local"),
     ];
-    let from_node = [&from_outside[..2], &other_interface[..]].concat();
     let rule = |tests: &[_]| [&[translated()], tests, &[masquerade()]].concat().into();
     vec![rule(&[marked()]), rule(&from_loopback), rule(&from_outside), rule(&from_node)]
 }

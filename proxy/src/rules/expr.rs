@@ -40,3 +40,14 @@ pub(super) fn mark() -> Json {
 pub(super) fn marked() -> Json {
     has_service_mark(meta("mark"))
 }
+
+/// `ct mark set ct mark | 0x4000`
+pub(super) fn mark_connection() -> Json {
+    let mark = json!({"ct": {"key": "mark"}});
+    json!({"mangle": {"key": mark, "value": {"|": [mark, MASQUERADE_MARK]}}})
+}
+
+/// `ct mark & 0x4000 == 0x4000`
+pub(super) fn connection_marked() -> Json {
+    has_service_mark(json!({"ct": {"key": "mark"}}))
+}
