@@ -126,6 +126,8 @@ fn is_stale(
     let node_port = || judged.node_ports.get(&asked.port()).filter(|_| is_local());
     match judged.addresses.get(&asked).or_else(node_port) {
         Some(endpoints) => !endpoints.contains(&answered),
+        // The host or another machine may have an address in the network.
+        None if asked == answered || is_local() => false,
         None => judged.network.is_some_and(|network| network.contains(&asked.ip())),
     }
 }
@@ -198,6 +200,9 @@ mod tests {
         let whole = Judged { network: Some("10.96.0.0/16".parse().unwrap()), ..judged(&[pod]) };
         assert!(is_stale(at("10.96.0.8:53"), pod, &whole, &local), "a service that is gone");
         assert!(!is_stale(vip, pod, &whole, &local));
+        let machine = at("10.96.5.1:51820");
+        assert!(!is_stale(machine, machine, &whole, &local), "a peer of the host");
+        assert!(!is_stale(machine, pod, &whole, &[machine.ip()].into()), "a host port");
     }
 
     #[test]
