@@ -162,9 +162,10 @@ fn subsets(service: &Service, backends: Vec<(&Backend, &str)>) -> Option<Vec<End
         not_ready: Vec<EndpointAddress>,
     }
     let mut groups: BTreeMap<Vec<Port>, Group> = BTreeMap::new();
+    let has_ports = service.spec.iter().flat_map(|spec| &spec.ports).any(|all| !all.is_empty());
     for (backend, ip) in backends {
         // Without a port, only the DNS name of a headless service is of use.
-        if backend.ports.is_empty() && !is_headless(service) {
+        if backend.ports.is_empty() && (has_ports || !is_headless(service)) {
             continue;
         }
         let address = EndpointAddress {
@@ -210,6 +211,16 @@ mod tests {
     use super::*;
     use crate::endpoints::backend::plan_backends;
     use crate::endpoints::fixtures::{pod, service};
+
+    #[test]
+    fn a_headless_service_with_ports_lists_only_pods_with_one() {
+        let mut service = service(80, serde_json::from_value("metrics".into()).unwrap());
+        service.spec.as_mut().unwrap().cluster_ip = Some("None".into());
+        let backends = plan_backends(&service, &[Arc::new(pod("a", "10.0.0.1"))], |_| None);
+        assert_eq!(plan_endpoints(&service, &backends, None).subsets, None);
+        service.spec.as_mut().unwrap().ports = None;
+        assert!(plan_endpoints(&service, &backends, None).subsets.is_some());
+    }
 
     #[test]
     fn ready_and_not_ready_are_told_apart() {
