@@ -134,6 +134,22 @@ pub async fn wait_towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
     wait_for(Family::of(peer.ip()), || Ok(towards(peer).ok())).await
 }
 
+/// Waits until another address than `current` routes to `peer`, as when a VPN comes up after
+/// the start.
+pub fn rerouted(current: IpAddr, peer: SocketAddr) -> impl Future<Output = anyhow::Result<IpAddr>> {
+    let family = Family::of(current);
+    let default = own_in(family).ok();
+    wait_for(family, move || {
+        Ok(towards(peer).ok().filter(|found| is_better(*found, current, default, peer.ip())))
+    })
+}
+
+/// A fall back to the default route's address means that the route to this one peer is lost.
+/// The peer's own address is a floating one that has moved here.
+fn is_better(found: IpAddr, current: IpAddr, default: Option<IpAddr>, peer: IpAddr) -> bool {
+    found != current && Some(found) != default && found != peer && !found.is_loopback()
+}
+
 /// Waits for a better result of [`own_in`] than `current`. Without a default route that was a
 /// guess, such as a VPN's address on a machine that waits for DHCP.
 pub async fn own_moved(current: IpAddr) -> anyhow::Result<IpAddr> {
@@ -230,6 +246,15 @@ mod tests {
         assert!(has(IpAddr::V4(Ipv4Addr::LOCALHOST)).unwrap());
         assert!(has(own().unwrap()).unwrap());
         assert!(!has(ELSEWHERE.ip()).unwrap());
+    }
+
+    #[test]
+    fn a_node_follows_a_late_vpn_but_no_lost_route() {
+        let [lan, vpn, master] = [[192, 0, 2, 7], [10, 8, 0, 2], [10, 8, 0, 1]].map(IpAddr::from);
+        let cases = [(lan, vpn, true), (vpn, vpn, false), (vpn, lan, false), (vpn, master, false)];
+        for (current, found, moves) in cases {
+            assert_eq!(is_better(found, current, Some(lan), master), moves, "{current} to {found}");
+        }
     }
 
     #[tokio::test]

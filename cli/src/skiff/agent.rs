@@ -32,10 +32,14 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
         }
         None => address::towards(server)?.into(),
     };
+    let rerouted = address::rerouted(known.primary(), server);
     let name = node_name::choose(&args.node, &args.common.data_dir).await?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &args.node.docker_socket).await?;
     let mut supervisor = Supervisor::new();
+    if args.common.node_ip.is_none() {
+        supervisor.watch_address(known.primary(), rerouted);
+    }
     let balancer =
         LoadBalancer::for_node(servers.clone(), args.token.as_deref(), &data_dir.path, &name);
     balancer.follow(&cluster_info::remembered_masters(&data_dir.path));

@@ -131,9 +131,14 @@ impl Supervisor {
     /// Watches the address that a master has chosen. With a wrong one it may never get a quorum,
     /// so this cannot wait for [`Self::serve`].
     pub(super) fn watch_own_address(&mut self, current: IpAddr) {
+        self.watch_address(current, address::own_moved(current));
+    }
+
+    /// Restarts the daemon when `moved` finds another address.
+    pub(super) fn watch_address(&mut self, current: IpAddr, moved: impl Future<Output = anyhow::Result<IpAddr>> + Send + 'static) {
         let cancel = self.cancel.clone();
         self.spawn("address watch", async move {
-            let moved = cancel.run_until_cancelled(address::own_moved(current)).await;
+            let moved = cancel.run_until_cancelled(moved).await;
             let Some(address) = moved.transpose()? else { return Ok(()) };
             warn!(%current, %address, "this machine has another address, restarting with it");
             Err(AddressChanged.into())
