@@ -135,7 +135,11 @@ impl Supervisor {
     }
 
     /// Restarts the daemon when `moved` finds another address.
-    pub(super) fn watch_address(&mut self, current: IpAddr, moved: impl Future<Output = anyhow::Result<IpAddr>> + Send + 'static) {
+    pub(super) fn watch_address(
+        &mut self,
+        current: IpAddr,
+        moved: impl Future<Output = anyhow::Result<IpAddr>> + Send + 'static,
+    ) {
         let cancel = self.cancel.clone();
         self.spawn("address watch", async move {
             let moved = cancel.run_until_cancelled(moved).await;

@@ -172,11 +172,13 @@ fn desired_accepts(
         [pods("iifname"), pods("oifname")]
             .into_iter()
             .chain(passing)
-            .map(|only| vec![only, verdict("accept")]).chain([vec![jump(MARKED)]])
+            .map(|only| vec![only, verdict("accept")])
+            .chain([vec![jump(MARKED)]])
             .collect()
     };
-    let to_loopback =
-        |net| vec![pods("iifname"), within("daddr", local::loopback(Family::of(net))), verdict("accept")];
+    let to_loopback = |net| {
+        vec![pods("iifname"), within("daddr", local::loopback(Family::of(net))), verdict("accept")]
+    };
     let input = || networks().map(to_loopback).collect();
     let docker = chains().any(|chain| chain["name"] == DOCKER_USER);
     let mut desired: BTreeMap<_, Vec<Vec<Value>>> = BTreeMap::new();
@@ -281,7 +283,11 @@ mod tests {
                 json!([forward("drop"), input("drop")]),
                 vec!["FORWARD", "FORWARD", "FORWARD", "INPUT", MARKED, MARKED],
             ),
-            ("docker", json!([forward("drop"), docker]), vec![DOCKER_USER, DOCKER_USER, DOCKER_USER, MARKED, MARKED]),
+            (
+                "docker",
+                json!([forward("drop"), docker]),
+                vec![DOCKER_USER, DOCKER_USER, DOCKER_USER, MARKED, MARKED],
+            ),
             (
                 "in place",
                 json!([
@@ -307,8 +313,10 @@ mod tests {
         ];
         for (name, objects, chains) in cases {
             let planned = plan_accepts(&listing(objects), cluster(), false);
-            let planned: Vec<_> =
-                planned.iter().filter_map(|command| command["insert"]["rule"]["chain"].as_str()).collect();
+            let planned: Vec<_> = planned
+                .iter()
+                .filter_map(|command| command["insert"]["rule"]["chain"].as_str())
+                .collect();
             assert_eq!(planned, chains, "{name}");
         }
     }

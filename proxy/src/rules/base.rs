@@ -104,8 +104,8 @@ use nix::libc::{IPPROTO_ICMP, IPPROTO_ICMPV6};
 use serde_json::json;
 use skiff_hostnet::local;
 use skiff_hostnet::nft::expr::{
-    comes_from, ct_ip, dnat, fib, goto, has_ports, header, ip,
-    jump, masquerade, matches, meta, prefix, translated, verdict,
+    comes_from, ct_ip, dnat, fib, goto, has_ports, header, ip, jump, masquerade, matches, meta,
+    prefix, translated, verdict,
 };
 use skiff_ip::Family;
 
