@@ -118,6 +118,30 @@ async fn errors_follow_the_failure_policy() {
 }
 
 #[tokio::test]
+async fn selectors_and_wildcards_guard_scaling_and_streams() {
+    let server = start().await;
+    let mut web = deployment("d");
+    web["metadata"]["labels"] = json!({ "app": "web" });
+    server.post(DEPLOYMENTS, web).await.expect(201);
+    server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
+    let mut matching = constraints(&["deployments/scale", "pods/exec"]);
+    matching["resourceRules"][0]["resourceNames"] = json!(["*"]);
+    let rules = json!({ "matchConstraints": matching, "validations": [{ "expression": "false" }] });
+    validating(&server, "never", &[], rules, json!({})).await;
+    let binding = format!("{GROUP}/v1/validatingadmissionpolicybindings/never");
+    for (key, operator, code) in
+        [("other", "Exists", 200), ("app", "Exists", 422), ("app", "DoesNotExist", 422)]
+    {
+        let selector = json!({ "matchExpressions": [{ "key": key, "operator": operator }] });
+        let bound = json!({ "spec": { "matchResources": { "objectSelector": selector } } });
+        server.patch(&binding, "merge-patch", bound).await.expect(200);
+        let scale = json!({ "spec": { "replicas": code } });
+        server.patch(&format!("{DEPLOYMENTS}/d/scale"), "merge-patch", scale).await.expect(code);
+    }
+    server.get("/api/v1/namespaces/default/pods/p/exec?command=ls&stdout=true").await.expect(422);
+}
+
+#[tokio::test]
 async fn parameters_come_from_the_binding() {
     let server = start().await;
     let rules = json!({

@@ -134,13 +134,9 @@ impl Matching {
         object: Option<&Value>,
     ) -> Result<bool, ApiError> {
         let selector = self.objects.as_ref().map_err(ApiError::internal)?;
-        if request.operation == Operation::Connect {
-            // The options of a stream have no metadata.
-            return Ok(selector.is_empty());
-        }
-        if request.info.subresource == "scale" {
-            // A Scale does not have the labels of its object.
-            return Ok(selector.matches_object(&Value::Null));
+        // A Scale has no labels. Those of its workload can select it, but not exempt it.
+        if request.info.subresource == "scale" && selector.matches_object(&Value::Null) {
+            return Ok(true);
         }
         let mut both = object.into_iter().chain(request.old);
         Ok(selector.is_empty() || both.any(|object| selector.matches_object(object)))
@@ -186,7 +182,7 @@ impl Rule {
             && lists(&self.groups, resource.group)
             && lists(&self.versions, resource.version)
             && self.resources.iter().any(names_resource)
-            && (self.names.is_empty() || self.names.contains(&request.info.name))
+            && (self.names.is_empty() || lists(&self.names, &request.info.name))
     }
 }
 
