@@ -102,7 +102,7 @@ impl Model {
                 };
                 let node = if !wants_node_ports {
                     Err("it has addresses of its own".to_owned())
-                } else if is_reserved(port.number) {
+                } else if is_reserved(transport(port), port.number) {
                     Err("it is reserved for the machine".to_owned())
                 } else if let Some(pod) =
                     host_ports.get(&format!("{}/{}", transport(port), port.number))
@@ -137,7 +137,19 @@ pub(crate) fn transport(port: &Port) -> &'static str {
 
 /// Ports that a listener must not take while their owner restarts: those of system
 /// services, of Skiff's API server, VXLAN, DNS and agent, and node ports.
-fn is_reserved(port: u16) -> bool {
-    !matches!(port, 80 | 443)
-        && matches!(port, ..1024 | 6443 | 8472 | 8473 | 10053 | 10250 | ADMIN_PORT | 30000..=32767)
+fn is_reserved(transport: &str, port: u16) -> bool {
+    match port {
+        80 | 443 => false,
+        8473 => transport == "UDP",
+        _ => matches!(port, ..1024 | 6443 | 8472 | 10053 | 10250 | ADMIN_PORT | 30000..=32767),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_port_of_the_probe_is_free_for_tcp() {
+        assert!(super::is_reserved("UDP", 8473));
+        assert!(!super::is_reserved("TCP", 8473));
+    }
 }
