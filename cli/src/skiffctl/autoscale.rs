@@ -35,7 +35,7 @@ pub(super) struct AutoscaleArgs {
     /// Average use of the requested CPU to aim for, in percent [default: 80]
     #[arg(long, allow_negative_numbers = true, conflicts_with = "cpu")]
     cpu_percent: Option<i64>,
-    /// The same, as 80% or a quantity such as 500m
+    /// The same, as 80% or a quantity such as 500m; a bare number counts millicores
     #[arg(long)]
     cpu: Option<String>,
     /// Average use of memory to aim for, as 70% of the request or a quantity such as 500Mi

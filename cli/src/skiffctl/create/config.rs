@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::super::connect::Session;
+use super::super::connect::{Session, warn};
 use super::super::kustomize::append_hash;
 use super::super::output::to_base64;
 use super::{Generator, Named, make};
@@ -16,17 +16,27 @@ use super::{Generator, Named, make};
 #[derive(Debug, Clone, Default, Args)]
 pub(in super::super) struct Sources {
     /// A file, KEY=FILE, or a directory; the key is the file's name
-    #[arg(long, value_name = "[KEY=]FILE", value_delimiter = ',')]
+    #[arg(long, value_name = "[KEY=]FILE")]
     pub(in super::super) from_file: Vec<String>,
     /// KEY=VALUE
     #[arg(long, value_name = "KEY=VALUE")]
     pub(in super::super) from_literal: Vec<String>,
     /// A file with lines of KEY=VALUE
-    #[arg(long, value_name = "FILE", value_delimiter = ',')]
+    #[arg(long, value_name = "FILE")]
     pub(in super::super) from_env_file: Vec<String>,
 }
 
 impl Sources {
+    /// Reads the values of a command line, where one flag may list several files.
+    fn read_flags(&self) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+        let sources = Self {
+            from_file: split_files(&self.from_file),
+            from_literal: self.from_literal.clone(),
+            from_env_file: split_files(&self.from_env_file),
+        };
+        sources.read(Path::new(""))
+    }
+
     /// Reads all values, in bytes. Relative paths start at `directory`.
     pub(in super::super) fn read(
         &self,
@@ -45,11 +55,12 @@ impl Sources {
             if path.is_dir() && key.is_none() {
                 let mut files = std::fs::read_dir(&path)?.collect::<Result<Vec<_>, _>>()?;
                 files.sort_by_key(std::fs::DirEntry::file_name);
-                for file in files
-                    .iter()
-                    .map(std::fs::DirEntry::path)
-                    .filter(|path| path.is_file() && !path.is_symlink())
+                for file in files.iter().map(std::fs::DirEntry::path).filter(|path| path.is_file())
                 {
+                    if file.is_symlink() {
+                        warn(&format!("skipped the link {}; name it with --from-file", file.display()));
+                        continue;
+                    }
                     values.push((name_of(&file)?, read(&file)?));
                 }
             } else {
@@ -86,6 +97,16 @@ impl Sources {
         }
         Ok(values)
     }
+}
+
+/// Splits each flag at commas, unless it names an existing file as a whole.
+fn split_files(flags: &[String]) -> Vec<String> {
+    let files = flags.iter().flat_map(|flag| {
+        let key_and_path = flag.split_once('=').filter(|(key, _)| !key.contains(','));
+        let is_one = Path::new(key_and_path.map_or(flag.as_str(), |(_, path)| path)).exists();
+        flag.split(move |letter: char| letter == ',' && !is_one)
+    });
+    files.map(str::to_owned).collect()
 }
 
 fn name_of(path: &Path) -> anyhow::Result<String> {
@@ -141,7 +162,7 @@ fn named(mut object: Value, name: &str, hashed: bool) -> anyhow::Result<Value> {
 
 impl Generator for ConfigMap {
     async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        named(config_map(self.sources.read(Path::new(""))?), name, self.append_hash)
+        named(config_map(self.sources.read_flags()?), name, self.append_hash)
     }
 }
 
@@ -194,7 +215,7 @@ struct Generic {
 
 impl Generator for Generic {
     async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        let mut object = secret(&self.kind, self.sources.read(Path::new(""))?);
+        let mut object = secret(&self.kind, self.sources.read_flags()?);
         // `kubectl` leaves the default to the server.
         if self.kind == "Opaque"
             && let Some(fields) = object.as_object_mut()
@@ -286,5 +307,15 @@ impl Generator for Tls {
             );
         }
         named(secret("kubernetes.io/tls", values), name, self.append_hash)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn commas_separate_files_unless_they_are_part_of_a_path() {
+        let file = tempfile::NamedTempFile::with_prefix("a,b").unwrap();
+        let whole = format!("key={}", file.path().display());
+        assert_eq!(super::split_files(&[whole.clone(), "c,d=/".into()]), [whole.as_str(), "c", "d=/"]);
     }
 }
