@@ -14,6 +14,7 @@ const MOVED: &[(&str, &str)] = &[
     ("skiff_cli::skiff::loadbalancer", "skiff_cli::skiff::api_failover"),
     ("skiff_gateway::policy", "skiff_gateway::filters"),
     ("skiff_gateway::proxy", "skiff_gateway::server"),
+    ("skiff_proxy::dns::forward", "skiff_proxy::dns::upstream"),
 ];
 
 /// Code that logs on behalf of many components. It is as verbose as the most verbose of them.

@@ -58,7 +58,10 @@ impl Sources {
                 for file in files.iter().map(std::fs::DirEntry::path).filter(|path| path.is_file())
                 {
                     if file.is_symlink() {
-                        warn(&format!("skipped the link {}; name it with --from-file", file.display()));
+                        warn(&format!(
+                            "skipped the link {}; name it with --from-file",
+                            file.display()
+                        ));
                         continue;
                     }
                     values.push((name_of(&file)?, read(&file)?));
@@ -316,6 +319,9 @@ mod tests {
     fn commas_separate_files_unless_they_are_part_of_a_path() {
         let file = tempfile::NamedTempFile::with_prefix("a,b").unwrap();
         let whole = format!("key={}", file.path().display());
-        assert_eq!(super::split_files(&[whole.clone(), "c,d=/".into()]), [whole.as_str(), "c", "d=/"]);
+        assert_eq!(
+            super::split_files(&[whole.clone(), "c,d=/".into()]),
+            [whole.as_str(), "c", "d=/"]
+        );
     }
 }
