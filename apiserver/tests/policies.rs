@@ -468,3 +468,28 @@ async fn names_are_generated_from_the_mutated_prefix() {
         assert!(made["metadata"]["name"].as_str().unwrap().starts_with(start), "{made}");
     }
 }
+
+#[tokio::test]
+async fn policies_see_what_the_server_fills_in() {
+    let server = start().await;
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    server.post(accounts, json!({ "metadata": { "name": "a" } })).await.expect(201);
+    server.post(DEPLOYMENTS, deployment("d")).await.expect(201);
+    let version = "object.metadata.resourceVersion == oldObject.metadata.resourceVersion";
+    let token = "object.spec.expirationSeconds == 3600 && size(object.spec.audiences) == 1";
+    for (resource, expression) in [
+        ("deployments", version),
+        ("deployments/scale", version),
+        ("serviceaccounts/token", token),
+        ("namespaces/status", "dyn(namespaceObject) == null"),
+    ] {
+        let rules = json!({ "validations": [{ "expression": expression }] });
+        validating(&server, &resource.replace('/', "-"), &[resource], rules, json!({})).await;
+    }
+    let one = format!("{DEPLOYMENTS}/d");
+    server.put(&one, deployment("d")).await.expect(200);
+    for path in [one.as_str(), &format!("{one}/scale"), "/api/v1/namespaces/default/status"] {
+        server.patch(path, "merge-patch", json!({})).await.expect(200);
+    }
+    server.post(&format!("{accounts}/a/token"), json!({ "spec": {} })).await.expect(201);
+}

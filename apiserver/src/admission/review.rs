@@ -203,7 +203,7 @@ pub(crate) fn shown_new(
         && let Some(metadata) = shown.get_mut("metadata").and_then(Value::as_object_mut)
     {
         metadata.remove("uid");
-        metadata.insert("creationTimestamp".to_owned(), Value::Null);
+        metadata.remove("creationTimestamp");
         let name = json!(request.info.name);
         if has_generated_name(request) && metadata.get("name") == Some(&name) {
             metadata.remove("name");
@@ -251,7 +251,7 @@ pub(crate) fn read_back_new(
 pub(crate) fn namespace(request: &Attributes<'_>) -> Result<Option<Value>, ApiError> {
     let name = request.info.namespace.as_str();
     let Some(kind) = catalogue::find("", "v1", "namespaces") else { return Ok(None) };
-    if name.is_empty() || request.is("", "namespaces") {
+    if name.is_empty() || !request.resource.namespaced {
         return Ok(None);
     }
     let found = request.objects.get("", "namespaces", "", name);

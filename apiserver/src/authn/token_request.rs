@@ -38,6 +38,16 @@ impl Authenticator {
         self.request_token_at(namespace, name, request, skiff_clock::now())
     }
 
+    /// Fills in the lifetime and audiences that a TokenRequest leaves out, for admission.
+    pub(crate) fn default_token_request(&self, request: &mut Value) -> Result<(), ApiError> {
+        if request["spec"]["expirationSeconds"].is_null() {
+            request.put(&["spec", "expirationSeconds"], DEFAULT_SECONDS);
+        }
+        let audiences = self.audiences(&request["spec"]["audiences"])?;
+        request.put(&["spec", "audiences"], json!(audiences));
+        Ok(())
+    }
+
     pub(super) fn request_token_at(
         &self,
         namespace: &str,

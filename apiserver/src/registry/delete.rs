@@ -222,6 +222,7 @@ impl Registry {
         }
         let info = Self::admission_info(call, name);
         let attributes = Attributes {
+            dry_run: options.dry_run,
             delete_options: Some(options),
             ..self.attributes(call, &info, Operation::Delete, None)
         };

@@ -94,7 +94,7 @@ impl Registry {
     /// POST of a TokenRequest.
     async fn token(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
         let bytes = body::read(body).await?;
-        let request = decode::TOKEN_REQUEST.parse(call, &bytes)?;
+        let mut request = decode::TOKEN_REQUEST.parse(call, &bytes)?;
         let (name, given) = (call.info.name.as_str(), object::meta(&request, "name"));
         if !given.is_empty() && given != name {
             let mut errors = Errors::new();
@@ -115,6 +115,8 @@ impl Registry {
         let info = Self::admission_info(call, &call.info.name);
         let attributes = self.attributes(call, &info, Operation::Create, None);
         self.admission.check(&attributes, &request)?;
+        request.put(&["metadata", "name"], name);
+        self.authenticator.default_token_request(&mut request)?;
         let request = self.admission.review(&attributes, request).await?;
         let answer =
             self.authenticator.request_token(&call.info.namespace, &call.info.name, request)?;

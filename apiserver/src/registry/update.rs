@@ -173,7 +173,10 @@ impl Registry {
         let behaviour = call.stored.behaviour;
         let metadata = object::meta_mut(new)?;
         metadata.remove("selfLink");
-        metadata.insert("uid".into(), object::meta(old, "uid").into());
+        // Webhooks expect both, also after a patch or an unconditional update.
+        for field in ["uid", "resourceVersion"] {
+            metadata.insert(field.into(), object::meta(old, field).into());
+        }
         if part == Part::Main && Allocator::serves(call.stored) {
             carry_over(new, old);
         }
