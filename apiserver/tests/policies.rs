@@ -493,3 +493,24 @@ async fn policies_see_what_the_server_fills_in() {
     }
     server.post(&format!("{accounts}/a/token"), json!({ "spec": {} })).await.expect(201);
 }
+
+#[tokio::test]
+async fn derived_fields_follow_a_mutation() {
+    let server = start().await;
+    let labels = "[JSONPatch{op: 'add', path: '/metadata/labels', value: {'team': 'a'}}]";
+    mutating(&server, "labels", &["namespaces"], labels, json!({})).await;
+    let unnamed = json!({ "metadata": { "generateName": "n-" } });
+    let made = &server.post("/api/v1/namespaces", unnamed).await.expect(201)["metadata"];
+    assert_eq!(made["labels"], json!({ "team": "a", "kubernetes.io/metadata.name": made["name"] }));
+
+    let expose = "[JSONPatch{op: 'add', path: '/spec/type', value: 'NodePort'}]";
+    mutating(&server, "expose", &["services"], expose, json!({})).await;
+    let services = "/api/v1/namespaces/default/services";
+    let mut service = json!({
+        "metadata": { "name": "s" }, "spec": { "ports": [{ "port": 80, "nodePort": 30001 }] },
+    });
+    server.post(services, service.clone()).await.expect(201);
+    service["spec"]["ports"] = json!([{ "port": 80 }]);
+    let updated = server.put(&format!("{services}/s"), service).await.expect(200);
+    assert_eq!(updated["spec"]["ports"][0]["nodePort"], 30001);
+}

@@ -111,9 +111,11 @@ impl Registry {
             generated_name: name_base.is_some(),
             ..self.attributes(call, &info, Operation::Create, None)
         };
+        let sent = object.clone();
         let changed = match self.admission.mutate(&attributes, object).await {
-            // Admission can run again, because it does not change what it has filled in.
             Err(refused) if self.is_outdated(&refused, seen).await? => {
+                // A webhook would add its sidecar twice.
+                *object = sent;
                 self.admission.mutate(&attributes, object).await?
             }
             result => result?,
@@ -131,6 +133,10 @@ impl Registry {
                 info.name = generated_name(&base);
                 object::meta_mut(object)?.insert("name".into(), info.name.clone().into());
                 *name_base = Some(base);
+            }
+            if name_base.is_some() {
+                // A namespace has its name in a label, and webhooks have not seen the name.
+                call.stored.behaviour.default(object);
             }
         }
         Ok(info)

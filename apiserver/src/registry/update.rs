@@ -139,8 +139,9 @@ impl Registry {
         // Mutate: admission may edit the object.
         let info = Self::admission_info(call, &call.info.name);
         let attributes = self.attributes(call, &info, Operation::Update, Some(&old));
-        let is_completed = part == Part::Main && call.stored.plural == "pods";
-        if self.admission.mutate(&attributes, &mut new).await? || is_completed {
+        if self.admission.mutate(&attributes, &mut new).await? {
+            self.default_update(call, part, &mut new, &old)?;
+        } else if part == Part::Main && call.stored.plural == "pods" {
             call.stored.behaviour.prepare_update(&mut new, &old, part);
         }
 
