@@ -514,3 +514,26 @@ async fn derived_fields_follow_a_mutation() {
     let updated = server.put(&format!("{services}/s"), service).await.expect(200);
     assert_eq!(updated["spec"]["ports"][0]["nodePort"], 30001);
 }
+
+#[tokio::test]
+async fn the_server_itself_charges_an_eviction_to_the_budget() {
+    let server = start().await;
+    let pods = "/api/v1/namespaces/default/pods";
+    let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
+    let budget = json!({ "metadata": { "name": "a" }, "spec": { "selector": {} } });
+    for (path, object, status) in [
+        (pods, pod("a"), json!({ "phase": "Running" })),
+        (budgets, budget, json!({ "observedGeneration": 1, "disruptionsAllowed": 1 })),
+    ] {
+        server.post(path, object).await.expect(201);
+        let status = json!({ "status": status });
+        server.patch(&format!("{path}/a/status"), "merge-patch", status).await.expect(200);
+    }
+    let rule = json!({ "expression": "request.userInfo.username == 'system:apiserver'" });
+    let rules = json!({ "validations": [rule] });
+    validating(&server, "own", &["poddisruptionbudgets/status"], rules, json!({})).await;
+    let eviction = json!({ "metadata": { "name": "a" } });
+    server.post(&format!("{pods}/a/eviction"), eviction).await.expect(201);
+    let budget = server.get(&format!("{budgets}/a")).await.expect(200);
+    assert!(budget["status"]["disruptedPods"]["a"].is_string());
+}

@@ -22,6 +22,7 @@ use crate::admission::Operation;
 use crate::error::{ApiError, Cause};
 use crate::request_options::DeleteOptions;
 use crate::stored::object;
+use crate::user::UserInfo;
 
 /// Greatest number of evictions that the controller has not processed, as upstream.
 const MAX_DISRUPTED: usize = 2000;
@@ -106,6 +107,7 @@ impl Registry {
                 asked.info.subresource = "status".to_owned();
                 asked.options.dry_run |= options.dry_run;
                 // The server manages the budget's status, not the evicting client.
+                asked.user = UserInfo::loopback();
                 asked.options.field_manager = "kube-apiserver".to_owned();
                 let at = object::timestamp(Timestamp::now());
                 let disrupt = |old: &Value, _: &_| plan_disruption(old, name, &at);
