@@ -612,3 +612,16 @@ async fn bad_definitions_are_refused_quickly() {
     let refused = server.post(WIDGETS, widget("b", json!({"size": -1}))).await.expect(422);
     assert!(refused["message"].as_str().unwrap().len() < 10_000);
 }
+
+#[tokio::test]
+async fn an_object_without_replicas_can_be_scaled() {
+    let server = start().await;
+    let versions = json!([version("v1", true, json!({"size": {"type": "integer"}, "color": {"type": "string"}}))]);
+    server.post(DEFINITIONS, definition("widgets", "Widget", versions)).await.expect(201);
+    server.post(WIDGETS, widget("a", json!({}))).await.expect(201);
+    let scale = format!("{WIDGETS}/a/scale");
+    server.get(&scale).await.expect(500);
+    server.patch(&scale, "merge-patch", json!({})).await.expect(400);
+    server.patch(&scale, "merge-patch", json!({"spec": {"replicas": 0}})).await.expect(200);
+    assert_eq!(server.get(&format!("{WIDGETS}/a")).await.expect(200)["spec"]["size"], 0);
+}

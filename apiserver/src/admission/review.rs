@@ -141,7 +141,7 @@ pub(crate) fn shown(
     match form(request) {
         Form::Sent => Ok(object.clone()),
         Form::Scale => match scale::paths(version) {
-            Some(paths) => scale::scale_of(version.stored(), paths, object),
+            Some(paths) => Ok(scale::scale_of(version.stored(), paths, object)),
             None => Err(ApiError::no_such_resource()),
         },
         Form::Stored if version.behaviour.custom().is_some() => {

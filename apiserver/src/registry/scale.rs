@@ -4,6 +4,7 @@ use axum::body::Body;
 use http::Response;
 use serde_json::Value;
 use skiff_api::catalogue::{Part, ScalePaths};
+use skiff_api::untyped::Place as _;
 
 use super::apply::Configuration;
 use super::decode::SCALE;
@@ -11,7 +12,10 @@ use super::patch::PatchRequest;
 use super::{Call, Registry, body, managed, view};
 use crate::error::ApiError;
 use crate::stored::object;
-use crate::stored::scale::{apply_to, paths, scale_of};
+use crate::stored::scale::{apply_to, is_unset, paths, scale_of};
+
+/// Stands for missing replicas during a patch, since a Scale cannot tell them from 0.
+const UNSET: i32 = i32::MIN;
 
 impl Registry {
     /// GET, PUT or PATCH of a Scale.
@@ -21,7 +25,10 @@ impl Registry {
             "get" => {
                 let entry = self.entry(call, &call.info.name).await?;
                 let object = call.converter.value(object::decode_entry(&entry)?).await?;
-                scale_of(call.stored, paths, &object)?
+                if is_unset(call.stored, paths, &object) {
+                    return Err(ApiError::internal(about_replicas(paths, "does not exist")));
+                }
+                scale_of(call.stored, paths, &object)
             }
             _ => self.write_scale(call, paths, body).await?,
         };
@@ -44,8 +51,14 @@ impl Registry {
         } else if call.info.verb == "patch" {
             let patch = PatchRequest::read(call, SCALE, &bytes)?;
             let make = |old: &Value, _: &_| {
-                let wanted =
-                    patch.apply_to(call, scale_of(call.stored, paths, old)?, &mut warnings)?;
+                let mut scale = scale_of(call.stored, paths, old);
+                if is_unset(call.stored, paths, old) {
+                    scale.put(&["spec", "replicas"], UNSET);
+                }
+                let wanted = patch.apply_to(call, scale, &mut warnings)?;
+                if wanted["spec"]["replicas"] == UNSET {
+                    return Err(ApiError::bad_request(about_replicas(paths, "cannot be empty")));
+                }
                 plan_scale(old, &wanted, paths)
             };
             self.replace(call, name, part, make).await?
@@ -54,8 +67,12 @@ impl Registry {
             self.replace(call, name, part, |old, _| plan_scale(old, &wanted, paths)).await?
         };
         call.warn(warnings);
-        scale_of(call.stored, paths, &object::decode(&call.converter.read(written).await?)?)
+        Ok(scale_of(call.stored, paths, &object::decode(&call.converter.read(written).await?)?))
     }
+}
+
+fn about_replicas(paths: &ScalePaths, problem: &str) -> String {
+    format!("the spec replicas field {:?} {problem}", paths.spec_replicas.replace('/', "."))
 }
 
 /// The object with the replicas and the preconditions of a Scale.

@@ -22,17 +22,15 @@ pub(crate) fn apply_to(
     set(object, paths.spec_replicas, json!(replicas))
 }
 
+/// Whether a custom object leaves out its replicas. Its Scale can be written, but not read.
+pub(crate) fn is_unset(resource: &Resource, paths: &ScalePaths, object: &Value) -> bool {
+    resource.behaviour.custom().is_some()
+        && object.pointer(paths.spec_replicas).is_none_or(Value::is_null)
+}
+
 /// The Scale of a stored object.
-pub(crate) fn scale_of(
-    resource: &Resource,
-    paths: &ScalePaths,
-    object: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) fn scale_of(resource: &Resource, paths: &ScalePaths, object: &Value) -> Value {
     let wanted = object.pointer(paths.spec_replicas).filter(|replicas| !replicas.is_null());
-    if wanted.is_none() && resource.behaviour.custom().is_some() {
-        let path = paths.spec_replicas.replace('/', ".");
-        return Err(ApiError::internal(format!("the spec replicas field {path:?} does not exist")));
-    }
     let number = |path: &str| object.pointer(path).and_then(Value::as_i64).unwrap_or(0);
     let mut metadata = Map::new();
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
@@ -46,7 +44,7 @@ pub(crate) fn scale_of(
     let mut spec = json!({});
     // The default is 1 for all built-in kinds.
     let replicas = wanted.map_or(1, |replicas| replicas.as_i64().unwrap_or(0));
-    if replicas != 0 {
+    if replicas != 0 && !is_unset(resource, paths, object) {
         spec.put(&["replicas"], json!(replicas));
     }
     let mut status = json!({"replicas": number(paths.status_replicas)});
@@ -56,9 +54,7 @@ pub(crate) fn scale_of(
     if !selector.is_empty() {
         status.put(&["selector"], json!(selector));
     }
-    Ok(
-        json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": spec, "status": status}),
-    )
+    json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": spec, "status": status})
 }
 
 /// The managers of an object's replicas, for its Scale.
@@ -157,7 +153,7 @@ mod tests {
             "spec": {"replicas": 3, "selector": {"matchLabels": {"app": "d"}}},
             "status": {"replicas": 2},
         });
-        let scale = scale_of(deployments, paths, &object).unwrap();
+        let scale = scale_of(deployments, paths, &object);
         assert_eq!(scale["spec"]["replicas"], 3);
         assert_eq!(scale["status"], json!({"replicas": 2, "selector": "app=d"}));
         assert_eq!(scale["metadata"]["resourceVersion"], "5");
