@@ -616,7 +616,11 @@ async fn bad_definitions_are_refused_quickly() {
 #[tokio::test]
 async fn an_object_without_replicas_can_be_scaled() {
     let server = start().await;
-    let versions = json!([version("v1", true, json!({"size": {"type": "integer"}, "color": {"type": "string"}}))]);
+    let versions = json!([version(
+        "v1",
+        true,
+        json!({"size": {"type": "integer"}, "color": {"type": "string"}})
+    )]);
     server.post(DEFINITIONS, definition("widgets", "Widget", versions)).await.expect(201);
     server.post(WIDGETS, widget("a", json!({}))).await.expect(201);
     let scale = format!("{WIDGETS}/a/scale");
