@@ -201,7 +201,8 @@ async fn run_on(
         config,
     });
     let manager = Manager::new(ctx, workers, runtime_tx, api_back, cancel.clone())
-        .with_static_pods(manifests);
+        .with_static_pods(manifests)
+        .paused_while(node.runtime_hangs());
     tasks.spawn(named("pods", manager.run()));
 
     tokio::select! {

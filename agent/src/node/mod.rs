@@ -95,6 +95,7 @@ pub struct NodeAgent {
     pressures_tx: watch::Sender<Pressures>,
     /// Labels and taints in the API.
     facts_tx: watch::Sender<NodeFacts>,
+    runtime_hangs_tx: watch::Sender<bool>,
     /// The devices for pods, once they are detected.
     devices: OnceLock<Arc<Devices>>,
     pod_cidr: OnceLock<skiff_ip::Cidrs>,
@@ -125,6 +126,7 @@ impl NodeAgent {
             watch,
             pressures_tx,
             facts_tx: watch::Sender::default(),
+            runtime_hangs_tx: watch::Sender::default(),
             devices: OnceLock::new(),
             pod_cidr: OnceLock::new(),
             pod_cidr_changed: Notify::new(),
@@ -170,6 +172,11 @@ impl NodeAgent {
     /// The node's labels and taints in the API.
     pub fn facts(&self) -> watch::Receiver<NodeFacts> {
         self.facts_tx.subscribe()
+    }
+
+    /// Whether the runtime does not answer. Changes before the node's status does.
+    pub(crate) fn runtime_hangs(&self) -> watch::Receiver<bool> {
+        self.runtime_hangs_tx.subscribe()
     }
 
     /// Measures resource pressure. Works without the API, so that evictions continue
@@ -268,6 +275,8 @@ impl NodeAgent {
                 () = changed(&mut health.network_rx) => {}
                 () = changed(&mut health.shutdown_rx) => {}
             }
+            let hangs = facts.hangs;
+            self.runtime_hangs_tx.send_if_modified(|old| std::mem::replace(old, hangs) != hangs);
             self.check_pod_cidr(seen.pod_cidr);
             let mut problems = health.problems(facts.silence.as_deref());
             if seen.lost_pod_cidr.is_some_and(|since| since.elapsed() > WARM_UP) {

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::ContainerImage;
 use tokio::time::Instant;
 
-use crate::runtime::{Image, Result, Runtime, Version};
+use crate::runtime::{Image, Result, Runtime, RuntimeError, Version};
 
 /// Interval between requests to the runtime.
 const PERIOD: Duration = Duration::from_secs(300);
@@ -32,6 +32,8 @@ pub(super) struct Facts {
     pub(super) images: Vec<ContainerImage>,
     /// The error of the last request.
     pub(super) silence: Option<String>,
+    /// Whether that request got no answer at all.
+    pub(super) hangs: bool,
     asked_at: Option<Instant>,
     has_answered: bool,
     question: Option<Question>,
@@ -58,6 +60,7 @@ impl Facts {
         let answer = question.await;
         self.question = None;
         self.has_answered = true;
+        self.hangs = matches!(answer, Err(RuntimeError::Unavailable(_)));
         match answer {
             Ok((version, images)) => {
                 self.version = Some(version);
@@ -77,6 +80,7 @@ impl Facts {
     /// Schedules a request, after the runtime went down or came back.
     pub(super) fn outdate(&mut self) {
         (self.silence, self.asked_at, self.question) = (None, None, None);
+        self.hangs = false;
     }
 }
 
@@ -148,5 +152,8 @@ mod tests {
         assert!(!facts.has_answered());
         facts.answered().await;
         assert_eq!(facts.silence.as_deref(), Some("no answer in time"));
+        assert!(facts.hangs);
+        facts.outdate();
+        assert!(!facts.hangs);
     }
 }

@@ -49,6 +49,7 @@ pub struct Manager {
     /// Notified when the API is available again. Then the connections of watches may be
     /// dead.
     api_back: Arc<Notify>,
+    runtime_hangs_rx: watch::Receiver<bool>,
     tasks: JoinSet<String>,
     /// The runtime's containers at the last list, for pods without a worker.
     containers: BTreeMap<String, Vec<Container>>,
@@ -84,6 +85,7 @@ impl Manager {
             workers,
             runtime_tx,
             api_back,
+            runtime_hangs_rx: watch::channel(false).1,
             tasks: JoinSet::new(),
             containers: BTreeMap::new(),
             changed: BTreeSet::new(),
@@ -100,6 +102,12 @@ impl Manager {
     /// Adds static pods from a directory.
     pub fn with_static_pods(self, manifests: Option<ManifestDir>) -> Self {
         Self { manifests, ..self }
+    }
+
+    /// Takes no changes from the API while the runtime hangs. The node controller marks the
+    /// pods as not ready then, and workers would undo that from outdated observations.
+    pub(crate) fn paused_while(self, runtime_hangs_rx: watch::Receiver<bool>) -> Self {
+        Self { runtime_hangs_rx, ..self }
     }
 
     /// Runs until cancelled. Pods keep running.
@@ -120,6 +128,7 @@ impl Manager {
         };
         let mut pods = self.watch_pods();
         loop {
+            let is_paused = *self.runtime_hangs_rx.borrow();
             tokio::select! {
                 changed = manifests_changed() => match (changed, &manifests) {
                     (Ok(()), Some(manifests)) => self.take_static(manifests.read()).await,
@@ -130,7 +139,8 @@ impl Manager {
                     (Ok(()), None) => {}
                 },
                 () = cancel.cancelled() => break,
-                change = pods.next() => match change {
+                Ok(()) = self.runtime_hangs_rx.changed() => {}
+                change = pods.next(), if !is_paused => match change {
                     Change::Listing => self.begin_list(),
                     Change::Put(pod) if pods.is_listing() => self.take_listed(pod).await,
                     Change::Listed(uids) => self.end_list(&uids).await,

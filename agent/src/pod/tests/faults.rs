@@ -14,7 +14,12 @@ async fn statuses_changed_by_others_are_written_again() {
         }
     }
     let writes = node.api.status_writes();
+    node.runtime_hangs.send_replace(true);
+    tokio::time::sleep(Duration::from_millis(5)).await;
     node.api.put(POD, pod);
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    assert_eq!(node.api.status_writes(), writes, "not while the runtime hangs");
+    node.runtime_hangs.send_replace(false);
     node.until("Ready again", ready).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(node.api.status_writes(), writes + 1, "once is enough");

@@ -103,6 +103,7 @@ struct TestNode<R> {
     pressures: watch::Sender<Pressures>,
     /// Labels and taints of the Node.
     facts: watch::Sender<NodeFacts>,
+    runtime_hangs: watch::Sender<bool>,
     /// Grace periods for a machine shutdown.
     grace: GracePeriods,
     /// Largest grace period for evictions by a soft threshold.
@@ -130,6 +131,7 @@ impl<R: Runtime> TestNode<R> {
             pod_pids: None,
             pressures: watch::Sender::default(),
             facts: watch::Sender::default(),
+            runtime_hangs: watch::Sender::default(),
             grace: GracePeriods::default(),
             soft_pod_grace: 0,
             bus: None,
@@ -225,6 +227,7 @@ impl<R: Runtime> TestNode<R> {
         let manifests = Some(self.static_dir()).filter(|dir| dir.exists());
         let manifests = manifests.map(|dir| ManifestDir::open(&dir, "n1").unwrap());
         let manager = Manager::new(ctx, workers, runtime_tx, Arc::default(), cancel.clone());
+        let manager = manager.paused_while(self.runtime_hangs.subscribe());
         tasks.spawn(manager.with_static_pods(manifests).run());
         self.agent = Some((cancel, tasks));
     }
