@@ -163,10 +163,11 @@ impl Cluster {
     /// fit; heartbeats and new images do not.
     pub fn upsert_node(&mut self, node: &Node) -> bool {
         let new = Properties::of(node);
+        let storage_changed = self.volumes.upsert_node(node);
         match self.position(&new.name) {
             Ok(index) => {
                 let old = Arc::clone(&self.nodes[index].properties);
-                if *old == new {
+                if *old == new && !storage_changed {
                     return false;
                 }
                 let (moved, changed) = (old.labels != new.labels, !old.takes_like(&new));
@@ -177,7 +178,7 @@ impl Cluster {
                 if moved {
                     self.restructure();
                 }
-                changed
+                changed || storage_changed
             }
             Err(index) => {
                 self.images.add(&new);
@@ -208,6 +209,7 @@ impl Cluster {
         let Ok(index) = self.position(name) else { return };
         let node = self.nodes.remove(index);
         self.versions.remove(index);
+        self.volumes.remove_node(name);
         self.images.remove(&node.properties);
         self.homeless.extend(node.pods.iter().map(|pod| pod.uid.clone()));
         self.restructure();

@@ -14,10 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use skiff_api::volume::{
-    BIND_COMPLETED, Place, SELECTED_NODE, WAIT_FOR_CONSUMER, best_match, claim_name, class_of_claim,
+    BIND_COMPLETED, LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, Place, SELECTED_NODE, WAIT_FOR_CONSUMER, best_match, claim_name, class_of_claim,
 };
 
 use crate::filter::Refusal;
@@ -34,6 +34,8 @@ pub struct Volumes {
     volumes: BTreeMap<String, Arc<PersistentVolume>>,
     classes: HashMap<String, Arc<StorageClass>>,
     assumed: HashMap<ClaimKey, Assumed>,
+    /// Nodes that Skiff's provisioner rejects, since they name no directory for volumes.
+    without_directory: BTreeSet<String>,
 }
 
 /// Node and volume chosen for a claim, not yet confirmed by a watch.
@@ -158,6 +160,21 @@ impl Volumes {
     /// Removes a class.
     pub fn remove_class(&mut self, class: &StorageClass) {
         self.classes.remove(class.metadata.name.as_deref().unwrap_or_default());
+    }
+
+    /// Notes whether the node can keep local volumes. Returns whether that has changed.
+    pub(crate) fn upsert_node(&mut self, node: &Node) -> bool {
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let annotations = node.metadata.annotations.as_ref();
+        if annotations.is_some_and(|all| all.contains_key(LOCAL_VOLUMES_DIR)) {
+            self.without_directory.remove(name)
+        } else {
+            self.without_directory.insert(name.to_owned())
+        }
+    }
+
+    pub(crate) fn remove_node(&mut self, name: &str) {
+        self.without_directory.remove(name);
     }
 
     /// Removes all claims before a new list, and the assumed choices: their end may be missed.
@@ -338,6 +355,9 @@ impl Volumes {
         }
         let class = class_of_claim(claim).and_then(|name| self.classes.get(name));
         let Some(class) = class else { return false };
+        if class.provisioner == LOCAL_PROVISIONER && self.without_directory.contains(node.name()) {
+            return false;
+        }
         let terms = class.allowed_topologies.as_deref().unwrap_or_default();
         let allowed = terms.is_empty()
             || terms.iter().any(|term| {
@@ -577,5 +597,16 @@ mod tests {
             place(&user("p"), &cluster).unwrap_err().to_string(),
             "0/2 nodes are available: 2 node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod."
         );
+    }
+
+    #[test]
+    fn a_local_volume_needs_a_node_with_a_directory() {
+        let mut cluster =
+            cluster(vec![claim("data", "later", Value::Null, ""), class(LOCAL_PROVISIONER)]);
+        assert!(place(&user("p"), &cluster).is_err());
+        let able = node("b", json!({"metadata": {"annotations": {LOCAL_VOLUMES_DIR: "/v"}}}));
+        assert!(cluster.upsert_node(&able), "wakes the pod");
+        assert!(!cluster.upsert_node(&able));
+        assert_eq!(place(&user("p"), &cluster), Ok("b".into()));
     }
 }
