@@ -124,6 +124,11 @@ impl VolumeBinder {
     }
 
     async fn claim(&self, claim: &PersistentVolumeClaim) -> Result<Next, Error> {
+        // A claim that is being deleted gets no new volume, but keeps the one that pods use.
+        let is_bound = meta::annotation(&claim.metadata, BIND_COMPLETED).is_some();
+        if meta::is_deleting(&claim.metadata) && !is_bound {
+            return Ok(Next::OnChange);
+        }
         let caches = &self.context.caches;
         let class = class_of_claim(claim).filter(|name| !name.is_empty());
         let class = class.and_then(|name| caches.storage_classes.get(&Key::new("", name)));
@@ -380,11 +385,9 @@ impl Controller for VolumeBinder {
     async fn pass(&self, task: &Task) -> Result<Next, Error> {
         let caches = &self.context.caches;
         match task {
-            // A claim that is being deleted gets no new volume. The pass of its volume
-            // releases the old one when the claim is gone.
             Task::Claim(key) => match caches.claims.get(key) {
-                Some(claim) if !meta::is_deleting(&claim.metadata) => self.claim(&claim).await,
-                _ => Ok(Next::OnChange),
+                Some(claim) => self.claim(&claim).await,
+                None => Ok(Next::OnChange),
             },
             Task::Volume(key) => match caches.volumes.get(key) {
                 Some(volume) => self.volume(&volume).await,
@@ -410,5 +413,24 @@ mod tests {
         binder.volume(&volume).await.unwrap();
         let expected = [("GET /api/v1/persistentvolumes/v".to_owned(), Value::Null)];
         assert_eq!(*asked.lock().unwrap(), expected);
+    }
+
+    #[tokio::test]
+    async fn a_terminating_claim_keeps_its_volume_but_gets_no_new_one() {
+        for (annotations, binds) in [(json!({BIND_COMPLETED: "yes"}), true), (json!({}), false)] {
+            let (client, asked) = testing::server([409]);
+            let context = testing::context(client);
+            let (binder, _queue) = VolumeBinder::new(&context);
+            let free: PersistentVolume = testing::typed(json!({"metadata": {"name": "v"}}));
+            context.caches.volumes.apply(free);
+            let claim = testing::typed(json!({
+                "metadata": {"name": "data", "uid": "u1", "annotations": annotations,
+                             "deletionTimestamp": meta::time(testing::at(1))},
+                "spec": {"volumeName": "v"},
+            }));
+            assert_eq!(binder.claim(&claim).await.is_err(), binds);
+            let asked = asked.lock().unwrap();
+            assert_eq!(asked.iter().any(|one| one.1["spec"]["claimRef"]["uid"] == "u1"), binds);
+        }
     }
 }
