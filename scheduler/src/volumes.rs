@@ -17,7 +17,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use skiff_api::volume::{
-    BIND_COMPLETED, LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, Place, SELECTED_NODE, WAIT_FOR_CONSUMER, best_match, claim_name, class_of_claim,
+    BIND_COMPLETED, LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, Place, SELECTED_NODE, WAIT_FOR_CONSUMER,
+    best_match, claim_name, class_of_claim,
 };
 
 use crate::filter::Refusal;

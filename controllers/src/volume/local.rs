@@ -95,7 +95,9 @@ impl Local {
         match api.create(&PostParams::default(), &volume).await {
             // An earlier pass created it, and the cache lags behind.
             Err(error) if is_already_exists(&error) => return Ok(()),
-            created => created.doing(|| format!("create volume {name}")).inspect_err(|error| failed(crate::error::chain(error)))?,
+            created => created
+                .doing(|| format!("create volume {name}"))
+                .inspect_err(|error| failed(crate::error::chain(error)))?,
         };
         info!(volume = name, "created");
         let message = format!("Successfully provisioned volume {name}");
