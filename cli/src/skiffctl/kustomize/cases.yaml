@@ -543,3 +543,80 @@ files:
     data: {a: b}
 objects:
 - {apiVersion: v1, data: {a: b}, kind: ConfigMap, metadata: {annotations: {a: b, c: d}, labels: {a: b, c: d}, name: a}}
+---
+name: replacements find fields and keep their types
+files:
+  kustomization.yaml: |
+    resources: [r]
+    replacements: [{path: p}]
+  p: |
+    - source: {fieldPath: 'spec.list.[name=a].v', options: {delimiter: ':', index: 1}}
+      targets:
+      - {select: {}, fieldPaths: [spec.number, 'spec.list.[name=a].v', 'spec.args.[=b]']}
+      - select: {}
+        fieldPaths: ['metadata.annotations.[a.b/c]', 'spec.a\.b.0', 'spec.list.[name=c].v']
+        options: {create: true}
+      - {select: {}, fieldPaths: [spec.args.*], options: {delimiter: /, index: -1}}
+      - {select: {}, fieldPaths: [spec.args.0], options: {delimiter: /, index: 9}}
+    - sourceValue: " z"
+      targets: [{select: {}, fieldPaths: [spec.args.1], options: {delimiter: /}}]
+    - source: {fieldPath: spec.list.-}
+      targets: [{select: {}, fieldPaths: [spec.map, spec.new], options: {create: true}}]
+  r: |
+    apiVersion: v1
+    kind: X
+    metadata: {name: x}
+    spec: {number: 1, args: [a, b], map: {a: b}, list: [{name: a2, v: 'i:2'}, {name: a, v: 'i:3'}, {name: b}]}
+objects:
+- {apiVersion: v1, kind: X, metadata: {annotations: {a.b/c: '3'}, name: x}, spec: {a.b: [3], args: [3/a/3, ' z/3'], list: [{name: a2, v: '3'}, {name: a, v: '3'}, {name: b}, {name: c, v: 3}], map: {name: c, v: 3}, new: {name: c, v: 3}, number: 3}}
+---
+name: replacements select by earlier names, and references get their hash
+files:
+  kustomization.yaml: |
+    resources: [r]
+    namePrefix: p-
+    configMapGenerator: [{name: m, literals: [a=b]}]
+    replacements:
+    - source: {name: m}
+      targets:
+      - select: {version: v1}
+        reject: [{}, {name: m}, {kind: Other, labelSelector: skip}]
+        fieldPaths: [spec.volumes.0.configMap.name]
+        options: {create: true}
+      - select: {name: '.*'}
+  r: |
+    apiVersion: v1
+    kind: Pod
+    metadata: {name: a}
+    ---
+    apiVersion: v1
+    kind: Pod
+    metadata: {name: b, labels: {skip: a}}
+objects:
+- {apiVersion: v1, data: {a: b}, kind: ConfigMap, metadata: {name: p-m-4h2mbtbbt6}}
+- {apiVersion: v1, kind: Pod, metadata: {name: p-a}, spec: {volumes: [{configMap: {name: p-m-4h2mbtbbt6}}]}}
+- {apiVersion: v1, kind: Pod, metadata: {labels: {skip: a}, name: p-b}}
+---
+name: a replacement misses its field
+files:
+  kustomization.yaml: |
+    resources: [r]
+    replacements: [{sourceValue: a, targets: [{select: {}, fieldPaths: [spec.none]}]}]
+  r: |
+    apiVersion: v1
+    kind: X
+    metadata: {name: x}
+    spec: {number: 1}
+error: field is missing
+---
+name: a replacement puts text into a number
+files:
+  kustomization.yaml: |
+    resources: [r]
+    replacements: [{sourceValue: a, targets: [{select: {}, fieldPaths: [spec.number]}]}]
+  r: |
+    apiVersion: v1
+    kind: X
+    metadata: {name: x}
+    spec: {number: 1}
+error: another type

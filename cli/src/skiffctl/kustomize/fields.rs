@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 const WAY_OUT: &str = "build with the program `kustomize`, and apply its output with -f -";
 
 /// Fields by their type; all others take text.
-const BOOLEANS: &str = "includeSelectors includeTemplates disableNameSuffixHash immutable";
+const BOOLEANS: &str = "includeSelectors includeTemplates disableNameSuffixHash immutable create";
 const LISTS: &str = "resources bases components images replicas patches patchesStrategicMerge \
-                     patchesJson6902 configMapGenerator secretGenerator files literals envs";
+                     patchesJson6902 configMapGenerator secretGenerator files literals envs \
+                     replacements targets reject fieldPaths";
 const MAPPINGS: &str = "labels annotations commonLabels commonAnnotations pairs";
 
 /// Refuses a field that the build would not read, or would misread.
@@ -31,13 +32,17 @@ fn supported(path: &str) -> Option<&'static str> {
         "" => {
             "apiVersion kind metadata resources bases components namespace namePrefix nameSuffix \
              labels commonLabels commonAnnotations images replicas patches patchesStrategicMerge \
-             patchesJson6902 configMapGenerator secretGenerator generatorOptions"
+             patchesJson6902 configMapGenerator secretGenerator generatorOptions replacements"
         }
         "labels." => "pairs includeSelectors includeTemplates",
         "images." => "name newName newTag digest",
         "replicas." => "name count",
         "patches." | "patchesJson6902." => "path patch target",
-        "patches.target." | "patchesJson6902.target." => {
+        "replacements." => "path source sourceValue targets",
+        "replacements.source." => "group version kind name namespace fieldPath options",
+        "replacements.targets." => "select reject fieldPaths options",
+        "replacements.source.options." | "replacements.targets.options." => "delimiter index create",
+        "patches.target." | "patchesJson6902.target." | "replacements.targets.select." | "replacements.targets.reject." => {
             "group version kind name namespace labelSelector annotationSelector"
         }
         "configMapGenerator." => "name namespace behavior files literals envs env options",
@@ -74,7 +79,7 @@ fn check_below(path: &str, mapping: &Value) -> anyhow::Result<()> {
                 ("a mapping", value.is_object())
             } else if is_in(BOOLEANS) {
                 ("true or false", value.is_boolean())
-            } else if is_in("count") {
+            } else if is_in("count index") {
                 ("a whole number", value.is_i64())
             } else {
                 // Without quotes, the tag 1.10 would arrive as 1.1.
@@ -94,7 +99,7 @@ fn check_below(path: &str, mapping: &Value) -> anyhow::Result<()> {
 fn is_default(field: &str, value: &Value) -> bool {
     match field {
         "buildMetadata" | "configurations" | "crds" | "openapi" | "options" | "vars"
-        | "replacements" | "generators" | "transformers" | "validators" | "helmCharts" => {
+        | "generators" | "transformers" | "validators" | "helmCharts" => {
             [Value::Null, json!([]), json!({})].contains(value)
         }
         "sortOptions" => *value == json!({"order": "legacy"}),

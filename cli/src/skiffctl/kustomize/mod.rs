@@ -3,8 +3,8 @@
 //!
 //! Supported are the fields that most directories use: resources (directories
 //! too), components, generators, patches, images, replicas, names, namespace,
-//! labels and annotations. Other fields are refused by name, so nothing is
-//! silently left out. `references` keeps references to renamed objects intact.
+//! labels, annotations and replacements. Other fields are refused by name, so nothing
+//! is silently left out. `references` keeps references to renamed objects intact.
 
 mod fields;
 mod generators;
@@ -12,6 +12,7 @@ mod merge;
 mod patches;
 mod places;
 mod references;
+mod replacements;
 mod resource;
 #[cfg(test)]
 mod tests;
@@ -195,6 +196,9 @@ fn apply_fields(
     }
     for change in list("images") {
         transformers::set_images(&mut resources, change)?;
+    }
+    for (index, entry) in list("replacements").iter().enumerate() {
+        replacements::run(directory, entry, &mut resources).with_context(|| format!("replacements[{index}]"))?;
     }
     check_unique(&resources)?;
     Ok(resources)
