@@ -620,3 +620,13 @@ files:
     metadata: {name: x}
     spec: {number: 1}
 error: another type
+---
+name: a merged Secret has no data
+files:
+  kustomization.yaml: |
+    resources: [b]
+    secretGenerator: [{name: a, behavior: merge}]
+  b/kustomization.yaml: |
+    secretGenerator: [{name: a}]
+objects:
+- {apiVersion: v1, kind: Secret, metadata: {name: a-8226t8dd99}, type: Opaque}

@@ -41,8 +41,13 @@ fn supported(path: &str) -> Option<&'static str> {
         "replacements." => "path source sourceValue targets",
         "replacements.source." => "group version kind name namespace fieldPath options",
         "replacements.targets." => "select reject fieldPaths options",
-        "replacements.source.options." | "replacements.targets.options." => "delimiter index create",
-        "patches.target." | "patchesJson6902.target." | "replacements.targets.select." | "replacements.targets.reject." => {
+        "replacements.source.options." | "replacements.targets.options." => {
+            "delimiter index create"
+        }
+        "patches.target."
+        | "patchesJson6902.target."
+        | "replacements.targets.select."
+        | "replacements.targets.reject." => {
             "group version kind name namespace labelSelector annotationSelector"
         }
         "configMapGenerator." => "name namespace behavior files literals envs env options",

@@ -118,6 +118,12 @@ fn add(mut new: Resource, behavior: &str, resources: &mut Vec<Resource>) -> anyh
                     add_pairs(&mut kept, &["binaryData"], &source["binaryData"]);
                 }
             }
+            // Empty data would change the hash of a Secret.
+            if behavior == "merge"
+                && let Value::Object(fields) = &mut new.object
+            {
+                fields.remove("data");
+            }
             add_pairs(&mut new.object, &[], &kept);
             old.object = new.object;
             old.hashed &= new.hashed;

@@ -198,7 +198,8 @@ fn apply_fields(
         transformers::set_images(&mut resources, change)?;
     }
     for (index, entry) in list("replacements").iter().enumerate() {
-        replacements::run(directory, entry, &mut resources).with_context(|| format!("replacements[{index}]"))?;
+        replacements::run(directory, entry, &mut resources)
+            .with_context(|| format!("replacements[{index}]"))?;
     }
     check_unique(&resources)?;
     Ok(resources)

@@ -69,7 +69,8 @@ fn has_pairs(resource: &Resource, selector: &Value) -> anyhow::Result<Option<boo
     for (field, map) in [("labelSelector", "labels"), ("annotationSelector", "annotations")] {
         if let Some(wanted) = given(&selector[field]) {
             let pairs = &resource.object["metadata"][map];
-            *fits.get_or_insert(true) &= LabelSelector::parse(wanted)?.matches(|key| pairs[key].as_str());
+            *fits.get_or_insert(true) &=
+                LabelSelector::parse(wanted)?.matches(|key| pairs[key].as_str());
         }
     }
     Ok(fits)
@@ -77,7 +78,8 @@ fn has_pairs(resource: &Resource, selector: &Value) -> anyhow::Result<Option<boo
 
 /// Both halves of `select` have to fit, but either half of `reject` is enough.
 fn is_target(resource: &Resource, target: &Value) -> anyhow::Result<bool> {
-    let halves = |selector: &Value| anyhow::Ok([has_id(resource, selector), has_pairs(resource, selector)?]);
+    let halves =
+        |selector: &Value| anyhow::Ok([has_id(resource, selector), has_pairs(resource, selector)?]);
     for reject in items(&target["reject"]) {
         if halves(reject)?.contains(&Some(true)) {
             return Ok(false);
@@ -118,7 +120,9 @@ fn write(object: &mut Value, path: &str, value: &Value, options: &Value) -> anyh
     let is_pair = path.contains("metadata.labels.") || path.contains("metadata.annotations.");
     for place in places {
         let parts = split(place, options)?;
-        if parts.is_none() && (scalar(place).is_none() || place.is_null() && scalar(value).is_none()) {
+        if parts.is_none()
+            && (scalar(place).is_none() || place.is_null() && scalar(value).is_none())
+        {
             *place = value.clone();
             continue;
         }
@@ -135,7 +139,10 @@ fn write(object: &mut Value, path: &str, value: &Value, options: &Value) -> anyh
         *place = match (&*place, new.parse::<Value>()) {
             (Value::Null | Value::Number(_), Ok(typed @ Value::Number(_)))
             | (Value::Null | Value::Bool(_), Ok(typed @ Value::Bool(_)))
-                if !is_pair && new.trim() == new => typed,
+                if !is_pair && new.trim() == new =>
+            {
+                typed
+            }
             (Value::Null | Value::String(_), _) => new.into(),
             (old, _) => bail!("the value has another type than {old}; put that in quotes"),
         };
@@ -144,7 +151,11 @@ fn write(object: &mut Value, path: &str, value: &Value, options: &Value) -> anyh
 }
 
 /// The values one step below a target. With `create`, a missing one is added.
-fn descend<'a>(value: &'a mut Value, step: &str, create: bool) -> anyhow::Result<Vec<&'a mut Value>> {
+fn descend<'a>(
+    value: &'a mut Value,
+    step: &str,
+    create: bool,
+) -> anyhow::Result<Vec<&'a mut Value>> {
     let (condition, index) = (condition(step), step.parse::<usize>().ok());
     let is_list = condition.is_some() || index.is_some() || step == "*";
     if create && value.is_null() {
