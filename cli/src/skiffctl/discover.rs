@@ -56,9 +56,9 @@ impl Kind {
     /// `pod` or `deployment.apps`, as commands print it.
     pub(super) fn full_singular(&self) -> String {
         if self.group.is_empty() {
-            self.singular.clone()
+            self.kind.to_lowercase()
         } else {
-            format!("{}.{}", self.singular, self.group)
+            format!("{}.{}", self.kind.to_lowercase(), self.group)
         }
     }
 
@@ -178,7 +178,9 @@ impl Kinds {
         };
         let named = || self.0.iter().filter(|kind| kind.is_named(name));
         let found = named()
-            .find(|kind| is_meant(kind))
+            .filter(|kind| is_meant(kind))
+            // A full name wins over another type's short name.
+            .min_by_key(|kind| kind.plural != name && kind.singular != name)
             .or_else(|| named().find(|kind| kind.group.starts_with(rest)));
         found.with_context(|| format!("the server doesn't have a resource type {word:?}"))
     }
@@ -276,6 +278,13 @@ mod tests {
         let unknown = kinds.find("ghosts").unwrap_err().to_string();
         assert_eq!(unknown, "the server doesn't have a resource type \"ghosts\"");
         assert_eq!(kinds.expand("all").unwrap().len(), 4);
+    }
+
+    #[test]
+    fn a_full_name_wins_over_a_short_one() {
+        let mut kinds = kinds();
+        kinds.0[2].singular = "po".into();
+        assert_eq!(kinds.find("po").unwrap().named("a"), "deployment.apps/a");
     }
 
     #[test]
