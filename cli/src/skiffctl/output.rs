@@ -241,7 +241,7 @@ pub(super) fn columns(rows: &[Vec<String>]) -> String {
 
 /// Formats a cell of the server's table as one line without control characters.
 pub(super) fn table_cell(value: &Value) -> String {
-    let text = cell(value);
+    let text = if value.is_null() { String::new() } else { cell(value) };
     match text.split_once(['\n', '\r', '\u{c}']) {
         Some((first, _)) => format!("{}...", escape_controls(first)),
         None => escape_controls(&text).into_owned(),
@@ -277,6 +277,7 @@ mod tests {
         assert_eq!(escape_controls("\u{1b}[31m\r\u{7f}\u{9b}"), "^[[31m^M^?\\u{9b}");
         assert_eq!(columns(&[vec!["\u{1b}]0;x\u{7}".into(), "b".into()]]), "^[]0;x^G   b\n");
         assert_eq!(table_cell(&json!("one\ntwo")), "one...");
+        assert_eq!(table_cell(&Value::Null), "");
     }
 
     #[test]
