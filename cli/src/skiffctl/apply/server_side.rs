@@ -23,7 +23,7 @@ const MANAGER: &str = "kubectl";
 /// Manager of the annotation of the last client-side apply, as in `kubectl`.
 const ANNOTATION_MANAGER: &str = "kubectl-last-applied";
 
-/// Managers whose fields are transferred.
+/// Managers whose fields are transferred, besides the one that wrote the annotation.
 const CLIENT_SIDE_MANAGERS: [&str; 2] = [CLIENT_SIDE, "kubectl-client-side-apply"];
 
 /// Applies `wanted` and returns the resulting object.
@@ -85,10 +85,12 @@ async fn transfer_fields(session: &Session, path: &str, manager: &str) -> anyhow
 /// `manager`; `None` if there are none.
 fn plan_transfer(live: &Value, manager: &str) -> Option<Value> {
     let list = live["metadata"]["managedFields"].as_array()?;
+    let annotation = format!("f:{LAST_APPLIED}");
     let is_ours = |entry: &Value| {
         entry["operation"] == "Update"
             && entry["subresource"].as_str().is_none_or(str::is_empty)
-            && CLIENT_SIDE_MANAGERS.iter().any(|name| entry["manager"] == *name)
+            && (CLIENT_SIDE_MANAGERS.iter().any(|name| entry["manager"] == *name)
+                || entry["fieldsV1"]["f:metadata"]["f:annotations"][&annotation].is_object())
     };
     let is_appliers = |entry: &Value| {
         entry["operation"] == "Apply"
@@ -112,7 +114,7 @@ fn plan_transfer(live: &Value, manager: &str) -> Option<Value> {
         keeper.put(&["manager"], json!(ANNOTATION_MANAGER));
         keeper.put(
             &["fieldsV1"],
-            json!({"f:metadata": {"f:annotations": {format!("f:{LAST_APPLIED}"): {}}}}),
+            json!({"f:metadata": {"f:annotations": {annotation: {}}}}),
         );
         kept.retain(|known| known["manager"] != ANNOTATION_MANAGER);
         kept.push(keeper);
@@ -157,5 +159,10 @@ mod tests {
         );
         assert_eq!(after(json!([other, entry("me", "Apply", a)])), None);
         assert_eq!(after(json!([])), None);
+        let saved = json!({"f:metadata": {"f:annotations": {format!("f:{LAST_APPLIED}"): {}}}});
+        assert_eq!(
+            after(json!([entry("ci", "Update", saved.clone())])),
+            Some(json!([entry("me", "Apply", saved)]))
+        );
     }
 }
