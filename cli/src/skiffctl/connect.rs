@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::{self, IsTerminal};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -28,8 +28,10 @@ pub(super) struct Session {
     pub(super) namespace: String,
     /// Holds for every request of the command.
     dry_run: DryRun,
-    /// Address of the server; the reason if there is none.
-    client: Result<(Client, http::Uri), String>,
+    /// Server and credentials; the reason if there are none.
+    config: Result<kube::Config, String>,
+    /// Built for the first request, so that `config` and `completion` need no login.
+    client: OnceLock<Result<Client, String>>,
     kinds: tokio::sync::OnceCell<Kinds>,
     /// Types that the manifests so far define; the server may not have them yet.
     defined: Mutex<Kinds>,
@@ -41,16 +43,15 @@ impl Session {
     /// Reads the kubeconfig. Without a usable one, the first request fails: some
     /// commands send none.
     pub(super) async fn open(global: &GlobalArgs, dry_run: DryRun) -> Self {
-        let opened = kubeconfig::connect(global).await;
-        let context = opened.as_ref().ok().map(|(namespace, _, _)| namespace.as_str());
+        let opened = kubeconfig::resolve(global).await;
+        let context = opened.as_ref().ok().map(|config| config.default_namespace.as_str());
         let context = context.filter(|namespace| !namespace.is_empty());
         Self {
             global: global.clone(),
             namespace: global.given_namespace().or(context).unwrap_or("default").to_owned(),
             dry_run,
-            client: opened
-                .map(|(_, client, server)| (client, server))
-                .map_err(|error| format!("{error:#}")),
+            config: opened.map_err(|error| format!("{error:#}")),
+            client: OnceLock::new(),
             kinds: tokio::sync::OnceCell::new(),
             defined: Mutex::default(),
             warned: Mutex::default(),
@@ -66,11 +67,13 @@ impl Session {
     }
 
     fn connection(&self) -> anyhow::Result<&Client> {
-        self.client.as_ref().map(|(client, _)| client).map_err(|why| anyhow!("{why}"))
+        let config = self.config.as_ref().map_err(|why| anyhow!("{why}"))?;
+        let build = || kubeconfig::client(config).map_err(|error| format!("{error:#}"));
+        self.client.get_or_init(build).as_ref().map_err(|why| anyhow!("{why}"))
     }
 
     pub(super) fn server(&self) -> anyhow::Result<&http::Uri> {
-        self.client.as_ref().map(|(_, server)| server).map_err(|why| anyhow!("{why}"))
+        self.config.as_ref().map(|config| &config.cluster_url).map_err(|why| anyhow!("{why}"))
     }
 
     /// Whether warnings have to fail the command.

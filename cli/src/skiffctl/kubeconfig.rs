@@ -12,8 +12,8 @@ use super::args::GlobalArgs;
 /// Default path of Skiff's own kubeconfig.
 const SKIFF_KUBECONFIG: &str = "/var/lib/skiff/admin.kubeconfig";
 
-/// Returns the context's namespace, the client and the server's address.
-pub(super) async fn connect(global: &GlobalArgs) -> anyhow::Result<(String, Client, http::Uri)> {
+/// Returns the server, the credentials and the context's namespace.
+pub(super) async fn resolve(global: &GlobalArgs) -> anyhow::Result<kube::Config> {
     let options = KubeConfigOptions {
         context: given(&global.context),
         cluster: given(&global.cluster),
@@ -61,15 +61,23 @@ pub(super) async fn connect(global: &GlobalArgs) -> anyhow::Result<(String, Clie
     config.write_timeout = None;
     // `kube` would repeat even a creation that timed out, silently and for minutes.
     config.default_retry = false;
-    let (namespace, server) = (config.default_namespace.clone(), config.cluster_url.clone());
-    let client =
-        Client::try_from(config.clone()).or_else(|error| match (&error, identity(&config)) {
-            (kube::Error::RustlsTls(_), Some(identity)) => {
-                skiff_client::connect_as(config, identity)
-            }
-            _ => Err(error),
-        })?;
-    Ok((namespace, client, server))
+    Ok(config)
+}
+
+/// Builds the client. This runs the user's credential plug-in, which may ask for a login.
+pub(super) fn client(config: &kube::Config) -> anyhow::Result<Client> {
+    Client::try_from(config.clone()).or_else(|error| match (&error, identity(config)) {
+        (kube::Error::RustlsTls(_), Some(identity)) => {
+            Ok(skiff_client::connect_as(config.clone(), identity)?)
+        }
+        // The error's own text has the plug-in's variables, which may be secrets.
+        (kube::Error::Auth(kube::client::AuthError::AuthExecRun { out, .. }), _) => bail!(
+            "the kubeconfig's credential plug-in failed ({}); log in again. {}",
+            out.status,
+            String::from_utf8_lossy(&out.stderr).trim()
+        ),
+        _ => Err(error.into()),
+    })
 }
 
 /// Whether `HTTPS_PROXY` does not apply to a server. `kube` applies it to all.
@@ -131,6 +139,9 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
         global.insecure_skip_tls_verify.unwrap_or(config.accept_invalid_certs);
     config.tls_server_name = given(&global.tls_server_name).or(config.tls_server_name.take());
     let user = &mut config.auth_info;
+    user.token_file = given(&user.token_file);
+    user.client_certificate = given(&user.client_certificate);
+    user.client_certificate_data = given(&user.client_certificate_data);
     // `kube` would send the line break at the end of the file.
     if let Some(Ok(text)) = user.token_file.as_ref().map(std::fs::read_to_string)
         && text.ends_with('\n')
@@ -147,6 +158,10 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
     }
     if let Some(path) = &global.client_key {
         (user.client_key, user.client_key_data) = (Some(text(path)), None);
+    }
+    if user.client_certificate.is_some() || user.client_certificate_data.is_some() {
+        // `kube` would prefer the plug-in's certificate, and so act as another user.
+        user.exec = None;
     }
     let as_user = given(&global.as_user);
     if as_user.is_none() && (!global.as_group.is_empty() || given(&global.as_uid).is_some()) {
@@ -183,6 +198,7 @@ fn drop_credentials(user: &mut AuthInfo) {
     *user = AuthInfo {
         impersonate: user.impersonate.take(),
         impersonate_uid: user.impersonate_uid.take(),
+        impersonate_user_extra: user.impersonate_user_extra.take(),
         impersonate_groups: user.impersonate_groups.take(),
         ..Default::default()
     };
@@ -243,6 +259,18 @@ mod tests {
         ] {
             let server = format!("https://{host}:6443").parse().unwrap();
             assert_eq!(is_direct(&server, "10.0.0.0/8,.lan"), expected, "{host}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_replaces_the_plug_in() {
+        for certificate in [None, Some(PathBuf::from("a.crt"))] {
+            let mut config = kube::Config::new("https://b".parse().unwrap());
+            let user = r#"{"exec": {"command": "login"}, "client-certificate": ""}"#;
+            config.auth_info = serde_json::from_str(user).unwrap();
+            let global = GlobalArgs { client_certificate: certificate, ..Default::default() };
+            override_config(&mut config, &global).unwrap();
+            assert_eq!(config.auth_info.exec.is_none(), global.client_certificate.is_some());
         }
     }
 
