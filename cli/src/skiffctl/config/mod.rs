@@ -280,6 +280,10 @@ fn save(path: &Path, file: &Value) -> anyhow::Result<()> {
     let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let text = skiff_yaml::write(file)?;
     let old = target.metadata();
+    // Root would replace even `/dev/null`.
+    if old.as_ref().is_ok_and(|old| !old.is_file()) {
+        bail!("the kubeconfig {} is no regular file; name one with --kubeconfig", path.display());
+    }
     let written = skiff_files::replace(&target, text.as_bytes(), skiff_files::Access::Private);
     written.with_context(|| format!("cannot write {}", path.display()))?;
     if let Ok(old) = old {
@@ -491,7 +495,7 @@ fn view(
     raw: bool,
     output: &str,
 ) -> anyhow::Result<()> {
-    let current = session.global.context.clone().or(files.current());
+    let current = session.global.context.clone().filter(|name| !name.is_empty()).or(files.current());
     let mut merged = json!({"apiVersion": "v1", "kind": "Config", "preferences": {}, "current-context": current.clone().unwrap_or_default()});
     for list in [CONTEXTS, CLUSTERS, USERS] {
         merged.put(&[list.0], files.list(list).into_iter().cloned().collect::<Vec<_>>());
@@ -560,4 +564,18 @@ fn embed(content: &mut serde_json::Map<String, Value>, kubeconfig: &Path) -> any
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_special_file_is_not_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config");
+        let _socket = std::os::unix::net::UnixListener::bind(&path).unwrap();
+        assert!(save(&path, &json!({})).is_err());
+        assert!(!path.is_file());
+    }
 }
