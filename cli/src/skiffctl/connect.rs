@@ -30,7 +30,7 @@ pub(super) struct Session {
     dry_run: DryRun,
     /// Server and credentials; the reason if there are none.
     config: Result<kube::Config, String>,
-    /// Built for the first request, so that `config` and `completion` need no login.
+    /// Built for the first request, so that `completion` and `--local` need no login.
     client: OnceLock<Result<Client, String>>,
     kinds: tokio::sync::OnceCell<Kinds>,
     /// Types that the manifests so far define; the server may not have them yet.
@@ -43,7 +43,15 @@ impl Session {
     /// Reads the kubeconfig. Without a usable one, the first request fails: some
     /// commands send none.
     pub(super) async fn open(global: &GlobalArgs, dry_run: DryRun) -> Self {
-        let opened = kubeconfig::resolve(global).await;
+        Self::new(global, dry_run, kubeconfig::resolve(global).await)
+    }
+
+    /// A session for `config`, which reads the files itself. A pipe can be read only once.
+    pub(super) fn offline(global: &GlobalArgs) -> Self {
+        Self::new(global, DryRun::Client, Err(anyhow!("this command asks no server")))
+    }
+
+    fn new(global: &GlobalArgs, dry_run: DryRun, opened: anyhow::Result<kube::Config>) -> Self {
         let context = opened.as_ref().ok().map(|config| config.default_namespace.as_str());
         let context = context.filter(|namespace| !namespace.is_empty());
         Self {

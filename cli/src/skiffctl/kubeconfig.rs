@@ -139,9 +139,6 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
         global.insecure_skip_tls_verify.unwrap_or(config.accept_invalid_certs);
     config.tls_server_name = given(&global.tls_server_name).or(config.tls_server_name.take());
     let user = &mut config.auth_info;
-    user.token_file = given(&user.token_file);
-    user.client_certificate = given(&user.client_certificate);
-    user.client_certificate_data = given(&user.client_certificate_data);
     // `kube` would send the line break at the end of the file.
     if let Some(Ok(text)) = user.token_file.as_ref().map(std::fs::read_to_string)
         && text.ends_with('\n')
@@ -159,7 +156,7 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
     if let Some(path) = &global.client_key {
         (user.client_key, user.client_key_data) = (Some(text(path)), None);
     }
-    if user.client_certificate.is_some() || user.client_certificate_data.is_some() {
+    if given(&user.client_certificate).or(given(&user.client_certificate_data)).is_some() {
         // `kube` would prefer the plug-in's certificate, and so act as another user.
         user.exec = None;
     }

@@ -121,7 +121,10 @@ fn fail(error: &anyhow::Error) -> ExitCode {
 
 async fn perform(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let cli = Cli::from_arg_matches(matches)?;
-    let session = Session::open(&cli.global, DryRun::of(matches)?).await;
+    let session = match cli.command {
+        verbs::Command::Config(_) => Session::offline(&cli.global),
+        _ => Session::open(&cli.global, DryRun::of(matches)?).await,
+    };
     let code = cli.command.run(&session).await?;
     Ok(if session.must_fail_for_warnings() { ExitCode::from(FAILED) } else { code })
 }
