@@ -112,6 +112,7 @@ fn apply(found: &Found, patch: &Value, content_type: &str) -> anyhow::Result<Val
     match (content_type, shape) {
         (JSON_PATCH, _) => apply_json(&mut object, patch)?,
         (STRATEGIC, Some(shape)) => apply_strategic(&mut object, patch, shape)?,
+        (STRATEGIC, None) => bail!("{} needs --type=merge", found.shown()),
         _ => apply_merge(&mut object, patch),
     }
     Ok(object)

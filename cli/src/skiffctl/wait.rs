@@ -310,7 +310,8 @@ pub(super) async fn until_gone(
         _ => None,
     };
     match watch(session, kind, namespace, name, false, gone).await {
-        Err(error) if is_refused(&error) => {}
+        // A type is gone with its definition.
+        Err(error) if is_refused(&error) || is_not_found(&error) => {}
         watched => return watched.map(drop),
     }
     loop {

@@ -19,6 +19,14 @@ world() { awk -v RS='---\n' "/metadata: .name: $1,/ { printf \"---\\n%s\", \$0 }
 # A namespace with its ConfigMap.
 shop() { world shop; map cart web 'a: new' shop; }
 
+# A custom kind and one of its objects.
+note() {
+    printf '%s\n' 'apiVersion: apiextensions.k8s.io/v1' 'kind: CustomResourceDefinition' 'metadata: {name: notes.a.example}' \
+        'spec: {group: a.example, scope: Cluster, names: {plural: notes, kind: Note}, versions: [' \
+        '  {name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]}' \
+        --- 'apiVersion: a.example/v1' 'kind: Note' 'metadata: {name: a}'
+}
+
 # allow VERBS: gives the user tester these rights on ConfigMaps, until `end CODE`.
 allow() {
     k create role tester --verb="$1" --resource=configmaps &&
