@@ -79,7 +79,7 @@ pub(super) async fn run(session: &Session, args: ExposeArgs) -> anyhow::Result<(
 
 /// Plans the service for the pods of `object`.
 fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result<Value> {
-    let selector = match &args.selector {
+    let selector = match args.selector.as_ref().filter(|text| !text.is_empty()) {
         Some(text) => labels(text)?,
         // Without the expressions the service would select more pods than the object.
         None if object["spec"]["selector"]["matchExpressions"].get(0).is_some() => {
@@ -98,7 +98,7 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
         "metadata": {"name": args.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(name)},
         "spec": {"selector": selector, "ports": ports}
     });
-    if let Some(text) = &args.labels {
+    if let Some(text) = args.labels.as_ref().filter(|text| !text.is_empty()) {
         service.put(&["metadata", "labels"], labels(text)?);
     } else if let Some(own) = object["metadata"]["labels"].as_object() {
         service.put(&["metadata", "labels"], json!(own));

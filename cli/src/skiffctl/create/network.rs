@@ -219,7 +219,7 @@ impl Generator for Ingress {
                     None if tls == "tls" => {}
                     _ => bail!(wrong()),
                 }
-                if !certificates.contains(&entry) {
+                if entry != json!({}) && !certificates.contains(&entry) {
                     certificates.push(entry);
                 }
             }
