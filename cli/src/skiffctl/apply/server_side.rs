@@ -112,10 +112,7 @@ fn plan_transfer(live: &Value, manager: &str) -> Option<Value> {
     if manager == MANAGER && live["metadata"]["annotations"][LAST_APPLIED].is_string() {
         let mut keeper = entry.clone();
         keeper.put(&["manager"], json!(ANNOTATION_MANAGER));
-        keeper.put(
-            &["fieldsV1"],
-            json!({"f:metadata": {"f:annotations": {annotation: {}}}}),
-        );
+        keeper.put(&["fieldsV1"], json!({"f:metadata": {"f:annotations": {annotation: {}}}}));
         kept.retain(|known| known["manager"] != ANNOTATION_MANAGER);
         kept.push(keeper);
     }

@@ -495,7 +495,8 @@ fn view(
     raw: bool,
     output: &str,
 ) -> anyhow::Result<()> {
-    let current = session.global.context.clone().filter(|name| !name.is_empty()).or(files.current());
+    let current =
+        session.global.context.clone().filter(|name| !name.is_empty()).or(files.current());
     let mut merged = json!({"apiVersion": "v1", "kind": "Config", "preferences": {}, "current-context": current.clone().unwrap_or_default()});
     for list in [CONTEXTS, CLUSTERS, USERS] {
         merged.put(&[list.0], files.list(list).into_iter().cloned().collect::<Vec<_>>());
