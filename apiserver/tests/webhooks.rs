@@ -152,6 +152,13 @@ async fn changed_objects_are_shown_again_to_those_who_want_it() {
     let made = server.post(MAPS, configmap("m")).await.expect(201);
     assert_eq!(made["data"], json!({ "k": "v", "a": "x", "b": "x" }));
     assert_eq!((first.calls(), second.calls()), (2, 1));
+
+    let label = json!([{ "op": "add", "path": "/metadata/labels/x", "value": "y" }]);
+    let only = always(patch(label)).await;
+    let change = json!({ "clientConfig": only.by_url("/"), "reinvocationPolicy": "IfNeeded" });
+    register(&server, "mutating", "c", json!(["pods"]), change).await;
+    server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
+    assert_eq!(only.calls(), 1, "the plug-ins change nothing in their second round");
 }
 
 #[tokio::test]

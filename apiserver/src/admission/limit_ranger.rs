@@ -6,7 +6,7 @@ use skiff_api::quantity::Quantity;
 use skiff_api::untyped::{Place as _, items};
 use skiff_api::{meta, quota};
 
-use super::{Attributes, Operation, Plugin};
+use super::{Attributes, Operation, Plugin, containers_mut};
 use crate::error::ApiError;
 
 /// Lists on a pod the resources that were filled in, as upstream.
@@ -33,7 +33,7 @@ impl Plugin for LimitRanger {
                 items(&range["spec"]["limits"]).iter().filter(|limit| limit["type"] == "Container")
             {
                 for (list, what) in LISTS {
-                    for container in pod.place(&["spec", list]).as_array_mut().into_iter().flatten()
+                    for container in containers_mut(pod, list)
                     {
                         for (side, defaults, word) in SIDES {
                             let filled = fill(container, side, &limit[defaults]);

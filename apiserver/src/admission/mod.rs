@@ -54,6 +54,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde_json::Value;
 use skiff_api::catalogue::Resource;
+use skiff_api::untyped::Place as _;
 
 use crate::{
     authz::{self, Decision, policy_cache::PolicyCache},
@@ -359,6 +360,12 @@ impl Chain {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
+}
+
+/// One list of a pod's containers. An absent list stays absent: a `null` would count as a
+/// change, for which webhooks are called again.
+fn containers_mut<'a>(pod: &'a mut Value, list: &str) -> impl Iterator<Item = &'a mut Value> {
+    pod.place(&["spec"]).get_mut(list).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
 /// The list at `key` in `object`, created if absent. `None` if another type is

@@ -5,7 +5,7 @@ use rand::Rng;
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, items};
 
-use super::{Attributes, Plugin, list_mut};
+use super::{Attributes, Plugin, containers_mut, list_mut};
 use crate::error::ApiError;
 
 /// Mount path of the token, the CA and the namespace.
@@ -90,7 +90,7 @@ fn mount(pod: &mut Value) {
     let name = present.clone().unwrap_or_else(|| format!("{VOLUME_PREFIX}{}", suffix()));
     let mut mounted = false;
     for list in ["initContainers", "containers"] {
-        for container in pod.place(&["spec", list]).as_array_mut().into_iter().flatten() {
+        for container in containers_mut(pod, list) {
             if items(&container["volumeMounts"])
                 .iter()
                 .any(|mount| mount["mountPath"] == MOUNT_PATH)
