@@ -33,8 +33,7 @@ impl Plugin for LimitRanger {
                 items(&range["spec"]["limits"]).iter().filter(|limit| limit["type"] == "Container")
             {
                 for (list, what) in LISTS {
-                    for container in containers_mut(pod, list)
-                    {
+                    for container in containers_mut(pod, list) {
                         for (side, defaults, word) in SIDES {
                             let filled = fill(container, side, &limit[defaults]);
                             if !filled.is_empty() {

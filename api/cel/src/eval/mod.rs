@@ -89,8 +89,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
             Value::Optional(Some(inner)) => ((*inner).clone(), true),
             operand => (operand, select.optional),
         };
-        let Value::Map(map) = &operand else { return Err(Fault::NoSuchOverload) };
-        match map.field(&select.field)? {
+        match Self::field(&operand, &select.field)? {
             Some(value) if optional => Ok(Value::some(value)),
             Some(value) => Ok(value),
             None if optional => Ok(Value::Optional(None)),
@@ -106,8 +105,17 @@ impl<'a, 'i> Evaluator<'a, 'i> {
             Value::Optional(Some(inner)) => (*inner).clone(),
             operand => operand,
         };
-        let Value::Map(map) = &operand else { return Err(Fault::NoSuchOverload) };
-        Ok(Value::Bool(map.field(&select.field)?.is_some()))
+        Ok(Value::Bool(Self::field(&operand, &select.field)?.is_some()))
+    }
+
+    /// A field of a value. `null` and scalars have none, so `has(oldObject.spec)` is false
+    /// for a creation.
+    fn field(operand: &Value<'a>, name: &'a str) -> Result<Option<Value<'a>>, Fault> {
+        match operand {
+            Value::Map(map) => map.field(name),
+            Value::List(_) => Err(Fault::NoSuchOverload),
+            _ => Ok(None),
+        }
     }
 
     fn index(&mut self, index: &'a Index) -> Evaluated<'a> {
@@ -132,7 +140,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
                 Value::Text(name) => Fault::no_such_key(name),
                 key => Fault::no_such_key(plain_text(key).as_deref().unwrap_or(key.type_name())),
             }),
-            _ => return Err(Fault::NoSuchOverload),
+            _ => Err(Fault::NoSuchOverload),
         };
         match found {
             Ok(value) if optional => Ok(Value::some(value)),

@@ -60,6 +60,7 @@ fn faults_have_upstreams_words() {
         ("object['nope'] == 1", "no such key: nope"),
         ("object.list[5] == 1", "index out of bounds: 5"),
         ("object.name > 1", "no such overload"),
+        ("object.name.x == 1", "no such key: x"),
         ("1 / 0 == 1", "division by zero"),
         ("1 % 0 == 1", "modulus by zero"),
         ("9223372036854775807 + 1 > 0", "integer overflow"),

@@ -44,6 +44,8 @@ fn fields_and_keys() {
         "object.name == 'web' && object['name'] == 'web' && object.labels.app == 'web'",
         "has(object.labels.app) && !has(object.labels.x) && has(object.none)",
         "object.none == null && object.?x.y.orValue(5) == 5 && object.?replicas.value() == 3",
+        "!has(object.none.x) && !has(object.replicas.x)",
+        "object.none.?x.y.orValue(5) == 5 && !object.none[?'x'].hasValue()",
         "object.labels[?'app'].orValue('') == 'web' && !object.labels[?'x'].hasValue()",
         "{'a': {'b': 'c'}}.?a.?b.orValue('') == 'c' && {'a': {'b': 1}}.?x[?'b'].orValue(2) == 2",
         "object.items[?9].orValue({}) == {} && object.items[0].v == 1",
