@@ -66,7 +66,6 @@ async fn exchange(
             // The process may have ended.
             let _ = incoming.send(Incoming::StdinClosed).await;
         }
-        std::future::pending::<()>().await;
     };
     let read_resize = async {
         if let Some(mut stream) = resize {
@@ -80,9 +79,8 @@ async fn exchange(
                 }
             }
         }
-        std::future::pending::<()>().await;
     };
-    let write = async {
+    let write = async move {
         while let Some(piece) = outgoing.recv().await {
             if write(&writers, piece).await.is_err() {
                 return;
@@ -94,13 +92,15 @@ async fn exchange(
             }
         }
     };
-    tokio::select! {
-        () = write => {}
-        () = read_stdin => {}
-        () = read_resize => {}
-        // Refuses further streams; the channel ends when the client disconnects.
-        () = async { while accepted.recv().await.is_some() {} } => {}
-    }
+    let answer = async move {
+        tokio::select! {
+            () = write => {}
+            // Refuses further streams; the channel ends when the client disconnects.
+            () = async { while accepted.recv().await.is_some() {} } => {}
+        }
+    };
+    // None ends the others: output outlives its process, and input its client.
+    tokio::join!(answer, read_stdin, read_resize);
 }
 
 /// Returns the streams by type when all requested ones are open. `None` if the client
@@ -160,8 +160,58 @@ fn sizes(buffer: &mut BytesMut) -> Vec<Incoming> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+
     use super::*;
     use crate::runtime::TerminalSize;
+    use crate::server::spdy::{
+        frame::{self, Frame},
+        headers::Encoder,
+    };
+
+    /// Both ends of a connection whose client has sent two pieces of input.
+    async fn upload() -> (DuplexStream, DuplexStream, Wanted) {
+        let (mut client, server) = tokio::io::duplex(1 << 16);
+        let (mut encoder, mut out) = (Encoder::new().unwrap(), BytesMut::new());
+        for (id, kind) in [(1, "error"), (3, "stdin")] {
+            let headers = vec![("streamtype".to_owned(), kind.to_owned())];
+            let block = encoder.encode(&headers).unwrap();
+            frame::encode(&Frame::SynStream { id, fin: false, block }, &mut out);
+        }
+        for text in ["a", "b"] {
+            frame::encode(&Frame::Data { id: 3, fin: false, payload: text.into() }, &mut out);
+        }
+        client.write_all(&out).await.unwrap();
+        (client, server, Wanted { stdin: true, ..Wanted::default() })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_input_does_not_lose_the_status() {
+        let (mut client, server, wanted) = upload().await;
+        let (incoming_tx, _) = byte_queue::channel(1);
+        let (outgoing_tx, outgoing_rx) = mpsc::channel(1);
+        tokio::join!(channels(server, &wanted, incoming_tx, outgoing_rx), async move {
+            tokio::time::sleep(OPEN_TIMEOUT).await;
+            outgoing_tx.send(Outgoing::Status("Failure".into())).await.unwrap();
+        });
+        let mut heard = Vec::new();
+        client.read_to_end(&mut heard).await.unwrap();
+        assert!(String::from_utf8_lossy(&heard).contains("Failure"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn input_outlives_its_client() {
+        let (mut client, server, wanted) = upload().await;
+        client.shutdown().await.unwrap();
+        let (incoming_tx, mut incoming_rx) = byte_queue::channel(1);
+        let (outgoing_tx, outgoing_rx) = mpsc::channel(1);
+        tokio::join!(channels(server, &wanted, incoming_tx, outgoing_rx), async move {
+            outgoing_tx.closed().await;
+            for text in ["a", "b"] {
+                assert_eq!(incoming_rx.recv().await, Some(Incoming::Stdin(text.into())));
+            }
+        });
+    }
 
     #[test]
     fn resize_messages_may_be_split_anywhere() {
