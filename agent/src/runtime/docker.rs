@@ -51,9 +51,6 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// removed.
 const SEEN: Duration = Duration::from_secs(10);
 
-/// Longest wait for a command's process id. Docker may lock a session that has just ended.
-const EXEC_LOOK_UP: Duration = Duration::from_millis(500);
-
 /// Docker client.
 pub struct Docker {
     socket: PathBuf,
@@ -387,12 +384,21 @@ impl Runtime for Docker {
         Ok(if found.running.unwrap_or(false) { None } else { found.exit_code })
     }
 
-    async fn exec_ended(&self, session: &str) {
-        let pid = async { self.client().await.ok()?.inspect_exec(session).await.ok()?.pid };
-        if let Ok(Some(pid)) = timeout(EXEC_LOOK_UP, pid).await
+    async fn process_ended(&self, of: &Terminal) {
+        let pid = async {
+            let client = self.client().await.ok()?;
+            match of {
+                Terminal::Exec(session) => client.inspect_exec(session).await.ok()?.pid,
+                Terminal::Container(id) => {
+                    let options = None::<query::InspectContainerOptions>;
+                    client.inspect_container(id, options).await.ok()?.state?.pid
+                }
+            }
+        };
+        if let Some(pid) = pid.await
             && let Err(error) = processes::ended(i32::try_from(pid).unwrap_or_default()).await
         {
-            debug!(%error, pid, "cannot wait for the end of a command");
+            debug!(%error, pid, "cannot wait for the end of a process");
         }
     }
 

@@ -171,9 +171,9 @@ pub trait Runtime: Send + Sync + 'static {
     /// The exit code of an exec session, `None` while it runs.
     async fn exec_exit_code(&self, session: &str) -> Result<Option<i64>>;
 
-    /// Waits for the end of an exec session's process, whose output may still be unread.
+    /// Waits for the end of a session's process, whose output may still be unread.
     /// Returns early if the runtime cannot tell.
-    async fn exec_ended(&self, _session: &str) {}
+    async fn process_ended(&self, _of: &Terminal) {}
 
     /// Kills the process of an abandoned exec session.
     async fn end_exec(&self, session: &str) -> Result<()>;

@@ -2,13 +2,14 @@
 //!
 //! A client that disconnects loses no input that has arrived, and a slow one no output.
 
-use std::{collections::VecDeque, future::pending, pin::pin, time::Duration};
+use std::{future::pending, pin::pin, time::Duration};
 
-use futures::{Stream, StreamExt, future::maybe_done};
+use futures::{Stream, StreamExt};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
-    sync::mpsc,
+    sync::{Notify, Semaphore, mpsc},
+    time::timeout,
 };
 
 use super::{
@@ -17,8 +18,13 @@ use super::{
 };
 use crate::runtime::{Output, Result, Runtime, Session, Terminal};
 
-/// Bytes of an ended command's output that wait for the client; more than Docker buffers.
-const REST_BYTES: usize = 8 << 20;
+/// Bytes of output that wait for a client that keeps up.
+const WINDOW_BYTES: u32 = 256 << 10;
+/// Additional bytes of an ended process's output; more than Docker buffers.
+const REST_BYTES: usize = 4 << 20;
+/// Time after which a process may have ended unnoticed: Docker answers no question about
+/// it while it waits for the pipes.
+const LOOK_UP: Duration = Duration::from_millis(500);
 /// Number of polls for the exit code, which the runtime has only some time after the
 /// output ends.
 const EXIT_POLLS: u32 = 50;
@@ -36,8 +42,7 @@ pub(super) async fn pump(
 ) -> Option<Value> {
     let is_exec = matches!(terminal, Terminal::Exec(_));
     let finished = async {
-        let ended = async { if is_exec { runtime.exec_ended(&id).await } else { pending().await } };
-        match drain(output, ended, wanted.stdout, outgoing).await {
+        match drain(output, runtime.process_ended(terminal), wanted.stdout, outgoing).await {
             Err(error) => failure(&error.to_string()),
             Ok(()) if is_exec => exit_status(runtime, &id).await,
             Ok(()) => success(),
@@ -92,47 +97,50 @@ async fn feed(
 /// Sends the output at the client's pace, but reads ahead once the process has `ended`:
 /// two seconds later Docker discards what is still in its pipes.
 async fn drain(
-    output: impl Stream<Item = Result<Output>> + Unpin,
+    mut output: impl Stream<Item = Result<Output>> + Unpin,
     ended: impl Future<Output = ()>,
     wants_stdout: bool,
     outgoing: &mpsc::Sender<Outgoing>,
 ) -> Result<()> {
-    let size = |piece: &Result<Output>| match piece {
-        Ok(Output::Stdout(bytes) | Output::Stderr(bytes)) => bytes.len(),
-        Err(_) => REST_BYTES,
-    };
-    let mut ended = pin!(maybe_done(ended));
-    let (mut output, mut rest, mut rest_bytes) = (output.fuse(), VecDeque::new(), 0);
-    loop {
-        let next = match rest.pop_front() {
-            Some(piece) => {
-                rest_bytes -= size(&piece);
-                Some(piece)
+    let (room, full) = (&Semaphore::new(WINDOW_BYTES as usize), &Notify::new());
+    // Bounded by `room`.
+    let (pieces_tx, mut pieces_rx) = mpsc::unbounded_channel();
+    let read = async move {
+        while let Some(piece) = output.next().await {
+            let (size, piece) = match piece? {
+                Output::Stdout(_) if !wants_stdout => continue,
+                Output::Stdout(bytes) => (bytes.len(), Outgoing::Stdout(bytes)),
+                Output::Stderr(bytes) => (bytes.len(), Outgoing::Stderr(bytes)),
+            };
+            if room.available_permits() < size {
+                full.notify_one();
             }
-            None => output.next().await,
-        };
-        let piece = match next.transpose()? {
-            None => return Ok(()),
-            Some(Output::Stdout(_)) if !wants_stdout => continue,
-            Some(Output::Stdout(bytes)) => Outgoing::Stdout(bytes),
-            Some(Output::Stderr(bytes)) => Outgoing::Stderr(bytes),
-        };
-        let read_ahead = async {
-            ended.as_mut().await;
-            while rest_bytes < REST_BYTES
-                && let Some(piece) = output.next().await
-            {
-                rest_bytes += size(&piece);
-                rest.push_back(piece);
-            }
-            pending::<()>().await;
-        };
-        tokio::select! {
-            biased;
-            // Without a client the output is discarded.
-            _ = outgoing.send(piece) => {}
-            () = read_ahead => {}
+            let size = u32::try_from(size).unwrap_or(u32::MAX).min(WINDOW_BYTES);
+            let permit = room.acquire_many(size).await;
+            // The receiver outlives this loop.
+            let _ = pieces_tx.send((piece, permit));
         }
+        Result::<()>::Ok(())
+    };
+    let write = async {
+        while let Some((piece, _permit)) = pieces_rx.recv().await {
+            // Without a client the output is discarded.
+            let _ = outgoing.send(piece).await;
+        }
+    };
+    let widen = async {
+        full.notified().await;
+        let mut ended = pin!(ended);
+        if timeout(LOOK_UP, &mut ended).await.is_err() {
+            room.add_permits(REST_BYTES);
+            ended.await;
+        }
+        room.add_permits(REST_BYTES);
+        pending().await
+    };
+    tokio::select! {
+        (result, ()) = futures::future::join(read, write) => result,
+        never = widen => never,
     }
 }
 
@@ -202,15 +210,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_client_gets_the_output_that_docker_would_discard() {
         let after = |seconds| sleep(Duration::from_secs(seconds));
-        let pieces = stream::iter(["a", "b", "c", "d"]).map(|text| Ok(Output::Stdout(text.into())));
-        let output = Box::pin(pieces.take_until(after(3)));
-        let (outgoing_tx, mut outgoing_rx) = mpsc::channel(1);
-        let sending = async move { drain(output, after(1), true, &outgoing_tx).await.unwrap() };
-        tokio::join!(sending, async {
-            after(60).await;
-            for text in ["a", "b", "c", "d"] {
-                assert_eq!(outgoing_rx.recv().await, Some(Outgoing::Stdout(text.into())));
-            }
-        });
+        // Docker discards the rest after five seconds.
+        for (name, noticed, bytes) in [("ends late", 3, 2 * REST_BYTES), ("locked", 6, REST_BYTES)] {
+            let piece = Output::Stdout(vec![0; 1 << 15].into());
+            let output = stream::repeat(Ok(piece)).take(bytes >> 15).take_until(after(5));
+            let (outgoing_tx, mut outgoing_rx) = mpsc::channel(1);
+            let sending = async move {
+                drain(Box::pin(output), after(noticed), true, &outgoing_tx).await.unwrap();
+            };
+            tokio::join!(sending, async {
+                after(60).await;
+                let mut got = 0;
+                while let Some(Outgoing::Stdout(piece)) = outgoing_rx.recv().await {
+                    got += piece.len();
+                }
+                assert_eq!(got, bytes, "{name}");
+            });
+        }
     }
 }
