@@ -83,6 +83,8 @@ pub(super) async fn serve(
         None => bytes.boxed(),
     };
     if upgrade::wants_websocket(request.headers()) {
+        // Clients may wait for an empty first message, or skip it.
+        let bytes = stream::iter([Ok(Bytes::new())]).chain(bytes);
         return match upgrade::asked(request, &WEBSOCKET, &[]).await {
             Ok(asked) => asked.answer(
                 |socket, protocol| websocket::send_all(socket, Framing::of(protocol), bytes),
