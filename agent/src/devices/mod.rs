@@ -90,16 +90,12 @@ impl Devices {
         self.offers.pools.iter().map(|(name, pool)| (name.clone(), count(pool))).collect()
     }
 
-    /// Adopts the devices in the labels of a pod's containers. A pod without a running
-    /// container or sandbox has ended, and keeps none.
+    /// Adopts the devices in the label of a pod's sandbox. A pod without one has ended, and
+    /// keeps none. Other containers inherit their image's labels, which may say anything.
     pub fn adopt(&self, uid: &str, containers: &[Container]) {
-        let lives = containers
-            .iter()
-            .any(|one| one.is_running() || one.label(labels::CONTAINER) == labels::SANDBOX);
-        let told = containers.iter().map(|one| one.label(labels::DEVICES));
-        let Some(told) = told.into_iter().find(|text| !text.is_empty()).filter(|_| lives) else {
-            return;
-        };
+        let sandboxes = containers.iter().filter(|one| one.label(labels::CONTAINER) == labels::SANDBOX);
+        let mut told = sandboxes.map(|one| one.label(labels::DEVICES));
+        let Some(told) = told.find(|text| !text.is_empty()) else { return };
         match serde_json::from_str(told) {
             Ok(allocation) => {
                 let found = Held { allocation, ends: false };
@@ -151,7 +147,7 @@ impl Devices {
         }
     }
 
-    /// The allocation as a label for the pod's containers; `None` for a pod without
+    /// The allocation as a label for the pod's sandbox; `None` for a pod without
     /// devices.
     pub fn label(&self, pod: &Pod) -> Option<String> {
         let held = self.held();
@@ -291,11 +287,12 @@ mod tests {
         devices.allocate(&pod("1", 1)).unwrap();
         let label = devices.label(&pod("1", 1)).unwrap();
         let cases = [
-            ("running", vec![container("a", &label, true)], true),
+            ("running", vec![container(labels::SANDBOX, &label, true)], true),
             ("only its sandbox is left", vec![container(labels::SANDBOX, &label, false)], true),
+            ("from an image", vec![container("a", &label, true)], false),
             ("ended", vec![container("a", &label, false)], false),
-            ("without a label", vec![container("a", "", true)], false),
-            ("damaged", vec![container("a", "{", true)], false),
+            ("without a label", vec![container(labels::SANDBOX, "", true)], false),
+            ("damaged", vec![container(labels::SANDBOX, "{", true)], false),
         ];
         for (name, containers, held) in cases {
             let next = gpus(&["a", "b"]);
@@ -312,7 +309,7 @@ mod tests {
         devices.allocate(&pod("1", 1)).unwrap();
         let label = devices.label(&pod("1", 1)).unwrap();
         let next = Devices::default();
-        next.adopt("1", &[container("a", &label, true)]);
+        next.adopt("1", &[container(labels::SANDBOX, &label, true)]);
         let error = try_grant(&next, &pod("1", 1)).unwrap_err();
         assert!(error.contains("no longer serves"), "{error}");
     }
