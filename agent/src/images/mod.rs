@@ -385,6 +385,7 @@ impl Images {
             && self.records.all().values().any(|one| one.id == image.id);
         if before == Some(&image.id) && !is_new_digest {
             self.records.opened(&image.id, &access);
+            self.records.used(name, Timestamp::now());
             self.records.failed(name);
         } else {
             self.records.brought(name, &image.id, access, Timestamp::now());

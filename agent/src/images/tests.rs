@@ -219,3 +219,14 @@ async fn an_interrupted_pull_does_not_withhold_the_users_image() {
     let pulled = Image { id: "sha256:other".into(), ..own };
     assert_eq!(images.access(&pulled), Access::of([]));
 }
+
+#[tokio::test]
+async fn a_pull_without_news_protects_the_image_from_garbage_collection() {
+    let (fake, before) = (Arc::new(FakeRuntime::new()), Timestamp::now());
+    fake.add_remote_image("a:1");
+    let images = Images::new(fake);
+    images.pull("a:1", &[], &|_| {}).await.unwrap();
+    images.records.used("a:1", Timestamp::UNIX_EPOCH);
+    images.pull("a:1", &[], &|_| {}).await.unwrap();
+    assert_eq!(images.remove_unused(before).await.unwrap(), 0);
+}
