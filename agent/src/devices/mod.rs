@@ -93,7 +93,8 @@ impl Devices {
     /// Adopts the devices in the label of a pod's sandbox. A pod without one has ended, and
     /// keeps none. Other containers inherit their image's labels, which may say anything.
     pub fn adopt(&self, uid: &str, containers: &[Container]) {
-        let sandboxes = containers.iter().filter(|one| one.label(labels::CONTAINER) == labels::SANDBOX);
+        let sandboxes =
+            containers.iter().filter(|one| one.label(labels::CONTAINER) == labels::SANDBOX);
         let mut told = sandboxes.map(|one| one.label(labels::DEVICES));
         let Some(told) = told.find(|text| !text.is_empty()) else { return };
         match serde_json::from_str(told) {

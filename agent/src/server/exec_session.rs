@@ -211,7 +211,8 @@ mod tests {
     async fn a_slow_client_gets_the_output_that_docker_would_discard() {
         let after = |seconds| sleep(Duration::from_secs(seconds));
         // Docker discards the rest after five seconds.
-        for (name, noticed, bytes) in [("ends late", 3, 2 * REST_BYTES), ("locked", 6, REST_BYTES)] {
+        for (name, noticed, bytes) in [("ends late", 3, 2 * REST_BYTES), ("locked", 6, REST_BYTES)]
+        {
             let piece = Output::Stdout(vec![0; 1 << 15].into());
             let output = stream::repeat(Ok(piece)).take(bytes >> 15).take_until(after(5));
             let (outgoing_tx, mut outgoing_rx) = mpsc::channel(1);

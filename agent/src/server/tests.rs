@@ -241,7 +241,10 @@ async fn logs_are_available_over_websocket() {
     let log = async |protocol| hears(port, "/containerLogs/ns/p/c", protocol, &[]).await;
     assert_eq!(log(Some("binary.k8s.io")).await.unwrap(), [binary(b""), binary(b"alive\n")]);
     assert_eq!(log(None).await.unwrap(), [binary(b""), binary(b"alive\n")]);
-    assert_eq!(log(Some("base64.binary.k8s.io")).await.unwrap(), ["", "YWxpdmUK"].map(Message::text));
+    assert_eq!(
+        log(Some("base64.binary.k8s.io")).await.unwrap(),
+        ["", "YWxpdmUK"].map(Message::text)
+    );
     assert!(log(Some("v4.channel.k8s.io")).await.unwrap_err().contains("400"));
     let missing = hears(port, "/containerLogs/ns/p/none", None, &[]).await;
     assert!(missing.unwrap_err().contains("404"));

@@ -42,15 +42,11 @@ pub(in crate::pod) async fn find_image(
     };
     let mut secrets = None;
     if policy != Policy::Always {
-        let local = ctx
-            .images
-            .local(&name)
-            .await
-            .map_err(|error| {
-                let message = format!("Failed to inspect image \"{asked}\": {error}");
-                report.event(Severity::Warning, "InspectFailed", message.clone());
-                Failed::new("ImageInspectError", message)
-            })?;
+        let local = ctx.images.local(&name).await.map_err(|error| {
+            let message = format!("Failed to inspect image \"{asked}\": {error}");
+            report.event(Severity::Warning, "InspectFailed", message.clone());
+            Failed::new("ImageInspectError", message)
+        })?;
         if let Some(image) = local {
             let access = ctx.images.access(&image);
             if access != Access::Everybody {
