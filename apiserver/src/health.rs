@@ -13,6 +13,7 @@ use std::time::Duration;
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use jiff::fmt::rfc2822::DateTimePrinter;
+use skiff_store::Revision;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
@@ -22,17 +23,24 @@ use crate::registry::Registry;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_VALID: Duration = Duration::from_secs(1);
 
-/// Time of failed reads after which the store counts as stalled.
+/// Time of failed reads at one revision after which the store counts as stalled. A store that
+/// is only slow still advances, and so do its watches.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
 
 /// State of the server that the pages report, beyond the store's.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     bootstrapped: AtomicBool,
-    /// Time of the last read if it succeeded, else of the first in a row that failed.
-    reads: Mutex<Option<Result<Instant, Instant>>>,
+    reads: Mutex<Option<Reads>>,
     /// Notified by each check that finds the store stalled.
     pub(crate) stalled: Notify,
+}
+
+/// Outcome of the latest reads.
+#[derive(Debug, Clone, Copy)]
+enum Reads {
+    SucceededAt(Instant),
+    FailingSince(Instant, Revision),
 }
 
 /// Inputs of the checks.
@@ -69,7 +77,7 @@ impl Health {
         };
         let has_leader = registry.store.leadership().borrow().leader.is_some();
         let read = async { registry.store.snapshot_latest().await.is_ok() };
-        let can_read = ready && has_leader && self.can_read(read).await;
+        let can_read = ready && has_leader && self.can_read(registry.store.revision(), read).await;
         let state = State {
             has_leader,
             can_read,
@@ -97,18 +105,21 @@ impl Health {
     }
 
     /// Whether `read` succeeds in time, or another has just done so.
-    async fn can_read(&self, read: impl Future<Output = bool>) -> bool {
+    async fn can_read(&self, revision: Revision, read: impl Future<Output = bool>) -> bool {
         let reads = || self.reads.lock().unwrap_or_else(PoisonError::into_inner);
-        if matches!(*reads(), Some(Ok(at)) if at.elapsed() < READ_VALID) {
+        if matches!(*reads(), Some(Reads::SucceededAt(at)) if at.elapsed() < READ_VALID) {
             return true;
         }
         let succeeded = timeout(READ_TIMEOUT, read).await == Ok(true);
         let mut last = reads();
         match *last {
-            _ if succeeded => *last = Some(Ok(Instant::now())),
-            Some(Err(since)) if since.elapsed() >= STALLED_AFTER => self.stalled.notify_waiters(),
-            Some(Err(_)) => {}
-            None | Some(Ok(_)) => *last = Some(Err(Instant::now())),
+            _ if succeeded => *last = Some(Reads::SucceededAt(Instant::now())),
+            Some(Reads::FailingSince(since, at)) if at == revision => {
+                if since.elapsed() >= STALLED_AFTER {
+                    self.stalled.notify_waiters();
+                }
+            }
+            _ => *last = Some(Reads::FailingSince(Instant::now(), revision)),
         }
         succeeded
     }
@@ -205,15 +216,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_store_that_hangs_is_unready_and_later_stalled() {
+    async fn a_slow_store_is_unready_and_only_one_without_progress_is_stalled() {
         let (health, hangs) = (Health::default(), std::future::pending::<bool>);
-        assert!(health.can_read(async { true }).await);
-        for (pause, ready, stalled) in [(0, true, false), (60, false, false), (20, false, true)] {
+        assert!(health.can_read(Revision(1), async { true }).await);
+        for (pause, at, ready, stalled) in
+            [(0, 1, true, false), (60, 1, false, false), (30, 2, false, false), (20, 2, false, true)]
+        {
             tokio::time::sleep(Duration::from_secs(pause)).await;
             let notified = health.stalled.notified();
-            assert_eq!(health.can_read(hangs()).await, ready, "{pause}");
+            assert_eq!(health.can_read(Revision(at), hangs()).await, ready, "{pause}");
             assert_eq!(timeout(Duration::ZERO, notified).await.is_ok(), stalled, "{pause}");
         }
-        assert!(health.can_read(async { true }).await);
+        assert!(health.can_read(Revision(1), async { true }).await);
     }
 }
