@@ -4,6 +4,8 @@
 //! still arriving. Nodes and the control plane have limits of their own: leases
 //! that cannot be renewed would cost a cluster its nodes. One user may take at
 //! most half of each limit. The group `system:masters` has no limits.
+//!
+//! Health checks count apart, too: a busy master that failed them would pass its load to others.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,6 +24,7 @@ pub(crate) struct InFlightLimits {
     /// Nodes and the control plane.
     system: ClassLimits,
     others: ClassLimits,
+    health_checks: ClassLimits,
 }
 
 /// The limits of one class of users: the system's own, or all others.
@@ -62,13 +65,16 @@ impl InFlightLimits {
             writing: Pool::new(writing, writing.div_ceil(2)),
             bodies: Pool::new(BODIES, BODIES / 8),
         };
-        Self { others: class(), system: class() }
+        Self { others: class(), system: class(), health_checks: class() }
     }
 
-    /// The limits that apply to a user; `None` without limits.
-    pub(crate) fn of(&self, user: &UserInfo) -> Option<&ClassLimits> {
+    /// The limits that apply to a user's request; `None` without limits.
+    pub(crate) fn of(&self, user: &UserInfo, path: &str) -> Option<&ClassLimits> {
         if user.in_group(MASTERS) {
             return None;
+        }
+        if matches!(path, "/healthz" | "/livez" | "/readyz") {
+            return Some(&self.health_checks);
         }
         Some(if is_system(user) { &self.system } else { &self.others })
     }
@@ -146,10 +152,18 @@ mod tests {
     }
 
     #[test]
+    fn a_busy_server_answers_health_checks() {
+        let (limits, user) = (InFlightLimits::new(1, 1), UserInfo::new("a", []));
+        let mut permits = ["/api", "/api", "/readyz"]
+            .map(|path| limits.of(&user, path).unwrap().reading.permit(&user));
+        assert_eq!(permits.each_mut().map(|permit| permit.take(1)), [true, false, true]);
+    }
+
+    #[test]
     fn nodes_and_the_control_plane_have_their_own_limits() {
         let limits = InFlightLimits::new(4, 4);
         let system =
-            |user: UserInfo| limits.of(&user).map(|class| std::ptr::eq(class, &limits.system));
+            |user: UserInfo| limits.of(&user, "/api").map(|class| std::ptr::eq(class, &limits.system));
         assert_eq!(system(UserInfo::new("system:node:n1", ["system:nodes"])), Some(true));
         assert_eq!(system(UserInfo::new("system:kube-scheduler", [])), Some(true));
         assert_eq!(system(UserInfo::new("system:node:n1", [])), Some(false));

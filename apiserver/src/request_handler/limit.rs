@@ -43,7 +43,7 @@ impl State {
         audit: Option<&mut AuditContext>,
     ) -> Result<(Body, Permits), ApiError> {
         let reads = matches!(info.verb, "get" | "list" | "head");
-        let limits = self.in_flight.of(user);
+        let limits = self.in_flight.of(user, &info.path);
         let (mut size, mut permits) = (0, Permits::default());
         if !reads {
             permits.body = limits.map(|limits| limits.bodies.permit(user));
