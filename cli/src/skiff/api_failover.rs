@@ -53,6 +53,10 @@ const ASK_PAUSE: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_VALID: Duration = Duration::from_secs(5);
 
+/// Time for which a node connects without checks after all masters have failed them. With a
+/// slow store the checks together take longer than a heartbeat may.
+const UNCHECKED: Duration = Duration::from_secs(20);
+
 /// Health check of a master. Returns within a time-out.
 type Ready = Arc<dyn Fn(SocketAddr) -> BoxFuture<'static, bool> + Send + Sync>;
 
@@ -71,6 +75,8 @@ struct State {
     connections: HashMap<SocketAddr, Connection>,
     /// Start and result of each master's last health check.
     checked: HashMap<SocketAddr, (Instant, Shared<BoxFuture<'static, bool>>)>,
+    /// Time at which a new connection last found only unhealthy masters.
+    all_failed: Option<Instant>,
 }
 
 struct Connection {
@@ -100,6 +106,7 @@ impl LoadBalancer {
             servers: ServerList::new(given),
             connections: HashMap::new(),
             checked: HashMap::new(),
+            all_failed: None,
         };
         Self { state: Arc::new(Mutex::new(state)), ready: None, gets_reports: false }
     }
@@ -242,6 +249,8 @@ impl LoadBalancer {
     async fn connect(&self) -> Option<(SocketAddr, TcpStream)> {
         let masters = self.state().servers.order().to_vec();
         let max_age = if self.gets_reports { CHECK_VALID } else { Duration::ZERO };
+        let is_unchecked =
+            self.gets_reports && self.state().all_failed.is_some_and(|at| at.elapsed() < UNCHECKED);
         let mut unready = Vec::new();
         for (place, master) in masters.into_iter().enumerate() {
             let stream = match timeout(CONNECT_TIMEOUT, dial(master)).await {
@@ -255,7 +264,7 @@ impl LoadBalancer {
                     continue;
                 }
             };
-            if !self.is_ready(master, max_age).await {
+            if !is_unchecked && !self.is_ready(master, max_age).await {
                 unready.push((master, stream));
                 continue;
             }
@@ -268,7 +277,7 @@ impl LoadBalancer {
             }
             return Some((master, stream));
         }
-        unready.into_iter().next()
+        unready.into_iter().next().inspect(|_| self.state().all_failed = Some(Instant::now()))
     }
 }
 
@@ -476,6 +485,17 @@ mod tests {
         open(1).await;
         cancel.cancel();
         serving.await;
+    }
+
+    #[tokio::test]
+    async fn a_node_waits_for_no_checks_after_all_have_failed() {
+        let (one, two) = (patient_master(1).await, patient_master(2).await);
+        let masters = LoadBalancer::with_health_check(vec![one, two], |_| async { false }.boxed());
+        let masters = LoadBalancer { gets_reports: true, ..masters };
+        for checks in [2, 0] {
+            assert_eq!(masters.connect().await.unwrap().0, one);
+            assert_eq!(masters.state().checked.drain().count(), checks);
+        }
     }
 
     #[tokio::test]
