@@ -7,9 +7,8 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use skiff_api::conditions;
 use skiff_api::pod::{is_terminal_phase, spec};
 use skiff_api::shape::equal;
-use skiff_clock::later;
 
-use super::model::{DEADLINE_EXCEEDED, Work};
+use super::model::{DEADLINE_EXCEEDED, Work, waits_until};
 use super::worker::{JobResult, Worker};
 use super::{api, resize, status};
 use crate::events::Severity;
@@ -213,8 +212,8 @@ fn held_until(
     ending_since: Option<Timestamp>,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    let until = later(ending_since?, HEARD);
-    (now < until && is_only_heard(known?, computed)).then_some(until)
+    let until = waits_until(ending_since?, HEARD, now)?;
+    is_only_heard(known?, computed).then_some(until)
 }
 
 /// Whether the only change is the observed generation.
@@ -288,6 +287,7 @@ mod tests {
         let heard = status(2, "True");
         assert_eq!(held(&heard, Some(since), since), Some(since + HEARD));
         assert_eq!(held(&heard, Some(since), since + HEARD), None, "it has waited long enough");
+        assert_eq!(held(&heard, Some(since + HEARD), since), None, "the clock was set back");
         assert_eq!(held(&heard, None, since), None, "the pod is not deleted");
         assert_eq!(held(&status(2, "False"), Some(since), since), None, "there is more to tell");
         assert_eq!(held_until(None, &heard, Some(since), since), None, "nothing was told before");

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{is_ready, is_sidecar, is_static, spec};
 use skiff_clock::{later, left, signed};
 
-use super::super::model::{Disruption, Observed, Work};
+use super::super::model::{Disruption, Observed, Work, waits_until};
 use super::{Action, Outcome, Plan};
 use crate::config::thresholds::EVICTION_GRACE;
 
@@ -134,10 +134,10 @@ pub(super) fn stop_all(
 /// Time until which a deleted pod keeps running for late requests; `None` if that is
 /// over or not needed.
 fn settles_until(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Option<Timestamp> {
-    let until = later(observed.ending_since?, SETTLE);
+    let until = waits_until(observed.ending_since?, SETTLE, now)?;
     let runs = observed.running().next().is_some();
     let urgent = gone || end_grace(pod, gone, observed, now).is_zero();
-    (is_ready(pod) && runs && observed.served && !urgent && now < until).then_some(until)
+    (is_ready(pod) && runs && observed.served && !urgent).then_some(until)
 }
 
 /// The rest of the deletion's grace period. It counts from when this node noticed the

@@ -90,6 +90,7 @@ fn ready_pods_keep_serving_briefly_after_deletion() {
     let cases = vec![
         ("just asked", "True", 30, false, running(at(1000)), vec![], Some(until)),
         ("settled", "True", 30, false, running(over), vec!["stop a 29s"], None),
+        ("clock set back", "True", 30, false, running(at(5000)), vec!["stop a 30s"], None),
         ("not ready", "False", 30, false, running(at(1000)), vec!["stop a 30s"], None),
         ("no grace", "True", 0, false, running(at(1000)), vec!["stop a 0s"], None),
         ("its object is gone", "True", 30, true, running(at(1000)), vec!["stop a 30s"], None),
