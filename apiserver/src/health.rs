@@ -219,9 +219,12 @@ mod tests {
     async fn a_slow_store_is_unready_and_only_one_without_progress_is_stalled() {
         let (health, hangs) = (Health::default(), std::future::pending::<bool>);
         assert!(health.can_read(Revision(1), async { true }).await);
-        for (pause, at, ready, stalled) in
-            [(0, 1, true, false), (60, 1, false, false), (30, 2, false, false), (20, 2, false, true)]
-        {
+        for (pause, at, ready, stalled) in [
+            (0, 1, true, false),
+            (60, 1, false, false),
+            (30, 2, false, false),
+            (20, 2, false, true),
+        ] {
             tokio::time::sleep(Duration::from_secs(pause)).await;
             let notified = health.stalled.notified();
             assert_eq!(health.can_read(Revision(at), hangs()).await, ready, "{pause}");

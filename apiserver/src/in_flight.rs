@@ -162,8 +162,9 @@ mod tests {
     #[test]
     fn nodes_and_the_control_plane_have_their_own_limits() {
         let limits = InFlightLimits::new(4, 4);
-        let system =
-            |user: UserInfo| limits.of(&user, "/api").map(|class| std::ptr::eq(class, &limits.system));
+        let system = |user: UserInfo| {
+            limits.of(&user, "/api").map(|class| std::ptr::eq(class, &limits.system))
+        };
         assert_eq!(system(UserInfo::new("system:node:n1", ["system:nodes"])), Some(true));
         assert_eq!(system(UserInfo::new("system:kube-scheduler", [])), Some(true));
         assert_eq!(system(UserInfo::new("system:node:n1", [])), Some(false));

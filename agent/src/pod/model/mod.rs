@@ -331,6 +331,16 @@ impl Observed {
         self.latest(name).map_or_else(|| Some(known_end(pod, name)?.1), Attempt::exit_code)
     }
 
+    /// Moves the ends of running stops with a clock that was set back. Otherwise they would
+    /// seem too late, and begin again with their hooks.
+    pub(super) fn shift_stops(&mut self, jump: SignedDuration) {
+        for work in self.busy.values_mut() {
+            if let Work::Stopping(until) = work {
+                *until = later(*until, jump);
+            }
+        }
+    }
+
     /// The attempt before the newest.
     pub fn previous(&self, name: &str) -> Option<&Attempt> {
         self.containers.get(name)?.iter().rev().nth(1)

@@ -208,7 +208,9 @@ impl Worker {
     /// The time for a plan. If the clock was set back, the pod's tokens are not valid yet, and
     /// so they are due.
     fn read_clock(&mut self) -> Timestamp {
-        if std::mem::replace(&mut self.timer, WallTimer::start()).jump().is_negative() {
+        let jump = std::mem::replace(&mut self.timer, WallTimer::start()).jump();
+        if jump.is_negative() {
+            self.observed.shift_stops(jump);
             let mut tokens = self.shared.tokens.lock().unwrap_or_else(PoisonError::into_inner);
             tokens.values_mut().for_each(|token| token.renew_at = Timestamp::MIN);
             self.volumes_stale |= !tokens.is_empty();

@@ -71,6 +71,15 @@ fn the_grace_period_counts_by_the_nodes_clock() {
     }
 }
 
+#[test]
+fn a_stop_continues_when_the_clock_is_set_back() {
+    let (mut pod, mut observed) = (pod(one()), running_one());
+    pod.metadata.deletion_grace_period_seconds = Some(30);
+    observed.busy.insert("a".into(), Work::Stopping(at(5030)));
+    observed.shift_stops(at(1000).duration_since(at(5000)));
+    assert!(plan_pod(&pod, true, &observed, at(1000)).actions.is_empty());
+}
+
 /// A pod with a single running container.
 fn running_one() -> Observed {
     observed(vec![sandbox(0, true), container("a", 0, RUN)])
