@@ -190,7 +190,7 @@ async fn only_used_volumes_are_set_up_and_only_until_the_pod_ends() {
     node.stop().await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn a_volume_is_mounted_only_on_its_node() {
     let mut node = hollow().await;
     let data = tempfile::tempdir().unwrap();
@@ -203,7 +203,6 @@ async fn a_volume_is_mounted_only_on_its_node() {
     node.until_event("FailedMount").await;
     assert!(node.containers().await.is_empty());
     node.facts.send_modify(|facts| facts.labels = [("disk".into(), "a".into())].into());
-    tokio::time::sleep(Duration::from_secs(30)).await;
     node.until_phase("Running").await;
     node.stop().await;
 }
