@@ -268,8 +268,13 @@ impl Deployments {
         deployment: &Deployment,
         sets: &Sets,
     ) -> Result<(), Error> {
-        let is_complete = |status| plan_status::is_complete(spec::replicas(deployment), status);
-        if !deployment.status.as_ref().is_some_and(is_complete) && !spec::is_paused(deployment) {
+        // `Recreate` finds the pods that it waits for through their sets, so those must stay.
+        let is_complete = deployment.status.as_ref().is_some_and(|status| {
+            sets.new.is_some()
+                && status.observed_generation >= deployment.metadata.generation
+                && plan_status::is_complete(spec::replicas(deployment), status)
+        });
+        if !is_complete && !spec::is_paused(deployment) {
             return Ok(());
         }
         for set in plan_cleanup(deployment, sets) {
@@ -361,5 +366,23 @@ mod tests {
         context.caches.replica_sets.apply(set);
         Deployments::new(&context).0.pass(&Key::new("default", "web")).await.unwrap();
         assert_eq!(asked.lock().unwrap().last().unwrap().1["spec"]["replicas"], 2);
+    }
+
+    #[tokio::test]
+    async fn old_sets_stay_until_the_current_rollout_is_complete() {
+        for (observed, has_new, deletions) in [(2, true, 1), (1, true, 0), (2, false, 0)] {
+            let (client, asked) = testing::server([404]);
+            let (controller, _) = Deployments::new(&testing::context(client));
+            let mut deployment = fixtures::with_strategy(0, "web:2", "Recreate");
+            deployment.metadata.generation = Some(2);
+            deployment.spec.as_mut().unwrap().revision_history_limit = Some(0);
+            deployment.status.get_or_insert_default().observed_generation = Some(observed);
+            let mut old = fixtures::set("web:1", 0, 0);
+            Arc::make_mut(&mut old).metadata.generation = None;
+            let sets = Sets { new: has_new.then(|| fixtures::set("web:2", 0, 0)), old: vec![old] };
+            let key = Key::new("default", "web");
+            controller.delete_surplus(&key, &deployment, &sets).await.unwrap();
+            assert_eq!(asked.lock().unwrap().len(), deletions, "{observed} {has_new}");
+        }
     }
 }
