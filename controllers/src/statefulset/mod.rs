@@ -216,14 +216,12 @@ impl Controller for StatefulSets {
                 || owned.values().any(|pod| revision_of(pod) == name)
         };
         self.write_status(key, &set, status).await?;
-        if plan.steps.is_empty() {
-            self.revisions.clean_up(key, &set, &history, is_used).await?;
-        }
+        let cleaned = self.revisions.clean_up(key, &set, &history, is_used).await;
         let next = plan.next.into_iter().chain(changes).min();
         Apply { controller: self, key, set: &set, spec, current, pods: self.pods.of(key, &*set) }
             .run(plan.steps)
             .await?;
-        Ok(next.into())
+        cleaned.map(|()| next.into())
     }
 }
 

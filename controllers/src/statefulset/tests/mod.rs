@@ -325,3 +325,27 @@ async fn a_failed_pod_is_deleted_though_another_one_is_refused() {
     Apply { controller: &controller, key, set, spec, current, pods }.run(steps).await.unwrap_err();
     assert_eq!(asked.lock().unwrap()[0].0, "DELETE /api/v1/namespaces/default/pods/web-0");
 }
+
+#[tokio::test]
+async fn the_history_is_limited_though_pods_are_refused() {
+    let (client, asked) = testing::server([200, 403]);
+    let context = testing::context(client);
+    let mut set = set(1);
+    set.spec.as_mut().unwrap().revision_history_limit = Some(0);
+    for number in [1, 2] {
+        let metadata = ObjectMeta {
+            labels: testing::labels(&[("app", "web")]),
+            owner_references: Some(vec![meta::controller_reference(&set)]),
+            ..testing::meta(&format!("web-r{number}"))
+        };
+        let data = json!({ "spec": { "template": testing::template(&format!("web:{number}")) } });
+        let revision: ControllerRevision =
+            testing::typed(json!({ "metadata": metadata, "data": data, "revision": number }));
+        context.caches.controller_revisions.apply(revision);
+    }
+    context.caches.stateful_sets.apply(set);
+    StatefulSets::new(&context).0.pass(&Key::new("default", "web")).await.unwrap_err();
+    let asked = asked.lock().unwrap();
+    assert_eq!(asked[1].0, "DELETE /apis/apps/v1/namespaces/default/controllerrevisions/web-r1");
+    assert_eq!(asked[2].0, "POST /api/v1/namespaces/default/pods");
+}
