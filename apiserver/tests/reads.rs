@@ -1,6 +1,7 @@
 //! Lists, watches, content negotiation and non-resource pages.
 
 use crate::common::{configmap, deployment, drain, pod, start, start_on, start_with};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use http::Method;
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
@@ -43,6 +44,7 @@ async fn pages_of_a_list_have_one_state() {
         }
     }
     assert_eq!(names, ["m2", "m3", "m4"]);
+    server.get(&format!("{MAPS}?continue={token}&resourceVersion=0&resourceVersionMatch=NotOlderThan")).await.expect(422);
     let forged = server.get(&format!("{MAPS}?continue=Zm9yZ2Vk")).await.expect(400);
     assert!(forged["message"].as_str().unwrap().starts_with("continue key is not valid"));
 }
@@ -245,6 +247,13 @@ async fn selectors_cannot_widen_a_request_for_one_name() {
     let list = server.get(&format!("{MAPS}?{twice}")).await.expect(200);
     assert_eq!(list["items"].as_array().unwrap().len(), 1);
     assert_eq!(list["items"][0]["metadata"]["name"], "a");
+    // No continue token names another object.
+    let paged = "fieldSelector=metadata.name%3Da&limit=1";
+    let list = server.get(&format!("{MAPS}?{paged}")).await.expect(200);
+    assert_eq!(list["metadata"]["continue"], Value::Null);
+    let list = server.get(&format!("/api/v1/configmaps?{paged}")).await.expect(200);
+    let token = BASE64_URL_SAFE_NO_PAD.decode(list["metadata"]["continue"].as_str().unwrap());
+    assert_eq!(serde_json::from_slice::<Value>(&token.unwrap()).unwrap()["start"], "default/a\0");
     let one = "/api/v1/watch/namespaces/default/configmaps/a";
     let other = "fieldSelector=metadata.name%3Db&timeoutSeconds=1";
     assert!(drain(server.watch(&format!("{one}?{other}")).await).await.is_empty());

@@ -22,7 +22,7 @@ pub(crate) struct ContinueToken {
     v: String,
     /// The revision of the first page; -1 continues with the newest state.
     pub(crate) rv: i64,
-    /// The first key of the next page, relative to the list's prefix.
+    /// The lowest possible key of the next page, relative to the list's prefix.
     pub(crate) start: String,
     /// Time of the first page, in Unix seconds.
     #[serde(default)]

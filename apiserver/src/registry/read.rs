@@ -83,19 +83,24 @@ impl Registry {
             Some(token) => (self.continued(call, token).await?, Some(&token.start)),
             None => (self.first_page(call).await?, None),
         };
-        let mut range = KeyRange::prefix(&prefix);
+        let spans_namespaces = call.stored.namespaced && call.info.namespace.is_empty();
+        let mut range = if call.info.name.is_empty() || spans_namespaces {
+            KeyRange::prefix(&prefix)
+        } else {
+            KeyRange::one(&format!("{prefix}{}", call.info.name))
+        };
         if let Some(start) = from {
             range.start = Arc::from(format!("{prefix}{start}"));
         }
 
         let limit = if options.limit == 0 { usize::MAX } else { options.limit };
         let mut items: Vec<Arc<Entry>> = Vec::new();
-        let mut last = None;
+        let mut has_more = false;
         let converts = filter.reads_custom_fields();
         let mut entries = snapshot.range(&range);
         for (seen, entry) in entries.by_ref().enumerate() {
             if items.len() == limit {
-                last = Some(entry);
+                has_more = true;
                 break;
             }
             // Filtering a long list takes time: let other requests run, and the request's
@@ -109,11 +114,11 @@ impl Registry {
             }
         }
         let mut meta = ListMeta { revision: snapshot.revision().0, ..ListMeta::default() };
-        if let Some(next) = last {
-            // `next` is the first object of the next page.
-            let start = next.key.strip_prefix(prefix.as_str()).unwrap_or_default();
+        if let Some(last) = items.last().filter(|_| has_more) {
+            // Not the next object's key: the client may have no right to know that name.
+            let start = format!("{}\0", last.key.strip_prefix(prefix.as_str()).unwrap_or_default());
             let since = token.map_or_else(|| Timestamp::now().as_second(), |token| token.since);
-            let next = ContinueToken::at(start, revision_number(&snapshot), since);
+            let next = ContinueToken::at(&start, revision_number(&snapshot), since);
             meta.continue_token = next.encode();
             if filter.is_everything() {
                 meta.remaining = Some(entries.count() + 1);
