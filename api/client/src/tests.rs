@@ -171,11 +171,12 @@ async fn a_watch_lists_again_only_if_its_revision_is_useless() {
         let as_response = (StatusCode::from_u16(code).unwrap(), vec![status]);
         for failure in [as_event, as_response] {
             let (client, log) = server(vec![(StatusCode::OK, vec![list.clone()]), failure]);
-            let events = watch(Api::<ConfigMap>::all(client), Config::default());
+            let events = watch(Api::<ConfigMap>::all(client), Config::default().any_semantic());
             let minute = std::time::Duration::from_secs(60);
             tokio::time::timeout(minute, events.count()).await.unwrap_err();
             let third = log.lock().unwrap()[2].1.clone();
             assert_eq!(!third.contains("watch=true"), lists, "{code} {cause}: {third}");
+            assert!(!third.contains("resourceVersion=0"), "may be stale: {third}");
         }
     }
 }

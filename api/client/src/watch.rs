@@ -9,7 +9,7 @@ use futures::{StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::WatchStreamExt;
 use kube::runtime::utils::Backoff;
-use kube::runtime::watcher::{Config, DefaultBackoff, Error, Event, Result, watcher};
+use kube::runtime::watcher::{Config, DefaultBackoff, Error, Event, ListSemantic, Result, watcher};
 use serde::de::DeserializeOwned;
 use tracing::error;
 
@@ -134,8 +134,11 @@ pub fn watch_untyped<K>(
 where
     K: kube::Resource + Clone + Debug + DeserializeOwned + Send + 'static,
 {
+    let first = watcher(api.clone(), config.clone()).boxed();
+    // A later list from a master that lags would take the copy back in time.
+    let config = config.list_semantic(ListSemantic::MostRecent);
     let begin = move || watcher(api.clone(), config.clone()).boxed();
-    let events = futures::stream::unfold((begin(), begin), |(mut events, begin)| async {
+    let events = futures::stream::unfold((first, begin), |(mut events, begin)| async {
         let event = events.next().await?;
         if event.as_ref().is_err_and(needs_list) {
             events = begin();
