@@ -76,6 +76,8 @@ def run_on_new_clusters(parts: dict[str, Callable[[Session], None]], results: Pa
         for name, part in parts.items():
             began = time.monotonic()
             part(session)
+            if not only and not (results / f"{name}.jsonl").exists():
+                raise RuntimeError(f"the part {name} has compared nothing; check its input files")
             print(f"{name} took {time.monotonic() - began:.0f} s", flush=True)
         for plane in planes:
             plane.check_alive()
@@ -92,7 +94,9 @@ def main() -> bool:
     for part in report.PARTS:
         (results / f"{part}.jsonl").unlink(missing_ok=True)
 
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    for ending in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(ending) != signal.SIG_IGN:
+            signal.signal(ending, signal.default_int_handler)
     os.environ.setdefault("GOGC", "400")  # Upstream answers faster with fewer collections.
     apart = [{name: parts.pop(name)} for name in APART if name in parts]
     for group in filter(None, [parts, *apart]):

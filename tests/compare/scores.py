@@ -40,6 +40,7 @@ def play(session: Session, namespace: str, random: Random) -> None:
     nodes, pods = [make_node(name, random) for name in NODES], f"/api/v1/namespaces/{namespace}/pods"
     sides = session.both(lambda client: (client, prepare(client, namespace, nodes)))
     time.sleep(SETTLING_SECONDS)
+    has_scores = False
     for number in range(PODS):
         name, app = f"p{number}", random.choice(APPS)
         pod = {"metadata": {"name": name, "labels": {"app": app}}, "spec": make_spec(random)}
@@ -54,6 +55,9 @@ def play(session: Session, namespace: str, random: Random) -> None:
             if chosen[0]:
                 create(client, pods, merged(owned, {"metadata": {"name": f"{name}-bound"}, "spec": {"nodeName": chosen[0]}}))
         session.record("scores", "Pod", f"{namespace} {name}", compare_objects(*outcomes), [pod, nodes])
+        has_scores |= len(outcomes[0].get("fitting", [])) > 1
+    if not has_scores:
+        raise RuntimeError(f"upstream has scored no pod of {namespace}; see kube-scheduler.log")
     for client, _ in sides:
         for path in (pods, "/api/v1/nodes"):
             client.ask("DELETE", path, AT_ONCE)
@@ -104,7 +108,8 @@ def decision(client: Client, namespace: str, name: str) -> tuple[str | None, Jso
     # Upstream scores no single node, and leaves out rules that have nothing to say.
     fitting = sorted({node, *(scored for _, scored, _ in points)})
     given = {f"{rule}.{scored}": int(score) for rule, scored, score in points if int(score) and fitting != [node]}
-    return node, {"fitting": fitting} | given
+    totals = {one: sum(int(score) for _, scored, score in points if scored == one) for one in fitting}
+    return node, {"fitting": fitting, "chose the best": totals[node] == max(totals.values())} | given
 
 
 def some(random: Random, chance: float, members: dict[str, Json]) -> dict[str, Json]:
