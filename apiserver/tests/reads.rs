@@ -44,7 +44,12 @@ async fn pages_of_a_list_have_one_state() {
         }
     }
     assert_eq!(names, ["m2", "m3", "m4"]);
-    server.get(&format!("{MAPS}?continue={token}&resourceVersion=0&resourceVersionMatch=NotOlderThan")).await.expect(422);
+    server
+        .get(&format!(
+            "{MAPS}?continue={token}&resourceVersion=0&resourceVersionMatch=NotOlderThan"
+        ))
+        .await
+        .expect(422);
     let forged = server.get(&format!("{MAPS}?continue=Zm9yZ2Vk")).await.expect(400);
     assert!(forged["message"].as_str().unwrap().starts_with("continue key is not valid"));
 }
