@@ -251,13 +251,11 @@ impl Graph {
     }
 
     fn plan_foreground(&self, uid: &str, owner: &Object) -> Action {
-        let blocking: Vec<Uid> = self
-            .dependents(uid)
-            .filter(|(_, dependent)| dependent.blocks(uid, owner))
-            .map(|(uid, _)| Arc::clone(uid))
-            .collect();
-        let all: Vec<Uid> = self.dependents(uid).map(|(uid, _)| Arc::clone(uid)).collect();
-        if blocking.is_empty() { Action::Release(all) } else { Action::LookAt(all) }
+        let is_blocked = self.dependents(uid).any(|(_, dependent)| dependent.blocks(uid, owner));
+        // Deleted objects that own each other would queue each other without end.
+        let living = self.dependents(uid).filter(|(_, dependent)| !dependent.deleting);
+        let living = living.map(|(uid, _)| Arc::clone(uid)).collect();
+        if is_blocked { Action::LookAt(living) } else { Action::Release(living) }
     }
 }
 
@@ -391,6 +389,11 @@ mod tests {
                 "waits for its dependents",
                 vec![object("x", &[], Some(&[FOREGROUND])), object("y", &["x"], None)],
                 Action::LookAt(uids(&["y"])),
+            ),
+            (
+                "a cycle that was deleted at once",
+                vec![object("x", &["y"], Some(&[FOREGROUND])), object("y", &["x"], Some(&[FOREGROUND]))],
+                Action::LookAt(vec![]),
             ),
             (
                 "waited long enough",
