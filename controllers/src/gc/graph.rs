@@ -290,7 +290,7 @@ pub(crate) enum Action {
     /// Queue these dependents, for which it still waits.
     LookAt(Vec<Uid>),
     /// Remove the foreground finalizer, since nothing blocks it. These dependents are
-    /// deleted afterwards.
+    /// deleted first, but not awaited.
     Release(Vec<Uid>),
     /// Remove these owners: others remain, or one has orphaned it.
     Disown(Vec<String>),

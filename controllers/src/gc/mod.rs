@@ -47,6 +47,9 @@ const RECHECK: Duration = Duration::from_secs(15);
 /// webhook may hang, and other garbage needs passes too.
 const SLOW_LOOKUPS: usize = 4;
 
+/// Time that a foreground deletion spends on dependents that do not block it.
+const HEAD_START: Duration = Duration::from_secs(10);
+
 pub(crate) struct Collector {
     context: Context,
     graph: Arc<Mutex<Graph>>,
@@ -314,6 +317,37 @@ impl Collector {
             }
         }
     }
+
+    /// Finds the state of an object's owners, and the action that follows from it.
+    async fn decide(&self, uid: &Uid, object: &Object) -> Result<Action, Error> {
+        let mut verdicts = Vec::with_capacity(object.owners.len());
+        if object.deleting {
+            // It may have dependents of a new kind.
+            self.kinds.listed().await;
+        } else {
+            for owner in &object.owners {
+                let known = self.graph().verdict(object, owner);
+                verdicts.push(match known {
+                    Some(verdict) => verdict,
+                    None => self.judge(uid, object, owner).await?,
+                });
+            }
+        }
+        Ok(self.graph().plan(uid, object, &verdicts))
+    }
+
+    /// Collects dependents while their owner has the foreground finalizer. Without it, an
+    /// owner that another finalizer holds keeps them.
+    async fn collect_first(&self, dependents: &[Uid]) {
+        for uid in dependents {
+            let Some(object) = self.graph().get(uid).cloned() else { continue };
+            if let Ok(action) = self.decide(uid, &object).await
+                && let Err(error) = self.apply(uid, &object, action).await
+            {
+                debug!(%error, name = object.name, "will be collected after its owner");
+            }
+        }
+    }
 }
 
 impl Controller for Collector {
@@ -322,20 +356,11 @@ impl Controller for Collector {
 
     async fn pass(&self, uid: &Uid) -> Result<Next, Error> {
         let Some(object) = self.graph().get(uid).cloned() else { return Ok(Next::OnChange) };
-        let mut verdicts = Vec::with_capacity(object.owners.len());
-        if object.deleting {
-            // It may have dependents of a new kind.
-            self.kinds.listed().await;
-        } else {
-            for owner in &object.owners {
-                let known = self.graph().verdict(&object, owner);
-                verdicts.push(match known {
-                    Some(verdict) => verdict,
-                    None => self.judge(uid, &object, owner).await?,
-                });
-            }
+        let action = self.decide(uid, &object).await?;
+        if let Action::Release(dependents) = &action {
+            // The rest is collected when the owner is gone.
+            let _ = tokio::time::timeout(HEAD_START, self.collect_first(dependents)).await;
         }
-        let action = self.graph().plan(uid, &object, &verdicts);
         self.apply(uid, &object, action).await?;
         Ok(Next::OnChange)
     }

@@ -103,6 +103,15 @@ async fn references_to_missing_owners_are_removed() {
         (maps.get("both").await.unwrap().owner_references().len() == 1).then_some(())
     })
     .await;
+
+    // The reference that is left does not block, and a finalizer holds its owner.
+    let hold = Patch::Merge(json!({ "metadata": { "finalizers": ["example.com/hold"] } }));
+    maps.patch("owner", &PatchParams::default(), &hold).await.unwrap();
+    maps.delete("owner", &DeleteParams::foreground()).await.unwrap();
+    eventually("the dependent to go before its owner", || async {
+        maps.get_opt("both").await.unwrap().is_none().then_some(())
+    })
+    .await;
     cluster.stop().await;
 }
 
