@@ -45,11 +45,19 @@ pub(crate) struct Task {
     secret: Key,
     /// Known even after the Secret's deletion.
     account: Key,
+    /// Empty if the Secret fits any account of that name.
+    account_uid: String,
 }
 
 impl Task {
     fn of(secret: &Arc<Secret>) -> Self {
-        Self { secret: Key::of(&secret.metadata), account: account_key(secret) }
+        let account_uid = meta::annotation(&secret.metadata, ACCOUNT_UID).unwrap_or_default().into();
+        Self { secret: Key::of(&secret.metadata), account: account_key(secret), account_uid }
+    }
+
+    /// Whether the Secret belongs to this account, and not to a predecessor.
+    fn concerns(&self, account: &ServiceAccount) -> bool {
+        self.account_uid.is_empty() || self.account_uid == meta::uid(&account.metadata)
     }
 }
 
@@ -188,8 +196,10 @@ impl TokenSecrets {
     }
 
     /// Removes a deleted Secret from the `secrets` of its account.
-    async fn remove_reference(&self, Task { secret, account: key }: &Task) -> Result<(), Error> {
-        let Some(mut account) = self.live_account(key).await? else { return Ok(()) };
+    async fn remove_reference(&self, task: &Task) -> Result<(), Error> {
+        let Task { secret, account: key, .. } = task;
+        let account = self.live_account(key).await?.filter(|account| task.concerns(account));
+        let Some(mut account) = account else { return Ok(()) };
         let listed = account.secrets.get_or_insert_default();
         if listed.extract_if(.., |one| one.name.as_ref() == Some(&secret.name)).count() > 0 {
             let api = self.accounts_api(key);
@@ -210,6 +220,16 @@ mod tests {
 
     use super::*;
     use crate::testing::{at, typed};
+
+    #[test]
+    fn the_secret_of_a_predecessor_does_not_concern_an_account() {
+        let account: ServiceAccount = typed(json!({ "metadata": { "uid": "u" } }));
+        let concerned = ["", "u", "old"].map(|uid| {
+            let secret = typed(json!({ "metadata": { "annotations": { ACCOUNT_UID: uid } } }));
+            Task::of(&Arc::new(secret)).concerns(&account)
+        });
+        assert_eq!(concerned, [true, true, false]);
+    }
 
     #[test]
     fn secrets_are_filled_with_an_account_and_deleted_without() {
