@@ -238,3 +238,15 @@ async fn a_token_among_websocket_protocols_counts_and_is_removed() {
         assert_eq!(ask(malformed).await.unwrap_err().code, 401);
     }
 }
+
+#[tokio::test]
+async fn an_answer_has_the_accounts_uid_and_its_token_names_a_missing_node() {
+    let fixture = Fixture::new().await;
+    fixture.put("pods", "q", "q", json!({ "serviceAccountName": "bot", "nodeName": "n" })).await;
+    let request = json!({ "spec": bound("q", "") });
+    let answer = fixture.authenticator.request_token("a", "bot", request).unwrap();
+    assert_eq!(answer["metadata"]["uid"], "sa-1");
+    let user = fixture.ask(answer["status"]["token"].as_str().unwrap(), Timestamp::now()).unwrap();
+    assert_eq!(user.extra["authentication.kubernetes.io/node-name"], ["n"]);
+    assert!(!user.extra.contains_key("authentication.kubernetes.io/node-uid"));
+}

@@ -23,7 +23,7 @@ struct BoundObject {
     kind: String,
     name: String,
     uid: String,
-    /// The node of a bound pod: name and uid.
+    /// The node of a bound pod: name and uid. The uid is empty if the Node is missing.
     node: Option<(String, String)>,
 }
 
@@ -104,6 +104,7 @@ impl Authenticator {
         request.put(&["apiVersion"], json!(format!("{GROUP}/v1")));
         request.put(&["metadata", "name"], json!(name));
         request.put(&["metadata", "namespace"], json!(namespace));
+        request.put(&["metadata", "uid"], account["metadata"]["uid"].clone());
         request.put(&["metadata", "creationTimestamp"], json!(rfc3339(issued_at)));
         request.put(&["spec", "expirationSeconds"], json!(seconds));
         request.put(&["spec", "audiences"], json!(audiences));
@@ -166,12 +167,12 @@ impl Authenticator {
                      different serviceaccount name."
                 )));
             }
-            if let Some(name) = object["spec"]["nodeName"].as_str() {
+            if let Some(name) = object["spec"]["nodeName"].as_str().filter(|name| !name.is_empty()) {
                 let uid = self
                     .objects
                     .get("", "nodes", "", name)
                     .and_then(|node| node["metadata"]["uid"].as_str().map(str::to_owned));
-                node = uid.map(|uid| (name.to_owned(), uid));
+                node = Some((name.to_owned(), uid.unwrap_or_default()));
             }
         }
         Ok(Some(BoundObject {
