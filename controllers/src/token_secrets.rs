@@ -51,7 +51,8 @@ pub(crate) struct Task {
 
 impl Task {
     fn of(secret: &Arc<Secret>) -> Self {
-        let account_uid = meta::annotation(&secret.metadata, ACCOUNT_UID).unwrap_or_default().into();
+        let account_uid =
+            meta::annotation(&secret.metadata, ACCOUNT_UID).unwrap_or_default().into();
         Self { secret: Key::of(&secret.metadata), account: account_key(secret), account_uid }
     }
 

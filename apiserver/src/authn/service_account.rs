@@ -168,7 +168,9 @@ fn check(claims: &Claims, issuer: &str, now: Timestamp, objects: &Objects) -> Op
     for (kind, bound) in [("pod", pod), ("node", node)] {
         if let Some(bound) = bound {
             attach(&format!("{kind}-name"), bound.name.clone());
-            if !bound.uid.is_empty() { attach(&format!("{kind}-uid"), bound.uid.clone()); }
+            if !bound.uid.is_empty() {
+                attach(&format!("{kind}-uid"), bound.uid.clone());
+            }
         }
     }
     Some(user)

@@ -167,7 +167,8 @@ impl Authenticator {
                      different serviceaccount name."
                 )));
             }
-            if let Some(name) = object["spec"]["nodeName"].as_str().filter(|name| !name.is_empty()) {
+            if let Some(name) = object["spec"]["nodeName"].as_str().filter(|name| !name.is_empty())
+            {
                 let uid = self
                     .objects
                     .get("", "nodes", "", name)

@@ -392,7 +392,10 @@ mod tests {
             ),
             (
                 "a cycle that was deleted at once",
-                vec![object("x", &["y"], Some(&[FOREGROUND])), object("y", &["x"], Some(&[FOREGROUND]))],
+                vec![
+                    object("x", &["y"], Some(&[FOREGROUND])),
+                    object("y", &["x"], Some(&[FOREGROUND])),
+                ],
                 Action::LookAt(vec![]),
             ),
             (
