@@ -14,20 +14,19 @@ pub mod answer;
 pub mod forward;
 mod places;
 mod upstream;
+mod wire;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use hickory_proto::op::{Edns, Metadata, ResponseCode};
-use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::{Name, RecordType};
 use hickory_server::Server;
 use hickory_server::net::runtime::Time;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
-use hickory_server::zone_handler::MessageResponseBuilder;
 use rand::seq::SliceRandom;
-use skiff_client::chain;
 use skiff_hostnet::local;
 use skiff_ip::Family;
 use skiff_panics::{Work, guard};
@@ -36,7 +35,6 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, warn};
 
 use crate::view::View;
 use answer::{Answer, Zone, answer};
@@ -55,9 +53,6 @@ const TCP_IDLE: Duration = Duration::from_secs(10);
 
 /// Maximum number of pending responses per TCP connection; then it waits.
 const TCP_RESPONSES: usize = 32;
-
-/// Maximum size of UDP responses that are never fragmented.
-const MAX_PAYLOAD: u16 = 1232;
 
 /// A server that is bound to its port, and answers once `serve` runs.
 pub struct DnsServer {
@@ -199,43 +194,17 @@ impl RequestHandler for Handler {
     async fn handle_request<R: ResponseHandler, T: Time>(
         &self,
         request: &Request,
-        mut responses: R,
+        responses: R,
     ) -> ResponseInfo {
-        let reply = match request.request_info() {
-            Ok(info) if info.query.query_class() == DNSClass::IN => {
-                let name: Name = info.query.original().name().clone();
-                let reply = self.respond(request.src().ip(), &name, info.query.query_type());
+        let reply = match wire::question(request) {
+            Ok(query) => {
+                let name = query.name();
+                let reply = self.respond(request.src().ip(), name, query.query_type());
                 let reply = guard(Work::Request, || format!("DNS query for {name}"), reply).await;
                 reply.unwrap_or_else(|_| Reply::failure(ResponseCode::ServFail))
             }
-            Ok(_) => Reply::failure(ResponseCode::Refused),
-            Err(err) => {
-                debug!(error = chain(&err), client = %request.src(), "invalid DNS query");
-                Reply::failure(ResponseCode::FormErr)
-            }
+            Err(code) => Reply::failure(code),
         };
-        let mut metadata = Metadata::response_from_request(&request.metadata);
-        metadata.response_code = reply.code;
-        metadata.authoritative = reply.authoritative;
-        metadata.recursion_available = true;
-        let edns = request.edns.as_ref().map(|asked| {
-            let mut edns = Edns::new();
-            edns.set_max_payload(asked.max_payload().min(MAX_PAYLOAD)).set_version(0);
-            edns
-        });
-        let mut builder = MessageResponseBuilder::from_message_request(request);
-        if let Some(edns) = &edns {
-            builder.edns(edns);
-        }
-        let none: [&Record; 0] = [];
-        let response =
-            builder.build(metadata, &reply.answers, &reply.authorities, none, &reply.additionals);
-        match responses.send_response(response).await {
-            Ok(info) => info,
-            Err(err) => {
-                warn!(error = chain(&err), client = %request.src(), "cannot send a DNS response");
-                hickory_proto::op::Header { metadata, counts: Default::default() }.into()
-            }
-        }
+        wire::send(request, reply, responses).await
     }
 }

@@ -1,0 +1,137 @@
+//! Checks the form of requests, and fits responses into the size that the client accepts.
+
+use hickory_proto::op::{Edns, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{DNSClass, Record, RecordType};
+use hickory_proto::serialize::binary::BinEncoder;
+use hickory_server::net::xfer::Protocol;
+use hickory_server::server::{Request, ResponseHandler, ResponseInfo};
+use hickory_server::zone_handler::MessageResponseBuilder;
+use skiff_client::chain;
+use tracing::warn;
+
+use super::forward::Reply;
+
+/// The largest UDP payload. Fragments are harmless within a node, and clients such as HAProxy
+/// ask for large datagrams instead of retrying over TCP.
+const MAX_PAYLOAD: u16 = 65_507;
+
+/// Size of an EDNS record without options.
+const EDNS_BYTES: u16 = 11;
+
+const NO_SOA: [&Record; 0] = [];
+
+/// The question of a request, or the code that rejects it.
+pub(super) fn question(request: &Request) -> Result<&Query, ResponseCode> {
+    if request.metadata.op_code != OpCode::Query {
+        return Err(ResponseCode::NotImp);
+    }
+    if request.version() != 0 {
+        return Err(ResponseCode::BADVERS);
+    }
+    let query = request.request_info().map_err(|_| ResponseCode::FormErr)?.query.original();
+    let is_transfer = matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR);
+    if is_transfer || query.query_class() != DNSClass::IN {
+        return Err(ResponseCode::Refused);
+    }
+    Ok(query)
+}
+
+/// Sends as much of `reply` as the client accepts.
+pub(super) async fn send(
+    request: &Request,
+    mut reply: Reply,
+    mut responses: impl ResponseHandler,
+) -> ResponseInfo {
+    let mut metadata = Metadata::response_from_request(&request.metadata);
+    metadata.response_code = reply.code;
+    metadata.authoritative = reply.authoritative;
+    metadata.recursion_available = true;
+    let payload = request.max_payload().min(MAX_PAYLOAD);
+    let mut room = if request.protocol() == Protocol::Udp { payload } else { u16::MAX };
+    let mut edns = Edns::new();
+    edns.set_max_payload(payload);
+    let mut builder = MessageResponseBuilder::from_message_request(request);
+    if request.edns.is_some() {
+        builder.edns(&edns);
+        room -= EDNS_BYTES;
+    }
+    metadata.truncation = truncate(&mut reply, request, room);
+    let response =
+        builder.build(metadata, &reply.answers, &reply.authorities, NO_SOA, &reply.additionals);
+    responses.send_response(response).await.unwrap_or_else(|err| {
+        warn!(error = chain(&err), client = %request.src(), "cannot send a DNS response");
+        hickory_proto::op::Header { metadata, counts: Default::default() }.into()
+    })
+}
+
+/// Removes the records beyond `room` bytes, and returns whether there were any. The library
+/// alone would send a partial record and omit that of EDNS.
+fn truncate(reply: &mut Reply, request: &Request, room: u16) -> bool {
+    let mut bytes = Vec::new();
+    let mut encoder = BinEncoder::new(&mut bytes);
+    encoder.set_max_size(room);
+    let metadata = Metadata::response_from_request(&request.metadata);
+    let trial = MessageResponseBuilder::from_message_request(request)
+        .build(metadata, &reply.answers, &reply.authorities, NO_SOA, &reply.additionals)
+        .destructive_emit(&mut encoder);
+    // Sending meets the same error, and answers SERVFAIL.
+    let Ok(fitted) = trial else { return false };
+    reply.answers.truncate(fitted.counts().answers.into());
+    reply.authorities.truncate(fitted.counts().authorities.into());
+    reply.additionals.truncate(fitted.counts().additionals.into());
+    fitted.truncation
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::StreamExt;
+    use hickory_proto::op::{Message, MessageType};
+    use hickory_proto::rr::rdata::A;
+    use hickory_proto::rr::{Name, RData};
+    use hickory_server::net::BufDnsStreamHandle;
+    use hickory_server::server::ResponseHandle;
+
+    use super::*;
+
+    fn name() -> Name {
+        Name::from_ascii("db.shop.svc.cluster.local.").unwrap()
+    }
+
+    fn request(protocol: Protocol, change: impl FnOnce(&mut Message)) -> Request {
+        let mut message = Message::new(1, MessageType::Query, OpCode::Query);
+        message.add_query(Query::query(name(), RecordType::A));
+        change(&mut message);
+        Request::from_bytes(message.to_vec().unwrap(), ([127, 0, 0, 1], 1).into(), protocol).unwrap()
+    }
+
+    #[test]
+    fn only_plain_queries_are_answered() {
+        let code = |change: fn(&mut Message)| question(&request(Protocol::Udp, change)).err();
+        assert_eq!(code(|_| {}), None);
+        assert_eq!(code(|m| m.metadata.op_code = OpCode::Update), Some(ResponseCode::NotImp));
+        assert_eq!(code(|m| _ = m.edns.insert(Edns::new()).set_version(1)), Some(ResponseCode::BADVERS));
+        assert_eq!(code(|m| m.queries[0] = Query::query(name(), RecordType::AXFR)), Some(ResponseCode::Refused));
+    }
+
+    #[tokio::test]
+    async fn a_response_has_the_whole_records_that_the_client_accepts() {
+        for (protocol, payload, count) in [
+            (Protocol::Udp, None, 29),
+            (Protocol::Udp, Some(512), 28),
+            (Protocol::Udp, Some(8192), 100),
+            (Protocol::Tcp, Some(512), 100),
+        ] {
+            let edns = payload.map(|size| Edns::new().set_max_payload(size).clone());
+            let request = request(protocol, |message| message.edns = edns);
+            let record = |last| Record::from_rdata(name(), 5, RData::A(A::new(10, 244, 0, last)));
+            let reply = Reply { answers: (0..100).map(record).collect(), ..Reply::default() };
+            let (sent_tx, mut sent_rx) = BufDnsStreamHandle::new(request.src());
+            send(&request, reply, ResponseHandle::new(request.src(), sent_tx, protocol)).await;
+            let sent = sent_rx.next().await.unwrap();
+            let message = Message::from_vec(sent.bytes()).unwrap();
+            assert_eq!((message.answers.len(), message.metadata.truncation), (count, count < 100));
+            assert_eq!(message.edns.is_some(), payload.is_some());
+            assert_eq!(sent.bytes().len(), message.to_vec().unwrap().len(), "trailing bytes");
+        }
+    }
+}
