@@ -103,12 +103,15 @@ impl Prober {
         peers: BTreeMap<IpAddr, (Option<IpAddr>, bool)>,
     ) -> io::Result<()> {
         self.paths.retain(|peer, path| peers.get(peer).is_some_and(|now| now.0 == path.target));
+        // Earlier verdicts hold even if the port is taken.
+        for (&peer, &(target, found)) in &peers {
+            self.paths.entry(peer).or_insert(Path { target, found, told: false, probing: None });
+        }
         if self.socket.is_none() && !peers.is_empty() {
             self.socket = Some(UdpSocket::bind((self.own, PROBE_PORT)).await?);
         }
-        for (peer, (target, found)) in peers {
-            let new = Path { target, found, told: false, probing: None };
-            if self.paths.entry(peer).or_insert(new).probing.is_none() {
+        for (peer, (target, _)) in peers {
+            if self.paths.get(&peer).is_some_and(|path| path.probing.is_none()) {
                 self.start(peer, target.is_some());
             }
         }
@@ -201,4 +204,18 @@ async fn exchange(socket: &UdpSocket, datagram: &[u8]) -> io::Result<()> {
     let mut answer = [0];
     timeout(PATIENCE, socket.recv(&mut answer)).await??;
     if answer == [ANSWER] { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_earlier_verdict_holds_while_the_port_is_taken() {
+        let [own, peer, target] = [1, 2, 3].map(|last| IpAddr::from([127, 84, 73, last]));
+        let _taken = UdpSocket::bind((own, PROBE_PORT)).await;
+        let mut prober = Prober::new(own);
+        prober.follow([(peer, (Some(target), true))].into()).await.unwrap_err();
+        assert_eq!(prober.tunnelled(), BTreeMap::from([(peer, Some(target))]));
+    }
 }
