@@ -16,7 +16,7 @@ use super::machine::{Machine, closed_chains};
 const MODULES: [&str; 3] = ["nf_tables", "veth", "vxlan"];
 
 /// Ports that other machines connect to.
-const OPEN_PORTS: [&str; 3] = ["6443/tcp", "10250/tcp", "8472/udp"];
+const OPEN_PORTS: [&str; 4] = ["6443/tcp", "10250/tcp", "8472/udp", "8473/udp"];
 
 /// Reads the state of this machine, which may join the master at `server`.
 pub(super) fn machine(args: &CheckArgs, server: Option<SocketAddr>) -> Machine {
