@@ -101,7 +101,8 @@ mod tests {
         let mut message = Message::new(1, MessageType::Query, OpCode::Query);
         message.add_query(Query::query(name(), RecordType::A));
         change(&mut message);
-        Request::from_bytes(message.to_vec().unwrap(), ([127, 0, 0, 1], 1).into(), protocol).unwrap()
+        Request::from_bytes(message.to_vec().unwrap(), ([127, 0, 0, 1], 1).into(), protocol)
+            .unwrap()
     }
 
     #[test]
@@ -109,8 +110,14 @@ mod tests {
         let code = |change: fn(&mut Message)| question(&request(Protocol::Udp, change)).err();
         assert_eq!(code(|_| {}), None);
         assert_eq!(code(|m| m.metadata.op_code = OpCode::Update), Some(ResponseCode::NotImp));
-        assert_eq!(code(|m| _ = m.edns.insert(Edns::new()).set_version(1)), Some(ResponseCode::BADVERS));
-        assert_eq!(code(|m| m.queries[0] = Query::query(name(), RecordType::AXFR)), Some(ResponseCode::Refused));
+        assert_eq!(
+            code(|m| _ = m.edns.insert(Edns::new()).set_version(1)),
+            Some(ResponseCode::BADVERS)
+        );
+        assert_eq!(
+            code(|m| m.queries[0] = Query::query(name(), RecordType::AXFR)),
+            Some(ResponseCode::Refused)
+        );
     }
 
     #[tokio::test]
