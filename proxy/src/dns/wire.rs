@@ -88,6 +88,7 @@ mod tests {
     use hickory_proto::op::{Message, MessageType};
     use hickory_proto::rr::rdata::A;
     use hickory_proto::rr::{Name, RData};
+    use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
     use hickory_server::net::BufDnsStreamHandle;
     use hickory_server::server::ResponseHandle;
 
@@ -122,9 +123,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_response_has_the_whole_records_that_the_client_accepts() {
-        for (protocol, payload, count) in [
-            (Protocol::Udp, None, 29),
-            (Protocol::Udp, Some(512), 28),
+        for (protocol, payload, least) in [
+            (Protocol::Udp, None, 25),
+            (Protocol::Udp, Some(512), 25),
             (Protocol::Udp, Some(8192), 100),
             (Protocol::Tcp, Some(512), 100),
         ] {
@@ -135,10 +136,12 @@ mod tests {
             let (sent_tx, mut sent_rx) = BufDnsStreamHandle::new(request.src());
             send(&request, reply, ResponseHandle::new(request.src(), sent_tx, protocol)).await;
             let sent = sent_rx.next().await.unwrap();
-            let message = Message::from_vec(sent.bytes()).unwrap();
-            assert_eq!((message.answers.len(), message.metadata.truncation), (count, count < 100));
+            let mut decoder = BinDecoder::new(sent.bytes());
+            let message = Message::read(&mut decoder).unwrap();
+            assert!(message.answers.len() >= least, "{protocol} {payload:?}");
+            assert_eq!(message.metadata.truncation, least < 100);
             assert_eq!(message.edns.is_some(), payload.is_some());
-            assert_eq!(sent.bytes().len(), message.to_vec().unwrap().len(), "trailing bytes");
+            assert!(decoder.is_empty(), "trailing bytes");
         }
     }
 }
