@@ -147,7 +147,8 @@ async fn the_kubernetes_service_is_restored() {
     let service = format!("/api/v1{namespaces}/services/kubernetes");
     let endpoints = format!("/api/v1{namespaces}/endpoints/kubernetes");
     let slice = format!("/apis/discovery.k8s.io/v1{namespaces}/endpointslices/kubernetes");
-    for uri in [&service, &endpoints, &slice] {
+    // The Service comes last, because its Endpoints go with it.
+    for uri in [&endpoints, &slice, &service] {
         let before = server.get(uri).await.expect(200);
         server.delete(uri, Value::Null).await.expect(200);
         let back = async {
