@@ -259,18 +259,15 @@ impl<R: Runtime> TestNode<R> {
 
     /// Waits until the object at a path satisfies `wanted`.
     async fn until_at(&self, path: &str, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        let wait = async {
-            loop {
-                let pod = self.api.get(path).unwrap_or_default();
-                if wanted(&pod) {
-                    return pod;
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
+        // Real time, because workers plan by the wall clock even if Tokio's is paused.
+        let began = std::time::Instant::now();
+        loop {
+            let pod = self.api.get(path).unwrap_or_default();
+            if wanted(&pod) {
+                return pod;
             }
-        };
-        match tokio::time::timeout(Duration::from_secs(30), wait).await {
-            Ok(pod) => pod,
-            Err(_) => panic!("{what} did not happen: {:#}", self.api.get(path).unwrap_or_default()),
+            assert!(began.elapsed() < Duration::from_secs(30), "{what} did not happen: {pod:#}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
