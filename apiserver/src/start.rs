@@ -331,7 +331,7 @@ impl ApiServer {
         keys
     }
 
-    /// Restores the stand-ins for add-ons whenever they are deleted, while this master leads.
+    /// Restores the stand-ins for add-ons and the namespace of leases, while this master leads.
     fn keep_stand_ins(&self, keys: Vec<skiff_store::Key>) {
         let (leader, registry) = (self.service.clone(), Arc::clone(&self.service.0.registry));
         let (bundle, leadership) = (leader.0.config.bundled, registry.store.leadership());

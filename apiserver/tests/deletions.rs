@@ -170,6 +170,19 @@ async fn the_kubernetes_service_is_restored() {
 }
 
 #[tokio::test]
+async fn the_namespace_of_the_nodes_leases_is_restored() {
+    let server = start().await;
+    let path = "/api/v1/namespaces/kube-node-lease";
+    let mut old = server.delete(path, Value::Null).await.expect(200);
+    old["spec"]["finalizers"] = json!([]);
+    server.put(&format!("{path}/finalize"), old.clone()).await.expect(200);
+    let watch = "/api/v1/namespaces?watch=true&fieldSelector=metadata.name=kube-node-lease";
+    let new = server.watch(watch).await.next().await.unwrap();
+    assert_eq!(new["object"]["status"]["phase"], "Active");
+    assert_ne!(new["object"]["metadata"]["uid"], old["metadata"]["uid"]);
+}
+
+#[tokio::test]
 async fn an_evicted_pod_is_a_disruption_target() {
     let server = start().await;
     let pods = "/api/v1/namespaces/default/pods";

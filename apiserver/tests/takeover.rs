@@ -1,5 +1,7 @@
 //! Originals replace their built-in stand-ins, which return when the originals are deleted.
 
+use std::time::{Duration, Instant};
+
 use http::Method;
 use serde_json::{Value, json};
 use skiff_apiserver::Config;
@@ -78,8 +80,10 @@ async fn another_release_takes_over_a_definition_with_its_objects() {
         let server = join_on(first.store, with_bundle).await;
         let route = server.get("/apis/a.example/v1alpha2/routes/r").await.expect(200);
         assert_eq!(route["spec"], json!({"host": "h"}));
+        let deleted = Instant::now();
         server.send(Method::DELETE, &path, &[], "").await.expect(200);
         until(&server, DEFINITIONS, ROUTES, |it| it["spec"]["versions"][0]["name"] == "v1").await;
+        assert!(deleted.elapsed() > Duration::from_secs(1), "kubectl may miss the deletion");
         until(&server, "/apis/a.example/v1/routes", "own", Value::is_object).await;
         server.get("/apis/a.example/v1/routes/r").await.expect(404);
     }

@@ -26,6 +26,9 @@ use crate::client::send;
 use crate::config::Config;
 use crate::pki::Pki;
 
+/// Namespace of the nodes' heartbeats, the only one of the system that users can delete.
+const LEASES: &str = "kube-node-lease";
+
 /// One object that must exist.
 struct Desired {
     /// Path of its collection.
@@ -67,12 +70,17 @@ pub(crate) async fn ensure_local_class(client: &Client) -> Result<(), kube::Erro
     apply(client, &local_class()).await
 }
 
+async fn ensure_lease_namespace(client: &Client) -> Result<(), kube::Error> {
+    apply(client, &namespace(LEASES)).await
+}
+
+fn namespace(name: &str) -> Desired {
+    Desired::new("/api/v1/namespaces", json!({"metadata": {"name": name}}))
+}
+
 /// All objects, each after those that it depends on.
 fn plan(config: &Config, masters: &[SocketAddr]) -> Vec<Desired> {
-    let mut plan: Vec<Desired> = ["default", "kube-system", "kube-public", "kube-node-lease"]
-        .into_iter()
-        .map(|name| Desired::new("/api/v1/namespaces", json!({"metadata": {"name": name}})))
-        .collect();
+    let mut plan = Vec::from(["default", "kube-system", "kube-public", LEASES].map(namespace));
     for (name, value, what) in [
         ("system-cluster-critical", 2_000_000_000, "cluster"),
         ("system-node-critical", 2_000_001_000, "node"),

@@ -1,18 +1,24 @@
 //! Restores the bundled definitions and the APIService of the metrics when they, or the
-//! originals that took them over, are deleted. Runs on the leading master.
+//! originals that took them over, are deleted; likewise the namespace of the nodes' leases.
+//! Runs on the leading master.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kube::Client;
-use skiff_store::Key;
+use skiff_store::{Key, Snapshot, Store};
 
 use super::kubernetes_service::changed;
-use super::{api_services, attempt, bundled};
+use super::{LEASES, api_services, attempt, bundled, ensure_lease_namespace};
 use crate::registry::Registry;
 use crate::registry::takeover::{METRICS, is_returned};
 use crate::{aggregation, object_keys};
 
-/// Watches the definitions with these `keys`, which `bundle` has, and the APIService.
+/// Time for which a deleted object stays away. `kubectl delete` waits forever if the name is
+/// taken again before its watch begins, and `replace --force` looks only once a second.
+const ABSENCE: Duration = Duration::from_secs(2);
+
+/// Watches the definitions with these `keys`, which `bundle` has, and the other two objects.
 pub(crate) async fn keep(
     registry: Arc<Registry>,
     bundle: fn() -> Vec<Vec<String>>,
@@ -21,10 +27,14 @@ pub(crate) async fn keep(
 ) {
     let Registry { store, kinds, .. } = &*registry;
     let metrics = Key::from(object_keys::object(aggregation::GROUP, "apiservices", "", METRICS));
-    let watched = [keys.clone(), vec![metrics.clone()]].concat();
-    let is_missing = |key: &Key| store.snapshot().get(key).is_none_or(|it| is_returned(&it));
+    let leases = Key::from(object_keys::object("", "namespaces", "", LEASES));
+    let watched = [keys.clone(), vec![metrics.clone(), leases.clone()]].concat();
     loop {
-        let seen = store.revision();
+        let state = after_absence(store, &watched).await;
+        let is_missing = |key: &Key| state.get(key).is_none_or(|it| is_returned(&it));
+        if is_missing(&leases) {
+            attempt::until_accepted(|| ensure_lease_namespace(&client)).await;
+        }
         if is_missing(&metrics) {
             attempt::until_accepted(|| api_services::ensure(&client)).await;
         }
@@ -38,6 +48,22 @@ pub(crate) async fn keep(
                 attempt::until_accepted(install).await;
             }
         }
+        let seen = state.revision();
+        drop(state);
         changed(store, seen, watched.clone()).await;
+    }
+}
+
+/// Waits for a state in which the absent ones of `keys` have been absent for [`ABSENCE`].
+async fn after_absence(store: &Store, keys: &[Key]) -> Snapshot {
+    let mut known = Vec::new();
+    loop {
+        let state = store.snapshot();
+        let absent: Vec<&Key> = keys.iter().filter(|key| state.get(key).is_none()).collect();
+        if absent.iter().all(|key| known.contains(key)) {
+            return state;
+        }
+        known = absent;
+        tokio::time::sleep(ABSENCE).await;
     }
 }
