@@ -141,15 +141,18 @@ impl Hollow {
         }
     }
 
-    /// Renews a lease. That of a deleted node is gone, and the node stays deleted.
+    /// Renews a lease, or creates it again. A deleted node stays deleted.
     async fn renew(&self, number: u32) -> kube::Result<()> {
         let now = MicroTime(Timestamp::now());
         let patch = Patch::Merge(json!({ "spec": { "renewTime": now } }));
         let params = PatchParams::default();
         match self.leases().patch(&name(number), &params, &patch).await {
-            Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
-            patched => patched.map(drop),
+            Err(kube::Error::Api(status)) if status.is_not_found() => {}
+            patched => return patched.map(drop),
         }
+        let Some(node) = self.report(number).await? else { return Ok(()) };
+        let lease = new_lease(&name(number), node.metadata.uid, LEASE);
+        self.leases().create(&PostParams::default(), &lease).await.map(drop)
     }
 
     /// Reports the pods of all nodes.
