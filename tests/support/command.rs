@@ -3,10 +3,17 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use skiff_test_needs::{OLD_KUBECTL, skipped};
 
 use crate::repository;
+
+/// Longest time for one program. `kubectl delete`, for one, would wait for a week.
+const LIMIT: Duration = Duration::from_secs(360);
 
 /// Output and exit code of a program.
 #[derive(Debug, Clone)]
@@ -58,7 +65,7 @@ impl Output {
     }
 }
 
-/// Runs `command` to its end, with `input` on its standard input.
+/// Runs `command` to its end, with `input` on its standard input. Kills one that hangs.
 pub fn run(mut command: Command, input: Option<&str>) -> Output {
     let shown = format!("{command:?}");
     command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
@@ -72,7 +79,13 @@ pub fn run(mut command: Command, input: Option<&str>) -> Output {
         // A program that fails early may not read everything.
         let _ = stdin.write_all(input.as_bytes());
     }
-    let output = child.wait_with_output().unwrap_or_else(|error| panic!("{shown}: {error}"));
+    let (pid, (ended, end)) = (Pid::from_raw(child.id().cast_signed()), mpsc::channel());
+    std::thread::spawn(move || ended.send(child.wait_with_output()));
+    let Ok(output) = end.recv_timeout(LIMIT) else {
+        let _ = kill(pid, Signal::SIGKILL);
+        panic!("{shown} has not ended after {LIMIT:?}");
+    };
+    let output = output.unwrap_or_else(|error| panic!("{shown}: {error}"));
     Output {
         code: output.status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
