@@ -95,23 +95,24 @@ fn long_lists_are_validated_in_linear_time() {
                 continue;
             }
             let at = format!("{} {}", title(sample.resource), place.join("."));
-            let is_quick = |_| {
+            let time_for = |entries| {
                 let mut object = sample.object.clone();
                 let items = (0..entries).map(|nth| entry(item.shape(), nth)).collect();
                 put(&mut object, &place, Value::Array(items));
                 let behaviour = sample.resource.behaviour;
-                let start = Instant::now();
                 sample.resource.decode(&mut object).unwrap_or_else(|why| panic!("{at}: {why}"));
-                // Decoding takes linear time, and so is a measure for the machine's speed.
-                let reading = start.elapsed();
                 let start = Instant::now();
                 behaviour.default(&mut object);
                 behaviour.validate_create(&object);
                 behaviour.validate_update(&object, &object, Part::Main);
                 behaviour.validate_update(&object, &object, Part::Status);
-                let checking = start.elapsed();
-                println!("{at}: read in {reading:?}, checked in {checking:?}");
-                checking < Duration::from_millis(500) + 8 * reading
+                start.elapsed()
+            };
+            // Ten times the entries take a hundred times as long if the time is quadratic.
+            let is_quick = |_| {
+                let (tenth, whole) = (time_for(entries / 10), time_for(entries));
+                println!("{at}: checked in {whole:?}, a tenth in {tenth:?}");
+                whole < Duration::from_millis(500) + 20 * tenth
             };
             // The machine's load may change between the two times; quadratic time always fails.
             assert!((0..3).any(is_quick), "{at} is checked too slowly");
