@@ -67,10 +67,12 @@ changing-files:
   - create pods/a:
       spec:
         restartPolicy: Never
-        volumes: [{name: v, configMap: {name: settings}}]
+        volumes:
+          - {name: v, configMap: {name: settings}}
+          - {name: d, downwardAPI: {items: [{path: look, fieldRef: {fieldPath: "metadata.annotations['look']"}}]}}
         containers:
-          - sh: while [ -L /v/b ]; do sleep 1; done; grep '' /v/* /file
-            volumeMounts: [{name: v, mountPath: /v}, {name: v, mountPath: /file, subPath: a}]
+          - sh: until [ -s /d/look ] && [ ! -L /v/b ]; do sleep 1; done; grep '' /v/* /file
+            volumeMounts: [{name: d, mountPath: /d}, {name: v, mountPath: /v}, {name: v, mountPath: /file, subPath: a}]
   - see started: {pods/a: {status.phase: Running}}
   - merge configmaps/settings: {data: {a: new, b: null, c: new}}
   - see changed: {configmaps: 2}
