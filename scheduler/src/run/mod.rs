@@ -11,6 +11,7 @@
 mod events;
 mod quarantine;
 mod start;
+mod writes;
 
 pub use start::run;
 
@@ -28,12 +29,12 @@ use kube::Client;
 use skiff_api::scheduling::Explanation;
 use skiff_client::{Change, Recorder, RecorderOptions, chain};
 use skiff_panics::{Work, catch, subtask};
-use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::task::JoinSet;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
 
 use self::quarantine::{Quarantine, Subject};
+use self::writes::{Lane, Writes};
 use crate::bind::{Binder, Nomination, Refused};
 use crate::changes::Changes;
 use crate::cluster::{Cluster, PodInfo};
@@ -46,11 +47,6 @@ use crate::preempt::{Preemption, awaits_victims, may_run, plan_preemption};
 use crate::queue::{Hope, Queue};
 use crate::volumes::{Choice, ClaimKey};
 
-/// Maximum number of concurrent writes. Further writes wait. Their decisions
-/// are already in the cache, so no pod is scheduled twice.
-const WRITES_AT_ONCE: usize = 128;
-/// Maximum number of concurrent preemptions. They do not queue behind bindings.
-const PREEMPTIONS_AT_ONCE: usize = 8;
 /// Capacity of the event queue. When it is full, the watches wait.
 const EVENT_QUEUE: usize = 1024;
 /// Number of Events that may wait behind a burst of bindings. Further ones are dropped.
@@ -168,9 +164,7 @@ struct Scheduler {
     synced: Synced,
     binder: Binder,
     event_writer: AbortOnDropHandle<()>,
-    permits: Arc<Semaphore>,
-    urgent_permits: Arc<Semaphore>,
-    writes: JoinSet<()>,
+    writes: Writes,
     updates_tx: mpsc::Sender<Update>,
 }
 
@@ -200,9 +194,7 @@ impl Scheduler {
             synced: Synced::default(),
             binder: Binder::new(client, recorder),
             event_writer: AbortOnDropHandle::new(tokio::spawn(write_events)),
-            permits: Arc::new(Semaphore::new(WRITES_AT_ONCE)),
-            urgent_permits: Arc::new(Semaphore::new(PREEMPTIONS_AT_ONCE)),
-            writes: JoinSet::new(),
+            writes: Writes::new(),
             updates_tx,
         }
     }
@@ -233,7 +225,7 @@ impl Scheduler {
                     return Rebuild::WithReleased;
                 }
                 _ = &mut self.event_writer => return Rebuild::AfterPause,
-                Some(finished) = self.writes.join_next(), if !self.writes.is_empty() => {
+                Some(finished) = self.writes.join_next() => {
                     if finished.is_err() {
                         return Rebuild::AfterPause;
                     }
@@ -407,7 +399,7 @@ impl Scheduler {
         info!(pod = %pod.name, namespace = %pod.namespace, %node, victims = victims.len(), "preempting");
         let refused = self.refusal(pod, why, Nomination::Set(node.clone()));
         let (pod, updates_tx) = (pod.clone(), self.updates_tx.clone());
-        self.write_within(self.urgent_permits.clone(), |binder| async move {
+        self.write(Lane::Urgent, pod, |binder, pod| async move {
             // First the nomination: the next leader must know for whom the victims go.
             if let Some(refused) = refused {
                 binder.refuse(&pod, refused).await;
@@ -450,23 +442,14 @@ impl Scheduler {
         must_wait.then_some(choices)
     }
 
-    /// Starts a write. It waits while too many others are in progress.
-    fn write<W: Future<Output = ()> + Send + 'static>(&mut self, write: impl FnOnce(Binder) -> W) {
-        let permits = self.permits.clone();
-        self.write_within(permits, write);
-    }
-
-    fn write_within<W: Future<Output = ()> + Send + 'static>(
+    /// Starts a write for `pod` in the background.
+    fn write<W: Future<Output = ()> + Send + 'static>(
         &mut self,
-        permits: Arc<Semaphore>,
-        write: impl FnOnce(Binder) -> W,
+        lane: Lane,
+        pod: Arc<PodInfo>,
+        write: impl FnOnce(Binder, Arc<PodInfo>) -> W,
     ) {
-        let work = subtask(Work::Scheduling, || "a write".into(), write(self.binder.clone()));
-        self.writes.spawn(async move {
-            if let Ok(_permit) = permits.acquire_owned().await {
-                work.await;
-            }
-        });
+        self.writes.start(lane, pod.uid.clone(), write(self.binder.clone(), pod));
     }
 
     /// Writes the choice for the pod's claims.
@@ -475,7 +458,7 @@ impl Scheduler {
             return;
         }
         let updates_tx = self.updates_tx.clone();
-        self.write(|binder| async move {
+        self.write(Lane::Usual, pod, |binder, pod| async move {
             if let Err(error) = binder.choose(&choices).await {
                 debug!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "choice of volumes refused");
                 let claims = choices.iter().map(Choice::claim).collect();
@@ -509,7 +492,7 @@ impl Scheduler {
 
     fn bind(&mut self, pod: Arc<PodInfo>, node: String) {
         let updates_tx = self.updates_tx.clone();
-        self.write(|binder| async move {
+        self.write(Lane::Usual, pod, |binder, pod| async move {
             match binder.bind(&pod, &node).await {
                 Ok(()) => info!(pod = %pod.name, namespace = %pod.namespace, %node, "bound"),
                 Err(error) => {
@@ -535,7 +518,7 @@ impl Scheduler {
     fn refuse(&mut self, pod: &Arc<PodInfo>, why: &Unschedulable, nomination: Nomination) {
         if let Some(refused) = self.refusal(pod, why, nomination) {
             let (pod, updates_tx) = (pod.clone(), self.updates_tx.clone());
-            self.write(|binder| async move {
+            self.write(Lane::Usual, pod, |binder, pod| async move {
                 if !binder.refuse(&pod, refused).await {
                     // A closed channel means that the scheduler is stopping.
                     let _ = updates_tx.send(Update::NotReported(pod)).await;
