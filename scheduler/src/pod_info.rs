@@ -118,6 +118,20 @@ impl PodInfo {
 
     /// CPU and memory with which it is scored.
     pub(crate) fn nominal(&self) -> (i64, i64) {
+        let asks_for_both = |container: &Container| {
+            let asked = container.resources.as_ref().and_then(|all| all.requests.as_ref());
+            asked.is_some_and(|asked| asked.contains_key("cpu") && asked.contains_key("memory"))
+        };
+        // Then no default applies, which saves parsing the amounts again for every node.
+        if self
+            .spec
+            .containers
+            .iter()
+            .chain(self.spec.init_containers.iter().flatten())
+            .all(asks_for_both)
+        {
+            return (self.requests.cpu_milli, self.requests.memory_bytes);
+        }
         // During a resize it may still have more than its spec says.
         let (asked, has) = (Resources::nominal(&self.spec), &self.requests);
         (asked.cpu_milli.max(has.cpu_milli), asked.memory_bytes.max(has.memory_bytes))
