@@ -39,6 +39,18 @@ pub(crate) struct Refused {
     pub(crate) nomination: Nomination,
 }
 
+impl Refused {
+    /// Adds what an `earlier` report, which will not be written, would have changed.
+    pub(crate) fn absorb(&mut self, earlier: Self) {
+        if self.report.is_none() || earlier.report == Some(Report::First) {
+            self.report = earlier.report;
+        }
+        if self.nomination == Nomination::Keep {
+            self.nomination = earlier.nomination;
+        }
+    }
+}
+
 /// Change of `status.nominatedNodeName`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Nomination {

@@ -162,7 +162,6 @@ struct Scheduler {
     waiting: HashMap<String, (Arc<PodInfo>, String)>,
     queue: Queue,
     synced: Synced,
-    binder: Binder,
     event_writer: AbortOnDropHandle<()>,
     writes: Writes,
     updates_tx: mpsc::Sender<Update>,
@@ -192,9 +191,8 @@ impl Scheduler {
             waiting: HashMap::new(),
             queue: Queue::default(),
             synced: Synced::default(),
-            binder: Binder::new(client, recorder),
             event_writer: AbortOnDropHandle::new(tokio::spawn(write_events)),
-            writes: Writes::new(),
+            writes: Writes::new(Binder::new(client, recorder), updates_tx.clone()),
             updates_tx,
         }
     }
@@ -397,13 +395,10 @@ impl Scheduler {
         // Spread constraints do not count pods that are ending.
         self.changes = self.changes | Changes::POD_GONE;
         info!(pod = %pod.name, namespace = %pod.namespace, %node, victims = victims.len(), "preempting");
-        let refused = self.refusal(pod, why, Nomination::Set(node.clone()));
+        // First the nomination: the next leader must know for whom the victims go.
+        self.refuse(pod, why, Nomination::Set(node.clone()));
         let (pod, updates_tx) = (pod.clone(), self.updates_tx.clone());
-        self.write(Lane::Urgent, pod, |binder, pod| async move {
-            // First the nomination: the next leader must know for whom the victims go.
-            if let Some(refused) = refused {
-                binder.refuse(&pod, refused).await;
-            }
+        self.writes.start(Lane::Urgent, pod, |binder, pod| async move {
             for victim in victims {
                 if let Err(error) = binder.evict(&victim, &pod, &node).await {
                     warn!(pod = %victim.name, namespace = %victim.namespace, error = chain(&error), "cannot preempt a pod");
@@ -442,23 +437,13 @@ impl Scheduler {
         must_wait.then_some(choices)
     }
 
-    /// Starts a write for `pod` in the background.
-    fn write<W: Future<Output = ()> + Send + 'static>(
-        &mut self,
-        lane: Lane,
-        pod: Arc<PodInfo>,
-        write: impl FnOnce(Binder, Arc<PodInfo>) -> W,
-    ) {
-        self.writes.start(lane, pod.uid.clone(), write(self.binder.clone(), pod));
-    }
-
     /// Writes the choice for the pod's claims.
     fn choose(&mut self, pod: Arc<PodInfo>, choices: Vec<Choice>) {
         if choices.is_empty() {
             return;
         }
         let updates_tx = self.updates_tx.clone();
-        self.write(Lane::Usual, pod, |binder, pod| async move {
+        self.writes.start(Lane::Usual, pod, |binder, pod| async move {
             if let Err(error) = binder.choose(&choices).await {
                 debug!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "choice of volumes refused");
                 let claims = choices.iter().map(Choice::claim).collect();
@@ -492,7 +477,7 @@ impl Scheduler {
 
     fn bind(&mut self, pod: Arc<PodInfo>, node: String) {
         let updates_tx = self.updates_tx.clone();
-        self.write(Lane::Usual, pod, |binder, pod| async move {
+        self.writes.start(Lane::Usual, pod, |binder, pod| async move {
             match binder.bind(&pod, &node).await {
                 Ok(()) => info!(pod = %pod.name, namespace = %pod.namespace, %node, "bound"),
                 Err(error) => {
@@ -516,35 +501,15 @@ impl Scheduler {
 
     /// Lets the pod wait, and reports why it has no node.
     fn refuse(&mut self, pod: &Arc<PodInfo>, why: &Unschedulable, nomination: Nomination) {
-        if let Some(refused) = self.refusal(pod, why, nomination) {
-            let (pod, updates_tx) = (pod.clone(), self.updates_tx.clone());
-            self.write(Lane::Usual, pod, |binder, pod| async move {
-                if !binder.refuse(&pod, refused).await {
-                    // A closed channel means that the scheduler is stopping.
-                    let _ = updates_tx.send(Update::NotReported(pod)).await;
-                }
-            });
-        }
-    }
-
-    /// Lets the pod wait. Returns what has to be reported, if anything is new.
-    fn refusal(
-        &mut self,
-        pod: &PodInfo,
-        why: &Unschedulable,
-        nomination: Nomination,
-    ) -> Option<Refused> {
         self.queue.mark_unschedulable(&pod.uid, hope(why), Instant::now());
         let message = why.to_string();
         let report = self.queue.report(&pod.uid, &message);
         if report.is_some() {
             info!(pod = %pod.name, namespace = %pod.namespace, %message, "no node fits");
         }
-        (report.is_some() || nomination != Nomination::Keep).then_some(Refused {
-            message,
-            report,
-            nomination,
-        })
+        if report.is_some() || nomination != Nomination::Keep {
+            self.writes.refuse(pod, Refused { message, report, nomination });
+        }
     }
 }
 

@@ -1,12 +1,19 @@
-//! Runs the scheduler's writes in the background, those for one pod in their order.
-//! Otherwise a slow refusal could follow the binding and mark a bound pod as unschedulable.
+//! Runs the scheduler's writes in the background, one at a time for each pod.
+//!
+//! A refusal must not follow the binding, or it marks a bound pod as unschedulable. So each
+//! write first sends its pod's unwritten refusal. Newer refusals replace that one, so that
+//! no queue of them holds up the binding.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skiff_panics::{Work, subtask};
-use tokio::sync::{Semaphore, oneshot};
-use tokio::task::{Id, JoinError, JoinSet};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::{JoinError, JoinSet};
+
+use super::Update;
+use crate::bind::{Binder, Refused};
+use crate::pod_info::PodInfo;
 
 /// Maximum number of concurrent writes. Further writes wait. Their decisions
 /// are already in the cache, so no pod is scheduled twice.
@@ -22,59 +29,90 @@ pub(super) enum Lane {
     Urgent,
 }
 
+/// What the writes for one pod share.
+#[derive(Default)]
+struct Shared {
+    turn: tokio::sync::Mutex<()>,
+    unwritten: Mutex<Option<(Arc<PodInfo>, Refused)>>,
+}
+
+impl Shared {
+    fn unwritten(&self) -> MutexGuard<'_, Option<(Arc<PodInfo>, Refused)>> {
+        self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// Writes that are in progress or wait.
 pub(super) struct Writes {
+    binder: Binder,
+    updates_tx: mpsc::Sender<Update>,
     usual: Arc<Semaphore>,
     urgent: Arc<Semaphore>,
     /// Each returns the uid of its pod.
     tasks: JoinSet<String>,
-    /// The newest task of each pod by uid, and a channel that closes at its end.
-    newest: HashMap<String, (Id, oneshot::Receiver<()>)>,
+    /// The pods that have tasks, by uid.
+    pods: HashMap<String, Arc<Shared>>,
 }
 
 impl Writes {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(binder: Binder, updates_tx: mpsc::Sender<Update>) -> Self {
         Self {
+            binder,
+            updates_tx,
             usual: Arc::new(Semaphore::new(WRITES_AT_ONCE)),
             urgent: Arc::new(Semaphore::new(PREEMPTIONS_AT_ONCE)),
             tasks: JoinSet::new(),
-            newest: HashMap::new(),
+            pods: HashMap::new(),
         }
     }
 
-    /// Starts a write for the pod with this `uid`.
-    pub(super) fn start(
+    /// Reports why `pod` has no node, before any later write for it.
+    pub(super) fn refuse(&mut self, pod: &Arc<PodInfo>, mut refused: Refused) {
+        let shared = self.pods.entry(pod.uid.clone()).or_default().clone();
+        let mut unwritten = shared.unwritten();
+        match unwritten.take() {
+            Some((_, earlier)) => refused.absorb(earlier),
+            None => self.start(Lane::Usual, pod.clone(), |_, _| async {}),
+        }
+        *unwritten = Some((pod.clone(), refused));
+    }
+
+    /// Starts a write for `pod`.
+    pub(super) fn start<W: Future<Output = ()> + Send + 'static>(
         &mut self,
         lane: Lane,
-        uid: String,
-        write: impl Future<Output = ()> + Send + 'static,
+        pod: Arc<PodInfo>,
+        write: impl FnOnce(Binder, Arc<PodInfo>) -> W,
     ) {
         let permits = match lane {
             Lane::Usual => self.usual.clone(),
             Lane::Urgent => self.urgent.clone(),
         };
-        let write = subtask(Work::Scheduling, || "a write".into(), write);
-        let (end_tx, end_rx) = oneshot::channel();
-        let (earlier, own_uid) = (self.newest.remove(&uid), uid.clone());
-        let task = self.tasks.spawn(async move {
-            if let Some((_, earlier_end)) = earlier {
-                let _closed = earlier_end.await;
+        let (uid, binder, updates_tx) =
+            (pod.uid.clone(), self.binder.clone(), self.updates_tx.clone());
+        let shared = self.pods.entry(uid.clone()).or_default().clone();
+        let write = write(binder.clone(), pod);
+        self.tasks.spawn(subtask(Work::Scheduling, || "a write".into(), async move {
+            let _permit = permits.acquire().await;
+            let _turn = shared.turn.lock().await;
+            let unwritten = shared.unwritten().take();
+            if let Some((pod, refused)) = unwritten
+                && !binder.refuse(&pod, refused).await
+            {
+                // A closed channel means that the scheduler is stopping.
+                let _ = updates_tx.send(Update::NotReported(pod)).await;
             }
-            if let Ok(_permit) = permits.acquire().await {
-                write.await;
-            }
-            drop(end_tx);
-            own_uid
-        });
-        self.newest.insert(uid, (task.id(), end_rx));
+            write.await;
+            uid
+        }));
     }
 
     /// Waits for the end of a write, or its panic. `None` if there is no write.
     pub(super) async fn join_next(&mut self) -> Option<Result<(), JoinError>> {
-        let ended = self.tasks.join_next_with_id().await?;
-        Some(ended.map(|(id, uid)| {
-            if self.newest.get(&uid).is_some_and(|(newest, _)| *newest == id) {
-                self.newest.remove(&uid);
+        let ended = self.tasks.join_next().await?;
+        Some(ended.map(|uid| {
+            if self.pods.get(&uid).is_some_and(|shared| Arc::strong_count(shared) == 1) {
+                self.pods.remove(&uid);
             }
         }))
     }
@@ -87,30 +125,72 @@ impl Writes {
 
 #[cfg(test)]
 mod tests {
+    use kube::client::Body;
+    use serde_json::{Value, json};
+    use skiff_client::{Recorder, RecorderOptions};
+    use tokio::sync::oneshot;
+
     use super::*;
+    use crate::bind::Nomination;
+    use crate::queue::Report;
+    use crate::testing::pod;
+
+    /// The status of a patch, and a channel whose end answers it.
+    type Asked = (Value, oneshot::Sender<()>);
+
+    fn writes() -> (Writes, mpsc::Receiver<Asked>) {
+        let (asked_tx, asked_rx) = mpsc::channel(8);
+        let api = tower::service_fn(move |request: http::Request<Body>| {
+            let (asked_tx, (answer_tx, answer_rx)) = (asked_tx.clone(), oneshot::channel());
+            async move {
+                let body = request.into_body().collect_bytes().await.unwrap();
+                let patch: Value = serde_json::from_slice(&body).unwrap();
+                asked_tx.send((patch["status"].clone(), answer_tx)).await.unwrap();
+                let _ = answer_rx.await;
+                http::Response::builder().body(Body::from(b"{}".to_vec()))
+            }
+        });
+        let client = kube::Client::new(api, "default");
+        let (recorder, _) = Recorder::new(client.clone(), RecorderOptions::default());
+        (Writes::new(Binder::new(client, recorder), mpsc::channel(1).0), asked_rx)
+    }
+
+    fn refused(message: &str, report: Report, nomination: Nomination) -> Refused {
+        Refused { message: message.into(), report: Some(report), nomination }
+    }
 
     #[tokio::test]
-    async fn a_slow_write_holds_up_only_its_own_pod() {
-        let (mut writes, (done_tx, done_rx)) = (Writes::new(), std::sync::mpsc::channel());
-        let note = |what| {
-            let done_tx = done_tx.clone();
-            async move { done_tx.send(what).unwrap() }
-        };
-        let ((answer_tx, answer_rx), refusal) = (oneshot::channel(), note("refusal"));
-        writes.start(Lane::Usual, "a".into(), async {
-            answer_rx.await.unwrap();
-            refusal.await;
-        });
-        writes.start(Lane::Urgent, "a".into(), note("nomination"));
-        writes.start(Lane::Usual, "a".into(), note("binding"));
-        writes.start(Lane::Usual, "b".into(), note("other"));
-        writes.join_next().await.unwrap().unwrap();
-        answer_tx.send(()).unwrap();
+    async fn a_slow_refusal_holds_up_only_its_own_pod() {
+        let ((mut writes, mut asked), (bound_tx, mut bound_rx)) = (writes(), mpsc::channel(2));
+        let [slow, other] = ["slow", "other"].map(|name| Arc::new(pod(name, json!({}))));
+        writes.refuse(&slow, refused("full", Report::First, Nomination::Keep));
+        let unanswered = asked.recv().await;
+        for pod in [slow, other] {
+            let bound_tx = bound_tx.clone();
+            writes.start(
+                Lane::Usual,
+                pod,
+                |_, pod| async move { bound_tx.send(pod).await.unwrap() },
+            );
+        }
+        assert_eq!(bound_rx.recv().await.unwrap().name, "other");
+        drop(unanswered);
+        assert_eq!(bound_rx.recv().await.unwrap().name, "slow");
         while writes.join_next().await.is_some() {}
-        assert_eq!(
-            Vec::from_iter(done_rx.try_iter()),
-            ["other", "refusal", "nomination", "binding"]
-        );
-        assert!(writes.newest.is_empty());
+        assert!(writes.pods.is_empty());
+    }
+
+    #[tokio::test]
+    async fn waiting_refusals_become_one_that_a_preemption_takes_along() {
+        let ((mut writes, mut asked), pod) = (writes(), Arc::new(pod("p", json!({}))));
+        writes.usual.forget_permits(WRITES_AT_ONCE);
+        writes.refuse(&pod, refused("old", Report::First, Nomination::Set("a".into())));
+        writes.refuse(&pod, refused("new", Report::Again, Nomination::Keep));
+        assert_eq!(writes.len(), 1);
+        writes.start(Lane::Urgent, pod, |_, _| async {});
+        let (status, _) = asked.recv().await.unwrap();
+        assert_eq!(status["conditions"][0]["message"], "new");
+        assert!(status["conditions"][0]["lastTransitionTime"].is_string());
+        assert_eq!(status["nominatedNodeName"], "a");
     }
 }
