@@ -21,7 +21,7 @@ const WRITES_AT_ONCE: usize = 128;
 /// Maximum number of concurrent preemptions.
 const PREEMPTIONS_AT_ONCE: usize = 8;
 
-/// Where a write waits for its turn.
+/// Queue of writes with its own concurrency limit.
 #[derive(Clone, Copy)]
 pub(super) enum Lane {
     Usual,
@@ -29,7 +29,7 @@ pub(super) enum Lane {
     Urgent,
 }
 
-/// What the writes for one pod share.
+/// Lock and unwritten refusal of one pod, shared by its writes.
 #[derive(Default)]
 struct Shared {
     turn: tokio::sync::Mutex<()>,
@@ -72,6 +72,7 @@ impl Writes {
         let mut unwritten = shared.unwritten();
         match unwritten.take() {
             Some((_, earlier)) => refused.absorb(earlier),
+            // An empty write sends the refusal. Its task waits for the guard held here.
             None => self.start(Lane::Usual, pod.clone(), |_, _| async {}),
         }
         *unwritten = Some((pod.clone(), refused));
