@@ -1,0 +1,185 @@
+//! Waits for changes of the machine's addresses and routes.
+
+use std::future::pending;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::Context;
+use futures::StreamExt;
+use rtnetlink::{MulticastGroup, new_multicast_connection};
+use skiff_hostnet::local;
+use skiff_ip::Family;
+use tokio::time::timeout;
+
+use super::{all, is_shared, of_default_route, own_in, towards};
+
+/// Time for addresses and routes to settle after a change: DHCP renews a lease in
+/// several steps.
+const SETTLE: Duration = Duration::from_secs(2);
+
+/// Time in which notices are collected where a passing state does no harm.
+const BURST: Duration = Duration::from_millis(200);
+
+/// Time after a start in which the default route may still arrive. A later one, such as that of
+/// a tethered phone, must not take a master out of a network without a router.
+const LATE_ROUTE: Duration = Duration::from_secs(600);
+
+/// Time for DHCP to replace a lost address, before one that every VM has takes its place.
+const NEW_LEASE: Duration = Duration::from_secs(30);
+
+/// Like [`towards`], but waits for a route.
+pub async fn wait_towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
+    if let Ok(address) = towards(peer) {
+        return Ok(address);
+    }
+    tracing::warn!(%peer, "there is no route to the master, waiting for the network");
+    wait_for(Family::of(peer.ip()), || Ok(towards(peer).ok())).await
+}
+
+/// Waits until another address than `current` routes to `peer`, as when a VPN comes up after
+/// the start.
+pub fn rerouted(current: IpAddr, peer: SocketAddr) -> impl Future<Output = anyhow::Result<IpAddr>> {
+    let family = Family::of(current);
+    let default = own_in(family).ok();
+    wait_for(family, move || {
+        let found = towards(peer).ok().filter(|found| !is_shared(*found));
+        Ok(found.filter(|found| is_better(*found, current, default, peer.ip())))
+    })
+}
+
+/// A fall back to the default route's address means that the route to this one peer is lost.
+/// The peer's own address is a floating one that has moved here.
+fn is_better(found: IpAddr, current: IpAddr, default: Option<IpAddr>, peer: IpAddr) -> bool {
+    found != current && Some(found) != default && found != peer && !found.is_loopback()
+}
+
+/// Waits for a better result of [`own_in`] than `current`. Unless that has the default route it was
+/// a guess, such as a VPN's address on a machine that waits for DHCP.
+pub async fn own_moved(current: IpAddr) -> anyhow::Result<IpAddr> {
+    let family = Family::of(current);
+    let decided = || {
+        let (routed, own) = (of_default_route(family)?, own_in(family).ok()?);
+        (!is_shared(own) && (own == routed || own != current)).then_some(own)
+    };
+    let corrected = async {
+        match timeout(LATE_ROUTE, wait_for(family, || Ok(decided()))).await {
+            Ok(found) if found.as_ref().ok() != Some(&current) => found,
+            _ => pending().await,
+        }
+    };
+    tokio::select! {
+        address = corrected => address,
+        address = moved(current, || own_in(family)) => address,
+    }
+}
+
+/// Waits until the machine has lost `current` and `pick` finds another address. Keeps waiting
+/// while the machine has no network. The loopback and an address that every VM has count as lost.
+pub async fn moved(
+    current: IpAddr,
+    pick: impl Fn() -> anyhow::Result<IpAddr>,
+) -> anyhow::Result<IpAddr> {
+    let family = Family::of(current);
+    loop {
+        let found = wait_for(family, || replacement(current, &pick)).await?;
+        if current.is_loopback() || !is_shared(found) {
+            return Ok(found);
+        }
+        let better = wait_for(family, || Ok(pick().ok().filter(|ip| !is_shared(*ip))));
+        timeout(NEW_LEASE, better).await.ok().transpose()?;
+        if let Some(found) = replacement(current, &pick)? {
+            return Ok(found);
+        }
+    }
+}
+
+fn replacement(
+    current: IpAddr,
+    pick: impl Fn() -> anyhow::Result<IpAddr>,
+) -> anyhow::Result<Option<IpAddr>> {
+    let is_lost = current.is_loopback() || !has(current)?;
+    if !is_lost && !is_shared(current) {
+        return Ok(None);
+    }
+    Ok(pick().ok().filter(|ip| !ip.is_loopback() && (is_lost || !is_shared(*ip))))
+}
+
+/// Waits until [`all`] differs from `known`.
+pub async fn all_changed(known: &[IpAddr]) -> anyhow::Result<Vec<IpAddr>> {
+    let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
+    on_notices(&groups, BURST, || Ok(Some(all()).filter(|all| all != known))).await
+}
+
+/// Calls `find` at once and after changes of addresses or routes, until it has a result.
+async fn wait_for(
+    family: Family,
+    find: impl Fn() -> anyhow::Result<Option<IpAddr>>,
+) -> anyhow::Result<IpAddr> {
+    let groups = family.pick(
+        [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv4Route],
+        [MulticastGroup::Ipv6Ifaddr, MulticastGroup::Ipv6Route],
+    );
+    on_notices(&groups, SETTLE, find).await
+}
+
+async fn on_notices<T>(
+    groups: &[MulticastGroup],
+    settle: Duration,
+    find: impl Fn() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<T> {
+    let (connection, _handle, mut notices) =
+        new_multicast_connection(groups).context("cannot listen for changes of addresses")?;
+    let found = async {
+        loop {
+            if let Some(address) = find()? {
+                return Ok(address);
+            }
+            notices.next().await.context("the kernel no longer reports address changes")?;
+            tokio::time::sleep(settle).await;
+            // One check covers all notifications so far.
+            while notices.try_recv().is_ok() {}
+        }
+    };
+    tokio::select! {
+        found = found => found,
+        () = connection => anyhow::bail!("the kernel no longer reports address changes"),
+    }
+}
+
+fn has(address: IpAddr) -> anyhow::Result<bool> {
+    Ok(local::interface_with(address).context("cannot list the machine's addresses")?.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::super::{ELSEWHERE, own};
+    use super::*;
+
+    #[test]
+    fn the_machine_has_its_own_addresses_only() {
+        assert!(has(IpAddr::V4(Ipv4Addr::LOCALHOST)).unwrap());
+        assert!(has(own().unwrap()).unwrap());
+        assert!(!has(ELSEWHERE.ip()).unwrap());
+    }
+
+    #[test]
+    fn a_node_follows_a_late_vpn_but_no_lost_route() {
+        let [lan, vpn, master] = [[192, 0, 2, 7], [10, 8, 0, 2], [10, 8, 0, 1]].map(IpAddr::from);
+        let cases = [(lan, vpn, true), (vpn, vpn, false), (vpn, lan, false), (vpn, master, false)];
+        for (current, found, moves) in cases {
+            assert_eq!(is_better(found, current, Some(lan), master), moves, "{current} to {found}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_lost_address_is_replaced() {
+        let lost = ELSEWHERE.ip();
+        let found = IpAddr::from([192, 0, 2, 7]);
+        assert_eq!(moved(lost, || Ok(found)).await.unwrap(), found);
+        let fallback = Ipv4Addr::LOCALHOST.into();
+        assert_eq!(replacement(fallback, || Ok(found)).unwrap(), Some(found));
+        assert_eq!(replacement(fallback, || Ok(fallback)).unwrap(), None);
+    }
+}
