@@ -66,4 +66,4 @@ mod watch_limit;
 
 pub use config::Config;
 pub use discovery::KUBERNETES_VERSION;
-pub use start::{ApiServer, StartError, open_pki, serve, serve_with, start};
+pub use start::{ApiServer, StartError, open_pki, open_pki_with, serve, serve_with, start};

@@ -1,6 +1,6 @@
 //! Starts the API server: connects its parts, and runs them until shutdown.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,15 +102,20 @@ pub struct ApiServer {
 
 /// Opens the keys and certificates of a server, and creates missing ones.
 pub fn open_pki(config: &Config) -> Result<Arc<Pki>, StartError> {
-    let pki = Pki::open(PkiConfig {
+    open_pki_with(config, Vec::new())
+}
+
+/// Like [`open_pki`], with the machine's addresses for the server's certificate.
+pub fn open_pki_with(config: &Config, addresses: Vec<IpAddr>) -> Result<Arc<Pki>, StartError> {
+    let names = PkiConfig {
         data_dir: config.data_dir.clone(),
         advertise: config.advertise,
         service_ip: config.api_service_ip(),
         cluster_domain: config.cluster_domain.clone(),
         names: config.names.clone(),
-    });
+    };
     let keys = |source| StartError::Pki { dir: config.data_dir.clone(), source };
-    pki.map(Arc::new).map_err(keys)
+    Pki::open_with(names, addresses).map(Arc::new).map_err(keys)
 }
 
 /// Starts a server on an open store. Returns once it serves requests and the

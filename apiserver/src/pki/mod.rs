@@ -30,7 +30,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -106,6 +106,8 @@ pub struct PkiConfig {
 /// The keys and certificates of a running API server.
 pub struct Pki {
     config: PkiConfig,
+    /// The machine's addresses. The lock also keeps two renewals from mixing their files.
+    addresses: Mutex<Vec<IpAddr>>,
     ca: CertificateAuthority,
     service_account: ServiceAccountKey,
     serving: Arc<CurrentCertificate>,
@@ -119,12 +121,17 @@ pub struct Pki {
 impl Pki {
     /// Opens the key store, creates missing certificates and renews expiring ones.
     pub fn open(config: PkiConfig) -> Result<Self, PkiError> {
+        Self::open_with(config, Vec::new())
+    }
+
+    /// Like [`Self::open`], with the machine's addresses for the server's certificate.
+    pub(crate) fn open_with(config: PkiConfig, addresses: Vec<IpAddr>) -> Result<Self, PkiError> {
         let now = skiff_clock::now();
         let dir = dir(&config.data_dir);
         files::ensure_dir(&dir)?;
         let ca = CertificateAuthority::open(&dir, now)?;
         let service_account = ServiceAccountKey::open(&dir.join("sa.key"))?;
-        let serving = ensure_serving(&ca, &dir, &config, now)?;
+        let serving = ensure_serving(&ca, &dir, &serving_leaf(&config, &addresses), now)?;
         let agent_client = ensure_leaf(&ca, &dir, "apiserver-agent", &agent_client_leaf(), now)?;
         let front_proxy_ca = front_proxy::authority(&ca)?;
         let front_proxy = ensure_front_proxy(&front_proxy_ca, &dir, now)?;
@@ -132,6 +139,7 @@ impl Pki {
         let verifier = tls::ClientVerifier::new(&ca)?;
         Ok(Self {
             config,
+            addresses: Mutex::new(addresses),
             ca,
             service_account,
             serving: Arc::new(CurrentCertificate::new(&serving)?),
@@ -200,9 +208,8 @@ impl Pki {
 
     /// Writes `DATA/admin.kubeconfig` for a server that listens on `server`.
     pub fn ensure_admin_kubeconfig(&self, server: SocketAddr) -> Result<PathBuf, PkiError> {
-        let leaf = Leaf::client("kubernetes-admin", &["system:masters"]);
         let dir = dir(&self.config.data_dir);
-        let admin = ensure_leaf(&self.ca, &dir, "admin", &leaf, skiff_clock::now())?;
+        let admin = ensure_leaf(&self.ca, &dir, "admin", &admin_leaf(), skiff_clock::now())?;
         let host = match server.ip() {
             IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
             IpAddr::V6(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -221,10 +228,21 @@ impl Pki {
         Ok(path)
     }
 
+    /// Replaces the machine's addresses in the server's certificate.
+    pub fn set_addresses(&self, addresses: Vec<IpAddr>) -> Result<(), PkiError> {
+        *self.addresses() = addresses;
+        self.ensure_leaves(skiff_clock::now())
+    }
+
+    fn addresses(&self) -> MutexGuard<'_, Vec<IpAddr>> {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Renews leaf certificates that need it.
     pub fn ensure_leaves(&self, now: Timestamp) -> Result<(), PkiError> {
         let dir = dir(&self.config.data_dir);
-        let serving = ensure_serving(&self.ca, &dir, &self.config, now)?;
+        let addresses = self.addresses();
+        let serving = ensure_serving(&self.ca, &dir, &serving_leaf(&self.config, &addresses), now)?;
         self.serving.replace(&serving)?;
         let agent = ensure_leaf(&self.ca, &dir, "apiserver-agent", &agent_client_leaf(), now)?;
         self.agent_client.replace(&agent)?;
@@ -275,10 +293,10 @@ pub fn pin(certificate: &[u8]) -> String {
 fn ensure_serving(
     ca: &CertificateAuthority,
     dir: &Path,
-    config: &PkiConfig,
+    desired: &Leaf,
     now: Timestamp,
 ) -> Result<Issued, PkiError> {
-    let mut serving = ensure_leaf(ca, dir, "apiserver", &serving_leaf(config), now)?;
+    let mut serving = ensure_leaf(ca, dir, "apiserver", desired, now)?;
     serving.certificate_pem.push_str(ca.certificate_pem());
     Ok(serving)
 }
@@ -291,7 +309,7 @@ fn ensure_front_proxy(
     ensure_leaf(ca, dir, front_proxy::FRONT_PROXY_CLIENT, &front_proxy::leaf(), now)
 }
 
-fn serving_leaf(config: &PkiConfig) -> Leaf {
+fn serving_leaf(config: &PkiConfig, of_machine: &[IpAddr]) -> Leaf {
     let mut dns_names: Vec<String> =
         ["localhost", "kubernetes", "kubernetes.default"].into_iter().map(str::to_owned).collect();
     dns_names.push("kubernetes.default.svc".to_owned());
@@ -303,6 +321,7 @@ fn serving_leaf(config: &PkiConfig) -> Leaf {
         config.advertise,
         config.service_ip,
     ];
+    addresses.extend(of_machine);
     for name in &config.names {
         match name.parse() {
             Ok(address) => addresses.push(address),
@@ -310,6 +329,11 @@ fn serving_leaf(config: &PkiConfig) -> Leaf {
         }
     }
     Leaf::server("kube-apiserver", dns_names, addresses)
+}
+
+/// Contents of the administrator's certificate.
+pub fn admin_leaf() -> Leaf {
+    Leaf::client("kubernetes-admin", &["system:masters"])
 }
 
 fn agent_client_leaf() -> Leaf {
@@ -395,6 +419,20 @@ mod tests {
         drop(Pki::open(moved).unwrap());
         assert_ne!(read("apiserver.crt"), serving);
         assert_eq!(read("apiserver-agent.crt"), agent);
+    }
+
+    #[test]
+    fn the_certificate_follows_the_addresses_of_the_machine() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = || std::fs::read_to_string(dir.path().join("pki/apiserver.crt")).unwrap();
+        let late = vec!["198.51.100.1".parse().unwrap(), "2001:db8::1".parse().unwrap()];
+        let pki = Pki::open(config(dir.path())).unwrap();
+        let first = read();
+        pki.set_addresses(late.clone()).unwrap();
+        let second = read();
+        assert_ne!(second, first);
+        drop(Pki::open_with(config(dir.path()), late).unwrap());
+        assert_eq!(read(), second, "a restart keeps it");
     }
 
     #[test]

@@ -11,6 +11,7 @@ use skiff_agent::address;
 use skiff_apiserver::ApiServer;
 use skiff_apiserver::authn::secret_token;
 use skiff_apiserver::config::Limits;
+use skiff_apiserver::pki::Pki;
 use skiff_apiserver::user::UserInfo;
 use skiff_ip::{Family, Ips};
 use skiff_store::{Contact, Leadership, PeerConfig, Store, StoreConfig};
@@ -100,7 +101,8 @@ impl ControlPlane {
             data_dir,
         ))
         .context("cannot read the former keys of secrets; copy the file from another master")?;
-        let mut pki = skiff_apiserver::open_pki(&config)?;
+        let addresses = address::all();
+        let mut pki = skiff_apiserver::open_pki_with(&config, addresses.clone())?;
         let contact = Contact {
             address: SocketAddr::new(address, cluster.api_port).to_string(),
             name: identity.name,
@@ -152,8 +154,10 @@ impl ControlPlane {
         config.service_cidr = ranges.service;
         if config.api_service_ip() != before {
             // The certificate includes that address.
-            pki = skiff_apiserver::open_pki(&config)?;
+            pki = skiff_apiserver::open_pki_with(&config, addresses.clone())?;
         }
+        let follow = follow_addresses(pki.clone(), addresses, supervisor.cancel.clone());
+        supervisor.spawn("certificate's address watch", follow);
         let info = ClusterInfo {
             cluster_cidr: ranges.cluster,
             service_cidr: ranges.service,
@@ -210,6 +214,22 @@ impl ControlPlane {
             let _ = store_marker::write(&self.data_dir, self.backend, &self.store);
         }
         self.store.close().await.context("the store did not close cleanly")
+    }
+}
+
+/// Keeps the machine's addresses in the server's certificate.
+async fn follow_addresses(
+    pki: Arc<Pki>,
+    mut known: Vec<IpAddr>,
+    cancel: CancellationToken,
+) -> anyhow::Result<()> {
+    loop {
+        let changed = cancel.run_until_cancelled(address::all_changed(&known)).await;
+        let Some(addresses) = changed.transpose()? else { return Ok(()) };
+        if let Err(error) = pki.set_addresses(addresses.clone()) {
+            warn!(%error, ?addresses, "the certificate gets these addresses at its next check");
+        }
+        known = addresses;
     }
 }
 
