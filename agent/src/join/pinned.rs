@@ -27,7 +27,7 @@ pub(super) async fn fetch_ca(server: &http::Uri, token: &JoinToken) -> Result<St
         skiff_http::connect_tls(tls, name, stream).await
     };
     let dialled = tokio::time::timeout(TIMEOUT, dial).await.map_err(|_| "no answer in time")?;
-    let stream = dialled.map_err(|error| explain(&error))?;
+    let stream = dialled.map_err(|error| explain(&error, host))?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let authority = chain.iter().find(|certificate| token.pins(certificate));
     Ok(identity::pem(authority.ok_or("it showed no authority")?))
@@ -38,13 +38,19 @@ fn trust(token: JoinToken) -> Trust {
 }
 
 /// The reason of a failed handshake, with the way out.
-fn explain(error: &std::io::Error) -> String {
+fn explain(error: &std::io::Error, host: &str) -> String {
     match HandshakeFailure::of(error) {
         HandshakeFailure::Certificate(CertificateError::UnknownIssuer) => {
             "it is not of the cluster that the token is for, and did not get the token; \
              `skiff token create` on that master prints the right one"
                 .to_owned()
         }
+        HandshakeFailure::Certificate(
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+        ) => format!(
+            "its certificate is not for {host}; start that master with `--tls-san {host}`, or use \
+             an address of its own interfaces"
+        ),
         HandshakeFailure::OutOfDate => format!(
             "its certificate is not valid at {}, the time of this machine; set the clocks of both \
              (`timedatectl set-ntp true`)",
@@ -83,10 +89,11 @@ mod tests {
 
     #[test]
     fn errors_of_the_handshake_name_the_way_out() {
-        let told = |invalid| explain(&std::io::Error::other(Error::InvalidCertificate(invalid)));
+        let told = |invalid| explain(&std::io::Error::other(Error::InvalidCertificate(invalid)), "a");
+        assert!(told(CertificateError::NotValidForName).contains("`--tls-san a`"));
         assert!(told(CertificateError::UnknownIssuer).contains("`skiff token create`"));
         assert!(told(CertificateError::NotValidYet).contains("timedatectl"));
-        assert_eq!(explain(&std::io::Error::other("reset")), "reset");
+        assert_eq!(explain(&std::io::Error::other("reset"), "a"), "reset");
     }
 
     #[test]

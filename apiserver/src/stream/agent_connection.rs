@@ -75,7 +75,12 @@ impl Agent {
         let stream = tokio::time::timeout(DIAL_TIMEOUT, dial)
             .await
             .map_err(|_| unreachable("dial", &"timed out"))?
-            .map_err(|error| unreachable("dial", &error))?;
+            .map_err(|error| match skiff_http::HandshakeFailure::of(&error) {
+                skiff_http::HandshakeFailure::Certificate(
+                    rustls::CertificateError::NotValidForNameContext { .. },
+                ) => unreachable("another node has its address; give each its own with --node-ip", &error),
+                _ => unreachable("dial", &error),
+            })?;
         let mut request = request;
         crate::request_id::pass_on(request.headers_mut());
         if let Ok(host) = header::HeaderValue::from_str(&self.node) {

@@ -13,6 +13,9 @@ use tokio::time::timeout;
 /// Time-out for a connection, and for an answer.
 const PATIENCE: Duration = Duration::from_secs(3);
 
+/// A firewall that drops packets looks silent, and one that rejects them unreachable.
+const OPEN_FIREWALL: &str = "open the port in its firewall (`skiff check` there prints the command)";
+
 /// State of a master's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Port {
@@ -32,19 +35,21 @@ impl Port {
         let (port, host) = (master.port(), master.ip());
         match self {
             Self::Open => None,
+            _ if skiff_agent::address::is_shared(host) => Some((
+                format!("no master answers at {master}, and many VMs have {host} for themselves"),
+                "give --server the master's address in a network of both machines".to_owned(),
+            )),
             Self::Closed => Some((
                 format!("nothing listens on port {port} of {host}"),
                 "start the master, or correct the address".to_owned(),
             )),
             Self::Silent => Some((
                 format!("{host} does not answer on port {port}"),
-                format!(
-                    "start that machine, or open the port in its firewall (`ufw allow {port}/tcp`)"
-                ),
+                format!("start that machine, or {OPEN_FIREWALL}"),
             )),
             Self::Unreachable => Some((
                 format!("there is no way to {host}"),
-                "connect both machines to one network, or correct the address".to_owned(),
+                format!("connect both machines to one network, correct the address, or {OPEN_FIREWALL}"),
             )),
         }
     }

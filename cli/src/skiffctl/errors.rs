@@ -36,10 +36,14 @@ pub(super) fn code(error: &anyhow::Error) -> u8 {
 
 /// Formats an error on one line, and errors of the server like `kubectl`.
 pub(super) fn explain(error: &anyhow::Error) -> String {
-    let text = match status(error) {
+    let mut text = match status(error) {
         Some(status) => of_server(status, error.downcast_ref()),
         None => format!("error: {error:#}"),
     };
+    // The layers of the client hide the type of rustls' error.
+    if status(error).is_none() && text.contains("certificate not valid for name") {
+        text.push_str("; start the master with that name in --tls-san, or give --tls-server-name kubernetes");
+    }
     super::output::escape_controls(&text.replace('\n', " ")).into_owned()
 }
 
@@ -117,6 +121,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_wrong_name_in_the_certificate_names_the_flag() {
+        let (expected, presented) = ("a.test".try_into().unwrap(), Vec::new());
+        let wrong = rustls::CertificateError::NotValidForNameContext { expected, presented };
+        assert!(explain(&rustls::Error::from(wrong).into()).contains("--tls-san"));
+    }
 
     #[test]
     fn errors_name_file_and_object() {

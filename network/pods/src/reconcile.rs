@@ -311,6 +311,13 @@ impl PodNetwork {
         });
         let (mut paths, mut desired) = (BTreeMap::new(), BTreeMap::new());
         if family == own.family() {
+            if peers.iter().filter(|peer| peer.ips.primary() == own.primary()).count() > 1 {
+                warn!(
+                    address = %own.primary(),
+                    "another Node has this address, so its pods are unreachable; give each \
+                     machine its own with --node-ip, or delete the Node of one that is gone"
+                );
+            }
             for (net, next_hop) in plan_next_hops(family, &peers, own, local) {
                 let address = match next_hop {
                     NextHop::Direct { address, .. } => address,
