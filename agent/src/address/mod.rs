@@ -124,7 +124,8 @@ mod tests {
             (None, &[Shared, Containers], Some(Shared)),
             (None, &[Machine, Containers], None),
         ] {
-            let ranked: Vec<_> = present.iter().map(|one| (*one, String::new(), ip(*one))).collect();
+            let ranked: Vec<_> =
+                present.iter().map(|one| (*one, String::new(), ip(*one))).collect();
             assert_eq!(choose(routed.map(ip), &ranked), expected.map(ip), "{routed:?} {present:?}");
         }
     }

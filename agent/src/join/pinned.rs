@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn errors_of_the_handshake_name_the_way_out() {
-        let told = |invalid| explain(&std::io::Error::other(Error::InvalidCertificate(invalid)), "a");
+        let told =
+            |invalid| explain(&std::io::Error::other(Error::InvalidCertificate(invalid)), "a");
         assert!(told(CertificateError::NotValidForName).contains("`--tls-san a`"));
         assert!(told(CertificateError::UnknownIssuer).contains("`skiff token create`"));
         assert!(told(CertificateError::NotValidYet).contains("timedatectl"));

@@ -78,7 +78,10 @@ impl Agent {
             .map_err(|error| match skiff_http::HandshakeFailure::of(&error) {
                 skiff_http::HandshakeFailure::Certificate(
                     rustls::CertificateError::NotValidForNameContext { .. },
-                ) => unreachable("another node has its address; give each its own with --node-ip", &error),
+                ) => unreachable(
+                    "another node has its address; give each its own with --node-ip",
+                    &error,
+                ),
                 _ => unreachable("dial", &error),
             })?;
         let mut request = request;

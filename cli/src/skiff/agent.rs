@@ -10,7 +10,7 @@ use super::api_failover::LoadBalancer;
 use super::args::AgentArgs;
 use super::cluster_info::ClusterInfo;
 use super::supervise::{Next, Supervisor};
-use super::{cluster_info, node, node_name, overlaps, preflight, reach, ready};
+use super::{advertised, cluster_info, node, node_name, overlaps, preflight, reach, ready};
 
 /// Default port of a server URL.
 const DEFAULT_PORT: u16 = 6443;
@@ -28,10 +28,12 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
         Some(given) => given,
         // A node may boot before its network. A first join reports the missing route instead.
         None if cluster_info::remembered(&args.common.data_dir).is_some() => {
-            address::wait_towards(server).await?.into()
+            address::wait_towards(server).await?;
+            address::for_node(server)?.into()
         }
-        None => address::towards(server)?.into(),
+        None => address::for_node(server)?.into(),
     };
+    advertised::warn_if_useless(known.primary());
     let rerouted = address::rerouted(known.primary(), server);
     let name = node_name::choose(&args.node, &args.common.data_dir).await?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
@@ -98,7 +100,7 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
     };
     let ended = match supervisor.wait_until(joined).await {
         Ok(Some(())) => {
-            let pick = || address::towards(server);
+            let pick = || address::for_node(server);
             let serving = supervisor.serve(args.common.node_ip, known.with(ips.iter()), pick);
             gained_family.run_until_cancelled(serving).await.unwrap_or_else(|| {
                 tracing::info!("the cluster has a second IP family, restarting with it");

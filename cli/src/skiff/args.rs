@@ -19,7 +19,7 @@ pub(super) const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// A small Kubernetes in one program.
 #[derive(Debug, Parser)]
 #[command(name = "skiff", version, disable_help_subcommand = true, args_override_self = true)]
-#[command(subcommands = [super::key::KeyArgs::command()])]
+#[command(subcommands = [super::key::KeyArgs::command(), super::kubeconfig::KubeconfigArgs::command()])]
 pub struct Cli {
     /// The command.
     #[command(subcommand)]

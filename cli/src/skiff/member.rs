@@ -12,6 +12,7 @@ use skiff_apiserver::join::{self, Purpose};
 use skiff_apiserver::members::{Group, MEMBERS_PATH};
 use skiff_client::Api;
 
+use super::advertised::join_command;
 use super::args::{MemberArgs, MemberCommand, StatusArgs};
 use super::certificates::{self, Certificate, span};
 use super::token;
@@ -47,19 +48,6 @@ pub(super) async fn run(args: MemberArgs) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// The command with which a new machine joins through this master.
-pub(super) async fn join_command(client: &Client, purpose: Purpose, token: &str) -> String {
-    let group = ask(client, "GET", "").await.ok();
-    let own = group
-        .as_ref()
-        .and_then(|group| group.members.iter().find(|member| member.id == group.member));
-    let own = own.map_or("HOST:6443", |member| &member.address);
-    match purpose {
-        Purpose::Master => format!("skiff server --join https://{own} --token {token}"),
-        Purpose::Node => format!("skiff agent --server https://{own} --token {token}"),
-    }
 }
 
 /// Refuses groups whose state is in etcd.

@@ -4,8 +4,8 @@
 //! In reading order: [`args`], [`resource_args`] and [`shutdown_args`] define
 //! the command line, [`config_file`] reads flags from a file. `up`, `server`
 //! and `agent` start the parts that `control_plane` and `node` provide.
-//! `backup`, `restore`, `down`, `token`, `key`, `member`, `lab`, `check` and `install`
-//! implement the commands of these names.
+//! `backup`, `restore`, `down`, `token`, `key`, `kubeconfig`, `member`, `lab`, `check` and
+//! `install` implement the commands of these names.
 
 pub mod args;
 pub mod config_file;
@@ -18,6 +18,7 @@ mod up;
 mod agent;
 mod server;
 
+mod advertised;
 mod api_failover;
 mod cluster_info;
 mod control_plane;
@@ -46,6 +47,7 @@ pub mod gateway;
 mod hollow;
 mod install;
 mod key;
+mod kubeconfig;
 mod lab;
 mod lab_export;
 mod member;
@@ -97,6 +99,10 @@ fn fail(error: &anyhow::Error, code: u8) -> ExitCode {
 fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     if let Some(matches) = matches.subcommand_matches("key") {
         wait_for("warn", key::run(key::KeyArgs::from_arg_matches(matches)?))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(matches) = matches.subcommand_matches("kubeconfig") {
+        wait_for("warn", kubeconfig::run(kubeconfig::KubeconfigArgs::from_arg_matches(matches)?))?;
         return Ok(ExitCode::SUCCESS);
     }
     let cli = Cli::from_arg_matches(matches)?;

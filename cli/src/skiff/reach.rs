@@ -14,7 +14,8 @@ use tokio::time::timeout;
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// A firewall that drops packets looks silent, and one that rejects them unreachable.
-const OPEN_FIREWALL: &str = "open the port in its firewall (`skiff check` there prints the command)";
+const OPEN_FIREWALL: &str =
+    "open the port in its firewall (`skiff check` there prints the command)";
 
 /// State of a master's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +50,9 @@ impl Port {
             )),
             Self::Unreachable => Some((
                 format!("there is no way to {host}"),
-                format!("connect both machines to one network, correct the address, or {OPEN_FIREWALL}"),
+                format!(
+                    "connect both machines to one network, correct the address, or {OPEN_FIREWALL}"
+                ),
             )),
         }
     }

@@ -10,7 +10,7 @@ use super::args::ServerArgs;
 use super::control_plane::{ControlPlane, Identity, own_ips};
 use super::join::Membership;
 use super::supervise::{Next, Supervisor};
-use super::{overlaps, preflight, ready};
+use super::{advertised, overlaps, preflight, ready};
 
 /// Runs a master until it is stopped.
 pub(super) async fn run(mut args: ServerArgs, limits: Limits) -> anyhow::Result<Next> {
@@ -23,6 +23,7 @@ pub(super) async fn run(mut args: ServerArgs, limits: Limits) -> anyhow::Result<
     let joins_by_ipv6 = args.join.as_ref().is_some_and(|url| url.contains('['));
     let family = args.cluster.ranges.family().or(joins_by_ipv6.then_some(Family::V6));
     let address = own_ips(&args.common, family)?.primary();
+    advertised::warn_if_useless(address);
     let name = args.master_name.clone().map_or_else(preflight::host_name, Ok)?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
     let serving = SocketAddr::new(address, args.cluster.api_port);

@@ -14,8 +14,8 @@ use skiff_apiserver::pki::kubeconfig::Kubeconfig;
 use skiff_apiserver::{join, pki};
 use skiff_client::{Credentials, connect};
 
+use super::advertised;
 use super::args::{TokenArgs, TokenCommand};
-use super::member;
 
 /// Runs a token command through the API.
 pub(super) async fn run(args: TokenArgs) -> anyhow::Result<()> {
@@ -36,7 +36,7 @@ pub(super) async fn run(args: TokenArgs) -> anyhow::Result<()> {
             let token = token.to_string();
             // Scripts read the token from stdout, people the whole command.
             println!("{token}");
-            let command = member::join_command(&client, purpose, &token).await;
+            let command = advertised::join_command(&client, purpose, &token).await;
             eprintln!(
                 "\nRun on the new machine (`skiff install …` in place of `skiff …` to start it at every boot):\n\n  {command}"
             );
@@ -86,7 +86,7 @@ pub(super) fn ca_pin(kubeconfig: &Path) -> anyhow::Result<String> {
     Ok(pki::pin(&authority(&read(kubeconfig)?)?))
 }
 
-fn read(kubeconfig: &Path) -> anyhow::Result<Kubeconfig> {
+pub(super) fn read(kubeconfig: &Path) -> anyhow::Result<Kubeconfig> {
     let text = std::fs::read_to_string(kubeconfig).with_context(|| {
         format!(
             "cannot read {}; is a master running with this data directory?",

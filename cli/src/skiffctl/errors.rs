@@ -42,7 +42,9 @@ pub(super) fn explain(error: &anyhow::Error) -> String {
     };
     // The layers of the client hide the type of rustls' error.
     if status(error).is_none() && text.contains("certificate not valid for name") {
-        text.push_str("; start the master with that name in --tls-san, or give --tls-server-name kubernetes");
+        text.push_str(
+            "; start the master with that name in --tls-san, or give --tls-server-name kubernetes",
+        );
     }
     super::output::escape_controls(&text.replace('\n', " ")).into_owned()
 }

@@ -6,6 +6,7 @@ use anyhow::{Context, bail};
 use hyper_util::client::proxy::matcher::Matcher;
 use kube::Client;
 use kube::config::{AuthInfo, Cluster, KubeConfigOptions, Kubeconfig, NamedCluster, NamedContext};
+use nix::unistd::{AccessFlags, access};
 
 use super::args::GlobalArgs;
 
@@ -35,9 +36,14 @@ pub(super) async fn resolve(global: &GlobalArgs) -> anyhow::Result<kube::Config>
             // In a pod the service account replaces the file.
             (_, Ok(config)) => config,
             (Some(server), _) => kube::Config::new(server.parse()?),
-            _ => bail!(
-                "no kubeconfig found; give one with --kubeconfig, or start a cluster with `skiff up`"
-            ),
+            _ => {
+                // A closed directory hides its files.
+                kubeconfig_paths(global).iter().try_for_each(|path| need_permission(path))?;
+                need_permission(Path::new(SKIFF_KUBECONFIG))?;
+                bail!(
+                    "no kubeconfig found; give one with --kubeconfig (`sudo skiff kubeconfig` on a master prints it), or start a cluster with `skiff up`"
+                )
+            }
         },
     };
     override_config(&mut config, global)?;
@@ -221,6 +227,7 @@ pub(super) fn kubeconfig_paths(global: &GlobalArgs) -> Vec<PathBuf> {
 /// Loads and merges the kubeconfig files.
 pub(super) fn load(global: &GlobalArgs) -> anyhow::Result<Option<Kubeconfig>> {
     let read = |path: &Path| {
+        need_permission(path)?;
         // An empty current context must not hide that of a later file.
         Kubeconfig::read_from(path)
             .map(|file| Kubeconfig { current_context: given(&file.current_context), ..file })
@@ -239,6 +246,17 @@ pub(super) fn load(global: &GlobalArgs) -> anyhow::Result<Option<Kubeconfig>> {
         });
     }
     Ok(merged)
+}
+
+/// Tells a user who may not read a kubeconfig how to get one. Opening it would disturb a pipe.
+fn need_permission(path: &Path) -> anyhow::Result<()> {
+    if access(path, AccessFlags::R_OK) == Err(nix::errno::Errno::EACCES) {
+        bail!(
+            "cannot read the kubeconfig {}: permission denied; on a master, `sudo skiff kubeconfig --user $USER` writes your own to ~/.kube/config",
+            path.display()
+        );
+    }
+    Ok(())
 }
 
 #[cfg(test)]

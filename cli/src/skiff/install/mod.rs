@@ -79,6 +79,15 @@ pub(super) async fn install(args: InstallArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Data directory of the installed service, a master's before a node's; else the default.
+pub(super) fn data_dir() -> anyhow::Result<PathBuf> {
+    let installed = Service::ALL.into_iter().map(Service::settings).find(|path| path.exists());
+    let Some(path) = installed else { return Ok(DATA_DIR.into()) };
+    let text = std::fs::read_to_string(&path)
+        .with_context(|| format!("cannot read {}; run this as root, with sudo", path.display()))?;
+    Ok(settings::data_dir(&text, DATA_DIR)?.into())
+}
+
 /// Checks what a service needs, before the first change.
 async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
     let wanted = Service::from(command);
@@ -185,14 +194,7 @@ async fn ensure_services(
         }
         let state = systemd::state(service).await?;
         for step in systemd::plan_steps(is_wanted, new_files || (is_wanted && new_flags), state) {
-            let said = systemd::apply(service, step).await?;
-            let done = match step {
-                systemd::Step::Enable => "enabled",
-                systemd::Step::Start => "started",
-                systemd::Step::Restart => "restarted",
-            };
-            let said = if said.is_empty() { said } else { format!(": {said}") };
-            println!("skiff: {done} {}{said}", service.unit());
+            println!("skiff: {}", systemd::apply(service, step).await?);
             acted = true;
         }
     }

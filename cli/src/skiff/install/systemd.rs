@@ -73,20 +73,29 @@ pub(super) async fn unit_path(service: Service) -> anyhow::Result<String> {
     Ok(shown.trim().to_owned())
 }
 
-/// Executes a step. A start waits until the service is ready. Returns what the
-/// service says about itself.
+/// Executes a step. A start waits until the service is ready. Returns the outcome, with what
+/// the service says about itself.
 pub(super) async fn apply(service: Service, step: Step) -> anyhow::Result<String> {
     let unit = service.unit();
     let verb = match step {
-        Step::Enable => return systemctl(&["enable", "--quiet", unit]).await,
+        Step::Enable => {
+            systemctl(&["enable", "--quiet", unit]).await?;
+            return Ok(format!("enabled {unit}"));
+        }
         Step::Start => "start",
         Step::Restart => "restart",
     };
     match timeout(START_PATIENCE, systemctl(&[verb, unit])).await {
-        Err(_) => Ok(format!("{unit} is still starting; see `journalctl -fu {unit}`")),
+        Err(_) => Ok(format!(
+            "{unit} is still starting after {} s, and goes on; `journalctl -fu {unit}` shows why",
+            START_PATIENCE.as_secs()
+        )),
         Ok(Ok(_)) => {
             let shown = systemctl(&["show", "--value", "--property", "StatusText", unit]).await?;
-            Ok(shown.trim().to_owned())
+            Ok(match shown.trim() {
+                "" => format!("{verb}ed {unit}"),
+                said => format!("{verb}ed {unit}: {said}"),
+            })
         }
         Ok(Err(_)) => {
             // It would fail again every second.
