@@ -117,6 +117,7 @@ fn hostname_as_fqdn() {
     let lab = LAB.get();
     web(&lab);
     assert_eq!(shell(&lab, "hostname"), "h.sub.default.svc.cluster.local");
+    assert_eq!(shell(&lab, "cat /etc/hostname"), "h.sub.default.svc.cluster.local");
     assert!(shell(&lab, "cat /etc/hosts").starts_with("# Kubernetes-managed hosts file.\n"));
 }
 

@@ -84,10 +84,9 @@ pub(super) async fn disk(
                 used.volumes.insert(volume.name.clone(), amount);
             }
         }
-        // Containers write here as well: /etc/hosts, /etc/resolv.conf, termination
-        // messages.
+        // Containers write here as well: three files of /etc, and termination messages.
         used.files = measure(dir.join("containers")).await.unwrap_or_default();
-        for file in ["etc-hosts", "resolv.conf"] {
+        for file in ["etc-hosts", "resolv.conf", "hostname"] {
             let Ok(found) = tokio::fs::symlink_metadata(dir.join(file)).await else { continue };
             used.files += if kind == Kind::Inodes { 1 } else { found.blocks() * 512 };
         }

@@ -145,10 +145,10 @@ async fn start_sandbox(
     ctx.runtime.inspect(&id).await
 }
 
-/// Files that are mounted at `/etc/hosts` and `/etc/resolv.conf`.
-const FILES: [&str; 2] = ["etc-hosts", "resolv.conf"];
+/// Files that are mounted at `/etc/hosts`, `/etc/resolv.conf` and `/etc/hostname`.
+const FILES: [&str; 3] = ["etc-hosts", "resolv.conf", "hostname"];
 
-/// Writes the pod's `/etc/hosts` and `/etc/resolv.conf` if they are missing. Existing
+/// Writes those of the pod's [`FILES`] that are missing. Existing
 /// ones may have been changed by the pod, for example by a VPN client.
 async fn ensure_files(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> std::io::Result<()> {
     let dir = ctx.config.pod_dir(uid(pod));
@@ -165,6 +165,7 @@ async fn ensure_files(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> std::io::Resu
                 let host = read("/etc/resolv.conf").await;
                 files::resolv_conf(pod, dns, domain, &host, &read(UPLINK).await)
             }
+            "hostname" => hostname(ctx, pod)? + "\n",
             _ if spec(pod).host_network == Some(true) => {
                 files::node_hosts(pod, &read("/etc/hosts").await)
             }
@@ -178,6 +179,16 @@ async fn ensure_files(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> std::io::Resu
         tokio::fs::rename(half, path).await?;
     }
     Ok(())
+}
+
+/// The host name that the pod's containers have.
+fn hostname(ctx: &Context, pod: &Pod) -> std::io::Result<String> {
+    let own = files::sandbox_hostname(pod, &ctx.config.cluster_domain);
+    let own = own.unwrap_or_else(|_| files::hostname(pod));
+    match container::sandbox(&ctx.owner(pod), 0, "", ctx.netns.as_deref(), own).hostname {
+        Some(name) => Ok(name),
+        None => Ok(nix::unistd::gethostname()?.to_string_lossy().into_owned()),
+    }
 }
 
 /// systemd-resolved's file with its upstream servers.

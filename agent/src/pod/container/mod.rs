@@ -427,6 +427,7 @@ fn mounts(container: &Container, inputs: &Inputs<'_>) -> Vec<Mount> {
         Mount { read_only, ..file(&inputs.pod_dir.join("resolv.conf"), "/etc/resolv.conf") },
         file(inputs.termination_log, termination),
         file(&inputs.pod_dir.join("etc-hosts"), "/etc/hosts"),
+        Mount { read_only, ..file(&inputs.pod_dir.join("hostname"), "/etc/hostname") },
     ];
     own.retain(|mount| mounts.iter().all(|known| known.target != mount.target));
     mounts.extend(own);

@@ -182,7 +182,10 @@ fn security_profiles_become_docker_options() {
 fn volume_mounts_take_precedence_over_the_pods_files() {
     let built = build(json!({"containers": [{"name": "c"}]}), &image("")).unwrap();
     let targets: Vec<_> = built.mounts.iter().map(|mount| mount.target.as_str()).collect();
-    assert_eq!(targets, ["/etc/resolv.conf", "/dev/termination-log", "/etc/hosts"]);
+    assert_eq!(
+        targets,
+        ["/etc/resolv.conf", "/dev/termination-log", "/etc/hosts", "/etc/hostname"]
+    );
 }
 
 #[test]
@@ -246,5 +249,13 @@ fn restrictions_apply_as_with_containerd() {
     let built = build(json!({"containers": [own]}), &image("")).unwrap();
     assert_eq!(built.cap_add, ["CHOWN"]);
     let files: Vec<_> = built.mounts.iter().map(|one| (&*one.target, one.read_only)).collect();
-    assert_eq!(files, [("/etc/resolv.conf", true), ("/end", false), ("/etc/hosts", false)]);
+    assert_eq!(
+        files,
+        [
+            ("/etc/resolv.conf", true),
+            ("/end", false),
+            ("/etc/hosts", false),
+            ("/etc/hostname", true)
+        ]
+    );
 }
