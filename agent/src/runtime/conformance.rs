@@ -220,7 +220,20 @@ async fn docker_passes_the_contract_tests() {
     refusals(&fixture).await;
     images(&fixture).await;
     cannot_start(&fixture).await;
+    measures_in_a_sandbox(&fixture).await;
     fixture.clean().await;
+}
+
+/// Docker itself has no statistics for a container in a sandbox's network.
+async fn measures_in_a_sandbox(fixture: &Fixture) {
+    let runtime = fixture.runtime.as_ref();
+    let sandbox = runtime.create(&fixture.spec("sandbox")).await.unwrap();
+    runtime.start(&sandbox).await.unwrap();
+    let spec = ContainerSpec { network: format!("container:{sandbox}"), ..fixture.spec("joined") };
+    let id = runtime.create(&spec).await.unwrap();
+    runtime.start(&id).await.unwrap();
+    let used = runtime.stats(&id).await.unwrap();
+    assert!(used.cpu_nanos > 0 && used.memory_usage_bytes > 0 && used.processes > 0, "{used:?}");
 }
 
 /// Reads a file of a container that was never started.

@@ -1,7 +1,7 @@
 //! Implements [`Runtime`] with Docker's API over its Unix socket.
 //!
-//! The API version is negotiated at the first call, and again after the event stream
-//! broke, since another Docker version may have started. Engines from 20.10 on are
+//! The [`ApiVersion`] is negotiated at the first call, and again at each subscription to
+//! events, since another Docker version may have started. Engines from 20.10 on are
 //! supported. While Docker is down, calls fail with [`RuntimeError::Unavailable`]; the
 //! next call tries to connect again.
 //!
@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -21,7 +21,7 @@ use bollard::exec::StartExecResults;
 use bollard::models::{ContainerUpdateBody, ExecConfig};
 use bollard::query_parameters as query;
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt, future, stream};
+use futures::{StreamExt, TryStreamExt, future};
 use jiff::Timestamp;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -34,11 +34,12 @@ use super::docker_pull;
 use super::line_times::LineTimes;
 use super::processes;
 use super::repeated_lines::RepeatedLines;
+use super::stats;
 use super::terminal;
 use super::{
-    AttachOptions, Container, ContainerSpec, Credentials, DiskUse, Event, ExecOptions, Image,
-    Limits, LogOptions, Output, Progress, Result, Runtime, RuntimeError, Session, State, Stats,
-    Tar, Terminal, TerminalSize, User, Version,
+    ApiVersion, AttachOptions, Container, ContainerSpec, Credentials, DiskUse, Event, ExecOptions,
+    Image, Limits, LogOptions, Output, Progress, Result, Runtime, RuntimeError, Session, State,
+    Stats, Tar, Terminal, TerminalSize, User, Version,
 };
 
 /// Time-out of calls, except those that wait for a container.
@@ -55,7 +56,7 @@ const SEEN: Duration = Duration::from_secs(10);
 pub struct Docker {
     socket: PathBuf,
     /// Client with the negotiated API version.
-    negotiated: Arc<Mutex<Option<bollard::Docker>>>,
+    negotiated: Mutex<Option<(bollard::Docker, ApiVersion)>>,
 }
 
 /// A container that mounts files from `DATA/pods/UID`.
@@ -71,23 +72,27 @@ pub(crate) struct PodFiles {
 impl Docker {
     /// A client for the Docker at `socket`. Connects at the first call.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: socket.into(), negotiated: Arc::default() }
+        Self { socket: socket.into(), negotiated: Mutex::default() }
     }
 
     async fn client(&self) -> Result<bollard::Docker> {
+        Ok(self.negotiated().await?.0)
+    }
+
+    async fn negotiated(&self) -> Result<(bollard::Docker, ApiVersion)> {
         let known = self.negotiated.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if let Some(client) = known {
-            return Ok(client);
+        if let Some(known) = known {
+            return Ok(known);
         }
         let socket = self.socket.to_string_lossy();
-        let (seconds, version) = (CALL_TIMEOUT.as_secs(), bollard::API_DEFAULT_VERSION);
-        let client = bollard::Docker::connect_with_unix(&socket, seconds, version)
-            .map_err(from_docker)?
-            .negotiate_version()
-            .await
-            .map_err(from_docker)?;
-        *self.negotiated.lock().unwrap_or_else(PoisonError::into_inner) = Some(client.clone());
-        Ok(client)
+        let (seconds, unsent) = (CALL_TIMEOUT.as_secs(), bollard::API_DEFAULT_VERSION);
+        let client =
+            bollard::Docker::connect_with_unix(&socket, seconds, unsent).map_err(from_docker)?;
+        let told = client.version().await.map_err(from_docker)?;
+        let api = ApiVersion::within(told.min_api_version.as_deref(), told.api_version.as_deref());
+        let known = (client.with_request_modifier(move |request| api.pin(request)), api);
+        *self.negotiated.lock().unwrap_or_else(PoisonError::into_inner) = Some(known.clone());
+        Ok(known)
     }
 
     /// Removes the name that a failed load has left.
@@ -276,7 +281,8 @@ impl Runtime for Docker {
         credentials: Option<&Credentials>,
         told: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Image> {
-        docker_pull::pull(self.client().await?, name, credentials, told).await?;
+        let (client, api) = self.negotiated().await?;
+        docker_pull::pull(client, api, name, credentials, told).await?;
         self.image(name).await?.ok_or_else(|| {
             RuntimeError::NotFound(format!("{name} was pulled but is not among the images"))
         })
@@ -321,9 +327,9 @@ impl Runtime for Docker {
         id: &str,
         options: &LogOptions,
     ) -> Result<BoxStream<'static, Result<Output>>> {
-        let client = self.client().await?;
+        let (client, api) = self.negotiated().await?;
         if has_terminal(&client, id).await? {
-            return terminal::log(&self.socket, id, options).await;
+            return terminal::log(&self.socket, api, id, options).await;
         }
         let mut repeats = options.follow.then(|| RepeatedLines::new(options.timestamps));
         let mut times = options.timestamps.then(LineTimes::default);
@@ -353,7 +359,7 @@ impl Runtime for Docker {
     }
 
     async fn exec(&self, id: &str, options: &ExecOptions) -> Result<Session> {
-        let client = self.client().await?;
+        let (client, api) = self.negotiated().await?;
         let config = ExecConfig {
             cmd: Some(options.command.clone()),
             tty: Some(options.tty),
@@ -365,7 +371,7 @@ impl Runtime for Docker {
         };
         let created = client.create_exec(id, config).await.map_err(from_docker)?;
         if options.tty {
-            return terminal::exec(&self.socket, &created.id).await;
+            return terminal::exec(&self.socket, api, &created.id).await;
         }
         match client.start_exec(&created.id, None).await.map_err(from_docker)? {
             StartExecResults::Attached { output: pieces, input } => Ok(Session {
@@ -414,9 +420,9 @@ impl Runtime for Docker {
     }
 
     async fn attach(&self, id: &str, options: &AttachOptions) -> Result<Session> {
-        let client = self.client().await?;
+        let (client, api) = self.negotiated().await?;
         if has_terminal(&client, id).await? {
-            return terminal::attach(&self.socket, id, options).await;
+            return terminal::attach(&self.socket, api, id, options).await;
         }
         let query = query::AttachContainerOptionsBuilder::new()
             .stream(true)
@@ -452,6 +458,7 @@ impl Runtime for Docker {
         &self,
         labels: &BTreeMap<String, String>,
     ) -> Result<BoxStream<'static, Result<Event>>> {
+        *self.negotiated.lock().unwrap_or_else(PoisonError::into_inner) = None;
         let client = self.client().await?;
         let mut filters = label_filter(labels);
         filters.insert("type".into(), vec!["container".into()]);
@@ -462,14 +469,8 @@ impl Runtime for Docker {
         let since = format!("{}.{:09}", now.as_second(), now.subsec_nanosecond());
         let options =
             query::EventsOptions { since: Some(since), until: None, filters: Some(filters) };
-        let negotiated = self.negotiated.clone();
-        let ended = stream::once(async move {
-            *negotiated.lock().unwrap_or_else(PoisonError::into_inner) = None;
-            None
-        });
-        let events = client.events(Some(options)).map(Some).chain(ended);
-        Ok(Box::pin(events.filter_map(|message| async {
-            match message? {
+        Ok(Box::pin(client.events(Some(options)).filter_map(|message| async {
+            match message {
                 Ok(message) => convert::event(message).map(Ok),
                 Err(error) => Some(Err(from_docker(error))),
             }
@@ -477,12 +478,11 @@ impl Runtime for Docker {
     }
 
     async fn stats(&self, id: &str) -> Result<Stats> {
-        let client = self.client().await?;
-        let options = query::StatsOptionsBuilder::new().stream(false).one_shot(true).build();
-        let read =
-            Box::pin(client.stats(id, Some(options))).try_next().await.map_err(from_docker)?;
-        let read = read.ok_or_else(|| RuntimeError::NotFound(format!("{id} has no statistics")))?;
-        Ok(convert::stats(&read, Timestamp::now()))
+        let none = || RuntimeError::NotFound(format!("{id} has no cgroup with statistics"));
+        let (found, socket) = (self.inspect(id).await?, self.socket.clone());
+        let State::Running { pid, .. } = found.state else { return Err(none()) };
+        let read = spawn_blocking(move || stats::of_container(&socket, pid, &found.id)).await;
+        read.ok().flatten().ok_or_else(none)
     }
 
     async fn file(&self, id: &str, path: &str) -> Result<Option<Vec<u8>>> {

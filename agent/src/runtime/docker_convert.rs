@@ -3,16 +3,16 @@
 use std::path::Path;
 
 use bollard::models::{
-    ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum,
-    ContainerStatsResponse, DeviceInfo, EventMessage, HostConfig, HostConfigCgroupnsModeEnum,
-    HostConfigLogConfig, ImageInspect, ImageSummary, MountBindOptions,
-    MountBindOptionsPropagationEnum, MountType, SystemInfo, SystemInfoCgroupDriverEnum,
+    ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum, DeviceInfo,
+    EventMessage, HostConfig, HostConfigCgroupnsModeEnum, HostConfigLogConfig, ImageInspect,
+    ImageSummary, MountBindOptions, MountBindOptionsPropagationEnum, MountType, SystemInfo,
+    SystemInfoCgroupDriverEnum,
 };
 use jiff::Timestamp;
 
 use super::{
     CgroupDriver, Container, ContainerSpec, DeviceRequest, Event, EventKind, Image, Limits, Mount,
-    Propagation, State, Stats, User,
+    Propagation, State, User,
 };
 
 /// The period of CPU quotas.
@@ -26,6 +26,9 @@ pub(super) fn create_body(spec: &ContainerSpec) -> ContainerCreateBody {
     ContainerCreateBody {
         hostname: spec.hostname.clone(),
         domainname: spec.domainname.clone(),
+        // The container still gets a network namespace with a loopback interface. Docker
+        // skips its own set-up of it, which up to version 27 takes half of a start.
+        network_disabled: (spec.network == "none").then_some(true),
         user: spec.user.clone(),
         tty: Some(spec.tty),
         open_stdin: Some(spec.stdin),
@@ -284,32 +287,6 @@ pub(super) fn event(message: EventMessage) -> Option<Event> {
     let actor = message.actor?;
     let labels = actor.attributes.unwrap_or_default().into_iter().collect();
     Some(Event { id: actor.id?, labels, kind })
-}
-
-/// CPU and memory use, for cgroup v1 and v2.
-pub(super) fn stats(read: &ContainerStatsResponse, at: Timestamp) -> Stats {
-    let cpu = read
-        .cpu_stats
-        .as_ref()
-        .and_then(|cpu| cpu.cpu_usage.as_ref())
-        .and_then(|usage| usage.total_usage);
-    let memory = read.memory_stats.as_ref();
-    let usage = memory.and_then(|memory| memory.usage).unwrap_or_default();
-    let details = memory.and_then(|memory| memory.stats.as_ref());
-    // The working set: memory that cannot be reclaimed without writing to disk.
-    let detail = |v1: &str, v2: &str| {
-        let found = details.and_then(|stats| stats.get(v1).or_else(|| stats.get(v2)));
-        found.copied().unwrap_or_default()
-    };
-    Stats {
-        at,
-        cpu_nanos: cpu.unwrap_or_default(),
-        memory_bytes: usage.saturating_sub(detail("total_inactive_file", "inactive_file")),
-        memory_usage_bytes: usage,
-        memory_rss_bytes: detail("total_rss", "anon"),
-        memory_cache_bytes: detail("total_cache", "file"),
-        processes: read.pids_stats.as_ref().and_then(|pids| pids.current).unwrap_or_default(),
-    }
 }
 
 fn not_empty(list: &[String]) -> Option<Vec<String>> {

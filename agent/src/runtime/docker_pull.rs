@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use super::docker_errors::from_docker;
-use super::{Credentials, Progress, Result, RuntimeError, image_name};
+use super::{ApiVersion, Credentials, Progress, Result, RuntimeError, image_name};
 
 /// Time-out of a pull without progress. Docker reports each part that it downloads or
 /// unpacks.
@@ -22,6 +22,7 @@ const SILENCE: Duration = Duration::from_secs(300);
 
 pub(super) async fn pull(
     mut client: bollard::Docker,
+    api: ApiVersion,
     name: &str,
     credentials: Option<&Credentials>,
     told: &(dyn Fn(Progress) + Send + Sync),
@@ -31,7 +32,8 @@ pub(super) async fn pull(
             .map_err(|error| RuntimeError::Refused(error.to_string()))?;
         client = client.with_request_modifier(move |mut request| {
             request.headers_mut().insert("x-registry-auth", header.clone());
-            request
+            // A client has only one modifier.
+            api.pin(request)
         });
     }
     let options = CreateImageOptionsBuilder::new().from_image(name).build();

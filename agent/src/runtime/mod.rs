@@ -7,12 +7,14 @@
 //! Two implementations pass the same tests (`conformance`): [`docker::Docker`]
 //! and the in-memory [`fake::FakeRuntime`], on which the tests of the agent run.
 
+mod api_version;
 mod archive;
 pub mod daemon;
 pub mod docker;
 mod docker_convert;
 mod docker_errors;
 mod docker_pull;
+pub mod engine;
 pub mod fake;
 pub mod image_name;
 pub mod labels;
@@ -22,6 +24,7 @@ pub mod program_image;
 mod repeated_lines;
 pub mod sandbox_image;
 mod spec;
+mod stats;
 mod streams;
 mod terminal;
 
@@ -36,6 +39,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use jiff::Timestamp;
 
+pub use api_version::ApiVersion;
 pub use spec::{ContainerSpec, DeviceRequest, Limits, Mount, Propagation};
 pub use streams::{
     AttachOptions, ExecOptions, LogOptions, Output, Session, Terminal, TerminalSize,

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tokio_util::io::ReaderStream;
 
 use super::docker::CALL_TIMEOUT;
-use super::{AttachOptions, LogOptions, Output, Result, RuntimeError, Session};
+use super::{ApiVersion, AttachOptions, LogOptions, Output, Result, RuntimeError, Session};
 
 /// Keys that end a session. Docker cannot do without, and holds the first one back until
 /// the next key; its default begins with Ctrl-P, which shells need.
@@ -30,24 +30,30 @@ const MESSAGE_BYTES: usize = 64 << 10;
 /// The log of container `id`, as the Docker at `socket` sends it.
 pub(super) async fn log(
     socket: &Path,
+    api: ApiVersion,
     id: &str,
     options: &LogOptions,
 ) -> Result<BoxStream<'static, Result<Output>>> {
-    let response = send(socket, Request::get(target(id, options)), "").await?;
+    let response = send(socket, Request::get(api.path(&target(id, options))), "").await?;
     Ok(BodyDataStream::new(response.into_body()).map_ok(Output::Stdout).map_err(down).boxed())
 }
 
 /// Starts the exec session `id`.
-pub(super) async fn exec(socket: &Path, id: &str) -> Result<Session> {
-    session(socket, id, format!("/exec/{id}/start"), r#"{"Tty":true}"#).await
+pub(super) async fn exec(socket: &Path, api: ApiVersion, id: &str) -> Result<Session> {
+    session(socket, id, api.path(&format!("/exec/{id}/start")), r#"{"Tty":true}"#).await
 }
 
 /// Attaches to container `id`.
-pub(super) async fn attach(socket: &Path, id: &str, options: &AttachOptions) -> Result<Session> {
+pub(super) async fn attach(
+    socket: &Path,
+    api: ApiVersion,
+    id: &str,
+    options: &AttachOptions,
+) -> Result<Session> {
     let AttachOptions { stdin, stdout, stderr } = options;
     let keys: String = form_urlencoded::byte_serialize(DETACH_KEYS.as_bytes()).collect();
     let query = format!("stream=1&stdin={stdin}&stdout={stdout}&stderr={stderr}&detachKeys={keys}");
-    session(socket, id, format!("/containers/{id}/attach?{query}"), "").await
+    session(socket, id, api.path(&format!("/containers/{id}/attach?{query}")), "").await
 }
 
 async fn session(socket: &Path, id: &str, target: String, body: &str) -> Result<Session> {
@@ -128,7 +134,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_missing_socket_means_that_docker_is_down() {
-        let found = log(Path::new("/nowhere/docker.sock"), "c1", &LogOptions::default()).await;
+        let found = log(
+            Path::new("/nowhere/docker.sock"),
+            ApiVersion::OLDEST,
+            "c1",
+            &LogOptions::default(),
+        )
+        .await;
         assert!(matches!(found.err(), Some(RuntimeError::Unavailable(_))));
     }
 
@@ -144,7 +156,7 @@ mod tests {
             let answer = b"HTTP/1.1 101 UPGRADED\r\nUpgrade: tcp\r\n\r\n\x01 and then text";
             stream.write_all(answer).await.unwrap();
         };
-        let (session, ()) = tokio::join!(exec(&socket, "e1"), docker);
+        let (session, ()) = tokio::join!(exec(&socket, ApiVersion::OLDEST, "e1"), docker);
         let output: Vec<_> = session.unwrap().output.try_collect().await.unwrap();
         assert_eq!(output, [Output::Stdout("\x01 and then text".into())]);
     }

@@ -135,7 +135,7 @@ pub(super) async fn ensure_veth_pair(
     ips: Ips,
     mtu: u32,
 ) -> Result<(), NetworkError> {
-    // Docker turns IPv6 off in a container without a network.
+    // IPv6 may be off: by the machine's default, or in a sandbox whose network Docker set up.
     let ipv6 = ips.get(Family::V6).map(|_| sysctl::of_interface("all", "disable_ipv6", "0"));
     let copy = namespace.try_clone().map_err(|source| NetworkError::Socket { source })?;
     let pod = connect_in(copy, ipv6).await?;

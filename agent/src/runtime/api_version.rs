@@ -1,0 +1,101 @@
+//! Chooses the version of Docker's API that requests name. Pure.
+//!
+//! Docker answers a request without a version in its newest one, whose fields may differ.
+//! No single version fits all: Docker 20.10 ends at 1.41, and 29.0 begins at 1.44.
+
+use http::{Request, Uri};
+
+/// A version `1.N` of Docker's API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ApiVersion(usize);
+
+impl ApiVersion {
+    /// The version of Docker 20.10.
+    pub(super) const OLDEST: Self = Self(41);
+    /// The version of Docker 29.0. The list of CDI devices needs at least 1.50.
+    const PINNED: Self = Self(52);
+
+    /// The pinned version, or the nearest one in the range that `/version` reports as
+    /// `MinAPIVersion` and `ApiVersion`.
+    pub fn within(oldest: Option<&str>, newest: Option<&str>) -> Self {
+        let parse = |text: Option<&str>| text?.strip_prefix("1.")?.parse().ok().map(Self);
+        let [oldest, newest] = [oldest, newest].map(|text| parse(text).unwrap_or(Self::PINNED));
+        Self::PINNED.max(oldest).min(newest)
+    }
+
+    /// Puts the version before `path`.
+    pub fn path(self, path: &str) -> String {
+        format!("/v1.{}{path}", self.0)
+    }
+
+    /// Puts the version before the path of a request. The client library takes a version,
+    /// but does not send it.
+    pub fn pin<B>(self, mut request: Request<B>) -> Request<B> {
+        let mut parts = request.uri().clone().into_parts();
+        // A valid path stays valid with the prefix, unless it becomes too long.
+        parts.path_and_query =
+            parts.path_and_query.map(|path| self.path(path.as_str()).parse().unwrap_or(path));
+        if let Ok(uri) = Uri::from_parts(parts) {
+            *request.uri_mut() = uri;
+        }
+        request
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::convert::Infallible;
+    use std::sync::Mutex;
+
+    use hyper::server::conn::http1;
+    use hyper_util::rt::TokioIo;
+    use serde_json::json;
+
+    use super::super::docker::Docker;
+    use super::super::{Credentials, LogOptions, Runtime};
+    use super::*;
+
+    #[tokio::test]
+    async fn requests_name_the_version_that_fits_the_running_docker() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("docker.sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let docker = Docker::new(&socket);
+        let login =
+            Credentials { username: "u".into(), password: "p".into(), registry: "r".into() };
+        let cases = [("1.12", "1.41", "1.41"), ("1.44", "1.55", "1.52"), ("1.60", "1.100", "1.60")];
+        for (oldest, newest, expected) in cases {
+            let paths = Mutex::new(Vec::new());
+            // One answer that fits every request.
+            let body = json!({"MinAPIVersion": oldest, "ApiVersion": newest,
+                "Config": {"Tty": true, "Cmd": ["sh"]}});
+            let service = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| {
+                paths.lock().unwrap().push(request.uri().path().to_owned());
+                std::future::ready(Ok::<_, Infallible>(http::Response::new(format!("{body}\n"))))
+            });
+            let serve = async {
+                while let Ok((stream, _)) = listener.accept().await {
+                    let mut server = http1::Builder::new();
+                    server.keep_alive(false);
+                    server.serve_connection(TokioIo::new(stream), &service).await.unwrap();
+                }
+            };
+            let ask = async {
+                // The agent subscribes again after each restart of Docker.
+                drop(docker.events(&BTreeMap::new()).await.unwrap());
+                let _log = docker.logs("c", &LogOptions::default()).await.unwrap();
+                docker.pull("a", Some(&login), &|_| {}).await.unwrap();
+            };
+            tokio::select! {
+                () = serve => panic!("the socket is closed"),
+                () = ask => {}
+            }
+            let asked =
+                ["containers/c/json", "containers/c/logs", "images/create", "images/a/json"];
+            let paths = paths.lock().unwrap();
+            assert_eq!(paths[0], "/version");
+            assert_eq!(paths[1..], asked.map(|path| format!("/v{expected}/{path}")));
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Finds out whether the program behind Docker's socket can run a node's pods.
+//!
+//! The agent and the engine must see the same files and processes: the engine mounts the
+//! agent's files, and the agent enters the network namespaces of the engine's processes.
+
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::ApiVersion;
+
+/// Time-out for each answer.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// An engine that runs pods.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Engine {
+    /// Its release, such as `28.5.2`.
+    pub version: String,
+    /// Its answer to `/info`.
+    pub info: Value,
+    /// Set if some pods cannot run on it.
+    pub warning: Option<Unfit>,
+}
+
+/// The reason that pods cannot run.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}; {cure}")]
+pub struct Unfit {
+    /// The cause.
+    pub message: String,
+    /// The way out.
+    pub cure: String,
+}
+
+/// Asks the engine at `socket` about itself. Blocks.
+pub fn examine(socket: &Path) -> Result<Engine, Unfit> {
+    let ask = |path: &str| get(socket, path).map_err(|error| unanswered(socket, &error));
+    let version = ask("/version")?;
+    let info = ask(&api_version(&version).path("/info"))?;
+    judge(socket, &version, info)
+}
+
+/// The API version for requests to the engine at `socket`. Blocks.
+pub fn negotiate(socket: &Path) -> Result<ApiVersion, Unfit> {
+    Ok(api_version(&get(socket, "/version").map_err(|error| unanswered(socket, &error))?))
+}
+
+fn api_version(version: &Value) -> ApiVersion {
+    ApiVersion::within(version["MinAPIVersion"].as_str(), version["ApiVersion"].as_str())
+}
+
+fn judge(socket: &Path, version: &Value, info: Value) -> Result<Engine, Unfit> {
+    let unfit = |what: &str, cure: &str| Unfit {
+        message: format!("{} leads to {what}", socket.display()),
+        cure: cure.to_owned(),
+    };
+    let begins = |text: &Value, start| text.as_str().is_some_and(|text| text.starts_with(start));
+    let has_option = |name| items(&info["SecurityOptions"]).any(|option| begins(option, name));
+    let release = version["Version"].as_str().unwrap_or("unknown").to_owned();
+    if items(&version["Components"]).any(|part| begins(&part["Name"], "Podman")) {
+        Err(unfit(
+            "Podman, which reports and removes containers differently from Docker",
+            "remove podman-docker, if it is installed, and use Docker Engine",
+        ))
+    } else if begins(&info["OperatingSystem"], "Docker Desktop") {
+        Err(unfit(
+            "Docker Desktop, which runs containers outside this system",
+            "install Docker Engine here, and under WSL turn Docker Desktop's integration off",
+        ))
+    } else if has_option("name=rootless") {
+        Err(unfit(
+            "a rootless Docker, which may not read the pods' files",
+            "start the system's Docker (`systemctl start docker`) and give --docker-socket its socket",
+        ))
+    } else if begins(&info["DockerRootDir"], "/var/snap/")
+        || begins(&info["OperatingSystem"], "Ubuntu Core")
+    {
+        Err(unfit(
+            "Docker's snap, whose confinement hides the pods' files",
+            "replace it: `snap remove docker`, which also removes its images and volumes, and `apt-get install docker.io`",
+        ))
+    } else if api_version(version) < ApiVersion::OLDEST {
+        Err(unfit(&format!("Docker {release}, which is too old"), "install 20.10 or newer"))
+    } else {
+        let warning = has_option("name=userns").then(|| unfit(
+            "a Docker with userns-remap, which runs no privileged pods and none in the host's namespaces",
+            "for those, remove userns-remap from /etc/docker/daemon.json and restart Docker",
+        ));
+        Ok(Engine { version: release, info, warning })
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn unanswered(socket: &Path, error: &io::Error) -> Unfit {
+    let mut why = error.to_string();
+    let cure = match error.kind() {
+        ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
+            "start Docker (`systemctl start docker`), or install it with `apt-get install docker.io` or `dnf install moby-engine`"
+        }
+        ErrorKind::PermissionDenied => "run this command with sudo",
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => {
+            why = format!("it is busy or hangs, and was silent for {} s", PATIENCE.as_secs());
+            "try again, and if it stays silent, read `journalctl -u docker`"
+        }
+        _ => "check that this is Docker's socket, and read `journalctl -u docker`",
+    };
+    let message = format!("Docker does not answer at {}: {why}", socket.display());
+    Unfit { message, cure: cure.to_owned() }
+}
+
+/// With HTTP/1.0 the body has no chunks and ends with the connection.
+fn get(socket: &Path, path: &str) -> io::Result<Value> {
+    let mut stream = UnixStream::connect(socket)?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n").as_bytes())?;
+    let answer = io::read_to_string(stream)?;
+    let status = answer.lines().next().unwrap_or_default();
+    let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body.trim());
+    let found = serde_json::from_str(body).ok().filter(|_| status.contains(" 200"));
+    found.ok_or_else(|| io::Error::other(format!("{path} gives {status:?} {body:.200}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_kind_of_engine_is_named() {
+        let options = |name| json!({"SecurityOptions": ["name=seccomp,profile=builtin", name]});
+        let cases = [
+            (json!({"ApiVersion": "1.41", "OperatingSystem": "Ubuntu 24.04 LTS"}), true, ""),
+            (options("name=cgroupns"), true, ""),
+            (options("name=userns"), true, "userns-remap"),
+            (options("name=rootless"), false, "rootless"),
+            (json!({"Components": [{"Name": "Podman Engine"}]}), false, "Podman"),
+            (json!({"OperatingSystem": "Docker Desktop"}), false, "Docker Desktop"),
+            (json!({"DockerRootDir": "/var/snap/docker/common/var-lib-docker"}), false, "snap"),
+            (json!({"ApiVersion": "1.40", "Version": "19.03.1"}), false, "19.03.1"),
+        ];
+        for (answer, runs, named) in cases {
+            let judged = judge(Path::new("/s"), &answer, answer.clone());
+            assert_eq!(judged.is_ok(), runs, "{answer}");
+            let told = judged.map_or_else(Some, |engine| engine.warning);
+            let told = told.map(|unfit| unfit.message).unwrap_or_default();
+            assert!(
+                told.contains(named) && told.is_empty() == named.is_empty(),
+                "{answer}: {told}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_missing_docker_is_to_be_installed() {
+        for (kind, told) in [
+            (ErrorKind::NotFound, "install"),
+            (ErrorKind::PermissionDenied, "sudo"),
+            (ErrorKind::WouldBlock, "busy"),
+        ] {
+            let text = unanswered(Path::new("/s"), &kind.into()).to_string();
+            assert!(
+                text.contains(told) && text.contains("install") == (told == "install"),
+                "{text}"
+            );
+        }
+    }
+}
