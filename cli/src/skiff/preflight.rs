@@ -1,12 +1,9 @@
 //! Checks before the first change. Each error explains how to fix it.
 
 use std::fs::{self, File};
-use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, bail};
 use nix::errno::Errno;
@@ -14,12 +11,10 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::unistd::Pid;
 use skiff_agent::NamespaceLock;
+use skiff_agent::runtime::engine;
 use skiff_files::data_dir::LOCK_FILE;
 
 use super::args::NodeArgs;
-
-/// Time-out for Docker's answer.
-const DOCKER_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Requires root, for interfaces, rules and containers.
 pub(super) fn need_root(command: &str) -> anyhow::Result<()> {
@@ -38,29 +33,12 @@ pub(super) fn need_nft() -> anyhow::Result<()> {
     bail!("the program nft is missing; install it with `apt-get install nftables`")
 }
 
-/// Docker's whole response to a GET.
-pub(super) fn ask_docker(socket: &Path, path: &str) -> std::io::Result<String> {
-    let mut stream = UnixStream::connect(socket)?;
-    stream.set_read_timeout(Some(DOCKER_PATIENCE))?;
-    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n").as_bytes())?;
-    std::io::read_to_string(stream)
-}
-
-/// Requires a running Docker.
+/// Requires a running Docker of a kind that runs pods.
 pub(super) fn need_docker(socket: &Path) -> anyhow::Result<()> {
-    let start =
-        "start Docker (`systemctl start docker`), or install it with `apt-get install docker.io`";
-    match ask_docker(socket, "/_ping") {
-        Ok(answer) if answer.starts_with("HTTP/1.") && answer.contains(" 200 ") => Ok(()),
-        Ok(answer) => {
-            bail!(
-                "Docker at {} answers {:?}; {start}",
-                socket.display(),
-                answer.lines().next().unwrap_or_default()
-            )
-        }
-        Err(error) => bail!("Docker does not answer at {}: {error}; {start}", socket.display()),
+    if let Some(warning) = engine::examine(socket)?.warning {
+        eprintln!("warning: {warning}");
     }
+    Ok(())
 }
 
 /// Checks all requirements of a node, and reserves the network namespace for

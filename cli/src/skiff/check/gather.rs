@@ -88,11 +88,8 @@ fn missing_modules(release: &str) -> Vec<&'static str> {
 }
 
 fn docker_version(socket: &Path) -> Result<String, String> {
-    preflight::need_docker(socket).map_err(|error| error.to_string())?;
-    let answer = preflight::ask_docker(socket, "/version").map_err(|error| error.to_string())?;
-    let body = answer.split_once("\r\n\r\n").map(|(_, body)| body).unwrap_or_default();
-    let version: Value = serde_json::from_str(body).unwrap_or_default();
-    Ok(version["Version"].as_str().unwrap_or("unknown").to_owned())
+    let engine = skiff_agent::runtime::engine::examine(socket);
+    engine.map(|engine| engine.version).map_err(|error| error.to_string())
 }
 
 fn lacks_apparmor_parser() -> bool {

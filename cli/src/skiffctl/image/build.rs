@@ -15,6 +15,7 @@ use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use serde_json::{Map, Value};
+use skiff_agent::runtime::engine;
 use skiff_agent::runtime::image_name::familiar;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
@@ -163,9 +164,12 @@ async fn docker(mut request: Request<Body>) -> anyhow::Result<Response<Incoming>
     let stream = UnixStream::connect(path).await.with_context(|| {
         format!("Docker does not answer at {path}; is it running, and may you use it?")
     })?;
+    let socket = PathBuf::from(path);
+    let api = tokio::task::spawn_blocking(move || engine::negotiate(&socket)).await??;
     request.headers_mut().insert(http::header::HOST, http::HeaderValue::from_static("docker"));
-    let response =
-        skiff_http::send_once(stream, request).await.context("Docker closed the connection")?;
+    let response = skiff_http::send_once(stream, api.pin(request))
+        .await
+        .context("Docker closed the connection")?;
     if response.status().is_success() {
         return Ok(response);
     }
