@@ -4,12 +4,20 @@
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
+use skiff_agent::runtime::{ApiVersion, engine};
 
 use crate::{IMAGE, WAIT};
+
+const SOCKET: &str = "/var/run/docker.sock";
+
+/// The API version that the agent uses, too.
+static API: LazyLock<Result<ApiVersion, engine::Unfit>> =
+    LazyLock::new(|| engine::negotiate(SOCKET.as_ref()));
 
 /// Label of plain containers.
 const LABEL: &str = "skiff-bench";
@@ -39,6 +47,7 @@ struct Pair {
 impl Pairs {
     /// Starts `count` pairs in parallel and returns the duration.
     pub fn start(count: usize) -> anyhow::Result<(Self, Duration)> {
+        LazyLock::force(&API);
         let begin = Instant::now();
         let pairs = all_at_once(vec![(); count], |()| Pair::start())?;
         Ok((Self { pairs }, begin.elapsed()))
@@ -56,7 +65,8 @@ impl Pairs {
 impl Pair {
     fn start() -> anyhow::Result<Self> {
         let start = |network: &str| -> anyhow::Result<String> {
-            let config = json!({"Image": IMAGE, "Cmd": WAIT, "Labels": {LABEL: "1"}, "HostConfig": {"NetworkMode": network}});
+            let config = json!({"Image": IMAGE, "Cmd": WAIT, "Labels": {LABEL: "1"},
+                "NetworkDisabled": network == "none", "HostConfig": {"NetworkMode": network}});
             let created = call("POST", "/containers/create", Some(&config))?;
             let id = created["Id"].as_str().context("no id")?.to_owned();
             call("POST", &format!("/containers/{id}/start"), None)?;
@@ -110,7 +120,7 @@ impl Swarm {
         create.extend(WAIT);
         docker(&create)?;
         loop {
-            let services = call("GET", "/v1.41/services?status=true", None)?;
+            let services = call("GET", "/services?status=true", None)?;
             if services[0]["ServiceStatus"]["RunningTasks"] == json!(count) {
                 return Ok(begin.elapsed());
             }
@@ -159,7 +169,8 @@ fn docker(arguments: &[&str]) -> anyhow::Result<()> {
 
 /// Sends one request to the engine.
 fn call(method: &str, path: &str, body: Option<&Value>) -> anyhow::Result<Value> {
-    let mut stream = UnixStream::connect("/var/run/docker.sock")?;
+    let path = (*API).clone()?.path(path);
+    let mut stream = UnixStream::connect(SOCKET)?;
     let body = body.map(Value::to_string).unwrap_or_default();
     let length = body.len();
     write!(
