@@ -41,6 +41,10 @@ fn main() {
         .arg("-o")
         .arg(&out)
         .arg(SOURCE);
+    // Cargo sets it if the target has a linker of its own, as in a cross build.
+    if let Ok(linker) = std::env::var("RUSTC_LINKER") {
+        rustc.arg(format!("-Clinker={linker}"));
+    }
     match rustc.status() {
         Ok(status) if status.success() => {}
         Ok(status) => fail(&format!("cannot compile {SOURCE}: rustc ended with {status}")),
