@@ -1,4 +1,4 @@
-//! Folds identical functions when a release is linked.
+//! Linker flags: keeps the programs within glibc 2.34, and folds identical functions.
 //!
 //! The decoders of hundreds of Kubernetes types compile to the same machine code under
 //! many names; one copy is enough. LLD can do this, and GNU ld cannot.
@@ -9,9 +9,19 @@ use std::process::Command;
 /// Target for which Rust includes LLD and uses it.
 const LLD_TARGET: &str = "x86_64-unknown-linux-gnu";
 
+/// Functions newer than glibc 2.34, which Rust's library uses only if they exist. Linking
+/// against a glibc that has them would still make its version a requirement.
+const OPTIONAL: [&str; 3] = ["pidfd_spawnp", "pidfd_getpid", "posix_spawn_file_actions_addchdir"];
+
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     let variable = |name| std::env::var(name).unwrap_or_default();
+    if variable("TARGET").ends_with("linux-gnu") {
+        for function in OPTIONAL {
+            // The weak reference goes to `__wrap_NAME`, which nothing defines.
+            println!("cargo:rustc-link-arg-bins=-Wl,--wrap={function}");
+        }
+    }
     let is_release = variable("PROFILE") == "release";
     if is_release && variable("TARGET") == LLD_TARGET && includes_lld(&variable("RUSTC")) {
         println!("cargo:rustc-link-arg-bins=-Wl,--icf=all");
