@@ -5,7 +5,8 @@ Release: 1
 Summary: Small Kubernetes in one program
 License: Apache-2.0
 Requires: nftables
-Recommends: moby-engine
+Recommends: (moby-engine or docker-ce), ca-certificates, diffutils
+Suggests: systemd, xdg-utils
 
 # The program is stripped, and man pages are compressed.
 %global __os_install_post %{nil}
