@@ -1,13 +1,14 @@
 # What people and CI run. Everything installs what it needs on Debian or Ubuntu.
 
 SHELL := bash
-export CARGO ?= cargo
+# Under sudo, PATH lacks the user's Rust.
+export CARGO ?= $(if $(shell command -v $(if $(SUDO_USER),rustup,cargo)),cargo,scripts/cargo)
 PREFIX ?= /usr/local
 export CARGO_TERM_COLOR ?= auto
 
 # Without a network rustup cannot fetch the pinned compiler, though `stable` may be that version.
 PINNED := $(shell sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
-is_pinned = $(filter $(PINNED),$(shell RUSTUP_AUTO_INSTALL=0 rustc +$(1) --version 2>/dev/null))
+is_pinned = $(filter $(PINNED),$(shell RUSTUP_AUTO_INSTALL=0 scripts/with-rust rustc +$(1) --version 2>/dev/null))
 ifneq ($(if $(call is_pinned,$(PINNED)),,$(call is_pinned,stable)),)
 export RUSTUP_TOOLCHAIN ?= stable
 endif
@@ -15,7 +16,7 @@ endif
 RELEASED ?= 6608394
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway dashboard
 
-.PHONY: help build install packages box demo down test lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance upgrade compare beside-upstream
+.PHONY: help build install packages install-test arm64-test box demo down test lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance upgrade compare beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -23,12 +24,21 @@ help: ## List the targets
 build: ## Build target/release/skiff and target/release/skiffctl
 	$(CARGO) build --release -p skiff-cli
 
-install: build ## Install programs, units, man pages and completions below PREFIX [/usr/local]
-	target/release/skiff install --prefix $(PREFIX) $(if $(DESTDIR),--root $(DESTDIR))
+install: $(if $(SKIFF),,build) ## Install programs, units, man pages and completions below PREFIX [/usr/local]
+	$(or $(SKIFF),target/release/skiff) install --prefix $(PREFIX) $(if $(DESTDIR),--root $(DESTDIR))
 
-packages: build ## Build target/packages/: .deb, .rpm and .tar.gz; IMAGES=1 adds the example images
+packages: ## Build target/packages/: .deb, .rpm and .tar.gz; ARCH=amd64|arm64; IMAGES=1 adds the example images
 	@scripts/install-deps --packages
-	@packaging/build $(if $(IMAGES),--images)
+	@$(if $(SKIFF),,. scripts/lib.sh && . scripts/arch.sh && cargo_for_arch build --release -p skiff-cli)
+	@packaging/build $(if $(IMAGES),--images) $(SKIFF)
+
+install-test: packages ## provision and `make deps install` on bare Debian 12 and 13: make install-test [SUITES=trixie]
+	@scripts/install-deps --install-test
+	@for suite in $(or $(SUITES),bookworm trixie); do SUITE=$$suite packaging/test || exit; done
+
+arm64-test: ## Build for arm64, and run a master and the unit tests under QEMU; all or TESTS="store agent ..."
+	@ARCH=arm64 scripts/install-deps --arm64-test
+	@scripts/test-arm64 $(TESTS)
 
 box: IMAGES = 1
 box: packages ## Build the Vagrant boxes for libvirt and VirtualBox from Debian packages
