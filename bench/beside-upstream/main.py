@@ -18,6 +18,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from time import monotonic, sleep
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/compare"))
+
 import real_nodes
 from cluster import Cluster, pod_spec
 from control_planes import SKIFF, ControlPlane, Skiff, Upstream, output, until

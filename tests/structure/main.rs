@@ -4,6 +4,7 @@
 
 mod layers;
 mod one_of_each;
+mod portable;
 mod test_modules;
 mod tour;
 

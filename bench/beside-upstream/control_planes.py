@@ -1,1 +1,0 @@
-../../tests/compare/control_planes.py

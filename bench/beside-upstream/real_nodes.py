@@ -1,1 +1,0 @@
-../../tests/compare/real_nodes.py
