@@ -1,7 +1,7 @@
 //! `skiff lab export vagrant`: writes a running lab as a folder with which Vagrant
 //! makes the same cluster on virtual machines.
 //!
-//! The folder gets the machines with their labels, and the objects that people made.
+//! The folder gets this program, the machines with their labels, and the users' objects.
 //! Objects made by controllers and the server are left out, because the new cluster
 //! makes its own.
 
@@ -126,10 +126,11 @@ pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
         write().with_context(|| format!("cannot write {}", path.display()))?;
     }
     fs::set_permissions(folder.join("provision"), Permissions::from_mode(0o755))?;
-    println!(
-        "skiff: wrote {}; `make box` builds its box, then run `vagrant up` there",
-        folder.display()
-    );
+    // A public box has no Skiff, and the folder has no source to build it from.
+    let program = folder.join(format!("skiff-{}", std::env::consts::ARCH));
+    fs::copy("/proc/self/exe", &program)
+        .with_context(|| format!("cannot write {}", program.display()))?;
+    println!("skiff: wrote {}; run `vagrant up` there", folder.display());
     Ok(())
 }
 
