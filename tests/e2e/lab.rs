@@ -276,7 +276,9 @@ fn an_exported_lab_applies_to_another_cluster() {
     let machines = std::fs::read_to_string(folder.join("machines.json")).unwrap();
     assert!(machines.contains("ssd") && !machines.contains("hostname"), "{machines}");
     let program = folder.join(format!("skiff-{}", std::env::consts::ARCH));
-    assert!(std::process::Command::new(program).arg("--version").output().unwrap().status.success());
+    assert!(
+        std::process::Command::new(program).arg("--version").output().unwrap().status.success()
+    );
     let manifests = folder.join("manifests");
     run(skiffctl(&other.kubeconfig(), &["apply", "-f", manifests.to_str().unwrap()]), None).ok();
     let text = other.kubectl("get notes -l app.kubernetes.io/name -o jsonpath={.items[0].text}");
