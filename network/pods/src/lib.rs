@@ -24,7 +24,8 @@
 mod address;
 mod cluster_route;
 mod delete_batch;
-mod firewall;
+pub mod features;
+pub mod firewall;
 mod host_ports;
 mod netlink;
 mod nodes;
@@ -55,13 +56,15 @@ use tracing::{info, warn};
 
 use cluster_route::remove_routing_rules;
 use delete_batch::DeleteBatch;
-use firewall::{ensure_accepts, has_legacy_filter, remove_accepts};
+use firewall::{ensure_accepts, legacy_tables, remove_accepts};
 use netlink::{addresses, connect, delete_link, delete_route, link_named, links, our_routes};
 use stack::{Stack, remove_rules};
 use veth::{PodNamespace, VethPair, ensure_veth_pair};
 
 pub use host_ports::HostPort;
-pub use routes::pod_cidrs;
+pub use probe::PROBE_PORT;
+pub use routes::{internal_ips, pod_cidrs};
+pub use tunnel::TUNNEL_PORT;
 
 /// The name of our nftables tables.
 const TABLE: &str = "skiff-network";
@@ -167,9 +170,10 @@ impl PodNetwork {
                 stacks.push(Stack::open(&node, &config, pod_cidr, cluster_cidr).await?);
             }
         }
-        if has_legacy_filter().map_err(|source| NetworkError::Socket { source })? {
+        let filters = |family| legacy_tables(family).is_ok_and(|names| names.contains("filter"));
+        if config.cluster_cidr.families().any(filters) {
             warn!(
-                "iptables-legacy has a filter table here; if it drops FORWARD or INPUT, pods are cut off"
+                "iptables-legacy has a filter table here; `skiff check` tells whether it cuts pods off"
             );
         }
         ensure_accepts(config.cluster_cidr, false).await?;

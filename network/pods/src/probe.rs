@@ -35,7 +35,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::info;
 
 /// The UDP port at which agents answer.
-pub(super) const PROBE_PORT: u16 = 8473;
+pub const PROBE_PORT: u16 = 8473;
 
 /// The first byte of a datagram. A verdict has two more: whether bare packets are dropped, and
 /// whether the sender lacks the receiver's verdict.

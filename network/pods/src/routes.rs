@@ -55,7 +55,7 @@ pub fn pod_cidrs(node: &Node) -> Option<Cidrs> {
 }
 
 /// The node's first InternalIP of each family.
-pub(super) fn internal_ips(node: &Node) -> Option<Ips> {
+pub fn internal_ips(node: &Node) -> Option<Ips> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
     let internal = addresses.iter().filter(|address| address.type_ == "InternalIP");
     Ips::first_of(internal.filter_map(|address| address.address.parse().ok()))

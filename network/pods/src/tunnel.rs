@@ -30,7 +30,7 @@ pub(super) const TUNNEL: &str = "skiffvx0";
 pub(super) const HOST_INTERFACE: &str = "skiffhost0";
 
 /// Linux's default UDP port for VXLAN.
-pub(super) const TUNNEL_PORT: u16 = 8472;
+pub const TUNNEL_PORT: u16 = 8472;
 
 /// The VXLAN network identifier, equal on all nodes.
 pub(super) const TUNNEL_ID: u32 = 115;

@@ -37,22 +37,34 @@
 //! they would refuse to list the table otherwise.
 //!
 //! The agent looks for such chains in all tables of the cluster's IP families: those
-//! with a drop policy, or with a last rule that drops or rejects all remaining packets.
+//! with a drop policy, or whose rules drop a packet that none of them names.
 //!
-//! Left out: `iptables-legacy`, whose rules nft cannot reach, and tables that
-//! belong to a running program (firewalld with `NftablesTableOwner=yes`).
+//! The agent cannot change `iptables-legacy`, or tables that belong to a running program
+//! (firewalld with `NftablesTableOwner=yes`), and it opens no port. `audit` finds what stays
+//! closed. Both follow a `packet` through the chains with `walk`.
+
+mod audit;
+mod iptables;
+mod packet;
+mod walk;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value, json};
 use skiff_hostnet::local;
 use skiff_hostnet::nft::expr::{SERVICE_MARK, ip, jump, matches, meta, prefix, verdict};
-use skiff_hostnet::nft::{self, Rule, Table, objects};
+use skiff_hostnet::nft::{self, NftError, Rule, Table, objects};
 use skiff_ip::{Cidrs, Family};
+use tokio::process::Command;
 use tracing::warn;
 
 use super::NetworkError;
+use walk::Chains;
+
+pub use audit::{Firewall, Obstacle, Tool};
+pub use packet::Packet;
 
 /// Comment that marks Skiff's rules in foreign tables.
 const COMMENT: &str = "skiff";
@@ -68,9 +80,9 @@ pub(super) async fn ensure_accepts(cluster: Cidrs, transit: bool) -> Result<bool
     let mut commands = Vec::new();
     for table in observe_filters(&Vec::from_iter(cluster.families())).await? {
         let planned = plan_accepts(&table, cluster, transit);
-        if !planned.is_empty() && is_owned(&table) {
+        if !planned.is_empty() && has_flag(&table, "owner") {
             warn!(
-                "the host's firewall lets nobody else change its rules and may drop the pods' packets; with firewalld, add the cluster's networks to the zone `trusted`"
+                "the host's firewall lets nobody else change its rules and may drop the pods' packets; `skiff check` tells whether it does, and prints the cure"
             );
             continue;
         }
@@ -87,31 +99,47 @@ pub(super) async fn remove_accepts() -> Result<(), NetworkError> {
     Ok(nft::apply(tables.iter().flat_map(plan_cleanup).collect()).await?)
 }
 
-/// Whether `iptables-legacy` has a filter table here, which nft cannot change.
-pub(super) fn has_legacy_filter() -> io::Result<bool> {
-    match std::fs::read_to_string("/proc/net/ip_tables_names") {
-        Ok(names) => Ok(names.lines().any(|name| name == "filter")),
-        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(err) => Err(err),
+/// The names of the tables of `iptables-legacy`, which nft cannot change.
+pub(super) fn legacy_tables(family: Family) -> io::Result<String> {
+    match std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", family.nft())) {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        other => other,
     }
 }
 
 /// Listings of all foreign tables that filter forwarded or incoming packets of
 /// these families.
-async fn observe_filters(families: &[Family]) -> Result<Vec<Value>, NetworkError> {
+async fn observe_filters(families: &[Family]) -> Result<Vec<Value>, NftError> {
+    let filters = |chain: &Value| {
+        let family = chain["family"].as_str().unwrap_or_default();
+        hook(chain).is_some() && families.iter().any(|ours| sees(family, *ours))
+    };
+    // Terse: sets can have many elements.
+    observe_tables(filters, &["-t", "list", "table"]).await
+}
+
+/// The output of the command `list` for each foreign table with a wanted chain.
+async fn observe_tables(
+    wanted: impl Fn(&Value) -> bool,
+    list: &[&str],
+) -> Result<Vec<Value>, NftError> {
     let Some(chains) = nft::observe(&["list", "chains"]).await? else { return Ok(Vec::new()) };
-    let filters =
-        objects(&chains).map(|object| &object["chain"]).filter(|chain| hook(chain).is_some());
-    let tables: BTreeSet<_> = filters
+    let tables: BTreeSet<_> = objects(&chains)
+        .map(|object| &object["chain"])
+        .filter(|chain| wanted(chain))
         .filter_map(|chain| Some((chain["family"].as_str()?, chain["table"].as_str()?)))
-        .filter(|(family, table)| {
-            families.iter().any(|ours| sees(family, *ours)) && !table.starts_with("skiff-")
-        })
+        .filter(|(_, table)| !table.starts_with("skiff-"))
         .collect();
     let mut listings = Vec::new();
     for (family, table) in tables {
-        // Terse: sets can have many elements.
-        listings.extend(nft::observe(&["-t", "list", "table", family, table]).await?);
+        let words = [list, &[family, table]].concat();
+        let Some(mut listing) = nft::observe(&words).await? else { continue };
+        // The JSON of nft 1.0.6 garbles a single flag. The text has it in its second line.
+        if let Some(Value::String(flag)) = listing.pointer_mut("/nftables/1/table/flags") {
+            let text = Command::new("nft").args(&words).output().await.map_err(NftError::Run)?;
+            *flag = String::from_utf8_lossy(&text.stdout).lines().nth(1).unwrap_or_default().into();
+        }
+        listings.push(listing);
     }
     Ok(listings)
 }
@@ -185,7 +213,12 @@ fn desired_accepts(
     if docker {
         desired.insert(DOCKER_USER, forward());
     }
-    for chain in chains().filter(|chain| is_closed(table, chain)) {
+    let foreign = rules_of(table).filter(|rule| !is_ours(rule));
+    let foreign = Chains::new(table, foreign.filter_map(statements));
+    let closed = |chain: &&Value| {
+        hook(chain).is_some() && networks().any(|net| is_closed(&foreign, chain, Family::of(net)))
+    };
+    for chain in chains().filter(closed) {
         let Some(name) = chain["name"].as_str() else { continue };
         match hook(chain) {
             Some("forward") if !docker => desired.insert(name, forward()),
@@ -200,22 +233,32 @@ fn desired_accepts(
     desired
 }
 
-/// Whether a base chain drops packets that no rule accepts.
-fn is_closed(table: &Value, chain: &Value) -> bool {
-    let rules = objects(table).filter_map(|object| object.get("rule"));
-    let last = rules.filter(|rule| rule["chain"] == chain["name"]).last();
-    chain["policy"] == "drop" || last.is_some_and(drops_the_rest)
+/// Whether a base chain drops packets that no rule names. A rule that singles out pods is the
+/// administrator's decision, and does not count.
+fn is_closed(chains: &Chains<'_>, base: &Value, family: Family) -> bool {
+    // Public addresses, because block lists name the reserved ones, and an unassigned port.
+    let v6 = IpAddr::from([0x2e00, 0, 0, 0, 0, 0, 0, 1]);
+    let nobody = SocketAddr::new(family.pick(IpAddr::from([11, 0, 0, 1]), v6), 48999);
+    let stranger = |protocol| Packet {
+        input: Some("?".to_owned()),
+        output: (base["hook"] == "forward").then(|| "?".to_owned()),
+        protocol,
+        source: nobody,
+        destination: nobody,
+        is_translated: false,
+        is_reply: false,
+    };
+    let drops = |protocol| chains.fate(base, &stranger(protocol)).is_dropped_by_default;
+    base["policy"] == "drop" || (drops("tcp") && drops("udp"))
 }
 
-/// Whether a rule drops or rejects all packets.
-fn drops_the_rest(rule: &Value) -> bool {
-    let does =
-        |statement: &&Value| statement.get("counter").is_none() && statement.get("log").is_none();
-    let mut statements = rule["expr"].as_array().into_iter().flatten().filter(does);
-    let (Some(only), None) = (statements.next(), statements.next()) else { return false };
-    // `iptables -j REJECT` appears as an xtables extension.
-    let extension = only["xt"]["name"].as_str();
-    only.get("drop").is_some() || only.get("reject").is_some() || extension == Some("REJECT")
+fn rules_of(table: &Value) -> impl Iterator<Item = &Value> {
+    objects(table).filter_map(|object| object.get("rule"))
+}
+
+/// A rule's chain and statements.
+fn statements(rule: &Value) -> Option<(&str, &[Value])> {
+    Some((rule["chain"].as_str()?, rule["expr"].as_array()?.as_slice()))
 }
 
 fn plan_cleanup(table: &Value) -> Vec<Value> {
@@ -227,14 +270,16 @@ fn plan_cleanup(table: &Value) -> Vec<Value> {
     our_rules(table).map(delete).chain(chain).collect()
 }
 
-/// Skiff's rules with their handles. After `iptables-restore`, nft cannot read their comments.
+/// Skiff's rules with their handles.
 fn our_rules(table: &Value) -> impl Iterator<Item = (u64, &Value)> {
-    let rules = objects(table).filter_map(|object| object.get("rule"));
-    let ours = rules.filter(|rule| {
-        let jumps = rule["expr"].as_array().is_some_and(|all| all.contains(&jump(MARKED)));
-        rule["comment"] == COMMENT || rule["chain"] == MARKED || jumps
-    });
+    let ours = rules_of(table).filter(|rule| is_ours(rule));
     ours.filter_map(|rule| Some((rule["handle"].as_u64()?, rule)))
+}
+
+/// After `iptables-restore`, nft cannot read the comments of our rules.
+fn is_ours(rule: &Value) -> bool {
+    let jumps = rule["expr"].as_array().is_some_and(|all| all.contains(&jump(MARKED)));
+    rule["comment"] == COMMENT || rule["chain"] == MARKED || jumps
 }
 
 fn identity(listing: &Value) -> Table<'_> {
@@ -243,9 +288,9 @@ fn identity(listing: &Value) -> Table<'_> {
     Table { family, name }
 }
 
-fn is_owned(listing: &Value) -> bool {
+fn has_flag(listing: &Value, flag: &str) -> bool {
     let flags = objects(listing).find_map(|object| object.get("table")?.get("flags"));
-    flags.is_some_and(|flags| flags.to_string().contains("\"owner\""))
+    flags.is_some_and(|flags| flags.to_string().contains(flag))
 }
 
 #[cfg(test)]
@@ -303,6 +348,15 @@ mod tests {
             (
                 "the rest is rejected",
                 json!([input("accept"), rule("INPUT", json!([{"counter": {}}, reject]))]),
+                vec!["INPUT"],
+            ),
+            (
+                "the rest is rejected behind a jump",
+                json!([
+                    input("accept"),
+                    rule("INPUT", json!([jump("a")])),
+                    rule("a", json!([reject]))
+                ]),
                 vec!["INPUT"],
             ),
             (

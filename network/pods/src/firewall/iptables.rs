@@ -1,0 +1,113 @@
+//! Translates the output of `iptables-save` into listings of nftables, for `walk`.
+//!
+//! `nft` cannot see the rules of iptables-legacy, and shows only the names of the extensions
+//! in those of iptables-nft. An option without a translation becomes an unknown match.
+
+use serde_json::{Value, json};
+use skiff_hostnet::nft::expr::{fib, goto, header, ip, jump, matches, meta, prefix, verdict};
+use skiff_ip::Family;
+
+/// One listing for each table that can drop packets.
+pub(super) fn listings(saved: &str, family: Family) -> Vec<Value> {
+    let (mut tables, mut objects, mut table) = (Vec::new(), Vec::new(), "");
+    for line in saved.lines() {
+        match words(line).as_slice() {
+            [name] if name.starts_with('*') => {
+                table = name.trim_start_matches('*');
+                objects = vec![json!({"table": {"family": family.nft(), "name": table}})];
+            }
+            [name, policy, ..] if name.starts_with(':') && *policy != "-" => {
+                let name = name.trim_start_matches(':');
+                let priority = if matches!(table, "raw" | "mangle") { -150 } else { 0 };
+                objects.push(json!({"chain": {"name": name, "type": "filter", "prio": priority,
+                    "hook": name.to_lowercase(), "policy": policy.to_lowercase()}}));
+            }
+            ["-A", chain, options @ ..] => {
+                objects
+                    .push(json!({"rule": {"chain": chain, "expr": statements(options, family)}}));
+            }
+            ["COMMIT"] if table != "nat" => tables.push(json!({"nftables": objects})),
+            _ => {}
+        }
+    }
+    tables
+}
+
+/// Splits at spaces outside of quotes.
+fn words(line: &str) -> Vec<&str> {
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    let words = line.split(|letter| {
+        is_quoted ^= letter == '"' && !is_escaped;
+        is_escaped = letter == '\\' && !is_escaped;
+        letter == ' ' && !is_quoted
+    });
+    words.filter(|word| !word.is_empty()).collect()
+}
+
+fn statements(words: &[&str], family: Family) -> Vec<Value> {
+    let mut statements = Vec::new();
+    let mut is_negated = false;
+    for option in words.chunk_by(|_, next| !next.starts_with(['-', '!'])) {
+        let end = match option {
+            ["!"] => {
+                is_negated = true;
+                continue;
+            }
+            ["-j", name @ ("ACCEPT" | "DROP" | "REJECT" | "RETURN")] => {
+                verdict(&name.to_lowercase())
+            }
+            ["-j", "NFQUEUE" | "QUEUE"] => verdict("queue"),
+            // A target such as LOG acts like an empty chain.
+            ["-j", chain] => jump(chain),
+            ["-g", chain] => goto(chain),
+            _ => {
+                let test = test(option, std::mem::take(&mut is_negated), family);
+                statements.push(test.unwrap_or_else(|| verdict("xt")));
+                continue;
+            }
+        };
+        statements.push(end);
+        break;
+    }
+    statements
+}
+
+/// The match for an option with its values.
+fn test(option: &[&str], is_negated: bool, family: Family) -> Option<Value> {
+    let list = |text: &str| Value::from_iter(text.to_lowercase().split(','));
+    let range = |text: &str, between: char| {
+        let (first, last) = text.split_once(between).unwrap_or((text, text));
+        json!({"range": [first, last]})
+    };
+    let ports =
+        |text: &str| json!({"set": Value::from_iter(text.split(',').map(|one| range(one, ':')))});
+    let (left, right) = match option {
+        ["-m", "socket"] => return None,
+        ["-m" | "--comment" | "--limit" | "--limit-burst" | "--validmark" | "--loose", ..] => {
+            return Some(verdict("continue"));
+        }
+        // Fragments, routing headers and failed reverse path checks: our packets are none of them.
+        ["-f" | "--rt-type" | "--invert", ..] => (meta("l4proto"), json!("none")),
+        ["-p", name] => (meta("l4proto"), json!(name)),
+        ["-i", name] => (meta("iifname"), json!(name.replace('+', "*"))),
+        ["-o", name] => (meta("oifname"), json!(name.replace('+', "*"))),
+        ["-s", net] => (ip(family, "saddr"), prefix(net.parse().ok()?)),
+        ["-d", net] => (ip(family, "daddr"), prefix(net.parse().ok()?)),
+        ["--src-range", text] => (ip(family, "saddr"), range(text, '-')),
+        ["--dst-range", text] => (ip(family, "daddr"), range(text, '-')),
+        ["--sport" | "--sports", text] => (header("th", "sport"), ports(text)),
+        ["--dport" | "--dports", text] => (header("th", "dport"), ports(text)),
+        ["--src-type", text] => (fib(&["saddr"], "type"), json!({"set": list(text)})),
+        ["--dst-type", text] => (fib(&["daddr"], "type"), json!({"set": list(text)})),
+        ["--pkt-type", name] => (meta("pkttype"), json!(name.replace("unicast", "host"))),
+        ["--tcp-flags", mask, set] => {
+            (json!({"&": [header("tcp", "flags"), list(mask)]}), list(set))
+        }
+        ["--ctstate" | "--state", text] => {
+            let op = if is_negated { "!" } else { "in" };
+            return Some(matches(json!({"ct": {"key": "ctstate"}}), op, list(text)));
+        }
+        _ => return None,
+    };
+    Some(matches(left, if is_negated { "!=" } else { "==" }, right))
+}
