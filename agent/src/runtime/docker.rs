@@ -29,7 +29,7 @@ use tracing::{debug, warn};
 
 use super::archive::{self, Entry};
 use super::docker_convert as convert;
-use super::docker_errors::{from_docker, gone_is_fine};
+use super::docker_errors::{from_docker, gone_is_fine, is_empty_image};
 use super::docker_pull;
 use super::line_times::LineTimes;
 use super::processes;
@@ -258,6 +258,7 @@ impl Runtime for Docker {
     async fn image(&self, name: &str) -> Result<Option<Image>> {
         match self.client().await?.inspect_image(name).await {
             Ok(found) => Ok(convert::image(found)),
+            Err(error) if is_empty_image(&error) => Ok(None),
             Err(error) => match from_docker(error) {
                 RuntimeError::NotFound(_) => Ok(None),
                 other => Err(other),

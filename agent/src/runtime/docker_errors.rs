@@ -34,6 +34,12 @@ pub(super) fn gone_is_fine(result: std::result::Result<(), Error>) -> Result<()>
     }
 }
 
+/// Whether an inspect call met an image name without content. The containerd image store
+/// sends an empty `RootFS` for it, which the client library cannot read.
+pub(super) fn is_empty_image(error: &Error) -> bool {
+    matches!(error, Error::JsonDataError { message, .. } if message.contains("missing field `Type`"))
+}
+
 /// The innermost cause of an error; the outer messages only say that an error occurred.
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
@@ -41,4 +47,18 @@ fn root_cause(error: &dyn std::error::Error) -> String {
         cause = source;
     }
     cause.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_without_content_differs_from_a_broken_answer() {
+        for (answer, expected) in [(r#"{"RootFS": {}}"#, true), (r#"{"RootFS": 1}"#, false)] {
+            let error = serde_json::from_str::<bollard::models::ImageInspect>(answer).unwrap_err();
+            let error = Error::JsonDataError { message: error.to_string(), column: 0 };
+            assert_eq!(is_empty_image(&error), expected, "{answer}");
+        }
+    }
 }
