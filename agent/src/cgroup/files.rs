@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use super::controllers::Controller;
 use crate::runtime::Limits;
 
 /// Parent cgroup of containers with Docker's `cgroupfs` driver.
@@ -66,6 +67,26 @@ impl Hierarchies {
     /// Whether limits are set in the v2 hierarchy.
     pub fn is_unified(&self) -> bool {
         CONTROLLERS.iter().all(|controller| !self.v1.contains_key(*controller))
+    }
+
+    /// The controllers that no hierarchy in use has. `/proc/cgroups` would not do: recent
+    /// kernels list only those with support for v1.
+    pub(super) fn missing(&self) -> io::Result<Vec<Controller>> {
+        let mut missing = Controller::ALL.to_vec();
+        if self.is_unified() {
+            let tree =
+                self.v2.as_ref().ok_or_else(|| io::Error::other("no cgroups are mounted"))?;
+            let names = std::fs::read_to_string(tree.join("cgroup.controllers"))?;
+            missing.retain(|one| names.split_whitespace().all(|name| name != one.name()));
+        } else {
+            let quota = self.v1.get("cpu").map(|tree| tree.join("cpu.cfs_quota_us").try_exists());
+            let has_quota = quota.transpose()? == Some(true);
+            missing.retain(|one| match one {
+                Controller::Cpu => !has_quota,
+                _ => !self.v1.contains_key(one.name()),
+            });
+        }
+        Ok(missing)
     }
 
     /// Creates `cgroup` and sets its limits.
@@ -381,6 +402,22 @@ mod tests {
     fn tree(root: &Path, cgroup: &str, files: &[&str]) {
         std::fs::create_dir_all(root.join(cgroup)).unwrap();
         files.iter().for_each(|file| std::fs::write(root.join(cgroup).join(file), "x").unwrap());
+    }
+
+    #[test]
+    fn missing_controllers_are_found_in_v1_and_v2() {
+        use Controller::{Cpu, Memory, Pids};
+        let dir = tempfile::tempdir().unwrap();
+        let missing = |mounts: &str| Hierarchies::parse(mounts, dir.path()).missing();
+        assert_eq!(missing(HYBRID).unwrap(), [Cpu], "without quotas");
+        tree(dir.path(), "sys/fs/cgroup/cpu,cpuacct", &["cpu.cfs_quota_us"]);
+        assert_eq!(missing(&HYBRID.replace("memory", "blkio")).unwrap(), [Memory]);
+        for (names, expected) in [("cpu memory pids\n", vec![]), ("cpuset memory", vec![Cpu, Pids])]
+        {
+            std::fs::write(dir.path().join("cgroup.controllers"), names).unwrap();
+            assert_eq!(missing("1 0 0:1 / / rw - cgroup2 cgroup2 rw").unwrap(), expected);
+        }
+        missing("").unwrap_err();
     }
 
     #[test]

@@ -16,6 +16,7 @@
 //!
 //! Left out: rootless engines, and Docker's `cgroup-parent` setting.
 
+pub mod controllers;
 #[cfg(test)]
 mod fake_systemd;
 pub mod files;
@@ -28,6 +29,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use anyhow::Context as _;
 use async_trait::async_trait;
 
+use self::controllers::Controller;
 use self::files::{Conversion, Hierarchies};
 use self::slices::Systemd;
 use crate::runtime::{CgroupDriver, Limits, Runtime, daemon};
@@ -48,6 +50,11 @@ pub trait PodCgroups: Send + Sync {
 
     /// Removes the cgroup of a pod without containers.
     async fn remove(&self, uid: &str) -> Result<(), String>;
+
+    /// The controllers that the machine lacks.
+    fn missing(&self) -> Vec<Controller> {
+        Vec::new()
+    }
 }
 
 /// Cgroups of this machine.
@@ -55,6 +62,7 @@ pub struct HostCgroups {
     runtime: Arc<dyn Runtime>,
     docker_socket: PathBuf,
     names: Names,
+    missing: Vec<Controller>,
     /// UIDs of pods that have a cgroup.
     known: Mutex<BTreeSet<String>>,
 }
@@ -66,6 +74,7 @@ impl HostCgroups {
             runtime,
             docker_socket: docker_socket.to_owned(),
             names: Names { instance: instance.to_owned() },
+            missing: controllers::missing(docker_socket).unwrap_or_default(),
             known: Mutex::default(),
         }
     }
@@ -135,6 +144,10 @@ impl HostCgroups {
 
 #[async_trait]
 impl PodCgroups for HostCgroups {
+    fn missing(&self) -> Vec<Controller> {
+        self.missing.clone()
+    }
+
     async fn find(&self) {
         let Ok(hierarchies) = self.hierarchies().await else { return };
         let names = self.names.clone();
@@ -153,7 +166,8 @@ impl PodCgroups for HostCgroups {
     async fn ensure(&self, uid: &str, limits: &Limits) -> Result<String, String> {
         // Recorded first, since a failed attempt may leave a part of it.
         self.known().insert(uid.to_owned());
-        self.make(uid, limits).await.map_err(|error| format!("{error:#}"))
+        let limits = controllers::enforceable(limits.clone(), &self.missing);
+        self.make(uid, &limits).await.map_err(|error| format!("{error:#}"))
     }
 
     async fn remove(&self, uid: &str) -> Result<(), String> {
@@ -204,6 +218,7 @@ pub struct FakeCgroups {
 struct Made {
     limits: std::collections::BTreeMap<String, Limits>,
     failure: Option<String>,
+    missing: Vec<Controller>,
 }
 
 impl FakeCgroups {
@@ -216,6 +231,11 @@ impl FakeCgroups {
         self.lock().limits.get(uid).cloned()
     }
 
+    /// Takes a controller from the machine.
+    pub fn disable(&self, controller: Controller) {
+        self.lock().missing.push(controller);
+    }
+
     /// Makes `ensure` fail with this reason.
     pub fn fail(&self, reason: Option<&str>) {
         self.lock().failure = reason.map(str::to_owned);
@@ -224,6 +244,10 @@ impl FakeCgroups {
 
 #[async_trait]
 impl PodCgroups for FakeCgroups {
+    fn missing(&self) -> Vec<Controller> {
+        self.lock().missing.clone()
+    }
+
     async fn find(&self) {}
 
     fn pods(&self) -> BTreeSet<String> {

@@ -52,6 +52,18 @@ pub(crate) fn compute(
     ]
 }
 
+/// Appends warnings to the message of `Ready`, where they outlast their events.
+pub(super) fn with_warnings(
+    mut all: Vec<NodeCondition>,
+    warnings: &[String],
+) -> Vec<NodeCondition> {
+    if let Some(ready) = all.iter_mut().find(|one| one.type_ == "Ready") {
+        let notes = warnings.iter().map(|warning| format!(". WARNING: {warning}"));
+        ready.message.get_or_insert_default().extend(notes);
+    }
+    all
+}
+
 fn condition(
     kind: &str,
     holds: bool,

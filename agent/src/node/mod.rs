@@ -40,6 +40,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::cgroup::controllers::{self, Controller};
 use crate::config::Config;
 use crate::devices::{self, Devices};
 use crate::events::{Recorder, Severity};
@@ -89,6 +90,8 @@ pub struct NodeAgent {
     runtime: Arc<dyn Runtime>,
     recorder: Recorder,
     machine: Machine,
+    /// One message for each missing cgroup controller.
+    warnings: Vec<String>,
     /// Evaluates the eviction thresholds.
     watch: Mutex<Watch>,
     /// Resource pressure at the last measurement.
@@ -115,6 +118,7 @@ impl NodeAgent {
         let ips = config.node_ips.iter().collect();
         let machine =
             Machine::read(&config.data_dir).context("cannot read the machine's resources")?;
+        let missing = controllers::missing(&config.docker_socket).unwrap_or_default();
         let pressures_tx = watch::Sender::default();
         let watch = Mutex::new(Watch::new(config.thresholds.clone()));
         Ok(Self {
@@ -123,6 +127,7 @@ impl NodeAgent {
             runtime,
             recorder,
             machine,
+            warnings: missing.into_iter().map(Controller::warning).collect(),
             watch,
             pressures_tx,
             facts_tx: watch::Sender::default(),
@@ -211,6 +216,10 @@ impl NodeAgent {
         let mut seen = Seen { facts_tx: self.facts_tx.clone(), ..Seen::default() };
         let gpus = known_gpus(&registered);
         self.report_reboot(&registered);
+        for warning in &self.warnings {
+            warn!("{warning}");
+            self.recorder.node(&registered, Severity::Warning, "MissingCgroupController", warning);
+        }
         seen.take(registered);
         let mut written: Option<NodeStatus> = None;
         let mut facts = Facts::default();
@@ -369,11 +378,12 @@ impl NodeAgent {
             .collect();
         addresses
             .push(NodeAddress { type_: "Hostname".into(), address: self.config.node_name.clone() });
+        let conditions = condition::compute(pressures, problems, old, Timestamp::now());
         NodeStatus {
             addresses: Some(addresses),
             capacity: Some(capacity),
             allocatable: Some(allocatable),
-            conditions: Some(condition::compute(pressures, problems, old, Timestamp::now())),
+            conditions: Some(condition::with_warnings(conditions, &self.warnings)),
             daemon_endpoints: Some(NodeDaemonEndpoints {
                 kubelet_endpoint: Some(DaemonEndpoint {
                     port: i32::from(self.config.listen.port()),

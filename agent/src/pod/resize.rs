@@ -18,6 +18,7 @@ use skiff_api::pod::{condition, is_terminal, parse_quantity, raise, requests, sp
 use super::model::Attempt;
 use super::resources;
 use super::status::RESIZE_PENDING;
+use crate::cgroup::controllers::{self, enforceable};
 use crate::runtime::Limits;
 
 /// Resources that can be resized.
@@ -171,11 +172,13 @@ pub fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
     pod
 }
 
-/// The limits of a running container, if they differ from the desired ones.
+/// The limits of a running container, if they differ from the desired ones. Limits that
+/// the kernel cannot enforce do not count.
 pub fn other_limits(spec: &PodSpec, container: &Container, attempt: &Attempt) -> Option<Limits> {
-    let wanted = resources::limits(spec, container.resources.as_ref());
+    let missing = controllers::noted(&attempt.container);
+    let wanted = enforceable(resources::limits(spec, container.resources.as_ref()), &missing);
     let known = Limits { pids: wanted.pids, ..attempt.container.limits.clone() };
-    (known != wanted).then_some(wanted)
+    (enforceable(known, &missing) != wanted).then_some(wanted)
 }
 
 /// Resources whose change restarts a container: those with the `resizePolicy`

@@ -181,7 +181,11 @@ impl Runtime for Docker {
         let options = query::CreateContainerOptionsBuilder::new().name(&spec.name).build();
         let created =
             self.client().await?.create_container(Some(options), convert::create_body(spec)).await;
-        Ok(created.map_err(from_docker)?.id)
+        let created = created.map_err(from_docker)?;
+        for warning in &created.warnings {
+            warn!(container = spec.name, "Docker warns: {warning}");
+        }
+        Ok(created.id)
     }
 
     async fn start(&self, id: &str) -> Result<()> {

@@ -1,6 +1,9 @@
 //! Specification of a new container.
 
 use std::collections::BTreeMap;
+use std::fmt;
+
+use skiff_api::quantity::Quantity;
 
 use super::labels;
 
@@ -132,4 +135,17 @@ pub struct Limits {
     /// Bytes of huge pages by page size. Only for a pod as a whole, since Docker has no
     /// such limit for containers.
     pub huge_pages: BTreeMap<i64, i64>,
+}
+
+/// The limits that a resize changes, in the units of a pod's spec.
+impl fmt::Display for Limits {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [cpu, shares, memory] = [
+            self.cpu_quota_us.map(|quota| Quantity::from_millis(quota / 100).to_string()),
+            self.cpu_shares.map(|shares| shares.to_string()),
+            self.memory_bytes.map(|bytes| Quantity::from_bytes(bytes).to_string()),
+        ]
+        .map(|amount| amount.unwrap_or_else(|| "none".to_owned()));
+        write!(out, "cpu limit {cpu}, cpu shares {shares}, memory limit {memory}")
+    }
 }

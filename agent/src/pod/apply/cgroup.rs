@@ -5,6 +5,8 @@ use skiff_api::pod::{spec, uid};
 
 use super::super::context::Context;
 use super::super::resources::{memory_limit_of, pod_limits};
+use crate::cgroup::controllers::enforceable;
+use crate::events::Severity;
 use crate::runtime::{Container, Limits, labels};
 
 /// Creates or updates the pod's cgroup and returns it as parent for containers; `None`
@@ -15,6 +17,16 @@ pub(super) async fn parent(ctx: &Context, pod: &Pod) -> Result<Option<String>, S
     };
     let made = ctx.cgroups.ensure(uid(pod), &limits).await;
     made.map(Some).map_err(|error| format!("cannot make the pod's cgroup: {error}"))
+}
+
+/// Records an event for each limit of a container that the kernel cannot enforce.
+pub(super) fn warn_of_void_limits(ctx: &Context, pod: &Pod, container: &str, limits: &Limits) {
+    // Nobody has asked for the default limit of processes.
+    let limits = Limits { pids: ctx.config.pod_pids, ..limits.clone() };
+    for controller in ctx.cgroups.missing().into_iter().filter(|one| one.is_needed(&limits)) {
+        let message = format!("On node {} {}", ctx.config.node_name, controller.warning());
+        ctx.recorder.pod(pod, Some(container), Severity::Warning, "LimitNotEnforced", message);
+    }
 }
 
 /// Changes the limits of a running container. Returns the updated container.
@@ -30,10 +42,11 @@ pub async fn resize(
     ctx.runtime.update(id, limits).await.map_err(|error| error.to_string())?;
     let found = ctx.runtime.inspect(id).await.map_err(|error| error.to_string())?;
     let enforced = Limits { pids: limits.pids, ..found.limits.clone() };
+    let enforced = enforceable(enforced, &ctx.cgroups.missing());
     if enforced == *limits {
         Ok(found)
     } else {
-        Err(format!("the runtime enforces {enforced:?} instead of {limits:?}"))
+        Err(format!("the runtime enforces {enforced} instead of {limits}"))
     }
 }
 

@@ -38,6 +38,7 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
     let spec = container_spec(ctx, pod, &wanted, start, &image).await.inspect_err(|failed| {
         say(Severity::Warning, "Failed", format!("Error: {}", failed.message));
     })?;
+    cgroup::warn_of_void_limits(ctx, pod, &start.name, &spec.limits);
     let permit = ctx.starts.acquire().await;
     ctx.metrics.starts.inc();
     let timer = ctx.metrics.start_seconds.start_timer();

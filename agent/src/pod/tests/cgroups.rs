@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::cgroup::PodCgroups as _;
+use crate::cgroup::controllers::Controller;
 use crate::runtime::Limits;
 
 fn limited() -> Value {
@@ -30,6 +31,31 @@ async fn pods_with_pod_level_limits_have_a_cgroup() {
     node.until("Ready", ready).await;
     assert_eq!(node.app("a").await.id, before);
     node.runtime.exit(&before, 0);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_limit_without_its_controller_is_reported_and_is_no_resize() {
+    let mut node = hollow().await;
+    node.cgroups.disable(Controller::Memory);
+    node.apply("p", limited());
+    node.until("Ready", ready).await;
+    node.until_event("LimitNotEnforced").await;
+    node.stop().await;
+    // Docker discards the limit.
+    let app = node.app("a").await;
+    let discarded = Limits { memory_bytes: None, ..app.limits };
+    assert_eq!(discarded.to_string(), "cpu limit none, cpu shares 2, memory limit none");
+    node.runtime.update(&app.id, &discarded).await.unwrap();
+    let mut resized = limited();
+    resized["containers"][0]["resources"] = json!({"requests": {"cpu": "1"}});
+    node.apply("p", resized);
+    node.start();
+    let cpu =
+        |pod: &Value| pod["status"]["containerStatuses"][0]["resources"]["requests"]["cpu"] == "1";
+    node.until("resized", |pod| cpu(pod) && condition(pod, "PodResizeInProgress").is_null()).await;
+    let limits = node.app("a").await.limits;
+    assert_eq!((limits.cpu_shares, limits.memory_bytes), (Some(1024), None));
     node.stop().await;
 }
 

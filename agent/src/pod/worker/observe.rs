@@ -9,6 +9,7 @@ use super::super::apply;
 use super::super::model::{Attempt, Observed, Work};
 use super::super::status::user_in;
 use super::{JobResult, Worker};
+use crate::cgroup::controllers;
 use crate::probe::Health;
 use crate::revision::revision_of;
 use crate::runtime::{Container, RuntimeError, State, labels};
@@ -140,6 +141,10 @@ impl Worker {
 
     /// Reads details that the list of containers lacks.
     pub(super) async fn fill_in(&mut self) {
+        let missing = self.ctx.cgroups.missing();
+        for attempt in self.observed.containers.values_mut().flatten() {
+            controllers::note(&mut attempt.container, &missing);
+        }
         self.read_messages().await;
         self.read_users().await;
     }
