@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::cgroup::HostCgroups;
-use crate::config::Config;
+use crate::config::{Config, ContainerOptions};
 use crate::devices::facts::Facts;
 use crate::devices::{self, Devices};
 use crate::events::Recorder;
@@ -55,21 +55,24 @@ pub struct PodCidrChanged;
 /// running; the next agent with the same data directory and node name adopts them. The
 /// claim is held until the agent returns.
 pub async fn run(
-    _lock: NamespaceLock,
+    lock: NamespaceLock,
     config: Config,
     client: kube::Client,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let runtime: Arc<dyn Runtime> = Arc::new(Docker::new(&config.docker_socket));
-    run_on(config, client, runtime, cancel).await
+    run_with(lock, config, ContainerOptions::default(), client, cancel).await
 }
 
-async fn run_on(
+/// Like [`run`], with options for containers.
+pub async fn run_with(
+    _lock: NamespaceLock,
     config: Config,
+    options: ContainerOptions,
     client: kube::Client,
-    runtime: Arc<dyn Runtime>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
+    let runtime: Arc<dyn Runtime> =
+        Arc::new(Docker::new(&config.docker_socket).with_seccomp_default(options.seccomp_default));
     let pods_dir = config.data_dir.join("pods");
     std::fs::create_dir_all(&pods_dir)
         .with_context(|| format!("cannot create {}", pods_dir.display()))?;
@@ -171,7 +174,13 @@ async fn run_on(
     // Run pods.
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let engine = daemon::process(&config.docker_socket);
-    let cgroups = HostCgroups::new(runtime.clone(), &config.docker_socket, &config.instance);
+    let mut cgroups = HostCgroups::new(runtime.clone(), &config.docker_socket, &config.instance);
+    if !options.single_process_oom_kill
+        && let Some(keep) = cgroups.group_oom_kills().await
+    {
+        let keep = cancel.clone().run_until_cancelled_owned(keep);
+        tasks.spawn(named("OOM groups", async { keep.await.unwrap_or_default() }));
+    }
     let ctx = Arc::new(Context {
         cgroups: Arc::new(cgroups),
         client,

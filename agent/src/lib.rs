@@ -51,7 +51,7 @@ mod tls;
 pub mod usage;
 pub mod volume;
 
-pub use agent::{PodCidrChanged, run};
+pub use agent::{PodCidrChanged, run, run_with};
 pub use compat::network;
 pub use config::{Config, instance_of};
 pub use join::{

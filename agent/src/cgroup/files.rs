@@ -69,6 +69,11 @@ impl Hierarchies {
         CONTROLLERS.iter().all(|controller| !self.v1.contains_key(*controller))
     }
 
+    /// The v2 hierarchy, if limits are set in it.
+    pub(super) fn unified(&self) -> Option<&Path> {
+        self.v2.as_deref().filter(|_| self.is_unified())
+    }
+
     /// The controllers that no hierarchy in use has. `/proc/cgroups` would not do: recent
     /// kernels list only those with support for v1.
     pub(super) fn missing(&self) -> io::Result<Vec<Controller>> {

@@ -14,12 +14,17 @@
 //! are never read back, but set again whenever a container starts. Pods without a
 //! cgroup cost no calls.
 //!
+//! [`controllers`] detects limits that the kernel cannot enforce. `oom_group` makes an OOM
+//! kill end a whole container, and `oom_log` finds such kills.
+//!
 //! Left out: rootless engines, and Docker's `cgroup-parent` setting.
 
 pub mod controllers;
 #[cfg(test)]
 mod fake_systemd;
 pub mod files;
+mod oom_group;
+mod oom_log;
 pub mod slices;
 
 use std::collections::BTreeSet;
@@ -31,8 +36,10 @@ use async_trait::async_trait;
 
 use self::controllers::Controller;
 use self::files::{Conversion, Hierarchies};
+use self::oom_group::OomGroups;
+use self::oom_log::OomLog;
 use self::slices::Systemd;
-use crate::runtime::{CgroupDriver, Limits, Runtime, daemon};
+use crate::runtime::{CgroupDriver, Container, Limits, Runtime, SIGKILLED, State, daemon};
 use crate::volume::blocking;
 
 /// Manages the cgroups of one node's pods.
@@ -55,6 +62,13 @@ pub trait PodCgroups: Send + Sync {
     fn missing(&self) -> Vec<Controller> {
         Vec::new()
     }
+
+    /// Announces that the container `id` is about to start in this sandbox.
+    fn before_start(&self, _id: &str, _sandbox: &Container) {}
+
+    /// Takes care of the cgroup of a running container, and adds an OOM kill that the
+    /// runtime has missed to an ended one.
+    fn observe(&self, _container: &mut Container) {}
 }
 
 /// Cgroups of this machine.
@@ -63,6 +77,8 @@ pub struct HostCgroups {
     docker_socket: PathBuf,
     names: Names,
     missing: Vec<Controller>,
+    oom_groups: Option<Arc<OomGroups>>,
+    oom_log: Option<Mutex<OomLog>>,
     /// UIDs of pods that have a cgroup.
     known: Mutex<BTreeSet<String>>,
 }
@@ -75,8 +91,24 @@ impl HostCgroups {
             docker_socket: docker_socket.to_owned(),
             names: Names { instance: instance.to_owned() },
             missing: controllers::missing(docker_socket).unwrap_or_default(),
+            oom_groups: None,
+            oom_log: None,
             known: Mutex::default(),
         }
+    }
+
+    /// Makes OOM kills end whole containers where the kernel can. Returns the task for that.
+    pub(crate) async fn group_oom_kills(&mut self) -> Option<impl Future<Output = ()> + use<>> {
+        let hierarchies = self.hierarchies().await.ok()?;
+        let root = hierarchies.unified().filter(|_| !self.missing.contains(&Controller::Memory))?;
+        let warn = |error: &std::io::Error| {
+            tracing::warn!(%error, "cannot watch cgroups with inotify; OOM kills end single processes");
+        };
+        let groups = OomGroups::open(root).inspect_err(warn).ok()?;
+        self.oom_groups = Some(groups.clone());
+        // An agent in a container may have no such log.
+        self.oom_log = OomLog::open(Path::new("/dev/kmsg")).ok().map(Mutex::new);
+        Some(async move { warn(&groups.keep().await) })
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeSet<String>> {
@@ -144,6 +176,24 @@ impl HostCgroups {
 
 #[async_trait]
 impl PodCgroups for HostCgroups {
+    fn before_start(&self, id: &str, sandbox: &Container) {
+        if let Some(groups) = &self.oom_groups {
+            groups.expect(id, sandbox);
+        }
+    }
+
+    fn observe(&self, container: &mut Container) {
+        if let Some(groups) = &self.oom_groups {
+            groups.adopt(container);
+        }
+        if let State::Exited { exit_code: SIGKILLED, oom_killed, .. } = &mut container.state
+            && let Some(log) = &self.oom_log
+        {
+            *oom_killed |=
+                log.lock().unwrap_or_else(PoisonError::into_inner).has_killed(&container.id);
+        }
+    }
+
     fn missing(&self) -> Vec<Controller> {
         self.missing.clone()
     }

@@ -74,6 +74,24 @@ pub struct Config {
     pub lease_duration: Duration,
 }
 
+/// The kernel's treatment of containers. Not part of [`Config`], which other crates build by
+/// literal.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct ContainerOptions {
+    /// Whether a container without a seccomp profile gets `RuntimeDefault` instead of
+    /// `Unconfined`. Default: true.
+    pub seccomp_default: bool,
+    /// Whether an OOM kill on cgroup v2 spares the container's other processes. Default: false.
+    pub single_process_oom_kill: bool,
+}
+
+impl Default for ContainerOptions {
+    fn default() -> Self {
+        Self { seccomp_default: true, single_process_oom_kill: false }
+    }
+}
+
 /// Disk usage at which unused images are removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GcThresholds {

@@ -55,6 +55,7 @@ const SEEN: Duration = Duration::from_secs(10);
 /// Docker client.
 pub struct Docker {
     socket: PathBuf,
+    seccomp_default: bool,
     /// Client with the negotiated API version.
     negotiated: Mutex<Option<(bollard::Docker, ApiVersion)>>,
 }
@@ -72,7 +73,7 @@ pub(crate) struct PodFiles {
 impl Docker {
     /// A client for the Docker at `socket`. Connects at the first call.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: socket.into(), negotiated: Mutex::default() }
+        Self { socket: socket.into(), seccomp_default: true, negotiated: Mutex::default() }
     }
 
     async fn client(&self) -> Result<bollard::Docker> {
@@ -93,6 +94,11 @@ impl Docker {
         let known = (client.with_request_modifier(move |request| api.pin(request)), api);
         *self.negotiated.lock().unwrap_or_else(PoisonError::into_inner) = Some(known.clone());
         Ok(known)
+    }
+
+    /// Sets [`Runtime::seccomp_default`].
+    pub(crate) fn with_seccomp_default(self, seccomp_default: bool) -> Self {
+        Self { seccomp_default, ..self }
     }
 
     /// Removes the name that a failed load has left.
@@ -139,6 +145,10 @@ impl Runtime for Docker {
         let version = self.client().await?.version().await.map_err(from_docker)?;
         let mut parts = version.components.into_iter().flatten();
         Ok(parts.find(|part| part.name == "runc").map(|part| part.version).unwrap_or_default())
+    }
+
+    fn seccomp_default(&self) -> bool {
+        self.seccomp_default
     }
 
     async fn ids(&self, labels: &BTreeMap<String, String>) -> Result<Vec<String>> {

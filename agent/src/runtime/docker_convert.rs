@@ -202,9 +202,13 @@ fn state(state: bollard::models::ContainerState, created: Timestamp) -> State {
     if state.status == Some(ContainerStateStatusEnum::CREATED) && !has_failed {
         return State::Created;
     }
+    let exit_code = state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(-1);
     State::Exited {
-        exit_code: state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(-1),
-        oom_killed: state.oom_killed.unwrap_or(false),
+        exit_code,
+        // Docker keeps the flag from the kill of any process. A parent may fail because of
+        // that, but a success, another signal or a power cut (255) has another cause.
+        oom_killed: state.oom_killed == Some(true)
+            && matches!(exit_code, 1..=128 | super::SIGKILLED),
         error,
         started,
         finished: state.finished_at.as_deref().and_then(time).or(started).unwrap_or(created),
@@ -298,6 +302,19 @@ mod tests {
     use bollard::models::ContainerState;
 
     use super::*;
+
+    #[test]
+    fn a_survived_oom_kill_is_not_the_cause_of_a_later_end() {
+        for (code, expected) in [(137, true), (1, true), (0, false), (143, false), (255, false)] {
+            let docker = ContainerState {
+                exit_code: Some(code),
+                oom_killed: Some(true),
+                ..Default::default()
+            };
+            let found = state(docker, Timestamp::UNIX_EPOCH);
+            assert_eq!(matches!(found, State::Exited { oom_killed: true, .. }), expected, "{code}");
+        }
+    }
 
     #[test]
     fn private_mounts_use_the_engines_default_propagation() {

@@ -48,6 +48,9 @@ pub use streams::{
 /// Result of a call to the runtime.
 pub type Result<T> = std::result::Result<T, RuntimeError>;
 
+/// Exit code of a container that SIGKILL has ended.
+pub(crate) const SIGKILLED: i32 = 137;
+
 /// Errors of the runtime.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum RuntimeError {
@@ -89,6 +92,11 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Version of runc, such as `1.3.2`; empty if the engine does not name it.
     async fn runc_version(&self) -> Result<String>;
+
+    /// Whether containers without a seccomp profile are to get the runtime's.
+    fn seccomp_default(&self) -> bool {
+        true
+    }
 
     /// Ids of all containers with all these labels, running or not.
     async fn ids(&self, labels: &BTreeMap<String, String>) -> Result<Vec<String>>;

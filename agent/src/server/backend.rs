@@ -13,6 +13,7 @@ use std::{
 use async_trait::async_trait;
 use nix::sched::{CloneFlags, setns};
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 use tokio::net::TcpStream;
 
 use super::configz;
@@ -135,7 +136,8 @@ impl Node {
 
     /// Applies the agent's configuration.
     pub fn configured(self, config: &Config) -> Self {
-        let settings = configz::kubelet_configuration(config);
+        let mut settings = configz::kubelet_configuration(config);
+        settings.put(&["seccompDefault"], Value::from(self.runtime.seccomp_default()));
         Self { volumes_dir: volumes_dir(&config.data_dir), settings, ..self }
     }
 }

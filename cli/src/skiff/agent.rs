@@ -4,6 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 
 use anyhow::{Context, bail};
 use skiff_agent::address;
+use skiff_agent::config::ContainerOptions;
 use tokio_util::sync::CancellationToken;
 
 use super::api_failover::LoadBalancer;
@@ -16,7 +17,7 @@ use super::{advertised, cluster_info, node, node_name, overlaps, preflight, reac
 const DEFAULT_PORT: u16 = 6443;
 
 /// Joins the cluster if necessary, and runs a node until it is stopped.
-pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
+pub(super) async fn run(args: AgentArgs, options: ContainerOptions) -> anyhow::Result<Next> {
     // All checks come before the first change.
     preflight::need_root("skiff agent")?;
     preflight::need_unused(&args.common.data_dir)?;
@@ -90,7 +91,7 @@ pub(super) async fn run(args: AgentArgs) -> anyhow::Result<Next> {
         failed.map_or(Ok(()), |error| Err(error.into()))
     });
     let ips = address::of_node(known, cluster.info.cluster_cidr)?;
-    let machine = node::Machine { lock, name: name.clone(), ips };
+    let machine = node::Machine { lock, name: name.clone(), ips, options };
     let mut proxied =
         node::start(machine, &data_dir.path, &args.common, &args.node, cluster, &mut supervisor);
     let joined = async {

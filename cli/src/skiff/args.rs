@@ -173,6 +173,7 @@ pub struct StoreArgs {
 
 /// Settings of a node.
 #[derive(Debug, Clone, Args)]
+#[command(args = super::container_args::flags())]
 pub struct NodeArgs {
     /// Name of the node [default: the host name]
     #[arg(long, value_name = "NAME", env = "SKIFF_NODE_NAME")]

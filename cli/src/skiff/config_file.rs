@@ -130,6 +130,9 @@ fn arguments_of(
             })
         };
         let (argument, is_given) = match &value.content {
+            Content::Scalar(Scalar::Bool(on), _) if takes_bool(command, &key) => {
+                (format!("--{key}={on}"), true)
+            }
             Content::Scalar(Scalar::Bool(on), _)
                 if is_switch(command, &key) || text_of(&value).is_none() =>
             {
@@ -148,6 +151,13 @@ fn arguments_of(
         arguments.extend(is_given.then_some(argument));
     }
     Ok(arguments)
+}
+
+/// Whether a flag has the form `--name=false`.
+fn takes_bool(command: &Command, name: &str) -> bool {
+    let flags = command.get_arguments().filter(|flag| flag.get_long() == Some(name));
+    let mut values = flags.flat_map(clap::Arg::get_possible_values);
+    !is_switch(command, name) && values.any(|value| value.get_name() == "false")
 }
 
 fn is_switch(command: &Command, name: &str) -> bool {

@@ -9,6 +9,7 @@
 
 pub mod args;
 pub mod config_file;
+mod container_args;
 mod limit_args;
 pub mod resource_args;
 pub mod shutdown_args;
@@ -110,12 +111,17 @@ fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         return Ok(fail(&anyhow::Error::msg(error), USAGE));
     }
     let limits = || limit_args::limits(matches);
+    let options = || container_args::options(matches);
     match cli.command {
-        Command::Up(args) => daemon(&args.common.clone(), up::run(args, limits())).and_then(follow),
+        Command::Up(args) => {
+            daemon(&args.common.clone(), up::run(args, limits(), options())).and_then(follow)
+        }
         Command::Server(args) => {
             daemon(&args.common.clone(), server::run(args, limits())).and_then(follow)
         }
-        Command::Agent(args) => daemon(&args.common.clone(), agent::run(args)).and_then(follow),
+        Command::Agent(args) => {
+            daemon(&args.common.clone(), agent::run(args, options())).and_then(follow)
+        }
         Command::Gateway(args) => wait_for(&args.log.clone(), gateway::run(args)),
         Command::Down(args) => wait_for("warn", down::run(args)),
         Command::Token(args) => wait_for("warn", token::run(args)),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kube::Client;
 use skiff_agent::NamespaceLock;
+use skiff_agent::config::ContainerOptions;
 use skiff_ip::{Family, Ips};
 use tokio::sync::watch;
 
@@ -30,6 +31,7 @@ pub(super) struct Machine {
     pub(super) name: String,
     /// Addresses for other machines.
     pub(super) ips: Ips,
+    pub(super) options: ContainerOptions,
 }
 
 /// Starts agent and proxy. The receiver becomes true when service addresses and
@@ -42,7 +44,7 @@ pub(super) fn start(
     cluster: Cluster,
     supervisor: &mut Supervisor,
 ) -> watch::Receiver<bool> {
-    let Machine { lock, name, ips } = machine;
+    let Machine { lock, name, ips, options } = machine;
     // An IPv6 socket accepts both families.
     let any = ips.get(Family::V6).map_or(Family::V4, Family::of).unspecified();
     let default = skiff_agent::Config::new(&name, data_dir);
@@ -84,7 +86,13 @@ pub(super) fn start(
     let (ready_tx, ready_rx) = watch::channel(false);
     supervisor.spawn(
         "node agent",
-        skiff_agent::run(lock, agent, cluster.client.clone(), supervisor.cancel.clone()),
+        skiff_agent::run_with(
+            lock,
+            agent,
+            options,
+            cluster.client.clone(),
+            supervisor.cancel.clone(),
+        ),
     );
     let (client, proxied_rx) = (cluster.client.clone(), ready_rx.clone());
     supervisor.spawn_restarting("load balancers", move |cancel| {

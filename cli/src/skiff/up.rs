@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use anyhow::Context;
 use skiff_agent::address;
+use skiff_agent::config::ContainerOptions;
 use skiff_apiserver::config::Limits;
 use skiff_apiserver::user::UserInfo;
 
@@ -14,7 +15,11 @@ use super::{node, node_name, overlaps, preflight, ready};
 
 /// Runs a master and a node until it is stopped. Pods keep running, and the
 /// next start adopts them.
-pub(super) async fn run(args: UpArgs, limits: Limits) -> anyhow::Result<Next> {
+pub(super) async fn run(
+    args: UpArgs,
+    limits: Limits,
+    options: ContainerOptions,
+) -> anyhow::Result<Next> {
     let started = Instant::now();
     // All checks come before the first change.
     preflight::need_root("skiff up")?;
@@ -60,7 +65,7 @@ pub(super) async fn run(args: UpArgs, limits: Limits) -> anyhow::Result<Next> {
         info: control_plane.info.clone(),
     };
     let ips = address::of_node(known, cluster.info.cluster_cidr)?;
-    let machine = node::Machine { lock, name: name.clone(), ips };
+    let machine = node::Machine { lock, name: name.clone(), ips, options };
     let mut proxied =
         node::start(machine, &data_dir.path, &args.common, &args.node, cluster, &mut supervisor);
 

@@ -48,6 +48,7 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
         Failed::new("CreateContainerError", error)
     })?;
     say(Severity::Normal, "Created", "Container created".to_owned());
+    ctx.cgroups.before_start(&id, &start.sandbox.container);
     let started = ctx.runtime.start(&id).await;
     drop(permit);
     timer.observe_duration();
@@ -127,7 +128,16 @@ async fn container_spec(
         .map_err(|error| config_error(error.0))?;
     let asked = wanted.image.as_deref().unwrap_or_default();
     spec.labels.insert(labels::IMAGE.into(), images::reference(asked, image));
+    confine(ctx, pod, wanted, &mut spec);
     Ok(spec)
+}
+
+/// Applies the node's default for seccomp.
+fn confine(ctx: &Context, pod: &Pod, wanted: &Spec, spec: &mut ContainerSpec) {
+    let context = wanted.security_context.clone().unwrap_or_default();
+    if !ctx.runtime.seccomp_default() && container::seccomp_profile(pod, &context).is_none() {
+        spec.security_opt.push("seccomp=unconfined".to_owned());
+    }
 }
 
 /// The text of a `Localhost` seccomp profile: a file below `seccomp/` in the data

@@ -144,6 +144,7 @@ impl Worker {
         let missing = self.ctx.cgroups.missing();
         for attempt in self.observed.containers.values_mut().flatten() {
             controllers::note(&mut attempt.container, &missing);
+            self.ctx.cgroups.observe(&mut attempt.container);
         }
         self.read_messages().await;
         self.read_users().await;

@@ -1,0 +1,64 @@
+//! Finds OOM kills of whole containers in the kernel's log.
+//!
+//! Docker misses such a kill if systemd removes the empty cgroup before containerd has
+//! read its counters. The log is read only when a container has ended by SIGKILL.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::path::Path;
+
+use rustix::fs::{Mode, OFlags};
+
+/// Number of kills that are remembered; older ones are dropped.
+const REMEMBERED: usize = 256;
+
+/// The kernel's log, as far as it is read.
+pub(super) struct OomLog {
+    log: BufReader<File>,
+    kills: VecDeque<String>,
+}
+
+impl OomLog {
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        let log = rustix::fs::open(path, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
+        Ok(Self { log: BufReader::new(log.into()), kills: VecDeque::new() })
+    }
+
+    /// Whether the kernel has killed all processes of this container.
+    pub(super) fn has_killed(&mut self, id: &str) -> bool {
+        for line in (&mut self.log).lines() {
+            match line {
+                Ok(line) if line.contains("killed due to memory.oom.group") => {
+                    self.kills.push_front(line);
+                    self.kills.truncate(REMEMBERED);
+                }
+                // A broken pipe only reports that records were overwritten.
+                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => break,
+                _ => {}
+            }
+        }
+        // Nested cgroups do not count.
+        self.kills.iter().any(|line| line.rsplit('/').next().is_some_and(|name| name.contains(id)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_kills_of_a_containers_own_cgroup_count() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let kill = |cgroup| {
+            format!(
+                "6,1,2,-;Tasks in {cgroup} are going to be killed due to memory.oom.group set\n"
+            )
+        };
+        let lines =
+            [kill("/a.slice/docker-c1.scope"), kill("/docker/c2/inner"), "/docker/c3".into()];
+        std::fs::write(&file, lines.concat()).unwrap();
+        let mut log = OomLog::open(file.path()).unwrap();
+        assert_eq!(["c3", "c2", "c1"].map(|id| log.has_killed(id)), [false, false, true]);
+    }
+}
