@@ -24,6 +24,7 @@ use crate::images::pull_records::PullRecords;
 use crate::metrics::Metrics;
 use crate::namespace_lock::NamespaceLock;
 use crate::node::{Health, NodeAgent};
+use crate::oom_score;
 use crate::pod::context::Context;
 use crate::pod::image_users::ImageUsersCache;
 use crate::pod::manager::Manager;
@@ -201,7 +202,7 @@ pub async fn run_with(
         memory_bytes,
         sandbox_image,
         netns: daemon::foreign_netns(engine),
-        least_oom_score: daemon::least_oom_score(engine),
+        least_oom_score: daemon::least_oom_score(engine).max(oom_score::least_for_containers()),
         app_armor: daemon::enforces_app_armor(),
         pressures,
         shutting_down: shutdown_rx,

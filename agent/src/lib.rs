@@ -39,6 +39,7 @@ pub mod metrics;
 pub mod name;
 mod namespace_lock;
 pub mod node;
+pub mod oom_score;
 pub mod pod;
 pub mod probe;
 mod revision;

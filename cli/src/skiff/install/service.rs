@@ -90,6 +90,8 @@ TimeoutStartSec=infinity
 # Pods are processes of Docker and keep running when this stops.
 LimitNOFILE=1048576
 TasksMax=infinity
+# Without memory the kernel kills pods first.
+OOMScoreAdjust=-999
 
 [Install]
 WantedBy=multi-user.target
