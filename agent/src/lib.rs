@@ -44,6 +44,7 @@ pub mod pod;
 pub mod probe;
 mod revision;
 pub mod runtime;
+pub mod selinux;
 pub mod server;
 pub mod shutdown;
 mod teardown;

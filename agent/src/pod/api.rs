@@ -210,6 +210,10 @@ impl Lookup for ApiLookup<'_> {
         Ok(volume)
     }
 
+    async fn needs_labels(&self) -> Result<bool, String> {
+        crate::selinux::confines(self.ctx.runtime.as_ref()).await
+    }
+
     fn active_pod_dirs(&self) -> Vec<PathBuf> {
         let active = self.ctx.pods.pods().into_iter().filter(|pod| !is_terminal(pod));
         active.map(|pod| self.ctx.config.pod_dir(uid(&pod))).collect()

@@ -151,6 +151,11 @@ impl Runtime for Docker {
         self.seccomp_default
     }
 
+    async fn uses_selinux(&self) -> Result<bool> {
+        let info = self.client().await?.info().await.map_err(from_docker)?;
+        Ok(info.security_options.iter().flatten().any(|option| option.contains("name=selinux")))
+    }
+
     async fn ids(&self, labels: &BTreeMap<String, String>) -> Result<Vec<String>> {
         let client = self.client().await?;
         let options = query::ListContainersOptions {

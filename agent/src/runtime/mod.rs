@@ -98,6 +98,11 @@ pub trait Runtime: Send + Sync + 'static {
         true
     }
 
+    /// Whether the runtime confines containers with SELinux.
+    async fn uses_selinux(&self) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Ids of all containers with all these labels, running or not.
     async fn ids(&self, labels: &BTreeMap<String, String>) -> Result<Vec<String>>;
 

@@ -47,6 +47,7 @@ use skiff_api::volume::claim_name;
 
 use crate::env::Sources;
 use crate::runtime::Tar;
+use crate::selinux;
 
 pub use container::container_mounts;
 pub(crate) use container::{is_deeply_read_only, mount_target};
@@ -108,6 +109,10 @@ pub trait Lookup: Send + Sync {
     /// Directories of the node's pods that have not ended.
     fn active_pod_dirs(&self) -> Vec<PathBuf> {
         Vec::new()
+    }
+    /// Whether volumes need SELinux labels.
+    async fn needs_labels(&self) -> Result<bool, String> {
+        Ok(false)
     }
 }
 
@@ -298,6 +303,12 @@ async fn prepare_files(
         let source = persistent::source(&source, &volumes_beside(pod_dir))?;
         // As in the kubelet, the owner of a hostPath is not changed.
         let group = fs_group.filter(|_| !matches!(source, Source::HostPath(..)));
+        let is_managed = match source {
+            Source::Ours(_) => true,
+            Source::Local(_) => !is_read_only(volume),
+            Source::HostPath(..) => false,
+        };
+        let needs_labels = is_managed && lookup.needs_labels().await?;
         let path = persistent::ensure(source).await.map_err(text)?;
         let read_only = is_read_only(volume);
         let group = group.filter(|_| !read_only);
@@ -308,6 +319,10 @@ async fn prepare_files(
             let is_given = std::fs::read_link(mark_of(&marked, &name)).is_ok();
             if let Some(group) = group.filter(|_| !is_given && !is_set_up(&given, &active)) {
                 ownership::give_volume_to_group(&given, group, change)?;
+            }
+            // For each new pod, since files have the level of the pod that created them.
+            if needs_labels && !is_given {
+                selinux::relabel(&given, selinux::level::SHARED);
             }
             mark(&marked, &name, &given)
         };

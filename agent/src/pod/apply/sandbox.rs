@@ -17,6 +17,7 @@ use super::super::model::Attempt;
 use super::{Failed, Ready, Shared, cgroup, create};
 use crate::env::Sources;
 use crate::runtime::{Container, ContainerSpec, RuntimeError, State, labels, sandbox_image};
+use crate::selinux;
 use crate::volume::{self, Volumes};
 
 /// Prepares the pod's files and volumes, starts its sandbox, and connects it to the
@@ -70,7 +71,14 @@ async fn new_sandbox(
         Some(dead) => dead.container.label(labels::HANDLER).to_owned(),
         None => runtime_handler(ctx, pod).await?,
     };
-    let spec = spec.with_handler(&handler);
+    let mut spec = spec.with_handler(&handler);
+    if selinux::confines(ctx.runtime.as_ref()).await.map_err(no_sandbox)? {
+        if netns.is_some() && skiff_api::pod::spec(pod).host_network == Some(true) {
+            // A confined process may not join the node's network namespace.
+            spec.security_opt.push("label=type:spc_t".to_owned());
+        }
+        selinux::level::assign(pod, &mut spec);
+    }
     let permit = ctx.starts.acquire().await;
     let started = start_sandbox(ctx, &spec, work).await.map_err(no_sandbox)?;
     drop(permit);

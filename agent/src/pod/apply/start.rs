@@ -18,6 +18,7 @@ use crate::env::{self, EnvFile, FileKey, Sources};
 use crate::events::Severity;
 use crate::images;
 use crate::runtime::{Container, ContainerSpec, Image, labels};
+use crate::selinux::{self, level};
 use crate::volume::{self, Volumes};
 
 /// Maximum size of a file with variables, since containers write it.
@@ -128,16 +129,35 @@ async fn container_spec(
         .map_err(|error| config_error(error.0))?;
     let asked = wanted.image.as_deref().unwrap_or_default();
     spec.labels.insert(labels::IMAGE.into(), images::reference(asked, image));
-    confine(ctx, pod, wanted, &mut spec);
+    confine(ctx, pod, wanted, &start.volumes, &mut spec).await.map_err(config_error)?;
     Ok(spec)
 }
 
-/// Applies the node's default for seccomp.
-fn confine(ctx: &Context, pod: &Pod, wanted: &Spec, spec: &mut ContainerSpec) {
+/// Applies the node's default for seccomp, and SELinux labels to the container and its files.
+async fn confine(
+    ctx: &Context,
+    pod: &Pod,
+    wanted: &Spec,
+    volumes: &Volumes,
+    spec: &mut ContainerSpec,
+) -> Result<(), String> {
     let context = wanted.security_context.clone().unwrap_or_default();
     if !ctx.runtime.seccomp_default() && container::seccomp_profile(pod, &context).is_none() {
         spec.security_opt.push("seccomp=unconfined".to_owned());
     }
+    if !selinux::confines(ctx.runtime.as_ref()).await? {
+        return Ok(());
+    }
+    level::assign(pod, spec);
+    let paths = volumes.paths.values().map(|volume| volume.path.clone());
+    let paths = paths.chain(spec.mounts.iter().map(|mount| mount.source.clone().into()));
+    let files = level::own_files(&ctx.config.pod_dir(uid(pod)), paths);
+    let level = level::of_files(pod);
+    let relabel = move || {
+        files.iter().for_each(|path| selinux::relabel(path, &level));
+        Ok(())
+    };
+    volume::blocking(relabel).await.map_err(|error| error.to_string())
 }
 
 /// The text of a `Localhost` seccomp profile: a file below `seccomp/` in the data

@@ -401,11 +401,10 @@ fn security_options(pod: &Pod, context: &SecurityContext, seccomp: Option<&str>)
             ("type", &selinux.type_),
             ("level", &selinux.level),
         ];
-        options.extend(
-            parts
-                .into_iter()
-                .filter_map(|(key, value)| Some(format!("label={key}:{}", value.as_ref()?))),
-        );
+        options.extend(parts.into_iter().filter_map(|(key, value)| {
+            let value = value.as_ref().filter(|value| !value.is_empty())?;
+            Some(format!("label={key}:{value}"))
+        }));
     }
     options
 }

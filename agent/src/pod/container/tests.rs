@@ -168,6 +168,11 @@ fn security_profiles_become_docker_options() {
         (json!({}), seccomp("Localhost"), vec!["seccomp={}"]),
         (seccomp("Localhost"), seccomp("RuntimeDefault"), vec![]),
         (seccomp("Unconfined"), json!({}), vec!["seccomp=unconfined"]),
+        (
+            json!({"seLinuxOptions": {"type": "a_t", "level": ""}}),
+            json!({}),
+            vec!["label=type:a_t"],
+        ),
         (json!({}), armor, vec!["apparmor=k8s-x"]),
         (json!({}), json!({"allowPrivilegeEscalation": false}), vec!["no-new-privileges:true"]),
     ];

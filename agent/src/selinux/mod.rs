@@ -1,0 +1,138 @@
+//! SELinux: labels the files that pods mount, since Docker does not relabel bind mounts.
+//!
+//! A confined container may use files of the type `container_file_t` that have its level,
+//! or the shared level `s0`. `level` decides on a pod's level. Files that the agent adds
+//! later inherit the type from their directory.
+//!
+//! Left out: `hostPath` volumes, as in the kubelet, and labels by mount option.
+
+pub(crate) mod level;
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use rustix::fs::{
+    AtFlags, StatxAttributes, StatxFlags, XattrFlags, getxattr, lsetxattr, setxattr, statx,
+};
+use rustix::io::Errno;
+use skiff_files::tree::{self, Entry};
+
+use crate::runtime::Runtime;
+
+const ATTRIBUTE: &str = "security.selinux";
+/// Directories whose labels the machine needs. A `local` volume may name one by mistake.
+const SYSTEM: &str = "/ /boot /dev /etc /home /media /mnt /opt /proc /root /run /srv /sys /tmp \
+                      /usr /usr/bin /usr/lib /usr/lib64 /usr/sbin /var /var/lib /var/log";
+
+/// The state of SELinux in the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// Absent or turned off.
+    Disabled,
+    /// Denials are only logged.
+    Permissive,
+    /// Denials apply.
+    Enforcing,
+}
+
+/// The machine's mode.
+pub fn mode() -> Mode {
+    // The machines of a lab have their own `/sys`.
+    let read = |root| std::fs::read_to_string(format!("{root}/sys/fs/selinux/enforce"));
+    match read("").or_else(|_| read("/proc/1/root")) {
+        Ok(text) if text.trim() == "0" => Mode::Permissive,
+        Ok(_) => Mode::Enforcing,
+        Err(_) => Mode::Disabled,
+    }
+}
+
+/// Whether containers are confined. Costs no call on a machine without SELinux.
+pub(crate) async fn confines(runtime: &dyn Runtime) -> Result<bool, String> {
+    Ok(mode() != Mode::Disabled
+        && runtime.uses_selinux().await.map_err(|error| error.to_string())?)
+}
+
+/// Checks that the file system of `dir`, which need not exist yet, takes labels.
+pub fn can_label(dir: &Path) -> io::Result<()> {
+    let dir = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+    let mut label = [0_u8; 1024];
+    let length = getxattr(dir, ATTRIBUTE, &mut label[..]).unwrap_or(0);
+    let label = &label[..length];
+    let is_fine = label.is_empty() || String::from_utf8_lossy(label).contains(":container_file_t:");
+    if is_fine || setxattr(dir, ATTRIBUTE, label, XattrFlags::empty()) != Err(Errno::NOTSUP) {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "the file system of {} takes no SELinux labels; choose a --data-dir on ext4, XFS or Btrfs",
+        dir.display()
+    )))
+}
+
+/// Gives `root` and its content to the containers of this level. A failure is only logged:
+/// the policy may allow the access anyway, as for NFS, and otherwise denies it.
+pub(crate) fn relabel(root: &Path, level: &str) {
+    let label = format!("system_u:object_r:container_file_t:{level}");
+    let set = |path: &Path| match lsetxattr(path, ATTRIBUTE, label.as_bytes(), XattrFlags::empty())
+    {
+        // Removed meanwhile, or immutable.
+        Err(Errno::NOENT | Errno::PERM) => Ok(()),
+        done => done.map_err(io::Error::from),
+    };
+    if let Err(error) = for_each_file(root, set) {
+        let path = root.display();
+        tracing::warn!(%error, %path, label, "SELinux label not set; the pod may be denied access");
+    }
+}
+
+/// Visits `root` and its content. Links and mounts in it may lead to the host's files, so
+/// they are not followed.
+fn for_each_file(root: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
+    let root = root.canonicalize()?;
+    if SYSTEM.split(' ').any(|dir| root == Path::new(dir)) {
+        return Err(io::Error::other("a system directory keeps its labels; use one below it"));
+    }
+    // First, so that files that are created meanwhile inherit the label.
+    visit(&root)?;
+    let found = root.metadata()?;
+    let enter = |entry: &Entry<'_>| {
+        let flags = statx(entry.parent, entry.name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
+        if flags.is_ok_and(|flags| flags.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+            || (entry.is_dir() && entry.stat.st_dev != found.dev())
+        {
+            return Ok(false);
+        }
+        let parent = format!("/proc/thread-self/fd/{}", entry.parent.as_raw_fd());
+        visit(&Path::new(&parent).join(OsStr::from_bytes(entry.name.to_bytes())))?;
+        Ok(entry.is_dir())
+    };
+    if found.is_dir() { tree::walk(&root, enter, |_, _| Ok(())) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_stay_within_the_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path| dir.path().join(path);
+        std::fs::create_dir_all(at("volume/sub")).unwrap();
+        std::fs::write(at("hosts"), "").unwrap();
+        std::os::unix::fs::symlink(dir.path(), at("volume/sub/out")).unwrap();
+        for (root, expected) in [("volume", "volume sub out"), ("hosts", "hosts")] {
+            let mut names = Vec::new();
+            let visit = |path: &Path| {
+                names.push(path.file_name().unwrap().to_string_lossy().into_owned());
+                path.symlink_metadata().map(drop)
+            };
+            for_each_file(&at(root), visit).unwrap();
+            assert_eq!(names.join(" "), expected);
+        }
+        let refused = for_each_file(Path::new("/usr/../etc"), |_| panic!("visited")).unwrap_err();
+        assert!(refused.to_string().contains("system directory"), "{refused}");
+    }
+}
