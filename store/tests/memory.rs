@@ -16,8 +16,9 @@ const MAY_STAY: usize = 24 << 20;
 
 /// Resident bytes of this process.
 fn resident() -> usize {
-    let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
-    pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let kib = status.split_once("VmRSS:").unwrap().1.split_whitespace().next().unwrap();
+    kib.parse::<usize>().unwrap() << 10
 }
 
 async fn all(store: &Store, write: impl Fn(Key) -> Write) {
