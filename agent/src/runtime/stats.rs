@@ -18,17 +18,19 @@ pub(super) fn of_container(socket: &Path, pid: i32, id: &str) -> Option<Stats> {
     below("").or_else(|| below(&format!("/proc/{}/root", daemon::process(socket)?)))
 }
 
-/// `cgroups` is the text of `/proc/PID/cgroup`. A missing memory or pids controller counts
-/// nothing.
+/// `cgroups` is the text of `/proc/PID/cgroup`. Without the memory or pids controller the
+/// processes are asked, or eviction would pick pods by name.
 fn read(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
     let text = |controller: &str, file: &str| {
         let of = |controller| directory(mounts, cgroups, controller, id);
         read_to_string(of(controller).or_else(|| of(""))?.join(file)).ok()
     };
     let number = |controller, file| text(controller, file)?.trim().parse::<u64>().ok();
+    let sum = |file, key| sum_of(&text("cpuacct", "cgroup.procs").unwrap_or_default(), file, key);
     let usage = number("memory", "memory.current")
         .or_else(|| number("memory", "memory.usage_in_bytes"))
-        .unwrap_or_default();
+        // The proportional set size counts shared pages once.
+        .unwrap_or_else(|| sum("smaps_rollup", "Pss:") << 10);
     let memory = text("memory", "memory.stat").unwrap_or_default();
     let detail = |v1, v2| field(&memory, v1).or_else(|| field(&memory, v2)).unwrap_or_default();
     Some(Stats {
@@ -37,7 +39,7 @@ fn read(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
         memory_usage_bytes: usage,
         memory_rss_bytes: detail("total_rss", "anon"),
         memory_cache_bytes: detail("total_cache", "file"),
-        processes: number("pids", "pids.current").unwrap_or_default(),
+        processes: number("pids", "pids.current").unwrap_or_else(|| sum("status", "Threads:")),
         // Read last: it also shows that the cgroup existed for the other counters.
         cpu_nanos: number("cpuacct", "cpuacct.usage")
             .or_else(|| field(&text("", "cpu.stat")?, "usage_usec")?.checked_mul(1000))?,
@@ -57,6 +59,16 @@ fn directory(mounts: &Path, cgroups: &str, controller: &str, id: &str) -> Option
     (0..=own).map(from).find(|directory| directory.is_dir())
 }
 
+/// Adds up one value of `/proc/PID/FILE` for the processes that still exist.
+fn sum_of(pids: &str, file: &str, key: &str) -> u64 {
+    let number = |pid| {
+        let text = read_to_string(format!("/proc/{pid}/{file}")).ok()?;
+        let rest = text.lines().find_map(|line| line.strip_prefix(key))?;
+        rest.split_whitespace().next()?.parse::<u64>().ok()
+    };
+    pids.lines().filter_map(number).sum()
+}
+
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
@@ -64,6 +76,17 @@ fn field(text: &str, name: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn usage_comes_from_processes_without_controllers() {
+        let mounts = tempfile::tempdir().unwrap();
+        let dir = mounts.path().join("c1");
+        std::fs::create_dir(&dir).unwrap();
+        std::fs::write(dir.join("cpu.stat"), "usage_usec 7").unwrap();
+        std::fs::write(dir.join("cgroup.procs"), format!("0\n{}\n", std::process::id())).unwrap();
+        let found = read(mounts.path(), "0::/c1", "c1").unwrap();
+        assert!(found.memory_bytes > 1 << 18 && found.processes > 0, "{found:?}");
+    }
 
     #[test]
     fn both_cgroup_versions_give_the_same_counters() {
