@@ -10,6 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skiff_test_needs::{OLD_KUBECTL, skipped};
 
+use crate::patience::{stretched, stretched_flag};
 use crate::repository;
 
 /// Longest time for one program. `kubectl delete`, for one, would wait for a week.
@@ -81,9 +82,10 @@ pub fn run(mut command: Command, input: Option<&str>) -> Output {
     }
     let (pid, (ended, end)) = (Pid::from_raw(child.id().cast_signed()), mpsc::channel());
     std::thread::spawn(move || ended.send(child.wait_with_output()));
-    let Ok(output) = end.recv_timeout(LIMIT) else {
+    let limit = stretched(LIMIT);
+    let Ok(output) = end.recv_timeout(limit) else {
         let _ = kill(pid, Signal::SIGKILL);
-        panic!("{shown} has not ended after {LIMIT:?}");
+        panic!("{shown} has not ended after {limit:?}");
     };
     let output = output.unwrap_or_else(|error| panic!("{shown}: {error}"));
     Output {
@@ -147,7 +149,8 @@ fn kubectl_at(program: &Path, kubeconfig: &Path, arguments: &[&str]) -> Command 
     let data_dir = kubeconfig.parent().filter(|_| kubeconfig.ends_with("admin.kubeconfig"));
     let cache = data_dir.unwrap_or(kubeconfig).with_extension("cache");
     let mut command = Command::new(program);
-    command.env("KUBECONFIG", kubeconfig).arg("--cache-dir").arg(cache).args(arguments);
+    command.env("KUBECONFIG", kubeconfig).arg("--cache-dir").arg(cache);
+    command.args(arguments.iter().copied().map(stretched_flag));
     command
 }
 

@@ -18,6 +18,7 @@ mod load;
 mod master;
 mod namespace;
 mod panics;
+mod patience;
 mod read_back;
 mod registry;
 mod sandbox;
@@ -43,6 +44,8 @@ pub use shared::{InUse, Shared};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use patience::stretched;
+
 /// The repository's directory.
 pub fn repository() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -58,6 +61,7 @@ pub fn eventually<T>(
     limit: Duration,
     mut check: impl FnMut() -> Result<T, String>,
 ) -> T {
+    let limit = stretched(limit);
     let deadline = Instant::now() + limit;
     loop {
         match check() {
@@ -65,7 +69,7 @@ pub fn eventually<T>(
             Err(complaint) if Instant::now() > deadline => {
                 panic!("{what}: not within {limit:?}: {complaint}")
             }
-            Err(_) => std::thread::sleep(Duration::from_millis(50)),
+            Err(_) => std::thread::sleep(stretched(Duration::from_millis(50))),
         }
     }
 }
