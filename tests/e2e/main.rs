@@ -7,6 +7,7 @@
 mod address_change;
 mod apply;
 mod backup;
+mod check;
 mod connectivity;
 mod docker;
 mod etcd;

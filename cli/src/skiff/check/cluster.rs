@@ -7,8 +7,9 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use skiff_api::conditions;
-use skiff_api::node::is_ready;
+use skiff_api::node::{is_hollow, is_ready};
 use skiff_apiserver::members::Group;
+use skiff_pod_network::internal_ips;
 
 use super::super::certificates::{Certificate, span};
 use super::finding::{Finding, Level};
@@ -130,7 +131,7 @@ fn certificates(certificates: &[Certificate], now: Timestamp) -> Finding {
 }
 
 fn nodes(cluster: &Cluster) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut found = shared_addresses(&cluster.nodes);
     for node in &cluster.nodes {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let subject = format!("node {name}");
@@ -151,7 +152,7 @@ fn nodes(cluster: &Cluster) -> Vec<Finding> {
             found.push(Finding::error(
                 &subject,
                 format!("logs and exec fail: {why}"),
-                "open port 10250/tcp for the masters there, or correct its --node-ip",
+                "open 10250/tcp there (`skiff check` on that machine tells how), or correct its --node-ip",
             ));
         }
         for condition in conditions {
@@ -176,8 +177,21 @@ fn nodes(cluster: &Cluster) -> Vec<Finding> {
     found
 }
 
+/// Running nodes with the address of another one.
+fn shared_addresses(nodes: &[Node]) -> Vec<Finding> {
+    let mut owners = BTreeMap::new();
+    let running = nodes.iter().filter(|node| is_ready(node) && !is_hollow(node));
+    let found = running.filter_map(|node| {
+        let (name, address) = (node.metadata.name.as_ref()?, internal_ips(node)?.primary());
+        let message = format!("has the address {address}, like {}", owners.insert(address, name)?);
+        let cure = "give each the address that other machines reach with --node-ip";
+        Some(Finding::error(format!("node {name}"), message, cure))
+    });
+    found.collect()
+}
+
 /// Cures for the reasons for which containers wait.
-const WAITING: [(&str, Level, &str); 7] = [
+const WAITING: [(&str, Level, &str); 9] = [
     ("ErrImagePull", Level::Error, "check the name, or load the image: skiffctl image load"),
     ("ImagePullBackOff", Level::Error, "check the name, or load the image: skiffctl image load"),
     ("ErrImageNeverPull", Level::Error, "load the image: skiffctl image load"),
@@ -185,6 +199,8 @@ const WAITING: [(&str, Level, &str); 7] = [
     ("CrashLoopBackOff", Level::Error, "skiffctl logs --previous"),
     ("CreateContainerConfigError", Level::Error, "create the ConfigMap or Secret that it names"),
     ("CreateContainerError", Level::Error, "skiffctl describe pod"),
+    ("RunContainerError", Level::Error, "skiffctl describe pod"),
+    ("ContainerCreating", Level::Warning, "skiffctl describe pod"),
 ];
 
 fn pods(cluster: &Cluster) -> Vec<Finding> {
@@ -211,7 +227,7 @@ fn pod(pod: &Pod) -> Option<Finding> {
     for waiting in waiting {
         let reason = waiting.reason.as_deref().unwrap_or_default();
         if let Some((_, level, cure)) = WAITING.iter().find(|(known, _, _)| *known == reason) {
-            let message = waiting.message.as_deref().unwrap_or_default();
+            let message = waiting.message.as_deref().unwrap_or("has not started yet");
             let finding =
                 Finding::warning(format!("pod {name}"), format!("{reason}: {message}"), *cure);
             return Some(Finding { level: *level, ..finding });
@@ -323,7 +339,17 @@ mod tests {
     #[test]
     fn each_problem_is_found_with_its_cure() {
         type Change = fn(&mut Cluster);
-        let cases: [(Change, &str, &str); 8] = [
+        let cases: [(Change, &str, &str); 10] = [
+            (|c| c.pods = waiting("ContainerCreating"), "pod d/p", "describe pod"),
+            (
+                |c| {
+                    let address = of(json!({"type": "InternalIP", "address": "10.0.2.15"}));
+                    c.nodes[0].status.as_mut().unwrap().addresses = Some(address);
+                    c.nodes.push(c.nodes[0].clone());
+                },
+                "node n1",
+                "--node-ip",
+            ),
             (
                 |c| {
                     let silent =

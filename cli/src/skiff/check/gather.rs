@@ -1,95 +1,93 @@
-//! Reads the state of this machine. Changes nothing.
+//! Reads the state of this machine. Changes nothing, but the kernel may load modules.
 
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
-use std::process::Command;
 
+use nix::errno::Errno;
 use nix::libc;
-use serde_json::Value;
-use skiff_agent::address;
+use nix::unistd::{AccessFlags, access};
+use skiff_agent::cgroup::controllers;
+use skiff_agent::runtime::engine;
+use skiff_agent::{address, selinux};
+use skiff_ip::{Cidrs, Ips};
+use skiff_pod_network::{PROBE_PORT, features};
 
 use super::super::args::CheckArgs;
-use super::super::{node_name, preflight};
-use super::machine::{Machine, closed_chains};
+use super::super::{cluster_info, node_name, preflight};
+use super::machine::Machine;
+use super::running::Flags;
 
-/// Kernel modules for rules, pods and networks between nodes.
-const MODULES: [&str; 3] = ["nf_tables", "veth", "vxlan"];
-
-/// Ports that other machines connect to.
-const OPEN_PORTS: [&str; 4] = ["6443/tcp", "10250/tcp", "8472/udp", "8473/udp"];
+/// Commands that install a package, each beginning with its program.
+const INSTALLERS: [&str; 5] =
+    ["apt-get install", "dnf install", "zypper install", "pacman -S", "apk add"];
 
 /// Reads the state of this machine, which may join the master at `server`.
-pub(super) fn machine(args: &CheckArgs, server: Option<SocketAddr>) -> Machine {
-    let address = server.map_or_else(address::own, address::towards);
-    let address = address.map_err(|error| format!("{error:#}"));
-    let rules = run("nft", &["list", "ruleset"]);
-    let chains = run("nft", &["-j", "list", "chains"]).unwrap_or_default();
-    let named = rules.as_deref().unwrap_or_default();
-    let unnamed = OPEN_PORTS.into_iter().filter(|port| {
-        let number = port.split('/').next().unwrap_or_default();
-        !named.split(|c: char| !c.is_ascii_digit()).any(|word| word == number)
-    });
+pub(super) fn machine(
+    args: &CheckArgs,
+    flags: &Flags,
+    server: Option<SocketAddr>,
+    cluster: Cidrs,
+) -> Machine {
+    let data_dir = args.master.data_dir.as_path();
+    let address = match flags.get::<Ips>("node-ip") {
+        Some(given) => Ok(given.primary()),
+        None => server.map_or_else(address::own, address::for_node),
+    };
+    let docker = engine::examine(&args.docker_socket);
+    let images = docker.as_ref().ok().and_then(|engine| engine.info["DockerRootDir"].as_str());
+    let disks = [data_dir].into_iter().chain(images.map(Path::new));
+    let disk_percent = disks.map(disk_percent).min().flatten();
+    let written = [existing(data_dir), Path::new("/proc/sys/net/ipv4/ip_forward")];
+    let is_read_only = |path: &&Path| access(*path, AccessFlags::W_OK) == Err(Errno::EROFS);
+    let host_name = || preflight::host_name().and_then(node_name::checked);
     Machine {
         is_root: nix::unistd::Uid::effective().is_root(),
-        is_in_use: preflight::holder(&args.master.data_dir).is_some(),
-        kernel: kernel(),
-        missing_modules: missing_modules(&kernel()),
-        closed_chains: closed_chains(&serde_json::from_str(&chains).unwrap_or(Value::Null)),
-        unnamed_ports: unnamed.collect(),
-        // Only root may list rules; `check` says so.
-        nft: match (rules, nix::unistd::Uid::effective().is_root()) {
-            (Err(why), true) => Err(why),
-            _ => preflight::need_nft().map_err(|error| error.to_string()),
-        },
-        docker: docker_version(&args.docker_socket),
+        is_in_use: preflight::holder(data_dir).is_some(),
+        is_node: cluster_info::remembered(data_dir).is_some() && !args.master.kubeconfig().exists(),
+        installer: installer(),
+        kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
+        has_nft: preflight::need_nft().is_ok(),
+        missing_modules: features::missing_modules(cluster).map_err(|error| error.to_string()),
+        missing_controllers: controllers::missing(&args.docker_socket)
+            .map_err(|error| error.to_string()),
+        docker: docker.map(|engine| (engine.version, engine.warning)),
         lacks_apparmor_parser: lacks_apparmor_parser(),
+        selinux: matches!(selinux::mode(), selinux::Mode::Enforcing)
+            .then(|| selinux::can_label(data_dir).map_err(|error| error.to_string())),
+        read_only: written.into_iter().find(is_read_only).map(Path::to_owned),
         taken_ports: taken_ports(),
         is_synchronized: is_synchronized(),
         name_servers: name_servers(&read("/etc/resolv.conf")),
-        host_name: preflight::host_name()
-            .and_then(node_name::checked)
+        host_name: flags
+            .get("node-name")
+            .map_or_else(host_name, Ok)
             .map_err(|error| error.to_string()),
-        address,
+        is_address_shared: address.as_ref().is_ok_and(|own| address::is_shared(*own)),
+        address: address.map_err(|error| format!("{error:#}")),
         memory_mib: memory_mib(&read("/proc/meminfo")),
-        disk_percent: disk_percent(&args.master.data_dir),
+        disk_percent,
     }
 }
 
-fn read(path: &str) -> String {
+/// A file's text; empty if it cannot be read.
+pub(super) fn read(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-/// Output of a program, or the first line of its error.
-fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
-    let output = Command::new(program).args(arguments).output();
-    let output = output.map_err(|error| format!("{program}: {error}"))?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-    }
-    let error = String::from_utf8_lossy(&output.stderr).into_owned();
-    Err(error.lines().next().unwrap_or("failed").to_owned())
-}
-
-fn kernel() -> String {
-    read("/proc/sys/kernel/osrelease").trim().to_owned()
-}
-
-/// Modules that this kernel neither has built in nor can load. Without a list of
-/// modules none counts as missing.
-fn missing_modules(release: &str) -> Vec<&'static str> {
-    let dir = Path::new("/lib/modules").join(release);
-    let list = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
-    let known = list("modules.dep") + &list("modules.builtin");
-    let is_missing = |module: &&str| {
-        let loaded = Path::new("/sys/module").join(module).exists();
-        !known.is_empty() && !loaded && !known.contains(&format!("/{module}.ko"))
+/// The command that installs packages on this distribution.
+pub(super) fn installer() -> &'static str {
+    let exists = |command: &&str| {
+        let program = command.split(' ').next().unwrap_or_default();
+        ["/usr/bin", "/sbin"].iter().any(|dir| Path::new(dir).join(program).exists())
     };
-    MODULES.into_iter().filter(is_missing).collect()
+    INSTALLERS.into_iter().find(exists).unwrap_or(INSTALLERS[0])
 }
 
-fn docker_version(socket: &Path) -> Result<String, String> {
-    let engine = skiff_agent::runtime::engine::examine(socket);
-    engine.map(|engine| engine.version).map_err(|error| error.to_string())
+/// Whether a program listens on a TCP port.
+pub(super) fn is_taken(port: u16) -> bool {
+    TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
+        .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 fn lacks_apparmor_parser() -> bool {
@@ -100,16 +98,14 @@ fn lacks_apparmor_parser() -> bool {
 }
 
 fn taken_ports() -> Vec<(String, &'static str)> {
-    let all = Ipv4Addr::UNSPECIFIED;
-    let tcp = |address: Ipv4Addr, port: u16| TcpListener::bind((address, port)).is_err();
     let mut taken = Vec::new();
     for (port, purpose) in [(6443, "the API server"), (10250, "logs and exec")] {
-        if tcp(all, port) {
+        if is_taken(port) {
             taken.push((format!("{port}/tcp"), purpose));
         }
     }
-    if UdpSocket::bind((Ipv4Addr::LOCALHOST, 10053)).is_err() || tcp(Ipv4Addr::LOCALHOST, 10053) {
-        taken.push(("10053/udp".to_owned(), "cluster DNS"));
+    if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PROBE_PORT)).is_err() {
+        taken.push((format!("{PROBE_PORT}/udp"), "probes between nodes"));
     }
     taken
 }
@@ -134,11 +130,16 @@ fn memory_mib(meminfo: &str) -> u64 {
     kib.unwrap_or(0) >> 10
 }
 
-/// Free part of the disk that holds `dir`, or will.
-fn disk_percent(dir: &Path) -> u64 {
-    let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/"));
-    let Ok(disk) = nix::sys::statvfs::statvfs(existing) else { return 100 };
-    (disk.blocks_available() * 100).checked_div(disk.blocks()).unwrap_or(100)
+/// The directory, or the one in which it will be made.
+fn existing(dir: &Path) -> &Path {
+    dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."))
+}
+
+/// Free part of the disk that holds `dir`, or will: of its space or its inodes, whichever is less.
+fn disk_percent(dir: &Path) -> Option<u64> {
+    let disk = nix::sys::statvfs::statvfs(existing(dir)).ok()?;
+    let parts = [(disk.blocks_available(), disk.blocks()), (disk.files_available(), disk.files())];
+    parts.into_iter().filter_map(|(free, all)| free.saturating_mul(100).checked_div(all)).min()
 }
 
 #[cfg(test)]
@@ -150,11 +151,5 @@ mod tests {
         assert_eq!(name_servers("# nameserver x\nnameserver 1.1.1.1\nsearch a\n"), 1);
         assert_eq!(memory_mib("MemTotal:        2048000 kB\nMemFree: 1 kB\n"), 2000);
         assert_eq!(memory_mib(""), 0);
-    }
-
-    #[test]
-    fn the_own_kernel_is_not_mistaken() {
-        assert!(!kernel().is_empty());
-        assert_eq!(missing_modules("no-such-release"), [""; 0]);
     }
 }

@@ -1,16 +1,18 @@
-//! Checks of a machine: kernel, Docker, ports, firewall, time, DNS, addresses.
+//! Checks of a machine: kernel, cgroups, Docker, security modules, ports, time, DNS, addresses.
+//!
+//! A fact that could not be read is a warning, never ok.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
+use std::path::PathBuf;
 
-use serde_json::Value;
+use skiff_agent::cgroup::controllers::Controller;
+use skiff_agent::runtime::engine::Unfit;
 
-use super::finding::Finding;
+use super::finding::{Finding, Level};
 
-/// Address of every VirtualBox machine on its NAT network.
-const NAT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 2, 15));
-
-/// Oldest Docker that works.
-const DOCKER: (u32, u32) = (20, 10);
+/// Modules without which pods run, each with the feature that needs it.
+const OPTIONAL_MODULES: [(&str, &str); 2] =
+    [("vxlan", "nodes in other networks"), ("nft_fib_inet", "NetworkPolicies")];
 
 /// Memory in MiB below which pods find no room beside Docker and Skiff.
 const MEMORY_MIB: u64 = 400;
@@ -23,21 +25,24 @@ pub(super) struct Machine {
     pub(super) is_root: bool,
     /// Whether a Skiff runs here, which then uses the ports.
     pub(super) is_in_use: bool,
+    /// Whether it has joined a cluster, and is no master.
+    pub(super) is_node: bool,
+    /// The command that installs a package.
+    pub(super) installer: &'static str,
     pub(super) kernel: String,
-    /// Kernel modules that are missing. Empty if the kernel does not tell.
-    pub(super) missing_modules: Vec<&'static str>,
-    /// Answer of `nft`, or its error.
-    pub(super) nft: Result<(), String>,
-    /// Docker's version, or its error.
-    pub(super) docker: Result<String, String>,
+    pub(super) has_nft: bool,
+    pub(super) missing_modules: Result<Vec<&'static str>, String>,
+    pub(super) missing_controllers: Result<Vec<Controller>, String>,
+    /// Docker's version, and the reason that some pods cannot run on it.
+    pub(super) docker: Result<(String, Option<Unfit>), Unfit>,
+    /// Whether the pods' files can be labelled; `None` unless SELinux is enforcing.
+    pub(super) selinux: Option<Result<(), String>>,
+    /// A place that Skiff writes to, on a read-only file system.
+    pub(super) read_only: Option<PathBuf>,
     /// Whether the kernel has AppArmor on, and the program that Docker needs for it is missing.
     pub(super) lacks_apparmor_parser: bool,
     /// Ports with their purpose that other programs use.
     pub(super) taken_ports: Vec<(String, &'static str)>,
-    /// Chains for incoming packets that drop what no rule accepts.
-    pub(super) closed_chains: Vec<String>,
-    /// Ports for other machines that no rule of the firewall names.
-    pub(super) unnamed_ports: Vec<&'static str>,
     /// Whether the clock is synchronized; `None` if unknown.
     pub(super) is_synchronized: Option<bool>,
     pub(super) name_servers: usize,
@@ -45,38 +50,42 @@ pub(super) struct Machine {
     pub(super) host_name: Result<String, String>,
     /// Address for other machines.
     pub(super) address: Result<IpAddr, String>,
+    /// Whether other virtual machines have the same.
+    pub(super) is_address_shared: bool,
     pub(super) memory_mib: u64,
-    /// Free part of the disk with the data directory, in percent.
-    pub(super) disk_percent: u64,
+    /// Free part of the fuller disk of the data directory's and Docker's, in percent.
+    pub(super) disk_percent: Option<u64>,
 }
 
 /// Judges a machine.
 pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
-    let mut found = vec![kernel(machine), docker(&machine.docker)];
-    if machine.lacks_apparmor_parser && machine.docker.is_ok() {
-        found.push(Finding::error(
-            "apparmor",
-            "on in the kernel, but apparmor_parser is missing: Docker starts no container",
-            "apt-get install apparmor",
-        ));
-    }
+    let mut found = vec![kernel(machine), docker(machine)];
+    found.extend(cgroups(machine));
+    found.extend(security_modules(machine));
     if !machine.is_root {
         found.push(Finding::warning(
             "user",
-            "not root: rules and ports are checked in part",
-            "run `sudo skiff check`",
+            "not root: the firewall is not checked",
+            "sudo skiff check",
         ));
     }
+    if machine.is_node && !machine.is_in_use {
+        let message = "this machine has joined a cluster, but its agent does not run";
+        found.push(Finding::warning("agent", message, "systemctl start skiff-agent"));
+    }
     found.extend(ports(machine));
-    found.extend(firewall(machine));
     found.push(match machine.is_synchronized {
         Some(false) => Finding::warning(
             "clock",
             "not synchronized; certificates and tokens need the right time",
-            "timedatectl set-ntp true",
+            format!("timedatectl set-ntp true || {} chrony", machine.installer),
         ),
         Some(true) => Finding::ok("clock", "synchronized"),
-        None => Finding::ok("clock", "the kernel does not tell whether it is synchronized"),
+        None => Finding::warning(
+            "clock",
+            "the kernel does not tell whether it is synchronized",
+            "compare `date` on all machines",
+        ),
     });
     found.push(match machine.name_servers {
         0 => Finding::warning(
@@ -97,40 +106,84 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
 
 fn kernel(machine: &Machine) -> Finding {
     let version = &machine.kernel;
-    if !machine.missing_modules.is_empty() {
-        let missing = machine.missing_modules.join(", ");
-        return Finding::error(
-            "kernel",
-            format!("Linux {version} without {missing}"),
-            "boot the distribution's standard kernel, not one for minimal or cloud machines",
-        );
-    }
-    match &machine.nft {
-        Ok(()) => Finding::ok("kernel", format!("Linux {version} with nftables")),
+    let missing = match &machine.missing_modules {
+        _ if !machine.is_root => {
+            let message = format!("Linux {version}; only root can try its features");
+            return Finding::warning("kernel", message, "sudo skiff check");
+        }
+        _ if !machine.has_nft => {
+            let cure = format!("{} nftables", machine.installer);
+            return Finding::error("kernel", "the program nft is missing", cure);
+        }
         Err(why) => {
-            Finding::error("kernel", format!("nft fails: {why}"), "apt-get install nftables")
+            let message = format!("cannot set up a network namespace: {why}");
+            return Finding::error(
+                "kernel",
+                message,
+                "use a virtual machine or a privileged container",
+            );
+        }
+        Ok(missing) if missing.is_empty() => {
+            return Finding::ok("kernel", format!("Linux {version} with nftables, veth and VXLAN"));
+        }
+        Ok(missing) => missing,
+    };
+    let cure = if version.contains("microsoft") {
+        "in Windows: `wsl --update`, then `wsl --shutdown`".to_owned()
+    } else if version.ends_with("-raspi") {
+        format!("{} linux-modules-extra-raspi && reboot", machine.installer)
+    } else {
+        "reboot if the kernel was upgraded, or else boot the distribution's standard kernel"
+            .to_owned()
+    };
+    let feature = |module: &&str| Some(OPTIONAL_MODULES.iter().find(|one| one.0 == *module)?.1);
+    let (level, lost) = match missing.iter().map(feature).collect::<Option<Vec<_>>>() {
+        Some(features) => (Level::Warning, features.join(" and ")),
+        None => (Level::Error, "pods and Services".to_owned()),
+    };
+    let message = format!("Linux {version} lacks {}, which {lost} need", missing.join(", "));
+    Finding { level, ..Finding::warning("kernel", message, cure) }
+}
+
+fn docker(machine: &Machine) -> Finding {
+    match &machine.docker {
+        Ok((version, None)) => Finding::ok("docker", format!("version {version}")),
+        Ok((_, Some(unfit))) => Finding::warning("docker", &unfit.message, &unfit.cure),
+        Err(unfit) => Finding::error("docker", &unfit.message, &unfit.cure),
+    }
+}
+
+fn cgroups(machine: &Machine) -> Vec<Finding> {
+    match &machine.missing_controllers {
+        Ok(missing) if missing.is_empty() => {
+            vec![Finding::ok("cgroups", "limit CPU, memory and processes")]
+        }
+        Ok(missing) => {
+            missing.iter().map(|one| Finding::error("cgroups", one.problem(), one.cure())).collect()
+        }
+        Err(why) => {
+            let cure =
+                "mount -t cgroup2 none /sys/fs/cgroup, unless `findmnt /sys/fs/cgroup` shows one";
+            vec![Finding::warning("cgroups", format!("cannot be read: {why}"), cure)]
         }
     }
 }
 
-fn docker(docker: &Result<String, String>) -> Finding {
-    let version = match docker {
-        Ok(version) => version,
-        Err(why) => {
-            let cure = "systemctl start docker, or apt-get install docker.io";
-            return Finding::error("docker", why, cure);
-        }
-    };
-    let mut numbers = version.split('.').map(|number| number.parse::<u32>().ok());
-    let number = (numbers.next().flatten(), numbers.next().flatten());
-    match number {
-        (Some(major), Some(minor)) if (major, minor) < DOCKER => Finding::error(
-            "docker",
-            format!("version {version} is too old"),
-            format!("install {}.{} or newer", DOCKER.0, DOCKER.1),
-        ),
-        _ => Finding::ok("docker", format!("version {version}")),
-    }
+fn security_modules(machine: &Machine) -> impl Iterator<Item = Finding> {
+    let apparmor = machine.lacks_apparmor_parser.then(|| {
+        let package =
+            if machine.installer.starts_with("zypper") { "apparmor-parser" } else { "apparmor" };
+        Finding::error(
+            "apparmor",
+            "on in the kernel, but apparmor_parser is missing: Docker starts no container",
+            format!("{} {package} && systemctl try-restart docker", machine.installer),
+        )
+    });
+    let selinux = machine.selinux.as_ref().map(|labels| match labels {
+        Ok(()) => Finding::ok("selinux", "enforcing, and the pods' files can be labelled"),
+        Err(why) => Finding::error("selinux", why, "until then, `setenforce 0` lets pods run"),
+    });
+    apparmor.into_iter().chain(selinux)
 }
 
 fn ports(machine: &Machine) -> Vec<Finding> {
@@ -151,27 +204,11 @@ fn ports(machine: &Machine) -> Vec<Finding> {
     taken.collect()
 }
 
-fn firewall(machine: &Machine) -> Option<Finding> {
-    let [first, ..] = machine.closed_chains.as_slice() else {
-        return machine.is_root.then(|| Finding::ok("firewall", "lets packets in"));
-    };
-    if machine.unnamed_ports.is_empty() {
-        return Some(Finding::ok("firewall", format!("{first} drops packets, but not Skiff's")));
-    }
-    let ports = machine.unnamed_ports.join(", ");
-    let allow = machine.unnamed_ports.iter().map(|port| format!("ufw allow {port}"));
-    Some(Finding::warning(
-        "firewall",
-        format!("{first} drops packets by default, and no rule names {ports}"),
-        format!("with ufw: {}", allow.collect::<Vec<_>>().join(" && ")),
-    ))
-}
-
 fn address(machine: &Machine) -> Finding {
     match &machine.address {
-        Ok(NAT) => Finding::warning(
+        Ok(address) if machine.is_address_shared => Finding::warning(
             "address",
-            format!("{NAT}, which every VirtualBox machine has"),
+            format!("{address}, which every virtual machine behind this NAT has"),
             "give the address that other machines reach with --node-ip",
         ),
         Ok(address) if address.is_loopback() => Finding::warning(
@@ -193,32 +230,25 @@ fn room(machine: &Machine) -> [Finding; 2] {
         ),
         mib => Finding::ok("memory", format!("{mib} MiB")),
     };
-    let disk = match machine.disk_percent {
-        free if free <= DISK_PERCENT => Finding::warning(
+    let disk = match (&machine.read_only, machine.disk_percent) {
+        (Some(path), _) => Finding::error(
+            "disk",
+            format!("{} is on a read-only file system", path.display()),
+            "`findmnt -T PATH` names it, and `mount -o remount,rw` makes it writable",
+        ),
+        (None, None) => Finding::warning("disk", "its free space is unknown", "df -h"),
+        (None, Some(free @ ..=DISK_PERCENT)) => Finding::warning(
             "disk",
             format!("{free}% free; below {DISK_PERCENT}% pods are evicted"),
             "free some space, such as with `docker system prune`",
         ),
-        free => Finding::ok("disk", format!("{free}% free")),
+        (None, Some(free)) => Finding::ok("disk", format!("{free}% free")),
     };
     [memory, disk]
 }
 
-/// Chains in the output of `nft -j list chains` that drop incoming packets by
-/// default.
-pub(super) fn closed_chains(ruleset: &Value) -> Vec<String> {
-    let entries = ruleset["nftables"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let chains = entries.iter().map(|entry| &entry["chain"]);
-    let closed = chains.filter(|chain| chain["hook"] == "input" && chain["policy"] == "drop");
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    closed
-        .map(|chain| format!("chain {} of table {}", text(&chain["name"]), text(&chain["table"])))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::finding::Level;
     use super::*;
 
     fn machine() -> Machine {
@@ -226,30 +256,48 @@ mod tests {
             is_root: true,
             is_in_use: false,
             kernel: "6.1.0".into(),
-            missing_modules: Vec::new(),
-            nft: Ok(()),
-            docker: Ok("20.10.24+dfsg1".into()),
+            is_node: false,
+            installer: "dnf install",
+            has_nft: true,
+            missing_modules: Ok(Vec::new()),
+            missing_controllers: Ok(Vec::new()),
+            docker: Ok(("20.10.24".into(), None)),
+            selinux: Some(Ok(())),
+            read_only: None,
             lacks_apparmor_parser: false,
             taken_ports: Vec::new(),
-            closed_chains: Vec::new(),
-            unnamed_ports: Vec::new(),
             is_synchronized: Some(true),
             name_servers: 1,
             host_name: Ok("web".into()),
             address: Ok([192, 0, 2, 7].into()),
             memory_mib: 480,
-            disk_percent: 40,
+            is_address_shared: false,
+            disk_percent: Some(40),
         }
     }
 
     #[test]
     fn each_problem_is_found_with_its_cure() {
         type Change = fn(&mut Machine);
-        let cases: [(Change, &str, Level, &str); 14] = [
-            (|m| m.missing_modules = vec!["veth"], "kernel", Level::Error, "standard kernel"),
-            (|m| m.nft = Err("not found".into()), "kernel", Level::Error, "install nftables"),
-            (|m| m.docker = Err("refused".into()), "docker", Level::Error, "start docker"),
-            (|m| m.docker = Ok("19.03.1".into()), "docker", Level::Error, "20.10 or newer"),
+        fn busy() -> Unfit {
+            Unfit { message: "busy".into(), cure: "try again".into() }
+        }
+        let cases: &[(Change, &str, Level, &str)] = &[
+            (|m| m.missing_modules = Ok(vec!["veth"]), "kernel", Level::Error, "standard kernel"),
+            (|m| m.missing_modules = Ok(vec!["vxlan"]), "kernel", Level::Warning, "reboot"),
+            (|m| m.missing_modules = Err("EPERM".into()), "kernel", Level::Error, "privileged"),
+            (|m| m.has_nft = false, "kernel", Level::Error, "dnf install nftables"),
+            (|m| m.docker = Err(busy()), "docker", Level::Error, "try again"),
+            (
+                |m| m.missing_controllers = Ok(vec![Controller::Memory]),
+                "cgroups",
+                Level::Error,
+                "cgroup_enable=memory",
+            ),
+            (|m| m.missing_controllers = Err("none".into()), "cgroups", Level::Warning, "mount"),
+            (|m| m.selinux = Some(Err("no labels".into())), "selinux", Level::Error, "setenforce"),
+            (|m| m.is_node = true, "agent", Level::Warning, "start skiff-agent"),
+            (|m| m.read_only = Some("/var".into()), "disk", Level::Error, "remount"),
             (|m| m.lacks_apparmor_parser = true, "apparmor", Level::Error, "install apparmor"),
             (
                 |m| m.taken_ports = vec![("6443/tcp".into(), "the API server")],
@@ -257,25 +305,16 @@ mod tests {
                 Level::Error,
                 "sport = :6443",
             ),
-            (
-                |m| {
-                    m.closed_chains = vec!["chain INPUT of table filter".into()];
-                    m.unnamed_ports = vec!["10250/tcp"];
-                },
-                "firewall",
-                Level::Warning,
-                "ufw allow 10250/tcp",
-            ),
             (|m| m.is_synchronized = Some(false), "clock", Level::Warning, "set-ntp"),
             (|m| m.name_servers = 0, "dns", Level::Warning, "nameserver"),
             (|m| m.host_name = Err("my_box".into()), "name", Level::Error, "--node-name"),
-            (|m| m.address = Ok(NAT), "address", Level::Warning, "--node-ip"),
+            (|m| m.is_address_shared = true, "address", Level::Warning, "--node-ip"),
             (|m| m.address = Ok([127, 0, 0, 1].into()), "address", Level::Warning, "--node-ip"),
             (|m| m.memory_mib = 256, "memory", Level::Warning, "512 MB"),
-            (|m| m.disk_percent = 3, "disk", Level::Warning, "docker system prune"),
+            (|m| m.disk_percent = Some(3), "disk", Level::Warning, "docker system prune"),
         ];
         assert!(findings(&machine()).iter().all(|finding| finding.level == Level::Ok));
-        for (change, subject, level, cure) in cases {
+        for &(change, subject, level, cure) in cases {
             let mut broken = machine();
             change(&mut broken);
             let found = findings(&broken);
@@ -292,17 +331,5 @@ mod tests {
         used.is_in_use = true;
         used.taken_ports = vec![("6443/tcp".into(), "the API server")];
         assert!(findings(&used).iter().all(|finding| finding.level == Level::Ok));
-    }
-
-    #[test]
-    fn only_input_chains_that_drop_are_closed() {
-        let chain = |hook: &str, policy: &str| {
-            serde_json::json!({"chain": {"family": "ip", "table": "filter", "name": hook, "hook": hook,
-                "policy": policy}})
-        };
-        let ruleset = serde_json::json!({"nftables": [{"metainfo": {}}, chain("input", "drop"),
-            chain("forward", "drop"), chain("input", "accept")]});
-        assert_eq!(closed_chains(&ruleset), ["chain input of table filter"]);
-        assert_eq!(closed_chains(&Value::Null), [""; 0]);
     }
 }

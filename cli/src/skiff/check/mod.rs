@@ -1,14 +1,17 @@
 //! `skiff check`: finds out why a machine cannot join, or a cluster misbehaves.
 //!
-//! [`gather`] reads this machine, and [`machine`] judges it. With a master on this
-//! machine, [`cluster`] judges the state of its API. Each problem has its cure.
+//! [`gather`] reads this machine, and [`machine`] judges it; [`firewall`] does both for its rules.
+//! With a master here, [`cluster`] judges the state of its API. Each problem has its cure.
 
 mod cluster;
 mod finding;
+mod firewall;
 mod gather;
 mod machine;
+mod running;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -17,9 +20,12 @@ use jiff::Timestamp;
 use kube::Client;
 use kube::api::ListParams;
 use serde::de::DeserializeOwned;
+use skiff_agent::address;
 use skiff_client::Api;
+use skiff_hostnet::local;
 use skiff_hostnet::survey::Used;
-use skiff_ip::Family;
+use skiff_ip::{Cidrs, Family, Ips};
+use skiff_pod_network::internal_ips;
 use tokio::time::timeout;
 
 use super::args::CheckArgs;
@@ -27,9 +33,15 @@ use super::ranges::Ranges;
 use super::{agent, certificates, cluster_info, member, overlaps, reach, token};
 use cluster::Cluster;
 use finding::{Finding, Level};
+use firewall::Site;
+use machine::Machine;
+use running::Flags;
 
 /// Time-out for a node's answer through a master.
 const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Time-out for reading the whole cluster.
+const CLUSTER_PATIENCE: Duration = Duration::from_secs(60);
 
 /// Seconds by which a clock may differ from a master's.
 const CLOCK_SECONDS: i64 = 10;
@@ -37,10 +49,23 @@ const CLOCK_SECONDS: i64 = 10;
 /// Checks this machine, the way to a master if one is given, and the cluster of a
 /// master that runs here. The exit code is 1 if something does not work.
 pub(super) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
-    let masters = args.server.as_deref().map(agent::server_addresses).transpose()?;
-    let masters = masters.unwrap_or_default();
-    let mut findings = machine::findings(&gather::machine(&args, masters.first().copied()));
-    findings.extend(ranges(&args).await?);
+    let given = args.server.as_deref().map(agent::server_addresses).transpose()?;
+    let is_master = args.master.kubeconfig().exists();
+    let joined = || (!is_master).then(|| cluster_info::remembered_masters(&args.master.data_dir));
+    let masters = given.or_else(joined).unwrap_or_default();
+    let family = masters.first().map_or(Family::V4, |master| Family::of(master.ip()));
+    let (pods, overlaps) = ranges(&args, family).await?;
+    let flags = Flags::of(&args.master.data_dir);
+    let machine = gather::machine(&args, &flags, masters.first().copied(), pods);
+    let (cluster, of_cluster) =
+        if is_master { own_cluster(&args).await } else { (None, Vec::new()) };
+    let mut findings = machine::findings(&machine);
+    if machine.is_root && machine.has_nft {
+        let mut site = site(&machine, &flags, pods, &masters, cluster.as_ref());
+        site.may_be_master |= is_master;
+        findings.push(firewall::finding(&site).await);
+    }
+    findings.extend(overlaps);
     for master in &masters {
         findings.push(match reach::port(*master).await.problem(*master) {
             None => Finding::ok("master", format!("{master} answers")),
@@ -52,16 +77,7 @@ pub(super) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
             findings.extend(trust(url.trim(), token).await);
         }
     }
-    if args.master.kubeconfig().exists() {
-        match state(&args).await {
-            Ok(state) => findings.extend(cluster::findings(&state)),
-            Err(error) => findings.push(Finding::error(
-                "cluster",
-                format!("{error:#}"),
-                "start its master on this machine: `systemctl start skiff`, or `skiff up`",
-            )),
-        }
-    }
+    findings.extend(of_cluster);
     match args.output {
         Some(_) => {
             println!(
@@ -75,8 +91,55 @@ pub(super) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Compares the machine's networks with the ranges of its cluster, or of a new one.
-async fn ranges(args: &CheckArgs) -> anyhow::Result<Vec<Finding>> {
+/// The cluster of the master on this machine, and its findings.
+async fn own_cluster(args: &CheckArgs) -> (Option<Cluster>, Vec<Finding>) {
+    let why = match timeout(CLUSTER_PATIENCE, state(args)).await {
+        Ok(Ok(state)) => {
+            let found = cluster::findings(&state);
+            return (Some(state), found);
+        }
+        Ok(Err(error)) => format!("{error:#}"),
+        Err(_) => "its master does not answer in time".to_owned(),
+    };
+    let cure = "start its master on this machine: `systemctl start skiff` (or skiff-server), or `skiff up`";
+    (None, vec![Finding::error("cluster", why, cure)])
+}
+
+/// This machine's addresses, ports and peers.
+fn site(
+    machine: &Machine,
+    flags: &Flags,
+    pods: Cidrs,
+    masters: &[SocketAddr],
+    cluster: Option<&Cluster>,
+) -> Site {
+    let local = local::addresses().unwrap_or_default();
+    let interface = |ip| local.iter().find(|one| one.1 == ip).map(|one| one.0.as_str());
+    let known = flags.get::<Ips>("node-ip").or(Ips::first_of(machine.address.clone().ok()));
+    let own = known.and_then(|known| address::of_node(known, pods).ok());
+    let addresses = pods.families().map(|family| {
+        let ip = own.and_then(|own| own.get(family)).unwrap_or(family.unspecified());
+        // An address may have a label such as eth0:1.
+        let name = interface(ip).and_then(|label| label.split(':').next());
+        (name.unwrap_or("?").to_owned(), ip)
+    });
+    let nodes = cluster.iter().flat_map(|cluster| &cluster.nodes);
+    let nodes = nodes.filter(|node| !skiff_api::node::is_hollow(node)).filter_map(internal_ips);
+    let peers = masters.iter().map(SocketAddr::ip).chain(nodes.flat_map(Ips::iter));
+    Site {
+        cluster: pods,
+        addresses: addresses.collect(),
+        peers: peers.filter(|ip| interface(*ip).is_none()).collect(),
+        api_port: flags.get("api-port").or(masters.first().map(SocketAddr::port)).unwrap_or(6443),
+        agent_port: flags.get("agent-port").unwrap_or(10250),
+        may_be_master: masters.is_empty(),
+        has_gateway: gather::is_taken(skiff_api::gateway::ADMIN_PORT),
+    }
+}
+
+/// Compares the machine's networks with the ranges of its cluster, or of a new one. Returns the
+/// pods' range, too.
+async fn ranges(args: &CheckArgs, family: Family) -> anyhow::Result<(Cidrs, Vec<Finding>)> {
     let used = overlaps::used().await?;
     let kubeconfig = args.master.kubeconfig();
     let published = async { cluster_info::read(&token::client(&kubeconfig).ok()?).await.ok() };
@@ -85,7 +148,7 @@ async fn ranges(args: &CheckArgs) -> anyhow::Result<Vec<Finding>> {
         match published.or_else(|| cluster_info::remembered(&args.master.data_dir)) {
             Some(info) => ("in this cluster", info.ranges()),
             None if args.server.is_some() || kubeconfig.exists() => {
-                ("if the cluster has the defaults", Ranges::of_new_cluster(Family::V4, &[]))
+                ("if the cluster has the defaults", Ranges::of_new_cluster(family, &[]))
             }
             None => {
                 let taken: Vec<_> = used.iter().map(Used::net).collect();
@@ -95,14 +158,17 @@ async fn ranges(args: &CheckArgs) -> anyhow::Result<Vec<Finding>> {
     let found = overlaps::with_networks(ranges, &used);
     if found.is_empty() {
         let Ranges { cluster, service } = ranges;
-        return Ok(vec![Finding::ok("ranges", format!("{cluster} and {service} {whose}"))]);
+        return Ok((
+            cluster,
+            vec![Finding::ok("ranges", format!("{cluster} and {service} {whose}"))],
+        ));
     }
     let warnings = found.iter().map(|one| {
         let cure =
             format!("renumber that network, or create the cluster with another {}", one.flag);
         Finding::warning("ranges", format!("{one} {whose}"), cure)
     });
-    Ok(warnings.collect())
+    Ok((ranges.cluster, warnings.collect()))
 }
 
 /// Checks the master's certificate by the token, and its clock.
@@ -110,7 +176,10 @@ async fn trust(url: &str, token: &str) -> Vec<Finding> {
     let client = match skiff_agent::token_client(url, token).await {
         Ok(client) => client,
         Err(error) => {
-            let cure = "copy the line that `skiff token create` prints on that master";
+            let cure = match error.to_string().contains("--tls-san") {
+                true => "use a name of its certificate, or give the master this one with --tls-san",
+                false => "copy the line that `skiff token create` prints on that master",
+            };
             return vec![Finding::error("token", error.to_string(), cure)];
         }
     };

@@ -1,0 +1,232 @@
+//! Commands that open a firewall, in the language of the program that manages it.
+//!
+//! A cure acts at once and is stored where that program reads its rules at boot. No rule has
+//! Skiff's comment: they belong to the administrator, and `skiff down` leaves them.
+
+use skiff_pod_network::firewall::{Obstacle, Tool};
+
+use super::distinct;
+use super::flows::{Flow, Opening};
+
+const FIREWALLD: &str = "firewall-cmd -q --permanent";
+
+/// A flow, and one chain that stops it.
+pub(super) struct Blocked<'a> {
+    pub(super) flow: &'a Flow,
+    pub(super) by: Obstacle,
+}
+
+/// One line for a shell, and whether its effect outlasts a reboot. `read` gives a file's text.
+pub(super) fn plan(blocked: &[Blocked<'_>], read: &dyn Fn(&str) -> String) -> (String, bool) {
+    let mut commands = Vec::new();
+    // firewalld comes first, because its reload may flush the rules of iptables.
+    let (firewalld, others): (Vec<_>, Vec<_>) = blocked.iter().partition(|one| one.is_firewalld());
+    if !firewalld.is_empty() {
+        commands = join_ports(distinct(firewalld.into_iter().flat_map(Blocked::for_firewalld)));
+        commands.push("firewall-cmd -q --reload".to_owned());
+    }
+    let mut lasts = true;
+    for one in others {
+        if let Some(command) = one.for_ufw() {
+            commands.push(command);
+            continue;
+        }
+        let (now, at_boot) = match one.by.tool {
+            Tool::Nft => one.for_nft(read),
+            Tool::Iptables => one.for_iptables("nft", read),
+            Tool::IptablesLegacy => one.for_iptables("legacy", read),
+            Tool::Owner => {
+                let table = quote(&one.by.table);
+                (format!("nft list table {} {table} | grep progname", one.by.family), None)
+            }
+        };
+        lasts &= at_boot.is_some() || one.by.tool == Tool::Owner;
+        commands.extend([now].into_iter().chain(at_boot));
+    }
+    (distinct(commands).join(" && "), lasts)
+}
+
+impl Blocked<'_> {
+    /// The firewall's name for a message.
+    pub(super) fn firewall(&self) -> String {
+        let Obstacle { tool, family, table, chain, .. } = &self.by;
+        match tool {
+            _ if self.is_firewalld() => "firewalld".to_owned(),
+            _ if self.is_ufw() => "ufw".to_owned(),
+            Tool::IptablesLegacy => format!("chain {chain} of {family}tables-legacy"),
+            Tool::Owner => format!("table {family} {table}, which only its program can change,"),
+            Tool::Nft | Tool::Iptables => format!("chain {chain} of table {family} {table}"),
+        }
+    }
+
+    fn is_firewalld(&self) -> bool {
+        // The back end iptables has no table of its own.
+        let dispatches = |chain: &String| chain.ends_with("_ZONES") || chain.ends_with("_POLICIES");
+        self.by.table == "firewalld"
+            || (self.by.tool != Tool::Nft && self.by.trail.iter().any(dispatches))
+    }
+
+    /// Whether the packet came as far as the rules of the command `ufw`.
+    fn is_ufw(&self) -> bool {
+        self.by.trail.iter().any(|chain| is_of_ufw_user(chain))
+    }
+
+    /// Chooses by the packet's way.
+    fn pick<T>(&self, incoming: T, forwarded: T, outgoing: T) -> T {
+        match (&self.flow.packet.input, &self.flow.packet.output) {
+            (_, None) => incoming,
+            (None, _) => outgoing,
+            _ => forwarded,
+        }
+    }
+
+    fn for_firewalld(&self) -> Vec<String> {
+        let chain = &self.by.dropped_in;
+        if chain.ends_with("_dnat") {
+            let edit = "s/^StrictForwardPorts=.*/StrictForwardPorts=no/";
+            return vec![format!(
+                "sed -i --follow-symlinks '{edit}' /etc/firewalld/firewalld.conf"
+            )];
+        }
+        let zone = self.by.trail.iter().rev().find_map(|chain| {
+            chain.trim_start_matches("filter_").strip_prefix("IN_")?.strip_suffix("_allow")
+        });
+        // Only an earlier policy overrides a rich rule or another policy.
+        let is_default = !["_deny", "_pre", "_policy_"].iter().any(|part| chain.contains(part));
+        let family = self.flow.packet.family().pick("ipv4", "ipv6");
+        let rich = |side, net| {
+            format!("--add-rich-rule='rule family={family} {side} address={net} accept'")
+        };
+        let mut commands = Vec::new();
+        // A policy needs this too: it does not see packets within one zone.
+        if let Opening::From(net) | Opening::To(net) = self.flow.opening {
+            commands.push(format!("{FIREWALLD} --zone=trusted --add-source={net}"));
+        }
+        let setting = match (self.flow.opening, zone) {
+            (Opening::Port(port, protocol), Some(zone))
+                if is_default && !zone.starts_with("policy_") =>
+            {
+                return vec![format!(
+                    "{FIREWALLD} --zone={} --add-port={port}/{protocol}",
+                    quote(zone)
+                )];
+            }
+            (Opening::From(_), _) if is_default => return commands,
+            (Opening::Port(port, protocol), _) => format!("--add-port={port}/{protocol}"),
+            (Opening::From(net), _) => rich("source", net),
+            (Opening::To(net), _) => rich("destination", net),
+            // firewalld accepts them, unless its rules are damaged. The reload repairs that.
+            (Opening::Loopback | Opening::Replies, _) => return Vec::new(),
+        };
+        let (name, from, to) = self.pick(
+            ("skiff-in", "ANY", "HOST"),
+            ("skiff", "ANY", "ANY"),
+            ("skiff-out", "HOST", "ANY"),
+        );
+        let policy = format!("{FIREWALLD} --policy={name}");
+        commands.extend([
+            format!("({FIREWALLD} --new-policy={name} || true)"),
+            format!("{policy} --set-priority=-20000"),
+            format!("{policy} --add-ingress-zone={from}"),
+            format!("{policy} --add-egress-zone={to}"),
+            format!("{policy} {setting}"),
+        ]);
+        commands
+    }
+
+    fn for_ufw(&self) -> Option<String> {
+        let packets = match self.flow.opening {
+            Opening::Port(port, protocol) => format!("{port}/{protocol}"),
+            Opening::From(net) => format!("from {net}"),
+            Opening::To(net) => format!("to {net}"),
+            Opening::Loopback | Opening::Replies => return None,
+        };
+        let ufw = self.pick("ufw", "ufw route", "ufw");
+        let rule = format!("{} {packets}", self.pick("allow", "allow", "allow out"));
+        self.is_ufw().then(|| match is_of_ufw_user(&self.by.dropped_in) {
+            // `prepend` does nothing while a rule for the same packets exists.
+            true => format!("{ufw} {rule} && {ufw} delete {rule} && {ufw} prepend {rule}"),
+            false => format!("{ufw} {rule}"),
+        })
+    }
+
+    /// The command for now, and that for the file which is loaded at boot.
+    fn for_nft(&self, read: &dyn Fn(&str) -> String) -> (String, Option<String>) {
+        let Obstacle { family, table, chain, .. } = &self.by;
+        let ip = self.flow.packet.family().nft();
+        let packets = match self.flow.opening {
+            Opening::Port(port, protocol) => format!("{protocol} dport {port}"),
+            Opening::From(net) => format!("{ip} saddr {net}"),
+            Opening::To(net) => format!("{ip} daddr {net}"),
+            Opening::Loopback => format!("{} lo", self.pick("iifname", "iifname", "oifname")),
+            Opening::Replies => "ct state established,related".to_owned(),
+        };
+        let rule = quote(&format!("insert rule {family} {table} {chain} {packets} accept"));
+        // A line for a chain that the file lacks would keep the whole file from loading.
+        let defines = |file: &&str| {
+            let text = read(file);
+            let code = text.lines().filter_map(|line| line.split('#').next());
+            let code = code.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
+            code.split("table ").any(|part| {
+                part.starts_with(&format!("{family} {table} {{"))
+                    && part.contains(&format!("chain {chain} {{"))
+                    && (part.contains("drop") || part.contains("reject"))
+            })
+        };
+        let files =
+            ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables/main.nft"];
+        let file = files.into_iter().find(defines);
+        (format!("nft {rule}"), file.map(|file| format!(r"printf '\n%s\n' {rule} >> {file}")))
+    }
+
+    /// The command for now, and that for the file which is loaded at boot.
+    fn for_iptables(
+        &self,
+        back_end: &str,
+        read: &dyn Fn(&str) -> String,
+    ) -> (String, Option<String>) {
+        let Obstacle { family, table, chain, .. } = &self.by;
+        let packets = match self.flow.opening {
+            Opening::Port(port, protocol) => format!("-p {protocol} --dport {port}"),
+            Opening::From(net) => format!("-s {net}"),
+            Opening::To(net) => format!("-d {net}"),
+            Opening::Loopback => format!("{} lo", self.pick("-i", "-i", "-o")),
+            Opening::Replies => "-m conntrack --ctstate ESTABLISHED,RELATED".to_owned(),
+        };
+        let rule = format!("-I {chain} {packets} -j ACCEPT");
+        let files = [
+            format!("/etc/iptables/rules.v{}", self.flow.packet.family().pick(4, 6)),
+            format!("/etc/sysconfig/{family}tables"),
+        ];
+        let file = files.iter().find(|file| read(file).contains(&format!("*{table}")));
+        // `iptables-save` would store the rules of Docker and Skiff, too.
+        let edit = format!(r"/^\*{table}/,/^COMMIT/s|^COMMIT|{rule}\n&|");
+        let option = if table == "filter" { String::new() } else { format!(" -t {table}") };
+        let now = format!("{family}tables-{back_end}{option} {rule}");
+        (now, file.map(|file| format!("sed -i '{edit}' {file}")))
+    }
+}
+
+fn is_of_ufw_user(chain: &str) -> bool {
+    chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-")
+}
+
+/// Joins neighbouring commands that differ only in their port.
+fn join_ports(mut commands: Vec<String>) -> Vec<String> {
+    commands.dedup_by(|next, first| match next.split_once("--add-port") {
+        Some((start, port)) if first.starts_with(&format!("{start}--add-port")) => {
+            first.push_str(&format!(" --add-port{port}"));
+            true
+        }
+        _ => false,
+    });
+    commands
+}
+
+/// A text as one word of a shell.
+fn quote(text: &str) -> String {
+    match text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter)) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}

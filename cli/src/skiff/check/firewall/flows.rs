@@ -1,0 +1,159 @@
+//! The packets that must pass a machine's firewall.
+
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
+use skiff_api::gateway::ADMIN_PORT;
+use skiff_hostnet::local;
+use skiff_ip::{Cidrs, Family};
+use skiff_pod_network::firewall::Packet;
+use skiff_pod_network::{PROBE_PORT, TUNNEL_PORT};
+
+/// Other machines whose packets are followed.
+const PEERS: usize = 16;
+
+/// A machine's place in its cluster.
+pub(in super::super) struct Site {
+    pub(in super::super) cluster: Cidrs,
+    /// The node's addresses with their interfaces, the primary one first.
+    pub(in super::super) addresses: Vec<(String, IpAddr)>,
+    /// The other machines, as far as they are known.
+    pub(in super::super) peers: Vec<IpAddr>,
+    pub(in super::super) api_port: u16,
+    pub(in super::super) agent_port: u16,
+    pub(in super::super) may_be_master: bool,
+    pub(in super::super) has_gateway: bool,
+}
+
+pub(super) struct Flow {
+    pub(super) name: String,
+    pub(super) packet: Packet,
+    pub(super) opening: Opening,
+    /// Whether a cluster of one machine needs it too.
+    pub(super) is_local: bool,
+}
+
+/// The packets that a cure accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Opening {
+    Port(u16, &'static str),
+    From(IpNet),
+    To(IpNet),
+    Loopback,
+    Replies,
+}
+
+/// An address, with the interface that leads to it; none for this machine.
+type End<'a> = (Option<&'a str>, IpAddr);
+
+/// All flows, and their replies.
+pub(super) fn plan(site: &Site) -> Vec<Flow> {
+    let mut flows = Vec::new();
+    for (interface, own) in &site.addresses {
+        let Some(pods) = site.cluster.get(Family::of(*own)) else { continue };
+        let known = site.peers.iter().copied().filter(|ip| Family::of(*ip) == Family::of(*own));
+        let mut peers: Vec<_> = known.take(PEERS).collect();
+        if peers.is_empty() {
+            peers.push(near(*own, 1));
+        }
+        for peer in peers {
+            let (own, peer) = ((None, *own), (Some(interface.as_str()), peer));
+            if pods == site.cluster.primary() {
+                flows.extend(of_machines(site, own, peer));
+            }
+            flows.extend(of_pods(pods, own, peer));
+        }
+    }
+    // VXLAN answers with packets of its own.
+    let answered = flows.iter().filter(|flow| flow.packet.destination.port() != TUNNEL_PORT);
+    let replies = answered.map(|flow| Flow {
+        name: "replies".to_owned(),
+        packet: flow.packet.reply(),
+        opening: Opening::Replies,
+        is_local: flow.is_local,
+    });
+    flows.extend(replies.collect::<Vec<_>>());
+    flows
+}
+
+fn of_machines(site: &Site, own: End<'_>, peer: End<'_>) -> Vec<Flow> {
+    let remote_pod = (peer.0, near(site.cluster.primary().network(), 4));
+    let (master, gateway) = (site.may_be_master, site.has_gateway);
+    let ports = [
+        (master, peer, own, site.api_port, "tcp"),
+        (master, remote_pod, own, site.api_port, "tcp"),
+        (true, peer, own, site.agent_port, "tcp"),
+        (true, peer, own, TUNNEL_PORT, "udp"),
+        (true, peer, own, PROBE_PORT, "udp"),
+        (gateway, peer, own, 80, "tcp"),
+        (gateway, peer, own, 443, "tcp"),
+        (gateway, peer, own, ADMIN_PORT, "tcp"),
+        (true, own, peer, site.api_port, "tcp"),
+        (true, own, peer, site.agent_port, "tcp"),
+        (true, own, peer, TUNNEL_PORT, "udp"),
+        (true, own, peer, PROBE_PORT, "udp"),
+        (gateway, own, peer, ADMIN_PORT, "tcp"),
+    ];
+    let needed = ports.into_iter().filter(|row| row.0).map(|(_, from, to, port, protocol)| Flow {
+        name: format!("{}{port}/{protocol}", if from == own { "outgoing " } else { "" }),
+        packet: packet(from, to, port, protocol),
+        opening: Opening::Port(port, protocol),
+        is_local: false,
+    });
+    let loopback = local::loopback(site.cluster.family()).addr();
+    let (here, lo) = ((None, loopback), (Some("lo"), loopback));
+    let inner = [(here, lo), (lo, here)].map(|(from, to)| Flow {
+        name: "the loopback".to_owned(),
+        packet: packet(from, to, site.api_port, "tcp"),
+        opening: Opening::Loopback,
+        is_local: true,
+    });
+    needed.chain(inner).collect()
+}
+
+fn of_pods(pods: IpNet, own: End<'_>, peer: End<'_>) -> [Flow; 8] {
+    let pod = (Some("skiff0"), near(pods.network(), 2));
+    let second_pod = (Some("skiff1"), near(pods.network(), 3));
+    let remote_pod = (peer.0, near(pods.network(), 4));
+    let loopback = (None, local::loopback(Family::of(pods)).addr());
+    let tcp = |from, to| packet(from, to, 8080, "tcp");
+    let translated = |packet: Packet| Packet { is_translated: true, ..packet };
+    let (from, to) = (Opening::From(pods), Opening::To(pods));
+    let flows = [
+        ("cluster DNS", translated(packet(pod, loopback, 10053, "udp")), from, true),
+        ("packets from pods", tcp(pod, second_pod), from, true),
+        ("packets from pods", packet(pod, peer, 443, "tcp"), from, true),
+        ("packets from pods", packet(pod, remote_pod, 8080, "udp"), from, false),
+        ("packets from pods", tcp(remote_pod, pod), from, false),
+        // A node sends the packets of its clients on with its own address.
+        ("packets to pods", tcp(peer, pod), to, false),
+        ("probes", tcp(own, pod), to, true),
+        ("node ports", translated(tcp(peer, remote_pod)), to, false),
+    ];
+    flows.map(|(name, packet, opening, is_local)| Flow {
+        name: name.into(),
+        packet,
+        opening,
+        is_local,
+    })
+}
+
+fn packet(from: End<'_>, to: End<'_>, port: u16, protocol: &'static str) -> Packet {
+    Packet {
+        input: from.0.map(str::to_owned),
+        output: to.0.map(str::to_owned),
+        protocol,
+        source: SocketAddr::new(from.1, 45678),
+        destination: SocketAddr::new(to.1, port),
+        is_translated: false,
+        is_reply: false,
+    }
+}
+
+/// An address that differs in these low bits.
+fn near(address: IpAddr, bits: u8) -> IpAddr {
+    match address {
+        IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() ^ u32::from(bits)).into()),
+        IpAddr::V6(ip) => IpAddr::V6((ip.to_bits() ^ u128::from(bits)).into()),
+    }
+}

@@ -1,0 +1,43 @@
+//! `skiff check` with real firewalls: its verdict agrees with a real connection, before and
+//! after its cure.
+
+use std::process::Command;
+
+use skiff_tests::{need_root, run, skiff};
+
+/// Sets up the firewall `$2` on a machine with a neighbour. A refusal means that the packet came
+/// through. Cures write to `/etc`, so that is a private copy.
+const TRIAL: &str = r#"
+    mount -t tmpfs none /run; cp -a /etc /run/etc; mount --bind /run/etc /etc
+    ip netns add peer; ip link set lo up; ip link add eth0 up type veth peer name eth0 netns peer
+    ip address add 192.0.2.2/24 dev eth0; ip route add default via 192.0.2.3
+    ip -n peer link set eth0 up; ip -n peer address add 192.0.2.3/24 dev eth0
+    chain() { nft "table inet t { $3 chain c { type filter hook $1 priority 0; $2; }; }"; }
+    look() {
+        "$1" check --data-dir /run/data --docker-socket /run/none -o json |
+            jq '.findings[] | select(.subject == "firewall")' >/run/found
+        jq '.level == "ok"' /run/found
+        LC_ALL=C ip netns exec peer timeout "$2" bash -c ': </dev/tcp/192.0.2.2/10250' 2>&1 |
+            grep -q refused && echo open || echo closed
+    }
+    eval "$2" >&2; look "$1" 0.2
+    sh -ec "$(jq -r .cure /run/found)" >&2; look "$1" 30
+"#;
+
+#[test]
+fn a_closed_firewall_is_found_and_its_cure_opens_it() {
+    need_root();
+    for firewall in [
+        "chain input 'ct state vmap { established : accept, new : jump a }' 'chain a { drop; };'",
+        "chain prerouting 'tcp dport { 22, 10000-11000 } drop'",
+        "chain output 'policy drop'",
+        "iptables-nft -A INPUT -m state --state NEW -j REJECT --reject-with icmp-host-prohibited",
+        "ufw logging off; ufw default deny; ufw --force enable",
+    ] {
+        let mut trial = Command::new("unshare");
+        trial.args(["--net", "--mount", "bash", "-ec", TRIAL, "trial"]);
+        trial.arg(skiff(&[]).get_program()).arg(firewall);
+        let said = run(trial, None).ok();
+        assert_eq!(said.trim(), "false\nclosed\ntrue\nopen", "{firewall}");
+    }
+}
