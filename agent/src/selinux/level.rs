@@ -16,24 +16,35 @@ use crate::runtime::ContainerSpec;
 /// The level of files that every container may use.
 pub(crate) const SHARED: &str = "s0";
 
-/// Gives a sandbox or container its pod's level, unless it has its own.
-pub(crate) fn assign(pod: &Pod, container: &mut ContainerSpec) {
+/// The container label in which a sandbox records its level.
+pub(crate) const LABEL: &str = "skiff.selinux-level";
+
+/// Gives a sandbox, and with it `/dev/shm`, its pod's level.
+pub(crate) fn assign(pod: &Pod, sandbox: &mut ContainerSpec) {
+    let level = of_pod(pod);
+    sandbox.security_opt.push(format!("label=level:{level}"));
+    sandbox.labels.insert(LABEL.into(), level);
+}
+
+/// Gives a container its sandbox's `level`, unless it has its own. An empty one stands for
+/// an adopted sandbox with a random level, which Docker passes on by itself.
+pub(crate) fn inherit(level: &str, container: &mut ContainerSpec) {
     let has = |prefix: &str| container.security_opt.iter().any(|one| one.starts_with(prefix));
-    // Docker leaves these unconfined, but only without a label option.
-    let needs_host = container.privileged || container.ipc == "host" || container.pid == "host";
-    if !has("label=level:") && (has("label=") || !needs_host) {
-        container.security_opt.push(format!("label=level:{}", of_pod(pod)));
+    // Docker leaves these unconfined, but only without a label option. A privileged container
+    // stays unconfined with one, and needs it: each start relabels the pod's `/dev/mqueue`.
+    let needs_host = container.ipc == "host" || container.pid == "host";
+    if !level.is_empty() && !has("label=level:") && (has("label=") || !needs_host) {
+        container.security_opt.push(format!("label=level:{level}"));
     }
 }
 
-/// The level of the pod's files: its own, if all its containers have that.
-pub(crate) fn of_files(pod: &Pod) -> String {
-    let level = of_pod(pod);
+/// The level of the pod's files: its sandbox's `level`, if all its containers have that.
+pub(crate) fn of_files(pod: &Pod, level: &str) -> String {
     let differs = all_containers(pod).iter().any(|one| {
         let own = one.security_context.as_ref().and_then(|own| asked(&own.se_linux_options));
         own.is_some_and(|own| own != level)
     });
-    if differs { SHARED.to_owned() } else { level }
+    if differs || level.is_empty() { SHARED } else { level }.to_owned()
 }
 
 /// The `paths` that belong to the pod alone. A `subPath` may be part of a `hostPath`; other
@@ -73,25 +84,34 @@ mod tests {
 
     #[test]
     fn files_have_a_level_that_all_containers_may_use() {
-        // Running pods depend on this value after an upgrade.
-        assert_eq!(of_files(&pod("u", "", "")), "s0:c4,c975");
-        assert_ne!(of_files(&pod("v", "", "")), of_files(&pod("u", "", "")));
-        assert_eq!(of_files(&pod("u", "s0:c1,c2", "s0:c1,c2")), "s0:c1,c2");
-        assert_eq!(of_files(&pod("u", "s0:c1,c2", "s0:c3,c4")), SHARED);
+        let of_new = |pod: Pod| {
+            let mut sandbox = ContainerSpec { pid: "host".into(), ..Default::default() };
+            assign(&pod, &mut sandbox);
+            assert_eq!(sandbox.security_opt, [format!("label=level:{}", sandbox.labels[LABEL])]);
+            of_files(&pod, &sandbox.labels[LABEL])
+        };
+        assert_eq!(of_new(pod("u", "", "")), "s0:c4,c975");
+        assert_ne!(of_new(pod("v", "", "")), of_new(pod("u", "", "")));
+        assert_eq!(of_new(pod("u", "s0:c1,c2", "s0:c1,c2")), "s0:c1,c2");
+        assert_eq!(of_new(pod("u", "s0:c1,c2", "s0:c3,c4")), SHARED);
+        assert_eq!(of_files(&pod("u", "", ""), ""), SHARED, "adopted");
     }
 
     #[test]
-    fn confined_containers_share_the_pods_level() {
-        for (ipc, options, expected) in [
-            ("shareable", "", "label=level:s0:c1"),
-            ("container:s", "label=level:s0:c2", "label=level:s0:c2"),
-            ("host", "", ""),
-            ("host", "label=type:a_t", "label=type:a_t label=level:s0:c1"),
+    fn containers_share_their_sandboxs_level() {
+        for (level, ipc, options, expected) in [
+            ("s0:c1", "container:s", "", "label=level:s0:c1"),
+            ("s0:c1", "container:s", "label=level:s0:c2", "label=level:s0:c2"),
+            ("s0:c1", "host", "", ""),
+            ("s0:c1", "host", "label=type:a_t", "label=type:a_t label=level:s0:c1"),
+            ("", "container:s", "", ""),
         ] {
-            let security_opt = options.split_whitespace().map(str::to_owned).collect();
-            let mut made = ContainerSpec { ipc: ipc.into(), security_opt, ..Default::default() };
-            assign(&pod("u", "s0:c1", ""), &mut made);
-            assert_eq!(made.security_opt.join(" "), expected);
+            for privileged in [false, true] {
+                let mut made = ContainerSpec { ipc: ipc.into(), privileged, ..Default::default() };
+                made.security_opt.extend(options.split_whitespace().map(str::to_owned));
+                inherit(level, &mut made);
+                assert_eq!(made.security_opt.join(" "), expected);
+            }
         }
     }
 

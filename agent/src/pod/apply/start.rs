@@ -129,7 +129,7 @@ async fn container_spec(
         .map_err(|error| config_error(error.0))?;
     let asked = wanted.image.as_deref().unwrap_or_default();
     spec.labels.insert(labels::IMAGE.into(), images::reference(asked, image));
-    confine(ctx, pod, wanted, &start.volumes, &mut spec).await.map_err(config_error)?;
+    confine(ctx, pod, wanted, start, &mut spec).await.map_err(config_error)?;
     Ok(spec)
 }
 
@@ -138,7 +138,7 @@ async fn confine(
     ctx: &Context,
     pod: &Pod,
     wanted: &Spec,
-    volumes: &Volumes,
+    start: &Start,
     spec: &mut ContainerSpec,
 ) -> Result<(), String> {
     let context = wanted.security_context.clone().unwrap_or_default();
@@ -148,11 +148,12 @@ async fn confine(
     if !selinux::confines(ctx.runtime.as_ref()).await? {
         return Ok(());
     }
-    level::assign(pod, spec);
-    let paths = volumes.paths.values().map(|volume| volume.path.clone());
+    let level = start.sandbox.container.label(level::LABEL);
+    level::inherit(level, spec);
+    let paths = start.volumes.paths.values().map(|volume| volume.path.clone());
     let paths = paths.chain(spec.mounts.iter().map(|mount| mount.source.clone().into()));
     let files = level::own_files(&ctx.config.pod_dir(uid(pod)), paths);
-    let level = level::of_files(pod);
+    let level = level::of_files(pod, level);
     let relabel = move || {
         files.iter().for_each(|path| selinux::relabel(path, &level));
         Ok(())
