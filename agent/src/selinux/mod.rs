@@ -25,8 +25,12 @@ use crate::runtime::Runtime;
 
 const ATTRIBUTE: &str = "security.selinux";
 /// Directories whose labels the machine needs. A `local` volume may name one by mistake.
-const SYSTEM: &str = "/ /boot /dev /etc /home /media /mnt /opt /proc /root /run /srv /sys /tmp \
-                      /usr /usr/bin /usr/lib /usr/lib64 /usr/sbin /var /var/lib /var/log";
+const SYSTEM: &str = "/ /dev /home /media /mnt /opt /root /run /srv /tmp /usr /usr/local /usr/share \
+                      /var /var/home /var/lib /var/lib/docker /var/log /var/roothome /var/tmp";
+/// The same, with everything below them.
+const SYSTEM_TREES: &str = "/boot /etc /proc /sys /usr/bin /usr/lib /usr/lib64 /usr/libexec /usr/sbin";
+/// Parents of home directories. sshd needs the label of `~/.ssh`.
+const HOMES: &str = "/home /var/home";
 
 /// The state of SELinux in the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,8 +96,9 @@ pub(crate) fn relabel(root: &Path, level: &str) {
 /// they are not followed.
 fn for_each_file(root: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     let root = root.canonicalize()?;
-    if SYSTEM.split(' ').any(|dir| root == Path::new(dir)) {
-        return Err(io::Error::other("a system directory keeps its labels; use one below it"));
+    if is_system(&root) {
+        let why = "system and home directories keep their labels; give the volume its own directory";
+        return Err(io::Error::other(why));
     }
     // First, so that files that are created meanwhile inherit the label.
     visit(&root)?;
@@ -110,6 +115,13 @@ fn for_each_file(root: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) ->
         Ok(entry.is_dir())
     };
     if found.is_dir() { tree::walk(&root, enter, |_, _| Ok(())) } else { Ok(()) }
+}
+
+fn is_system(dir: &Path) -> bool {
+    let is_in = |list: &str, dir: &Path| list.split(' ').any(|one| dir == Path::new(one));
+    is_in(SYSTEM, dir)
+        || dir.parent().is_some_and(|parent| is_in(HOMES, parent))
+        || dir.ancestors().any(|above| is_in(SYSTEM_TREES, above))
 }
 
 #[cfg(test)]
@@ -133,6 +145,16 @@ mod tests {
             assert_eq!(names.join(" "), expected);
         }
         let refused = for_each_file(Path::new("/usr/../etc"), |_| panic!("visited")).unwrap_err();
-        assert!(refused.to_string().contains("system directory"), "{refused}");
+        assert!(refused.to_string().contains("keep their labels"), "{refused}");
+    }
+
+    #[test]
+    fn system_and_home_directories_keep_their_labels() {
+        for dir in ["/", "/var", "/home/ann", "/var/home/ann", "/etc/pki", "/usr/lib/systemd"] {
+            assert!(is_system(Path::new(dir)), "{dir}");
+        }
+        for dir in ["/home/ann/data", "/mnt/disk", "/etcd", "/var/lib/skiff/volumes/v"] {
+            assert!(!is_system(Path::new(dir)), "{dir}");
+        }
     }
 }
