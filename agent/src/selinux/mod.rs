@@ -16,7 +16,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use rustix::fs::{
-    AtFlags, StatxAttributes, StatxFlags, XattrFlags, getxattr, lsetxattr, setxattr, statx,
+    AtFlags, StatxAttributes, StatxFlags, XattrFlags, lgetxattr, lsetxattr, setxattr, statx,
 };
 use rustix::io::Errno;
 use skiff_files::tree::{self, Entry};
@@ -63,11 +63,10 @@ pub(crate) async fn confines(runtime: &dyn Runtime) -> Result<bool, String> {
 /// Checks that the file system of `dir`, which need not exist yet, takes labels.
 pub fn can_label(dir: &Path) -> io::Result<()> {
     let dir = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
-    let mut label = [0_u8; 1024];
-    let length = getxattr(dir, ATTRIBUTE, &mut label[..]).unwrap_or(0);
-    let label = &label[..length];
-    let is_fine = label.is_empty() || String::from_utf8_lossy(label).contains(":container_file_t:");
-    if is_fine || setxattr(dir, ATTRIBUTE, label, XattrFlags::empty()) != Err(Errno::NOTSUP) {
+    let dir = &dir.canonicalize()?;
+    let label = label_of(dir);
+    let is_fine = label.is_empty() || is_labelled(dir);
+    if is_fine || setxattr(dir, ATTRIBUTE, label.as_bytes(), XattrFlags::empty()) != Err(Errno::NOTSUP) {
         return Ok(());
     }
     Err(io::Error::other(format!(
@@ -76,20 +75,37 @@ pub fn can_label(dir: &Path) -> io::Result<()> {
     )))
 }
 
+/// Whether `dir` has the type of containers' files.
+pub(crate) fn is_labelled(dir: &Path) -> bool {
+    label_of(&dir.join(".")).contains(":container_file_t:")
+}
+
 /// Gives `root` and its content to the containers of this level. A failure is only logged:
 /// the policy may allow the access anyway, as for NFS, and otherwise denies it.
 pub(crate) fn relabel(root: &Path, level: &str) {
     let label = format!("system_u:object_r:container_file_t:{level}");
-    let set = |path: &Path| match lsetxattr(path, ATTRIBUTE, label.as_bytes(), XattrFlags::empty())
-    {
-        // Removed meanwhile, or immutable.
-        Err(Errno::NOENT | Errno::PERM) => Ok(()),
-        done => done.map_err(io::Error::from),
+    let set = |path: &Path| {
+        // A write changes the file's ctime, and wakes programs that watch it.
+        if label_of(path) == label {
+            return Ok(());
+        }
+        match lsetxattr(path, ATTRIBUTE, label.as_bytes(), XattrFlags::empty()) {
+            // Removed meanwhile, or immutable.
+            Err(Errno::NOENT | Errno::PERM) => Ok(()),
+            done => done.map_err(io::Error::from),
+        }
     };
     if let Err(error) = for_each_file(root, set) {
         let path = root.display();
         tracing::warn!(%error, %path, label, "SELinux label not set; the pod may be denied access");
     }
+}
+
+/// The label of a file or link; empty if it has none.
+fn label_of(path: &Path) -> String {
+    let mut label = [0_u8; 1024];
+    let length = lgetxattr(path, ATTRIBUTE, &mut label[..]).unwrap_or(0);
+    String::from_utf8_lossy(&label[..length]).trim_end_matches('\0').to_owned()
 }
 
 /// Visits `root` and its content. Links and mounts in it may lead to the host's files, so

@@ -320,8 +320,8 @@ async fn prepare_files(
             if let Some(group) = group.filter(|_| !is_given && !is_set_up(&given, &active)) {
                 ownership::give_volume_to_group(&given, group, change)?;
             }
-            // For each new pod, since files have the level of the pod that created them.
-            if needs_labels && !is_given {
+            // For each new pod, since a policy may give files the level of their creator.
+            if needs_labels && !(is_given && selinux::is_labelled(&given)) {
                 selinux::relabel(&given, selinux::level::SHARED);
             }
             mark(&marked, &name, &given)
