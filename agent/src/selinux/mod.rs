@@ -28,7 +28,8 @@ const ATTRIBUTE: &str = "security.selinux";
 const SYSTEM: &str = "/ /dev /home /media /mnt /opt /root /run /srv /tmp /usr /usr/local /usr/share \
                       /var /var/home /var/lib /var/lib/docker /var/log /var/roothome /var/tmp";
 /// The same, with everything below them.
-const SYSTEM_TREES: &str = "/boot /etc /proc /sys /usr/bin /usr/lib /usr/lib64 /usr/libexec /usr/sbin";
+const SYSTEM_TREES: &str =
+    "/boot /etc /proc /sys /usr/bin /usr/lib /usr/lib64 /usr/libexec /usr/sbin";
 /// Parents of home directories. sshd needs the label of `~/.ssh`.
 const HOMES: &str = "/home /var/home";
 
@@ -66,7 +67,9 @@ pub fn can_label(dir: &Path) -> io::Result<()> {
     let dir = &dir.canonicalize()?;
     let label = label_of(dir);
     let is_fine = label.is_empty() || is_labelled(dir);
-    if is_fine || setxattr(dir, ATTRIBUTE, label.as_bytes(), XattrFlags::empty()) != Err(Errno::NOTSUP) {
+    if is_fine
+        || setxattr(dir, ATTRIBUTE, label.as_bytes(), XattrFlags::empty()) != Err(Errno::NOTSUP)
+    {
         return Ok(());
     }
     Err(io::Error::other(format!(
@@ -113,7 +116,8 @@ fn label_of(path: &Path) -> String {
 fn for_each_file(root: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     let root = root.canonicalize()?;
     if is_system(&root) {
-        let why = "system and home directories keep their labels; give the volume its own directory";
+        let why =
+            "system and home directories keep their labels; give the volume its own directory";
         return Err(io::Error::other(why));
     }
     // First, so that files that are created meanwhile inherit the label.
