@@ -15,6 +15,9 @@ use super::ApiVersion;
 /// Time-out for each answer.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// Places for data that a snap shares with the machine.
+const SNAP_SHARES: [&str; 7] = ["/home", "/root", "/mnt", "/media", "/run", "/var/snap", "/var/tmp"];
+
 /// An engine that runs pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -37,12 +40,13 @@ pub struct Unfit {
     pub cure: String,
 }
 
-/// Asks the engine at `socket` about itself. Blocks.
-pub fn examine(socket: &Path) -> Result<Engine, Unfit> {
+/// Asks the engine at `socket` about itself, for a node with its files in `data_dir`. Blocks.
+pub fn examine(socket: &Path, data_dir: &Path) -> Result<Engine, Unfit> {
     let ask = |path: &str| get(socket, path).map_err(|error| unanswered(socket, &error));
     let version = ask("/version")?;
     let info = ask(&api_version(&version).path("/info"))?;
-    judge(socket, &version, info)
+    let data_dir = data_dir.canonicalize().or_else(|_| std::path::absolute(data_dir));
+    judge(socket, &data_dir.unwrap_or_default(), &version, info)
 }
 
 /// The API version for requests to the engine at `socket`. Blocks.
@@ -54,7 +58,7 @@ fn api_version(version: &Value) -> ApiVersion {
     ApiVersion::within(version["MinAPIVersion"].as_str(), version["ApiVersion"].as_str())
 }
 
-fn judge(socket: &Path, version: &Value, info: Value) -> Result<Engine, Unfit> {
+fn judge(socket: &Path, data_dir: &Path, version: &Value, info: Value) -> Result<Engine, Unfit> {
     let unfit = |what: &str, cure: &str| Unfit {
         message: format!("{} leads to {what}", socket.display()),
         cure: cure.to_owned(),
@@ -62,6 +66,9 @@ fn judge(socket: &Path, version: &Value, info: Value) -> Result<Engine, Unfit> {
     let begins = |text: &Value, start| text.as_str().is_some_and(|text| text.starts_with(start));
     let has_option = |name| items(&info["SecurityOptions"]).any(|option| begins(option, name));
     let release = version["Version"].as_str().unwrap_or("unknown").to_owned();
+    let is_snap = begins(&info["DockerRootDir"], "/var/snap/")
+        || begins(&info["OperatingSystem"], "Ubuntu Core");
+    let replace_snap = "replace it: `snap remove docker`, which also removes its images and volumes, and `apt-get install docker.io`";
     if items(&version["Components"]).any(|part| begins(&part["Name"], "Podman")) {
         Err(unfit(
             "Podman, which reports and removes containers differently from Docker",
@@ -77,15 +84,15 @@ fn judge(socket: &Path, version: &Value, info: Value) -> Result<Engine, Unfit> {
             "a rootless Docker, which may not read the pods' files",
             "start the system's Docker (`systemctl start docker`) and give --docker-socket its socket",
         ))
-    } else if begins(&info["DockerRootDir"], "/var/snap/")
-        || begins(&info["OperatingSystem"], "Ubuntu Core")
-    {
-        Err(unfit(
-            "Docker's snap, whose confinement hides the pods' files",
-            "replace it: `snap remove docker`, which also removes its images and volumes, and `apt-get install docker.io`",
-        ))
+    } else if is_snap && !SNAP_SHARES.iter().any(|shared| data_dir.starts_with(shared)) {
+        let what = format!("Docker's snap, which cannot see the pods' files in {}", data_dir.display());
+        Err(unfit(&what, &format!("use a directory below /root, or {replace_snap}")))
     } else if api_version(version) < ApiVersion::OLDEST {
         Err(unfit(&format!("Docker {release}, which is too old"), "install 20.10 or newer"))
+    } else if is_snap {
+        let what = "Docker's snap, which sees few hostPath volumes and starts no container with `allowPrivilegeEscalation: false`";
+        let warning = Some(unfit(what, &format!("for those, {replace_snap}")));
+        Ok(Engine { version: release, info, warning })
     } else {
         let warning = has_option("name=userns").then(|| unfit(
             "a Docker with userns-remap, which runs no privileged pods and none in the host's namespaces",
@@ -148,7 +155,7 @@ mod tests {
             (json!({"ApiVersion": "1.40", "Version": "19.03.1"}), false, "19.03.1"),
         ];
         for (answer, runs, named) in cases {
-            let judged = judge(Path::new("/s"), &answer, answer.clone());
+            let judged = judge(Path::new("/s"), Path::new("/var/lib/skiff"), &answer, answer.clone());
             assert_eq!(judged.is_ok(), runs, "{answer}");
             let told = judged.map_or_else(Some, |engine| engine.warning);
             let told = told.map(|unfit| unfit.message).unwrap_or_default();
@@ -156,6 +163,15 @@ mod tests {
                 told.contains(named) && told.is_empty() == named.is_empty(),
                 "{answer}: {told}"
             );
+        }
+    }
+
+    #[test]
+    fn the_snap_runs_pods_whose_files_it_sees() {
+        let info = json!({"OperatingSystem": "Ubuntu Core 24"});
+        for (dir, warns) in [("/home/a/skiff", Some(true)), ("/homes", None), ("/tmp/a", None)] {
+            let judged = judge(Path::new("/s"), Path::new(dir), &Value::Null, info.clone());
+            assert_eq!(judged.ok().map(|engine| engine.warning.is_some()), warns, "{dir}");
         }
     }
 

@@ -46,7 +46,7 @@ pub(super) fn run(args: LabArgs) -> anyhow::Result<ExitCode> {
         choose_ranges(&mut lab, ranges)?;
         let sockets: BTreeSet<_> =
             lab.plan.nodes().map(|node| lab.plan.docker_socket(node)).collect();
-        sockets.iter().try_for_each(|socket| preflight::need_docker(socket))?;
+        sockets.iter().try_for_each(|socket| preflight::need_docker(socket, &args.dir))?;
         return super::wait_for("warn", up(lab)).map(|()| ExitCode::SUCCESS);
     }
     if matches!(args.command, LabCommand::Down) && !args.dir.join("lab.json").exists() {

@@ -34,8 +34,8 @@ pub(super) fn need_nft() -> anyhow::Result<()> {
 }
 
 /// Requires a running Docker of a kind that runs pods.
-pub(super) fn need_docker(socket: &Path) -> anyhow::Result<()> {
-    if let Some(warning) = engine::examine(socket)?.warning {
+pub(super) fn need_docker(socket: &Path, data_dir: &Path) -> anyhow::Result<()> {
+    if let Some(warning) = engine::examine(socket, data_dir)?.warning {
         eprintln!("warning: {warning}");
     }
     Ok(())
@@ -43,9 +43,9 @@ pub(super) fn need_docker(socket: &Path) -> anyhow::Result<()> {
 
 /// Checks all requirements of a node, and reserves the network namespace for
 /// it.
-pub(super) fn lock_namespace(args: &NodeArgs) -> anyhow::Result<NamespaceLock> {
+pub(super) fn lock_namespace(args: &NodeArgs, data_dir: &Path) -> anyhow::Result<NamespaceLock> {
     need_nft()?;
-    need_docker(&args.docker_socket)?;
+    need_docker(&args.docker_socket, data_dir)?;
     if let Some(dir) = &args.static_pods
         && !dir.is_dir()
     {
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_missing_docker_is_explained() {
-        let error = need_docker(Path::new("/nonexistent/docker.sock")).unwrap_err().to_string();
+        let error = need_docker(Path::new("/nonexistent/docker.sock"), Path::new("/d")).unwrap_err().to_string();
         assert!(
             error.contains("/nonexistent/docker.sock")
                 && error.contains("apt-get install docker.io"),

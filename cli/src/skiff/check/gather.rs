@@ -34,7 +34,7 @@ pub(super) fn machine(
         Some(given) => Ok(given.primary()),
         None => server.map_or_else(address::own, address::for_node),
     };
-    let docker = engine::examine(&args.docker_socket);
+    let docker = engine::examine(&args.docker_socket, data_dir);
     let images = docker.as_ref().ok().and_then(|engine| engine.info["DockerRootDir"].as_str());
     let disks = [data_dir].into_iter().chain(images.map(Path::new));
     let disk_percent = disks.map(disk_percent).min().flatten();

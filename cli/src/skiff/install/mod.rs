@@ -20,7 +20,7 @@ use anyhow::{Context, bail};
 use clap::CommandFactory;
 use skiff_files::Access;
 
-use super::args::{Cli, DATA_DIR, InstallArgs, NodeArgs, ServiceCommand};
+use super::args::{Cli, DATA_DIR, InstallArgs, ServiceCommand};
 use super::{overlaps, preflight};
 use service::Service;
 pub(super) use uninstall::run as uninstall;
@@ -107,14 +107,17 @@ async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
     if by_hand.exists() {
         bail!("{} is not Skiff's and would be used instead; remove it first", by_hand.display());
     }
-    let node: Option<&NodeArgs> = match command {
-        ServiceCommand::Up(args) => Some(&args.node),
-        ServiceCommand::Agent(args) => Some(&args.node),
+    let node = match command {
+        ServiceCommand::Up(args) => Some((&args.node, &args.common.data_dir)),
+        ServiceCommand::Agent(args) => Some((&args.node, &args.common.data_dir)),
         ServiceCommand::Server(_) => None,
     };
-    if let Some(node) = node {
+    if let Some((node, given)) = node {
         preflight::need_nft()?;
-        preflight::need_docker(&node.docker_socket)?;
+        // Without the flag, the service keeps its earlier directory.
+        let text = std::fs::read_to_string(wanted.settings()).unwrap_or_default();
+        let kept = settings::data_dir(&text, DATA_DIR).ok().filter(|_| given == Path::new(DATA_DIR));
+        preflight::need_docker(&node.docker_socket, kept.as_ref().map_or(given.as_path(), Path::new))?;
     }
     let (common, cluster) = match command {
         ServiceCommand::Up(args) => (&args.common, &args.cluster),
