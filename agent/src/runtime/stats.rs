@@ -12,10 +12,18 @@ use super::{Stats, daemon};
 
 /// Counters of container `id`, whose first process is `pid`; `None` if it has ended. Blocks.
 pub(super) fn of_container(socket: &Path, pid: i32, id: &str) -> Option<Stats> {
-    let cgroups = read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+    let cgroups = cgroups_of(Path::new(&format!("/proc/{pid}/task")), id)?;
     let below = |root: &str| read(Path::new(&format!("{root}/sys/fs/cgroup")), &cgroups, id);
     // An agent with a `/sys` of its own, as under `ip netns exec`, sees no cgroups there.
     below("").or_else(|| below(&format!("/proc/{}/root", daemon::process(socket)?)))
+}
+
+/// The cgroups of a process's first living thread. A main thread may end before the others;
+/// cgroup v1 then shows it in the root of every controller.
+fn cgroups_of(threads: &Path, id: &str) -> Option<String> {
+    let threads = threads.read_dir().ok()?.flatten();
+    let mut texts = threads.filter_map(|thread| read_to_string(thread.path().join("cgroup")).ok());
+    texts.find(|text| text.lines().all(|line| !line.contains("cpuacct") || line.contains(id)))
 }
 
 /// `cgroups` is the text of `/proc/PID/cgroup`. Without the memory or pids controller the
@@ -86,6 +94,18 @@ mod tests {
         std::fs::write(dir.join("cgroup.procs"), format!("0\n{}\n", std::process::id())).unwrap();
         let found = read(mounts.path(), "0::/c1", "c1").unwrap();
         assert!(found.memory_bytes > 1 << 18 && found.processes > 0, "{found:?}");
+    }
+
+    #[test]
+    fn ended_threads_are_passed_over() {
+        let threads = tempfile::tempdir().unwrap();
+        let living = "1:cpuacct:/c1\n0::/c1";
+        for (thread, text, expected) in [("7", "1:cpuacct:/\n0::/c1", None), ("8", living, Some(living))] {
+            let dir = threads.path().join(thread);
+            std::fs::create_dir(&dir).unwrap();
+            std::fs::write(dir.join("cgroup"), text).unwrap();
+            assert_eq!(cgroups_of(threads.path(), "c1").as_deref(), expected);
+        }
     }
 
     #[test]
