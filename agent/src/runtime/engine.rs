@@ -16,7 +16,8 @@ use super::ApiVersion;
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Places for data that a snap shares with the machine.
-const SNAP_SHARES: [&str; 7] = ["/home", "/root", "/mnt", "/media", "/run", "/var/snap", "/var/tmp"];
+const SNAP_SHARES: [&str; 7] =
+    ["/home", "/root", "/mnt", "/media", "/run", "/var/snap", "/var/tmp"];
 
 /// An engine that runs pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,7 +86,8 @@ fn judge(socket: &Path, data_dir: &Path, version: &Value, info: Value) -> Result
             "start the system's Docker (`systemctl start docker`) and give --docker-socket its socket",
         ))
     } else if is_snap && !SNAP_SHARES.iter().any(|shared| data_dir.starts_with(shared)) {
-        let what = format!("Docker's snap, which cannot see the pods' files in {}", data_dir.display());
+        let what =
+            format!("Docker's snap, which cannot see the pods' files in {}", data_dir.display());
         Err(unfit(&what, &format!("use a directory below /root, or {replace_snap}")))
     } else if api_version(version) < ApiVersion::OLDEST {
         Err(unfit(&format!("Docker {release}, which is too old"), "install 20.10 or newer"))
@@ -155,7 +157,8 @@ mod tests {
             (json!({"ApiVersion": "1.40", "Version": "19.03.1"}), false, "19.03.1"),
         ];
         for (answer, runs, named) in cases {
-            let judged = judge(Path::new("/s"), Path::new("/var/lib/skiff"), &answer, answer.clone());
+            let judged =
+                judge(Path::new("/s"), Path::new("/var/lib/skiff"), &answer, answer.clone());
             assert_eq!(judged.is_ok(), runs, "{answer}");
             let told = judged.map_or_else(Some, |engine| engine.warning);
             let told = told.map(|unfit| unfit.message).unwrap_or_default();

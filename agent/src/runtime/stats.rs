@@ -100,7 +100,9 @@ mod tests {
     fn ended_threads_are_passed_over() {
         let threads = tempfile::tempdir().unwrap();
         let living = "1:cpuacct:/c1\n0::/c1";
-        for (thread, text, expected) in [("7", "1:cpuacct:/\n0::/c1", None), ("8", living, Some(living))] {
+        for (thread, text, expected) in
+            [("7", "1:cpuacct:/\n0::/c1", None), ("8", living, Some(living))]
+        {
             let dir = threads.path().join(thread);
             std::fs::create_dir(&dir).unwrap();
             std::fs::write(dir.join("cgroup"), text).unwrap();

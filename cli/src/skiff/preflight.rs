@@ -178,7 +178,9 @@ mod tests {
 
     #[test]
     fn a_missing_docker_is_explained() {
-        let error = need_docker(Path::new("/nonexistent/docker.sock"), Path::new("/d")).unwrap_err().to_string();
+        let error = need_docker(Path::new("/nonexistent/docker.sock"), Path::new("/d"))
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains("/nonexistent/docker.sock")
                 && error.contains("apt-get install docker.io"),

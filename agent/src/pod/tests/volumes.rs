@@ -146,6 +146,23 @@ async fn pods_restart_while_the_api_is_unavailable() {
     panic!("it is not started again: {:?}", node.containers().await);
 }
 
+/// Pods of an older agent lack the file, and Docker restarts no container without it.
+#[tokio::test]
+async fn adopted_pods_get_a_missing_hostname_file() {
+    for (host_network, text) in [(false, "p\n"), (true, "\n")] {
+        let mut node = hollow().await;
+        let mut spec = one();
+        spec["hostNetwork"] = json!(host_network);
+        node.apply("p", spec);
+        node.until("Ready", ready).await;
+        node.stop().await;
+        std::fs::remove_file(node.config().pod_dir("uid-p").join("hostname")).unwrap();
+        node.start();
+        until_text(&node, "hostname", text).await;
+        node.stop().await;
+    }
+}
+
 #[tokio::test]
 async fn changes_to_resolv_conf_are_kept() {
     let mut node = hollow().await;

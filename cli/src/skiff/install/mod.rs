@@ -116,8 +116,12 @@ async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
         preflight::need_nft()?;
         // Without the flag, the service keeps its earlier directory.
         let text = std::fs::read_to_string(wanted.settings()).unwrap_or_default();
-        let kept = settings::data_dir(&text, DATA_DIR).ok().filter(|_| given == Path::new(DATA_DIR));
-        preflight::need_docker(&node.docker_socket, kept.as_ref().map_or(given.as_path(), Path::new))?;
+        let kept =
+            settings::data_dir(&text, DATA_DIR).ok().filter(|_| given == Path::new(DATA_DIR));
+        preflight::need_docker(
+            &node.docker_socket,
+            kept.as_ref().map_or(given.as_path(), Path::new),
+        )?;
     }
     let (common, cluster) = match command {
         ServiceCommand::Up(args) => (&args.common, &args.cluster),
