@@ -6,7 +6,7 @@ Summary: Small Kubernetes in one program
 License: Apache-2.0
 Requires: nftables
 Recommends: (moby-engine or docker-ce), ca-certificates, diffutils
-Suggests: systemd, xdg-utils
+Suggests: systemd, iptables, xdg-utils
 
 # The program is stripped, and man pages are compressed.
 %global __os_install_post %{nil}
