@@ -16,7 +16,7 @@ endif
 RELEASED ?= 6608394
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway dashboard
 
-.PHONY: help build install packages install-test arm64-test box demo down test lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance upgrade compare beside-upstream
+.PHONY: help build install packages install-test arm64-test box vagrant-test demo down test lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance upgrade compare beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -41,11 +41,15 @@ arm64-test: ## Build for arm64, and run a master and the unit tests under QEMU; 
 	@scripts/test-arm64 $(TESTS)
 
 box: IMAGES = 1
-box: packages ## Build the Vagrant boxes for libvirt and VirtualBox from Debian packages
+box: packages ## Build the Vagrant boxes for libvirt and VirtualBox from Debian packages; ARCH=amd64|arm64
 	@scripts/install-deps --box
 	@vagrant/make-box
-	@cp target/packages/skiff-images.tar.gz vagrant/
+	@cp target/packages/skiff-images*.tar.gz vagrant/
 	@[ -e vagrant/manifests ] || cp -r examples/guestbook vagrant/manifests
+
+vagrant-test: IMAGES = 1
+vagrant-test: $(if $(wildcard vagrant/skiff-libvirt.box),packages,box) ## `vagrant up` from a Windows-style checkout; needs vagrant-libvirt
+	@vagrant/test
 
 demo: deps ## Build everything and walk through the guestbook on a new cluster
 	@scripts/demo
