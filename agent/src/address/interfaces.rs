@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::Ipv4Net;
 use nix::net::if_::InterfaceFlags;
 use skiff_hostnet::local;
 use skiff_ip::Family;
@@ -43,8 +44,9 @@ pub fn reachable(family: Family) -> Vec<(String, IpAddr)> {
 pub fn is_shared(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => {
-            let routes = std::fs::read_to_string("/proc/thread-self/net/route");
-            is_shared_ipv4(ip, &routes.unwrap_or_default())
+            let listing = std::fs::read_to_string("/proc/thread-self/net/route");
+            let routes: Vec<_> = listing.unwrap_or_default().lines().filter_map(parse_route).collect();
+            is_shared_ipv4(ip, &routes)
         }
         // The prefixes of QEMU and VirtualBox, or any other on the NAT's interface.
         IpAddr::V6(ip) => {
@@ -55,18 +57,32 @@ pub fn is_shared(address: IpAddr) -> bool {
 }
 
 /// QEMU has 10.0.2.15, VirtualBox also the next networks for further cards, and Lima 192.168.5.15.
-/// Their router is `.2`. Real networks may have the same numbers, with a router at `.1` or none.
-fn is_shared_ipv4(ip: Ipv4Addr, routes: &str) -> bool {
+/// Each is in a /24 whose only router is `.2`. The routes give away a real network with these numbers.
+fn is_shared_ipv4(ip: Ipv4Addr, routes: &[Route]) -> bool {
     let [a, b, c, _] = ip.octets();
-    let has_router = |host| {
-        let router = format!("{:08X}", u32::from_ne_bytes([a, b, c, host]));
-        routes.lines().any(|route| route.split_whitespace().nth(2) == Some(router.as_str()))
-    };
-    match ip.octets() {
-        [10, 0, 2, 15] => !has_router(1),
-        [10, 0, 3..=9, 15] | [192, 168, 5, 15] => has_router(2),
+    let (network, router) = (Ipv4Net::new_assert(ip, 24), Ipv4Addr::new(a, b, c, 2));
+    let is_known = match ip.octets() {
+        // A NAT without a way out names no router.
+        [10, 0, 2, 15] => true,
+        // Only the default route counts: one to pods leads through any node.
+        [10, 0, 3..=9, 15] | [192, 168, 5, 15] => routes.contains(&(Ipv4Net::default(), router)),
         _ => false,
-    }
+    };
+    let prefixes = routes.iter().filter(|(to, _)| to.contains(&ip)).map(|(to, _)| to.prefix_len());
+    is_known
+        && matches!(prefixes.max(), None | Some(0 | 24))
+        && routes.iter().all(|(_, via)| *via == router || !network.contains(via))
+}
+
+/// Destination and router.
+type Route = (Ipv4Net, Ipv4Addr);
+
+fn parse_route(line: &str) -> Option<Route> {
+    let column = |at| {
+        let number = u32::from_str_radix(line.split_whitespace().nth(at)?, 16).ok()?;
+        Some(Ipv4Addr::from(number.to_ne_bytes()))
+    };
+    Some((Ipv4Net::with_netmask(column(1)?, column(7)?).ok()?, column(2)?))
 }
 
 /// An address of `family` on the interface that has `address`.
@@ -173,17 +189,26 @@ mod tests {
 
     #[test]
     fn a_real_network_may_have_the_numbers_of_a_nat() {
-        for (ip, router, expected) in [
-            ([10, 0, 2, 15], [10, 0, 2, 2], true),
-            ([10, 0, 3, 15], [10, 0, 3, 2], true),
-            ([192, 168, 5, 15], [10, 0, 2, 2], false),
-            ([192, 168, 5, 15], [192, 168, 5, 2], true),
-            ([10, 0, 2, 15], [10, 0, 2, 1], false),
-            ([192, 168, 56, 15], [10, 0, 2, 2], false),
+        let route = |text: &str| -> Route {
+            let (to, via) = text.split_once(" via ").unwrap_or((text, "0.0.0.0"));
+            (to.parse().unwrap(), via.parse().unwrap())
+        };
+        for (ip, routes, expected) in [
+            ("10.0.2.15", "10.0.2.0/24", true),
+            ("10.0.2.15", "10.0.2.0/24, 0.0.0.0/0 via 10.0.2.2, 10.0.0.0/8 via 10.8.0.1", true),
+            ("10.0.2.15", "10.0.2.0/24, 0.0.0.0/0 via 10.0.2.1", false),
+            ("10.0.2.15", "10.0.2.0/24, 0.0.0.0/0 via 10.0.2.254", false),
+            ("10.0.2.15", "10.0.0.0/20, 0.0.0.0/0 via 10.0.0.1", false),
+            ("10.0.3.15", "10.0.3.0/24, 0.0.0.0/0 via 10.0.3.2", true),
+            ("192.168.5.15", "192.168.5.0/24, 0.0.0.0/0 via 192.168.5.2", true),
+            ("192.168.5.15", "192.168.5.0/24, 10.244.1.0/24 via 192.168.5.2", false),
+            ("192.168.56.15", "192.168.56.0/24, 0.0.0.0/0 via 192.168.56.2", false),
         ] {
-            let routes = format!("eth0\t00000000\t{:08X}\t0003", u32::from_ne_bytes(router));
-            assert_eq!(is_shared_ipv4(ip.into(), &routes), expected, "{ip:?} via {router:?}");
+            let routes: Vec<_> = routes.split(", ").map(route).collect();
+            assert_eq!(is_shared_ipv4(ip.parse().unwrap(), &routes), expected, "{ip} {routes:?}");
         }
+        let line = "eth0 0001F40A 0205A8C0 0003 0 0 0 00FFFFFF 0 0 0";
+        assert_eq!(parse_route(line), Some(route("10.244.1.0/24 via 192.168.5.2")));
         assert!(is_shared("fd17:625c:f037:2:a00:27ff:fe00:1".parse().unwrap()));
     }
 }
