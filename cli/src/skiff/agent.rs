@@ -69,6 +69,8 @@ pub(super) async fn run(args: AgentArgs, options: ContainerOptions) -> anyhow::R
     let info = cluster_info::fetch(&client, &data_dir.path).await?;
     overlaps::check_node(&data_dir.path, info.ranges(), &overlaps::used().await?)?;
     balancer.follow(&info.masters);
+    let check = warn_of_pods(servers, info.masters.clone(), supervisor.cancel.clone());
+    supervisor.spawn("check of the masters' addresses", check);
     let was_single = info.cluster_cidr.secondary().is_none();
     let gained_family = CancellationToken::new();
     let gained = gained_family.clone();
@@ -113,6 +115,20 @@ pub(super) async fn run(args: AgentArgs, options: ContainerOptions) -> anyhow::R
     };
     let stopped = supervisor.stop().await;
     ended?.unless(stopped)
+}
+
+/// Logs once if pods cannot reach the API, then waits until cancelled.
+async fn warn_of_pods(
+    given: Vec<SocketAddr>,
+    advertised: Vec<SocketAddr>,
+    cancel: CancellationToken,
+) -> anyhow::Result<()> {
+    let found = cancel.run_until_cancelled(reach::problem_of_pods(&given, &advertised)).await;
+    if let Some(problem) = found.flatten() {
+        tracing::warn!("{problem}");
+    }
+    cancel.cancelled().await;
+    Ok(())
 }
 
 /// All addresses of the masters in `urls`. A name that cannot be resolved is an error only if no

@@ -16,7 +16,7 @@ use skiff_apiserver::members::{JOIN_PATH, JoinAnswer, JoinAttempt, JoinRequest, 
 use skiff_ip::Cidrs;
 
 use super::args::{ClusterArgs, ServerArgs};
-use super::store_marker;
+use super::{agent, reach, store_marker};
 
 /// The file in the data directory.
 const FILE: &str = "master.json";
@@ -136,6 +136,8 @@ async fn ask_any(urls: &str, token: &str, request: &JoinAttempt) -> anyhow::Resu
             Err(error) => refusals.push(format!("{url} does not let us join: {error:#}")),
         }
     }
+    let problems = reach::explain(&agent::server_addresses(urls).unwrap_or_default()).await;
+    refusals.extend(Some(problems).filter(|text| !text.is_empty()));
     bail!(refusals.join("; "))
 }
 

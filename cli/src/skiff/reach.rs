@@ -38,7 +38,7 @@ impl Port {
             Self::Open => None,
             _ if skiff_agent::address::is_shared(host) => Some((
                 format!("no master answers at {master}, and many VMs have {host} for themselves"),
-                "give --server the master's address in a network of both machines".to_owned(),
+                "use the master's address in a network of both machines".to_owned(),
             )),
             Self::Closed => Some((
                 format!("nothing listens on port {port} of {host}"),
@@ -91,6 +91,31 @@ pub(super) async fn explain(masters: &[SocketAddr]) -> String {
     problems.join("; ")
 }
 
+/// The problem of a node that reaches a master as `given`, but none as `advertised`. The node
+/// works, while its pods cannot use the API.
+pub(super) async fn problem_of_pods(given: &[SocketAddr], advertised: &[SocketAddr]) -> Option<String> {
+    let first = advertised.first()?;
+    if given.iter().any(|one| advertised.contains(one)) {
+        return None;
+    }
+    let reached = first_open(given).await?;
+    first_open(advertised).await.is_none().then(|| {
+        format!(
+            "pods on this node cannot use the API: its master answers at {reached}, but not at \
+             {first}, which it advertises; start the master with a --node-ip that all nodes reach"
+        )
+    })
+}
+
+async fn first_open(masters: &[SocketAddr]) -> Option<SocketAddr> {
+    for master in masters {
+        if port(*master).await == Port::Open {
+            return Some(*master);
+        }
+    }
+    None
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
@@ -106,5 +131,10 @@ mod tests {
         let closed = skiff_test_needs::Port::reserve();
         let told = explain(&[closed.address()]).await;
         assert!(told.starts_with(&format!("nothing listens on port {}", closed.number)), "{told}");
+
+        let (open, closed) = ([address], [closed.address()]);
+        assert!(problem_of_pods(&open, &closed).await.unwrap().contains("--node-ip"));
+        assert_eq!(problem_of_pods(&open, &open).await, None);
+        assert_eq!(problem_of_pods(&closed, &open).await, None);
     }
 }

@@ -34,17 +34,26 @@ pub(super) fn code(error: &anyhow::Error) -> u8 {
     error.downcast_ref::<WithCode>().map_or(super::FAILED, |error| error.code)
 }
 
+/// Cures by the words of rustls' errors, whose type the layers of the client hide.
+const CERTIFICATE_CURES: [(&str, &str); 3] = [
+    (
+        "certificate not valid for name",
+        "start the master with that name in --tls-san, or give --tls-server-name kubernetes",
+    ),
+    ("certificate: BadSignature", OTHER_CLUSTER),
+    ("certificate: UnknownIssuer", OTHER_CLUSTER),
+];
+const OTHER_CLUSTER: &str = "if the kubeconfig is of another or a former cluster, `sudo skiff kubeconfig` on a master makes a new one";
+
 /// Formats an error on one line, and errors of the server like `kubectl`.
 pub(super) fn explain(error: &anyhow::Error) -> String {
     let mut text = match status(error) {
         Some(status) => of_server(status, error.downcast_ref()),
         None => format!("error: {error:#}"),
     };
-    // The layers of the client hide the type of rustls' error.
-    if status(error).is_none() && text.contains("certificate not valid for name") {
-        text.push_str(
-            "; start the master with that name in --tls-san, or give --tls-server-name kubernetes",
-        );
+    let known = CERTIFICATE_CURES.iter().find(|(words, _)| text.contains(*words));
+    if let (None, Some((_, cure))) = (status(error), known) {
+        text = format!("{text}; {cure}");
     }
     super::output::escape_controls(&text.replace('\n', " ")).into_owned()
 }
@@ -125,10 +134,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_name_in_the_certificate_names_the_flag() {
+    fn errors_of_the_certificate_name_the_cure() {
         let (expected, presented) = ("a.test".try_into().unwrap(), Vec::new());
         let wrong = rustls::CertificateError::NotValidForNameContext { expected, presented };
         assert!(explain(&rustls::Error::from(wrong).into()).contains("--tls-san"));
+        let former = rustls::Error::from(rustls::CertificateError::BadSignature);
+        assert!(explain(&former.into()).contains("skiff kubeconfig"));
     }
 
     #[test]
