@@ -144,7 +144,7 @@ fn give(name: &str, access: &Access) -> anyhow::Result<()> {
     let dir = user.dir.join(".kube");
     let shown = dir.display();
     let context = update(&dir, access).with_context(|| {
-        format!("cannot update {shown}/config, which must be a kubeconfig that {name} may change")
+        format!("cannot update {shown}/config, which must be a kubeconfig that {name} may change; correct its owner, or move it away")
     })?;
     println!("skiff: wrote {shown}/config; its current context is {context}");
     Ok(())
@@ -155,6 +155,7 @@ fn update(dir: &Path, access: &Access) -> anyhow::Result<String> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let path = dir.join("config");
     let path = if path.is_symlink() { path.canonicalize()? } else { path };
+    anyhow::ensure!(path.is_file() || !path.exists(), "{} is not a regular file", path.display());
     let present = match fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         read => read?,
@@ -195,6 +196,10 @@ mod tests {
             );
         }
         assert_eq!(real.metadata().unwrap().mode() & 0o777, 0o600);
+        fs::remove_file(&real).unwrap();
+        let _socket = std::os::unix::net::UnixListener::bind(&real).unwrap();
+        let access = issue(&pki::dir(dir), &server_url("https://a.test").unwrap()).unwrap();
+        assert!(update(dir, &access).unwrap_err().to_string().contains("not a regular file"));
         for url in ["", "a:6443", "http://a", "https://:6443", "https://a:", "https://a:99999"] {
             assert!(server_url(url).is_err(), "{url}");
         }
