@@ -1,5 +1,5 @@
 //! Address change of a machine with a running cluster, as when a laptop changes
-//! networks.
+//! networks, or a virtual machine gets its second one.
 
 use std::time::Duration;
 
@@ -10,20 +10,59 @@ const LIMIT: Duration = Duration::from_secs(60);
 const FIRST: &str = "172.30.9.1";
 const SECOND: &str = "172.30.10.1";
 
-/// A network namespace with one network interface.
-fn machine() -> Namespace {
+/// Adds a network interface with an address.
+fn add_card(machine: &Namespace, name: &str, address: &str) {
+    machine.join((name, &format!("{address}/24")), machine, (&format!("{name}-peer"), ""));
+}
+
+#[test]
+fn a_virtual_machine_advertises_its_second_network() {
     let machine = Namespace::new();
-    machine.ip("link add card type veth peer name socket");
-    machine.ip("link set socket up");
-    machine.ip("link set card up");
-    machine.ip(&format!("address add {FIRST}/24 dev card"));
-    machine.ip("route add default dev card");
-    machine
+    add_card(&machine, "nat", "10.0.2.15");
+    machine.ip("route add default via 10.0.2.2");
+    let variables = vec![("NO_PROXY", "*".to_owned())];
+    let cluster = Cluster::up_where(Some(machine.name.clone()), variables);
+    let url = |host: &str| format!("https://{host}:{}", cluster.port());
+    let advises = |text: &str| {
+        eventually(text, LIMIT, || {
+            let advice = cluster.skiff(&["token", "create"]).stderr;
+            advice.contains(text).then_some(()).ok_or(advice)
+        });
+    };
+    advises("cannot reach this one at 10.0.2.15");
+
+    step("a late card takes the place of the NAT, also with a new lease");
+    add_card(&machine, "card", FIRST);
+    advises(&url(FIRST));
+    machine.ip(&format!("address delete {FIRST}/24 dev card"));
+    machine.ip(&format!("address add {SECOND}/24 dev card"));
+    advises(&url(SECOND));
+
+    step("a third network is offered, and enters the certificate");
+    add_card(&machine, "third", "10.8.0.1");
+    advises("--node-ip 10.8.0.1");
+    eventually("the certificate", LIMIT, || {
+        cluster.kubectl(&["--server", &url("10.8.0.1"), "get", "--raw=/readyz"]).result()
+    });
+
+    step("a printed kubeconfig works, also for a host that the certificate lacks");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let (path, forwarded) = (file.path().to_str().unwrap(), url("127.0.0.9"));
+    for (line, host) in
+        [(&["kubeconfig"][..], SECOND), (&["kubeconfig", "--server", &forwarded], "127.0.0.9")]
+    {
+        let text = cluster.skiff(line).ok();
+        assert!(text.contains(&url(host)), "{line:?} does not name {host}");
+        std::fs::write(path, text).unwrap();
+        cluster.kubectl(&["--kubeconfig", path, "get", "--raw=/api/v1/nodes"]).ok();
+    }
 }
 
 #[test]
 fn pods_survive_an_address_change() {
-    let machine = machine();
+    let machine = Namespace::new();
+    add_card(&machine, "card", FIRST);
+    machine.ip("route add default dev card");
     let cluster = Cluster::up_in(&machine.name);
     let ask = |path: &str, object: &[&str]| {
         let mut line = vec!["get"];

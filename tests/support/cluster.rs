@@ -145,6 +145,13 @@ impl Cluster {
         run(self.within(kubectl_in(&self.kubeconfig(), arguments)), None)
     }
 
+    /// Runs `skiff` with this cluster's data directory.
+    pub fn skiff(&self, arguments: &[&str]) -> Output {
+        let mut command = skiff(arguments);
+        command.env("SKIFF_DATA_DIR", self.data_dir());
+        run(self.within(command), None)
+    }
+
     /// Runs `kubectl` with `input` on its standard input.
     pub fn kubectl_with(&self, arguments: &[&str], input: &str) -> Output {
         run(self.within(kubectl_in(&self.kubeconfig(), arguments)), Some(input))

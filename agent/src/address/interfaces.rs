@@ -45,7 +45,8 @@ pub fn is_shared(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => {
             let listing = std::fs::read_to_string("/proc/thread-self/net/route");
-            let routes: Vec<_> = listing.unwrap_or_default().lines().filter_map(parse_route).collect();
+            let routes: Vec<_> =
+                listing.unwrap_or_default().lines().filter_map(parse_route).collect();
             is_shared_ipv4(ip, &routes)
         }
         // The prefixes of QEMU and VirtualBox, or any other on the NAT's interface.

@@ -93,7 +93,10 @@ pub(super) async fn explain(masters: &[SocketAddr]) -> String {
 
 /// The problem of a node that reaches a master as `given`, but none as `advertised`. The node
 /// works, while its pods cannot use the API.
-pub(super) async fn problem_of_pods(given: &[SocketAddr], advertised: &[SocketAddr]) -> Option<String> {
+pub(super) async fn problem_of_pods(
+    given: &[SocketAddr],
+    advertised: &[SocketAddr],
+) -> Option<String> {
     let first = advertised.first()?;
     if given.iter().any(|one| advertised.contains(one)) {
         return None;
