@@ -23,7 +23,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::sync::Notify;
 use tracing::warn;
 
-use crate::runtime::{Container, State};
+use crate::runtime::{Container, State, cgroups};
 
 const SWITCH: &str = "memory.oom.group";
 /// Time after which a cgroup that has not appeared is forgotten.
@@ -61,8 +61,9 @@ impl OomGroups {
 
     /// Announces a start. The container's cgroup will be a sibling of its sandbox's.
     pub(super) fn expect(&self, id: &str, sandbox: &Container) {
-        if let Some(sibling) = cgroup_of(sandbox) {
-            self.add(id, &sibling.replace(&sandbox.id, id), Some(Instant::now()));
+        if let Some(sibling) = self.cgroup_of(sandbox) {
+            let dir = sibling.to_string_lossy().replace(&sandbox.id, id);
+            self.add(id, dir.into(), Some(Instant::now()));
         }
     }
 
@@ -70,8 +71,8 @@ impl OomGroups {
     pub(super) fn adopt(&self, container: &Container) {
         let is_known =
             self.groups().get(&container.id).is_some_and(|known| known.expected_since.is_none());
-        if !is_known && let Some(cgroup) = cgroup_of(container) {
-            self.add(&container.id, &cgroup, None);
+        if !is_known && let Some(cgroup) = self.cgroup_of(container) {
+            self.add(&container.id, cgroup, None);
         }
     }
 
@@ -95,8 +96,13 @@ impl OomGroups {
         }
     }
 
-    fn add(&self, id: &str, cgroup: &str, expected_since: Option<Instant>) {
-        let dir = PathBuf::from(format!("/proc/self/fd/{}{cgroup}", self.root.as_raw_fd()));
+    fn cgroup_of(&self, container: &Container) -> Option<PathBuf> {
+        let State::Running { pid, .. } = container.state else { return None };
+        let root = PathBuf::from(format!("/proc/self/fd/{}", self.root.as_raw_fd()));
+        cgroups::directory(&root, &cgroups::of_process(pid, &container.id)?, "", &container.id)
+    }
+
+    fn add(&self, id: &str, dir: PathBuf, expected_since: Option<Instant>) {
         let mut groups = self.groups();
         // A container that has survived a kill under an earlier agent keeps running.
         let kills = groups.get(id).map_or_else(|| oom_kills(&dir), |known| known.kills);
@@ -160,18 +166,6 @@ fn oom_kills(dir: &Path) -> u64 {
     events.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok()).unwrap_or(0)
 }
 
-fn cgroup_of(container: &Container) -> Option<String> {
-    let State::Running { pid, .. } = container.state else { return None };
-    let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
-    named_cgroup(&cgroups, &container.id).map(str::to_owned)
-}
-
-/// The v2 cgroup that is named after the container. Its process may have moved below it.
-fn named_cgroup<'a>(cgroups: &'a str, id: &str) -> Option<&'a str> {
-    let own = Path::new(cgroups.lines().find_map(|line| line.strip_prefix("0::"))?);
-    own.ancestors().filter_map(Path::to_str).take_while(|path| path.contains(id)).last()
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::process::ExitStatusExt;
@@ -189,23 +183,12 @@ mod tests {
         std::os::unix::fs::symlink(dir, root.join("c")).unwrap();
     }
 
-    #[test]
-    fn the_cgroup_is_found_with_both_drivers() {
-        for (cgroups, expected) in [
-            ("0::/docker/c0ffee\n", Some("/docker/c0ffee")),
-            ("0::/a.slice/docker-c0ffee.scope/init.scope\n", Some("/a.slice/docker-c0ffee.scope")),
-            ("4:memory:/docker/c0ffee\n0::/user.slice\n", None),
-        ] {
-            assert_eq!(named_cgroup(cgroups, "c0ffee"), expected);
-        }
-    }
-
     #[tokio::test]
     async fn the_switch_is_set_when_the_cgroup_appears_and_after_each_reset() {
         let root = tempfile::tempdir().unwrap();
         let (groups, switch) =
             (OomGroups::open(root.path()).unwrap(), root.path().join("c").join(SWITCH));
-        groups.add("c", "/c", Some(Instant::now()));
+        groups.add("c", root.path().join("c"), Some(Instant::now()));
         let systemd = async {
             appear(root.path(), 0, "");
             for _ in 0..3 {
@@ -231,10 +214,10 @@ mod tests {
             let groups = OomGroups::open(root.path()).unwrap();
             let mut survivor = Command::new("sleep").arg("600").spawn().unwrap();
             if is_new {
-                groups.add("c", "/c", Some(Instant::now()));
+                groups.add("c", root.path().join("c"), Some(Instant::now()));
             }
             appear(root.path(), 1, &survivor.id().to_string());
-            groups.add("c", "/c", None);
+            groups.add("c", root.path().join("c"), None);
             groups.ensure_all();
             kill_process(Pid::from_child(&survivor), Signal::TERM).unwrap();
             assert_eq!(survivor.wait().unwrap().signal(), Some(expected.as_raw()));

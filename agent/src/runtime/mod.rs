@@ -9,6 +9,7 @@
 
 mod api_version;
 mod archive;
+pub(crate) mod cgroups;
 pub mod daemon;
 pub mod docker;
 mod docker_convert;

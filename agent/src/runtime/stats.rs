@@ -4,33 +4,25 @@
 //! joins a sandbox whose network Docker has not set up.
 
 use std::fs::read_to_string;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use jiff::Timestamp;
 
-use super::{Stats, daemon};
+use super::{Stats, cgroups, daemon};
 
 /// Counters of container `id`, whose first process is `pid`; `None` if it has ended. Blocks.
 pub(super) fn of_container(socket: &Path, pid: i32, id: &str) -> Option<Stats> {
-    let cgroups = cgroups_of(Path::new(&format!("/proc/{pid}/task")), id)?;
+    let cgroups = cgroups::of_process(pid, id)?;
     let below = |root: &str| read(Path::new(&format!("{root}/sys/fs/cgroup")), &cgroups, id);
     // An agent with a `/sys` of its own, as under `ip netns exec`, sees no cgroups there.
     below("").or_else(|| below(&format!("/proc/{}/root", daemon::process(socket)?)))
-}
-
-/// The cgroups of a process's first living thread. A main thread may end before the others;
-/// cgroup v1 then shows it in the root of every controller.
-fn cgroups_of(threads: &Path, id: &str) -> Option<String> {
-    let threads = threads.read_dir().ok()?.flatten();
-    let mut texts = threads.filter_map(|thread| read_to_string(thread.path().join("cgroup")).ok());
-    texts.find(|text| text.lines().all(|line| !line.contains("cpuacct") || line.contains(id)))
 }
 
 /// `cgroups` is the text of `/proc/PID/cgroup`. Without the memory or pids controller the
 /// processes are asked, or eviction would pick pods by name.
 fn read(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
     let text = |controller: &str, file: &str| {
-        let of = |controller| directory(mounts, cgroups, controller, id);
+        let of = |controller| cgroups::directory(mounts, cgroups, controller, id);
         read_to_string(of(controller).or_else(|| of(""))?.join(file)).ok()
     };
     let number = |controller, file| text(controller, file)?.trim().parse::<u64>().ok();
@@ -53,18 +45,6 @@ fn read(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
             .or_else(|| field(&text("", "cpu.stat")?, "usage_usec")?.checked_mul(1000))?,
         at: Timestamp::now(),
     })
-}
-
-/// The container's directory for a v1 controller, or with an empty name for v2.
-fn directory(mounts: &Path, cgroups: &str, controller: &str, id: &str) -> Option<PathBuf> {
-    let mut lines = cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-    let (_, path) = lines.find(|(names, _)| names.split(',').any(|name| name == controller))?;
-    let parts: Vec<_> = path.split('/').filter(|part| !matches!(*part, "" | "..")).collect();
-    // The process may have moved further down, as systemd in a container does.
-    let own = parts.iter().position(|part| part.contains(id))?;
-    // On a machine that is itself a container, the mount begins somewhere along the path.
-    let from = |first: usize| mounts.join(controller).join(parts[first..=own].join("/"));
-    (0..=own).map(from).find(|directory| directory.is_dir())
 }
 
 /// Adds up one value of `/proc/PID/FILE` for the processes that still exist.
@@ -94,20 +74,6 @@ mod tests {
         std::fs::write(dir.join("cgroup.procs"), format!("0\n{}\n", std::process::id())).unwrap();
         let found = read(mounts.path(), "0::/c1", "c1").unwrap();
         assert!(found.memory_bytes > 1 << 18 && found.processes > 0, "{found:?}");
-    }
-
-    #[test]
-    fn ended_threads_are_passed_over() {
-        let threads = tempfile::tempdir().unwrap();
-        let living = "1:cpuacct:/c1\n0::/c1";
-        for (thread, text, expected) in
-            [("7", "1:cpuacct:/\n0::/c1", None), ("8", living, Some(living))]
-        {
-            let dir = threads.path().join(thread);
-            std::fs::create_dir(&dir).unwrap();
-            std::fs::write(dir.join("cgroup"), text).unwrap();
-            assert_eq!(cgroups_of(threads.path(), "c1").as_deref(), expected);
-        }
     }
 
     #[test]
