@@ -15,7 +15,7 @@
 //! cgroup cost no calls.
 //!
 //! [`controllers`] detects limits that the kernel cannot enforce. `oom_group` makes an OOM
-//! kill end a whole container, and `oom_log` finds such kills.
+//! kill end a whole container, and `oom_log` finds kills that Docker misses.
 //!
 //! Left out: rootless engines, and Docker's `cgroup-parent` setting.
 
@@ -92,7 +92,8 @@ impl HostCgroups {
             names: Names { instance: instance.to_owned() },
             missing: controllers::missing(docker_socket).unwrap_or_default(),
             oom_groups: None,
-            oom_log: None,
+            // An agent in a container may have no such log.
+            oom_log: OomLog::open(Path::new("/dev/kmsg")).ok().map(Mutex::new),
             known: Mutex::default(),
         }
     }
@@ -106,8 +107,6 @@ impl HostCgroups {
         };
         let groups = OomGroups::open(root).inspect_err(warn).ok()?;
         self.oom_groups = Some(groups.clone());
-        // An agent in a container may have no such log.
-        self.oom_log = OomLog::open(Path::new("/dev/kmsg")).ok().map(Mutex::new);
         Some(async move { warn(&groups.keep().await) })
     }
 

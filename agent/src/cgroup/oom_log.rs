@@ -1,4 +1,4 @@
-//! Finds OOM kills of whole containers in the kernel's log.
+//! Finds OOM kills of containers in the kernel's log.
 //!
 //! Docker misses such a kill if systemd removes the empty cgroup before containerd has
 //! read its counters. The log is read only when a container has ended by SIGKILL.
@@ -16,6 +16,7 @@ const REMEMBERED: usize = 256;
 /// The kernel's log, as far as it is read.
 pub(super) struct OomLog {
     log: BufReader<File>,
+    /// Names of the victims' cgroups, newest first.
     kills: VecDeque<String>,
 }
 
@@ -25,22 +26,33 @@ impl OomLog {
         Ok(Self { log: BufReader::new(log.into()), kills: VecDeque::new() })
     }
 
-    /// Whether the kernel has killed all processes of this container.
+    /// Whether the kernel has killed a process of this container.
     pub(super) fn has_killed(&mut self, id: &str) -> bool {
         for line in (&mut self.log).lines() {
             match line {
-                Ok(line) if line.contains("killed due to memory.oom.group") => {
-                    self.kills.push_front(line);
-                    self.kills.truncate(REMEMBERED);
+                Ok(line) => {
+                    if let Some(cgroup) = victim(&line) {
+                        self.kills.push_front(cgroup.to_owned());
+                        self.kills.truncate(REMEMBERED);
+                    }
                 }
                 // A broken pipe only reports that records were overwritten.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => break,
-                _ => {}
+                Err(_) => {}
             }
         }
-        // Nested cgroups do not count.
-        self.kills.iter().any(|line| line.rsplit('/').next().is_some_and(|name| name.contains(id)))
+        self.kills.iter().any(|name| name.contains(id))
     }
+}
+
+/// The name of the cgroup in a report of a kill, without its parents: nested cgroups do not
+/// count. The kernel limits the rate of reports of single processes, but not of groups.
+fn victim(line: &str) -> Option<&str> {
+    let (cgroup, _) = match line.split_once(",task_memcg=") {
+        Some((_, rest)) => rest.split_once(",task=")?,
+        None => line.split_once(" are going to be killed due to memory.oom.group")?,
+    };
+    cgroup.rsplit('/').next()
 }
 
 #[cfg(test)]
@@ -55,10 +67,11 @@ mod tests {
                 "6,1,2,-;Tasks in {cgroup} are going to be killed due to memory.oom.group set\n"
             )
         };
+        let single = "6,1,2,-;oom-kill:cpuset=c3,task_memcg=/docker/c4,task=a/c3,pid=7,uid=0\n";
         let lines =
-            [kill("/a.slice/docker-c1.scope"), kill("/docker/c2/inner"), "/docker/c3".into()];
+            [kill("/a.slice/docker-c1.scope"), kill("/docker/c2/inner"), single.into(), "/docker/c3".into()];
         std::fs::write(&file, lines.concat()).unwrap();
         let mut log = OomLog::open(file.path()).unwrap();
-        assert_eq!(["c3", "c2", "c1"].map(|id| log.has_killed(id)), [false, false, true]);
+        assert_eq!(["c3", "c2", "c1", "c4"].map(|id| log.has_killed(id)), [false, false, true, true]);
     }
 }

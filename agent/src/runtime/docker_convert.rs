@@ -206,9 +206,10 @@ fn state(state: bollard::models::ContainerState, created: Timestamp) -> State {
     State::Exited {
         exit_code,
         // Docker keeps the flag from the kill of any process. A parent may fail because of
-        // that, but a success, another signal or a power cut (255) has another cause.
+        // that, but a success, another signal (129 to 192) or a power cut (255) has another
+        // cause. Python passes a child's SIGKILL on as 247.
         oom_killed: state.oom_killed == Some(true)
-            && matches!(exit_code, 1..=128 | super::SIGKILLED),
+            && matches!(exit_code, 1..=128 | super::SIGKILLED | 193..=254),
         error,
         started,
         finished: state.finished_at.as_deref().and_then(time).or(started).unwrap_or(created),
@@ -305,7 +306,7 @@ mod tests {
 
     #[test]
     fn a_survived_oom_kill_is_not_the_cause_of_a_later_end() {
-        for (code, expected) in [(137, true), (1, true), (0, false), (143, false), (255, false)] {
+        for (code, expected) in [(137, true), (1, true), (247, true), (0, false), (143, false), (255, false)] {
             let docker = ContainerState {
                 exit_code: Some(code),
                 oom_killed: Some(true),
