@@ -125,15 +125,10 @@ pub async fn run_with(
     tasks.spawn(named("evictor", evictor.run(pressures.clone(), cancel.clone())));
     let shutdown = Shutdown::new(&config, workers.clone(), recorder.clone(), shutdown_tx);
     tasks.spawn(named("shutdown", shutdown.run(cancel.clone())));
-    let server = serve(
-        &config,
-        client.clone(),
-        runtime.clone(),
-        images.clone(),
-        workers.clone(),
-        metrics.clone(),
-        cancel.clone(),
-    );
+    let backend = backend(&config, runtime.clone(), workers.clone(), metrics.clone())
+        .with_images(images.clone())
+        .with_options(options);
+    let server = serve(&config, client.clone(), backend, cancel.clone());
     tasks.spawn(named("server", server.await?));
     let wake = workers.clone();
     let wake = Arc::new(move |uid: &str| wake.objects_changed(uid));
@@ -268,19 +263,13 @@ async fn detect_devices(config: &Config, runtime: &dyn Runtime) -> Arc<Devices> 
     Arc::new(Devices::new(devices::offer::find(&hardware, runtime, config).await))
 }
 
-/// Opens the port for logs and exec, and returns the task that serves it.
-async fn serve(
+/// The node as its server sees it.
+fn backend(
     config: &Config,
-    client: kube::Client,
     runtime: Arc<dyn Runtime>,
-    images: Images,
     workers: Arc<PodWorkers>,
     metrics: Metrics,
-    cancel: CancellationToken,
-) -> anyhow::Result<impl Future<Output = ()> + use<>> {
-    let listener = TcpListener::bind(config.listen).await.with_context(|| {
-        format!("cannot serve logs and exec on {}: is another agent there?", config.listen)
-    })?;
+) -> server::backend::Node {
     let pods = {
         let workers = workers.clone();
         move || {
@@ -291,10 +280,20 @@ async fn serve(
     };
     let node = config.node_name.clone();
     let numbers = move || metrics.render(&node, &workers.pods());
-    let backend =
-        server::backend::Node::new(runtime, &config.instance, &config.node_name, pods, numbers)
-            .with_images(images)
-            .configured(config);
+    server::backend::Node::new(runtime, &config.instance, &config.node_name, pods, numbers)
+        .configured(config)
+}
+
+/// Opens the port for logs and exec, and returns the task that serves it.
+async fn serve(
+    config: &Config,
+    client: kube::Client,
+    backend: server::backend::Node,
+    cancel: CancellationToken,
+) -> anyhow::Result<impl Future<Output = ()> + use<>> {
+    let listener = TcpListener::bind(config.listen).await.with_context(|| {
+        format!("cannot serve logs and exec on {}: is another agent there?", config.listen)
+    })?;
     let settings = server::Settings {
         ca_pem: config.server_ca_pem.clone(),
         node_name: config.node_name.clone(),

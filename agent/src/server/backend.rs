@@ -17,7 +17,7 @@ use skiff_api::untyped::Place as _;
 use tokio::net::TcpStream;
 
 use super::configz;
-use crate::config::Config;
+use crate::config::{Config, ContainerOptions};
 use crate::images::Images;
 use crate::runtime::{Container, Runtime, RuntimeError, State, labels};
 use crate::usage::Meter;
@@ -136,9 +136,15 @@ impl Node {
 
     /// Applies the agent's configuration.
     pub fn configured(self, config: &Config) -> Self {
-        let mut settings = configz::kubelet_configuration(config);
-        settings.put(&["seccompDefault"], Value::from(self.runtime.seccomp_default()));
+        let settings = configz::kubelet_configuration(config);
         Self { volumes_dir: volumes_dir(&config.data_dir), settings, ..self }
+    }
+
+    /// Adds the options for containers to the settings of a configured node.
+    pub(crate) fn with_options(mut self, options: ContainerOptions) -> Self {
+        self.settings.put(&["seccompDefault"], Value::from(options.seccomp_default));
+        self.settings.put(&["singleProcessOOMKill"], Value::from(options.single_process_oom_kill));
+        self
     }
 }
 
