@@ -46,8 +46,10 @@ pub fn examine(socket: &Path, data_dir: &Path) -> Result<Engine, Unfit> {
     let ask = |path: &str| get(socket, path).map_err(|error| unanswered(socket, &error));
     let version = ask("/version")?;
     let info = ask(&api_version(&version).path("/info"))?;
-    let data_dir = data_dir.canonicalize().or_else(|_| std::path::absolute(data_dir));
-    judge(socket, &data_dir.unwrap_or_default(), &version, info)
+    // The engine gets the path as it is given, so it must see both ends of a link.
+    let given = std::path::absolute(data_dir).unwrap_or_default();
+    judge(socket, &given, &version, info.clone())?;
+    judge(socket, &given.canonicalize().unwrap_or(given), &version, info)
 }
 
 /// The API version for requests to the engine at `socket`. Blocks.
