@@ -68,10 +68,17 @@ mod tests {
             )
         };
         let single = "6,1,2,-;oom-kill:cpuset=c3,task_memcg=/docker/c4,task=a/c3,pid=7,uid=0\n";
-        let lines =
-            [kill("/a.slice/docker-c1.scope"), kill("/docker/c2/inner"), single.into(), "/docker/c3".into()];
+        let lines = [
+            kill("/a.slice/docker-c1.scope"),
+            kill("/docker/c2/inner"),
+            single.into(),
+            "/docker/c3".into(),
+        ];
         std::fs::write(&file, lines.concat()).unwrap();
         let mut log = OomLog::open(file.path()).unwrap();
-        assert_eq!(["c3", "c2", "c1", "c4"].map(|id| log.has_killed(id)), [false, false, true, true]);
+        assert_eq!(
+            ["c3", "c2", "c1", "c4"].map(|id| log.has_killed(id)),
+            [false, false, true, true]
+        );
     }
 }

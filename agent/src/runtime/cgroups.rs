@@ -9,7 +9,12 @@ pub(crate) fn of_process(pid: i32, id: &str) -> Option<String> {
 }
 
 /// The container's directory for a v1 controller, or with an empty name for v2.
-pub(crate) fn directory(mounts: &Path, cgroups: &str, controller: &str, id: &str) -> Option<PathBuf> {
+pub(crate) fn directory(
+    mounts: &Path,
+    cgroups: &str,
+    controller: &str,
+    id: &str,
+) -> Option<PathBuf> {
     let mut lines = cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let (_, path) = lines.find(|(names, _)| names.split(',').any(|name| name == controller))?;
     let parts: Vec<_> = path.split('/').filter(|part| !matches!(*part, "" | "..")).collect();

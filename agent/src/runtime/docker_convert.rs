@@ -306,7 +306,9 @@ mod tests {
 
     #[test]
     fn a_survived_oom_kill_is_not_the_cause_of_a_later_end() {
-        for (code, expected) in [(137, true), (1, true), (247, true), (0, false), (143, false), (255, false)] {
+        for (code, expected) in
+            [(137, true), (1, true), (247, true), (0, false), (143, false), (255, false)]
+        {
             let docker = ContainerState {
                 exit_code: Some(code),
                 oom_killed: Some(true),

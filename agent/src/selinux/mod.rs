@@ -61,10 +61,16 @@ pub(crate) async fn confines(runtime: &dyn Runtime) -> Result<bool, String> {
         && runtime.uses_selinux().await.map_err(|error| error.to_string())?)
 }
 
-/// Checks that the file system of `dir`, which need not exist yet, takes labels.
+/// Checks that the files in `dir`, which need not exist yet, will get labels.
 pub fn can_label(dir: &Path) -> io::Result<()> {
     let dir = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
     let dir = &dir.canonicalize()?;
+    if is_in_system_tree(dir) && !is_labelled(dir) {
+        return Err(io::Error::other(format!(
+            "files below {} keep their SELinux labels; choose a --data-dir below /var/lib",
+            dir.display()
+        )));
+    }
     let label = label_of(dir);
     let is_fine = label.is_empty() || is_labelled(dir);
     if is_fine
@@ -141,7 +147,11 @@ fn is_system(dir: &Path) -> bool {
     let is_in = |list: &str, dir: &Path| list.split(' ').any(|one| dir == Path::new(one));
     is_in(SYSTEM, dir)
         || dir.parent().is_some_and(|parent| is_in(HOMES, parent))
-        || dir.ancestors().any(|above| is_in(SYSTEM_TREES, above))
+        || is_in_system_tree(dir)
+}
+
+fn is_in_system_tree(dir: &Path) -> bool {
+    SYSTEM_TREES.split(' ').any(|tree| dir.starts_with(tree))
 }
 
 #[cfg(test)]
@@ -176,5 +186,7 @@ mod tests {
         for dir in ["/home/ann/data", "/mnt/disk", "/etcd", "/var/lib/skiff/volumes/v"] {
             assert!(!is_system(Path::new(dir)), "{dir}");
         }
+        let refused = can_label(Path::new("/proc/skiff/data")).unwrap_err();
+        assert!(refused.to_string().contains("below /proc keep"), "{refused}");
     }
 }
