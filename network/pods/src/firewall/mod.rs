@@ -37,11 +37,12 @@
 //! they would refuse to list the table otherwise.
 //!
 //! The agent looks for such chains in all tables of the cluster's IP families: those
-//! with a drop policy, or whose rules drop a packet that none of them names.
+//! with a drop policy, or with a last rule that drops or rejects all remaining packets. Any other
+//! drop, such as a VPN's `oifname != wg0 drop`, is the administrator's decision and binds pods too.
 //!
 //! The agent cannot change `iptables-legacy`, or tables that belong to a running program
 //! (firewalld with `NftablesTableOwner=yes`), and it opens no port. `audit` finds what stays
-//! closed. Both follow a `packet` through the chains with `walk`.
+//! closed: it follows a `packet` through the chains with `walk`.
 
 mod audit;
 mod iptables;
@@ -50,7 +51,6 @@ mod walk;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value, json};
 use skiff_hostnet::local;
@@ -61,7 +61,6 @@ use tokio::process::Command;
 use tracing::warn;
 
 use super::NetworkError;
-use walk::Chains;
 
 pub use audit::{Firewall, Obstacle, Tool};
 pub use packet::Packet;
@@ -213,12 +212,7 @@ fn desired_accepts(
     if docker {
         desired.insert(DOCKER_USER, forward());
     }
-    let foreign = rules_of(table).filter(|rule| !is_ours(rule));
-    let foreign = Chains::new(table, foreign.filter_map(statements));
-    let closed = |chain: &&Value| {
-        hook(chain).is_some() && networks().any(|net| is_closed(&foreign, chain, Family::of(net)))
-    };
-    for chain in chains().filter(closed) {
+    for chain in chains().filter(|chain| is_closed(table, chain)) {
         let Some(name) = chain["name"].as_str() else { continue };
         match hook(chain) {
             Some("forward") if !docker => desired.insert(name, forward()),
@@ -233,23 +227,21 @@ fn desired_accepts(
     desired
 }
 
-/// Whether a base chain drops packets that no rule names. A rule that singles out pods is the
-/// administrator's decision, and does not count.
-fn is_closed(chains: &Chains<'_>, base: &Value, family: Family) -> bool {
-    // Public addresses, because block lists name the reserved ones, and an unassigned port.
-    let v6 = IpAddr::from([0x2e00, 0, 0, 0, 0, 0, 0, 1]);
-    let nobody = SocketAddr::new(family.pick(IpAddr::from([11, 0, 0, 1]), v6), 48999);
-    let stranger = |protocol| Packet {
-        input: Some("?".to_owned()),
-        output: (base["hook"] == "forward").then(|| "?".to_owned()),
-        protocol,
-        source: nobody,
-        destination: nobody,
-        is_translated: false,
-        is_reply: false,
-    };
-    let drops = |protocol| chains.fate(base, &stranger(protocol)).is_dropped_by_default;
-    base["policy"] == "drop" || (drops("tcp") && drops("udp"))
+/// Whether a base chain drops packets that no rule accepts.
+fn is_closed(table: &Value, chain: &Value) -> bool {
+    let last = rules_of(table).filter(|rule| rule["chain"] == chain["name"]).last();
+    chain["policy"] == "drop" || last.is_some_and(drops_the_rest)
+}
+
+/// Whether a rule drops or rejects all packets.
+fn drops_the_rest(rule: &Value) -> bool {
+    let does =
+        |statement: &&Value| statement.get("counter").is_none() && statement.get("log").is_none();
+    let mut statements = rule["expr"].as_array().into_iter().flatten().filter(does);
+    let (Some(only), None) = (statements.next(), statements.next()) else { return false };
+    // `iptables -j REJECT` appears as an xtables extension.
+    let extension = only["xt"]["name"].as_str();
+    only.get("drop").is_some() || only.get("reject").is_some() || extension == Some("REJECT")
 }
 
 fn rules_of(table: &Value) -> impl Iterator<Item = &Value> {
@@ -319,6 +311,7 @@ mod tests {
         let rule = |chain: &str, expr: Value| json!({"rule": {"chain": chain, "expr": expr}});
         let ours = |chain: &str, handle: u64| json!({"rule": {"chain": chain, "handle": handle, "comment": "skiff"}});
         let reject = json!({"xt": {"type": "target", "name": "REJECT"}});
+        let not_vpn = matches(meta("oifname"), "!=", "wg0");
         let ssh = json!({"match": {"left": "dport", "right": 22}});
         let cases = [
             ("nothing there", json!([]), vec![]),
@@ -351,13 +344,9 @@ mod tests {
                 vec!["INPUT"],
             ),
             (
-                "the rest is rejected behind a jump",
-                json!([
-                    input("accept"),
-                    rule("INPUT", json!([jump("a")])),
-                    rule("a", json!([reject]))
-                ]),
-                vec!["INPUT"],
+                "only a VPN leads out",
+                json!([forward("accept"), rule("FORWARD", json!([not_vpn, reject]))]),
+                vec![],
             ),
             (
                 "some are dropped",

@@ -28,19 +28,8 @@ pub(super) struct Fate {
     pub(super) may_pass: bool,
     /// The last chain that may drop it.
     pub(super) dropped_in: Option<String>,
-    /// Whether it is dropped if no unknown match applies.
-    pub(super) is_dropped_by_default: bool,
     /// The chains that it entered.
     pub(super) trail: Vec<String>,
-}
-
-/// A packet's way up to a rule, from the least to the most likely.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Way {
-    Impossible,
-    /// It needs an unknown match.
-    Possible,
-    Default,
 }
 
 impl<'a> Chains<'a> {
@@ -62,48 +51,33 @@ impl<'a> Chains<'a> {
     pub(super) fn fate(&self, base: &Value, packet: &Packet) -> Fate {
         let mut fate = Fate::default();
         let name = base["name"].as_str().unwrap_or_default();
-        match self.walk(name, packet, Way::Default, 0, &mut fate) {
-            Way::Impossible => {}
-            way if base["policy"] == "drop" => fate.drop_in(name, way),
-            _ => fate.may_pass = true,
+        match self.walk(name, packet, 0, &mut fate) {
+            false => {}
+            true if base["policy"] == "drop" => fate.dropped_in = Some(name.to_owned()),
+            true => fate.may_pass = true,
         }
         fate
     }
 
-    /// Walks one chain, and returns the way on which the packet comes back from it.
-    fn walk(
-        &self,
-        chain: &str,
-        packet: &Packet,
-        mut way: Way,
-        depth: usize,
-        fate: &mut Fate,
-    ) -> Way {
+    /// Walks one chain, and returns whether the packet may come back from it.
+    fn walk(&self, chain: &str, packet: &Packet, depth: usize, fate: &mut Fate) -> bool {
         fate.trail.push(chain.to_owned());
-        let mut back = Way::Impossible;
+        let mut may_return = false;
         for rule in self.rules.get(chain).into_iter().flatten() {
             let Some((verdict, target, is_sure)) = self.verdict(rule, packet) else { continue };
-            let taken = if is_sure { way } else { Way::Possible };
-            let mut onward = Way::Impossible;
+            let mut may_go_on = !is_sure;
             match verdict {
                 "accept" => fate.may_pass = true,
-                "return" => back = back.max(taken),
-                "jump" if depth < DEPTH => {
-                    onward = self.walk(target, packet, taken, depth + 1, fate)
-                }
-                "goto" if depth < DEPTH => {
-                    back = back.max(self.walk(target, packet, taken, depth + 1, fate));
-                }
-                _ => fate.drop_in(chain, taken),
+                "return" => may_return = true,
+                "jump" if depth < DEPTH => may_go_on |= self.walk(target, packet, depth + 1, fate),
+                "goto" if depth < DEPTH => may_return |= self.walk(target, packet, depth + 1, fate),
+                _ => fate.dropped_in = Some(chain.to_owned()),
             }
-            if is_sure {
-                way = onward;
-            }
-            if way == Way::Impossible {
-                break;
+            if !may_go_on {
+                return may_return;
             }
         }
-        back.max(way)
+        true
     }
 
     /// A rule's verdict, its target chain, and whether the rule surely applies.
@@ -149,12 +123,5 @@ impl<'a> Chains<'a> {
 
     fn resolve<'s>(&'s self, value: &'s Value) -> &'s Value {
         value.as_str().and_then(|name| self.sets.get(name)).unwrap_or(value)
-    }
-}
-
-impl Fate {
-    fn drop_in(&mut self, chain: &str, way: Way) {
-        self.dropped_in = Some(chain.to_owned());
-        self.is_dropped_by_default |= way == Way::Default;
     }
 }
