@@ -226,12 +226,27 @@ mod tests {
             ("ACCEPT", "INPUT -m set --match-set bad src -j a;a -j DROP", unknown),
         ];
         for (policy, rules, expected) in cases {
-            let saved =
-                format!("*filter\n:INPUT {policy} [0:0];{rules}\nCOMMIT").replace(';', "\n-A ");
-            let listing = iptables::listings(&saved, Family::V4).remove(0);
-            let table = ForeignTable { listing, saved: Value::Null, is_legacy: true };
-            let found = table.obstacles(&packet, "10.244.0.0/16".parse().unwrap());
-            assert_eq!(found.first().map(|one| one.is_certain), expected, "{rules}");
+            assert_eq!(is_stopped(&packet, policy, rules), expected, "{rules}");
         }
+
+        let address = "[fd99::1]:135".parse().unwrap();
+        let packet = Packet { protocol: "icmpv6", source: address, destination: address, ..packet };
+        let cases = [
+            ("INPUT -p ipv6-icmp -m icmp6 --icmpv6-type 135 -m hl --hl-eq 255 -j ACCEPT", open),
+            ("INPUT -p ipv6-icmp -m icmp6 --icmpv6-type 128 -j ACCEPT", closed),
+            ("INPUT -m state --state NEW,ESTABLISHED -j ACCEPT", closed),
+        ];
+        for (rules, expected) in cases {
+            assert_eq!(is_stopped(&packet, "DROP", rules), expected, "{rules}");
+        }
+    }
+
+    /// Whether the drop is certain; `None` if the packet passes.
+    fn is_stopped(packet: &Packet, policy: &str, rules: &str) -> Option<bool> {
+        let saved = format!("*filter\n:INPUT {policy} [0:0];{rules}\nCOMMIT").replace(';', "\n-A ");
+        let listing = iptables::listings(&saved, packet.family()).remove(0);
+        let table = ForeignTable { listing, saved: Value::Null, is_legacy: true };
+        let found = table.obstacles(packet, "10.244.0.0/16".parse().unwrap());
+        found.first().map(|one| one.is_certain)
     }
 }

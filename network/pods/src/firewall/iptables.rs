@@ -97,6 +97,8 @@ fn test(option: &[&str], is_negated: bool, family: Family) -> Option<Value> {
         ["--dst-range", text] => (ip(family, "daddr"), range(text, '-')),
         ["--sport" | "--sports", text] => (header("th", "sport"), ports(text)),
         ["--dport" | "--dports", text] => (header("th", "dport"), ports(text)),
+        ["--icmpv6-type", number] => (header("icmpv6", "type"), json!(number)),
+        ["--hl-eq", number] => (header("ip6", "hoplimit"), json!(number)),
         ["--src-type", text] => (fib(&["saddr"], "type"), json!({"set": list(text)})),
         ["--dst-type", text] => (fib(&["daddr"], "type"), json!({"set": list(text)})),
         ["--pkt-type", name] => (meta("pkttype"), json!(name.replace("unicast", "host"))),

@@ -10,9 +10,13 @@ use serde_json::Value;
 use skiff_ip::Family;
 
 /// Names for numbers in rules. States and status of conntrack share one word, as in iptables.
-const SYMBOLS: [(&str, u64); 13] = [
+const SYMBOLS: [(&str, u64); 18] = [
     ("tcp", 6),
     ("udp", 17),
+    ("icmpv6", 58),
+    ("ipv6-icmp", 58),
+    ("nd-neighbor-solicit", 135),
+    ("nd-neighbor-advert", 136),
     ("fin", 1),
     ("syn", 2),
     ("rst", 4),
@@ -24,6 +28,7 @@ const SYMBOLS: [(&str, u64); 13] = [
     ("related", 4),
     ("new", 8),
     ("dnat", 16),
+    ("untracked", 64),
 ];
 
 /// The first packet of a connection, or the reply to it.
@@ -33,7 +38,7 @@ pub struct Packet {
     pub input: Option<String>,
     /// Output interface; `None` if this machine receives it.
     pub output: Option<String>,
-    /// `tcp` or `udp`.
+    /// `tcp`, `udp`, or `icmpv6` for neighbour discovery, with its type as the destination port.
     pub protocol: &'static str,
     /// Address and port of the sender.
     pub source: SocketAddr,
@@ -92,7 +97,11 @@ impl Packet {
 
     pub(super) fn field(&self, expression: &Value) -> Option<Field<'_>> {
         let (kind, body) = expression.as_object()?.iter().next()?;
-        let state = symbol(if self.is_reply { "established" } else { "new" });
+        let state = symbol(match self.protocol {
+            "icmpv6" => "untracked",
+            _ if self.is_reply => "established",
+            _ => "new",
+        });
         let status = if self.is_translated { symbol("dnat") } else { 0 };
         Some(match (kind.as_str(), body["key"].as_str().unwrap_or_default()) {
             ("meta", "iifname" | "iif") => Field::Name(self.input.as_deref().unwrap_or_default()),
@@ -135,9 +144,10 @@ impl Packet {
             "saddr" => Field::Address(self.source.ip()),
             "daddr" => Field::Address(self.destination.ip()),
             "sport" => Field::Number(self.source.port().into()),
-            "dport" => Field::Number(self.destination.port().into()),
+            "dport" | "type" => Field::Number(self.destination.port().into()),
             "protocol" | "nexthdr" => Field::Number(symbol(self.protocol)),
-            "frag-off" => Field::Number(0),
+            "frag-off" | "code" => Field::Number(0),
+            "hoplimit" if self.protocol == "icmpv6" => Field::Number(255),
             "flags" if self.is_reply => Field::Number(symbol("syn") | symbol("ack")),
             "flags" => Field::Number(symbol("syn")),
             _ => return None,

@@ -115,6 +115,7 @@ impl Blocked<'_> {
             (Opening::Port(port, protocol), _) => format!("--add-port={port}/{protocol}"),
             (Opening::From(net), _) => rich("source", net),
             (Opening::To(net), _) => rich("destination", net),
+            (Opening::Discovery(_), _) => "--add-protocol=ipv6-icmp".to_owned(),
             // firewalld accepts them, unless its rules are damaged. The reload repairs that.
             (Opening::Loopback | Opening::Replies, _) => return Vec::new(),
         };
@@ -139,7 +140,7 @@ impl Blocked<'_> {
             Opening::Port(port, protocol) => format!("{port}/{protocol}"),
             Opening::From(net) => format!("from {net}"),
             Opening::To(net) => format!("to {net}"),
-            Opening::Loopback | Opening::Replies => return None,
+            Opening::Discovery(_) | Opening::Loopback | Opening::Replies => return None,
         };
         let ufw = self.pick("ufw", "ufw route", "ufw");
         let rule = format!("{} {packets}", self.pick("allow", "allow", "allow out"));
@@ -159,6 +160,7 @@ impl Blocked<'_> {
             Opening::From(net) => format!("{ip} saddr {net}"),
             Opening::To(net) => format!("{ip} daddr {net}"),
             Opening::Loopback => format!("{} lo", self.pick("iifname", "iifname", "oifname")),
+            Opening::Discovery(kind) => format!("icmpv6 type {kind}"),
             Opening::Replies => "ct state established,related".to_owned(),
         };
         let rule = quote(&format!("insert rule {family} {table} {chain} {packets} accept"));
@@ -191,6 +193,7 @@ impl Blocked<'_> {
             Opening::From(net) => format!("-s {net}"),
             Opening::To(net) => format!("-d {net}"),
             Opening::Loopback => format!("{} lo", self.pick("-i", "-i", "-o")),
+            Opening::Discovery(kind) => format!("-p icmpv6 --icmpv6-type {kind}"),
             Opening::Replies => "-m conntrack --ctstate ESTABLISHED,RELATED".to_owned(),
         };
         let rule = format!("-I {chain} {packets} -j ACCEPT");

@@ -39,6 +39,8 @@ pub(super) enum Opening {
     Port(u16, &'static str),
     From(IpNet),
     To(IpNet),
+    /// A type of ICMPv6.
+    Discovery(u16),
     Loopback,
     Replies,
 }
@@ -62,10 +64,13 @@ pub(super) fn plan(site: &Site) -> Vec<Flow> {
                 flows.extend(of_machines(site, own, peer));
             }
             flows.extend(of_pods(pods, own, peer));
+            if own.1.is_ipv6() && !own.1.is_unspecified() {
+                flows.extend(of_neighbours(own, peer));
+            }
         }
     }
-    // VXLAN answers with packets of its own.
-    let answered = flows.iter().filter(|flow| flow.packet.destination.port() != TUNNEL_PORT);
+    // VXLAN and neighbour discovery answer with packets of their own.
+    let answered = flows.iter().filter(|flow| !matches!(flow.opening, Opening::Port(TUNNEL_PORT, _) | Opening::Discovery(_)));
     let replies = answered.map(|flow| Flow {
         name: "replies".to_owned(),
         packet: flow.packet.reply(),
@@ -109,6 +114,17 @@ fn of_machines(site: &Site, own: End<'_>, peer: End<'_>) -> Vec<Flow> {
         is_local: true,
     });
     needed.chain(inner).collect()
+}
+
+/// Neighbour solicitations and advertisements. Unlike ARP, they pass the rules for IP.
+fn of_neighbours(own: End<'_>, peer: End<'_>) -> [Flow; 4] {
+    let messages = [(peer, own, 135), (own, peer, 136), (own, peer, 135), (peer, own, 136)];
+    messages.map(|(from, to, kind)| Flow {
+        name: "IPv6 neighbour discovery".to_owned(),
+        packet: packet(from, to, kind, "icmpv6"),
+        opening: Opening::Discovery(kind),
+        is_local: false,
+    })
 }
 
 fn of_pods(pods: IpNet, own: End<'_>, peer: End<'_>) -> [Flow; 8] {
