@@ -125,7 +125,9 @@ fn site(
     });
     let nodes = cluster.iter().flat_map(|cluster| &cluster.nodes);
     let nodes = nodes.filter(|node| !skiff_api::node::is_hollow(node)).filter_map(internal_ips);
-    let peers = masters.iter().map(SocketAddr::ip).chain(nodes.flat_map(Ips::iter));
+    let nodes: Vec<_> = nodes.flat_map(Ips::iter).collect();
+    let is_node = nodes.iter().any(|ip| interface(*ip).is_some());
+    let peers = masters.iter().map(SocketAddr::ip).chain(nodes);
     Site {
         cluster: pods,
         addresses: addresses.collect(),
@@ -133,6 +135,7 @@ fn site(
         api_port: flags.get("api-port").or(masters.first().map(SocketAddr::port)).unwrap_or(6443),
         agent_port: flags.get("agent-port").unwrap_or(10250),
         may_be_master: masters.is_empty(),
+        may_be_node: is_node || !flags.is_server(),
         has_gateway: gather::is_taken(skiff_api::gateway::ADMIN_PORT),
     }
 }

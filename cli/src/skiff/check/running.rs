@@ -33,6 +33,11 @@ impl Flags {
         self.given(flag).map(str::to_owned).or_else(in_file)?.parse().ok()
     }
 
+    /// Whether the process is `skiff server`, which runs no pods.
+    pub(super) fn is_server(&self) -> bool {
+        self.arguments.split('\0').nth(1) == Some("server")
+    }
+
     fn given(&self, flag: &str) -> Option<&str> {
         let argument = |between| self.arguments.rsplit_once(&format!("\0--{flag}{between}"));
         if let Some((_, rest)) = argument('\0').or(argument('=')) {

@@ -99,7 +99,8 @@ impl Blocked<'_> {
         };
         let mut commands = Vec::new();
         // A policy needs this too: it does not see packets within one zone.
-        if let Opening::From(net) | Opening::To(net) = self.flow.opening {
+        if let Opening::From(net) | Opening::To(net) | Opening::Between(net, _) = self.flow.opening
+        {
             commands.push(format!("{FIREWALLD} --zone=trusted --add-source={net}"));
         }
         let setting = match (self.flow.opening, zone) {
@@ -111,9 +112,9 @@ impl Blocked<'_> {
                     quote(zone)
                 )];
             }
-            (Opening::From(_), _) if is_default => return commands,
+            (Opening::From(_) | Opening::Between(..), _) if is_default => return commands,
             (Opening::Port(port, protocol), _) => format!("--add-port={port}/{protocol}"),
-            (Opening::From(net), _) => rich("source", net),
+            (Opening::From(net) | Opening::Between(net, _), _) => rich("source", net),
             (Opening::To(net), _) => rich("destination", net),
             (Opening::Discovery(_), _) => "--add-protocol=ipv6-icmp".to_owned(),
             // firewalld accepts them, unless its rules are damaged. The reload repairs that.
@@ -140,6 +141,7 @@ impl Blocked<'_> {
             Opening::Port(port, protocol) => format!("{port}/{protocol}"),
             Opening::From(net) => format!("from {net}"),
             Opening::To(net) => format!("to {net}"),
+            Opening::Between(from, to) => format!("from {from} to {to}"),
             Opening::Discovery(_) | Opening::Loopback | Opening::Replies => return None,
         };
         let ufw = self.pick("ufw", "ufw route", "ufw");
@@ -160,6 +162,7 @@ impl Blocked<'_> {
             Opening::From(net) => format!("{ip} saddr {net}"),
             Opening::To(net) => format!("{ip} daddr {net}"),
             Opening::Loopback => format!("{} lo", self.pick("iifname", "iifname", "oifname")),
+            Opening::Between(from, to) => format!("{ip} saddr {from} {ip} daddr {to}"),
             Opening::Discovery(kind) => format!("icmpv6 type {kind}"),
             Opening::Replies => "ct state established,related".to_owned(),
         };
@@ -193,6 +196,7 @@ impl Blocked<'_> {
             Opening::From(net) => format!("-s {net}"),
             Opening::To(net) => format!("-d {net}"),
             Opening::Loopback => format!("{} lo", self.pick("-i", "-i", "-o")),
+            Opening::Between(from, to) => format!("-s {from} -d {to}"),
             Opening::Discovery(kind) => format!("-p icmpv6 --icmpv6-type {kind}"),
             Opening::Replies => "-m conntrack --ctstate ESTABLISHED,RELATED".to_owned(),
         };

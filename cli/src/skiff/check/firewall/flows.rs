@@ -22,6 +22,7 @@ pub(in super::super) struct Site {
     pub(in super::super) api_port: u16,
     pub(in super::super) agent_port: u16,
     pub(in super::super) may_be_master: bool,
+    pub(in super::super) may_be_node: bool,
     pub(in super::super) has_gateway: bool,
 }
 
@@ -39,6 +40,7 @@ pub(super) enum Opening {
     Port(u16, &'static str),
     From(IpNet),
     To(IpNet),
+    Between(IpNet, IpNet),
     /// A type of ICMPv6.
     Discovery(u16),
     Loopback,
@@ -63,14 +65,18 @@ pub(super) fn plan(site: &Site) -> Vec<Flow> {
             if pods == site.cluster.primary() {
                 flows.extend(of_machines(site, own, peer));
             }
-            flows.extend(of_pods(pods, own, peer));
+            if site.may_be_node {
+                flows.extend(of_pods(pods, own, peer));
+            }
             if own.1.is_ipv6() && !own.1.is_unspecified() {
                 flows.extend(of_neighbours(own, peer));
             }
         }
     }
     // VXLAN and neighbour discovery answer with packets of their own.
-    let answered = flows.iter().filter(|flow| !matches!(flow.opening, Opening::Port(TUNNEL_PORT, _) | Opening::Discovery(_)));
+    let answered = flows.iter().filter(|flow| {
+        !matches!(flow.opening, Opening::Port(TUNNEL_PORT, _) | Opening::Discovery(_))
+    });
     let replies = answered.map(|flow| Flow {
         name: "replies".to_owned(),
         packet: flow.packet.reply(),
@@ -83,20 +89,20 @@ pub(super) fn plan(site: &Site) -> Vec<Flow> {
 
 fn of_machines(site: &Site, own: End<'_>, peer: End<'_>) -> Vec<Flow> {
     let remote_pod = (peer.0, near(site.cluster.primary().network(), 4));
-    let (master, gateway) = (site.may_be_master, site.has_gateway);
+    let (master, node, gateway) = (site.may_be_master, site.may_be_node, site.has_gateway);
     let ports = [
         (master, peer, own, site.api_port, "tcp"),
         (master, remote_pod, own, site.api_port, "tcp"),
-        (true, peer, own, site.agent_port, "tcp"),
-        (true, peer, own, TUNNEL_PORT, "udp"),
-        (true, peer, own, PROBE_PORT, "udp"),
+        (node, peer, own, site.agent_port, "tcp"),
+        (node, peer, own, TUNNEL_PORT, "udp"),
+        (node, peer, own, PROBE_PORT, "udp"),
         (gateway, peer, own, 80, "tcp"),
         (gateway, peer, own, 443, "tcp"),
         (gateway, peer, own, ADMIN_PORT, "tcp"),
         (true, own, peer, site.api_port, "tcp"),
         (true, own, peer, site.agent_port, "tcp"),
-        (true, own, peer, TUNNEL_PORT, "udp"),
-        (true, own, peer, PROBE_PORT, "udp"),
+        (node, own, peer, TUNNEL_PORT, "udp"),
+        (node, own, peer, PROBE_PORT, "udp"),
         (gateway, own, peer, ADMIN_PORT, "tcp"),
     ];
     let needed = ports.into_iter().filter(|row| row.0).map(|(_, from, to, port, protocol)| Flow {
@@ -127,16 +133,18 @@ fn of_neighbours(own: End<'_>, peer: End<'_>) -> [Flow; 4] {
     })
 }
 
-fn of_pods(pods: IpNet, own: End<'_>, peer: End<'_>) -> [Flow; 8] {
+fn of_pods(pods: IpNet, own: End<'_>, peer: End<'_>) -> [Flow; 9] {
     let pod = (Some("skiff0"), near(pods.network(), 2));
     let second_pod = (Some("skiff1"), near(pods.network(), 3));
     let remote_pod = (peer.0, near(pods.network(), 4));
-    let loopback = (None, local::loopback(Family::of(pods)).addr());
+    let inner = local::loopback(Family::of(pods));
+    let (loopback, to_loopback) = ((None, inner.addr()), Opening::Between(pods, inner.trunc()));
     let tcp = |from, to| packet(from, to, 8080, "tcp");
     let translated = |packet: Packet| Packet { is_translated: true, ..packet };
     let (from, to) = (Opening::From(pods), Opening::To(pods));
     let flows = [
-        ("cluster DNS", translated(packet(pod, loopback, 10053, "udp")), from, true),
+        ("cluster DNS", translated(packet(pod, loopback, 10053, "udp")), to_loopback, true),
+        ("cluster DNS", translated(packet(pod, loopback, 10053, "tcp")), to_loopback, true),
         ("packets from pods", tcp(pod, second_pod), from, true),
         ("packets from pods", packet(pod, peer, 443, "tcp"), from, true),
         ("packets from pods", packet(pod, remote_pod, 8080, "udp"), from, false),

@@ -10,6 +10,7 @@ use skiff_pod_network::firewall::Firewall;
 
 use super::finding::{Finding, Level};
 use cure::Blocked;
+use flows::Opening;
 pub(super) use flows::Site;
 
 /// One finding for all firewalls of the machine, so that one command cures it.
@@ -45,6 +46,13 @@ fn judge(blocked: &[Blocked<'_>], is_alone: bool, read: &dyn Fn(&str) -> String)
     if !lasts {
         parts.push("put the cure also where these rules are loaded at boot".to_owned());
     }
+    if is_alone && !blocked.iter().any(|one| one.flow.is_local) {
+        parts.push("only other machines need that".to_owned());
+    }
+    let mut incoming = blocked.iter().filter(|one| one.flow.packet.output.is_none());
+    if incoming.any(|one| matches!(one.flow.opening, Opening::Port(..))) {
+        parts.push("on a public network, limit the cure to the cluster's machines".to_owned());
+    }
     let fails = blocked.iter().any(|one| one.by.is_certain && (one.flow.is_local || !is_alone));
     let level = if fails { Level::Error } else { Level::Warning };
     Finding { level, ..Finding::warning("firewall", parts.join("; "), command) }
@@ -76,6 +84,7 @@ mod tests {
             api_port: 6443,
             agent_port: 10250,
             may_be_master: true,
+            may_be_node: true,
             has_gateway: false,
         });
         let (port, zone) = ("10250/tcp", "filter_IN_home_allow");
@@ -88,6 +97,7 @@ mod tests {
                 "packets to pods",
                 "destination address=10.244.0.0/16",
             ),
+            (Tool::Iptables, "filter", "in", "cluster DNS", "-s 10.244.0.0/16 -d 127.0.0.0/8 -j"),
             (Tool::Iptables, "filter", "ufw-user-input", port, "ufw allow 10250/tcp"),
             (
                 Tool::IptablesLegacy,
