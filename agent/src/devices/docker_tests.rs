@@ -41,12 +41,15 @@ impl Engine {
         if hook {
             write_hook(&bin, &at("seen"));
         }
+        // The machine's settings, such as its image store, may contradict the flags.
+        std::fs::write(at("daemon.json"), "{}").unwrap();
         let flag = |name: &str, value: PathBuf| format!("--{name}={}", value.display());
         let name = dir.path().file_name().unwrap().to_string_lossy().replace('.', "");
         // In its own network namespace: a Docker without a bridge removes the bridge of
         // the machine's Docker.
         let process = Command::new("unshare")
             .args(["--net", "dockerd"])
+            .arg(flag("config-file", at("daemon.json")))
             .args([flag("data-root", at("data")), flag("exec-root", at("exec"))])
             .args([flag("pidfile", at("pid")), format!("--host=unix://{}", at("sock").display())])
             .args(["--bridge=none", "--iptables=false", "--ip-forward=false", "--ip-masq=false"])
