@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;
 use skiff_api::pod::port_number;
-use skiff_clock::after;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 use super::exec::{begin, ended};
 use super::{Target, grpc, http};
@@ -103,8 +102,7 @@ impl Check {
     /// Runs the command. If the runtime cannot do that, the result is unknown.
     async fn exec(&self, runtime: &dyn Runtime, command: &[String]) -> Outcome {
         let in_time = self.timeout;
-        let until = after(Instant::now(), in_time);
-        let session = match timeout_at(until, begin(runtime, &self.id, command)).await {
+        let session = match timeout(in_time, begin(runtime, &self.id, command)).await {
             Ok(session) => session,
             Err(_) => {
                 let told = format!("the container runtime does not answer within {in_time:?}");
@@ -113,7 +111,8 @@ impl Check {
         };
         let id = session.as_ref().ok().map(|session| session.id.clone());
         let run = async { ended(runtime, session?).await };
-        match timeout_at(until, run).await {
+        // The wait for the runtime, as while Docker starts, is not the command's time.
+        match timeout(in_time, run).await {
             Ok(Ok((0, _))) => Outcome::Success(None),
             // Docker reports a command that it cannot start as output.
             Ok(Ok((_, output))) if output.starts_with("OCI runtime exec failed") => {
@@ -219,7 +218,10 @@ mod tests {
         let id = runtime.create(&spec).await.unwrap();
         runtime.start(&id).await.unwrap();
         let probe = serde_json::from_value(json!({"exec": {"command": ["sleep", "9"]}})).unwrap();
+        runtime.slow_creates(Duration::from_millis(900));
+        let begun = tokio::time::Instant::now();
         let outcome = Check::of(&probe, &target(&id, None)).run(&runtime).await;
+        assert!(begun.elapsed() >= Duration::from_millis(1900), "the command has its full second");
         assert!(matches!(outcome, Outcome::Failure(_)), "{outcome:?}");
         let calls = runtime.calls();
         assert!(calls.last().unwrap().starts_with("end_exec exec-"), "{calls:?}");

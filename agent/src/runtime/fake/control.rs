@@ -51,7 +51,7 @@ impl FakeRuntime {
         self.lock().files.insert((familiar(image), path.to_owned()), content.into());
     }
 
-    /// Sets the time that creating a container takes.
+    /// Sets the time that creating a container or an exec session takes.
     pub fn slow_creates(&self, time: Duration) {
         self.lock().create_time = time;
     }

@@ -424,6 +424,10 @@ impl Runtime for FakeRuntime {
     }
 
     async fn exec(&self, id: &str, options: &ExecOptions) -> Result<Session> {
+        let time = self.lock().create_time;
+        if !time.is_zero() {
+            tokio::time::sleep(time).await;
+        }
         let mut inner = self.up("exec", id)?;
         inner.find_running(id)?;
         inner.next += 1;
