@@ -48,12 +48,19 @@ def build_on(guest)
     FileUtils.cp_r(File.join(SOURCE, "examples", "guestbook"), manifests) if is_first
     # The package arrives last and whole, because it marks the build as done.
     output_of(guest, "cd /var/tmp/built && echo skiff-images*.tar.gz skiff_*.deb").split.each do |name|
-      # Images that lie here may be the user's own.
-      next if name.start_with?("skiff-images") && images_for(ARCH)
+      local_name = name.end_with?(".deb") ? name : name_for_images
+      next unless local_name
       guest.communicate.download("/var/tmp/built/#{name}", File.join(work, name))
-      FileUtils.mv(File.join(work, name), HERE)
+      FileUtils.mv(File.join(work, name), File.join(HERE, local_name))
     end
   end
+end
+
+# Nil if there are images, which may be the user's own. Those beside another architecture's package do not count.
+def name_for_images
+  return "skiff-images.tar.gz" unless images_for(ARCH)
+  name = "skiff-images-#{ARCH}.tar.gz"
+  name if beside("skiff_*.deb") && !package_for(ARCH) && !beside(name)
 end
 
 # Leaves out hidden files, builds, and the boxes and keys beside a Vagrantfile.
