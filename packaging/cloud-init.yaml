@@ -27,7 +27,15 @@ write_files:
       arch=$(dpkg --print-architecture)
       work=$(mktemp -d -p /var/tmp skiff.XXXXXX)
       trap 'rm -f "$work"/skiff*' EXIT
-      need() { command -v "$1" >/dev/null || { apt-get update -qq && apt-get install -y -qq -o DPkg::Lock::Timeout=300 "$1"; }; }
+
+      # At a first boot, automatic updates hold apt's locks.
+      need() {
+          until command -v "$1" >/dev/null; do
+              [ "$SECONDS" -lt 600 ] || die "cannot install $1; do that by hand, and repeat this command"
+              apt-get update -qq || true
+              apt-get install -y -qq "$1" || sleep 10
+          done
+      }
 
       # Copies the newest package of a folder, with its images.
       take() {
