@@ -62,11 +62,13 @@ pub fn is_shared(address: IpAddr) -> bool {
 fn is_shared_ipv4(ip: Ipv4Addr, routes: &[Route]) -> bool {
     let [a, b, c, _] = ip.octets();
     let (network, router) = (Ipv4Net::new_assert(ip, 24), Ipv4Addr::new(a, b, c, 2));
+    // Only default routes count: one to pods leads through any node.
+    let is_way_out = routes.contains(&(Ipv4Net::default(), router));
+    let has_way_out = routes.iter().any(|(to, via)| to.prefix_len() == 0 && !via.is_unspecified());
     let is_known = match ip.octets() {
         // A NAT without a way out names no router.
-        [10, 0, 2, 15] => true,
-        // Only the default route counts: one to pods leads through any node.
-        [10, 0, 3..=9, 15] | [192, 168, 5, 15] => routes.contains(&(Ipv4Net::default(), router)),
+        [10, 0, 2, 15] => is_way_out || !has_way_out,
+        [10, 0, 3..=9, 15] | [192, 168, 5, 15] => is_way_out,
         _ => false,
     };
     let prefixes = routes.iter().filter(|(to, _)| to.contains(&ip)).map(|(to, _)| to.prefix_len());
@@ -200,6 +202,9 @@ mod tests {
             ("10.0.2.15", "10.0.2.0/24, 0.0.0.0/0 via 10.0.2.1", false),
             ("10.0.2.15", "10.0.2.0/24, 0.0.0.0/0 via 10.0.2.254", false),
             ("10.0.2.15", "10.0.0.0/20, 0.0.0.0/0 via 10.0.0.1", false),
+            ("10.0.2.15", "10.0.2.0/24, 0.0.0.0/0 via 203.0.113.1", false),
+            ("10.0.2.15", "10.0.1.0/24, 0.0.0.0/0 via 10.0.1.1", false),
+            ("10.0.2.15", "10.0.2.0/24, 0.0.0.0/0 via 203.0.113.1, 0.0.0.0/0 via 10.0.2.2", true),
             ("10.0.3.15", "10.0.3.0/24, 0.0.0.0/0 via 10.0.3.2", true),
             ("192.168.5.15", "192.168.5.0/24, 0.0.0.0/0 via 192.168.5.2", true),
             ("192.168.5.15", "192.168.5.0/24, 10.244.1.0/24 via 192.168.5.2", false),
