@@ -258,8 +258,12 @@ impl Session {
         let cause = root_cause(&error);
         let refused =
             cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
+        let problem = match cause.to_string().contains("invalid peer certificate") {
+            true => "is not trusted",
+            false => "does not answer; is it running?",
+        };
         anyhow!(
-            "the server {} does not answer; is it running? ({})",
+            "the server {} {problem} ({})",
             server.trim_end_matches('/'),
             if refused { "connection refused".into() } else { cause.to_string() }
         )
