@@ -43,6 +43,9 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Time-out for reading the whole cluster.
 const CLUSTER_PATIENCE: Duration = Duration::from_secs(60);
 
+/// The cure for a token that does not work.
+const NEW_TOKEN: &str = "copy the line that `skiff token create` prints on that master";
+
 /// Seconds by which a clock may differ from a master's.
 const CLOCK_SECONDS: i64 = 10;
 
@@ -66,12 +69,7 @@ pub(super) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
         findings.push(firewall::finding(&site).await);
     }
     findings.extend(overlaps);
-    for master in &masters {
-        findings.push(match reach::port(*master).await.problem(*master) {
-            None => Finding::ok("master", format!("{master} answers")),
-            Some((problem, cure)) => Finding::error("master", problem, cure),
-        });
-    }
+    findings.extend(ways_to(&masters, flags.get("server").filter(|_| args.server.is_none())).await);
     if let (Some(urls), Some(token)) = (&args.server, &args.token) {
         for url in urls.split(',') {
             findings.extend(trust(url.trim(), token).await);
@@ -89,6 +87,22 @@ pub(super) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     }
     let failed = findings.iter().any(|finding| finding.level == Level::Error);
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Tries the masters' ports. A running agent may have `joined` them at other URLs.
+async fn ways_to(masters: &[SocketAddr], joined: Option<String>) -> Vec<Finding> {
+    let joined = joined.and_then(|urls| agent::server_addresses(&urls).ok());
+    let detour = reach::problem_of_pods(&joined.unwrap_or_default(), masters).await;
+    if let Some((problem, cure)) = detour.as_deref().and_then(|text| text.split_once("; ")) {
+        return vec![Finding::error("master", problem, cure)];
+    }
+    let ways = masters.iter().map(|&master| async move {
+        match reach::port(master).await.problem(master) {
+            None => Finding::ok("master", format!("{master} answers")),
+            Some((problem, cure)) => Finding::error("master", problem, cure),
+        }
+    });
+    join_all(ways).await
 }
 
 /// The cluster of the master on this machine, and its findings.
@@ -174,19 +188,25 @@ async fn ranges(args: &CheckArgs, family: Family) -> anyhow::Result<(Cidrs, Vec<
     Ok((ranges.cluster, warnings.collect()))
 }
 
-/// Checks the master's certificate by the token, and its clock.
+/// Checks the master's certificate by the token, the token's secret, and the master's clock.
 async fn trust(url: &str, token: &str) -> Vec<Finding> {
     let client = match skiff_agent::token_client(url, token).await {
         Ok(client) => client,
         Err(error) => {
             let cure = match error.to_string().contains("--tls-san") {
                 true => "use a name of its certificate, or give the master this one with --tls-san",
-                false => "copy the line that `skiff token create` prints on that master",
+                false => NEW_TOKEN,
             };
             return vec![Finding::error("token", error.to_string(), cure)];
         }
     };
-    let mut findings = vec![Finding::ok("token", "is for this master's cluster")];
+    let mut findings = vec![match timeout(PATIENCE, client.list_core_api_versions()).await {
+        Ok(Ok(_)) => Finding::ok("token", "is for this master's cluster"),
+        Ok(Err(kube::Error::Api(status))) if status.code == 401 => {
+            Finding::error("token", "has expired, was deleted or is mistyped", NEW_TOKEN)
+        }
+        _ => Finding::warning("token", "the master does not confirm it", "`skiff check` there"),
+    }];
     if let Some(ahead) = reach::clock_ahead(&client).await {
         findings.push(match ahead.abs() {
             ..=CLOCK_SECONDS => Finding::ok("time", "agrees with the master's"),
