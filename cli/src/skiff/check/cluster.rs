@@ -57,6 +57,19 @@ pub(super) fn findings(cluster: &Cluster) -> Vec<Finding> {
     found
 }
 
+/// The finding for masters without a leader. With the state in etcd there are no members.
+pub(super) fn lost_quorum(group: &Group) -> Option<Finding> {
+    let voters = group.members.iter().filter(|member| member.voter).count();
+    let is_lost = group.member != 0 && !group.members.iter().any(|member| member.leader);
+    is_lost.then(|| {
+        Finding::error(
+            "masters",
+            format!("there is no quorum: {} of {voters} voters must run", voters / 2 + 1),
+            "start the other masters; if they are gone for good: skiff server --force-new-group",
+        )
+    })
+}
+
 /// The problems of one kind of object, or one line if there are none.
 fn summary(kind: &str, state: &str, count: usize, mut problems: Vec<Finding>) -> Vec<Finding> {
     if problems.is_empty() {
@@ -79,13 +92,6 @@ fn masters(group: &Group) -> Vec<Finding> {
         return found;
     }
     let voters = group.members.iter().filter(|member| member.voter).count();
-    if !group.members.iter().any(|member| member.leader) {
-        found.push(Finding::error(
-            "masters",
-            format!("there is no quorum: {} of {voters} voters must run", voters / 2 + 1),
-            "start the other masters; if they are gone for good: skiff server --force-new-group",
-        ));
-    }
     for member in group.members.iter().filter(|member| member.active == Some(false)) {
         found.push(Finding::warning(
             format!("master {}", member.name),
@@ -462,7 +468,9 @@ mod tests {
             members,
         };
         let lost = [member(1, false, None), member(2, false, None), member(3, false, None)];
-        assert_eq!(masters(&group(lost.into())).first().unwrap().level, Level::Error);
+        assert_eq!(lost_quorum(&group(lost.into())).unwrap().level, Level::Error);
+        assert_eq!(lost_quorum(&group(vec![member(1, true, None)])), None);
+        assert_eq!(lost_quorum(&Group { member: 0, ..group(Vec::new()) }), None);
         let two = [member(1, true, None), member(2, false, Some(false))];
         let found = masters(&group(two.into()));
         assert!(found[0].cure.as_ref().unwrap().contains("member remove 2"), "{found:?}");

@@ -21,6 +21,7 @@ use kube::Client;
 use kube::api::ListParams;
 use serde::de::DeserializeOwned;
 use skiff_agent::address;
+use skiff_apiserver::members::Group;
 use skiff_client::Api;
 use skiff_hostnet::local;
 use skiff_hostnet::survey::Used;
@@ -107,11 +108,18 @@ async fn ways_to(masters: &[SocketAddr], joined: Option<String>) -> Vec<Finding>
 
 /// The cluster of the master on this machine, and its findings.
 async fn own_cluster(args: &CheckArgs) -> (Option<Cluster>, Vec<Finding>) {
-    let why = match timeout(CLUSTER_PATIENCE, state(args)).await {
-        Ok(Ok(state)) => {
-            let found = cluster::findings(&state);
-            return (Some(state), found);
+    let judged = async {
+        let group = group(args).await?;
+        // Without a quorum no list is answered.
+        if let Some(lost) = cluster::lost_quorum(&group) {
+            return Ok((None, vec![lost]));
         }
+        let state = state(args, group).await?;
+        let found = cluster::findings(&state);
+        anyhow::Ok((Some(state), found))
+    };
+    let why = match timeout(CLUSTER_PATIENCE, judged).await {
+        Ok(Ok(judged)) => return judged,
         Ok(Err(error)) => format!("{error:#}"),
         Err(_) => "its master does not answer in time".to_owned(),
     };
@@ -223,11 +231,20 @@ async fn trust(url: &str, token: &str) -> Vec<Finding> {
     findings
 }
 
+/// The masters. Only the leader knows whether the others answer, so a follower tries their ports.
+async fn group(args: &CheckArgs) -> anyhow::Result<Group> {
+    let mut group = member::group(&args.master.kubeconfig()).await?;
+    for other in group.members.iter_mut().filter(|member| member.id != group.member) {
+        if let (None, Ok(address)) = (other.active, other.address.parse()) {
+            other.active = Some(reach::port(address).await == reach::Port::Open);
+        }
+    }
+    Ok(group)
+}
+
 /// Reads the state of the cluster from the master of this machine.
-async fn state(args: &CheckArgs) -> anyhow::Result<Cluster> {
-    let kubeconfig = args.master.kubeconfig();
-    let client = token::client(&kubeconfig)?;
-    let group = member::group(&kubeconfig).await?;
+async fn state(args: &CheckArgs, group: Group) -> anyhow::Result<Cluster> {
+    let client = token::client(&args.master.kubeconfig())?;
     let nodes = list(&client).await?;
     let agents = nodes.iter().filter_map(|node: &k8s_openapi::api::core::v1::Node| {
         let name = node.metadata.name.clone()?;
