@@ -16,7 +16,7 @@ endif
 RELEASED ?= 6608394
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway dashboard
 
-.PHONY: help build install packages install-test arm64-test box vagrant-test demo down test lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance upgrade compare beside-upstream
+.PHONY: help build install packages install-test vm-test arm64-test box vagrant-test demo down test lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images clean sim faults gateway-conformance upgrade compare beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -101,6 +101,11 @@ etcd: ## The API server's tests on Debian's etcd-server
 e2e: build ## End-to-end tests: real binaries, kubectl and Docker; all or TESTS="NAME ..."
 	@scripts/build-tests e2e
 	@scripts/run-tests e2e $(TESTS)
+
+vm-test: deps images build ## Debian 13 guests under QEMU; all, TESTS="reboot ..." or E2E="volumes ..."
+	@scripts/install-deps --vm
+	@scripts/build-tests e2e
+	@tests/vm/run -k '$(subst $() , or ,$(strip $(TESTS) $(if $(E2E),test_e2e)))' $(PYTEST)
 
 upgrade: ## Upgrade a lab under load from the released commit, and go back: make upgrade [RELEASED=COMMIT]
 	@old=$$(scripts/build-release $(RELEASED)) && TEST_OLD_PROGRAM=$$old $(MAKE) --no-print-directory e2e TESTS=upgrade
