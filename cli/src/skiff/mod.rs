@@ -165,7 +165,7 @@ fn daemon(
 ) -> anyhow::Result<Next> {
     log_to_stderr(&common.log, common.log_format == "json")?;
     if let Err(error) = skiff_agent::oom_score::protect() {
-        tracing::info!(%error, "not protected from the OOM killer, which needs CAP_SYS_RESOURCE");
+        tracing::debug!(%error, "not protected from the OOM killer, which needs CAP_SYS_RESOURCE");
     }
     match block_on(command) {
         Err(error) if error.is::<skiff_agent::PodCidrChanged>() => Ok(Next::StartAgain),
