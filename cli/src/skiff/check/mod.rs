@@ -44,6 +44,9 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Time-out for reading the whole cluster.
 const CLUSTER_PATIENCE: Duration = Duration::from_secs(60);
 
+/// Subjects that matter only where pods run.
+const OF_NODES: [&str; 5] = ["docker", "cgroups", "apparmor", "selinux", "name"];
+
 /// The cure for a token that does not work.
 const NEW_TOKEN: &str = "copy the line that `skiff token create` prints on that master";
 
@@ -64,9 +67,10 @@ pub(super) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     let (cluster, of_cluster) =
         if is_master { own_cluster(&args).await } else { (None, Vec::new()) };
     let mut findings = machine::findings(&machine);
+    let mut site = site(&machine, &flags, pods, &masters, cluster.as_ref());
+    site.may_be_master |= is_master;
+    findings.retain(|one| site.may_be_node || !OF_NODES.contains(&one.subject.as_str()));
     if machine.is_root && machine.has_nft {
-        let mut site = site(&machine, &flags, pods, &masters, cluster.as_ref());
-        site.may_be_master |= is_master;
         findings.push(firewall::finding(&site).await);
     }
     findings.extend(overlaps);
