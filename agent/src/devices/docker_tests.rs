@@ -137,6 +137,8 @@ async fn docker_serves_gpus_with_the_hook() {
     docker.start(&id).await.unwrap();
     docker.remove(&id).await.unwrap();
     let seen = std::fs::read_to_string(engine.dir.path().join("seen")).unwrap();
+    // Docker 28 also sets the variable for the trial container, which asks for no GPU.
+    let seen = seen.trim_start_matches("NVIDIA_VISIBLE_DEVICES=void\n");
     assert_eq!(seen, "NVIDIA_VISIBLE_DEVICES=GPU-b\n");
 }
 
