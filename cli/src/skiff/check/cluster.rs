@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::core::v1::{ContainerStatus, Node, PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use skiff_api::conditions;
 use skiff_api::node::{is_hollow, is_ready};
@@ -215,10 +215,10 @@ fn pods(cluster: &Cluster) -> Vec<Finding> {
         created.map_or(0, |created| cluster.now.duration_since(created.0).as_secs())
     };
     let stuck = cluster.pods.iter().filter(|pod| age(pod) > STUCK_SECONDS);
-    stuck.filter_map(pod).collect()
+    stuck.filter_map(|one| pod(one, cluster.now)).collect()
 }
 
-fn pod(pod: &Pod) -> Option<Finding> {
+fn pod(pod: &Pod, now: Timestamp) -> Option<Finding> {
     let meta = &pod.metadata;
     let name = format!(
         "{}/{}",
@@ -227,9 +227,8 @@ fn pod(pod: &Pod) -> Option<Finding> {
     );
     let status = pod.status.as_ref()?;
     let init = status.init_container_statuses.iter().flatten();
-    let waiting = init
-        .chain(status.container_statuses.iter().flatten())
-        .filter_map(|container| container.state.as_ref()?.waiting.as_ref());
+    let mut containers = init.chain(status.container_statuses.iter().flatten());
+    let waiting = containers.clone().filter_map(|container| container.state.as_ref()?.waiting.as_ref());
     for waiting in waiting {
         let reason = waiting.reason.as_deref().unwrap_or_default();
         if let Some((_, level, cure)) = WAITING.iter().find(|(known, _, _)| *known == reason) {
@@ -239,6 +238,11 @@ fn pod(pod: &Pod) -> Option<Finding> {
             return Some(Finding { level: *level, ..finding });
         }
     }
+    let ends = meta.deletion_timestamp.is_some()
+        || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+    if !ends && let Some(crash) = containers.find_map(|one| recent_crash(one, now)) {
+        return Some(Finding::warning(format!("pod {name}"), crash, "skiffctl logs --previous"));
+    }
     let scheduled = conditions::find(status.conditions.iter().flatten(), "PodScheduled");
     let refused = scheduled.filter(|one| one.status == "False")?;
     Some(Finding::error(
@@ -246,6 +250,22 @@ fn pod(pod: &Pod) -> Option<Finding> {
         refused.message.as_deref().unwrap_or("no node takes it"),
         "lower its requests, correct its selectors, or add a node",
     ))
+}
+
+/// Describes a container between two back-offs: its last run failed early, and this one has
+/// failed too or has not outlasted it yet.
+fn recent_crash(container: &ContainerStatus, now: Timestamp) -> Option<String> {
+    /// Seconds that an exit may take to reach the pod's status.
+    const DELAY: i64 = 5;
+    let ContainerStatus { name, restart_count, state, last_state, .. } = container;
+    let (state, last) = (state.as_ref()?, last_state.as_ref()?.terminated.as_ref()?);
+    let ran = last.finished_at.as_ref()?.0.duration_since(last.started_at.as_ref()?.0).as_secs();
+    let may_repeat = match &state.running {
+        Some(run) => now.duration_since(run.started_at.as_ref()?.0).as_secs() <= ran + DELAY,
+        None => state.terminated.as_ref()?.exit_code != 0,
+    };
+    (*restart_count > 1 && last.exit_code != 0 && ran <= STUCK_SECONDS && may_repeat)
+        .then(|| format!("{name} failed after {ran}s, and was restarted {restart_count} times"))
 }
 
 fn services(services: &[Service], slices: &[EndpointSlice]) -> Vec<Finding> {
@@ -435,6 +455,29 @@ mod tests {
             Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(young.now));
         young.services = of(json!({"metadata": {"name": "s"}, "spec": {}}));
         assert!(findings(&young).iter().all(|one| one.level == Level::Ok));
+    }
+
+    #[test]
+    fn a_crash_loop_is_found_between_its_back_offs() {
+        let at = |time: &str| format!("2026-06-01T11:{time}Z");
+        let runs = |since| json!({"running": {"startedAt": at(since)}});
+        let ended = |code: i32| json!({"terminated": {"exitCode": code}});
+        let cases = [
+            ("restarted", "Running", "57:59", runs("59:58"), true),
+            ("failed again", "Running", "57:59", ended(1), true),
+            ("recovered", "Running", "57:59", runs("59:00"), false),
+            ("rebooted", "Running", "00:00", runs("59:58"), false),
+            ("completed", "Running", "57:59", ended(0), false),
+            ("given up", "Failed", "57:59", ended(1), false),
+        ];
+        for (name, phase, started, state, expected) in cases {
+            let last = json!({"exitCode": 1, "startedAt": at(started), "finishedAt": at("58:00")});
+            let container = json!({"name": "c", "state": state, "lastState": {"terminated": last},
+                "ready": true, "restartCount": 2, "image": "i", "imageID": ""});
+            let status = json!({"phase": phase, "containerStatuses": [container]});
+            let pods: Vec<Pod> = of(json!({"metadata": {}, "status": status}));
+            assert_eq!(pod(&pods[0], now()).is_some(), expected, "{name}");
+        }
     }
 
     #[test]
