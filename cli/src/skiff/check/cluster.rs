@@ -228,7 +228,8 @@ fn pod(pod: &Pod, now: Timestamp) -> Option<Finding> {
     let status = pod.status.as_ref()?;
     let init = status.init_container_statuses.iter().flatten();
     let mut containers = init.chain(status.container_statuses.iter().flatten());
-    let waiting = containers.clone().filter_map(|container| container.state.as_ref()?.waiting.as_ref());
+    let waiting =
+        containers.clone().filter_map(|container| container.state.as_ref()?.waiting.as_ref());
     for waiting in waiting {
         let reason = waiting.reason.as_deref().unwrap_or_default();
         if let Some((_, level, cure)) = WAITING.iter().find(|(known, _, _)| *known == reason) {

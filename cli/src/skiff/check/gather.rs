@@ -10,8 +10,9 @@ use nix::unistd::{AccessFlags, access};
 use skiff_agent::cgroup::controllers;
 use skiff_agent::runtime::engine;
 use skiff_agent::{address, selinux};
+use skiff_hostnet::local;
 use skiff_ip::{Cidrs, Ips};
-use skiff_pod_network::{PROBE_PORT, features};
+use skiff_pod_network::{PROBE_PORT, TUNNEL_PORT, features};
 
 use super::super::args::CheckArgs;
 use super::super::{cluster_info, node_name, preflight};
@@ -57,6 +58,7 @@ pub(super) fn machine(
             .then(|| selinux::can_label(data_dir).map_err(|error| error.to_string())),
         read_only: written.into_iter().find(is_read_only).map(Path::to_owned),
         taken_ports: taken_ports(),
+        is_tunnel_port_taken: is_tunnel_port_taken(),
         is_synchronized: is_synchronized(),
         name_servers: name_servers(&read("/etc/resolv.conf")),
         host_name: flags
@@ -108,6 +110,14 @@ fn taken_ports() -> Vec<(String, &'static str)> {
         taken.push((format!("{PROBE_PORT}/udp"), "probes between nodes"));
     }
     taken
+}
+
+fn is_tunnel_port_taken() -> bool {
+    // Skiff's tunnel outlasts its agent, and gets its address only after it has the port.
+    let is_ours = local::addresses().unwrap_or_default().iter().any(|one| one.0 == "skiffvx0");
+    !is_ours
+        && UdpSocket::bind((Ipv4Addr::UNSPECIFIED, TUNNEL_PORT))
+            .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 /// Whether a time service keeps the kernel's clock right.

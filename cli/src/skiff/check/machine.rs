@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use skiff_agent::cgroup::controllers::Controller;
 use skiff_agent::runtime::engine::Unfit;
+use skiff_pod_network::TUNNEL_PORT;
 
 use super::finding::{Finding, Level};
 
@@ -43,6 +44,8 @@ pub(super) struct Machine {
     pub(super) lacks_apparmor_parser: bool,
     /// Ports with their purpose that other programs use.
     pub(super) taken_ports: Vec<(String, &'static str)>,
+    /// Whether something else has the tunnel's port. An agent starts nevertheless.
+    pub(super) is_tunnel_port_taken: bool,
     /// Whether the clock is synchronized; `None` if unknown.
     pub(super) is_synchronized: Option<bool>,
     pub(super) name_servers: usize,
@@ -74,6 +77,7 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
         found.push(Finding::warning("agent", message, "systemctl start skiff-agent"));
     }
     found.extend(ports(machine));
+    found.extend(tunnel(machine));
     found.push(match machine.is_synchronized {
         Some(false) => Finding::warning(
             "clock",
@@ -204,6 +208,14 @@ fn ports(machine: &Machine) -> Vec<Finding> {
     taken.collect()
 }
 
+/// Only a warning: direct routes need no tunnel, and VXLAN interfaces can share a port.
+fn tunnel(machine: &Machine) -> Option<Finding> {
+    let message = format!("{TUNNEL_PORT}/udp is in use: pods in other networks may be unreachable");
+    let cure =
+        format!("`ss -lnup 'sport = :{TUNNEL_PORT}'` or `ip link show type vxlan` shows its user");
+    machine.is_tunnel_port_taken.then(|| Finding::warning("tunnel", message, cure))
+}
+
 fn address(machine: &Machine) -> Finding {
     match &machine.address {
         Ok(address) if machine.is_address_shared => Finding::warning(
@@ -266,6 +278,7 @@ mod tests {
             read_only: None,
             lacks_apparmor_parser: false,
             taken_ports: Vec::new(),
+            is_tunnel_port_taken: false,
             is_synchronized: Some(true),
             name_servers: 1,
             host_name: Ok("web".into()),
@@ -305,6 +318,7 @@ mod tests {
                 Level::Error,
                 "sport = :6443",
             ),
+            (|m| m.is_tunnel_port_taken = true, "tunnel", Level::Warning, "sport = :8472"),
             (|m| m.is_synchronized = Some(false), "clock", Level::Warning, "set-ntp"),
             (|m| m.name_servers = 0, "dns", Level::Warning, "nameserver"),
             (|m| m.host_name = Err("my_box".into()), "name", Level::Error, "--node-name"),
