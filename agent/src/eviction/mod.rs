@@ -50,6 +50,8 @@ const PERIOD: Duration = Duration::from_secs(15);
 /// Pause after a measurement, as a multiple of the time it took, so that directories
 /// with a million files do not keep the disk busy.
 const REST: u32 = 20;
+/// Limit of that pause, because a measurement also takes long while Docker is busy.
+const LONGEST_REST: Duration = Duration::from_secs(120);
 /// Time for an evicted pod to end after its grace period before another one is
 /// selected; as in the kubelet.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -130,7 +132,7 @@ impl Evictor {
                         warn!(%error, "cannot check disk limits of pods");
                         true
                     });
-                    let wait = PERIOD.max(begun.elapsed().saturating_mul(REST));
+                    let wait = begun.elapsed().saturating_mul(REST).clamp(PERIOD, LONGEST_REST);
                     due = again.then(|| after(Instant::now(), wait));
                 }
             }
