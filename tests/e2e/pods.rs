@@ -223,7 +223,7 @@ spec:
   - name: c
     image: skiff-example/busybox:latest
     imagePullPolicy: Never
-    command: [sh, -c, "head -c 150000000 /dev/zero | tr '\\0' x; echo; echo the end; sleep 3600"]
+    command: [sh, -c, "head -c 1000000 /dev/zero | tr '\\0' x >/tmp/x; for i in $(seq 100); do cat /tmp/x; done; echo; echo the end; sleep 3600"]
 ---
 apiVersion: v1
 kind: Pod
