@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use skiff_agent::address;
+use skiff_hostnet::local;
 use skiff_ip::{Family, Ips};
 use skiff_panics::{Backoff, Work, guard};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -88,13 +89,16 @@ async fn received(signal: &mut Option<Signal>) {
 pub(super) struct Supervisor {
     signals: Signals,
     tasks: JoinSet<(&'static str, anyhow::Result<()>)>,
+    /// The address that the daemon has chosen itself.
+    watched: Option<IpAddr>,
     /// Cancelled when the daemon stops.
     pub(super) cancel: CancellationToken,
 }
 
 impl Supervisor {
     pub(super) fn new() -> Self {
-        Self { signals: Signals::new(), tasks: JoinSet::new(), cancel: CancellationToken::new() }
+        let cancel = CancellationToken::new();
+        Self { signals: Signals::new(), tasks: JoinSet::new(), watched: None, cancel }
     }
 
     /// Adds a task that runs until cancelled.
@@ -140,6 +144,7 @@ impl Supervisor {
         current: IpAddr,
         moved: impl Future<Output = anyhow::Result<IpAddr>> + Send + 'static,
     ) {
+        self.watched = Some(current).filter(|current| !is_lost(*current));
         let cancel = self.cancel.clone();
         self.spawn("address watch", async move {
             let moved = cancel.run_until_cancelled(moved).await;
@@ -154,7 +159,7 @@ impl Supervisor {
         &mut self,
         until: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<Option<T>> {
-        tokio::select! {
+        let ended = tokio::select! {
             result = until => match result {
                 Ok(value) => Ok(Some(value)),
                 // It may have waited for a task that fails; the task knows why.
@@ -165,7 +170,15 @@ impl Supervisor {
             },
             () = self.signals.next() => Ok(None),
             Some(ended) = self.tasks.join_next() => Err(ended_unasked(ended)),
-        }
+        };
+        // The watch lets a change settle, so a task that needs the address fails before it.
+        ended.map_err(|error| match self.watched {
+            Some(current) if is_lost(current) && !error.is::<AddressChanged>() => {
+                warn!(%current, "this machine has lost its address, restarting");
+                AddressChanged.into()
+            }
+            _ => error,
+        })
     }
 
     /// Waits for a signal, the end of a task, or a new address of the machine.
@@ -235,6 +248,10 @@ impl Supervisor {
         info!("stopped");
         Ok(())
     }
+}
+
+fn is_lost(address: IpAddr) -> bool {
+    matches!(local::interface_with(address), Ok(None))
 }
 
 fn ended_unasked(
