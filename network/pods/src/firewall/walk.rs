@@ -1,6 +1,6 @@
 //! Follows an imagined packet through the chains of one table, as the kernel would.
 //!
-//! Where a match is unknown the walk takes both ways, so a packet can have several fates.
+//! The walk takes both branches of an unknown match, so a packet can have several fates.
 
 use std::collections::BTreeMap;
 
