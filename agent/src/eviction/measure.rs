@@ -39,11 +39,6 @@ pub(super) struct Place {
     pub(super) ended: bool,
 }
 
-impl Place {
-    /// The parts that count against limits. A pod cannot free what ended containers hold.
-    pub(super) const LIMITED: Self = Self { volumes: true, containers: true, ended: false };
-}
-
 /// Disk use of `pods` by UID, in bytes, or in files for [`Kind::Inodes`]. Reads every
 /// directory in question, since the runtime counts only bytes of containers.
 pub(super) async fn disk(

@@ -7,12 +7,12 @@
 //! and selects the next after another measurement.
 //!
 //! When the runtime's disk is short of space, ended containers that are kept for their
-//! logs and unused images that Skiff pulled are removed before any pod is evicted. Disk
-//! limits are checked rarely, and only while some pod has any.
+//! logs and unused images that Skiff pulled are removed before any pod is evicted.
 
 mod dead_containers;
 pub mod limits;
 mod measure;
+mod patrol;
 pub mod rank;
 
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -34,7 +34,6 @@ use crate::config::thresholds::{EVICTION_GRACE, Signal};
 use crate::events::{Recorder, Severity};
 use crate::images::Images;
 use crate::node::{Kind, Pressures, Shortage};
-use crate::pod::disk_limits::has_disk_limits;
 use crate::pod::model::Disruption;
 use crate::pod::plan::spec_grace;
 use crate::pod::workers::PodWorkers;
@@ -45,13 +44,6 @@ use measure::Place;
 use skiff_api::pod::{is_terminal, uid};
 use skiff_clock::after;
 
-/// Shortest time between two measurements of pods with disk limits.
-const PERIOD: Duration = Duration::from_secs(15);
-/// Pause after a measurement, as a multiple of the time it took, so that directories
-/// with a million files do not keep the disk busy.
-const REST: u32 = 20;
-/// Limit of that pause, because a measurement also takes long while Docker is busy.
-const LONGEST_REST: Duration = Duration::from_secs(120);
 /// Time for an evicted pod to end after its grace period before another one is
 /// selected; as in the kubelet.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -111,7 +103,10 @@ impl Evictor {
         mut pressures: watch::Receiver<Pressures>,
         cancel: CancellationToken,
     ) {
-        let mut due: Option<Instant> = None;
+        // A measurement of disks can take minutes, for which a shortage of memory cannot wait.
+        let (found, mut offenders) = mpsc::channel(1);
+        let (runtime, workers) = (self.runtime.clone(), self.workers.clone());
+        let mut patrol = Box::pin(patrol::run(self.config.clone(), runtime, workers, found));
         loop {
             tokio::select! {
                 () = cancel.cancelled() => return,
@@ -123,18 +118,8 @@ impl Evictor {
                     // A measurement taken meanwhile does not show what the pass has freed.
                     self.has_tidied &= pressures.borrow_and_update().urgent.is_some();
                 }
-                () = self.workers.limited_pod_changed() => {
-                    due.get_or_insert(after(Instant::now(), PERIOD));
-                }
-                () = skiff_clock::sleep_until(due) => {
-                    let begun = Instant::now();
-                    let again = self.check_limits().await.unwrap_or_else(|error| {
-                        warn!(%error, "cannot check disk limits of pods");
-                        true
-                    });
-                    let wait = begun.elapsed().saturating_mul(REST).clamp(PERIOD, LONGEST_REST);
-                    due = again.then(|| after(Instant::now(), wait));
-                }
+                Some((pod, message)) = offenders.recv() => self.evict(&pod, message, EVICTION_GRACE),
+                never = &mut patrol => match never {},
             }
         }
     }
@@ -253,24 +238,6 @@ impl Evictor {
             let message = String::new();
             self.workers.disrupt(&going.uid, Disruption::Evicted { message, grace });
         }
-    }
-
-    /// Evicts pods beyond a disk limit. Returns whether any pod has limits.
-    async fn check_limits(&mut self) -> Result<bool> {
-        let mut pods = self.workers.pods();
-        pods.retain(|pod| has_disk_limits(pod));
-        if pods.is_empty() {
-            return Ok(false);
-        }
-        let uses =
-            measure::disk(self.runtime.as_ref(), &self.config, &pods, Kind::Disk, Place::LIMITED)
-                .await?;
-        for pod in &pods {
-            if let Some(message) = uses.get(uid(pod)).and_then(|used| limits::exceeded(pod, used)) {
-                self.evict(pod, message, EVICTION_GRACE);
-            }
-        }
-        Ok(true)
     }
 
     fn evict(&mut self, pod: &Pod, message: String, grace: Duration) {

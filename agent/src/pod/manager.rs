@@ -395,13 +395,14 @@ impl Manager {
             // The next pod may arrive before this one's worker reacts.
             self.ctx.devices.ends(&uid);
         }
-        if disk_limits::has_disk_limits(&pod) {
-            self.workers.limited.notify_one();
-        }
+        let is_limited = disk_limits::has_disk_limits(&pod);
         let pod = Arc::new(pod);
         match self.workers.get(&uid) {
             Some(inbox) => inbox.pod(pod),
             None => self.spawn(pod, false, refused),
+        }
+        if is_limited {
+            self.workers.limited.notify_one();
         }
     }
 

@@ -213,6 +213,23 @@ async fn ended_containers_do_not_count_against_disk_limits() {
     node.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_slow_disk_is_measured_again_and_delays_no_eviction() {
+    let mut node = hollow().await;
+    node.runtime.slow_disk_use(Duration::from_secs(100));
+    let mut spec = one();
+    spec["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "1Mi"}});
+    node.apply("p", spec);
+    node.until_phase("Running").await;
+    // The first pass takes 200 s for sandbox and container; the second begins 120 s later.
+    tokio::time::sleep(Duration::from_secs(350)).await;
+    assert_eq!(node.runtime.calls().iter().filter(|call| call.starts_with("disk_use")).count(), 3);
+    set_short(&node, true);
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(node.api.get(POD).unwrap()["status"]["reason"], "Evicted");
+    node.stop().await;
+}
+
 #[tokio::test]
 async fn a_shortage_ends_the_grace_period_of_a_deleted_pod() {
     let mut node = hollow().await;

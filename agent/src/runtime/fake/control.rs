@@ -61,6 +61,11 @@ impl FakeRuntime {
         self.lock().stop_time = time;
     }
 
+    /// Sets the time that measuring a container's files takes.
+    pub fn slow_disk_use(&self, time: Duration) {
+        self.lock().disk_use_time = time;
+    }
+
     /// Keeps containers with a CPU limit from ending, like the kernel when it gives
     /// them no CPU time.
     pub fn throttle(&self) {

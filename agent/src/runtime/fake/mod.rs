@@ -47,6 +47,7 @@ struct Inner {
     failing_updates: Option<String>,
     stop_time: Duration,
     create_time: Duration,
+    disk_use_time: Duration,
     throttled: bool,
     files: BTreeMap<(String, String), Vec<u8>>,
     memory_use: BTreeMap<String, u64>,
@@ -509,7 +510,9 @@ impl Runtime for FakeRuntime {
     }
 
     async fn disk_use(&self, id: &str) -> Result<DiskUse> {
-        let inner = self.up("disk_use", id)?;
+        let takes = self.up("disk_use", id)?.disk_use_time;
+        tokio::time::sleep(takes).await;
+        let inner = self.lock();
         let id = &inner.find(id)?.id;
         Ok(inner.disk_use.get(id).copied().unwrap_or_default())
     }

@@ -1,0 +1,62 @@
+//! Measures the pods that have disk limits: rarely, and only while there are any.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use skiff_api::pod::uid;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use super::limits;
+use super::measure::{self, Place};
+use crate::config::Config;
+use crate::node::Kind;
+use crate::pod::disk_limits::{has_disk_limits, pod_limit};
+use crate::pod::workers::PodWorkers;
+use crate::runtime::Runtime;
+
+/// Shortest time between two measurements.
+const PERIOD: Duration = Duration::from_secs(15);
+/// Pause after a measurement, as a multiple of the time it took, so that directories
+/// with a million files do not keep the disk busy.
+const REST: u32 = 20;
+/// Limit of that pause, because a measurement also takes long while Docker is busy.
+const LONGEST_REST: Duration = Duration::from_secs(120);
+
+/// Sends each pod that is beyond a limit, with the message for its eviction.
+pub(super) async fn run(
+    config: Config,
+    runtime: Arc<dyn Runtime>,
+    workers: Arc<PodWorkers>,
+    offenders: mpsc::Sender<(Arc<Pod>, String)>,
+) -> Infallible {
+    let mut rest = PERIOD;
+    loop {
+        while !workers.pods().iter().any(|pod| has_disk_limits(pod)) {
+            workers.limited_pod_changed().await;
+        }
+        sleep(rest).await;
+        let begun = Instant::now();
+        for pod in workers.pods().into_iter().filter(|pod| has_disk_limits(pod)) {
+            if let Some(message) = exceeded(&config, runtime.as_ref(), &pod).await {
+                offenders.send((pod, message)).await.ok();
+            }
+        }
+        rest = begun.elapsed().saturating_mul(REST).clamp(PERIOD, LONGEST_REST);
+    }
+}
+
+async fn exceeded(config: &Config, runtime: &dyn Runtime, pod: &Arc<Pod>) -> Option<String> {
+    // A pod cannot free what ended containers hold.
+    let place = Place { volumes: true, containers: pod_limit(pod).is_some(), ended: false };
+    match measure::disk(runtime, config, std::slice::from_ref(pod), Kind::Disk, place).await {
+        Ok(uses) => limits::exceeded(pod, uses.get(uid(pod))?),
+        Err(error) => {
+            warn!(%error, pod = pod.metadata.name, "cannot check the pod's disk limits");
+            None
+        }
+    }
+}
