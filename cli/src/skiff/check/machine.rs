@@ -15,6 +15,9 @@ use super::finding::{Finding, Level};
 const OPTIONAL_MODULES: [(&str, &str); 2] =
     [("vxlan", "nodes in other networks"), ("nft_fib_inet", "NetworkPolicies")];
 
+/// The first Linux with `openat2`, which keeps paths within their volumes.
+const OLDEST_LINUX: [u32; 2] = [5, 6];
+
 /// Memory in MiB below which pods find no room beside Docker and Skiff.
 const MEMORY_MIB: u64 = 400;
 
@@ -110,7 +113,17 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
 
 fn kernel(machine: &Machine) -> Finding {
     let version = &machine.kernel;
+    let numbers = version.split(['.', '-', '+']).map_while(|part| part.parse::<u32>().ok());
     let missing = match &machine.missing_modules {
+        _ if !version.is_empty() && numbers.lt(OLDEST_LINUX) => {
+            let [major, minor] = OLDEST_LINUX;
+            let message = format!("Linux {version} is too old for subPath and nested mounts");
+            return Finding::error(
+                "kernel",
+                message,
+                format!("boot Linux {major}.{minor} or newer"),
+            );
+        }
         _ if !machine.is_root => {
             let message = format!("Linux {version}; only root can try its features");
             return Finding::warning("kernel", message, "sudo skiff check");
@@ -267,7 +280,7 @@ mod tests {
         Machine {
             is_root: true,
             is_in_use: false,
-            kernel: "6.1.0".into(),
+            kernel: "5.15.0-91-generic".into(),
             is_node: false,
             installer: "dnf install",
             has_nft: true,
@@ -299,6 +312,7 @@ mod tests {
             (|m| m.missing_modules = Ok(vec!["veth"]), "kernel", Level::Error, "standard kernel"),
             (|m| m.missing_modules = Ok(vec!["vxlan"]), "kernel", Level::Warning, "reboot"),
             (|m| m.missing_modules = Err("EPERM".into()), "kernel", Level::Error, "privileged"),
+            (|m| m.kernel = "5.4.0-216-generic".into(), "kernel", Level::Error, "5.6 or newer"),
             (|m| m.has_nft = false, "kernel", Level::Error, "dnf install nftables"),
             (|m| m.docker = Err(busy()), "docker", Level::Error, "try again"),
             (
