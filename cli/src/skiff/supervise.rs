@@ -174,7 +174,7 @@ impl Supervisor {
         // The watch lets a change settle, so a task that needs the address fails before it.
         ended.map_err(|error| match self.watched {
             Some(current) if is_lost(current) && !error.is::<AddressChanged>() => {
-                warn!(%current, "this machine has lost its address, restarting");
+                warn!(%current, %error, "this machine has lost its address, restarting");
                 AddressChanged.into()
             }
             _ => error,
