@@ -142,13 +142,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let pid_file = dir.path().join("pid");
         let mut headless = Command::new("python3");
-        // The direct system call ends only the calling thread.
-        headless.arg("-c").arg(format!(
+        headless.arg("-c").arg(
             "import ctypes, threading, time\n\
              threading.Thread(target=time.sleep, args=(60,)).start()\n\
-             ctypes.CDLL(None).syscall({}, 0)",
-            nix::libc::SYS_exit
-        ));
+             ctypes.CDLL(None).pthread_exit(None)",
+        );
         let log = dir.path().join("log");
         let pid = start(headless, &log, &pid_file).unwrap();
         let is_zombie = || {
