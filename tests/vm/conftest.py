@@ -43,7 +43,7 @@ def cluster(snapshot, request):
 def solo(request):
     """A larger machine for the tests of one file, with the package installed and no cluster."""
     with Network() as network:
-        guest, failures = Guest("solo", network, mebibytes=3072, cpus=2), request.session.testsfailed
+        guest, failures = Guest("solo", network, mebibytes=3072), request.session.testsfailed
         try:
             guest.start_bare()
             guest.receive_package()

@@ -21,12 +21,13 @@ KERNEL_FLAGS = (
 
 
 class Guest:
-    def __init__(self, name, network, *, mebibytes=1024, cpus=1, kernel_flags=""):
+    def __init__(self, name, network, *, mebibytes=1024, kernel_flags=""):
         self.name, self.network = name, network
-        self.mebibytes, self.cpus, self.kernel_flags = mebibytes, cpus, kernel_flags
+        self.mebibytes, self.kernel_flags = mebibytes, kernel_flags
         # A snapshot fits only the machine that it was taken of.
-        self.disk = WORK / "disks" / f"{name}-{mebibytes}-{cpus}-{zlib.crc32(kernel_flags.encode())}.qcow2"
+        self.disk = WORK / "disks" / f"{name}-{mebibytes}-{zlib.crc32(kernel_flags.encode())}.qcow2"
         self.ssh_port, self.monitor_port = 2200 + NUMBERS[name], 4400 + NUMBERS[name]
+        self.console = LOGS / f"{name}.console"
         self.process = None
 
     @property
@@ -56,7 +57,9 @@ class Guest:
     def power_on(self, *flags):
         """Starts it with two cards: 10.0.2.15 with the default route, and the guests' network."""
         LOGS.mkdir(exist_ok=True)
-        hardware = f"""-nodefaults -display none -accel tcg -cpu Nehalem -smp {self.cpus} -m {self.mebibytes}
+        self.console.write_text("")
+        # One CPU: with two, QEMU 7.2 can miss that the kernel patches its own code, and the guest panics.
+        hardware = f"""-nodefaults -display none -accel tcg -cpu Nehalem -m {self.mebibytes}
             -device virtio-rng-pci -qmp tcp:127.0.0.1:{self.monitor_port},server=on,wait=off
             -nic user,model=virtio-net-pci,hostfwd=tcp:127.0.0.1:{self.ssh_port}-:22
             -nic tap,model=virtio-net-pci,ifname={self.name},script=no,downscript=no,mac={mac(self.name)}"""
@@ -64,7 +67,7 @@ class Guest:
             ["qemu-system-x86_64", *hardware.split(), *flags]
             + ["-kernel", IMAGE / "vmlinuz", "-initrd", IMAGE / "initrd.img"]
             + ["-append", f"{KERNEL_FLAGS} systemd.hostname={self.name} {self.kernel_flags}"]
-            + ["-drive", f"file={self.disk},if=virtio,cache=unsafe", "-serial", f"file:{LOGS}/{self.name}.console"],
+            + ["-drive", f"file={self.disk},if=virtio,cache=unsafe", "-serial", f"file:{self.console}"],
             stdin=subprocess.DEVNULL,
         )
 
@@ -79,6 +82,8 @@ class Guest:
         def booted():
             if self.process.poll() is not None:
                 raise ChildProcessError(f"QEMU of {self.name} has ended with {self.process.returncode}")
+            if b"Kernel panic" in self.console.read_bytes():
+                raise ChildProcessError(f"the kernel of {self.name} has panicked; see {self.console}")
             return self.boot_id() != other_than
 
         eventually(f"{self.name} to answer", booted)
