@@ -1,7 +1,8 @@
 //! Client for gRPC health checks, `grpc.health.v1.Health/Check` over plain HTTP/2. The
 //! two messages are small enough to encode by hand.
 
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +12,15 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::http::{BODY_BYTES, Purpose, dial_error};
 
+/// Ends a connection when dropped. hyper's own task has the socket, and may wait for the server.
+struct Hangup(std::net::TcpStream);
+
+impl Drop for Hangup {
+    fn drop(&mut self) {
+        self.0.shutdown(Shutdown::Both).ok();
+    }
+}
+
 /// Returns success if the server reports `service` as serving.
 pub(super) async fn health(to: SocketAddr, service: &str, timeout: Duration) -> Result<(), String> {
     let exchange = async {
@@ -18,6 +28,8 @@ pub(super) async fn health(to: SocketAddr, service: &str, timeout: Duration) -> 
             let error = dial_error(&to.to_string(), &error);
             format!("error: failed to connect service at \"{to}\": {error}")
         })?;
+        let socket = stream.as_fd().try_clone_to_owned().map_err(|error| error.to_string())?;
+        let _hangup = Hangup(socket.into());
         let (mut sender, task) =
             skiff_http::connect_http2(stream, |_| {}).await.map_err(|error| error.to_string())?;
         let _task = AbortOnDropHandle::new(task);
