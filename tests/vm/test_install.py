@@ -11,7 +11,7 @@ def test_guests_are_what_people_have(cluster, capsys):
     docker = node.sh("docker info --format '{{.CgroupDriver}} v{{.CgroupVersion}} {{.SecurityOptions}}'")
     assert docker.startswith("systemd v2") and "apparmor" in docker
     assert cluster.kubectl("exec diary -- cat /proc/1/attr/current") == "docker-default (enforce)"
-    assert "src 10.0.2.15" in node.sh("ip -4 route show default")
+    assert "src 10.0.2.15" in node.sh("ip route get 192.0.2.1")
     with capsys.disabled():
         print("\nDebian", node.sh("cat /etc/debian_version; dpkg-query -W linux-image-amd64 systemd docker.io nftables firewalld"))
 
