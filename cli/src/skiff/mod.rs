@@ -177,7 +177,7 @@ fn daemon(
 /// Runs a short command with a log for people.
 fn wait_for<T>(log: &str, command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     log_to_stderr(log, false)?;
-    block_on(command)
+    block_on(command).map_err(token::explain)
 }
 
 /// Runs a command on a runtime with two threads: Skiff's target machines have

@@ -80,6 +80,17 @@ fn client_of(file: &Kubeconfig, server: &str) -> anyhow::Result<Client> {
     Ok(connect(server.parse()?, authority(file)?, credentials, "skiff")?)
 }
 
+/// Words a [`client`]'s failed connection for people, unless the command has done so.
+pub(super) fn explain(error: anyhow::Error) -> anyhow::Error {
+    match error.chain().next().and_then(|outermost| outermost.downcast_ref()) {
+        Some(kube::Error::Service(_)) => anyhow::anyhow!(
+            "the master does not answer: {}; start it, or try again if it is starting",
+            error.root_cause()
+        ),
+        _ => error,
+    }
+}
+
 /// Hash of the cluster's CA. A token contains it, so that a joining node can
 /// authenticate the master.
 pub(super) fn ca_pin(kubeconfig: &Path) -> anyhow::Result<String> {
@@ -99,4 +110,17 @@ pub(super) fn read(kubeconfig: &Path) -> anyhow::Result<Kubeconfig> {
 fn authority(kubeconfig: &Kubeconfig) -> anyhow::Result<CertificateDer<'static>> {
     CertificateDer::from_pem_slice(kubeconfig.ca_pem.as_bytes())
         .context("the kubeconfig's CA is damaged")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_connection_is_explained_once() {
+        let failed = || anyhow::Error::from(kube::Error::Service("refused".into()));
+        let said = explain(failed()).to_string();
+        assert!(said.starts_with("the master does not answer: refused; start it"), "{said}");
+        assert_eq!(explain(failed().context("cannot join")).to_string(), "cannot join");
+    }
 }
