@@ -283,11 +283,12 @@ fn pods_that_exceed_their_limits_do_not_affect_others() {
     assert!(grown < 16 << 20, "the agent has grown by {grown} bytes");
 
     step("a fork bomb stays within its limits");
-    let most: u64 =
-        std::fs::read_to_string("/proc/sys/kernel/pid_max").unwrap().trim().parse().unwrap();
+    let [ids, threads] = ["pid_max", "threads-max"].map(|name| -> u64 {
+        std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap().trim().parse().unwrap()
+    });
     until("it has started", || !kubectl("logs bomb").stdout.is_empty());
     let first = kubectl("logs bomb").ok().lines().next().unwrap_or_default().to_owned();
-    assert_eq!(first, (most / 4).to_string(), "the kernel's limit");
+    assert_eq!(first, (ids.min(threads) / 4).to_string(), "the kernel's limit");
     // The deletion ends when no process is left, however many resist.
     kubectl("delete pod bomb").ok();
 
