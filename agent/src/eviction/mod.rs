@@ -41,7 +41,7 @@ use crate::runtime::{Container, Result, Runtime, labels};
 use crate::usage::Meter;
 use crate::volume;
 use measure::Place;
-use skiff_api::pod::{is_terminal, uid};
+use skiff_api::pod::{is_evictable, is_terminal, uid};
 use skiff_clock::after;
 
 /// Time for an evicted pod to end after its grace period before another one is
@@ -118,7 +118,12 @@ impl Evictor {
                     // A measurement taken meanwhile does not show what the pass has freed.
                     self.has_tidied &= pressures.borrow_and_update().urgent.is_some();
                 }
-                Some((pod, message)) = offenders.recv() => self.evict(&pod, message, EVICTION_GRACE),
+                Some((pod, message)) = offenders.recv() => {
+                    // It may have ended during the measurement.
+                    if self.workers.pods().iter().any(|now| uid(now) == uid(&pod) && is_evictable(now)) {
+                        self.evict(&pod, message, EVICTION_GRACE);
+                    }
+                }
                 never = &mut patrol => match never {},
             }
         }

@@ -37,6 +37,7 @@ pub(super) async fn run(
     loop {
         while !workers.pods().iter().any(|pod| has_disk_limits(pod)) {
             workers.limited_pod_changed().await;
+            rest = PERIOD;
         }
         sleep(rest).await;
         let begun = Instant::now();

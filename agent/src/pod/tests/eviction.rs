@@ -269,3 +269,36 @@ async fn without_the_api_the_layer_of_an_evicted_pod_goes_before_another_pod() {
     assert_eq!(node.until_phase("Failed").await["status"]["reason"], "Evicted");
     node.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_late_measurement_of_an_ended_pod_evicts_no_other() {
+    let pause = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
+    let mut node = hollow().await;
+    node.runtime.slow_disk_use(Duration::from_secs(100));
+    let mut spec = one();
+    spec["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "1Mi"}});
+    node.apply("p", spec);
+    node.until_phase("Running").await;
+    for found in node.containers().await {
+        let used = crate::runtime::DiskUse { layer_bytes: 2 << 20, log_bytes: 0 };
+        node.runtime.set_disk_use(&found.id, used);
+    }
+    pause(195).await; // The verdict on p comes at 215 s.
+    set_short(&node, true);
+    node.until_phase("Failed").await;
+    set_short(&node, false);
+    for name in ["b", "c"] {
+        let mut spec = one();
+        spec["containers"][0]["name"] = json!(name);
+        node.apply(name, spec);
+    }
+    pause(10).await;
+    let stop = format!("stop {}", node.app("c").await.id);
+    node.runtime.slow_stops(Duration::from_secs(25));
+    set_short(&node, true); // b goes, with 31 s of patience.
+    pause(15).await;
+    set_short(&node, true);
+    pause(2).await;
+    assert!(!node.runtime.calls().contains(&stop), "c is evicted while b still ends");
+    node.stop().await;
+}
