@@ -113,17 +113,9 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
 
 fn kernel(machine: &Machine) -> Finding {
     let version = &machine.kernel;
-    let numbers = version.split(['.', '-', '+']).map_while(|part| part.parse::<u32>().ok());
+    let numbers =
+        version.split(|one: char| !one.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
     let missing = match &machine.missing_modules {
-        _ if !version.is_empty() && numbers.lt(OLDEST_LINUX) => {
-            let [major, minor] = OLDEST_LINUX;
-            let message = format!("Linux {version} is too old for subPath and nested mounts");
-            return Finding::error(
-                "kernel",
-                message,
-                format!("boot Linux {major}.{minor} or newer"),
-            );
-        }
         _ if !machine.is_root => {
             let message = format!("Linux {version}; only root can try its features");
             return Finding::warning("kernel", message, "sudo skiff check");
@@ -139,6 +131,13 @@ fn kernel(machine: &Machine) -> Finding {
                 message,
                 "use a virtual machine or a privileged container",
             );
+        }
+        Ok(missing) if missing.is_empty() && !version.is_empty() && numbers.lt(OLDEST_LINUX) => {
+            let message =
+                format!("Linux {version} is too old for pods with subPath or nested mounts");
+            let [major, minor] = OLDEST_LINUX;
+            let cure = format!("boot Linux {major}.{minor} or newer");
+            return Finding::warning("kernel", message, cure);
         }
         Ok(missing) if missing.is_empty() => {
             return Finding::ok("kernel", format!("Linux {version} with nftables, veth and VXLAN"));
@@ -312,7 +311,7 @@ mod tests {
             (|m| m.missing_modules = Ok(vec!["veth"]), "kernel", Level::Error, "standard kernel"),
             (|m| m.missing_modules = Ok(vec!["vxlan"]), "kernel", Level::Warning, "reboot"),
             (|m| m.missing_modules = Err("EPERM".into()), "kernel", Level::Error, "privileged"),
-            (|m| m.kernel = "5.4.0-216-generic".into(), "kernel", Level::Error, "5.6 or newer"),
+            (|m| m.kernel = "5.4.0-216-generic".into(), "kernel", Level::Warning, "5.6 or newer"),
             (|m| m.has_nft = false, "kernel", Level::Error, "dnf install nftables"),
             (|m| m.docker = Err(busy()), "docker", Level::Error, "try again"),
             (
