@@ -146,7 +146,10 @@ async fn ask(client: &Client, method: &str, rest: &str) -> anyhow::Result<Group>
         .uri(format!("{MEMBERS_PATH}{rest}"))
         .body(Vec::new())?;
     let answer = tokio::time::timeout(PATIENCE, client.request::<Group>(request)).await;
-    answer.context("the master does not answer")?.context("the master refuses")
+    match answer.context("the master does not answer")? {
+        Err(error @ kube::Error::Service(_)) => Err(token::explain(error.into())),
+        answer => answer.context("the master refuses"),
+    }
 }
 
 fn table(group: &Group) -> String {

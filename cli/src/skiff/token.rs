@@ -84,7 +84,7 @@ fn client_of(file: &Kubeconfig, server: &str) -> anyhow::Result<Client> {
 pub(super) fn explain(error: anyhow::Error) -> anyhow::Error {
     match error.chain().next().and_then(|outermost| outermost.downcast_ref()) {
         Some(kube::Error::Service(_)) => anyhow::anyhow!(
-            "the master does not answer: {}; start it, or try again if it is starting",
+            "cannot connect to the master: {}; start it, or read its log if it runs",
             error.root_cause()
         ),
         _ => error,
@@ -120,7 +120,7 @@ mod tests {
     fn a_failed_connection_is_explained_once() {
         let failed = || anyhow::Error::from(kube::Error::Service("refused".into()));
         let said = explain(failed()).to_string();
-        assert!(said.starts_with("the master does not answer: refused; start it"), "{said}");
+        assert!(said.starts_with("cannot connect to the master: refused; start it"), "{said}");
         assert_eq!(explain(failed().context("cannot join")).to_string(), "cannot join");
     }
 }
