@@ -113,10 +113,13 @@ impl Swarm {
 
     /// Time from `docker service create` until all tasks run.
     pub fn start(&self, count: usize) -> anyhow::Result<Duration> {
+        // With a name instead of an id, each task would first ask a registry.
+        let image = call("GET", &format!("/images/{IMAGE}/json"), None)?;
+        let image = image["Id"].as_str().context("the image has no id")?;
         let begin = Instant::now();
         let replicas = count.to_string();
         let mut create = vec!["service", "create", "--detach", "--no-resolve-image"];
-        create.extend(["--replicas", &replicas, "--name", SERVICE, IMAGE]);
+        create.extend(["--replicas", &replicas, "--name", SERVICE, image]);
         create.extend(WAIT);
         docker(&create)?;
         loop {

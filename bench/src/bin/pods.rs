@@ -29,10 +29,10 @@ struct Args {
     /// Number of rounds; the median counts
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Number of pods that are started one after the other
+    /// Number of pods that are started one after the other; 0 leaves this out
     #[arg(long, default_value_t = 100)]
     singles: usize,
-    /// Length of the measurement with 100 pods and 300 probes, in seconds
+    /// Length of the measurement with 100 pods and 300 probes, in seconds; 0 leaves it out
     #[arg(long, default_value_t = 60)]
     probing: u64,
 }
@@ -56,8 +56,13 @@ fn main() -> anyhow::Result<()> {
     for &count in &args.pods {
         side_by_side(pods, &swarm, count, args.rounds)?;
     }
-    one_by_one(pods, args.singles)?;
-    probing(&lab, pods, args.probing)
+    if args.singles > 0 {
+        one_by_one(pods, args.singles)?;
+    }
+    if args.probing > 0 {
+        probing(&lab, pods, args.probing)?;
+    }
+    Ok(())
 }
 
 /// Alternates between the three, so that noise on the machine affects all alike.
