@@ -90,7 +90,8 @@ fn nothing_acknowledged_is_lost() {
         let mut count = 0;
         for line in BufReader::new(child.stdout.take().unwrap()).lines() {
             let line = line.unwrap();
-            if let Some(rest) = line.strip_prefix("ACK ") {
+            // The first one shares its line with the test's name.
+            if let Some((_, rest)) = line.split_once("ACK ") {
                 let fields: Vec<_> = rest.split(' ').collect();
                 let [revision, name, value] = fields[..] else { continue };
                 acknowledged.insert(name.into(), (revision.parse().unwrap(), value.into()));
