@@ -133,8 +133,10 @@ impl Evictor {
     async fn relieve(&mut self, short: &Shortage) -> Result<()> {
         let kind = Kind::of(short.signal);
         let is_disk = matches!(kind, Kind::Disk | Kind::Inodes);
-        if is_disk && self.remove_evicted_files().await? {
-            return Ok(());
+        for uid in self.evicted.iter().filter(|_| is_disk) {
+            if self.remove_evicted_files(uid).await? {
+                return Ok(());
+            }
         }
         if self.is_evicting() {
             self.hurry(short);
@@ -200,17 +202,16 @@ impl Evictor {
         Ok(count)
     }
 
-    /// Removes the files of the evicted pod as soon as none of its containers runs. Its
+    /// Removes the files of an evicted pod as soon as none of its containers runs. Its
     /// worker does this only after the API has the final status, which takes too long
     /// for a full disk while the API is unavailable. Returns whether there were files.
-    async fn remove_evicted_files(&self) -> Result<bool> {
-        let Some(Going { uid, .. }) = &self.going else { return Ok(false) };
+    async fn remove_evicted_files(&self, uid: &str) -> Result<bool> {
         let dir = self.config.pod_dir(uid);
         if !dir.exists() {
             return Ok(false);
         }
         let mut wanted = labels::of_node(&self.config.instance, &self.config.node_name);
-        wanted.insert(labels::POD_UID.into(), uid.clone());
+        wanted.insert(labels::POD_UID.into(), uid.into());
         let found = self.runtime.list(&wanted).await?;
         let is_sandbox = |one: &Container| one.label(labels::CONTAINER) == labels::SANDBOX;
         if found.iter().any(|one| one.is_running() && !is_sandbox(one)) {
@@ -248,9 +249,11 @@ impl Evictor {
     fn evict(&mut self, pod: &Pod, message: String, grace: Duration) {
         let pods = self.workers.pods();
         self.evicted.retain(|known| pods.iter().any(|pod| uid(pod) == known));
-        self.evicted.insert(uid(pod).to_owned());
-        let patience = after(Instant::now(), PATIENCE.saturating_add(grace));
-        self.going = Some(Going { uid: uid(pod).to_owned(), patience, grace });
+        // Without the API, an evicted pod keeps its files and is found again at every pass.
+        if self.evicted.insert(uid(pod).to_owned()) {
+            let patience = after(Instant::now(), PATIENCE.saturating_add(grace));
+            self.going = Some(Going { uid: uid(pod).to_owned(), patience, grace });
+        }
         self.workers.disrupt(uid(pod), Disruption::Evicted { message, grace });
     }
 }

@@ -302,3 +302,58 @@ async fn a_late_measurement_of_an_ended_pod_evicts_no_other() {
     assert!(!node.runtime.calls().contains(&stop), "c is evicted while b still ends");
     node.stop().await;
 }
+
+/// Returns whether a shortage evicts a bystander, and the number of full volumes that are left.
+async fn offenders_without_api(names: &[&str], signal: Signal) -> (bool, usize) {
+    let pause = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
+    let mut node = hollow().await;
+    for name in names {
+        let mut spec = one();
+        spec["volumes"] = json!([{"name": "v", "emptyDir": {"sizeLimit": "1Mi"}}]);
+        spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
+        node.apply(name, spec);
+        node.until_at(&format!("/api/v1/namespaces/ns/pods/{name}"), "Ready", ready).await;
+    }
+    let mut spec = one();
+    spec["containers"][0]["name"] = json!("b");
+    node.apply("other", spec);
+    node.until_at(OTHER, "the other is Ready", ready).await;
+    let stop = format!("stop {}", node.app("b").await.id);
+    node.api.set_down(true);
+    let mut files = Vec::new();
+    for name in names {
+        let dir = crate::volume::volume_path(&node.config().pod_dir(&format!("uid-{name}")), "v");
+        std::fs::create_dir_all(&dir).unwrap();
+        std::fs::write(dir.join("big"), vec![1; 2 << 20]).unwrap();
+        files.push(dir.join("big"));
+    }
+    pause(60).await;
+    let left = || files.iter().filter(|file| file.exists()).count();
+    let memory = signal == Signal::Memory;
+    let urgent = Some(Shortage { signal, least: 2, left: 1, is_hard: true });
+    for _ in 0..30 {
+        if memory || left() > 0 {
+            node.pressures.send_replace(Pressures {
+                memory,
+                disk: !memory,
+                urgent,
+                ..Pressures::default()
+            });
+        }
+        pause(10).await;
+    }
+    let found = (node.runtime.calls().contains(&stop), left());
+    node.api.set_down(false);
+    node.stop().await;
+    found
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_the_api_a_full_volume_delays_no_eviction() {
+    assert!(offenders_without_api(&["p"], Signal::Memory).await.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_the_api_the_files_of_all_evicted_pods_go_first() {
+    assert_eq!(offenders_without_api(&["p", "q"], Signal::Nodefs).await, (false, 0));
+}
