@@ -14,6 +14,14 @@ fn set_short(node: &TestNode<FakeRuntime>, short: bool) {
     node.pressures.send_replace(Pressures { memory: short, urgent, ..Pressures::default() });
 }
 
+/// Runs the pod `p` with 1 MiB of ephemeral storage.
+async fn run_limited_pod(node: &TestNode<FakeRuntime>) {
+    let mut spec = one();
+    spec["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "1Mi"}});
+    node.apply("p", spec);
+    node.until_phase("Running").await;
+}
+
 #[tokio::test]
 async fn the_pod_that_exceeds_its_request_most_is_evicted() {
     let mut node = hollow().await;
@@ -200,10 +208,7 @@ async fn pods_beyond_their_disk_limit_are_evicted() {
 #[tokio::test(start_paused = true)]
 async fn ended_containers_do_not_count_against_disk_limits() {
     let mut node = hollow().await;
-    let mut spec = one();
-    spec["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "1Mi"}});
-    node.apply("p", spec);
-    node.until_phase("Running").await;
+    run_limited_pod(&node).await;
     let first = node.app("a").await.id;
     node.runtime.exit(&first, 1);
     node.runtime
@@ -217,10 +222,7 @@ async fn ended_containers_do_not_count_against_disk_limits() {
 async fn a_slow_disk_is_measured_again_and_delays_no_eviction() {
     let mut node = hollow().await;
     node.runtime.slow_disk_use(Duration::from_secs(100));
-    let mut spec = one();
-    spec["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "1Mi"}});
-    node.apply("p", spec);
-    node.until_phase("Running").await;
+    run_limited_pod(&node).await;
     // The first pass takes 200 s for sandbox and container; the second begins 120 s later.
     tokio::time::sleep(Duration::from_secs(350)).await;
     assert_eq!(node.runtime.calls().iter().filter(|call| call.starts_with("disk_use")).count(), 3);
@@ -275,10 +277,7 @@ async fn a_late_measurement_of_an_ended_pod_evicts_no_other() {
     let pause = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
     let mut node = hollow().await;
     node.runtime.slow_disk_use(Duration::from_secs(100));
-    let mut spec = one();
-    spec["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "1Mi"}});
-    node.apply("p", spec);
-    node.until_phase("Running").await;
+    run_limited_pod(&node).await;
     for found in node.containers().await {
         let used = crate::runtime::DiskUse { layer_bytes: 2 << 20, log_bytes: 0 };
         node.runtime.set_disk_use(&found.id, used);
