@@ -10,9 +10,9 @@
 //! logs and unused images that Skiff pulled are removed before any pod is evicted.
 
 mod dead_containers;
+mod limit_monitor;
 pub mod limits;
 mod measure;
-mod patrol;
 pub mod rank;
 
 use std::collections::BTreeSet;
@@ -103,10 +103,11 @@ impl Evictor {
         mut pressures: watch::Receiver<Pressures>,
         cancel: CancellationToken,
     ) {
-        // A measurement of disks can take minutes, for which a shortage of memory cannot wait.
+        // Checking disk limits can take minutes, so it runs beside the reaction to shortages.
         let (found, mut offenders) = mpsc::channel(1);
         let (runtime, workers) = (self.runtime.clone(), self.workers.clone());
-        let mut patrol = Box::pin(patrol::run(self.config.clone(), runtime, workers, found));
+        let mut monitor =
+            Box::pin(limit_monitor::run(self.config.clone(), runtime, workers, found));
         loop {
             tokio::select! {
                 () = cancel.cancelled() => return,
@@ -124,7 +125,7 @@ impl Evictor {
                         self.evict(&pod, message, EVICTION_GRACE);
                     }
                 }
-                never = &mut patrol => match never {},
+                never = &mut monitor => match never {},
             }
         }
     }
