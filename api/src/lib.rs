@@ -31,6 +31,7 @@ pub mod table;
 pub mod untyped;
 pub mod validation;
 mod versions;
+pub mod shared_volume;
 pub mod volume;
 pub mod warnings;
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use k8s_openapi::api::core::v1::{
-    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec,
+    Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec,
     Volume,
 };
 
@@ -42,6 +42,13 @@ const BETA_DEFAULT_CLASS: &str = "storageclass.beta.kubernetes.io/is-default-cla
 pub const LOCAL_PROVISIONER: &str = "skiff.dev/local";
 /// Annotation of a node: the parent directory of such volumes.
 pub const LOCAL_VOLUMES_DIR: &str = "skiff.dev/local-volumes";
+/// Skiff's built-in provisioner of volumes for pods on several nodes.
+pub const SHARED_PROVISIONER: &str = "skiff.dev/shared";
+/// The class of that provisioner that every cluster has.
+pub const SHARED_CLASS: &str = "shared";
+/// Annotation of a shared volume: the name of the node that holds its data.
+pub const HOME: &str = "skiff.dev/home";
+const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Binding mode of a class that delays binding until a pod uses the claim.
 pub const WAIT_FOR_CONSUMER: &str = "WaitForFirstConsumer";
 
@@ -95,6 +102,47 @@ pub fn class_of_volume(volume: &PersistentVolume) -> &str {
         .and_then(|all| all.get(CLASS_ANNOTATION))
         .or_else(|| volume.spec.as_ref()?.storage_class_name.as_ref())
         .map_or("", String::as_str)
+}
+
+/// Whether the provisioner is one of Skiff's own.
+pub fn is_built_in(provisioner: &str) -> bool {
+    matches!(provisioner, LOCAL_PROVISIONER | SHARED_PROVISIONER)
+}
+
+/// Whether the claim asks for a volume that several nodes mount.
+pub fn is_for_many(claim: &PersistentVolumeClaim) -> bool {
+    ask(claim).access_modes.iter().flatten().any(|mode| mode.ends_with("Many"))
+}
+
+/// Whether a node holds the volume for pods on all nodes. One on a NAS is a plain `nfs` volume.
+pub fn is_shared(volume: &PersistentVolume) -> bool {
+    annotated(volume, PROVISIONED_BY) == Some(SHARED_PROVISIONER) && home(volume).is_some()
+}
+
+/// The node that holds a volume of Skiff's provisioners: its name for a shared volume, its
+/// hostname label for a local one. [`is_home`] compares either with a node.
+pub fn home(volume: &PersistentVolume) -> Option<&str> {
+    match annotated(volume, PROVISIONED_BY)? {
+        SHARED_PROVISIONER => annotated(volume, HOME),
+        LOCAL_PROVISIONER => {
+            let required = offer(volume).node_affinity.as_ref()?.required.as_ref()?;
+            let terms = required.node_selector_terms.iter();
+            let mut expressions = terms.flat_map(|term| term.match_expressions.iter().flatten());
+            expressions.find(|one| one.key == HOSTNAME)?.values.as_ref()?.first().map(String::as_str)
+        }
+        _ => None,
+    }
+}
+
+/// Whether the node holds the data of this local or shared volume.
+pub fn is_home(volume: &PersistentVolume, node: &Node) -> bool {
+    let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME));
+    let name = label.filter(|_| !is_shared(volume)).or(node.metadata.name.as_ref());
+    name.is_some_and(|name| home(volume) == Some(name.as_str()))
+}
+
+fn annotated<'a>(volume: &'a PersistentVolume, name: &str) -> Option<&'a str> {
+    volume.metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
 /// The name of the claim behind a volume of the pod `pod`, if it has one. The

@@ -282,11 +282,11 @@ impl ApiServer {
                 drop(self.spawn(keep_running("initial objects", retry)));
             }
         }
-        // The cluster works without this class, so its policies and webhooks have a say.
+        // The cluster works without these classes, so its policies and webhooks have a say.
         let client = self.client(UserInfo::loopback());
         let class = self.spawn(async move {
-            let write = || bootstrap::ensure_local_class(&client);
-            keep_running("StorageClass local", || attempt::until_accepted(write)).await;
+            let write = || bootstrap::ensure_storage_classes(&client);
+            keep_running("StorageClasses", || attempt::until_accepted(write)).await;
         });
         let _ = tokio::time::timeout(ADMISSION_TIMEOUT, class).await;
         self.keep_stand_ins(self.install_bundled().await);

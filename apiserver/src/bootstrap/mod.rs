@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use http::Method;
 use kube::Client;
 use serde_json::{Value, json};
-use skiff_api::volume::{DEFAULT_CLASS, LOCAL_PROVISIONER, WAIT_FOR_CONSUMER};
+use skiff_api::volume::{DEFAULT_CLASS, LOCAL_PROVISIONER, SHARED_CLASS, SHARED_PROVISIONER, WAIT_FOR_CONSUMER};
 
 use crate::aggregation;
 use crate::client::send;
@@ -65,9 +65,11 @@ pub(crate) async fn ensure(
     api_services::ensure(client).await.and(ensured)
 }
 
-/// Creates the StorageClass `local` if it is missing.
-pub(crate) async fn ensure_local_class(client: &Client) -> Result<(), kube::Error> {
-    apply(client, &local_class()).await
+/// Creates the StorageClasses `local` and `shared` if they are missing.
+pub(crate) async fn ensure_storage_classes(client: &Client) -> Result<(), kube::Error> {
+    let shared = storage_class(json!({"name": SHARED_CLASS}), SHARED_PROVISIONER);
+    let default = json!({"name": "local", "annotations": {DEFAULT_CLASS: "true"}});
+    apply_all(client, vec![shared, storage_class(default, LOCAL_PROVISIONER)]).await
 }
 
 async fn ensure_lease_namespace(client: &Client) -> Result<(), kube::Error> {
@@ -194,11 +196,12 @@ fn dns_service(config: &Config) -> Desired {
     )
 }
 
-/// The StorageClass of volumes in directories on nodes. It is the default class.
-fn local_class() -> Desired {
+/// A StorageClass of volumes in directories on nodes.
+fn storage_class(metadata: Value, provisioner: &str) -> Desired {
     let class = json!({
-        "metadata": {"name": "local", "annotations": {DEFAULT_CLASS: "true"}},
-        "provisioner": LOCAL_PROVISIONER,
+        "metadata": metadata,
+        "provisioner": provisioner,
+        "allowVolumeExpansion": true,
         "reclaimPolicy": "Delete",
         "volumeBindingMode": WAIT_FOR_CONSUMER,
     });
