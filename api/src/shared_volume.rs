@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 
 /// The TCP port of NFS. Version 4 needs no other.
 pub const NFS_PORT: u16 = 2049;
+/// The file of a node's exports. It exists only while there are some.
+pub const EXPORTS_FILE: &str = "/etc/exports.d/skiff.exports";
 
 /// A node's whole part in shared volumes. It replaces the previous one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use skiff_api::quantity::Quantity;
 use skiff_api::untyped::{Place as _, items};
 use skiff_api::volume::{
-    CLAIM_PROTECTION, VOLUME_PROTECTION, class_of_untyped_claim, default_class,
+    CLAIM_PROTECTION, LOCAL_PROVISIONER, SHARED_CLASS, SHARED_PROVISIONER, VOLUME_PROTECTION, class_of_untyped_claim, default_class,
 };
 
 use super::{Attributes, Operation, Plugin, list_mut};
@@ -14,7 +14,7 @@ use crate::error::ApiError;
 
 const GROUP: &str = "storage.k8s.io";
 
-/// Gives a claim without a class the default StorageClass.
+/// Gives a claim without a class the default StorageClass, or `shared` if only that can serve it.
 pub(super) struct DefaultStorageClass;
 
 impl Plugin for DefaultStorageClass {
@@ -31,10 +31,33 @@ impl Plugin for DefaultStorageClass {
         if let Some(class) = default_class(&classes)
             && claim["spec"].is_object()
         {
+            let class = if needs_shared(request, claim, class) { SHARED_CLASS } else { class };
             claim.put(&["spec", "storageClassName"], json!(class));
         }
         Ok(())
     }
+}
+
+/// Whether the claim is for several nodes, and the default class has only directories on one.
+/// A volume that the user has prepared in that class goes first.
+fn needs_shared(request: &Attributes<'_>, claim: &Value, default: &str) -> bool {
+    let is_for_many = |object: &Value| {
+        let modes = items(&object["spec"]["accessModes"]);
+        modes.iter().any(|mode| mode.as_str().is_some_and(|mode| mode.ends_with("Many")))
+    };
+    let is_of = |class: &str, provisioner: &str| {
+        let class = request.objects.get(GROUP, "storageclasses", "", class);
+        class.is_some_and(|class| class["provisioner"] == provisioner)
+    };
+    let is_prepared = |volume: &Value| {
+        let owner = &volume["spec"]["claimRef"]["name"];
+        let is_free = owner.is_null() || *owner == claim["metadata"]["name"];
+        is_free && is_for_many(volume) && volume["spec"]["storageClassName"] == default
+    };
+    is_for_many(claim)
+        && is_of(default, LOCAL_PROVISIONER)
+        && is_of(SHARED_CLASS, SHARED_PROVISIONER)
+        && !request.objects.list("", "persistentvolumes", "").iter().any(is_prepared)
 }
 
 /// Adds a finalizer to new claims and volumes. A controller removes it once a
