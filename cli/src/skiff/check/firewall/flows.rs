@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use skiff_api::gateway::ADMIN_PORT;
+use skiff_api::shared_volume::NFS_PORT;
 use skiff_hostnet::local;
 use skiff_ip::{Cidrs, Family};
 use skiff_pod_network::firewall::Packet;
@@ -24,6 +25,7 @@ pub(in super::super) struct Site {
     pub(in super::super) may_be_master: bool,
     pub(in super::super) may_be_node: bool,
     pub(in super::super) has_gateway: bool,
+    pub(in super::super) exports_volumes: bool,
 }
 
 pub(super) struct Flow {
@@ -96,6 +98,7 @@ fn of_machines(site: &Site, own: End<'_>, peer: End<'_>) -> Vec<Flow> {
         (node, peer, own, site.agent_port, "tcp"),
         (node, peer, own, TUNNEL_PORT, "udp"),
         (node, peer, own, PROBE_PORT, "udp"),
+        (site.exports_volumes, peer, own, NFS_PORT, "tcp"),
         (gateway, peer, own, 80, "tcp"),
         (gateway, peer, own, 443, "tcp"),
         (gateway, peer, own, ADMIN_PORT, "tcp"),

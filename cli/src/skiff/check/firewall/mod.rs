@@ -86,6 +86,7 @@ mod tests {
             may_be_master: true,
             may_be_node: true,
             has_gateway: false,
+            exports_volumes: true,
         });
         let (port, zone) = ("10250/tcp", "filter_IN_home_allow");
         let cases = [
@@ -98,6 +99,7 @@ mod tests {
                 "destination address=10.244.0.0/16",
             ),
             (Tool::Iptables, "filter", "in", "cluster DNS", "-s 10.244.0.0/16 -d 127.0.0.0/8 -j"),
+            (Tool::Iptables, "filter", "ufw-user-input", "2049/tcp", "ufw allow 2049/tcp"),
             (Tool::Iptables, "filter", "ufw-user-input", port, "ufw allow 10250/tcp"),
             (
                 Tool::IptablesLegacy,
