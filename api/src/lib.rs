@@ -27,11 +27,11 @@ pub mod quota;
 pub mod scheduling;
 pub mod selector;
 pub mod shape;
+pub mod shared_volume;
 pub mod table;
 pub mod untyped;
 pub mod validation;
 mod versions;
-pub mod shared_volume;
 pub mod volume;
 pub mod warnings;
 

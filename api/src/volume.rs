@@ -128,7 +128,12 @@ pub fn home(volume: &PersistentVolume) -> Option<&str> {
             let required = offer(volume).node_affinity.as_ref()?.required.as_ref()?;
             let terms = required.node_selector_terms.iter();
             let mut expressions = terms.flat_map(|term| term.match_expressions.iter().flatten());
-            expressions.find(|one| one.key == HOSTNAME)?.values.as_ref()?.first().map(String::as_str)
+            expressions
+                .find(|one| one.key == HOSTNAME)?
+                .values
+                .as_ref()?
+                .first()
+                .map(String::as_str)
         }
         _ => None,
     }

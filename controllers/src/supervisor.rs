@@ -162,6 +162,7 @@ fn controllers(
         start(Disruptions::new(context), cancel),
         start(StaleDisruptions::new(context), cancel),
         start(VolumeBinder::new(context), cancel),
+        start(crate::volume::SharedVolumes::new(context), cancel),
         start(EphemeralVolumes::new(context), cancel),
         start(ClaimProtection::new(context), cancel),
         start(VolumeProtection::new(context), cancel),

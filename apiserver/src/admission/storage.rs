@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use skiff_api::quantity::Quantity;
 use skiff_api::untyped::{Place as _, items};
 use skiff_api::volume::{
-    CLAIM_PROTECTION, LOCAL_PROVISIONER, SHARED_CLASS, SHARED_PROVISIONER, VOLUME_PROTECTION, class_of_untyped_claim, default_class,
+    CLAIM_PROTECTION, LOCAL_PROVISIONER, SHARED_CLASS, SHARED_PROVISIONER, VOLUME_PROTECTION,
+    class_of_untyped_claim, default_class,
 };
 
 use super::{Attributes, Operation, Plugin, list_mut};

@@ -19,7 +19,9 @@ use std::net::SocketAddr;
 use http::Method;
 use kube::Client;
 use serde_json::{Value, json};
-use skiff_api::volume::{DEFAULT_CLASS, LOCAL_PROVISIONER, SHARED_CLASS, SHARED_PROVISIONER, WAIT_FOR_CONSUMER};
+use skiff_api::volume::{
+    DEFAULT_CLASS, LOCAL_PROVISIONER, SHARED_CLASS, SHARED_PROVISIONER, WAIT_FOR_CONSUMER,
+};
 
 use crate::aggregation;
 use crate::client::send;

@@ -11,8 +11,7 @@ use serde_json::{Value, json};
 use skiff_api::node::is_ready;
 use skiff_api::untyped::Place as _;
 use skiff_api::volume::{
-    BIND_COMPLETED, BOUND_BY_CONTROLLER, LOCAL_PROVISIONER, PROVISIONER, class_of_claim,
-    default_class,
+    BIND_COMPLETED, BOUND_BY_CONTROLLER, PROVISIONER, class_of_claim, default_class, is_built_in,
 };
 use skiff_client::Api;
 use tokio::sync::Semaphore;
@@ -21,6 +20,7 @@ use tracing::info;
 use super::bound::{self, Reclaim};
 use super::claim::{self, Note};
 use super::local::{self, Local};
+use super::shared::nas;
 use super::write;
 use super::{claim_phase, claim_uid, volume_name, volume_phase};
 use crate::cache::Cache;
@@ -36,7 +36,7 @@ use crate::runner::{Controller, Next};
 const COMPONENT: &str = "persistentvolume-controller";
 /// The same annotation as [`PROVISIONER`], which older provisioners look for.
 const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
-/// Number of passes that may wait for the deletion of a directory. New claims need passes too.
+/// Number of passes that may wait for a deletion or for a NAS. New claims need passes too.
 const DELETIONS: usize = 12;
 
 /// Subject of a pass.
@@ -180,7 +180,11 @@ impl VolumeBinder {
             // The event of this write queues the next pass.
             return Ok(());
         }
-        if maker == LOCAL_PROVISIONER {
+        if is_built_in(maker) {
+            let busy = |_| Error::Unfinished("the claim waits for other directories".into());
+            let is_slow = matches!(nas::of_class(class), Ok(Some(_)));
+            let _permit =
+                is_slow.then(|| self.deletions.try_acquire()).transpose().map_err(busy)?;
             return self.local.provision(claim, class).await;
         }
         let message = format!(

@@ -1,7 +1,7 @@
 //! Plans a pass for a volume: binding and reclaim policy. Pure.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use skiff_api::volume::{BOUND_BY_CONTROLLER, LOCAL_PROVISIONER, PROVISIONED_BY};
+use skiff_api::volume::{BOUND_BY_CONTROLLER, PROVISIONED_BY, is_built_in};
 
 use super::{claim_uid, volume_name, volume_phase};
 use crate::meta;
@@ -58,7 +58,7 @@ pub(super) fn reclaim(volume: &PersistentVolume) -> Reclaim {
     let policy = spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     let maker = meta::annotation(&volume.metadata, PROVISIONED_BY);
     match (policy.unwrap_or("Retain"), maker) {
-        ("Delete", Some(LOCAL_PROVISIONER)) => Reclaim::DeleteDirectory,
+        ("Delete", Some(maker)) if is_built_in(maker) => Reclaim::DeleteDirectory,
         ("Delete", Some(_)) => Reclaim::Others,
         ("Delete", None) if spec.is_some_and(|spec| spec.csi.is_some()) => Reclaim::Others,
         ("Delete", None) => Reclaim::Unable(
@@ -103,7 +103,7 @@ mod tests {
     fn the_claim_and_the_policy_decide_about_a_volume() {
         let by_name = || json!({"name": "data", "namespace": "a"});
         let mine = || json!({"name": "data", "namespace": "a", "uid": "u1"});
-        let ours = Some(LOCAL_PROVISIONER);
+        let ours = Some(skiff_api::volume::LOCAL_PROVISIONER);
         let cases = [
             ("free", volume("Retain", None, Value::Null), None, Plan::Available),
             (

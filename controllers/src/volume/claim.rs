@@ -4,8 +4,8 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use skiff_api::volume::{
-    BIND_COMPLETED, LOCAL_PROVISIONER, Place, SELECTED_NODE, WAIT_FOR_CONSUMER, best_match,
-    class_of_claim, is_bound_to, mismatch,
+    BIND_COMPLETED, Place, SELECTED_NODE, WAIT_FOR_CONSUMER, best_match, class_of_claim,
+    is_bound_to, is_built_in, mismatch,
 };
 
 use super::{local, volume_name};
@@ -115,8 +115,9 @@ fn plan_unbound(
     let delayed = waits && meta::annotation(&claim.metadata, SELECTED_NODE).is_none();
     // Only the scheduler knows which free volumes the pod can reach. But it does not
     // choose again when Skiff's provisioner refuses the claim, so any volume is better then.
-    let refused = class.is_some_and(|class| class.provisioner == LOCAL_PROVISIONER)
-        && local::unsuited(claim).is_some();
+    let refused = class.is_some_and(|class| {
+        is_built_in(&class.provisioner) && local::unsuited(claim, class).is_some()
+    });
     let place = if delayed || (waits && !refused) { Place::Undecided } else { Place::Anywhere };
     if let Some(volume) = best_match(claim, volumes.iter().copied(), place) {
         return Plan::Bind(meta::name(&volume.metadata).to_owned());
@@ -246,7 +247,7 @@ mod tests {
                 "only a static volume can serve it",
                 claim(json!({"selector": {}}), json!({SELECTED_NODE: "n1"})),
                 free(),
-                Some(class(LOCAL_PROVISIONER, WAIT_FOR_CONSUMER)),
+                Some(class(skiff_api::volume::LOCAL_PROVISIONER, WAIT_FOR_CONSUMER)),
                 "Bind v",
             ),
             ("named and free", named("v"), free(), now(), "Bind v"),

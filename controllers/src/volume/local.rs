@@ -4,7 +4,7 @@
 //! directory when a pod first mounts it. To delete it, this controller asks the agent
 //! through the API server, `DELETE /api/v1/nodes/NODE/proxy/localVolumes/NAME`; until
 //! then a finalizer keeps the object. The directory of a node that has left the
-//! cluster counts as deleted.
+//! cluster counts as deleted. Volumes of the provisioner in `shared` take the same steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,19 +15,21 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{DeleteParams, PostParams};
 use serde_json::{Value, json};
 use skiff_api::node::{is_hollow, is_ready, taints};
-use skiff_api::volume::{LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, PROVISIONED_BY, SELECTED_NODE};
+use skiff_api::volume::{
+    LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, PROVISIONED_BY, SELECTED_NODE, SHARED_PROVISIONER, home,
+    is_for_many, is_home,
+};
 use skiff_client::Api;
 use tracing::info;
 
 use super::bound::{self, Reclaim};
+use super::shared::{self, nas};
 use super::{claim_uid, write};
 use crate::context::Context;
 use crate::error::{Doing, Error, ignore_not_found, is_already_exists};
 use crate::events::Severity;
 use crate::meta;
 
-/// The provisioner's name in events.
-const COMPONENT: &str = LOCAL_PROVISIONER;
 /// Finalizer that keeps the object until its directory is deleted; the name is
 /// upstream's.
 const FINALIZER: &str = "kubernetes.io/pv-controller";
@@ -61,9 +63,14 @@ impl Local {
         claim: &PersistentVolumeClaim,
         class: &StorageClass,
     ) -> Result<(), Error> {
+        let component = if class.provisioner == SHARED_PROVISIONER {
+            SHARED_PROVISIONER
+        } else {
+            LOCAL_PROVISIONER
+        };
         let tell = |severity, reason, message: String| {
             let regarding = meta::object_reference(claim);
-            self.context.events.record(COMPONENT, &regarding, severity, reason, message);
+            self.context.events.record(component, &regarding, severity, reason, message);
         };
         let failed = |message: String| {
             let message = format!(
@@ -73,7 +80,7 @@ impl Local {
             tell(Severity::Warning, "ProvisioningFailed", message);
         };
         let caches = &self.context.caches;
-        let volume = match plan(claim, class, &caches.nodes.all(), &caches.volumes.all()) {
+        let mut volume = match plan(claim, class, &caches.nodes.all(), &caches.volumes.all()) {
             Ok(volume) => volume,
             Err(Refusal::Unsuited(why)) => {
                 failed(why.to_owned());
@@ -90,6 +97,11 @@ impl Local {
                 return Err(Error::Unfinished("no node for a local volume".into()));
             }
         };
+        if nas::holds(&volume) {
+            let selected = meta::annotation(&claim.metadata, SELECTED_NODE);
+            let created = nas::create(&self.context, &mut volume, selected).await;
+            created.inspect_err(|error| failed(error.cause()))?;
+        }
         let name = meta::name(&volume.metadata).to_owned();
         let api: Api<PersistentVolume> = Api::all(self.context.client.clone());
         match api.create(&PostParams::default(), &volume).await {
@@ -116,7 +128,9 @@ impl Local {
     pub(super) async fn delete(&self, volume: &PersistentVolume) -> Result<(), Error> {
         let name = meta::name(&volume.metadata);
         let nodes = self.context.caches.nodes.all();
-        if let Some(node) = node_of(volume, &nodes).filter(|node| !is_hollow(node)) {
+        if nas::holds(volume) {
+            nas::delete(&self.context, volume).await?;
+        } else if let Some(node) = node_of(volume, &nodes).filter(|node| !is_hollow(node)) {
             let node = meta::name(&node.metadata);
             let request = Request::builder()
                 .method(Method::DELETE)
@@ -166,10 +180,19 @@ pub(super) fn plan_finalizers(volume: &PersistentVolume) -> Option<Vec<&str>> {
 }
 
 /// The reason why a new directory cannot serve the claim.
-pub(super) fn unsuited(claim: &PersistentVolumeClaim) -> Option<&'static str> {
+pub(super) fn unsuited(
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+) -> Option<&'static str> {
     let spec = claim.spec.as_ref()?;
-    if spec.access_modes.iter().flatten().any(|mode| mode.ends_with("Many")) {
-        Some("a directory on one node cannot be ReadWriteMany or ReadOnlyMany")
+    let is_shared = class.provisioner == SHARED_PROVISIONER;
+    if is_shared && let Err(why) = nas::of_class(class) {
+        Some(why)
+    } else if !is_shared && is_for_many(claim) {
+        Some(
+            "a directory on one node cannot be ReadWriteMany or ReadOnlyMany; \
+             create the claim again with storageClassName: shared",
+        )
     } else if spec.volume_mode.as_deref() == Some("Block") {
         Some("a directory cannot be a block device")
     } else if spec.selector.is_some() {
@@ -190,7 +213,7 @@ fn plan(
 ) -> Result<PersistentVolume, Refusal> {
     let spec = claim.spec.clone().unwrap_or_default();
     let modes = spec.access_modes.unwrap_or_default();
-    if let Some(why) = unsuited(claim) {
+    if let Some(why) = unsuited(claim, class) {
         return Err(Refusal::Unsuited(why));
     }
     let selected = meta::annotation(&claim.metadata, SELECTED_NODE);
@@ -228,7 +251,11 @@ fn plan(
             ]}]}},
         },
     });
-    Ok(typed(object))
+    let mut volume = typed(object);
+    if class.provisioner == SHARED_PROVISIONER {
+        shared::convert(&mut volume, class, meta::name(&node.metadata));
+    }
+    Ok(volume)
 }
 
 /// Converts the object that `plan` has built.
@@ -244,18 +271,7 @@ fn hostname(node: &Node) -> &str {
 
 /// The node that a local volume is on, if it is in the cluster.
 fn node_of<'a>(volume: &PersistentVolume, nodes: &'a [Arc<Node>]) -> Option<&'a Arc<Node>> {
-    let wanted = volume_hostname(volume)?;
-    nodes.iter().find(|node| hostname(node) == wanted)
-}
-
-fn volume_hostname(volume: &PersistentVolume) -> Option<&str> {
-    let required = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
-    let mut expressions = required
-        .node_selector_terms
-        .iter()
-        .flat_map(|term| term.match_expressions.iter().flatten());
-    let hostname = expressions.find(|one| one.key == HOSTNAME)?;
-    hostname.values.as_ref()?.first().map(String::as_str)
+    nodes.iter().find(|node| is_home(volume, node))
 }
 
 /// The ready node with the fewest local volumes, the first by name among equals. Nodes
@@ -266,7 +282,7 @@ fn least_used<'a>(
     volumes: &[Arc<PersistentVolume>],
 ) -> Option<&'a Arc<Node>> {
     let mut kept: BTreeMap<&str, usize> = BTreeMap::new();
-    for host in volumes.iter().filter_map(|volume| volume_hostname(volume)) {
+    for host in volumes.iter().filter_map(|volume| home(volume)) {
         *kept.entry(host).or_default() += 1;
     }
     let able = nodes.iter().filter(|node| {
@@ -284,7 +300,7 @@ fn least_used<'a>(
 
 /// Whether the class's `allowedTopologies` include the node. One term must match, with
 /// all of its labels.
-fn allows(class: &StorageClass, node: &Node) -> bool {
+pub(super) fn allows(class: &StorageClass, node: &Node) -> bool {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     let labels = meta::labels(&node.metadata);
     terms.is_empty()
@@ -350,7 +366,7 @@ mod tests {
         ];
         for (name, claim, topologies, expected) in cases {
             let planned = plan(&claim, &class(topologies), &nodes, &[]);
-            let found = planned.as_ref().map(|volume| volume_hostname(volume).unwrap());
+            let found = planned.as_ref().map(|volume| home(volume).unwrap());
             let found = found.map_err(|refusal| match refusal {
                 Refusal::Unsuited(_) => "Unsuited",
                 Refusal::NodeGone(_) => "NodeGone",
@@ -364,7 +380,7 @@ mod tests {
         assert_eq!(spec.local.as_ref().unwrap().path, "/data/volumes/pvc-u1");
         assert_eq!(meta::name(&node_of(&made, &nodes).unwrap().metadata), "a");
         let second = plan(&plain(None), &class(Value::Null), &nodes, &[Arc::new(made)]).unwrap();
-        assert_eq!(volume_hostname(&second), Some("host-b"), "fewest volumes first");
+        assert_eq!(home(&second), Some("host-b"), "fewest volumes first");
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //!   directory on the node of the claim's first pod. This controller creates the
 //!   object; the node's agent creates the directory when a pod first mounts it, and
 //!   deletes it.
+//! - `shared` makes such a directory, or one on a NAS, available to all nodes.
 //! - `ephemeral` creates the claims of pods that have a template for one.
 //! - `protection` removes the finalizers that admission adds.
 //!
@@ -22,11 +23,13 @@ mod claim;
 mod ephemeral;
 mod local;
 mod protection;
+mod shared;
 mod write;
 
 pub(crate) use binder::VolumeBinder;
 pub(crate) use ephemeral::EphemeralVolumes;
 pub(crate) use protection::{ClaimProtection, VolumeProtection};
+pub(crate) use shared::SharedVolumes;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 

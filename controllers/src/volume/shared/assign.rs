@@ -1,0 +1,249 @@
+//! Shared volume controller: tells each agent its part in shared volumes.
+//!
+//! Reads volumes, claims, pods and nodes. A pod on another machine than its volume takes three
+//! requests: its node blocks the NFS server for pods, the home exports to that node, and the
+//! node learns the path. Each answer queues the next request.
+//!
+//! Answers are kept in memory only. Agents store their part, so mounts and exports do not
+//! depend on the control plane.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use serde_json::json;
+use skiff_api::node::{is_hollow, is_ready};
+use skiff_api::shared_volume::{Access, Assignment};
+use skiff_api::volume::{
+    SELECTED_NODE, SHARED_PROVISIONER, WAIT_FOR_CONSUMER, claim_name, class_of_claim, home,
+    is_bound_to, is_shared,
+};
+use tracing::warn;
+
+use super::plan::{Answer, Answers, InUse, address, boot_id, plan};
+use crate::context::Context;
+use crate::error::Error;
+use crate::events::Severity;
+use crate::indexes::{by_claim, claim_key};
+use crate::meta::{self, Key};
+use crate::pods;
+use crate::queue::Queue;
+use crate::runner::{Controller, Next};
+use crate::volume::{local, volume_name, write};
+
+/// Pause after a failure. No event tells that somebody has installed the NFS server.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// Subject of a pass.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Task {
+    /// The servers may have changed, which concerns every node.
+    All,
+    /// The pods of a claim have changed.
+    Claim(Key),
+    Node(String),
+}
+
+/// The shared volume controller.
+pub(crate) struct SharedVolumes {
+    context: Context,
+    queue: Queue<Task>,
+    answers: Mutex<Answers>,
+}
+
+/// The claims that a pod needs on its node.
+fn claims_of(pod: &Pod) -> Vec<Key> {
+    if pods::node_name(pod).is_empty() || pods::is_terminal(pod) {
+        return Vec::new();
+    }
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let names = volumes.filter_map(|volume| claim_name(meta::name(&pod.metadata), volume));
+    names.map(|name| Key::new(meta::namespace(&pod.metadata), &name)).collect()
+}
+
+/// The facts of a node that assignments depend on.
+fn facts(node: &Arc<Node>) -> (bool, Option<IpAddr>, Option<&str>) {
+    (is_ready(node), address(node), boot_id(node))
+}
+
+impl SharedVolumes {
+    /// The controller and the queue that the caches feed.
+    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Task>) {
+        let (queue, caches) = (Queue::new(), &context.caches);
+        queue.watches(&caches.volumes, |old, new| {
+            old.into_iter().chain(new).any(|volume| is_shared(volume)).then_some(Task::All)
+        });
+        queue.watches(&caches.nodes, |old, new| {
+            (old.map(facts) != new.map(facts)).then_some(Task::All)
+        });
+        queue.watches(&caches.claims, |_, new| {
+            let unbound = new.filter(|claim| volume_name(claim).is_none());
+            unbound.map(|claim| Task::Claim(Key::of(&claim.metadata)))
+        });
+        queue.watches(&caches.pods, |old, new| {
+            let [old, new] = [old, new].map(|pod| Some((pods::node_name(pod?), claims_of(pod?))));
+            let changed = if old == new { [None, None] } else { [old, new] };
+            Vec::from_iter(changed.into_iter().flatten().flat_map(|one| one.1).map(Task::Claim))
+        });
+        let answers = Mutex::default();
+        (Arc::new(Self { context: context.clone(), queue: queue.clone(), answers }), queue)
+    }
+
+    fn answers(&self) -> MutexGuard<'_, Answers> {
+        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The nodes that are machines, and have described themselves.
+    fn nodes(&self) -> Vec<Arc<Node>> {
+        let mut nodes = self.context.caches.nodes.all();
+        nodes.retain(|node| !is_hollow(node) && boot_id(node).is_some());
+        nodes
+    }
+
+    fn pods_of(&self, claim: Option<Key>) -> Vec<Arc<Pod>> {
+        let Some(claim) = claim else { return Vec::new() };
+        let mut pods = self.context.caches.pods.in_namespace(&claim.namespace);
+        pods.retain(|pod| claims_of(pod).contains(&claim));
+        pods
+    }
+
+    /// The shared ones of these volumes, with the nodes of their pods.
+    fn in_use(&self, volumes: Vec<Arc<PersistentVolume>>) -> Vec<InUse> {
+        let with_users = |volume: Arc<PersistentVolume>| {
+            // A retained volume still names its claim, and a new claim may have that name.
+            let is_own = |key: &Key| {
+                let claim = self.context.caches.claims.get(key);
+                claim.is_some_and(|claim| is_bound_to(&volume, &claim))
+            };
+            let pods = self.pods_of(claim_key(&volume).filter(is_own));
+            let users = pods.iter().map(|pod| pods::node_name(pod).to_owned()).collect();
+            (volume, users)
+        };
+        volumes.into_iter().filter(|volume| is_shared(volume)).map(with_users).collect()
+    }
+
+    /// Queues the volume's home, and the nodes that have or just had its pods.
+    fn queue_nodes(&self, (volume, users): &InUse) {
+        let answers = self.answers();
+        let told = home(volume).and_then(|home| {
+            answers.get(home)?.as_ref().ok()?.report.get(meta::name(&volume.metadata))
+        });
+        let clients = users.iter().chain(told.into_iter().flat_map(|told| told.keys()));
+        let nodes = clients.map(String::as_str).chain(home(volume));
+        nodes.for_each(|node| self.queue.add(Task::Node(node.to_owned())));
+    }
+
+    /// Selects the home for a waiting claim whose pod bypasses the scheduler with `nodeName`.
+    async fn select_node(&self, claim: &PersistentVolumeClaim) -> Result<(), Error> {
+        let class = Key::new("", class_of_claim(claim).unwrap_or_default());
+        let Some(class) = self.context.caches.storage_classes.get(&class) else { return Ok(()) };
+        if class.provisioner != SHARED_PROVISIONER
+            || class.volume_binding_mode.as_deref() != Some(WAIT_FOR_CONSUMER)
+            || volume_name(claim).or(meta::annotation(&claim.metadata, SELECTED_NODE)).is_some()
+        {
+            return Ok(());
+        }
+        let pods = self.pods_of(Some(Key::of(&claim.metadata)));
+        let selected = self.nodes().into_iter().find(|node| {
+            pods.iter().any(|pod| pods::node_name(pod) == meta::name(&node.metadata))
+                && local::allows(&class, node)
+        });
+        let Some(node) = selected else { return Ok(()) };
+        let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node.metadata.name}}});
+        write::patch(&self.context.client, claim, patch, false).await.map(drop)
+    }
+
+    async fn assign(&self, name: &str) -> Next {
+        let nodes = self.nodes();
+        let node = nodes.iter().find(|node| meta::name(&node.metadata) == name);
+        let Some(node) = node.filter(|node| is_ready(node)) else { return Next::OnChange };
+        let volumes = self.in_use(self.context.caches.volumes.all());
+        let desired = plan(node, &nodes, &volumes, &self.answers());
+        let answer = self.send(name, desired).await;
+        let before = self.answers().insert(name.to_owned(), answer.clone());
+        if before.as_ref() != Some(&answer) {
+            let concerned = |one: &&InUse| home(&one.0) == Some(name) || one.1.contains(name);
+            for one in volumes.iter().filter(concerned) {
+                self.queue_nodes(one);
+                self.warn_pods(name, &one.0, before.as_ref(), &answer);
+            }
+            if let Err(why) = &answer {
+                warn!(node = name, why, "shared volumes not assigned");
+            }
+        }
+        let is_done = answer.is_ok_and(|answer| {
+            let mut all = answer.report.values().flat_map(|clients| clients.values());
+            !all.any(|access| matches!(access, Access::Refused(_)))
+        });
+        if is_done { Next::OnChange } else { Next::After(RETRY) }
+    }
+
+    async fn send(&self, node: &str, desired: Assignment) -> Result<Answer, String> {
+        let text = super::put(&self.context.client, node, "sharedVolumes", json!(desired)).await?;
+        let report =
+            serde_json::from_str(&text).map_err(|error| format!("node {node}: {error}"))?;
+        Ok(Answer { guarded: desired.servers, report })
+    }
+
+    /// Tells the volume's pods on `node` about a new answer that their agent does not report.
+    fn warn_pods(
+        &self,
+        node: &str,
+        volume: &PersistentVolume,
+        before: Option<&Result<Answer, String>>,
+        answer: &Result<Answer, String>,
+    ) {
+        let name = meta::name(&volume.metadata);
+        let access = |answer: &Result<Answer, String>| {
+            answer.as_ref().ok()?.report.get(name)?.get(node).cloned()
+        };
+        let (reason, message) = match (answer, before.and_then(access), access(answer)) {
+            (Err(why), ..) => ("FailedMount", format!("shared volume {name}: {why}")),
+            (_, Some(Access::Directory(_)), Some(Access::Nfs(..) | Access::Refused(_))) => {
+                let message = format!(
+                    "this pod has volume {name} as a directory and newer pods get it over NFS, \
+                     so flock() does not lock between them; create the pod again if it needs that"
+                );
+                ("LocksNotShared", message)
+            }
+            _ => return,
+        };
+        for pod in self.pods_of(claim_key(volume)) {
+            if pods::node_name(&pod) == node && (answer.is_ok() || !pods::is_ready(&pod)) {
+                let (events, pod) = (&self.context.events, meta::object_reference(&*pod));
+                events.record(SHARED_PROVISIONER, &pod, Severity::Warning, reason, message.clone());
+            }
+        }
+    }
+}
+
+impl Controller for SharedVolumes {
+    type Key = Task;
+    const NAME: &'static str = "shared-volumes";
+
+    async fn pass(&self, task: &Task) -> Result<Next, Error> {
+        let caches = &self.context.caches;
+        match task {
+            Task::Node(name) => return Ok(self.assign(name).await),
+            Task::Claim(key) => {
+                let volumes = self.in_use(caches.volumes.indexed(&by_claim(key)));
+                volumes.iter().for_each(|one| self.queue_nodes(one));
+                if let Some(claim) = caches.claims.get(key) {
+                    self.select_node(&claim).await?;
+                }
+            }
+            Task::All => {
+                let was_used = !self.answers().is_empty();
+                if was_used || caches.volumes.all().iter().any(|volume| is_shared(volume)) {
+                    self.answers()
+                        .retain(|node, _| caches.nodes.get(&Key::new("", node)).is_some());
+                    for node in self.nodes() {
+                        self.queue.add(Task::Node(meta::name(&node.metadata).to_owned()));
+                    }
+                }
+            }
+        }
+        Ok(Next::OnChange)
+    }
+}

@@ -1,0 +1,90 @@
+//! The provisioner `skiff.dev/shared`: volumes for pods on several nodes.
+//!
+//! Such a volume is planned like a local one. Then it either stays on that node, its home,
+//! or becomes a directory on the NAS that its class names (`nas`). `plan` works out each
+//! node's part in the volumes with a home, and `assign` tells the agents.
+
+mod assign;
+pub(super) mod nas;
+mod plan;
+
+use std::time::Duration;
+
+use http::Request;
+use k8s_openapi::api::core::v1::{NFSVolumeSource, PersistentVolume};
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde_json::Value;
+use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
+
+use crate::error::{chain, is_not_found};
+use crate::meta;
+pub(crate) use assign::SharedVolumes;
+
+/// The `spec.nfs.server` of a volume with a home. The source is immutable, while homes and
+/// their addresses change; this name never resolves.
+const PLACEHOLDER: &str = "shared.skiff.invalid";
+/// Time for an agent to answer. It may have to start the NFS server, or mount a NAS.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Turns a local volume that is planned for `node` into one of this shared class.
+pub(super) fn convert(volume: &mut PersistentVolume, class: &StorageClass, node: &str) {
+    let nas = nas::of_class(class).ok().flatten();
+    let (server, parent) = nas.unwrap_or((PLACEHOLDER, ""));
+    let path = format!("{}/{}", parent.trim_end_matches('/'), meta::name(&volume.metadata));
+    let spec = volume.spec.get_or_insert_default();
+    (spec.local, spec.node_affinity) = (None, None);
+    spec.nfs = Some(NFSVolumeSource { server: server.to_owned(), path, read_only: None });
+    spec.mount_options.clone_from(&class.mount_options);
+    let annotations = volume.metadata.annotations.get_or_insert_default();
+    annotations.insert(PROVISIONED_BY.to_owned(), SHARED_PROVISIONER.to_owned());
+    if nas.is_none() {
+        annotations.insert(HOME.to_owned(), node.to_owned());
+    }
+}
+
+/// Sends `body` to a route of the node's agent. Returns the answer, or a message for users.
+async fn put(
+    client: &kube::Client,
+    node: &str,
+    route: &str,
+    body: Value,
+) -> Result<String, String> {
+    let request = Request::put(format!("/api/v1/nodes/{node}/proxy/{route}"))
+        .header(http::header::CONTENT_TYPE, "application/json")
+        .body(body.to_string().into_bytes())
+        .map_err(|error| error.to_string())?;
+    match tokio::time::timeout(PATIENCE, client.request_text(request)).await {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(error)) if is_not_found(&error) => {
+            Err(format!("the agent of node {node} knows no shared volumes; upgrade it"))
+        }
+        Ok(Err(error)) => Err(format!("node {node}: {}", chain(&error))),
+        Err(_) => Err(format!("node {node} does not answer; run `skiff check` there")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use skiff_api::volume::home;
+
+    use super::*;
+    use crate::testing::typed;
+
+    #[test]
+    fn a_volume_has_either_a_home_or_a_nas() {
+        let cases = [
+            (json!({}), Some("a"), PLACEHOLDER, "/v"),
+            (json!({"server": "nas", "path": "/k8s/"}), None, "nas", "/k8s/v"),
+            (json!({"server": "nas", "path": "/"}), None, "nas", "/v"),
+        ];
+        for (parameters, node, server, path) in cases {
+            let class = typed(json!({"provisioner": "", "parameters": parameters}));
+            let spec = json!({"local": {"path": "/x"}, "nodeAffinity": {}});
+            let mut volume = typed(json!({"metadata": {"name": "v"}, "spec": spec}));
+            convert(&mut volume, &class, "a");
+            assert_eq!((home(&volume), nas::holds(&volume)), (node, node.is_none()));
+            assert_eq!(json!(volume.spec), json!({"nfs": {"server": server, "path": path}}));
+        }
+    }
+}

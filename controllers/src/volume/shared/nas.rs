@@ -1,0 +1,117 @@
+//! Directories on the user's NAS. Agents create and delete them: a master may lack an NFS
+//! client, or the NAS's permission.
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde_json::json;
+use skiff_api::node::{is_hollow, is_ready};
+use skiff_api::shared_volume::NasDirectory;
+use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
+
+use crate::context::Context;
+use crate::error::Error;
+use crate::meta;
+
+/// Annotation of a volume on a NAS: the node that created its directory, and so can reach it.
+const CREATED_ON: &str = "skiff.dev/created-on";
+/// Number of nodes that one pass asks.
+const ATTEMPTS: usize = 3;
+
+/// The server and path that a shared class names, or the fault in its parameters. A
+/// misspelled one must not put data on a node that was meant for the NAS.
+pub(in crate::volume) fn of_class(
+    class: &StorageClass,
+) -> Result<Option<(&str, &str)>, &'static str> {
+    let Some(all) = &class.parameters else { return Ok(None) };
+    let is_host = |text: &str| {
+        let is_plain = |one: char| one.is_ascii_alphanumeric() || ".-_:[]".contains(one);
+        !text.is_empty() && !text.starts_with('-') && text.chars().all(is_plain)
+    };
+    match (all.get("server"), all.get("path")) {
+        (None, None) if all.keys().all(|key| key == "enforceSize") => Ok(None),
+        (Some(server), _) if !is_host(server) => {
+            Err("the parameter server must be a host name or an address; create the class again")
+        }
+        (_, Some(path)) if !path.starts_with('/') || path.split('/').any(|part| part == "..") => {
+            Err("the parameter path must be absolute and without `..`; create the class again")
+        }
+        (Some(server), Some(path)) if all.len() == 2 => Ok(Some((server.as_str(), path.as_str()))),
+        _ => Err(
+            "the parameters must be either server and path, or enforceSize; create the class again",
+        ),
+    }
+}
+
+/// Whether a NAS holds this volume of Skiff.
+pub(in crate::volume) fn holds(volume: &PersistentVolume) -> bool {
+    meta::annotation(&volume.metadata, PROVISIONED_BY) == Some(SHARED_PROVISIONER)
+        && meta::annotation(&volume.metadata, HOME).is_none()
+}
+
+/// Creates the directory of a planned volume, if possible from the node of its first pod.
+pub(in crate::volume) async fn create(
+    context: &Context,
+    volume: &mut PersistentVolume,
+    selected: Option<&str>,
+) -> Result<(), Error> {
+    let node = ensure(context, volume, true, selected).await?;
+    volume.metadata.annotations.get_or_insert_default().insert(CREATED_ON.to_owned(), node);
+    Ok(())
+}
+
+/// Deletes the volume's directory.
+pub(in crate::volume) async fn delete(
+    context: &Context,
+    volume: &PersistentVolume,
+) -> Result<(), Error> {
+    ensure(context, volume, false, meta::annotation(&volume.metadata, CREATED_ON)).await.map(drop)
+}
+
+/// Returns the node that did the work, or the error of the first one.
+async fn ensure(
+    context: &Context,
+    volume: &PersistentVolume,
+    exists: bool,
+    preferred: Option<&str>,
+) -> Result<String, Error> {
+    let mut nodes = context.caches.nodes.all();
+    nodes.retain(|node| is_ready(node) && !is_hollow(node));
+    nodes.sort_by_key(|node| node.metadata.name.as_deref() != preferred);
+    // The node of the first pod has to reach the NAS anyway.
+    nodes.truncate(if exists && preferred.is_some() { 1 } else { ATTEMPTS });
+    let desired = NasDirectory { volume: volume.clone(), exists };
+    let mut failure = None;
+    for node in &nodes {
+        let node = meta::name(&node.metadata);
+        match super::put(&context.client, node, "nasDirectories", json!(desired)).await {
+            Ok(_) => return Ok(node.to_owned()),
+            Err(why) => failure = failure.or(Some(why)),
+        }
+    }
+    Err(Error::Unfinished(failure.unwrap_or_else(|| "no node is ready to reach the NAS".into())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_name_a_whole_nas_or_none() {
+        let cases = [
+            (json!(null), Some(None)),
+            (json!({"enforceSize": "true"}), Some(None)),
+            (json!({"server": "fd00::1", "path": "/a b"}), Some(Some(("fd00::1", "/a b")))),
+            (json!({"server": "nas"}), None),
+            (json!({"Server": "nas", "share": "/a"}), None),
+            (json!({"server": "", "path": "/a"}), None),
+            (json!({"server": "nas:/a", "path": "/a"}), None),
+            (json!({"server": "nas", "path": "a"}), None),
+            (json!({"server": "nas", "path": "/a/.."}), None),
+            (json!({"server": "nas", "path": "/a", "enforceSize": "true"}), None),
+        ];
+        for (parameters, expected) in cases {
+            let class = crate::testing::typed(json!({"provisioner": "", "parameters": parameters}));
+            assert_eq!(of_class(&class).ok(), expected, "{parameters}");
+        }
+    }
+}

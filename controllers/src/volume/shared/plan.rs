@@ -1,0 +1,158 @@
+//! Plans a node's part in shared volumes. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use skiff_api::load_balancer::node_addresses;
+use skiff_api::node::is_ready;
+use skiff_api::shared_volume::{Access, Assignment, Client, Held, Report, Used};
+use skiff_api::volume::{LOCAL_VOLUMES_DIR, home};
+
+use crate::meta;
+
+/// An agent's answer to its last assignment.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Answer {
+    /// The servers from which it keeps its pods.
+    pub(super) guarded: BTreeMap<String, IpAddr>,
+    pub(super) report: Report,
+}
+
+/// Answers or failures, by node.
+pub(super) type Answers = BTreeMap<String, Result<Answer, String>>;
+
+/// A shared volume, and the nodes of its pods.
+pub(super) type InUse = (Arc<PersistentVolume>, BTreeSet<String>);
+
+/// The assignment of `node`, which is one of `nodes`.
+pub(super) fn plan(
+    node: &Node,
+    nodes: &[Arc<Node>],
+    volumes: &[InUse],
+    answers: &Answers,
+) -> Assignment {
+    let own = meta::name(&node.metadata);
+    let named = |name: &str| nodes.iter().find(|node| meta::name(&node.metadata) == name);
+    let is_one_machine = nodes.iter().all(|other| is_same_disk(node, other));
+    let mut desired = Assignment::default();
+    for (volume, users) in volumes {
+        let (name, home) = (meta::name(&volume.metadata), home(volume).unwrap_or_default());
+        let holder = named(home).map(Arc::as_ref);
+        if let Some(server) = holder.and_then(address).filter(|_| !is_one_machine) {
+            desired.servers.insert(home.to_owned(), server);
+        }
+        if home == own && !users.is_empty() {
+            let entry = |user: &String| Some((user.clone(), client(node, named(user)?, answers)?));
+            let clients = users.iter().filter_map(entry).collect();
+            desired.held.insert(name.to_owned(), Held { volume: (**volume).clone(), clients });
+        }
+        if !users.contains(own) {
+            continue;
+        }
+        let refused = |state: &str| {
+            let why = format!("volume {name} is on node {home}, which {state}; bring it back");
+            Some(Access::Refused(why))
+        };
+        let access = match (holder, answers.get(home)) {
+            (None, _) => refused("has left the cluster"),
+            (Some(holder), _) if !is_ready(holder) => refused("is not ready"),
+            (_, Some(Ok(answer))) => answer.report.get(name).and_then(|all| all.get(own)).cloned(),
+            (_, Some(Err(why))) if home != own => Some(Access::Refused(why.clone())),
+            _ => None,
+        };
+        let used = access.map(|access| (name.to_owned(), Used { home: home.to_owned(), access }));
+        desired.used.extend(used);
+    }
+    desired
+}
+
+/// The node's InternalIP of the primary family.
+pub(super) fn address(node: &Node) -> Option<IpAddr> {
+    node_addresses(node).first().copied()
+}
+
+pub(super) fn boot_id(node: &Node) -> Option<&str> {
+    Some(node.status.as_ref()?.node_info.as_ref()?.boot_id.as_str()).filter(|id| !id.is_empty())
+}
+
+fn client(home: &Node, user: &Node, answers: &Answers) -> Option<Client> {
+    if is_same_disk(home, user) {
+        return Some(Client::SameDisk);
+    }
+    let answer = answers.get(meta::name(&user.metadata)).and_then(|answer| answer.as_ref().ok());
+    let guarded = answer.and_then(|answer| answer.guarded.get(meta::name(&home.metadata)));
+    let is_guarded = guarded.is_some_and(|server| Some(*server) == address(home));
+    address(user).map(if is_guarded { Client::Guarded } else { Client::Unconfirmed })
+}
+
+/// Whether both nodes see the same files, as in a lab. Nodes in containers share a kernel
+/// too, but each has its own files at the same path.
+fn is_same_disk(one: &Node, other: &Node) -> bool {
+    let dirs = [one, other].map(|node| meta::annotation(&node.metadata, LOCAL_VOLUMES_DIR));
+    one.metadata.name == other.metadata.name
+        || (boot_id(one) == boot_id(other) && dirs[0] != dirs[1])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
+
+    use super::*;
+    use crate::testing::typed;
+
+    fn ip(number: u8) -> IpAddr {
+        [192, 0, 2, number].into()
+    }
+
+    fn node(number: u8, boot: &str, dir: &str) -> Arc<Node> {
+        Arc::new(typed(json!({
+            "metadata": {"name": format!("n{number}"), "annotations": {LOCAL_VOLUMES_DIR: dir}},
+            "status": {"nodeInfo": {"bootID": boot}, "conditions": [{"type": "Ready", "status": "True"}],
+                       "addresses": [{"type": "InternalIP", "address": ip(number)}]},
+        })))
+    }
+
+    /// A volume on n1 with a pod on n2.
+    fn volumes() -> [InUse; 1] {
+        let annotations = json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: "n1"});
+        let volume = typed(json!({"metadata": {"name": "v", "annotations": annotations}}));
+        [(Arc::new(volume), ["n2".to_owned()].into())]
+    }
+
+    #[test]
+    fn another_machine_has_to_guard_the_servers_current_address() {
+        let cases = [
+            ("lab", node(2, "a", "/2"), 1, Client::SameDisk),
+            ("container", node(2, "a", "/1"), 1, Client::Guarded(ip(2))),
+            ("machine", node(2, "b", "/2"), 1, Client::Guarded(ip(2))),
+            ("former address", node(2, "b", "/1"), 9, Client::Unconfirmed(ip(2))),
+        ];
+        for (case, user, guarded, expected) in cases {
+            let nodes = [node(1, "a", "/1"), user, node(3, "a", "/3")];
+            let answer =
+                Answer { guarded: [("n1".into(), ip(guarded))].into(), ..Answer::default() };
+            let desired = plan(&nodes[0], &nodes, &volumes(), &[("n2".into(), Ok(answer))].into());
+            assert_eq!(json!(desired.held["v"].clients), json!({"n2": expected}), "{case}");
+            assert_eq!(desired.servers.is_empty(), case == "lab", "{case}");
+        }
+    }
+
+    #[test]
+    fn a_client_gets_the_answer_of_the_home() {
+        let nodes = [node(1, "a", "/"), node(2, "b", "/")];
+        let access = |known: &[Arc<Node>], answer: Result<Answer, String>| {
+            let mut desired = plan(&nodes[1], known, &volumes(), &[("n1".into(), answer)].into());
+            desired.used.remove("v").map(|used| used.access)
+        };
+        let nfs = Access::Nfs(ip(1), "/v".into());
+        let report = [("v".into(), [("n2".into(), nfs.clone())].into())].into();
+        let granted = Answer { report, ..Answer::default() };
+        assert_eq!(access(&nodes, Ok(granted.clone())), Some(nfs));
+        assert_eq!(access(&nodes, Ok(Answer::default())), None);
+        assert_eq!(access(&nodes, Err("why".into())), Some(Access::Refused("why".into())));
+        assert!(matches!(access(&nodes[1..], Ok(granted)), Some(Access::Refused(_))));
+    }
+}
