@@ -119,6 +119,7 @@ typed!(
     core::v1::PodCondition,
     core::v1::NodeCondition,
     core::v1::NamespaceCondition,
+    core::v1::PersistentVolumeClaimCondition,
     core::v1::ReplicationControllerCondition,
     apps::v1::DeploymentCondition,
     apps::v1::ReplicaSetCondition,
