@@ -40,6 +40,7 @@ pub mod name;
 mod namespace_lock;
 pub mod node;
 pub mod oom_score;
+mod plugins;
 pub mod pod;
 pub mod probe;
 mod revision;

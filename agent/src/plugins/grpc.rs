@@ -1,0 +1,306 @@
+//! gRPC with plug-ins, over Unix sockets.
+//!
+//! Each call has a connection of its own: a plug-in that restarts is reached at once, and an
+//! idle one costs nothing. A method is named `/package.Service/Method`, and `()` is the
+//! empty message.
+
+use std::convert::Infallible;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
+use http::Uri;
+use http::uri::PathAndQuery;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper_util::rt::TokioIo;
+use prost::Message;
+use skiff_http::{Executor, Stream};
+use skiff_panics::{Work, subtask};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::body::Body;
+use tonic::{Request, Response, Status};
+use tonic_prost::ProstCodec;
+use tracing::{debug, warn};
+
+/// Pause after a failed `accept`, which means that file descriptors have run out.
+const ACCEPT_RETRY: Duration = Duration::from_secs(1);
+
+/// Calls a method with one answer. A plug-in that cannot be reached gives `Unavailable`, and one
+/// that is silent `DeadlineExceeded`.
+pub(crate) async fn call<Q, A>(
+    socket: &Path,
+    method: &'static str,
+    request: Q,
+    timeout: Duration,
+) -> Result<A, Status>
+where
+    Q: Message + 'static,
+    A: Message + Default + 'static,
+{
+    let mut request = Request::new(request);
+    request.set_timeout(timeout);
+    let exchange = async {
+        let mut answers = open::<Q, A>(socket, method, request).await?;
+        let answer = answers.next().await.transpose()?;
+        // The status follows the message.
+        answers.next().await.transpose()?;
+        answer.ok_or_else(|| Status::unavailable("the call ended without an answer"))
+    };
+    let late = |_| Err(Status::deadline_exceeded(format!("no answer in {timeout:?}")));
+    tokio::time::timeout(timeout, exchange).await.unwrap_or_else(late)
+}
+
+/// Calls a method with a stream of answers. Dropping the stream ends the call.
+pub(crate) async fn stream<Q, A>(
+    socket: &Path,
+    method: &'static str,
+    request: Q,
+) -> Result<BoxStream<'static, Result<A, Status>>, Status>
+where
+    Q: Message + 'static,
+    A: Message + Default + 'static,
+{
+    open(socket, method, Request::new(request)).await
+}
+
+/// An error in the words of Go's gRPC, which users search for.
+pub(crate) fn describe(status: &Status) -> String {
+    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
+}
+
+/// Listens at `socket`, in place of an earlier socket there.
+pub(crate) fn listen(socket: &Path) -> io::Result<UnixListener> {
+    let (_dir, short) = short_path(socket)?;
+    match std::fs::remove_file(&short) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => UnixListener::bind(short),
+    }
+}
+
+/// Serves a service that has a single method, until dropped.
+pub(crate) async fn serve_one<Q, A, F>(
+    listener: UnixListener,
+    method: impl Fn(Q) -> F + Clone + Send + Sync + 'static,
+) where
+    Q: Message + Default + 'static,
+    A: Message + 'static,
+    F: Future<Output = Result<A, Status>> + Send + 'static,
+{
+    let connection = move |stream: UnixStream| {
+        let (from_client, to_client) = stream.into_split();
+        let (to_server, requests) = tokio::io::duplex(4096);
+        let method = method.clone();
+        let route = move |request| answer(request, method.clone());
+        let serving = serve_connection(tokio::io::join(requests, to_client), route);
+        let copying = replace_headers(from_client, to_server);
+        async move {
+            tokio::select! { () = serving => {} _ = copying => {} }
+        }
+    };
+    accept(listener, connection).await;
+}
+
+/// Serves a fake plug-in until dropped. `route` picks a method by the request's path.
+#[cfg(test)]
+pub(crate) async fn serve<F>(
+    listener: UnixListener,
+    route: impl Fn(http::Request<Incoming>) -> F + Clone + Send + Sync + 'static,
+) where
+    F: Future<Output = http::Response<Body>> + Send + 'static,
+{
+    accept(listener, move |stream| serve_connection(stream, route.clone())).await;
+}
+
+/// Answers a request with a method that has one answer.
+pub(crate) async fn answer<Q, A, F>(
+    request: http::Request<Incoming>,
+    method: impl Fn(Q) -> F + Send + 'static,
+) -> http::Response<Body>
+where
+    Q: Message + Default + 'static,
+    A: Message + 'static,
+    F: Future<Output = Result<A, Status>> + Send + 'static,
+{
+    let service = tower::service_fn(move |request: Request<Q>| {
+        method(request.into_inner()).map(|answer| answer.map(Response::new))
+    });
+    tonic::server::Grpc::new(ProstCodec::<A, Q>::default()).unary(service, request).await
+}
+
+async fn open<Q, A>(
+    socket: &Path,
+    method: &'static str,
+    request: Request<Q>,
+) -> Result<BoxStream<'static, Result<A, Status>>, Status>
+where
+    Q: Message + 'static,
+    A: Message + Default + 'static,
+{
+    let connect = async {
+        let (_dir, short) = short_path(socket)?;
+        let stream = UnixStream::connect(short).await?;
+        skiff_http::connect_http2::<Body>(stream, |_| {}).await.map_err(io::Error::other)
+    };
+    let (mut sender, connection) = connect.await.map_err(|error: io::Error| {
+        Status::unavailable(format!("cannot connect to {}: {error}", socket.display()))
+    })?;
+    let connection = AbortOnDropHandle::new(connection);
+    let service = tower::service_fn(move |one: http::Request<Body>| sender.send_request(one));
+    let mut client =
+        tonic::client::Grpc::with_origin(service, Uri::from_static("http://localhost"));
+    let (path, codec) = (PathAndQuery::from_static(method), ProstCodec::<Q, A>::default());
+    let answers = client.server_streaming(request, path, codec).await.map_err(mark_broken)?;
+    let answers = answers.into_inner().map(move |answer| {
+        let _open = (&client, &connection);
+        answer.map_err(mark_broken)
+    });
+    Ok(answers.boxed())
+}
+
+/// Tells a broken connection from a plug-in's own error, which has no source.
+fn mark_broken(status: Status) -> Status {
+    match std::error::Error::source(&status) {
+        Some(_) => Status::unavailable(format!("the connection broke: {}", status.message())),
+        None => status,
+    }
+}
+
+/// A path to `socket` that fits the 108 bytes of an address, valid while the directory is open.
+fn short_path(socket: &Path) -> io::Result<(File, PathBuf)> {
+    let (dir, name) = socket.parent().zip(socket.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+    let dir = File::open(dir)?;
+    let short = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);
+    Ok((dir, short))
+}
+
+async fn accept<F>(listener: UnixListener, serve: impl Fn(UnixStream) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let mut connections = JoinSet::new();
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                connections.spawn(subtask(Work::Request, || "a plug-in".into(), serve(stream)));
+            }
+            Err(error) => {
+                warn!(%error, "connection of a plug-in not accepted");
+                tokio::time::sleep(ACCEPT_RETRY).await;
+            }
+        }
+        while connections.try_join_next().is_some() {}
+    }
+}
+
+async fn serve_connection<F>(
+    stream: impl Stream,
+    route: impl Fn(http::Request<Incoming>) -> F + Send + Sync + 'static,
+) where
+    F: Future<Output = http::Response<Body>> + Send + 'static,
+{
+    let service = hyper::service::service_fn(move |one| route(one).map(Ok::<_, Infallible>));
+    let server = http2::Builder::new(Executor(Work::Request));
+    if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
+        debug!(%error, "connection of a plug-in ended");
+    }
+}
+
+/// Copies a client's HTTP/2 frames, and replaces the headers of each request with `POST /`.
+///
+/// Go's gRPC sends the socket's path as `:authority`, for which hyper resets the stream. A
+/// service with one method needs no header, so they are dropped undecoded.
+async fn replace_headers(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
+    const PREFACE_BYTES: u64 = 24;
+    const HEADERS: u8 = 1;
+    const CONTINUATION: u8 = 9;
+    const END_STREAM: u8 = 1;
+    const END_HEADERS: u8 = 4;
+    /// Indexes of HPACK's static table: `:method POST`, `:scheme http`, `:path /`.
+    const POST: [u8; 3] = [0x83, 0x86, 0x84];
+
+    tokio::io::copy(&mut (&mut from).take(PREFACE_BYTES), &mut to).await?;
+    loop {
+        let mut head = [0; 9];
+        from.read_exact(&mut head).await?;
+        let [high, middle, low, kind, flags, stream_id @ ..] = head;
+        let mut payload = (&mut from).take(u32::from_be_bytes([0, high, middle, low]).into());
+        if kind == HEADERS {
+            to.write_all(&[0, 0, 3, HEADERS, (flags & END_STREAM) | END_HEADERS]).await?;
+            to.write_all(&stream_id).await?;
+            to.write_all(&POST).await?;
+        }
+        if matches!(kind, HEADERS | CONTINUATION) {
+            tokio::io::copy(&mut payload, &mut tokio::io::sink()).await?;
+        } else {
+            to.write_all(&head).await?;
+            tokio::io::copy(&mut payload, &mut to).await?;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    async fn ask(socket: &Path, text: &str, millis: u64) -> Result<String, Code> {
+        let answer = call(socket, "/a.B/C", text.to_owned(), Duration::from_millis(millis)).await;
+        answer.map_err(|status| status.code())
+    }
+
+    #[tokio::test]
+    async fn a_call_tells_a_refusal_from_a_server_that_is_silent_or_gone() {
+        let dir = tempfile::Builder::new().prefix(&"long".repeat(30)).tempdir().unwrap();
+        let socket = dir.path().join("a.sock");
+        assert_eq!(ask(&socket, "", 60_000).await, Err(Code::Unavailable));
+        let die = tokio_util::sync::CancellationToken::new();
+        let died = die.clone();
+        let server = serve_one(listen(&socket).unwrap(), move |text: String| {
+            if text == "die" {
+                die.cancel();
+            }
+            async move {
+                match text.as_str() {
+                    "refuse" => Err(Status::internal("no")),
+                    "hang" | "die" => std::future::pending().await,
+                    _ => Ok(text),
+                }
+            }
+        });
+        tokio::spawn(died.run_until_cancelled_owned(server));
+        assert_eq!(ask(&socket, "echo", 60_000).await, Ok("echo".to_owned()));
+        assert_eq!(ask(&socket, "refuse", 60_000).await, Err(Code::Internal));
+        assert_eq!(ask(&socket, "hang", 20).await, Err(Code::DeadlineExceeded));
+        assert_eq!(ask(&socket, "die", 60_000).await, Err(Code::Unavailable));
+    }
+
+    #[tokio::test]
+    async fn a_path_is_accepted_as_authority() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("a.sock");
+        tokio::spawn(serve_one(listen(&socket).unwrap(), |(): ()| async { Ok(()) }));
+        let mut client = UnixStream::connect(&socket).await.unwrap();
+        let request = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\
+            \0\0\x0c\x01\x04\0\0\0\x01\x83\x86\x84\x41\x07/a.sock\
+            \0\0\x05\0\x01\0\0\0\x01\0\0\0\0\0";
+        client.write_all(request).await.unwrap();
+        let mut head = [0; 9];
+        while head[8] != 1 {
+            client.read_exact(&mut head).await.unwrap();
+            client.read_exact(&mut vec![0; usize::from(head[2])]).await.unwrap();
+        }
+        assert_eq!(head[3], 1, "the stream gets headers, not a reset");
+    }
+}

@@ -1,0 +1,259 @@
+//! Plug-in registration: CSI drivers and device plug-ins announce themselves with a socket
+//! below `plugins_registry`.
+//!
+//! inotify wakes a scan of the directory. For a new socket the agent calls `GetInfo`, gives the
+//! answer to the handler of its type, and tells the plug-in the outcome. A registration lasts as
+//! long as the socket's file. Nothing is stored: the next agent asks all sockets again.
+
+pub(crate) mod grpc;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use async_trait::async_trait;
+use futures::{FutureExt, StreamExt};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use tokio::net::unix::pipe::Receiver;
+use tokio_stream::StreamMap;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+const GET_INFO: &str = "/pluginregistration.Registration/GetInfo";
+const NOTIFY: &str = "/pluginregistration.Registration/NotifyRegistrationStatus";
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The first retry is early, since a socket's file appears before its owner listens.
+const RETRY_MIN: Duration = Duration::from_millis(20);
+const RETRY_MAX: Duration = Duration::from_secs(120);
+
+/// A plug-in's description of itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Plugin {
+    pub(crate) name: String,
+    /// The socket of its service as it reports it; `Layout::on_host` finds it.
+    pub(crate) endpoint: PathBuf,
+    pub(crate) versions: Vec<String>,
+    /// The socket in the registry, which tells two instances of a plug-in apart.
+    pub(crate) socket: PathBuf,
+}
+
+/// Takes the plug-ins of one type into service.
+#[async_trait]
+pub(crate) trait Handler: Send + Sync {
+    /// Accepts a plug-in, or returns the reason for its log. A refusal is retried.
+    async fn register(&self, plugin: &Plugin) -> Result<(), String>;
+    /// Follows each `register`, also one that failed or was cut short, and the agent's stop.
+    fn deregister(&self, plugin: &Plugin);
+}
+
+/// Handlers by type: `CSIPlugin` or `DevicePlugin`.
+pub(crate) type Handlers = BTreeMap<&'static str, Arc<dyn Handler>>;
+
+/// Registers the plug-ins below `registry` until cancelled.
+pub(crate) async fn watch(registry: PathBuf, handlers: Handlers, cancel: CancellationToken) {
+    let keep = async {
+        loop {
+            let Err(error) =
+                skiff_panics::keep_running("plug-ins", || follow(&registry, &handlers)).await;
+            warn!(%error, dir = %registry.display(), "plug-ins cannot register; check the directory and the sysctls fs.inotify.*");
+            tokio::time::sleep(RETRY_MAX).await;
+        }
+    };
+    let _: Option<()> = cancel.run_until_cancelled(keep).await;
+}
+
+/// A socket's path, inode and age: a plug-in that restarts reuses the first, and often the second.
+type Socket = (PathBuf, u64, Option<SystemTime>);
+
+async fn follow(registry: &Path, handlers: &Handlers) -> io::Result<Infallible> {
+    let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+    let inotify = Receiver::from_owned_fd_unchecked(inotify)?;
+    let mut registrations = StreamMap::<Socket, _>::new();
+    let mut known = BTreeSet::new();
+    loop {
+        std::fs::create_dir_all(registry)?;
+        let found = scan(registry, &inotify)?;
+        for gone in known.difference(&found) {
+            registrations.remove(gone);
+        }
+        for new in found.difference(&known) {
+            let registration = keep_registered(new.0.clone(), handlers).boxed();
+            registrations.insert(new.clone(), registration.into_stream());
+        }
+        known = found;
+        tokio::select! {
+            ready = inotify.readable() => ready?,
+            Some(_) = registrations.next() => {}
+        }
+        while inotify.try_read(&mut [0; 1024]).is_ok() {}
+    }
+}
+
+/// Finds the sockets below `dir` that are not hidden, and watches all directories on the way.
+fn scan(dir: &Path, inotify: &Receiver) -> io::Result<BTreeSet<Socket>> {
+    inotify::add_watch(inotify, dir, WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE)?;
+    let mut found = BTreeSet::new();
+    for entry in std::fs::read_dir(dir)?.flatten() {
+        let path = entry.path();
+        if entry.file_name().as_encoded_bytes().starts_with(b".") {
+            continue;
+        }
+        // Entries may vanish meanwhile.
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            found.extend(scan(&path, inotify).unwrap_or_default());
+        } else if let Ok(file) = path.metadata()
+            && file.file_type().is_socket()
+        {
+            found.insert((path, file.ino(), file.modified().ok()));
+        }
+    }
+    Ok(found)
+}
+
+/// Registers the plug-in at `socket`, and deregisters it when dropped.
+async fn keep_registered(socket: PathBuf, handlers: &Handlers) {
+    let (mut pause, mut logged) = (RETRY_MIN, String::new());
+    loop {
+        match register(&socket, handlers).await {
+            Ok(_registration) => return std::future::pending().await,
+            Err(error) if error != logged => {
+                warn!(error, socket = %socket.display(), "plug-in not registered, will be tried again");
+                logged = error;
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(pause).await;
+        pause = pause.saturating_mul(2).min(RETRY_MAX);
+    }
+}
+
+async fn register(socket: &Path, handlers: &Handlers) -> Result<Registration, String> {
+    let info = grpc::call(socket, GET_INFO, (), TIMEOUT).await;
+    let PluginInfo { kind, name, endpoint, versions } =
+        info.map_err(|status| grpc::describe(&status))?;
+    let endpoint = match endpoint.trim_start_matches("unix://") {
+        "" => socket.to_owned(),
+        path => PathBuf::from(path),
+    };
+    let plugin = Plugin { name, endpoint, versions, socket: socket.to_owned() };
+    let outcome = match handlers.get(kind.as_str()) {
+        Some(handler) => {
+            let registration = Registration { handler: handler.clone(), plugin: plugin.clone() };
+            handler.register(&plugin).await.map(|()| registration)
+        }
+        None => Err(format!("Skiff does not support plug-ins of the type {kind:?}")),
+    };
+    let error = outcome.as_ref().err().cloned().unwrap_or_default();
+    let status = RegistrationStatus { is_registered: outcome.is_ok(), error };
+    let told: Result<(), _> = grpc::call(socket, NOTIFY, status, TIMEOUT).await;
+    let registration = outcome?;
+    told.map_err(|status| grpc::describe(&status))?;
+    info!(kind, name = plugin.name, "plug-in registered");
+    Ok(registration)
+}
+
+struct Registration {
+    handler: Arc<dyn Handler>,
+    plugin: Plugin,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.handler.deregister(&self.plugin);
+    }
+}
+
+#[derive(prost::Message)]
+struct PluginInfo {
+    #[prost(string, tag = "1")]
+    kind: String,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(string, tag = "3")]
+    endpoint: String,
+    #[prost(string, repeated, tag = "4")]
+    versions: Vec<String>,
+}
+
+#[derive(prost::Message)]
+struct RegistrationStatus {
+    #[prost(bool, tag = "1")]
+    is_registered: bool,
+    #[prost(string, tag = "2")]
+    error: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+    use super::*;
+
+    #[derive(Clone)]
+    struct Log(UnboundedSender<String>);
+
+    impl Log {
+        fn say(&self, line: String) {
+            let _ = self.0.send(line);
+        }
+
+        fn plug_in(&self, socket: &Path, kind: &'static str, name: &'static str) {
+            std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
+            let log = self.clone();
+            let info = move |(): ()| {
+                ready(Ok(PluginInfo { kind: kind.into(), name: name.into(), ..Default::default() }))
+            };
+            let notify = move |status: RegistrationStatus| {
+                log.say(format!("{name} {}", status.is_registered));
+                ready(Ok(()))
+            };
+            tokio::spawn(grpc::serve(grpc::listen(socket).unwrap(), move |request| {
+                match request.uri().path() == GET_INFO {
+                    true => grpc::answer(request, info).boxed(),
+                    false => grpc::answer(request, notify.clone()).boxed(),
+                }
+            }));
+        }
+    }
+
+    #[async_trait]
+    impl Handler for Log {
+        async fn register(&self, plugin: &Plugin) -> Result<(), String> {
+            self.say(format!("+{}", plugin.name));
+            Ok(())
+        }
+
+        fn deregister(&self, plugin: &Plugin) {
+            self.say(format!("-{}", plugin.name));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_registration_lasts_as_long_as_its_socket() {
+        let dir = tempfile::tempdir().unwrap();
+        let (log_tx, mut log_rx) = unbounded_channel();
+        let (log, socket) = (Log(log_tx), dir.path().join("a.sock"));
+        let mut expect = async |lines: &[&str]| {
+            for line in lines {
+                assert_eq!(log_rx.recv().await.unwrap(), *line);
+            }
+        };
+        log.plug_in(&dir.path().join(".hidden"), "Known", "hidden");
+        log.plug_in(&socket, "Known", "early");
+        let handlers = Handlers::from([("Known", Arc::new(log.clone()) as Arc<dyn Handler>)]);
+        tokio::spawn(watch(dir.path().to_owned(), handlers, CancellationToken::new()));
+        expect(&["+early", "early true"]).await;
+        log.plug_in(&socket, "Known", "restarted");
+        expect(&["-early", "+restarted", "restarted true"]).await;
+        std::fs::remove_file(&socket).unwrap();
+        expect(&["-restarted"]).await;
+        log.plug_in(&dir.path().join("new/b.sock"), "Other", "unknown");
+        expect(&["unknown false", "unknown false"]).await;
+    }
+}
