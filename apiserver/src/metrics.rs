@@ -9,10 +9,12 @@ use prometheus::{
     HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 use skiff_api::catalogue;
-use skiff_metrics::Family;
+use skiff_metrics::{Family, build_info, process};
 use skiff_store::{Snapshot, Stats, Store};
 
 use crate::request_info::RequestInfo;
+
+const LATENCIES: &str = "apiserver_request_duration_seconds";
 
 pub(crate) struct Metrics {
     registry: Registry,
@@ -91,7 +93,7 @@ impl Metrics {
         )?;
         let latencies = HistogramVec::new(
             HistogramOpts::new(
-                "apiserver_request_duration_seconds",
+LATENCIES,
                 "Time to answer a request; watches and streams are left out.",
             )
             .buckets(vec![
@@ -144,6 +146,7 @@ impl Metrics {
     /// `/metrics`.
     pub(crate) fn page(&self, source: &Store, quota_bytes: u64) -> Response<Body> {
         let mut text = skiff_metrics::registered(&self.registry);
+        text += &service_level(&text);
         // The scheduler and the controllers run in this process.
         text += &skiff_metrics::registered(prometheus::default_registry());
         let quota = Family::gauge("skiff_store_quota_bytes", "Quota for live keys and values.");
@@ -152,6 +155,9 @@ impl Metrics {
             quota.with(&[], quota_bytes),
             objects(&source.snapshot()),
             skiff_panics::metric(),
+            build_info(crate::discovery::KUBERNETES_VERSION),
+            Family::counter("apiserver_request_terminations_total", "Requests refused under load.")
+                .with(&[("code", "429")], self.rejected.get()),
         ]
         .into_iter();
         text += &skiff_metrics::page(computed.chain(store(&source.stats())).chain(process()));
@@ -172,6 +178,13 @@ impl Metrics {
         }
         family
     }
+}
+
+/// The latencies of `page` under the name that availability rules read. Unlike upstream's,
+/// they include the time of webhooks.
+fn service_level(page: &str) -> String {
+    let lines = page.split_inclusive('\n').filter(|line| line.contains(LATENCIES));
+    lines.map(|line| line.replace(LATENCIES, "apiserver_request_sli_duration_seconds")).collect()
 }
 
 /// The number of stored objects of each kind.
@@ -227,45 +240,6 @@ fn store(stats: &Stats) -> Vec<Family> {
     gauges.into_iter().chain([transactions.with(&[], stats.transactions), syncs]).collect()
 }
 
-/// The process's metrics, as far as `/proc` has them.
-fn process() -> Vec<Family> {
-    let mut families = Vec::new();
-    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-    let status = read("/proc/self/status");
-    let field = |name: &str| -> Option<u64> {
-        status
-            .lines()
-            .find_map(|line| line.strip_prefix(name))
-            .and_then(|rest| rest.split_whitespace().next()?.parse().ok())
-    };
-    if let Some(kib) = field("VmRSS:") {
-        families.push(
-            Family::gauge("process_resident_memory_bytes", "Resident memory.")
-                .with(&[], kib * 1024),
-        );
-    }
-    if let Some(threads) = field("Threads:") {
-        families.push(Family::gauge("process_threads", "Threads.").with(&[], threads));
-    }
-    // User and system time are the 14th and 15th field. The name in the second may
-    // contain spaces, so counting starts after it. Ticks are 1/100 s.
-    let stat = read("/proc/self/stat");
-    let after = stat.rsplit_once(')').map_or("", |(_, after)| after);
-    let ticks: u64 =
-        after.split_whitespace().skip(11).take(2).filter_map(|n| n.parse::<u64>().ok()).sum();
-    if ticks > 0 {
-        let seconds = Duration::from_millis(ticks * 10).as_secs_f64();
-        families.push(
-            Family::counter("process_cpu_seconds_total", "User and system time.")
-                .with(&[], seconds),
-        );
-    }
-    if let Ok(entries) = std::fs::read_dir("/proc/self/fd") {
-        families.push(Family::gauge("process_open_fds", "Open files.").with(&[], entries.count()));
-    }
-    families
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -290,7 +264,10 @@ mod tests {
         metrics.end(running, StatusCode::OK, Duration::from_millis(3));
         let mut text = skiff_metrics::registered(&metrics.registry);
         text += &skiff_metrics::page(store(&Stats::default()).into_iter().chain(process()));
+        text += &service_level(&text);
         for part in [
+"apiserver_request_sli_duration_seconds_count{",
+"process_start_time_seconds ",
             "apiserver_request_total{code=\"200\",group=\"\",resource=\"pods\",subresource=\"\",verb=\"LIST\",version=\"v1\"} 1",
             "apiserver_request_duration_seconds_bucket",
             "skiff_store_revision 0",

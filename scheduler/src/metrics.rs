@@ -18,6 +18,7 @@ pub(crate) fn attempt(result: &str, took: Duration) {
     let Ok(metrics) = &*METRICS else { return };
     metrics.attempts.with_label_values(&[SCHEDULER_NAME, result]).inc();
     metrics.durations.with_label_values(&[SCHEDULER_NAME, result]).observe(took.as_secs_f64());
+    metrics.algorithm.observe(took.as_secs_f64());
 }
 
 /// Records a search for victims, and their number if it succeeded.
@@ -40,6 +41,7 @@ pub(crate) fn pending(numbers: [usize; 3]) {
 struct Metrics {
     attempts: IntCounterVec,
     durations: HistogramVec,
+    algorithm: Histogram,
     pending: IntGaugeVec,
     preemptions: IntCounter,
     victims: Histogram,
@@ -58,6 +60,11 @@ impl Metrics {
                 "scheduler_scheduling_attempt_duration_seconds",
                 "Time of an attempt, without the write of its result.",
                 labels,
+                exponential_buckets(0.000_062_5, 4.0, 9)?
+            )?,
+            algorithm: register_histogram!(
+                "scheduler_scheduling_algorithm_duration_seconds",
+                "Time of the search for a node.",
                 exponential_buckets(0.000_062_5, 4.0, 9)?
             )?,
             pending: register_int_gauge_vec!(

@@ -5,8 +5,11 @@
 //! a [`Family`]. It holds only their text, while the library would keep two strings for each
 //! label of each sample until the page is complete.
 
+mod process;
+
 use std::fmt::{Display, Write};
 
+pub use process::{build_info, process};
 pub use prometheus::TEXT_FORMAT as CONTENT_TYPE;
 use prometheus::{Registry, TextEncoder};
 
