@@ -77,6 +77,9 @@ pub async fn run_with(
     let pods_dir = config.data_dir.join("pods");
     std::fs::create_dir_all(&pods_dir)
         .with_context(|| format!("cannot create {}", pods_dir.display()))?;
+    if let Err(error) = crate::layout::Layout::create(&config.data_dir) {
+        warn!(%error, "the directories for add-ons are not created");
+    }
     let manifests = static_pods(&config)?;
     // Every part stops when the first one ends.
     let cancel = cancel.child_token();

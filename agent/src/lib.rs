@@ -35,6 +35,7 @@ pub mod hollow;
 pub mod images;
 pub mod instance;
 mod join;
+pub mod layout;
 pub mod metrics;
 pub mod name;
 mod namespace_lock;

@@ -149,6 +149,11 @@ pub async fn teardown(
         }
     }
     if failures.is_empty()
+        && let Err(error) = crate::layout::Layout::of(data_dir).remove()
+    {
+        failures.push(format!("the directories for add-ons not removed: {error}"));
+    }
+    if failures.is_empty()
         && let Err(error) = name::forget(data_dir)
     {
         failures.push(format!("the node's name not forgotten: {error}"));

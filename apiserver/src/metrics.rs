@@ -93,7 +93,7 @@ impl Metrics {
         )?;
         let latencies = HistogramVec::new(
             HistogramOpts::new(
-LATENCIES,
+                LATENCIES,
                 "Time to answer a request; watches and streams are left out.",
             )
             .buckets(vec![
@@ -266,8 +266,8 @@ mod tests {
         text += &skiff_metrics::page(store(&Stats::default()).into_iter().chain(process()));
         text += &service_level(&text);
         for part in [
-"apiserver_request_sli_duration_seconds_count{",
-"process_start_time_seconds ",
+            "apiserver_request_sli_duration_seconds_count{",
+            "process_start_time_seconds ",
             "apiserver_request_total{code=\"200\",group=\"\",resource=\"pods\",subresource=\"\",verb=\"LIST\",version=\"v1\"} 1",
             "apiserver_request_duration_seconds_bucket",
             "skiff_store_revision 0",

@@ -1,0 +1,132 @@
+//! Links to Docker's log files under the kubelet's names, for log collectors.
+//!
+//! Docker rotates a log by renaming it and creating the same name again, so a link stays
+//! right until its container is removed.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use skiff_files::data_dir::remove_if_empty;
+
+use super::{Layout, entries};
+
+/// The longest file name, without `.log`. The kubelet cuts there too.
+const NAME_BYTES: usize = 251;
+
+/// Keeps [`prune`] from removing a directory that is about to get a link.
+static CHANGING: Mutex<()> = Mutex::new(());
+
+/// The parts of a log's names.
+pub(crate) struct Name<'a> {
+    pub(crate) namespace: &'a str,
+    pub(crate) pod: &'a str,
+    pub(crate) uid: &'a str,
+    pub(crate) container: &'a str,
+    pub(crate) restarts: &'a str,
+    pub(crate) id: &'a str,
+}
+
+/// Creates both links to a container's log `file`. Can be repeated.
+pub(crate) fn link(layout: &Layout, name: &Name<'_>, file: &Path) -> io::Result<()> {
+    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    if is_removed(file) {
+        return Ok(());
+    }
+    let Name { namespace, pod, uid, container, restarts, id } = name;
+    // A long name gives way to the UID, which collectors search for.
+    let room = NAME_BYTES.saturating_sub(uid.len()) + 3;
+    let of_pod = format!("{namespace}_{pod}");
+    let inner = format!("{of_pod:.room$}_{uid}/{container}/{restarts}.log");
+    let first = layout.pod_logs().join(&inner);
+    for dir in first.ancestors().skip(1).take(2) {
+        fs::create_dir_all(dir)?;
+        fs::set_permissions(dir, Permissions::from_mode(0o755))?;
+    }
+    if first.read_link().is_ok_and(|known| known != file) {
+        // Another container had this number. Its second link must not lead to the new log.
+        fs::remove_file(&first)?;
+        prune_container_links(layout)?;
+    }
+    ensure_link(file, &first)?;
+    let flat = format!("{pod}_{namespace}_{container}-{id}");
+    let second = layout.container_logs().join(format!("{flat:.NAME_BYTES$}.log"));
+    fs::create_dir_all(layout.container_logs())?;
+    // Relative, so that it works wherever the directories are.
+    ensure_link(&Path::new("../pods").join(inner), &second)
+}
+
+/// Removes the links of removed containers, and the directories that this empties.
+pub(crate) fn prune(layout: &Layout) -> io::Result<()> {
+    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let inside = |dir: PathBuf| if dir.is_symlink() { Vec::new() } else { entries(&dir) };
+    let is_dead =
+        |file: PathBuf| file.to_string_lossy().ends_with("-json.log") && is_removed(&file);
+    for link in entries(&layout.pod_logs()).into_iter().flat_map(inside).flat_map(inside) {
+        if link.read_link().is_ok_and(is_dead) {
+            fs::remove_file(&link)?;
+            link.ancestors().skip(1).take(2).try_for_each(remove_if_empty)?;
+        }
+    }
+    prune_container_links(layout)
+}
+
+fn prune_container_links(layout: &Layout) -> io::Result<()> {
+    let is_dead = |to: PathBuf| {
+        to.strip_prefix("../pods").is_ok_and(|inner| !layout.pod_logs().join(inner).is_symlink())
+    };
+    let links = entries(&layout.container_logs()).into_iter();
+    links.filter(|link| link.read_link().is_ok_and(is_dead)).try_for_each(fs::remove_file)
+}
+
+/// Asks for the container's directory, since the file is missing during a rotation.
+fn is_removed(file: &Path) -> bool {
+    !file.parent().is_some_and(Path::exists)
+}
+
+fn ensure_link(to: &Path, link: &Path) -> io::Result<()> {
+    match link.read_link() {
+        Ok(known) if known == to => Ok(()),
+        Ok(_) => fs::remove_file(link).and_then(|()| symlink(to, link)),
+        Err(_) => symlink(to, link),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_live_as_long_as_their_container() {
+        let root = tempfile::tempdir().unwrap();
+        let layout = Layout::within(root.path());
+        let file = |id: &str| root.path().join(format!("docker/{id}/{id}-json.log"));
+        let long = "p".repeat(253);
+        let all = [("p", "0", "a"), ("p", "0", "a"), ("p", "1", "b"), ("p", "1", "c")];
+        for (pod, restarts, id) in all.into_iter().chain([(long.as_str(), "0", "d")]) {
+            fs::create_dir_all(file(id).parent().unwrap()).unwrap();
+            fs::write(file(id), id).unwrap();
+            let name = Name { namespace: "ns", pod, uid: "u", container: "web", restarts, id };
+            link(&layout, &name, &file(id)).unwrap();
+        }
+        fs::remove_file(file("a")).unwrap();
+        prune(&layout).unwrap();
+        fs::write(file("a"), "rotated").unwrap();
+        for (path, text) in [
+            ("pods/ns_p_u/web/0.log", Some("rotated")),
+            ("containers/p_ns_web-a.log", Some("rotated")),
+            ("containers/p_ns_web-b.log", None),
+            ("containers/p_ns_web-c.log", Some("c")),
+        ] {
+            assert_eq!(fs::read_to_string(layout.log.join(path)).ok().as_deref(), text, "{path}");
+        }
+        let foreign = layout.container_logs().join("theirs.log");
+        symlink("/nowhere", &foreign).unwrap();
+        skiff_files::remove_tree(&root.path().join("docker")).unwrap();
+        prune(&layout).unwrap();
+        assert!(entries(&layout.pod_logs()).is_empty());
+        assert_eq!(entries(&layout.container_logs()), [foreign]);
+    }
+}

@@ -1,0 +1,189 @@
+//! Decides which node has the machine's `/var/lib/kubelet`; creates and removes the directories.
+//!
+//! A link in it to the data directory marks the owner. Only the node in the machine's own
+//! network namespace asks for it, and the namespace's lock allows one such node at a time.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use skiff_files::data_dir::remove_if_empty;
+use skiff_files::{is_same_place, remove_tree};
+
+use super::{Layout, entries, logs};
+
+/// Files that only a real kubelet has.
+const OF_A_KUBELET: [&str; 4] = ["config.yaml", "kubeadm-flags.env", "pki", "cpu_manager_state"];
+
+/// Whether this process is in the network namespace of process 1, as no node of a lab is.
+pub(crate) fn is_machines_node() -> bool {
+    // Each namespace has its own inode for this file.
+    let inode = |of: &str| fs::metadata(format!("/proc/{of}/net/dev")).ok().map(|one| one.ino());
+    inode("1").is_some_and(|first| Some(first) == inode("thread-self"))
+}
+
+impl Layout {
+    /// Creates the node's directories, at the standard paths if they are free.
+    pub(crate) fn create(data_dir: &Path) -> io::Result<Self> {
+        // Mounts and drivers' data cannot move, so a node keeps the place that it has.
+        let own = Self::within(data_dir).kubelet;
+        if is_machines_node()
+            && !own.exists()
+            && let Err(why) = Self::standard().take(data_dir)
+        {
+            tracing::warn!(%why, "/var/lib/kubelet is left alone; pods get {}", own.display());
+        }
+        let layout = Self::of(data_dir);
+        layout.make_directories()?;
+        Ok(layout)
+    }
+
+    /// Removes sockets, links to removed logs, and empty directories. Drivers' data stays, and
+    /// with it the mark of the owner. No container of the node may be left.
+    pub(crate) fn remove(&self) -> io::Result<()> {
+        logs::prune(self)?;
+        if self.has_kubelet() {
+            return remove_tree(&self.mark());
+        }
+        // A driver's socket is in `plugins/NAME`. Anything deeper is its data.
+        let mut dirs = entries(&self.plugins());
+        dirs.extend(self.directories().map(|(dir, _)| dir));
+        let device = |path: &Path| fs::symlink_metadata(path).ok().map(|found| found.dev());
+        for dir in dirs.iter().filter(|dir| !dir.is_symlink()) {
+            if device(dir) == device(&self.kubelet) {
+                entries(dir).iter().filter(|one| is_socket(one)).try_for_each(fs::remove_file)?;
+            }
+            remove_if_empty(dir)?;
+        }
+        if entries(&self.kubelet) == [self.mark()] {
+            fs::remove_file(self.mark())?;
+        }
+        remove_if_empty(&self.kubelet)
+    }
+
+    pub(super) fn belongs_to(&self, data_dir: &Path) -> bool {
+        self.mark().read_link().is_ok_and(|owner| is_same_place(&owner, data_dir))
+    }
+
+    fn take(&self, data_dir: &Path) -> io::Result<()> {
+        let owner = self.mark().read_link().ok();
+        let busy = owner.as_ref().filter(|owner| !entries(&owner.join("pods")).is_empty());
+        if self.belongs_to(data_dir) {
+            if busy.is_some() || !self.has_kubelet() {
+                return Ok(());
+            }
+            fs::remove_file(self.mark())?;
+        }
+        if self.has_kubelet() || (owner.is_none() && !self.is_unused()) {
+            return Err(io::Error::other("it or /var/log/pods has files of a kubelet"));
+        }
+        if let Some(other) = busy {
+            let other = other.display();
+            let why = format!("another Skiff has it until `skiff down --data-dir {other}`");
+            return Err(io::Error::other(why));
+        }
+        self.make_directories()?;
+        remove_tree(&self.mark())?;
+        symlink(std::path::absolute(data_dir)?, self.mark())?;
+        skiff_files::sync_parent(&self.mark())
+    }
+
+    fn has_kubelet(&self) -> bool {
+        OF_A_KUBELET.iter().any(|name| self.kubelet.join(name).exists())
+    }
+
+    /// Whether it has at most what the `hostPath`s of pods create.
+    fn is_unused(&self) -> bool {
+        let is_empty = |dir: &PathBuf| entries(dir).is_empty();
+        let of_plugins = [self.plugins(), self.plugins_registry(), self.device_plugins()];
+        let is_harmless =
+            |one: &PathBuf| of_plugins.contains(one) || (one.is_dir() && is_empty(one));
+        entries(&self.kubelet).iter().all(is_harmless)
+            && is_empty(&self.pod_logs())
+            && !self.device_plugins().join("kubelet.sock").exists()
+    }
+
+    fn make_directories(&self) -> io::Result<()> {
+        self.directories().iter().try_for_each(|(dir, mode)| {
+            fs::create_dir_all(dir)?;
+            fs::set_permissions(dir, Permissions::from_mode(*mode))
+        })
+    }
+
+    fn directories(&self) -> [(PathBuf, u32); 6] {
+        [
+            (self.pods(), 0o750),
+            (self.plugins(), 0o750),
+            (self.plugins_registry(), 0o750),
+            (self.device_plugins(), 0o750),
+            (self.pod_logs(), 0o755),
+            (self.container_logs(), 0o755),
+        ]
+    }
+
+    fn mark(&self) -> PathBuf {
+        self.kubelet.join(".skiff-owner")
+    }
+}
+
+fn is_socket(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn machine(root: &Path, files: &str) -> Layout {
+        for file in files.split_whitespace().map(|file| root.join(file)) {
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, "").unwrap();
+        }
+        Layout { kubelet: root.join("k"), log: root.join("log") }
+    }
+
+    #[test]
+    fn only_free_directories_are_taken() {
+        for (owner, files, is_taken) in [
+            (None, "", true),
+            (None, "k/plugins/driver/data", true),
+            (None, "k/config.yaml", false),
+            (None, "k/pods/u/etc-hosts", false),
+            (None, "log/pods/a/b/0.log", false),
+            (Some("gone"), "k/pods/u/a", true),
+            (Some("gone"), "k/pki/a", false),
+            (Some("other"), "other/skiff.lock", true),
+            (Some("other"), "other/pods/u/a", false),
+            (Some("ours"), "k/pki/a", false),
+            (Some("ours"), "k/pki/a ours/pods/u/a", true),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let (root, ours) = (root.path(), root.path().join("ours"));
+            if let Some(owner) = owner {
+                machine(root, "").take(&root.join(owner)).unwrap();
+            }
+            let layout = machine(root, files);
+            for _ in 0..2 {
+                let found = [layout.take(&ours).is_ok(), layout.belongs_to(&ours)];
+                assert_eq!(found, [is_taken; 2], "{owner:?} with {files}");
+            }
+        }
+    }
+
+    #[test]
+    fn removal_keeps_the_data_of_drivers() {
+        let root = tempfile::tempdir().unwrap();
+        let layout = machine(root.path(), "k/plugins/a/data");
+        let [data, socket] = ["a/data", "a/csi.sock"].map(|file| layout.plugins().join(file));
+        layout.take(root.path()).unwrap();
+        std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        layout.remove().unwrap();
+        assert!(!socket.exists() && layout.belongs_to(root.path()));
+        fs::remove_file(data).unwrap();
+        for _ in 0..2 {
+            layout.remove().unwrap();
+            assert!(!layout.kubelet.exists() && entries(&layout.log).is_empty());
+        }
+    }
+}
