@@ -5,6 +5,7 @@
 
 pub mod catalogue;
 pub mod conditions;
+pub mod csi;
 pub mod custom;
 pub mod expressions;
 pub mod field;

@@ -16,7 +16,6 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "CSIDriver",
     plural: "csidrivers",
     singular: "csidriver",
-    inert: true,
     warn: Some(warnings::csi_driver),
     namespaced: false,
     behaviour: &Typed::<CSIDriver> {

@@ -19,7 +19,6 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "CSINode",
     plural: "csinodes",
     singular: "csinode",
-    inert: true,
     namespaced: false,
     behaviour: &Typed::<CSINode> { printer: &PRINTER, ..Typed::validated() },
     ..STORAGE

@@ -17,7 +17,6 @@ pub(crate) const ENTRY: Resource = Resource {
     plural: "csistoragecapacities",
     singular: "csistoragecapacity",
     returns_deleted: false,
-    inert: true,
     warn: Some(warnings::csi_storage_capacity),
     behaviour: &Typed::<CSIStorageCapacity> { printer: &PRINTER, ..Typed::validated() },
     ..STORAGE

@@ -15,7 +15,6 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "VolumeAttachment",
     plural: "volumeattachments",
     singular: "volumeattachment",
-    inert: true,
     namespaced: false,
     subresources: &[status("VolumeAttachment", "storage.k8s.io", "v1")],
     behaviour: &Typed::<VolumeAttachment> {

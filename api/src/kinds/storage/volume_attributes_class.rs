@@ -13,7 +13,6 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "VolumeAttributesClass",
     plural: "volumeattributesclasses",
     singular: "volumeattributesclass",
-    inert: true,
     short_names: &["vac"],
     namespaced: false,
     behaviour: &Typed::<VolumeAttributesClass> { printer: &PRINTER, ..Typed::validated() },

@@ -12,14 +12,12 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
             "azureFile",
             "cephfs",
             "cinder",
-            "csi",
             "fc",
             "flexVolume",
             "flocker",
             "gcePersistentDisk",
             "glusterfs",
             "iscsi",
-            "nfs",
             "photonPersistentDisk",
             "portworxVolume",
             "quobyte",
@@ -28,7 +26,7 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
             "storageos",
             "vsphereVolume",
         ],
-        "a pod with this volume does not start; use a claim of a local class",
+        "a pod with this volume does not start; use a claim, nfs or a CSI driver",
     ),
     (
         &["volume"],
@@ -71,30 +69,15 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
         "the profile is not applied; use securityContext.appArmorProfile",
     ),
     (&["container"], &["securityContext.windowsOptions"], "the container runs without the setting"),
-    (&["container"], &["resources.claims", "volumeDevices"], "the container gets no device"),
+    (&["container"], &["resources.claims"], "the container gets no device"),
     (
         &["container"],
         &["lifecycle.postStart.tcpSocket", "lifecycle.preStop.tcpSocket"],
         "hooks need exec, httpGet or sleep",
     ),
     (
-        &["claim spec"],
-        &["dataSource", "dataSourceRef"],
-        "local volumes cannot be cloned or restored, so the claim needs another provisioner",
-    ),
-    (
-        &["claim spec", "PersistentVolume spec"],
-        &["volumeMode: Block"],
-        "volumes are directories; use Filesystem",
-    ),
-    (
-        &["claim spec", "PersistentVolume spec"],
-        &["volumeAttributesClassName"],
-        "the volume keeps its attributes",
-    ),
-    (
         &["PersistentVolume spec"],
-        &["mountOptions", "local.fsType"],
+        &["local.fsType"],
         "the directory is mounted as it is",
     ),
     (
@@ -107,12 +90,7 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
         &["metadata.annotations[pv.beta.kubernetes.io/gid]"],
         "pods do not get the group; use securityContext.supplementalGroups",
     ),
-    (&["StorageClass"], &["mountOptions"], "directories are mounted as they are"),
-    (
-        &["StorageClass of Skiff"],
-        &["parameters", "allowVolumeExpansion: true"],
-        "local volumes have no settings and no size limit",
-    ),
+    (&["StorageClass of local volumes"], &["mountOptions"], "directories are mounted as they are"),
     (
         &["ResourceQuota"],
         &[
@@ -186,15 +164,12 @@ pub(super) const PARTS: &[(&str, &[&str], &str)] = &[
     ("container", &["Pod"], "spec.containers[]"),
     ("container", &["Pod"], "spec.ephemeralContainers[]"),
     ("volume", &["Pod"], "spec.volumes[]"),
-    ("claim spec", &["PersistentVolumeClaim"], "spec"),
-    ("claim spec", &["StatefulSet"], "spec.volumeClaimTemplates[].spec"),
-    ("claim spec", &["volume"], "ephemeral.volumeClaimTemplate.spec"),
     ("PersistentVolume spec", &["PersistentVolume"], "spec"),
 ];
 
 /// Subsets of a kind: name, kind, and the JSON pointer and value that select them.
 pub(super) const VARIANTS: &[(&str, &str, &str, &str)] = &[
-    ("StorageClass of Skiff", "StorageClass", "/provisioner", "skiff.dev/local"),
+    ("StorageClass of local volumes", "StorageClass", "/provisioner", "skiff.dev/local"),
     ("IngressClass of Skiff", "IngressClass", "/spec/controller", crate::gateway::CONTROLLER),
     ("bootstrap token Secret", "Secret", "/type", "bootstrap.kubernetes.io/token"),
 ];

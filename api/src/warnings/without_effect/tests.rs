@@ -68,18 +68,18 @@ fn the_manual_shows_the_list() {
 
 #[test]
 fn use_draws_a_warning_and_defaults_do_not() {
-    let pod = json!({"spec": {"containers": [{"name": "c"}], "volumes": [{"name": "a"}, {"name": "b", "nfs": {}}]}});
+    let pod = json!({"spec": {"containers": [{"name": "c"}], "volumes": [{"name": "a", "nfs": {}}, {"name": "b", "fc": {}}]}});
     let cases = [
         (
             "Pod",
             json!({"metadata": {"annotations": {"container.apparmor.security.beta.kubernetes.io/c": "unconfined"}}}),
             "metadata.annotations[container.apparmor.security.beta.kubernetes.io/c]",
         ),
-        ("Pod", pod.clone(), "spec.volumes[1].nfs"),
+        ("Pod", pod.clone(), "spec.volumes[1].fc"),
         (
             "CronJob",
             json!({"spec": {"jobTemplate": {"spec": {"template": pod}}}}),
-            "spec.jobTemplate.spec.template.spec.volumes[1].nfs",
+            "spec.jobTemplate.spec.template.spec.volumes[1].fc",
         ),
         ("Pod", json!({"spec": {"hostUsers": false}}), "spec.hostUsers=false"),
         ("Pod", json!({"spec": {"hostUsers": true, "os": {"name": "linux"}}}), ""),
@@ -88,24 +88,19 @@ fn use_draws_a_warning_and_defaults_do_not() {
             json!({"metadata": {"annotations": {"kubernetes.io/egress-bandwidth": "1M"}}}),
             "metadata.annotations[kubernetes.io/egress-bandwidth]",
         ),
-        (
-            "StatefulSet",
-            json!({"spec": {"volumeClaimTemplates": [{"spec": {}}, {"spec": {"volumeMode": "Block"}}]}}),
-            "spec.volumeClaimTemplates[1].spec.volumeMode=Block",
-        ),
         ("PersistentVolume", json!({"spec": {"local": {"path": "/a"}}}), ""),
         (
             "PersistentVolume",
             json!({"metadata": {"annotations": {"pv.beta.kubernetes.io/gid": "5"}}}),
             "metadata.annotations[pv.beta.kubernetes.io/gid]",
         ),
-        ("PersistentVolume", json!({"spec": {"csi": {}}}), "spec.csi"),
+        ("PersistentVolume", json!({"spec": {"csi": {}}}), ""),
         (
             "StorageClass",
-            json!({"provisioner": "skiff.dev/local", "parameters": {"a": "b"}}),
-            "parameters",
+            json!({"provisioner": "skiff.dev/local", "mountOptions": ["a"]}),
+"mountOptions",
         ),
-        ("StorageClass", json!({"provisioner": "example.com/x", "parameters": {"a": "b"}}), ""),
+        ("StorageClass", json!({"provisioner": "example.com/x", "mountOptions": ["a"]}), ""),
     ];
     for (name, mut object, expected) in cases {
         kind(name).behaviour.default(&mut object);
@@ -144,10 +139,10 @@ fn of_custom_kinds_only_the_gateway_api_draws_warnings() {
 
 #[test]
 fn only_new_ephemeral_containers_draw_warnings() {
-    let container = json!({"volumeDevices": [{"name": "v"}]});
+    let container = json!({"resources": {"claims": [{"name": "v"}]}});
     let old = json!({"spec": {"ephemeralContainers": [container]}});
     let new = json!({"spec": {"ephemeralContainers": [container, container]}});
-    let field = "spec.ephemeralContainers[1].volumeDevices";
+    let field = "spec.ephemeralContainers[1].resources.claims";
     assert_eq!(
         Warnings::about_ephemeral_containers(&new, Some(&old)),
         [format!("nothing acts on {field}: the container gets no device")]

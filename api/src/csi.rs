@@ -1,0 +1,51 @@
+//! Names of CSI volumes and their attachments. They are upstream's, since kubelets and
+//! drivers compute them too.
+
+use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, PersistentVolume};
+use k8s_openapi::api::storage::v1::CSIDriver;
+use sha2::{Digest, Sha256};
+
+/// Annotation of a node that leaves attaching to the controller.
+pub const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+
+const PREFIX: &str = "kubernetes.io/csi/";
+
+/// The driver and handle of a CSI volume.
+pub fn source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
+    volume.spec.as_ref()?.csi.as_ref()
+}
+
+/// The name of a volume in a Node's `volumesInUse` and `volumesAttached`.
+pub fn unique_name(driver: &str, handle: &str) -> String {
+    format!("{PREFIX}{driver}^{handle}")
+}
+
+/// The driver and the handle in a [`unique_name`].
+pub fn split_unique_name(name: &str) -> Option<(&str, &str)> {
+    name.strip_prefix(PREFIX)?.split_once('^')
+}
+
+/// The name of the VolumeAttachment of a volume on a node.
+pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
+    let digest = Sha256::digest([handle, driver, node].concat());
+    digest.iter().fold("csi-".to_owned(), |name, byte| format!("{name}{byte:02x}"))
+}
+
+/// Whether a driver's volumes need VolumeAttachments. Without a CSIDriver they do.
+pub fn requires_attach(driver: Option<&CSIDriver>) -> bool {
+    driver.is_none_or(|driver| driver.spec.attach_required != Some(false))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_upstreams() {
+        // The SHA-256 of `abc`.
+        let expected = "csi-ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        assert_eq!(attachment_name("b", "a", "c"), expected);
+        assert_eq!(unique_name("d", "h"), "kubernetes.io/csi/d^h");
+        assert_eq!(split_unique_name(&unique_name("d", "a^/b")), Some(("d", "a^/b")));
+    }
+}
