@@ -8,7 +8,7 @@ use skiff_api::untyped::{Place as _, items};
 use skiff_api::{gateway, meta};
 
 use super::{Attributes, Operation, Plugin};
-use crate::authz::node::{node_name, refers_to_objects};
+use crate::authz::node::{claim_name, node_name, refers_to_objects};
 use crate::error::ApiError;
 use crate::user::UserInfo;
 
@@ -41,6 +41,7 @@ impl Plugin for NodeRestriction {
         let checked = match (request.info.api_group.as_str(), request.info.resource.as_str()) {
             ("", "pods") => check_pod(request, node, object),
             ("", "nodes") => check_node(request, node, object),
+            ("", "persistentvolumeclaims") => check_claim(request, node, object),
             ("", "serviceaccounts") if request.info.subresource == "token" => {
                 check_token(request, node, object)
             }
@@ -233,6 +234,26 @@ fn may_label_itself(label: &str) -> bool {
         )
 }
 
+/// Allows a node only to report the expansion of a claim's volume.
+fn check_claim(request: &Attributes<'_>, node: &str, claim: &Value) -> Result<(), String> {
+    const OPEN: [&str; 4] =
+        ["capacity", "conditions", "allocatedResources", "allocatedResourceStatuses"];
+    let rest = |claim: &Value| {
+        let mut rest = json!({"metadata": claim["metadata"], "status": claim["status"]});
+        for field in OPEN {
+            rest.put(&["status", field], Value::Null);
+        }
+        for field in ["resourceVersion", "managedFields"] {
+            rest.put(&["metadata", field], Value::Null);
+        }
+        rest
+    };
+    let is_status = request.info.subresource == "status";
+    ensure(is_status && request.old.is_some_and(|old| rest(old) == rest(claim)), || {
+        format!("node {node:?} can only update these fields of a claim's status: {}", OPEN.join(", "))
+    })
+}
+
 /// Allows a node only tokens for its own pods' ServiceAccounts, bound to the pod.
 fn check_token(request: &Attributes<'_>, node: &str, review: &Value) -> Result<(), String> {
     let bound = &review["spec"]["boundObjectRef"];
@@ -257,19 +278,32 @@ fn check_token(request: &Attributes<'_>, node: &str, review: &Value) -> Result<(
         let (namespace, account) = (&request.info.namespace, &request.info.name);
         let verb = "request-serviceaccounts-token-audience";
         let granted = || request.may(verb, "", audience, namespace, account);
-        ensure(pod.as_ref().is_some_and(|pod| names_audience(pod, audience)) || granted(), || {
+        ensure(pod.as_ref().is_some_and(|pod| names_audience(request, pod, audience)) || granted(), || {
             format!("audience {audience:?} not found in pod spec volume")
         })?;
     }
     Ok(())
 }
 
-/// Whether a volume of the pod projects a token for this audience.
-fn names_audience(pod: &Value, audience: &str) -> bool {
-    let sources =
-        items(&pod["spec"]["volumes"]).iter().flat_map(|one| items(&one["projected"]["sources"]));
-    let mut tokens = sources.map(|source| &source["serviceAccountToken"]);
-    tokens.any(|token| {
+/// Whether a volume of the pod projects a token for this audience, or its driver asks for one.
+fn names_audience(request: &Attributes<'_>, pod: &Value, audience: &str) -> bool {
+    let names = |token: &Value| {
         token.is_object() && token["audience"].as_str().unwrap_or_default() == audience
+    };
+    items(&pod["spec"]["volumes"]).iter().any(|volume| {
+        items(&volume["projected"]["sources"]).iter().any(|one| names(&one["serviceAccountToken"]))
+            || csi_driver(request, pod, volume)
+                .is_some_and(|driver| items(&driver["spec"]["tokenRequests"]).iter().any(names))
     })
+}
+
+/// The CSIDriver of a pod's volume, inline or behind a claim.
+fn csi_driver(request: &Attributes<'_>, pod: &Value, volume: &Value) -> Option<Value> {
+    let objects = request.objects;
+    let driver = |source: &Value| {
+        objects.get("storage.k8s.io", "csidrivers", "", source["csi"]["driver"].as_str()?)
+    };
+    let Some(claim) = claim_name(pod, volume) else { return driver(volume) };
+    let claim = objects.get("", "persistentvolumeclaims", meta::namespace(pod), &claim)?;
+    driver(&objects.get("", "persistentvolumes", "", claim["spec"]["volumeName"].as_str()?)?["spec"])
 }

@@ -191,13 +191,21 @@ async fn nodes_write_only_their_own_objects() {
     bound["spec"]["volumes"] = json!([{ "name": "t", "projected": { "sources": [
         { "serviceAccountToken": { "path": "api" } },
         { "serviceAccountToken": { "path": "vault", "audience": "vault" } },
-    ] } }]);
-    let chain =
-        chain(&[namespace("a", false), account("default"), ("", "pods", bound.clone())]).await;
+    ] } }, { "csi": { "driver": "inline" } }, { "name": "v", "ephemeral": {} }]);
+    let claim = |status: Value| json!({ "metadata": { "namespace": "a", "name": "p-v" }, "spec": { "volumeName": "v" }, "status": status });
+    let unchanged = claim(json!({}));
+    let volume = json!({ "metadata": { "name": "v" }, "spec": { "csi": { "driver": "disk" } } });
+    let driver = |name: &str| {
+        let spec = json!({ "tokenRequests": [{ "audience": name }] });
+        ("storage.k8s.io", "csidrivers", json!({ "metadata": { "name": name }, "spec": spec }))
+    };
+    let chain = chain(&[namespace("a", false), account("default"), ("", "pods", bound.clone()),
+        ("", "persistentvolumeclaims", unchanged.clone()), ("", "persistentvolumes", volume), driver("inline"), driver("disk"), driver("elsewhere")]).await;
     let node = |name: &str| UserInfo::new(&format!("system:node:{name}"), ["system:nodes"]);
     let put = |path: &str, name: &str| info(http::Method::PUT, path, name);
     let status = put("/api/v1/namespaces/a/pods/p/status", "p");
     let lease = put("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/n1", "n1");
+    let resize = put("/api/v1/namespaces/a/persistentvolumeclaims/p-v/status", "p-v");
     let own_node = put("/api/v1/nodes/n1", "n1");
     let token = info(http::Method::POST, "/api/v1/namespaces/a/serviceaccounts/bot/token", "bot");
     let request = json!({ "spec": { "boundObjectRef": { "apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "pod-uid" } } });
@@ -227,6 +235,10 @@ async fn nodes_write_only_their_own_objects() {
         ("a token for its pod", "n1", &token, None, request.clone(), true),
         ("a token for another's pod", "n2", &token, None, request.clone(), false),
         ("a token for an audience of its pod", "n1", &token, None, for_audience("vault"), true),
+        ("a claim's size", "n1", &resize, Some(&unchanged), claim(json!({ "capacity": { "storage": "2" } })), true),
+        ("a claim's phase", "n1", &resize, Some(&unchanged), claim(json!({ "phase": "Lost" })), false),
+        ("a token for an inline volume", "n1", &token, None, for_audience("inline"), true),
+        ("a token for a claim's driver", "n1", &token, None, for_audience("disk"), true),
         ("a token for any audience", "n1", &token, None, for_audience("elsewhere"), false),
         ("a token for nothing", "n1", &token, None, json!({ "spec": {} }), false),
     ];

@@ -134,22 +134,27 @@ pub fn decide(graph: &NodeGraph, node: &str, asked: &Attributes<'_>) -> Decision
     };
     let &Attributes { verb, namespace, name, subresource, .. } = asked;
     let reads = matches!(verb, "get" | "list" | "watch");
+    let reads_one = reads && !name.is_empty();
     let no_path = "no relationship found between node and this object";
     match (asked.group, asked.resource, subresource) {
         ("", "secrets", "") => allow(
-            reads && !name.is_empty() && graph.refers_to_secret(node, namespace, name),
+            reads_one && graph.refers_to_secret(node, namespace, name),
             no_path,
         ),
         ("", "configmaps", "") => {
             let known = graph.refers(node, "configmaps", namespace, name);
-            allow(reads && !name.is_empty() && known, no_path)
+            allow(reads_one && known, no_path)
         }
         ("", "persistentvolumeclaims", "") => {
             let known = graph.refers(node, "persistentvolumeclaims", namespace, name);
-            allow(verb == "get" && known, no_path)
+            allow(reads_one && known, no_path)
+        }
+        ("", "persistentvolumeclaims", "status") => {
+            let known = graph.refers(node, "persistentvolumeclaims", namespace, name);
+            allow(matches!(verb, "update" | "patch") && known, no_path)
         }
         ("", "persistentvolumes", "") => {
-            allow(verb == "get" && graph.refers_to_volume(node, name), no_path)
+            allow(reads_one && graph.refers_to_volume(node, name), no_path)
         }
         ("", "pods", "") if verb == "get" => allow(graph.runs(node, namespace, name), no_path),
         ("", "pods", "") if reads => allow(
@@ -171,11 +176,15 @@ pub fn decide(graph: &NodeGraph, node: &str, asked: &Attributes<'_>) -> Decision
             )
         }
         ("storage.k8s.io", "csinodes", "") => {
-            let verbs = matches!(verb, "get" | "create" | "update" | "patch" | "delete");
+            let verbs = reads || matches!(verb, "create" | "update" | "patch" | "delete");
             allow(
                 verbs && (name == node || verb == "create" && name.is_empty()),
                 "can only access CSINode with the same name as the requesting node",
             )
+        }
+        // A node waits for an attachment before it exists, so no relationship can be required.
+        ("storage.k8s.io", "volumeattachments", "") => {
+            allow(reads_one, "can only read VolumeAttachments by name")
         }
         _ => allow(every_node_may(asked), ""),
     }
@@ -203,7 +212,6 @@ fn every_node_may(asked: &Attributes<'_>) -> bool {
         }
         ("node.k8s.io", "runtimeclasses", "") => &["get", "list", "watch"],
         ("storage.k8s.io", "csidrivers", "") => &["get", "list", "watch"],
-        ("storage.k8s.io", "volumeattachments", "") => &["get"],
         _ => return false,
     };
     verbs.contains(&asked.verb)
@@ -242,12 +250,7 @@ fn pod_refs(pod: &Value, namespace: &str) -> HashSet<Object> {
     for volume in items(&spec["volumes"]) {
         refer("secrets", &volume["secret"]["secretName"]);
         refer("configmaps", &volume["configMap"]["name"]);
-        refer("persistentvolumeclaims", &volume["persistentVolumeClaim"]["claimName"]);
-        if volume["ephemeral"].is_object() {
-            let pod = pod["metadata"]["name"].as_str().unwrap_or_default();
-            let claim = format!("{pod}-{}", volume["name"].as_str().unwrap_or_default());
-            refer("persistentvolumeclaims", &Value::String(claim));
-        }
+        refer("persistentvolumeclaims", &Value::from(claim_name(pod, volume)));
         for driver in ["csi", "flexVolume", "cephfs", "rbd", "iscsi", "scaleIO", "storageos"] {
             for key in ["nodePublishSecretRef", "secretRef"] {
                 refer("secrets", &volume[driver][key]["name"]);
@@ -260,6 +263,14 @@ fn pod_refs(pod: &Value, namespace: &str) -> HashSet<Object> {
         }
     }
     refs
+}
+
+/// The name of the claim behind a pod's volume.
+pub(crate) fn claim_name(pod: &Value, volume: &Value) -> Option<String> {
+    if volume["ephemeral"].is_object() {
+        return Some(format!("{}-{}", pod["metadata"]["name"].as_str()?, volume["name"].as_str()?));
+    }
+    volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned)
 }
 
 /// The Secrets that a volume's driver needs on the node.
@@ -355,6 +366,12 @@ mod tests {
             ("n2", "get", "configmaps", ("a", "env-map"), false),
             ("n1", "get", "persistentvolumeclaims", ("a", "data"), true),
             ("n1", "get", "persistentvolumes", ("", "pv1"), true),
+            ("n1", "watch", "persistentvolumeclaims", ("a", "data"), true),
+            ("n1", "patch", "persistentvolumeclaims", ("a", "data"), false),
+            ("n1", "patch", "persistentvolumeclaims/status", ("a", "data"), true),
+            ("n2", "patch", "persistentvolumeclaims/status", ("a", "data"), false),
+            ("n1", "watch", "persistentvolumes", ("", "pv1"), true),
+            ("n1", "watch", "persistentvolumes", ("", ""), false),
             ("n2", "get", "persistentvolumes", ("", "pv1"), false),
             ("n1", "create", "serviceaccounts/token", ("a", "bot"), true),
             ("n1", "create", "serviceaccounts/token", ("a", "admin"), false),
@@ -371,6 +388,10 @@ mod tests {
         for (node, verb, resource, at, allowed) in cases {
             let answer = ask(&graph, node, verb, "", resource, at);
             assert_eq!(answer, allowed, "{node} {verb} {resource} {at:?}");
+        }
+        for resource in ["csinodes", "volumeattachments"] {
+            assert!(ask(&graph, "n1", "watch", "storage.k8s.io", resource, ("", "n1")));
+            assert!(!ask(&graph, "n1", "watch", "storage.k8s.io", resource, ("", "")));
         }
         let lease = ("coordination.k8s.io", "leases");
         assert!(ask(&graph, "n1", "update", lease.0, lease.1, ("kube-node-lease", "n1")));

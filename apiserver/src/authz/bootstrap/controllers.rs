@@ -83,7 +83,7 @@ pub(super) fn roles() -> Vec<RoleSpec> {
                 events(),
             ],
         ),
-        role("skiff:scheduler", vec![rule(READ, "resource.k8s.io", "resourceclaimtemplates")]),
+        role("skiff:scheduler", vec![rule(READ, "resource.k8s.io", "resourceclaimtemplates"), rule("list watch", "core", "events")]),
         role("skiff:controllers", controller_manager()),
     ];
     roles.extend(certificate_roles());
@@ -108,6 +108,7 @@ pub(super) fn controller_manager() -> Vec<Rule> {
         rule("create", "coordination.k8s.io", "leases"),
         rule("create", "networking.k8s.io", "ipaddresses servicecidrs"),
         rule("create", "resource.k8s.io", "resourceclaims"),
+        rule("create", "storage.k8s.io", "volumeattachments"),
         rule("approve sign", "certificates.k8s.io", "signers"),
         rule("create", "authentication.k8s.io", "tokenreviews"),
         rule("create", "authorization.k8s.io", "subjectaccessreviews"),
