@@ -1,10 +1,12 @@
-//! `why`: explains why a pod has its node, or none.
+//! `why`: explains why a pod has its node, or none, and what keeps it from its volumes.
 
 use anyhow::{Context, bail};
 use clap::Args;
 use skiff_api::scheduling::{Explanation, Verdict};
+use skiff_observe::trace::{Stage, State, Trace};
 
 use super::connect::Session;
+use super::discover::encode;
 use super::output::{columns, escape_controls};
 use super::routes;
 use super::target::{self, Purpose};
@@ -60,12 +62,28 @@ pub(super) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> 
         Some("yaml") => print!("{}", skiff_yaml::write(&answer)?),
         Some(_) => println!("{}", serde_json::to_string_pretty(&answer)?),
         None => {
-            let explanation = serde_json::from_value(answer)
+            let explanation: Explanation = serde_json::from_value(answer)
                 .context("the server's answer is from another version; try -o json")?;
             print!("{}", render(name, &explanation));
+            let conditions = skiff_api::untyped::items(&pod["status"]["conditions"]);
+            let is_ready = conditions.iter().any(|one| one["type"] == "Ready" && one["status"] == "True");
+            if explanation.verdict == Verdict::Scheduled && !is_ready {
+                print!("{}", obstacle(session, name).await.unwrap_or_default());
+            }
         }
     }
     Ok(())
+}
+
+/// A failure of the pod's node or volumes, if it has one and the user may trace it.
+async fn obstacle(session: &Session, pod: &str) -> Option<String> {
+    let (namespace, name) = (encode(&session.namespace), encode(pod));
+    let path = format!("/skiff/trace?kind=Pod&namespace={namespace}&name={name}");
+    let trace: Trace = serde_json::from_value(session.get(&path).await.ok()?).ok()?;
+    let mut failed = trace.steps.iter().filter(|step| step.state == State::Failed);
+    let step = failed.find(|step| matches!(step.stage, Stage::Node | Stage::Volume))?;
+    let (cause, advice) = (escape_controls(&step.message), escape_controls(step.advice.as_deref()?));
+    Some(format!("\nIt cannot run there: {cause}\n{advice}\n"))
 }
 
 /// Whether the server does not know the subresource: the pod itself was found.
@@ -78,6 +96,7 @@ fn is_unknown(error: &anyhow::Error) -> bool {
 fn render(pod: &str, why: &Explanation) -> String {
     let state = match why.verdict {
         Verdict::Scheduled => "is scheduled",
+        Verdict::Unschedulable if why.fitting > 0 => "is pending: a claim gets no volume",
         Verdict::Unschedulable => "is pending: no node fits",
         Verdict::Schedulable => "is pending: it is about to be scheduled",
         Verdict::Preempting => "is pending: other pods are ending to make room for it",

@@ -53,19 +53,45 @@ pub(super) fn missing_reference(message: &str, user: &Object) -> Option<String> 
 }
 
 pub(super) fn unschedulable(pod: &Object, why: &Explanation) -> String {
-    if why.message.contains("unbound") {
-        let namespace = &pod.metadata.namespace;
-        return format!(
-            "Correct the claim's storageClassName, or create a volume for it: skiffctl describe pvc -n {namespace}"
-        );
-    }
-    missing_reference(&why.message, pod).unwrap_or_else(|| {
+    // The scheduler's own way out comes first: its message may quote a provisioner.
+    let is_general = why.changes.iter().all(|change| change.starts_with("solve this"));
+    missing_reference(&why.message, pod).filter(|_| is_general).unwrap_or_else(|| {
         let mut changes = why.changes.join(". Or ") + ".";
         if let Some(first) = changes.get_mut(..1) {
             first.make_ascii_uppercase();
         }
         changes
     })
+}
+
+/// For a pod on a node that is not ready.
+pub(super) fn lost_node(pod: &Object) -> String {
+    let node = &pod.spec.node_name;
+    let check = format!("Check that its agent and Docker run: skiffctl describe node {node}");
+    if !pod.is_deleting() {
+        return check;
+    }
+    format!(
+        "{check}. If it is switched off, release its pods and volumes: kubectl taint node {node} node.kubernetes.io/out-of-service:NoExecute"
+    )
+}
+
+/// For an Event about a volume that is not attached or mounted.
+pub(super) fn volume(event: &Object, pod: &Object) -> String {
+    let (node, message) = (&pod.spec.node_name, event.message.to_lowercase());
+    if message.contains("multi-attach") {
+        "Release the volume on its other node: skiffctl get volumeattachments. Pods on several nodes need a ReadWriteMany claim.".into()
+    } else if event.reason == "FailedAttachVolume" {
+        format!("Check that the driver's attacher and its pod on node {node} run, and read their logs: skiffctl get pods -A -o wide")
+    } else if let Some(advice) = missing_reference(&event.message, pod) {
+        advice
+    } else if message.contains("driver") || message.contains("rpc error") {
+        format!("Check that the CSI driver runs on node {node}, and read its log: skiffctl describe csinode {node}")
+    } else if message.contains("nfs") {
+        format!("Check that the NFS server runs and exports the path to node {node}, and run `skiff check` on that node.")
+    } else {
+        format!("Provide the volume's source on node {node}, or correct spec.volumes.")
+    }
 }
 
 /// For a pod that its node rejected or ended.

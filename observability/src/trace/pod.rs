@@ -73,6 +73,7 @@ fn pending(pod: &Object, why: Option<&Explanation>) -> Step {
             step.failed(&why.message, "Run that scheduler, or remove spec.schedulerName.")
         }
         (Some((Verdict::Preempting, _)), _) => step.waiting("Other pods are ending to make room"),
+        (Some((Verdict::Schedulable, why)), _) if why.node.is_some() => step.waiting(&why.message),
         (None, Some(condition)) => step.failed(
             &condition.message,
             &format!("See the reasons of each node: skiffctl why {}", advice::target(pod)),
@@ -95,9 +96,7 @@ fn node_obstacle(scope: &Scope<'_>, pod: &Object, events: &[&Object]) -> Option<
     }
     match scope.cluster.find(Kind::Node, "", name) {
         Some(node) if !node.is("Ready") => {
-            let advice =
-                format!("Check that its agent and Docker run: skiffctl describe node {name}");
-            return Some(step.failed(&format!("Node {name} is not ready"), &advice));
+            return Some(step.failed(&format!("Node {name} is not ready"), &advice::lost_node(pod)));
         }
         None if scope.cluster.list(Kind::Node, "").next().is_some() => {
             return Some(step.failed(
@@ -110,22 +109,37 @@ fn node_obstacle(scope: &Scope<'_>, pod: &Object, events: &[&Object]) -> Option<
     if pod.is_deleting() {
         return Some(step.waiting("The pod is being deleted"));
     }
-    if status.phase == "Running" || pod.is("PodReadyToStartContainers") {
+    // After a reboot a running pod needs its volumes and its network again.
+    let prepared = pod.condition("PodReadyToStartContainers");
+    if prepared.map_or(status.phase == "Running", |condition| condition.status == "True") {
         return None;
     }
+    failed_preparation(pod, events)
+}
+
+/// The reason why the pod lacks a volume or its network. The newest event is first.
+fn failed_preparation(pod: &Object, events: &[&Object]) -> Option<Step> {
     // An event about a container shows that earlier failures are over.
-    let mut recent = events.iter().take_while(|event| event.involved_object.field_path.is_empty());
-    let failure = recent.find(|event| {
-        event.reason == "FailedMount" || event.reason.starts_with("FailedCreatePod")
-    })?;
-    let (stage, general) = match failure.reason.as_str() {
-        "FailedMount" => (
-            Stage::Volume,
-            format!("Provide the volume's source on node {name}, or correct spec.volumes."),
-        ),
-        _ => (Stage::Node, format!("Run `skiff check` on node {name}; the agent tries again.")),
+    let recent = || events.iter().take_while(|event| event.involved_object.field_path.is_empty());
+    let is_unattached = |event: &Object| {
+        let volume = event.message.split('"').nth(1);
+        let last = recent().find(|one| {
+            one.reason.ends_with("AttachVolume") && one.message.split('"').nth(1) == volume
+        });
+        event.reason == "FailedAttachVolume" && last.is_some_and(|last| last.reason == event.reason)
     };
-    let advice = advice::missing_reference(&failure.message, pod).unwrap_or(general);
+    // A missing attachment is the cause of a failed mount.
+    let failure = recent().find(|event| is_unattached(event)).or_else(|| {
+        let reasons = ["FailedMount", "FailedMapVolume", "FailedCreatePod"];
+        recent().find(|event| reasons.iter().any(|reason| event.reason.starts_with(*reason)))
+    })?;
+    let (stage, advice) = if failure.reason.starts_with("FailedCreatePod") {
+        let node = &pod.spec.node_name;
+        let general = format!("Run `skiff check` on node {node}; the agent tries again.");
+        (Stage::Node, advice::missing_reference(&failure.message, pod).unwrap_or(general))
+    } else {
+        (Stage::Volume, advice::volume(failure, pod))
+    };
     Some(Step::new(stage, pod, "").at_creation(failure).failed(&failure.message, &advice))
 }
 

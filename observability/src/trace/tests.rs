@@ -241,3 +241,21 @@ fn a_pod_shows_its_policies_and_the_route_in_front_of_it() {
     put(&mut cluster, Kind::NetworkPolicy, "some", [6, 6], policy("b", json!([{}])));
     has(&cluster, State::Done, "need a rule in deny, empty, some");
 }
+
+#[test]
+fn a_volume_fails_until_it_is_attached_and_mounted() {
+    let mut cluster = Cluster::default();
+    put(&mut cluster, Kind::Pod, "p", [1, 1], pod(json!({}), false));
+    let events = [
+        ("FailedAttachVolume", "Multi-Attach error for volume \"a\"", Some("Release")),
+        ("SuccessfulAttachVolume", "volume \"b\"", Some("Release")),
+        ("SuccessfulAttachVolume", "volume \"a\"", None),
+        ("FailedMapVolume", "rpc error", Some("Check")),
+    ];
+    for (revision, (reason, message, expected)) in (2..).zip(events) {
+        let event = json!({"involvedObject": {"uid": "p"}, "reason": reason, "message": message});
+        put(&mut cluster, Kind::Event, &format!("p.{revision}"), [revision; 2], event);
+        let advice = trace(&cluster, Kind::Pod, "p", &Answers::default()).steps.pop().unwrap().advice;
+        assert_eq!(advice.as_deref().and_then(|text| text.split(' ').next()), expected, "{message}");
+    }
+}
