@@ -7,7 +7,9 @@
 use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
+use skiff_api::csi::is_built_in;
 use skiff_api::untyped::items;
+use skiff_api::volume::PROVISIONED_BY;
 
 use super::{Attributes, Decision};
 use crate::pod_identity;
@@ -42,6 +44,8 @@ pub struct NodeGraph {
     volume_of_claim: HashMap<(String, String), String>,
     /// The secrets of a volume's driver.
     secrets_of_volume: HashMap<String, VolumeSecrets>,
+    /// The volumes of Skiff's provisioners. Agents check moves and clones against them.
+    built_in: HashSet<String>,
 }
 
 /// The Secrets of a volume and its claim, each by namespace and name.
@@ -65,11 +69,18 @@ impl NodeGraph {
                     None => drop(self.volume_of_claim.remove(&key)),
                 }
             }
-            "persistentvolumes" => match object {
-                Some(volume) => drop(self.secrets_of_volume.insert(key.1, volume_secrets(volume))),
-                None => drop(self.secrets_of_volume.remove(name)),
-            },
+            "persistentvolumes" => self.apply_volume(name, object),
             _ => {}
+        }
+    }
+
+    fn apply_volume(&mut self, name: &str, volume: Option<&Value>) {
+        self.secrets_of_volume.remove(name);
+        self.built_in.remove(name);
+        let Some(volume) = volume else { return };
+        self.secrets_of_volume.insert(name.to_owned(), volume_secrets(volume));
+        if skiff_api::meta::annotation(volume, PROVISIONED_BY).is_some_and(is_built_in) {
+            self.built_in.insert(name.to_owned());
         }
     }
 
@@ -154,7 +165,8 @@ pub fn decide(graph: &NodeGraph, node: &str, asked: &Attributes<'_>) -> Decision
             allow(matches!(verb, "update" | "patch") && known, no_path)
         }
         ("", "persistentvolumes", "") => {
-            allow(reads_one && graph.refers_to_volume(node, name), no_path)
+            let is_open = verb == "get" && graph.built_in.contains(name);
+allow(is_open || reads_one && graph.refers_to_volume(node, name), no_path)
         }
         ("", "pods", "") if verb == "get" => allow(graph.runs(node, namespace, name), no_path),
         ("", "pods", "") if reads => allow(
@@ -317,6 +329,8 @@ mod tests {
             "csi": { "nodeStageSecretRef": { "namespace": "csi", "name": "stage" } },
         } });
         graph.apply("persistentvolumes", "", "pv1", Some(&volume));
+        let local = json!({ "metadata": { "annotations": { PROVISIONED_BY: "skiff.dev/local" } } });
+        graph.apply("persistentvolumes", "", "local", Some(&local));
         graph
     }
 
@@ -372,6 +386,7 @@ mod tests {
             ("n2", "patch", "persistentvolumeclaims/status", ("a", "data"), false),
             ("n1", "watch", "persistentvolumes", ("", "pv1"), true),
             ("n1", "watch", "persistentvolumes", ("", ""), false),
+            ("n2", "get", "persistentvolumes", ("", "local"), true),
             ("n2", "get", "persistentvolumes", ("", "pv1"), false),
             ("n1", "create", "serviceaccounts/token", ("a", "bot"), true),
             ("n1", "create", "serviceaccounts/token", ("a", "admin"), false),
