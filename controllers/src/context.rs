@@ -19,7 +19,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
 use kube::api::PostParams;
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher;
@@ -123,7 +123,7 @@ caches! {
     endpoints: Endpoints,
     namespaces: Namespace,
     /// Nodes, without their list of images.
-    nodes: Node { strip: strip_images },
+    nodes: Node { strip: strip_images, index: indexes::attached_volumes },
     /// Leases. Those in `kube-node-lease` are the heartbeats of nodes.
     leases: Lease,
     /// Metadata of Events: only their age matters.
@@ -144,10 +144,12 @@ caches! {
     autoscalers: HorizontalPodAutoscaler,
     resource_quotas: ResourceQuota,
     disruption_budgets: PodDisruptionBudget,
-    /// PersistentVolumes, indexed by the claim that they refer to.
+    /// PersistentVolumes, indexed by the claim that they refer to and by their unique name.
     volumes: PersistentVolume { index: indexes::index_volume },
     claims: PersistentVolumeClaim,
     storage_classes: StorageClass,
+    csi_drivers: CSIDriver,
+    attachments: VolumeAttachment { index: indexes::index_attachment },
     /// The settings of load balancers.
     balancer_settings: ConfigMap
         where "metadata.namespace=kube-system,metadata.name=skiff-load-balancer",

@@ -1,9 +1,16 @@
-//! Index terms of the cached EndpointSlices, volumes and Secrets. Those of pods are in `pods`.
+//! Index terms of the cached EndpointSlices, volumes, attachments, Nodes and Secrets.
+//! Those of pods are in `pods`.
 
-use k8s_openapi::api::core::v1::{PersistentVolume, Secret};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Secret};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use skiff_api::csi;
 
 use crate::meta::{self, Key};
+use crate::pods;
+
+/// Annotation of a VolumeAttachment: its volume's unique name, which outlasts the PersistentVolume.
+pub(crate) const ATTACHED_VOLUME: &str = "skiff.dev/volume";
 
 /// Label of an EndpointSlice: the service it belongs to.
 pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -32,7 +39,30 @@ pub(crate) fn by_claim(claim: &Key) -> String {
 
 /// The index terms of a volume.
 pub(crate) fn index_volume(volume: &PersistentVolume) -> Vec<String> {
-    claim_key(volume).map(|key| by_claim(&key)).into_iter().collect()
+    claim_key(volume).map(|key| by_claim(&key)).into_iter().chain(csi_name(volume)).collect()
+}
+
+/// The unique name of a CSI volume.
+pub(crate) fn csi_name(volume: &PersistentVolume) -> Option<String> {
+    csi::source(volume).map(|source| csi::unique_name(&source.driver, &source.volume_handle))
+}
+
+/// The index terms of an attachment: those of its volume, and its node.
+pub(crate) fn index_attachment(attachment: &VolumeAttachment) -> Vec<String> {
+    [volume_terms(attachment), vec![pods::on_node(&attachment.spec.node_name)]].concat()
+}
+
+/// The name of an attachment's PersistentVolume, and its unique name.
+pub(crate) fn volume_terms(attachment: &VolumeAttachment) -> Vec<String> {
+    let source = attachment.spec.source.persistent_volume_name.as_deref();
+    let noted = meta::annotation(&attachment.metadata, ATTACHED_VOLUME);
+    source.into_iter().chain(noted).map(str::to_owned).collect()
+}
+
+/// The index terms of a Node: the unique names in `volumesAttached`.
+pub(crate) fn attached_volumes(node: &Node) -> Vec<String> {
+    let listed = node.status.iter().flat_map(|status| status.volumes_attached.iter().flatten());
+    listed.map(|volume| volume.name.clone()).collect()
 }
 
 /// The claim that the volume refers to.

@@ -32,7 +32,7 @@ use crate::queue::Queue;
 use crate::runner::{Controller, Next};
 
 /// Taint with which an administrator marks a node that will not come back.
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Time for which a pod waits for its missing node, as upstream.
 const QUARANTINE: Duration = Duration::from_secs(40);

@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodTemplateSpec, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 pub(crate) use skiff_api::pod::{condition, is_ready, is_sidecar, is_terminal, node_name, phase};
+use skiff_api::volume::claim_name;
 
 use crate::cache::Cache;
 use crate::meta;
@@ -44,7 +45,24 @@ pub(crate) fn owner_term(meta: &ObjectMeta) -> String {
 
 /// The index terms of a cached pod.
 pub(crate) fn index(pod: &Pod) -> Vec<String> {
-    vec![owner_term(&pod.metadata), on_node(node_name(pod))]
+    let mut terms = vec![owner_term(&pod.metadata), on_node(node_name(pod))];
+    terms.extend(claims(pod).map(|claim| with_claim(&claim)));
+    terms
+}
+
+/// Index term of the pods that use a claim.
+pub(crate) fn with_claim(claim: &meta::Key) -> String {
+    format!("claim/{claim}")
+}
+
+/// The claims that a pod uses, none before it has a node: the agent does not start a
+/// pod whose claim is being deleted.
+pub(crate) fn claims(pod: &Pod) -> impl Iterator<Item = meta::Key> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let (namespace, name) = (meta::namespace(&pod.metadata), meta::name(&pod.metadata));
+    volumes
+        .filter(|_| !node_name(pod).is_empty())
+        .filter_map(move |volume| Some(meta::Key::new(namespace, &claim_name(name, volume)?)))
 }
 
 /// Drops the fields that only the kubelet reads.

@@ -33,7 +33,7 @@ use crate::resource_quota::{self, ResourceQuotas};
 use crate::runner::{self, Controller};
 use crate::statefulset::StatefulSets;
 use crate::token_secrets::{IssueToken, TokenSecrets};
-use crate::volume::{ClaimProtection, EphemeralVolumes, VolumeBinder, VolumeProtection};
+use crate::volume::{Attacher, report_external_resizes, ClaimProtection, EphemeralVolumes, VolumeBinder, VolumeProtection};
 
 /// Like [`run_with_tokens`], for a caller that cannot sign tokens: token Secrets stay as they are.
 pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> anyhow::Result<()> {
@@ -139,6 +139,7 @@ fn controllers(
             queue.add(namespace.to_owned());
         }
     });
+    report_external_resizes(context);
     let mut controllers = vec![
         start(quotas, cancel),
         start(ReplicaSets::new(context, &caches.replica_sets), cancel),
@@ -165,6 +166,7 @@ fn controllers(
         start(crate::volume::SharedVolumes::new(context), cancel),
         start(EphemeralVolumes::new(context), cancel),
         start(ClaimProtection::new(context), cancel),
+        start(Attacher::new(context), cancel),
         start(VolumeProtection::new(context), cancel),
         start(Expiry::new(context, &caches.events), cancel),
         start(Expiry::new(context, &caches.bootstrap_tokens), cancel),

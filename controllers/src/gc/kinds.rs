@@ -109,6 +109,8 @@ impl Kinds {
         kinds.share(&caches.jobs);
         kinds.share(&caches.disruption_budgets);
         kinds.share(&caches.signing_requests);
+        kinds.share(&caches.csi_drivers);
+        kinds.share(&caches.attachments);
         kinds
     }
 

@@ -9,25 +9,30 @@
 //!   deletes it.
 //! - `shared` makes such a directory, or one on a NAS, available to all nodes.
 //! - `ephemeral` creates the claims of pods that have a template for one.
+//! - `attach` attaches CSI volumes to nodes; `external_resize` reports their expansion.
 //! - `protection` removes the finalizers that admission adds.
 //!
 //! A binding takes four writes: the volume's `claimRef`, its phase, the claim's
 //! `volumeName`, its phase. After an interruption the next pass continues with the
 //! next write.
 //!
-//! Left out: attaching and CSI, growing a volume, the policy `Recycle`.
+//! Left out: the policy `Recycle`.
 
+mod attach;
 mod binder;
 mod bound;
 mod claim;
 mod ephemeral;
+mod external_resize;
 mod local;
 mod protection;
 mod shared;
 mod write;
 
+pub(crate) use attach::Attacher;
 pub(crate) use binder::VolumeBinder;
 pub(crate) use ephemeral::EphemeralVolumes;
+pub(crate) use external_resize::report_external_resizes;
 pub(crate) use protection::{ClaimProtection, VolumeProtection};
 pub(crate) use shared::SharedVolumes;
 

@@ -12,7 +12,7 @@ use kube::Resource;
 use kube::api::ListParams;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use skiff_api::volume::{CLAIM_PROTECTION, VOLUME_PROTECTION, claim_name};
+use skiff_api::volume::{CLAIM_PROTECTION, VOLUME_PROTECTION};
 use skiff_client::Api;
 
 use super::{volume_phase, write};
@@ -47,16 +47,6 @@ fn plan(deleting: bool, protected: bool, used: bool) -> Plan {
     }
 }
 
-/// The claims that a pod uses, none before it has a node: the agent does not start a
-/// pod whose claim is being deleted.
-fn claims_used(pod: &Pod) -> impl Iterator<Item = Key> {
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let (namespace, name) = (meta::namespace(&pod.metadata), meta::name(&pod.metadata));
-    volumes
-        .filter(|_| !pods::node_name(pod).is_empty())
-        .filter_map(move |volume| Some(Key::new(namespace, &claim_name(name, volume)?)))
-}
-
 /// Whether a pod keeps a claim. A pod that is shut down releases the claims that it owns,
 /// ephemeral ones and those of a surplus ordinal: in a foreground deletion it waits for them.
 fn holds(pod: &Pod, claim: &ObjectMeta) -> bool {
@@ -67,7 +57,7 @@ fn holds(pod: &Pod, claim: &ObjectMeta) -> bool {
     let mut named = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
     let is_named = named.any(|source| source.claim_name == meta::name(claim));
     let may_use = if is_owner { !is_shut_down(pod) } else { is_named };
-    may_use && claims_used(pod).any(|used| used == Key::of(claim))
+    may_use && pods::claims(pod).any(|used| used == Key::of(claim))
 }
 
 /// Whether only finalizers hold the pod. Its agent sets this when all containers have ended.
@@ -89,7 +79,7 @@ impl ClaimProtection {
             let ended = old.filter(|old| {
                 new.is_none_or(|new| is_shut_down(new) || new.metadata.uid != old.metadata.uid)
             });
-            ended.map_or_else(Vec::new, |pod| claims_used(pod).collect())
+            ended.map_or_else(Vec::new, |pod| pods::claims(pod).collect())
         });
         (Arc::new(Self { context: context.clone() }), queue)
     }
@@ -189,9 +179,9 @@ mod tests {
             {"name": "c", "emptyDir": {}},
         ]});
         pod.spec = Some(serde_json::from_value(spec).unwrap());
-        assert_eq!(claims_used(&pod).count(), 0);
+        assert_eq!(pods::claims(&pod).count(), 0);
         pod.spec.as_mut().unwrap().node_name = Some("n".into());
-        let names: Vec<String> = claims_used(&pod).map(|key| key.name).collect();
+        let names: Vec<String> = pods::claims(&pod).map(|key| key.name).collect();
         assert_eq!(names, ["data", "web-b"]);
         assert!(!holds(&pod, &testing::meta("web-b")), "it only has the name");
 

@@ -1,0 +1,200 @@
+//! Attach/detach controller: gives each CSI volume a VolumeAttachment on the nodes of its pods.
+//!
+//! Reads pods, claims, volumes, CSIDrivers and Nodes. Writes VolumeAttachments, on which the
+//! driver's attacher acts, and `Node.status.volumesAttached`. A pass is about one volume of a
+//! driver, and all state is in these objects.
+//!
+//! Three rules keep an exclusive volume on one node:
+//!
+//! - Writes are planned from the server's attachments, never from cached ones. An attachment
+//!   counts until it is gone, which the attacher's finalizer delays until it is detached.
+//! - A node mounts only what `volumesAttached` lists, and that needs a list of attachments with
+//!   no other one. So the late creation by a former leader is never mounted.
+//! - A node adds to `volumesInUse` before it reads `volumesAttached`. An entry is withdrawn only
+//!   from an unchanged Node that does not use the volume, so one of both sees the other.
+
+mod plan;
+
+mod observe;
+mod obstacle;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{AttachedVolume, Node};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use kube::api::{DeleteParams, ListParams, PostParams};
+use serde_json::json;
+use skiff_client::Api;
+use tokio::time::Instant;
+use tracing::info;
+
+use self::plan::{Evidence, Step, User, Volume, plan};
+use super::write;
+use crate::context::Context;
+use crate::countdown::Countdowns;
+use crate::error::{Doing, Error, chain, ignore_not_found, unless_absent};
+use crate::events::Severity;
+use crate::indexes::ATTACHED_VOLUME;
+use crate::queue::Queue;
+use crate::runner::{Controller, Next};
+use crate::{meta, pods};
+
+/// The controller's name in events.
+const COMPONENT: &str = "attachdetach-controller";
+const FAILED: &str = "FailedAttachVolume";
+/// Time for which a lost node keeps a volume that no pod there needs, as upstream.
+const FORCE_AFTER: Duration = Duration::from_secs(6 * 60);
+/// Time after which a warning is repeated, since Events expire.
+const REMINDER: Duration = Duration::from_secs(5 * 60);
+
+pub(crate) struct Attacher {
+    context: Context,
+    /// By volume and lost node.
+    countdowns: Mutex<HashMap<String, HashMap<String, Countdowns<()>>>>,
+    /// The times of recent warnings, by the pod's uid and message.
+    warned: Mutex<HashMap<(String, String), Instant>>,
+    /// Held during a change of a Node: the volumes of one pod would conflict.
+    node_turn: tokio::sync::Mutex<()>,
+}
+
+impl Controller for Attacher {
+    type Key = String;
+    const NAME: &'static str = "attach-detach";
+
+    async fn pass(&self, name: &String) -> Result<Next, Error> {
+        let mut volume = observe::volume(&self.context.caches, name, None);
+        let (overdue, next_count) = self.count_down(&volume);
+        if !plan(&volume, &overdue).is_empty() {
+            let listed = self.attachments().list(&ListParams::default()).await;
+            let listed = listed.doing(|| "list volume attachments".into())?;
+            volume = observe::volume(&self.context.caches, name, Some(listed));
+        }
+        // A failure on one node must not hold up the others.
+        let mut outcome = Ok(());
+        for step in plan(&volume, &overdue) {
+            outcome = self.apply(&volume, step).await.and(outcome);
+        }
+        let next_warning = volume.users.iter().filter_map(|user| self.warn(&volume, user)).min();
+        outcome.map(|()| next_count.or(next_warning).into())
+    }
+}
+
+impl Attacher {
+    /// The controller and the queue that the caches feed.
+    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
+        let queue = Queue::new();
+        observe::set_triggers(&queue, &context.caches);
+        let (countdowns, warned, node_turn) = Default::default();
+        (Arc::new(Self { context: context.clone(), countdowns, warned, node_turn }), queue)
+    }
+
+    fn attachments(&self) -> Api<VolumeAttachment> {
+        Api::all(self.context.client.clone())
+    }
+
+    /// Returns the lost nodes whose time is over, and the time until the others' next step.
+    fn count_down(&self, volume: &Volume) -> (Vec<String>, Option<Duration>) {
+        let mut all = self.countdowns.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut before = all.remove(&volume.name).unwrap_or_default();
+        let (mut overdue, mut next) = (Vec::new(), None);
+        for node in volume.lost_nodes() {
+            let countdown = before.remove(node).unwrap_or_else(Countdowns::new);
+            match countdown.step(&(), "", &[(node, FORCE_AFTER)]) {
+                None => overdue.push(node.to_owned()),
+                wait => next = wait,
+            }
+            all.entry(volume.name.clone()).or_default().insert(node.to_owned(), countdown);
+        }
+        (overdue, next)
+    }
+
+    async fn apply(&self, volume: &Volume, step: Step<'_>) -> Result<(), Error> {
+        match step {
+            Step::Attach(node) => self.attach(volume, node).await?,
+            Step::Report(node) => {
+                if !self.update_node(volume, node, step).await? {
+                    return Ok(());
+                }
+                for user in volume.users_on(node) {
+                    let message = format!("AttachVolume.Attach succeeded for volume \"{}\" ", user.source);
+                    self.record(user, Severity::Normal, "SuccessfulAttachVolume", message);
+                }
+            }
+            Step::Withdraw(node) => _ = self.update_node(volume, node, step).await?,
+            Step::Detach(node, _) => {
+                let Some(attachment) = volume.attachment(node) else { return Ok(()) };
+                self.update_node(volume, node, step).await?;
+                let params = DeleteParams::default().preconditions(meta::identity(&attachment.metadata));
+                let deleted = self.attachments().delete(meta::name(&attachment.metadata), &params).await;
+                ignore_not_found(deleted).doing(|| format!("detach {} from node {node}", volume.name))?;
+            }
+        }
+        info!(volume = %volume.name, ?step, "applied");
+        Ok(())
+    }
+
+    async fn attach(&self, volume: &Volume, node: &str) -> Result<(), Error> {
+        let users = volume.users_on(node);
+        let mut attachment = VolumeAttachment::default();
+        attachment.metadata.name = Some(volume.attachment_name(node));
+        attachment.metadata.annotations = Some([(ATTACHED_VOLUME.to_owned(), volume.name.clone())].into());
+        attachment.spec.attacher = volume.driver().to_owned();
+        attachment.spec.node_name = node.to_owned();
+        attachment.spec.source.persistent_volume_name = users.first().map(|one| one.source.clone());
+        let created = self.attachments().create(&PostParams::default(), &attachment).await;
+        if let Err(error) = &created {
+            for user in users {
+                self.record(user, Severity::Warning, FAILED, obstacle::failure(user, &chain(error)));
+            }
+        }
+        created.map(drop).doing(|| format!("attach {} to node {node}", volume.name))
+    }
+
+    /// Applies a step to the server's Node. Returns whether that changed it.
+    async fn update_node(&self, volume: &Volume, name: &str, step: Step<'_>) -> Result<bool, Error> {
+        let _turn = self.node_turn.lock().await;
+        let api: Api<Node> = Api::all(self.context.client.clone());
+        let node = unless_absent(name, api.get(name).await).doing(|| format!("get node {name}"))?;
+        if let Step::Detach(_, evidence) = step
+            && !evidence.holds(&volume.name, node.as_ref())
+        {
+            return Err(Error::Unfinished(format!("the cache lags behind node {name}")));
+        }
+        let Some(node) = node else { return Ok(false) };
+        let listed = node.status.as_ref().and_then(|status| status.volumes_attached.clone());
+        let mut listed = listed.unwrap_or_default();
+        match (matches!(step, Step::Report(_)), listed.iter().any(|one| one.name == volume.name)) {
+            (true, false) => listed.push(AttachedVolume { name: volume.name.clone(), device_path: String::new() }),
+            (false, true) => listed.retain(|one| one.name != volume.name),
+            _ => return Ok(false),
+        }
+        let patch = json!({"status": {"volumesAttached": listed}});
+        write::patch(&self.context.client, &node, patch, true).await.map(|_| true)
+    }
+
+    /// Tells a waiting pod its obstacle. Returns the time after which there may be more to tell.
+    fn warn(&self, volume: &Volume, user: &User) -> Option<Duration> {
+        let Some(message) = obstacle::warning(volume, user, meta::now()) else {
+            let node = pods::node_name(&user.pod);
+            let waits = volume.attachment(node).is_some() && volume.shows(Evidence::Unreported, node);
+            return waits.then_some(obstacle::FIRST_SIGN);
+        };
+        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        warned.retain(|_, at| at.elapsed() < REMINDER);
+        let key = (meta::uid(&user.pod.metadata).to_owned(), message.clone());
+        let at = warned.entry(key).or_insert_with(|| {
+            self.record(user, Severity::Warning, FAILED, message);
+            Instant::now()
+        });
+        Some(REMINDER.saturating_sub(at.elapsed()))
+    }
+
+    fn record(&self, user: &User, severity: Severity, reason: &'static str, message: String) {
+        let regarding = meta::object_reference(&*user.pod);
+        self.context.events.record(COMPONENT, &regarding, severity, reason, message);
+    }
+}

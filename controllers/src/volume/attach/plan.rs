@@ -1,0 +1,186 @@
+//! Plans the attachments of one CSI volume. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use skiff_api::csi;
+use skiff_api::node::{is_hollow, is_ready, taints};
+
+use crate::indexes::attached_volumes;
+use crate::podgc::OUT_OF_SERVICE;
+use crate::{meta, pods};
+
+/// A volume of a driver. Several PersistentVolumes may stand for it.
+#[derive(Default)]
+pub(super) struct Volume {
+    /// Its unique name.
+    pub(super) name: String,
+    /// Whether only one node may have it.
+    pub(super) is_exclusive: bool,
+    /// The pods that need it. Those in front get it first.
+    pub(super) users: Vec<User>,
+    pub(super) attachments: Vec<Arc<VolumeAttachment>>,
+    /// The existing nodes that have a user or an attachment, or list it as attached.
+    pub(super) nodes: BTreeMap<String, Arc<Node>>,
+}
+
+/// A pod, and the PersistentVolume through which it uses the volume.
+pub(super) struct User {
+    pub(super) pod: Arc<Pod>,
+    pub(super) source: String,
+}
+
+/// One write. Each names a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step<'a> {
+    /// Creates the attachment.
+    Attach(&'a str),
+    /// Adds the volume to `volumesAttached`, which lets the node mount it.
+    Report(&'a str),
+    /// Removes it there.
+    Withdraw(&'a str),
+    /// Withdraws it and deletes the attachment, if the evidence still holds.
+    Detach(&'a str, Evidence),
+}
+
+/// The reason why a node can do without its attachment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Evidence {
+    /// The node does not use the volume, or is out of service.
+    Released,
+    /// The node is not ready or missing, and its time is over.
+    Lost,
+    /// The node was never allowed to mount the volume.
+    Unreported,
+}
+
+impl Evidence {
+    pub(super) fn holds(self, volume: &str, node: Option<&Node>) -> bool {
+        match self {
+            Self::Released => node.is_some_and(|node| {
+                is_out_of_service(node) || !used_volumes(node).iter().any(|one| one == volume)
+            }),
+            Self::Lost => !node.is_some_and(is_ready),
+            Self::Unreported => {
+                node.is_some_and(|node| !attached_volumes(node).iter().any(|one| one == volume))
+            }
+        }
+    }
+}
+
+impl Volume {
+    pub(super) fn driver(&self) -> &str {
+        csi::split_unique_name(&self.name).unwrap_or_default().0
+    }
+
+    pub(super) fn attachment_name(&self, node: &str) -> String {
+        let (driver, handle) = csi::split_unique_name(&self.name).unwrap_or_default();
+        csi::attachment_name(driver, handle, node)
+    }
+
+    /// The controller's attachment. One with another name blocks other nodes, and is left alone.
+    pub(super) fn attachment(&self, node: &str) -> Option<&VolumeAttachment> {
+        let name = self.attachment_name(node);
+        self.attachments.iter().find(|one| meta::name(&one.metadata) == name).map(Arc::as_ref)
+    }
+
+    /// An attachment that keeps the volume from `node`, also while it is being deleted.
+    pub(super) fn rival(&self, node: &str) -> Option<&VolumeAttachment> {
+        let mut all = self.attachments.iter().map(Arc::as_ref);
+        all.find(|one| self.is_exclusive && one.spec.node_name != node)
+    }
+
+    pub(super) fn users_on(&self, node: &str) -> Vec<&User> {
+        self.users.iter().filter(|user| pods::node_name(&user.pod) == node).collect()
+    }
+
+    pub(super) fn shows(&self, evidence: Evidence, node: &str) -> bool {
+        evidence.holds(&self.name, self.nodes.get(node).map(Arc::as_ref))
+    }
+
+    /// The nodes with an attachment of the controller that is not being deleted.
+    fn holders(&self) -> Vec<&str> {
+        let holds = |one: &&Arc<VolumeAttachment>| {
+            meta::name(&one.metadata) == self.attachment_name(&one.spec.node_name)
+                && !meta::is_deleting(&one.metadata)
+        };
+        self.attachments.iter().filter(holds).map(|one| one.spec.node_name.as_str()).collect()
+    }
+
+    /// The nodes that have the volume without a pod, and cannot report its release.
+    pub(super) fn lost_nodes(&self) -> Vec<&str> {
+        let mut nodes = self.holders();
+        nodes.retain(|node| self.users_on(node).is_empty() && self.shows(Evidence::Lost, node));
+        nodes
+    }
+}
+
+/// Plans a pass. `overdue` are the lost nodes whose time is over.
+pub(super) fn plan<'a>(volume: &'a Volume, overdue: &[String]) -> Vec<Step<'a>> {
+    let mut steps = Vec::new();
+    let is_wanted = |node: &str| !volume.users_on(node).is_empty();
+    let is_unreported = |node: &str| volume.shows(Evidence::Unreported, node);
+
+    // Detach. Of two attachments of an exclusive volume, the first in this order stays.
+    let mut holders = volume.holders();
+    holders.sort_by_key(|node| (is_unreported(node), !is_wanted(node), *node));
+    for (place, node) in holders.into_iter().enumerate() {
+        let evidence = match is_wanted(node) {
+            false if overdue.iter().any(|one| one == node) => Evidence::Lost,
+            false => Evidence::Released,
+            true if volume.is_exclusive && place > 0 => Evidence::Unreported,
+            true => continue,
+        };
+        steps.extend(volume.shows(evidence, node).then_some(Step::Detach(node, evidence)));
+    }
+
+    // Tell the nodes.
+    for node in volume.nodes.keys() {
+        match (volume.attachment(node).is_some_and(is_attached), is_unreported(node)) {
+            (true, true) if is_wanted(node) && volume.rival(node).is_none() => {
+                steps.push(Step::Report(node));
+            }
+            (false, false) => steps.push(Step::Withdraw(node)),
+            _ => {}
+        }
+    }
+
+    // Attach.
+    for node in volume.users.iter().map(|user| pods::node_name(&user.pod)) {
+        if volume.nodes.get(node).is_some_and(|node| !is_hollow(node))
+            && volume.attachment(node).is_none()
+            && volume.rival(node).is_none()
+            && !steps.contains(&Step::Attach(node))
+        {
+            steps.push(Step::Attach(node));
+            if volume.is_exclusive {
+                break;
+            }
+        }
+    }
+    steps
+}
+
+/// Whether only one node may have the volume. Beside `ReadWriteOnce`, `ReadOnlyMany` counts only
+/// if the volume is attached read-only.
+pub(super) fn is_exclusive(volume: &PersistentVolume) -> bool {
+    let modes = || volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+    let is_read_only = csi::source(volume).is_some_and(|source| source.read_only == Some(true))
+        || modes().all(|mode| mode == "ReadOnlyMany");
+    !modes().any(|mode| mode == "ReadWriteMany" || (mode == "ReadOnlyMany" && is_read_only))
+}
+
+pub(super) fn is_attached(attachment: &VolumeAttachment) -> bool {
+    attachment.status.as_ref().is_some_and(|status| status.attached)
+        && !meta::is_deleting(&attachment.metadata)
+}
+
+pub(super) fn is_out_of_service(node: &Node) -> bool {
+    taints(node).iter().any(|taint| taint.key == OUT_OF_SERVICE)
+}
+
+pub(super) fn used_volumes(node: &Node) -> &[String] {
+    node.status.as_ref().and_then(|status| status.volumes_in_use.as_deref()).unwrap_or_default()
+}

@@ -1,0 +1,133 @@
+//! Plans and warnings for a volume on the nodes `a` and `b`, and caches that lag.
+
+use serde_json::Value;
+
+use super::Evidence::{Lost, Released, Unreported};
+use super::Step::{Attach, Detach, Report, Withdraw};
+use super::*;
+use crate::podgc::OUT_OF_SERVICE;
+use crate::testing::{at, context, server, typed};
+
+const NAME: &str = "kubernetes.io/csi/d^h";
+
+fn attachment(node: &str, facts: &str) -> Value {
+    let has = |fact: &str| facts.contains(fact);
+    let handle = if has("foreign") { "other" } else { "h" };
+    json!({
+        "metadata": {
+            "name": skiff_api::csi::attachment_name("d", handle, node),
+            "creationTimestamp": meta::time(at(0)),
+            "deletionTimestamp": has("deleting").then(|| meta::time(at(0))),
+        },
+        "spec": {"attacher": "d", "nodeName": node, "source": {"persistentVolumeName": "v"}},
+        "status": {"attached": has("attached"), "attachError": {"message": has("error").then_some("no disk")}},
+    })
+}
+
+fn node(name: &str, facts: &str) -> Value {
+    let has = |fact: &str| facts.contains(fact);
+    let (taints, listed) = (json!([{"key": OUT_OF_SERVICE}]), json!([{"name": NAME}]));
+    let ready = if has("down") { "Unknown" } else { "True" };
+    json!({
+        "metadata": {"name": name}, "spec": {"taints": has("tainted").then_some(taints)},
+        "status": {
+            "conditions": [{"type": "Ready", "status": ready}],
+            "volumesAttached": has("listed").then_some(listed),
+            "volumesInUse": has("used").then_some([NAME]),
+        },
+    })
+}
+
+/// Fills the caches with a bound volume, and with the facts about each node.
+fn cluster(client: kube::Client, modes: &str, facts: [&str; 2]) -> Context {
+    let context = context(client);
+    let (caches, claim) = (&context.caches, json!({"namespace": "n", "name": "c", "uid": "c"}));
+    caches.claims.apply(typed(json!({"metadata": claim, "spec": {"volumeName": "v"}})));
+    caches.volumes.apply(typed(json!({"metadata": {"name": "v"}, "spec": {
+        "accessModes": Vec::from_iter(modes.split(' ')), "claimRef": claim,
+        "csi": {"driver": "d", "volumeHandle": "h"},
+    }})));
+    for (name, facts) in ["a", "b"].into_iter().zip(facts) {
+        if facts.contains("pod") {
+            caches.pods.apply(typed(json!({
+                "metadata": {"namespace": "n", "name": name},
+                "spec": {"nodeName": name, "volumes": [{"persistentVolumeClaim": {"claimName": "c"}}]},
+            })));
+        }
+        if facts.contains("attach") {
+            caches.attachments.apply(typed(attachment(name, facts)));
+        }
+        if !facts.contains("missing") {
+            caches.nodes.apply(typed(node(name, facts)));
+        }
+    }
+    context
+}
+
+fn observed(modes: &str, facts: [&str; 2]) -> Volume {
+    observe::volume(&cluster(server([500]).0, modes, facts).caches, NAME, None)
+}
+
+#[tokio::test]
+async fn an_exclusive_volume_has_one_node_and_the_other_pod_learns_why() {
+    #[rustfmt::skip]
+    let cases = [
+        (["pod", "pod"], Some(Attach("a")), ""),
+        (["pod missing", "pod"], Some(Attach("b")), ""),
+        (["", "pod attaching"], None, "no external-attacher"),
+        (["", "pod attaching error"], None, "no disk"),
+        (["", "pod attached"], Some(Report("b")), ""),
+        (["", "pod attached listed deleting"], Some(Withdraw("b")), ""),
+        (["listed", "pod attached listed"], Some(Withdraw("a")), ""),
+        (["pod attached listed", "pod"], None, "used by pod(s) a. End them"),
+        (["pod attached listed used down tainted", "pod"], None, "not ready"),
+        (["attached listed used", "pod"], None, "has to unmount"),
+        (["attached listed", "pod"], Some(Detach("a", Released)), "exclusively"),
+        (["attached deleting", "pod"], None, "being detached"),
+        (["attached listed used down", "pod"], None, "kubectl taint node a"),
+        (["attached listed used down tainted", "pod"], Some(Detach("a", Released)), "Multi"),
+        (["attached missing", "pod"], None, "delete volumeattachment"),
+        (["attached foreign", "pod"], None, "delete volumeattachment"),
+        (["pod attached used", "pod attached used"], Some(Detach("b", Unreported)), "Multi"),
+        (["pod attached used", "pod attached listed"], Some(Detach("a", Unreported)), ""),
+    ];
+    for (facts, step, part) in cases {
+        let volume = observed("ReadWriteOnce", facts);
+        assert_eq!(plan(&volume, &[]), step.as_slice(), "{facts:?}");
+        let said = obstacle::warning(&volume, volume.users_on("b")[0], at(10)).unwrap_or_default();
+        assert!(said.contains(part) && said.is_empty() == part.is_empty(), "{facts:?}: {said}");
+    }
+    for (modes, nodes) in [("ReadWriteMany", 2), ("ReadOnlyMany", 2), ("ReadOnlyMany ReadWriteOnce", 1)] {
+        assert_eq!(plan(&observed(modes, ["pod"; 2]), &[]).len(), nodes, "{modes}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_lost_node_is_forced_after_six_minutes() {
+    let (attacher, _) = Attacher::new(&context(server([500]).0));
+    let volume = observed("ReadWriteMany", ["attached listed used down", "attached listed used"]);
+    let begun = Instant::now();
+    while let Some(wait) = attacher.count_down(&volume).1 {
+        tokio::time::advance(wait).await;
+    }
+    assert_eq!(begun.elapsed().as_secs(), 360);
+    assert_eq!(plan(&volume, &attacher.count_down(&volume).0), [Detach("a", Lost)]);
+}
+
+#[tokio::test]
+async fn a_cache_that_lags_causes_no_write() {
+    for (cached, is_ok) in [(["used", "pod"], true), (["attached listed", "pod"], false)] {
+        let service = tower::service_fn(|request: http::Request<kube::client::Body>| {
+            assert_eq!(request.method(), "GET");
+            let body = match request.uri().path() {
+                "/api/v1/nodes/a" => node("a", "listed used"),
+                _ => json!({"items": [attachment("a", "attached")]}),
+            };
+            let body = kube::client::Body::from(body.to_string().into_bytes());
+            std::future::ready(http::Response::builder().body(body))
+        });
+        let context = cluster(kube::Client::new(service, "default"), "ReadWriteOnce", cached);
+        let outcome = Attacher::new(&context).0.pass(&NAME.to_owned()).await;
+        assert!(matches!((&outcome, is_ok), (Ok(_), true) | (Err(Error::Unfinished(_)), false)), "{outcome:?}");
+    }
+}
