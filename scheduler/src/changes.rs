@@ -5,7 +5,7 @@
 
 use std::ops::BitOr;
 
-use crate::filter::Refusal;
+use crate::filter::{NO_CAPACITY, Refusal, TOO_MANY_VOLUMES};
 use crate::place::Unschedulable;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -21,7 +21,7 @@ impl Changes {
     /// A node was added or removed, or a property changed that placement
     /// depends on.
     pub(crate) const NODE: Self = Self(4);
-    /// A claim, a volume or a storage class changed, or a ResourceClaim is new.
+    /// A claim, a volume, a class or a driver changed, or a ResourceClaim is new.
     pub(crate) const STORAGE: Self = Self(8);
     /// All kinds.
     pub(crate) const ALL: Self = Self(15);
@@ -41,6 +41,8 @@ impl Changes {
 
     fn that_lift(refusal: &Refusal) -> Self {
         match refusal {
+_ if *refusal == TOO_MANY_VOLUMES => Self::STORAGE | Self::POD_GONE,
+_ if *refusal == NO_CAPACITY => Self::STORAGE,
             Refusal::Cordoned
             | Refusal::NodeName
             | Refusal::Taint { .. }
@@ -92,6 +94,8 @@ mod tests {
             ("a larger node", &full, Changes::NODE, true),
             ("resources of too small a node are freed", &giant, Changes::POD_GONE, false),
             ("a pod for the affinity", &lonely, Changes::POD_PLACED, true),
+            ("a detachment", &refused(TOO_MANY_VOLUMES), Changes::STORAGE, true),
+            ("new capacity", &refused(NO_CAPACITY), Changes::STORAGE, true),
             ("a volume", &lonely, Changes::STORAGE, false),
         ];
         for (name, refused, change, helps) in cases {

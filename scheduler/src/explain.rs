@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -15,9 +16,10 @@ use skiff_api::scheduling::{Explanation, Points, RankedNode, Reason, RefusedNode
 
 use crate::SCHEDULER_NAME;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
-use crate::filter::{Refusal, each_request, every_refusal};
+use crate::filter::{NO_CAPACITY, Refusal, TOO_MANY_VOLUMES, each_request, every_refusal};
 use crate::place::{Placement, Placer};
 use crate::score::RULES;
+use crate::volumes::Volumes;
 
 /// Number of decisions that are kept, at most about 500 bytes each.
 const KEPT: usize = 1000;
@@ -128,6 +130,12 @@ pub(crate) fn explain(
     // The room that is kept for the pod must not count against it.
     let nominated = cluster.withdraw(&info.uid);
     let mut result = explain_pending(&info, placer, cluster);
+    if let Some(obstacle) = cluster.volumes().obstacle(&info, cluster.nodes(), Duration::ZERO) {
+        if result.verdict == Verdict::Schedulable {
+            (result.verdict, result.message) = (Verdict::Unschedulable, obstacle.to_string());
+        }
+        result.changes = vec![obstacle.way_out];
+    }
     if let Some(node) = nominated {
         let on_node = cluster.node(&node).map_or(&[][..], |node| &node.pods);
         let ending = on_node.iter().filter(|pod| pod.terminating);
@@ -195,7 +203,7 @@ fn explain_pending(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluster) -
         let reasons = refusals.iter().map(|refusal| Reason {
             plugin: refusal.plugin().to_owned(),
             message: refusal.to_string(),
-            change: change(refusal, pod, node),
+            change: change(refusal, pod, node, volumes),
         });
         refused.push(RefusedNode { name: node.name().to_owned(), reasons: reasons.collect() });
     }
@@ -224,8 +232,10 @@ fn alternatives(refused: &[RefusedNode]) -> Vec<String> {
 }
 
 /// A change that would lift a refusal.
-fn change(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo) -> String {
+fn change(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &Volumes) -> String {
     match refusal {
+_ if *refusal == TOO_MANY_VOLUMES => "remove a pod with a volume of the same driver".into(),
+_ if *refusal == NO_CAPACITY => "request less storage, or give the driver more (kubectl get csistoragecapacities -A)".into(),
         Refusal::Cordoned => format!("make it schedulable (kubectl uncordon {})", node.name()),
         Refusal::NodeName => "remove spec.nodeName from the pod".into(),
         Refusal::Taint { key, value } => {
@@ -261,7 +271,10 @@ fn change(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo) -> String {
             "remove the pods there whose anti-affinity selects the pod".into()
         }
         Refusal::VolumeTaken => "remove the other pod that uses the ReadWriteOncePod claim".into(),
-        Refusal::VolumeElsewhere => "use a volume that is accessible from this node".into(),
+        Refusal::VolumeElsewhere => match &volumes.moves(pod, node)[..] {
+[] => "use a volume that is accessible from this node".into(),
+commands => format!("move the data there ({})", commands.join("; ")),
+},
         Refusal::NoVolume => "create a matching PersistentVolume for this node".into(),
     }
 }

@@ -70,9 +70,16 @@ pub enum Refusal {
     NoVolume,
 }
 
+/// The node has the most volumes that a CSI driver allows. No real resource has a space in its name.
+pub(crate) const TOO_MANY_VOLUMES: Refusal = Refusal::Insufficient(Cow::Borrowed("volume count"));
+/// A CSI driver has no room for a new volume there.
+pub(crate) const NO_CAPACITY: Refusal = Refusal::TooSmall(Cow::Borrowed("volume capacity"));
+
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            _ if *self == TOO_MANY_VOLUMES => "node(s) exceed max volume count",
+            _ if *self == NO_CAPACITY => "node(s) did not have enough free storage",
             Self::Cordoned => "node(s) were unschedulable",
             Self::NodeName => "node(s) didn't match the requested node name",
             Self::Taint { key, value } => {
@@ -106,6 +113,8 @@ impl Refusal {
     /// The upstream plug-in with this filter.
     pub fn plugin(&self) -> &'static str {
         match self {
+            _ if *self == TOO_MANY_VOLUMES => "NodeVolumeLimits",
+            _ if *self == NO_CAPACITY => "VolumeBinding",
             Self::Cordoned => "NodeUnschedulable",
             Self::NodeName => "NodeName",
             Self::Taint { .. } => "TaintToleration",
@@ -147,6 +156,7 @@ impl Refusal {
     /// Whether the node and its pods alone decide about it.
     pub(crate) fn is_local(&self) -> bool {
         match self {
+            _ if *self == TOO_MANY_VOLUMES || *self == NO_CAPACITY => false,
             Self::Cordoned
             | Self::NodeName
             | Self::Taint { .. }

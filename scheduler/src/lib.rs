@@ -1,7 +1,8 @@
 //! Scheduler: assigns a node to every pending pod, or reports why none fits.
 //!
 //! Reads pods, nodes, namespaces, Services, disruption budgets, claims, volumes and storage
-//! classes through watches. Writes bindings, the `PodScheduled` condition and the
+//! classes through watches; where needed, also CSI's kinds and the Events of claims.
+//! Writes bindings, the `PodScheduled` condition and the
 //! nomination of unschedulable pods, the volume or node for claims that wait for
 //! their first pod, and events. Deletes pods that are preempted.
 //!

@@ -10,6 +10,7 @@ use std::time::Instant;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::StorageClass;
+use skiff_api::csi;
 use skiff_api::scheduling::Explanation;
 use skiff_client::Change;
 use skiff_panics::{Work, catch};
@@ -23,7 +24,7 @@ use crate::cluster::PodInfo;
 use crate::explain::explain;
 use crate::pod_info::controller;
 use crate::queue::Queue;
-use crate::volumes::Volumes;
+use crate::volumes::{Volumes, is_bound};
 
 /// Functions that apply the events of one storage kind to the cache.
 struct StorageKind<K> {
@@ -99,6 +100,7 @@ impl Scheduler {
     }
 
     pub(super) fn handle(&mut self, update: Update) {
+        self.start_watches(&update);
         match update {
             Update::Pod(change) => self.handle_pod(*change),
             Update::Node(change) => self.handle_node(*change),
@@ -106,6 +108,15 @@ impl Scheduler {
             Update::Claim(change) => self.handle_storage(*change, &CLAIMS),
             Update::Volume(change) => self.handle_storage(*change, &VOLUMES),
             Update::Class(change) => self.handle_storage(*change, &CLASSES),
+            Update::Csi(change) => {
+                self.cluster.volumes_mut().csi.apply(change);
+                self.synced.lacks_csi = !self.cluster.volumes().csi.is_listed();
+                self.changes = self.changes | Changes::STORAGE;
+            }
+            Update::ClaimEvent(change) => {
+                self.cluster.volumes_mut().hear(&change);
+                self.changes = self.changes | Changes::STORAGE;
+            }
             Update::Budget(change) => self.handle_budget(*change),
             Update::Service(change) => self.cluster.services.apply(*change),
             Update::ResourceClaim(change) => {
@@ -121,8 +132,9 @@ impl Scheduler {
             Update::Question(Question { pod, answer_tx }) => {
                 let uid = pod.metadata.uid.as_deref().unwrap_or_default();
                 let reported = self.queue.reported(uid).map(str::to_owned);
+                let waiting = self.explain_waiting(uid);
                 let (placer, cluster) = (&mut self.placer, &mut self.cluster);
-                let answer = if self.synced.all() {
+                let answer = if let Some(waiting) = waiting { waiting } else if self.synced.all() {
                     explain(&pod, reported.as_deref(), &self.decisions, placer, cluster)
                 } else {
                     let message =
@@ -159,6 +171,22 @@ impl Scheduler {
                     self.queue.back_off(pod, Instant::now());
                 }
             }
+        }
+    }
+
+    /// Starts the watches that only clusters with such an object need.
+    fn start_watches(&mut self, update: &Update) {
+        let has_driver = match update {
+            Update::Class(change) => put(change).is_some_and(|one| !csi::is_built_in(&one.provisioner)),
+            Update::Volume(change) => put(change).and_then(csi::source).is_some(),
+            _ => false,
+        };
+        if has_driver {
+            self.needs_csi.cancel();
+            self.synced.lacks_csi = !self.cluster.volumes().csi.is_listed();
+        }
+        if matches!(update, Update::Claim(change) if put(change).is_some_and(|one| !is_bound(one))) {
+            self.needs_events.cancel();
         }
     }
 

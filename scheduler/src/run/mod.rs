@@ -8,6 +8,7 @@
 //! A pod that fits nowhere may preempt others ([`crate::preempt`]). It becomes the
 //! nominee of the node, for which room is kept, and is tried again as they end.
 
+mod claims;
 mod events;
 mod quarantine;
 mod start;
@@ -20,7 +21,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{
-    Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service,
+    Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service,
 };
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
@@ -30,9 +31,11 @@ use skiff_api::scheduling::Explanation;
 use skiff_client::{Change, Recorder, RecorderOptions, chain};
 use skiff_panics::{Work, catch, subtask};
 use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
 
+use self::claims::Waiting;
 use self::quarantine::{Quarantine, Subject};
 use self::writes::{Lane, Writes};
 use crate::bind::{Binder, Nomination, Refused};
@@ -45,6 +48,7 @@ use crate::place::{Placement, Placer, Unschedulable};
 use crate::pod_info::SharedSpecs;
 use crate::preempt::{Preemption, awaits_victims, may_run, plan_preemption};
 use crate::queue::{Hope, Queue};
+use crate::volumes::csi::CsiChange;
 use crate::volumes::{Choice, ClaimKey};
 
 /// Capacity of the event queue. When it is full, the watches wait.
@@ -66,6 +70,8 @@ enum Update {
     Claim(Box<Change<PersistentVolumeClaim>>),
     Volume(Box<Change<PersistentVolume>>),
     Class(Box<Change<StorageClass>>),
+    Csi(CsiChange),
+    ClaimEvent(Box<Change<Event>>),
     Budget(Box<Change<PodDisruptionBudget>>),
     Service(Box<Change<Service>>),
     ResourceClaim(Box<Change<ResourceClaim>>),
@@ -135,11 +141,13 @@ struct Synced {
     volumes: bool,
     classes: bool,
     budgets: bool,
+    /// Whether the kinds of CSI are watched and not yet listed.
+    lacks_csi: bool,
 }
 
 impl Synced {
     fn all(&self) -> bool {
-        let storage = self.claims && self.volumes && self.classes;
+        let storage = self.claims && self.volumes && self.classes && !self.lacks_csi;
         self.pods && self.nodes && self.namespaces && storage && self.budgets
     }
 }
@@ -159,7 +167,13 @@ struct Scheduler {
     /// corrects their status.
     displaced: HashSet<String>,
     /// Pods with a node that wait for their claims, by uid.
-    waiting: HashMap<String, (Arc<PodInfo>, String)>,
+    waiting: HashMap<String, Waiting>,
+    /// The next time at which such a pod may have waited too long.
+    next_check: Option<Instant>,
+    /// Starts the watches of CSI's kinds, with the first class or volume of a driver.
+    needs_csi: CancellationToken,
+    /// Starts the watch of claims' Events, with the first unbound claim.
+    needs_events: CancellationToken,
     queue: Queue,
     synced: Synced,
     event_writer: AbortOnDropHandle<()>,
@@ -189,6 +203,9 @@ impl Scheduler {
             evicting: HashMap::new(),
             displaced: HashSet::new(),
             waiting: HashMap::new(),
+next_check: None,
+needs_csi: CancellationToken::new(),
+needs_events: CancellationToken::new(),
             queue: Queue::default(),
             synced: Synced::default(),
             event_writer: AbortOnDropHandle::new(tokio::spawn(write_events)),
@@ -218,6 +235,9 @@ impl Scheduler {
                     }
                 }
                 () = skiff_clock::sleep_until(next_due.map(Into::into)) => {}
+                () = skiff_clock::sleep_until(self.next_check.map(Into::into)) => {
+                    (self.next_check, self.changes) = (None, self.changes | Changes::STORAGE);
+                }
                 // Only after the other pods have had their turn.
                 () = skiff_clock::sleep_until(quarantine.next_release()), if self.synced.all() => {
                     return Rebuild::WithReleased;
@@ -323,10 +343,7 @@ impl Scheduler {
         // Bind in the background. Claims that wait for their first pod are bound before it.
         match claims {
             None => self.bind(pod, node),
-            Some(choices) => {
-                self.waiting.insert(pod.uid.clone(), (pod.clone(), node));
-                self.choose(pod, choices);
-            }
+            Some(choices) => self.choose(pod, node, choices),
         }
         "scheduled"
     }
@@ -437,44 +454,6 @@ impl Scheduler {
         must_wait.then_some(choices)
     }
 
-    /// Writes the choice for the pod's claims.
-    fn choose(&mut self, pod: Arc<PodInfo>, choices: Vec<Choice>) {
-        if choices.is_empty() {
-            return;
-        }
-        let updates_tx = self.updates_tx.clone();
-        self.writes.start(Lane::Usual, pod, |binder, pod| async move {
-            if let Err(error) = binder.choose(&choices).await {
-                debug!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "choice of volumes refused");
-                let claims = choices.iter().map(Choice::claim).collect();
-                // A closed channel means that the scheduler is stopping.
-                let _ = updates_tx.send(Update::NotChosen(pod, claims)).await;
-            }
-        });
-    }
-
-    /// Binds waiting pods whose claims are bound. Schedules those again whose
-    /// claims cannot be bound on their node.
-    fn bind_waiting(&mut self) {
-        let waiting: Vec<_> = self.waiting.values().cloned().collect();
-        for (pod, node) in waiting {
-            let volumes = self.cluster.volumes();
-            let wants = self.cluster.wants(&pod);
-            let served = wants.as_ref().is_ok_and(|wants| {
-                let here = self.cluster.node(&node);
-                !wants.must_wait() && here.is_some_and(|node| volumes.filter(wants, node).is_ok())
-            });
-            if served {
-                self.waiting.remove(&pod.uid);
-                self.bind(pod, node);
-            } else if !volumes.is_binding(&pod) || self.cluster.node(&node).is_none() {
-                self.waiting.remove(&pod.uid);
-                self.free(&pod.uid);
-                self.queue.back_off(pod, Instant::now());
-            }
-        }
-    }
-
     fn bind(&mut self, pod: Arc<PodInfo>, node: String) {
         let updates_tx = self.updates_tx.clone();
         self.writes.start(Lane::Usual, pod, |binder, pod| async move {
@@ -502,7 +481,16 @@ impl Scheduler {
     /// Lets the pod wait, and reports why it has no node.
     fn refuse(&mut self, pod: &Arc<PodInfo>, why: &Unschedulable, nomination: Nomination) {
         self.queue.mark_unschedulable(&pod.uid, hope(why), Instant::now());
-        let message = why.to_string();
+        let mut message = why.to_string();
+        if let Some(obstacle) = self.obstacle(pod) {
+            let end = message.find(" preemption:").unwrap_or(message.len());
+            message.insert_str(end, &format!(" {obstacle}"));
+        }
+        self.report(pod, message, nomination);
+    }
+
+    /// Writes a new message or nomination to the pod.
+    fn report(&mut self, pod: &Arc<PodInfo>, message: String, nomination: Nomination) {
         let report = self.queue.report(&pod.uid, &message);
         if report.is_some() {
             info!(pod = %pod.name, namespace = %pod.namespace, %message, "no node fits");

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::quarantine::Quarantine;
 use super::{EVENT_QUEUE, Questions, Rebuild, Scheduler, Update};
+use crate::volumes::csi::CsiChange;
 
 /// Schedules until cancelled.
 pub async fn run(
@@ -60,7 +61,14 @@ async fn run_once(client: Client, questions: &mut Questions, quarantine: &Quaran
         // All who could ask are gone.
         std::future::pending().await
     };
-    let mut scheduler = Scheduler::new(client, updates_tx);
+    let mut scheduler = Scheduler::new(client.clone(), updates_tx.clone());
+    let (needs_csi, needs_events) = (scheduler.needs_csi.clone(), scheduler.needs_events.clone());
+    tasks.spawn(forward_csi(client.clone(), needs_csi, updates_tx.clone()));
+    tasks.spawn(async move {
+        needs_events.cancelled().await;
+        let about_claims = all().fields("involvedObject.kind=PersistentVolumeClaim");
+        forward(client, about_claims, Update::ClaimEvent, updates_tx).await;
+    });
     let work = scheduler.work(updates_rx, quarantine);
     let rebuild = tokio::select! {
         ended = guard(Work::Scheduling, || "the main loop".into(), work) => ended.ok(),
@@ -70,6 +78,19 @@ async fn run_once(client: Client, questions: &mut Questions, quarantine: &Quaran
     // The next lists must show the bindings that are under way.
     while scheduler.writes.join_next().await.is_some() {}
     rebuild.unwrap_or(Rebuild::AfterPause)
+}
+
+/// Passes the changes of CSI's kinds to the main loop, once they are `needed`.
+async fn forward_csi(client: Client, needed: CancellationToken, tx: mpsc::Sender<Update>) {
+    use CsiChange::{Attachment, Capacity, Driver, Node};
+    needed.cancelled().await;
+    let all = watcher::Config::default;
+    tokio::select! {
+        () = forward(client.clone(), all(), |it| Update::Csi(Driver(it)), tx.clone()) => {}
+        () = forward(client.clone(), all(), |it| Update::Csi(Node(it)), tx.clone()) => {}
+        () = forward(client.clone(), all(), |it| Update::Csi(Capacity(it)), tx.clone()) => {}
+        () = forward(client, all(), |it| Update::Csi(Attachment(it)), tx) => {}
+    }
 }
 
 /// Passes the changes of one kind to the main loop.

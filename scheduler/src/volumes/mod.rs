@@ -11,6 +11,9 @@
 //! The rules and messages are those of upstream's plug-ins `VolumeBinding` and
 //! `VolumeRestrictions`.
 
+pub(crate) mod csi;
+pub(crate) mod obstacle;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -21,7 +24,9 @@ use skiff_api::volume::{
     best_match, claim_name, class_of_claim,
 };
 
-use crate::filter::Refusal;
+use self::csi::Csi;
+use self::obstacle::{Heard, heard_key};
+use crate::filter::{NO_CAPACITY, Refusal, TOO_MANY_VOLUMES};
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 
@@ -37,6 +42,8 @@ pub struct Volumes {
     assumed: HashMap<ClaimKey, Assumed>,
     /// Nodes that Skiff's provisioner rejects, since they name no directory for volumes.
     without_directory: BTreeSet<String>,
+    pub(crate) csi: Csi,
+    heard: HashMap<(String, String), Heard>,
 }
 
 /// Node and volume chosen for a claim, not yet confirmed by a watch.
@@ -101,7 +108,7 @@ fn claim_uid(volume: &PersistentVolume) -> Option<&str> {
     volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_deref().filter(|uid| !uid.is_empty())
 }
 
-fn is_bound(claim: &PersistentVolumeClaim) -> bool {
+pub(crate) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     volume_name(claim).is_some() && annotation(claim, BIND_COMPLETED).is_some()
 }
 
@@ -126,6 +133,9 @@ impl Volumes {
         if is_bound(&claim) || given_back {
             self.assumed.remove(&key);
         }
+        if is_bound(&claim) {
+ self.heard.remove(&heard_key(&claim));
+}
         self.claims.insert(key, Arc::new(claim));
     }
 
@@ -133,6 +143,7 @@ impl Volumes {
     pub fn remove_claim(&mut self, claim: &PersistentVolumeClaim) {
         let key = key_of(claim);
         self.assumed.remove(&key);
+        self.heard.remove(&heard_key(claim));
         self.claims.remove(&key);
     }
 
@@ -295,8 +306,12 @@ impl Volumes {
         Ok(claim)
     }
 
+    fn class(&self, claim: &PersistentVolumeClaim) -> Option<&Arc<StorageClass>> {
+        self.classes.get(class_of_claim(claim)?)
+    }
+
     fn waits(&self, claim: &PersistentVolumeClaim) -> bool {
-        let class = class_of_claim(claim).and_then(|name| self.classes.get(name));
+        let class = self.class(claim);
         class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some(WAIT_FOR_CONSUMER))
     }
 
@@ -313,6 +328,9 @@ impl Volumes {
         if !wants.bound.iter().all(|volume| reaches(volume, node) && is_in_zone(volume, node)) {
             return Err(Refusal::VolumeElsewhere);
         }
+        if self.exceeds_limit(wants, node) {
+ return Err(TOO_MANY_VOLUMES);
+}
         if wants.delayed.is_empty() { Ok(()) } else { self.choose(wants, node).map(drop) }
     }
 
@@ -341,10 +359,12 @@ impl Volumes {
             if let Some(volume) = found {
                 used.insert(volume.metadata.name.as_deref().unwrap_or_default());
                 choices.push(Choice::Take(Arc::clone(claim), Arc::clone(volume)));
-            } else if self.may_provision(claim, node) {
+            } else if !self.may_provision(claim, node) {
+return Err(Refusal::NoVolume);
+} else if self.has_capacity(claim, node) {
                 choices.push(Choice::Provision(Arc::clone(claim), node.name().to_owned()));
             } else {
-                return Err(Refusal::NoVolume);
+return Err(NO_CAPACITY);
             }
         }
         Ok(choices)
@@ -354,8 +374,7 @@ impl Volumes {
         if annotation(claim, SELECTED_NODE).is_some_and(|selected| selected != node.name()) {
             return false;
         }
-        let class = class_of_claim(claim).and_then(|name| self.classes.get(name));
-        let Some(class) = class else { return false };
+        let Some(class) = self.class(claim) else { return false };
         if class.provisioner == LOCAL_PROVISIONER && self.without_directory.contains(node.name()) {
             return false;
         }
@@ -374,12 +393,17 @@ impl Volumes {
 /// Whether the node is in the zone and region that the volume's labels name. A node with
 /// neither label is in all of them.
 fn is_in_zone(volume: &PersistentVolume, node: &NodeInfo) -> bool {
-    let keys = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
-    let agrees = |key: &str| {
+    const ZONE: &str = "topology.kubernetes.io/zone";
+    const REGION: &str = "topology.kubernetes.io/region";
+    // Each label with its present name.
+    let keys = [(ZONE, ZONE), (REGION, REGION), ("failure-domain.beta.kubernetes.io/zone", ZONE), ("failure-domain.beta.kubernetes.io/region", REGION)];
+    let agrees = |(key, present): (&str, &str)| {
         let places = volume.metadata.labels.as_ref().and_then(|labels| labels.get(key));
-        places.is_none_or(|places| places.split("__").any(|one| node.label(key) == Some(one)))
+        let own = node.label(key).or(node.label(present));
+        // Upstream ignores a label with an empty part.
+        places.is_none_or(|places| places.split("__").any(|one| one.is_empty() || own == Some(one)))
     };
-    keys.iter().all(|key| node.label(key).is_none()) || keys.into_iter().all(agrees)
+    keys.iter().all(|(key, _)| node.label(key).is_none()) || keys.into_iter().all(agrees)
 }
 
 /// Whether the volume is accessible from the node.
@@ -390,224 +414,4 @@ fn reaches(volume: &PersistentVolume, node: &NodeInfo) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::{Value, json};
-
-    use super::*;
-    use crate::cluster::Cluster;
-    use crate::place::place;
-    use crate::testing::{node, pod, typed};
-
-    fn cluster(objects: Vec<Value>) -> Cluster {
-        let mut cluster = Cluster::default();
-        for name in ["a", "b"] {
-            cluster.upsert_node(&node(name, json!({})));
-        }
-        for mut object in objects {
-            object["metadata"]["namespace"] = json!("default");
-            let volumes = cluster.volumes_mut();
-            match object["kind"].as_str() {
-                Some("PersistentVolumeClaim") => volumes.upsert_claim(typed(object)),
-                Some("StorageClass") => volumes.upsert_class(typed(object)),
-                _ => volumes.upsert_volume(typed(object)),
-            }
-        }
-        cluster
-    }
-
-    fn claim(name: &str, class: &str, annotations: Value, volume: &str) -> Value {
-        json!({"kind": "PersistentVolumeClaim", "metadata": {"name": name, "uid": name, "annotations": annotations},
-               "spec": {"storageClassName": class, "volumeName": volume, "accessModes": ["ReadWriteOnce"],
-                        "resources": {"requests": {"storage": "1Gi"}}}})
-    }
-
-    fn volume(name: &str, host: &str) -> Value {
-        json!({"metadata": {"name": name}, "status": {"phase": "Available"},
-               "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "storageClassName": "later",
-                        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
-                            {"key": "kubernetes.io/hostname", "operator": "In", "values": [host]}]}]}}}})
-    }
-
-    fn class(provisioner: &str) -> Value {
-        json!({"kind": "StorageClass", "metadata": {"name": "later"}, "provisioner": provisioner, "volumeBindingMode": WAIT_FOR_CONSUMER})
-    }
-
-    fn user(name: &str) -> PodInfo {
-        pod(
-            name,
-            json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}),
-        )
-    }
-
-    #[test]
-    fn a_pod_runs_where_its_claims_can_be_used() {
-        let bound = || json!({BIND_COMPLETED: "yes"});
-        let no = "kubernetes.io/no-provisioner";
-        let cases = [
-            ("bound", vec![claim("data", "later", bound(), "v"), volume("v", "b")], Ok("b")),
-            (
-                "volume elsewhere",
-                vec![claim("data", "later", bound(), "v"), volume("v", "c")],
-                Err(
-                    "0/2 nodes are available: 2 node(s) didn't match PersistentVolume's node affinity.",
-                ),
-            ),
-            (
-                "no claim",
-                vec![],
-                Err("0/2 nodes are available: persistentvolumeclaim \"data\" not found."),
-            ),
-            (
-                "volume is gone",
-                vec![claim("data", "later", bound(), "v")],
-                Err(
-                    "0/2 nodes are available: persistentvolumeclaim \"data\" bound to non-existent persistentvolume \"v\".",
-                ),
-            ),
-            (
-                "not bound yet",
-                vec![claim("data", "now", Value::Null, "")],
-                Err("0/2 nodes are available: pod has unbound immediate PersistentVolumeClaims."),
-            ),
-            (
-                "free volume",
-                vec![claim("data", "later", Value::Null, ""), class(no), volume("v", "b")],
-                Ok("b"),
-            ),
-            (
-                "none free",
-                vec![claim("data", "later", Value::Null, ""), class(no)],
-                Err(
-                    "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.",
-                ),
-            ),
-            (
-                "provisioned anywhere",
-                vec![claim("data", "later", Value::Null, ""), class("x/y")],
-                Ok("a"),
-            ),
-            (
-                "provisioning on another node",
-                vec![
-                    claim("data", "later", json!({SELECTED_NODE: "b"}), ""),
-                    class("x/y"),
-                    volume("v", "a"),
-                ],
-                Ok("b"),
-            ),
-        ];
-        for (name, objects, expected) in cases {
-            let placed =
-                place(&user("p"), &cluster(objects)).map_err(|refused| refused.to_string());
-            assert_eq!(placed.as_deref().map_err(String::as_str), expected, "{name}");
-        }
-    }
-
-    #[test]
-    fn an_assumed_volume_is_used_once_and_its_claim_stays_on_the_node() {
-        let objects = vec![
-            claim("data", "later", Value::Null, ""),
-            claim("other", "later", Value::Null, ""),
-            class("kubernetes.io/no-provisioner"),
-            volume("v", "b"),
-        ];
-        let mut cluster = cluster(objects);
-        let first = user("first");
-        let wants = cluster.wants(&first).unwrap();
-        assert!(wants.must_wait());
-        let choices = cluster.volumes().choose(&wants, cluster.node("b").unwrap()).unwrap();
-        assert!(matches!(&choices[..], [Choice::Take(..)]));
-        cluster.volumes_mut().assume("b", &choices);
-        let mut second = user("second");
-        assert_eq!(place(&second, &cluster), Ok("b".into()), "shares the claim");
-        let spec = json!({"containers": [], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "other"}}]});
-        second.spec = Arc::new(typed(spec));
-        assert!(place(&second, &cluster).is_err(), "the volume is assumed");
-        cluster.volumes_mut().forget_assumed(choices.iter().map(Choice::claim));
-        assert_eq!(place(&second, &cluster), Ok("b".into()));
-    }
-
-    #[test]
-    fn a_node_rejected_by_the_provisioner_is_chosen_again() {
-        let mut cluster =
-            cluster(vec![claim("data", "later", json!({SELECTED_NODE: "b"}), ""), class("x/y")]);
-        let pod = user("p");
-        let wants = cluster.wants(&pod).unwrap();
-        let choices = cluster.volumes().choose(&wants, cluster.node("b").unwrap()).unwrap();
-        cluster.volumes_mut().assume("b", &choices);
-        assert!(cluster.volumes().has_assumed(&pod));
-        let mut back = claim("data", "later", Value::Null, "");
-        back["metadata"]["namespace"] = json!("default");
-        cluster.volumes_mut().upsert_claim(typed(back));
-        assert!(!cluster.volumes().has_assumed(&pod));
-        assert_eq!(place(&pod, &cluster), Ok("a".into()));
-    }
-
-    #[test]
-    fn an_ephemeral_volume_needs_the_pods_own_claim() {
-        let pod = pod("p", json!({"volumes": [{"name": "v", "ephemeral": {}}]}));
-        for (uid, fits) in [("p", true), ("earlier", false)] {
-            let mut claim = claim("p-v", "later", json!({BIND_COMPLETED: "yes"}), "v");
-            claim["metadata"]["ownerReferences"] = json!([{"uid": uid, "controller": true}]);
-            assert_eq!(place(&pod, &cluster(vec![claim, volume("v", "b")])).is_ok(), fits, "{uid}");
-        }
-    }
-
-    #[test]
-    fn a_choice_ends_with_its_volume_its_reservation_or_a_new_list() {
-        let ends: [fn(&mut Volumes); 3] = [
-            |volumes| volumes.remove_volume(&typed(volume("v", "b"))),
-            |volumes| volumes.upsert_volume(typed(volume("v", "b"))),
-            Volumes::clear_claims,
-        ];
-        for end in ends {
-            let (mut volumes, mut data) = (Volumes::default(), claim("data", "", Value::Null, ""));
-            data["metadata"]["namespace"] = json!("default");
-            let mut taken = volume("v", "b");
-            volumes.assume(
-                "b",
-                &[Choice::Take(Arc::new(typed(data)), Arc::new(typed(taken.clone())))],
-            );
-            taken["spec"]["claimRef"] = json!({"uid": "data"});
-            volumes.upsert_volume(typed(taken));
-            assert!(volumes.has_assumed(&user("p")));
-            end(&mut volumes);
-            assert!(!volumes.has_assumed(&user("p")));
-        }
-    }
-
-    #[test]
-    fn zone_labels_of_a_volume_select_nodes() {
-        use crate::testing::{cluster, zone};
-        let cluster = cluster(&[("a", zone("x")), ("b", zone("z")), ("c", json!({}))], vec![]);
-        let fits = cluster.nodes().iter().map(|node| is_in_zone(&typed(zone("y__z")), node));
-        assert_eq!(Vec::from_iter(fits), [false, true, true]);
-    }
-
-    #[test]
-    fn read_write_once_pod_allows_one_pod() {
-        let mut once = claim("data", "later", json!({BIND_COMPLETED: "yes"}), "v");
-        once["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
-        let mut cluster = cluster(vec![once, volume("v", "b")]);
-        assert_eq!(place(&user("p"), &cluster), Ok("b".into()));
-        cluster.nominate(Arc::new(user("q")), "b");
-        assert!(place(&user("p"), &cluster).is_err(), "the claim is kept for a nominee");
-        cluster.withdraw("q");
-        cluster.upsert_pod(Arc::new(PodInfo { node: Some("b".into()), ..user("q") }));
-        assert_eq!(
-            place(&user("p"), &cluster).unwrap_err().to_string(),
-            "0/2 nodes are available: 2 node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod."
-        );
-    }
-
-    #[test]
-    fn a_local_volume_needs_a_node_with_a_directory() {
-        let mut cluster =
-            cluster(vec![claim("data", "later", Value::Null, ""), class(LOCAL_PROVISIONER)]);
-        assert!(place(&user("p"), &cluster).is_err());
-        let able = node("b", json!({"metadata": {"annotations": {LOCAL_VOLUMES_DIR: "/v"}}}));
-        assert!(cluster.upsert_node(&able), "wakes the pod");
-        assert!(!cluster.upsert_node(&able));
-        assert_eq!(place(&user("p"), &cluster), Ok("b".into()));
-    }
-}
+mod tests;

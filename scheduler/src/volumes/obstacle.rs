@@ -1,0 +1,161 @@
+//! Finds the claim that keeps a pod from running, with the cause and the way out.
+//!
+//! Provisioners report failures only in Events about the claim, so those are read too.
+
+use std::fmt;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Event, PersistentVolume, PersistentVolumeClaim};
+use skiff_api::csi::is_built_in;
+use skiff_api::volume::{LOCAL_PROVISIONER, PROVISIONED_BY, class_of_claim};
+use skiff_client::Change;
+
+use super::{Volumes, claims_of, is_bound, is_lost, key_of, reaches, volume_name};
+use crate::filter::{Refusal, every_refusal};
+use crate::node_info::NodeInfo;
+use crate::pod_info::PodInfo;
+
+/// Time in which a running provisioner announces its work.
+pub(crate) const FIRST_SIGN: Duration = Duration::from_secs(3);
+/// Time that this work may take before it is reported.
+pub(crate) const SLOW: Duration = Duration::from_secs(60);
+
+pub(crate) struct Obstacle {
+    cause: String,
+    pub(crate) way_out: String,
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}. To solve this, {}.", self.cause.trim_end_matches('.'), self.way_out)
+    }
+}
+
+/// The Events about an unbound claim.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Heard {
+    /// Whether its provisioner has begun.
+    has_begun: bool,
+    /// The revision and the message of the last warning.
+    warning: Option<(u64, String)>,
+}
+
+impl Volumes {
+    /// Notes an Event about a claim. A warning outlasts its Event while the claim is unbound.
+    pub(crate) fn hear(&mut self, change: &Change<Event>) {
+        let (Change::Put(event) | Change::Delete(event)) = change else { return };
+        let about = &event.involved_object;
+        let [namespace, name, uid, message] = [&event.metadata.namespace, &about.name, &about.uid, &event.message]
+            .map(|text| text.clone().unwrap_or_default());
+        let claim = self.claims.get(&(namespace.clone(), name)).filter(|one| one.metadata.uid == about.uid);
+        if claim.map_or(matches!(change, Change::Delete(_)), |claim| is_bound(claim)) {
+            self.heard.remove(&(namespace, uid));
+            return;
+        }
+        let heard = self.heard.entry((namespace, uid)).or_default();
+        heard.has_begun |= event.reason.as_deref() == Some("Provisioning");
+        // A missing class is seen directly, and its Event stays when the class has come.
+        if matches!(change, Change::Put(_))
+            && event.type_.as_deref() == Some("Warning")
+            && !message.starts_with("storageclass.")
+        {
+            let revision = event.metadata.resource_version.as_deref().and_then(|it| it.parse().ok());
+            let warning = (revision.unwrap_or(0), format!("{message:.500}"));
+            heard.warning = heard.warning.take().max(Some(warning));
+        }
+    }
+
+    /// The first obstacle among the pod's claims. `waited` is the time since its node was chosen.
+    pub(crate) fn obstacle(&self, pod: &PodInfo, nodes: &[NodeInfo], waited: Duration) -> Option<Obstacle> {
+        claims_of(pod).find_map(|key| {
+            let claim = self.claims.get(&key)?;
+            let (cause, way_out) = if is_lost(claim) {
+                let way_out = "create its PersistentVolume again, or replace the claim";
+                ("has lost its volume".to_owned(), way_out.to_owned())
+            } else if is_bound(claim) {
+                self.stranded(claim, pod, nodes)?
+            } else {
+                self.unbound(claim, waited)?
+            };
+            Some(Obstacle { cause: format!("Claim {} {cause}", key.1), way_out })
+        })
+    }
+
+    fn unbound(&self, claim: &PersistentVolumeClaim, waited: Duration) -> Option<(String, String)> {
+        let (namespace, name) = key_of(claim);
+        let describe = format!("kubectl describe pvc {name} -n {namespace}");
+        let heard = self.heard.get(&heard_key(claim)).cloned().unwrap_or_default();
+        if let Some((_, warning)) = heard.warning {
+            let way_out = format!("remove that cause, or create the claim again with another spec or class ({describe})");
+            return Some((format!("gets no volume: {warning}"), way_out));
+        }
+        if let Some(volume) = volume_name(claim) {
+            let way_out = "create that volume, or the claim again without volumeName";
+            let missing = (format!("names the missing PersistentVolume {volume}"), way_out.to_owned());
+            return (!self.volumes.contains_key(volume)).then_some(missing);
+        }
+        let Some(class) = self.class(claim) else {
+            let cause = match class_of_claim(claim).unwrap_or_default() {
+                "" => "has no StorageClass, and no free volume fits".to_owned(),
+                class => format!("names the missing StorageClass {class}, and no free volume fits"),
+            };
+            let way_out = "create a matching PersistentVolume, or the claim again with an existing class (kubectl get storageclasses)";
+            return Some((cause, way_out.to_owned()));
+        };
+        let maker = class.provisioner.as_str();
+        let cause = if maker == "kubernetes.io/no-provisioner" {
+            return None;
+        } else if heard.has_begun || is_built_in(maker) {
+            (waited >= SLOW || !self.waits(claim)).then_some("still waits for")?
+        } else {
+            (waited >= FIRST_SIGN || !self.waits(claim)).then_some("has no answer from")?
+        };
+        let way_out = format!("wait for it, or check that it is installed and runs ({describe})");
+        Some((format!("{cause} the provisioner {maker}"), way_out))
+    }
+
+    /// A local volume on a node that is cordoned, not ready or gone.
+    fn stranded(&self, claim: &PersistentVolumeClaim, pod: &PodInfo, nodes: &[NodeInfo]) -> Option<(String, String)> {
+        let volume = self.local_volume(claim)?;
+        let Some(home) = nodes.iter().find(|node| reaches(volume, node)) else {
+            let way_out = "let that node join again, or create the claim again and fill it from an export (skiffctl volume import)";
+            return Some(("has its data on a node that has left the cluster".to_owned(), way_out.to_owned()));
+        };
+        let (name, refusals) = (home.name(), every_refusal(pod, home));
+        let target = nodes.iter().find(|node| {
+            !self.without_directory.contains(node.name()) && every_refusal(pod, node).is_empty()
+        });
+        let command = move_command(claim, target.map_or("NODE", NodeInfo::name));
+        let is_down = home.properties.taints.iter().any(|taint| {
+            matches!(taint.key.strip_prefix("node.kubernetes.io/"), Some("not-ready" | "unreachable"))
+        });
+        let (state, way_out) = match refusals.first()? {
+            _ if is_down => ("not ready", format!("start {name}; then the volume can be moved ({command})")),
+            Refusal::Cordoned => ("cordoned", format!("move the volume ({command}), or run kubectl uncordon {name}")),
+            _ => return None,
+        };
+        Some((format!("has its data on node {name}, which is {state}"), way_out))
+    }
+
+    /// The commands that bring the pod's local volumes to the node.
+    pub(crate) fn moves(&self, pod: &PodInfo, node: &NodeInfo) -> Vec<String> {
+        let claims = claims_of(pod).filter_map(|key| self.claims.get(&key));
+        let away = claims.filter(|claim| self.local_volume(claim).is_some_and(|it| !reaches(it, node)));
+        away.map(|claim| move_command(claim, node.name())).collect()
+    }
+
+    fn local_volume(&self, claim: &PersistentVolumeClaim) -> Option<&PersistentVolume> {
+        let volume: &PersistentVolume = self.volumes.get(volume_name(claim)?)?;
+        (volume.metadata.annotations.as_ref()?.get(PROVISIONED_BY)? == LOCAL_PROVISIONER).then_some(volume)
+    }
+}
+
+/// A claim's namespace and uid.
+pub(super) fn heard_key(claim: &PersistentVolumeClaim) -> (String, String) {
+    (key_of(claim).0, claim.metadata.uid.clone().unwrap_or_default())
+}
+
+fn move_command(claim: &PersistentVolumeClaim, node: &str) -> String {
+    let (namespace, name) = key_of(claim);
+    format!("skiffctl volume move {name} --to {node} -n {namespace}")
+}
