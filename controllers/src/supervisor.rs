@@ -33,7 +33,10 @@ use crate::resource_quota::{self, ResourceQuotas};
 use crate::runner::{self, Controller};
 use crate::statefulset::StatefulSets;
 use crate::token_secrets::{IssueToken, TokenSecrets};
-use crate::volume::{Attacher, report_external_resizes, ClaimProtection, EphemeralVolumes, VolumeBinder, VolumeProtection};
+use crate::volume::{
+    Attacher, ClaimProtection, EphemeralVolumes, VolumeBinder, VolumeProtection,
+    report_external_resizes,
+};
 
 /// Like [`run_with_tokens`], for a caller that cannot sign tokens: token Secrets stay as they are.
 pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> anyhow::Result<()> {

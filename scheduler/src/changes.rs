@@ -41,8 +41,8 @@ impl Changes {
 
     fn that_lift(refusal: &Refusal) -> Self {
         match refusal {
-_ if *refusal == TOO_MANY_VOLUMES => Self::STORAGE | Self::POD_GONE,
-_ if *refusal == NO_CAPACITY => Self::STORAGE,
+            _ if *refusal == TOO_MANY_VOLUMES => Self::STORAGE | Self::POD_GONE,
+            _ if *refusal == NO_CAPACITY => Self::STORAGE,
             Refusal::Cordoned
             | Refusal::NodeName
             | Refusal::Taint { .. }

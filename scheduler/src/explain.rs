@@ -234,8 +234,11 @@ fn alternatives(refused: &[RefusedNode]) -> Vec<String> {
 /// A change that would lift a refusal.
 fn change(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &Volumes) -> String {
     match refusal {
-_ if *refusal == TOO_MANY_VOLUMES => "remove a pod with a volume of the same driver".into(),
-_ if *refusal == NO_CAPACITY => "request less storage, or give the driver more (kubectl get csistoragecapacities -A)".into(),
+        _ if *refusal == TOO_MANY_VOLUMES => "remove a pod with a volume of the same driver".into(),
+        _ if *refusal == NO_CAPACITY => {
+            "request less storage, or give the driver more (kubectl get csistoragecapacities -A)"
+                .into()
+        }
         Refusal::Cordoned => format!("make it schedulable (kubectl uncordon {})", node.name()),
         Refusal::NodeName => "remove spec.nodeName from the pod".into(),
         Refusal::Taint { key, value } => {
@@ -272,9 +275,9 @@ _ if *refusal == NO_CAPACITY => "request less storage, or give the driver more (
         }
         Refusal::VolumeTaken => "remove the other pod that uses the ReadWriteOncePod claim".into(),
         Refusal::VolumeElsewhere => match &volumes.moves(pod, node)[..] {
-[] => "use a volume that is accessible from this node".into(),
-commands => format!("move the data there ({})", commands.join("; ")),
-},
+            [] => "use a volume that is accessible from this node".into(),
+            commands => format!("move the data there ({})", commands.join("; ")),
+        },
         Refusal::NoVolume => "create a matching PersistentVolume for this node".into(),
     }
 }

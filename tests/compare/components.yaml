@@ -44,7 +44,9 @@ controllers:
   namespace-controller: controllers/src/namespace/mod.rs
   node-ipam-controller: controllers/src/node/ipam.rs
   node-lifecycle-controller: controllers/src/node/lifecycle.rs
+  persistentvolume-attach-detach-controller: controllers/src/volume/attach/mod.rs
   persistentvolume-binder-controller: controllers/src/volume/binder.rs
+  persistentvolume-expander-controller: controllers/src/volume/external_resize.rs
   persistentvolume-protection-controller: controllers/src/volume/protection.rs
   persistentvolumeclaim-protection-controller: controllers/src/volume/protection.rs
   pod-garbage-collector-controller: controllers/src/podgc.rs
@@ -64,15 +66,13 @@ controllers:
   kube-apiserver-serving-clustertrustbundle-publisher-controller: {absent: "Its feature gate is off by default."}
   legacy-serviceaccount-token-cleaner-controller: {absent: "It removes the Secrets that Kubernetes generated before 1.24."}
   node-route-controller: {absent: "It needs a cloud provider."}
-  persistentvolume-attach-detach-controller: {absent: "Skiff has no CSI."}
-  persistentvolume-expander-controller: {absent: "Skiff has no CSI."}
   podcertificaterequest-cleaner-controller: {absent: "Its feature gate is off by default."}
   resourceclaim-controller: {absent: "Devices are not allocated by claim."}
   service-cidr-controller: {absent: "ServiceCIDRs are stored only; --service-cidr sets the range."}
   storage-version-migrator-controller: {absent: "Its feature gate is off by default."}
   storageversion-garbage-collector-controller: {absent: "Its feature gate is off by default."}
   ttl-controller: {absent: "Its annotation only tunes kubelets that poll Secrets and ConfigMaps; agents watch them."}
-  volumeattributesclass-protection-controller: {absent: "Skiff has no CSI."}
+  volumeattributesclass-protection-controller: {absent: "Only drivers read these classes."}
 
 # Feature gates that 1.35 turned on. The comparison turns them on in 1.34.
 features:

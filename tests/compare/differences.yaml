@@ -361,6 +361,6 @@ ValidatingWebhookConfiguration:
     where: ^\.metadata\.generation$
 
 VolumeAttributesClass:
-  - meant: The kind is stored only, and no controller would remove the finalizer.
+  - meant: Only drivers read the kind, and no controller would remove the finalizer.
     class: object
     upstream: ^\["kubernetes\.io/vac-protection"\]$

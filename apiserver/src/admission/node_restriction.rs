@@ -250,7 +250,10 @@ fn check_claim(request: &Attributes<'_>, node: &str, claim: &Value) -> Result<()
     };
     let is_status = request.info.subresource == "status";
     ensure(is_status && request.old.is_some_and(|old| rest(old) == rest(claim)), || {
-        format!("node {node:?} can only update these fields of a claim's status: {}", OPEN.join(", "))
+        format!(
+            "node {node:?} can only update these fields of a claim's status: {}",
+            OPEN.join(", ")
+        )
     })
 }
 
@@ -278,9 +281,10 @@ fn check_token(request: &Attributes<'_>, node: &str, review: &Value) -> Result<(
         let (namespace, account) = (&request.info.namespace, &request.info.name);
         let verb = "request-serviceaccounts-token-audience";
         let granted = || request.may(verb, "", audience, namespace, account);
-        ensure(pod.as_ref().is_some_and(|pod| names_audience(request, pod, audience)) || granted(), || {
-            format!("audience {audience:?} not found in pod spec volume")
-        })?;
+        ensure(
+            pod.as_ref().is_some_and(|pod| names_audience(request, pod, audience)) || granted(),
+            || format!("audience {audience:?} not found in pod spec volume"),
+        )?;
     }
     Ok(())
 }
@@ -305,5 +309,7 @@ fn csi_driver(request: &Attributes<'_>, pod: &Value, volume: &Value) -> Option<V
     };
     let Some(claim) = claim_name(pod, volume) else { return driver(volume) };
     let claim = objects.get("", "persistentvolumeclaims", meta::namespace(pod), &claim)?;
-    driver(&objects.get("", "persistentvolumes", "", claim["spec"]["volumeName"].as_str()?)?["spec"])
+    driver(
+        &objects.get("", "persistentvolumes", "", claim["spec"]["volumeName"].as_str()?)?["spec"],
+    )
 }

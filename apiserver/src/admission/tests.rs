@@ -199,8 +199,17 @@ async fn nodes_write_only_their_own_objects() {
         let spec = json!({ "tokenRequests": [{ "audience": name }] });
         ("storage.k8s.io", "csidrivers", json!({ "metadata": { "name": name }, "spec": spec }))
     };
-    let chain = chain(&[namespace("a", false), account("default"), ("", "pods", bound.clone()),
-        ("", "persistentvolumeclaims", unchanged.clone()), ("", "persistentvolumes", volume), driver("inline"), driver("disk"), driver("elsewhere")]).await;
+    let chain = chain(&[
+        namespace("a", false),
+        account("default"),
+        ("", "pods", bound.clone()),
+        ("", "persistentvolumeclaims", unchanged.clone()),
+        ("", "persistentvolumes", volume),
+        driver("inline"),
+        driver("disk"),
+        driver("elsewhere"),
+    ])
+    .await;
     let node = |name: &str| UserInfo::new(&format!("system:node:{name}"), ["system:nodes"]);
     let put = |path: &str, name: &str| info(http::Method::PUT, path, name);
     let status = put("/api/v1/namespaces/a/pods/p/status", "p");

@@ -148,10 +148,9 @@ pub fn decide(graph: &NodeGraph, node: &str, asked: &Attributes<'_>) -> Decision
     let reads_one = reads && !name.is_empty();
     let no_path = "no relationship found between node and this object";
     match (asked.group, asked.resource, subresource) {
-        ("", "secrets", "") => allow(
-            reads_one && graph.refers_to_secret(node, namespace, name),
-            no_path,
-        ),
+        ("", "secrets", "") => {
+            allow(reads_one && graph.refers_to_secret(node, namespace, name), no_path)
+        }
         ("", "configmaps", "") => {
             let known = graph.refers(node, "configmaps", namespace, name);
             allow(reads_one && known, no_path)
@@ -166,7 +165,7 @@ pub fn decide(graph: &NodeGraph, node: &str, asked: &Attributes<'_>) -> Decision
         }
         ("", "persistentvolumes", "") => {
             let is_open = verb == "get" && graph.built_in.contains(name);
-allow(is_open || reads_one && graph.refers_to_volume(node, name), no_path)
+            allow(is_open || reads_one && graph.refers_to_volume(node, name), no_path)
         }
         ("", "pods", "") if verb == "get" => allow(graph.runs(node, namespace, name), no_path),
         ("", "pods", "") if reads => allow(

@@ -66,7 +66,8 @@ pub(super) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> 
                 .context("the server's answer is from another version; try -o json")?;
             print!("{}", render(name, &explanation));
             let conditions = skiff_api::untyped::items(&pod["status"]["conditions"]);
-            let is_ready = conditions.iter().any(|one| one["type"] == "Ready" && one["status"] == "True");
+            let is_ready =
+                conditions.iter().any(|one| one["type"] == "Ready" && one["status"] == "True");
             if explanation.verdict == Verdict::Scheduled && !is_ready {
                 print!("{}", obstacle(session, name).await.unwrap_or_default());
             }
@@ -82,7 +83,8 @@ async fn obstacle(session: &Session, pod: &str) -> Option<String> {
     let trace: Trace = serde_json::from_value(session.get(&path).await.ok()?).ok()?;
     let mut failed = trace.steps.iter().filter(|step| step.state == State::Failed);
     let step = failed.find(|step| matches!(step.stage, Stage::Node | Stage::Volume))?;
-    let (cause, advice) = (escape_controls(&step.message), escape_controls(step.advice.as_deref()?));
+    let (cause, advice) =
+        (escape_controls(&step.message), escape_controls(step.advice.as_deref()?));
     Some(format!("\nIt cannot run there: {cause}\n{advice}\n"))
 }
 

@@ -16,18 +16,27 @@ pub(crate) fn report_external_resizes(context: &Context) {
     context.caches.claims.subscribe(move |old, new| {
         if let Some((old, claim)) = old.zip(new)
             && unmet_request(claim) > unmet_request(old)
-            && let Some(volume) = volume_name(claim).and_then(|name| volumes.get(&Key::new("", name)))
+            && let Some(volume) =
+                volume_name(claim).and_then(|name| volumes.get(&Key::new("", name)))
             && !meta::annotation(&volume.metadata, PROVISIONED_BY).is_some_and(is_built_in)
         {
             let message = "waiting for an external controller to expand this PVC".to_owned();
             let regarding = meta::object_reference(&**claim);
-            events.record("volume_expand", &regarding, Severity::Normal, "ExternalExpanding", message);
+            events.record(
+                "volume_expand",
+                &regarding,
+                Severity::Normal,
+                "ExternalExpanding",
+                message,
+            );
         }
     });
 }
 
 fn unmet_request(claim: &PersistentVolumeClaim) -> Option<Quantity> {
-    let lists = [&claim.spec.as_ref()?.resources.as_ref()?.requests, &claim.status.as_ref()?.capacity];
-    let [requested, capacity] = lists.map(|list| list.as_ref()?.get("storage")?.0.parse::<Quantity>().ok());
+    let lists =
+        [&claim.spec.as_ref()?.resources.as_ref()?.requests, &claim.status.as_ref()?.capacity];
+    let [requested, capacity] =
+        lists.map(|list| list.as_ref()?.get("storage")?.0.parse::<Quantity>().ok());
     requested.filter(|_| requested > capacity)
 }

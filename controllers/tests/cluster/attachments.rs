@@ -45,10 +45,12 @@ async fn a_volume_is_explained_attached_and_taken_from_a_node_out_of_service() {
     let claim = post(&claims, json!({"metadata": {"name": "c"}, "spec": spec})).await;
     let claim = json!({"kind": "PersistentVolumeClaim", "namespace": "default", "name": "c", "uid": claim["metadata"]["uid"]});
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
-    let on = |node: &str| json!({
-        "nodeName": node, "containers": [{"name": "c", "image": "any"}],
-        "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}],
-    });
+    let on = |node: &str| {
+        json!({
+            "nodeName": node, "containers": [{"name": "c", "image": "any"}],
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}],
+        })
+    };
     preemption::add_pod(&pods, "first", on(""), &[]).await;
     shows(client, &why, "kubectl get storageclasses").await;
     let class = json!({"metadata": {"name": "disk"}, "provisioner": "d", "volumeBindingMode": "WaitForFirstConsumer"});
@@ -64,7 +66,8 @@ async fn a_volume_is_explained_attached_and_taken_from_a_node_out_of_service() {
         "claimRef": claim, "csi": {"driver": "d", "volumeHandle": "h"},
     });
     post("/api/v1/persistentvolumes", json!({"metadata": {"name": "v"}, "spec": spec})).await;
-    let [a, b] = ["a", "b"].map(|node| format!("{STORAGE}/volumeattachments/{}", attachment_name("d", "h", node)));
+    let [a, b] = ["a", "b"]
+        .map(|node| format!("{STORAGE}/volumeattachments/{}", attachment_name("d", "h", node)));
     shows(client, &a, "uid").await;
     patch(&a, json!({"metadata": {"finalizers": ["external-attacher/d"]}})).await;
     patch(&format!("{a}/status"), json!({"status": {"attached": true}})).await;

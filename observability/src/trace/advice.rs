@@ -82,13 +82,19 @@ pub(super) fn volume(event: &Object, pod: &Object) -> String {
     if message.contains("multi-attach") {
         "Release the volume on its other node: skiffctl get volumeattachments. Pods on several nodes need a ReadWriteMany claim.".into()
     } else if event.reason == "FailedAttachVolume" {
-        format!("Check that the driver's attacher and its pod on node {node} run, and read their logs: skiffctl get pods -A -o wide")
+        format!(
+            "Check that the driver's attacher and its pod on node {node} run, and read their logs: skiffctl get pods -A -o wide"
+        )
     } else if let Some(advice) = missing_reference(&event.message, pod) {
         advice
     } else if message.contains("driver") || message.contains("rpc error") {
-        format!("Check that the CSI driver runs on node {node}, and read its log: skiffctl describe csinode {node}")
+        format!(
+            "Check that the CSI driver runs on node {node}, and read its log: skiffctl describe csinode {node}"
+        )
     } else if message.contains("nfs") {
-        format!("Check that the NFS server runs and exports the path to node {node}, and run `skiff check` on that node.")
+        format!(
+            "Check that the NFS server runs and exports the path to node {node}, and run `skiff check` on that node."
+        )
     } else {
         format!("Provide the volume's source on node {node}, or correct spec.volumes.")
     }

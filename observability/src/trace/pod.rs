@@ -96,7 +96,9 @@ fn node_obstacle(scope: &Scope<'_>, pod: &Object, events: &[&Object]) -> Option<
     }
     match scope.cluster.find(Kind::Node, "", name) {
         Some(node) if !node.is("Ready") => {
-            return Some(step.failed(&format!("Node {name} is not ready"), &advice::lost_node(pod)));
+            return Some(
+                step.failed(&format!("Node {name} is not ready"), &advice::lost_node(pod)),
+            );
         }
         None if scope.cluster.list(Kind::Node, "").next().is_some() => {
             return Some(step.failed(

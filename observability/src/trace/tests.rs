@@ -255,7 +255,12 @@ fn a_volume_fails_until_it_is_attached_and_mounted() {
     for (revision, (reason, message, expected)) in (2..).zip(events) {
         let event = json!({"involvedObject": {"uid": "p"}, "reason": reason, "message": message});
         put(&mut cluster, Kind::Event, &format!("p.{revision}"), [revision; 2], event);
-        let advice = trace(&cluster, Kind::Pod, "p", &Answers::default()).steps.pop().unwrap().advice;
-        assert_eq!(advice.as_deref().and_then(|text| text.split(' ').next()), expected, "{message}");
+        let advice =
+            trace(&cluster, Kind::Pod, "p", &Answers::default()).steps.pop().unwrap().advice;
+        assert_eq!(
+            advice.as_deref().and_then(|text| text.split(' ').next()),
+            expected,
+            "{message}"
+        );
     }
 }

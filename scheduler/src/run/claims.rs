@@ -25,9 +25,9 @@ pub(super) struct Waiting {
 impl Scheduler {
     /// Writes the choice for the pod's claims, and lets it wait for them.
     pub(super) fn choose(&mut self, pod: Arc<PodInfo>, node: String, choices: Vec<Choice>) {
-let since = Instant::now();
-self.waiting.insert(pod.uid.clone(), Waiting { pod: pod.clone(), node, since });
-self.plan_check(since);
+        let since = Instant::now();
+        self.waiting.insert(pod.uid.clone(), Waiting { pod: pod.clone(), node, since });
+        self.plan_check(since);
         if choices.is_empty() {
             return;
         }
@@ -47,7 +47,7 @@ self.plan_check(since);
     pub(super) fn bind_waiting(&mut self) {
         let waiting: Vec<_> = self.waiting.values().cloned().collect();
         self.next_check = None;
-for Waiting { pod, node, since } in waiting {
+        for Waiting { pod, node, since } in waiting {
             let volumes = self.cluster.volumes();
             let wants = self.cluster.wants(&pod);
             let served = wants.as_ref().is_ok_and(|wants| {
@@ -89,9 +89,19 @@ for Waiting { pod, node, since } in waiting {
         let Waiting { pod, node, .. } = self.waiting.get(uid)?;
         let (verdict, message, changes) = match self.obstacle(pod) {
             Some(found) => (Verdict::Unschedulable, found.to_string(), vec![found.way_out]),
-            None => (Verdict::Schedulable, format!("Waiting for its volumes on {node}."), Vec::new()),
+            None => {
+                (Verdict::Schedulable, format!("Waiting for its volumes on {node}."), Vec::new())
+            }
         };
         let (node, nodes) = (Some(node.clone()), self.cluster.nodes().len());
-        Some(Explanation { verdict, message, changes, node, nodes, fitting: 1, ..Default::default() })
+        Some(Explanation {
+            verdict,
+            message,
+            changes,
+            node,
+            nodes,
+            fitting: 1,
+            ..Default::default()
+        })
     }
 }

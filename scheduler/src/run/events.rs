@@ -134,7 +134,9 @@ impl Scheduler {
                 let reported = self.queue.reported(uid).map(str::to_owned);
                 let waiting = self.explain_waiting(uid);
                 let (placer, cluster) = (&mut self.placer, &mut self.cluster);
-                let answer = if let Some(waiting) = waiting { waiting } else if self.synced.all() {
+                let answer = if let Some(waiting) = waiting {
+                    waiting
+                } else if self.synced.all() {
                     explain(&pod, reported.as_deref(), &self.decisions, placer, cluster)
                 } else {
                     let message =
@@ -177,7 +179,9 @@ impl Scheduler {
     /// Starts the watches that only clusters with such an object need.
     fn start_watches(&mut self, update: &Update) {
         let has_driver = match update {
-            Update::Class(change) => put(change).is_some_and(|one| !csi::is_built_in(&one.provisioner)),
+            Update::Class(change) => {
+                put(change).is_some_and(|one| !csi::is_built_in(&one.provisioner))
+            }
             Update::Volume(change) => put(change).and_then(csi::source).is_some(),
             _ => false,
         };
@@ -185,7 +189,8 @@ impl Scheduler {
             self.needs_csi.cancel();
             self.synced.lacks_csi = !self.cluster.volumes().csi.is_listed();
         }
-        if matches!(update, Update::Claim(change) if put(change).is_some_and(|one| !is_bound(one))) {
+        if matches!(update, Update::Claim(change) if put(change).is_some_and(|one| !is_bound(one)))
+        {
             self.needs_events.cancel();
         }
     }

@@ -23,7 +23,7 @@ fn scheduler() -> Scheduler {
         volumes: true,
         classes: true,
         budgets: true,
-lacks_csi: false,
+        lacks_csi: false,
     };
     scheduler
 }

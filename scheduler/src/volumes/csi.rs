@@ -35,10 +35,14 @@ pub(crate) struct Csi {
 
 impl Csi {
     pub(crate) fn apply(&mut self, change: CsiChange) {
-        let key = |group: &str, uid: &Option<String>| Key::new(group, uid.as_deref().unwrap_or_default());
+        let key =
+            |group: &str, uid: &Option<String>| Key::new(group, uid.as_deref().unwrap_or_default());
         match change {
             CsiChange::Driver(change) => self.publishers.apply(*change, |driver| {
-                (Key::of(&driver.metadata), (driver.spec.storage_capacity == Some(true)).then_some(()))
+                (
+                    Key::of(&driver.metadata),
+                    (driver.spec.storage_capacity == Some(true)).then_some(()),
+                )
             }),
             CsiChange::Node(change) => self.limits.apply(*change, |node| {
                 let limits = node.spec.drivers.into_iter().filter_map(|driver| {
@@ -48,17 +52,24 @@ impl Csi {
             }),
             CsiChange::Capacity(change) => self.capacities.apply(*change, |one| {
                 let nodes = one.node_topology.and_then(|it| LabelSelector::from_object(&it).ok());
-                let size = one.maximum_volume_size.or(one.capacity).and_then(|it| it.0.parse().ok());
+                let size =
+                    one.maximum_volume_size.or(one.capacity).and_then(|it| it.0.parse().ok());
                 (key(&one.storage_class_name, &one.metadata.uid), nodes.zip(size))
             }),
             CsiChange::Attachment(change) => self.attachments.apply(*change, |one| {
-                (key(&one.spec.node_name, &one.metadata.uid), one.spec.source.persistent_volume_name)
+                (
+                    key(&one.spec.node_name, &one.metadata.uid),
+                    one.spec.source.persistent_volume_name,
+                )
             }),
         }
     }
 
     pub(crate) fn is_listed(&self) -> bool {
-        self.publishers.is_listed && self.limits.is_listed && self.capacities.is_listed && self.attachments.is_listed
+        self.publishers.is_listed
+            && self.limits.is_listed
+            && self.capacities.is_listed
+            && self.attachments.is_listed
     }
 }
 
@@ -79,7 +90,9 @@ impl Volumes {
         let delayed = wants.delayed.iter().filter_map(|claim| self.identity_of(claim));
         wants.bound.iter().copied().filter_map(identity).chain(delayed).any(|new| {
             all.insert(new)
-                && limits.get(new.0).is_some_and(|limit| all.iter().filter(|one| one.0 == new.0).count() > *limit)
+                && limits
+                    .get(new.0)
+                    .is_some_and(|limit| all.iter().filter(|one| one.0 == new.0).count() > *limit)
         })
     }
 
@@ -98,15 +111,18 @@ impl Volumes {
         if !is_published || annotation(claim, SELECTED_NODE).is_some() {
             return true;
         }
-        let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
+        let requests =
+            claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
         let size = requests.and_then(|all| all.get("storage")?.0.parse::<Quantity>().ok());
         let mut capacities = self.csi.capacities.within(class_of_claim(claim).unwrap_or_default());
-        capacities.any(|(nodes, largest)| Some(*largest) >= size && nodes.matches(|key| node.label(key)))
+        capacities
+            .any(|(nodes, largest)| Some(*largest) >= size && nodes.matches(|key| node.label(key)))
     }
 }
 
 fn identity(volume: &PersistentVolume) -> Option<Identity<'_>> {
-    skiff_api::csi::source(volume).map(|source| (source.driver.as_str(), source.volume_handle.as_str()))
+    skiff_api::csi::source(volume)
+        .map(|source| (source.driver.as_str(), source.volume_handle.as_str()))
 }
 
 /// Projections of one kind, under keys of the caller's choice.

@@ -134,8 +134,8 @@ impl Volumes {
             self.assumed.remove(&key);
         }
         if is_bound(&claim) {
- self.heard.remove(&heard_key(&claim));
-}
+            self.heard.remove(&heard_key(&claim));
+        }
         self.claims.insert(key, Arc::new(claim));
     }
 
@@ -329,8 +329,8 @@ impl Volumes {
             return Err(Refusal::VolumeElsewhere);
         }
         if self.exceeds_limit(wants, node) {
- return Err(TOO_MANY_VOLUMES);
-}
+            return Err(TOO_MANY_VOLUMES);
+        }
         if wants.delayed.is_empty() { Ok(()) } else { self.choose(wants, node).map(drop) }
     }
 
@@ -360,11 +360,11 @@ impl Volumes {
                 used.insert(volume.metadata.name.as_deref().unwrap_or_default());
                 choices.push(Choice::Take(Arc::clone(claim), Arc::clone(volume)));
             } else if !self.may_provision(claim, node) {
-return Err(Refusal::NoVolume);
-} else if self.has_capacity(claim, node) {
+                return Err(Refusal::NoVolume);
+            } else if self.has_capacity(claim, node) {
                 choices.push(Choice::Provision(Arc::clone(claim), node.name().to_owned()));
             } else {
-return Err(NO_CAPACITY);
+                return Err(NO_CAPACITY);
             }
         }
         Ok(choices)
@@ -396,7 +396,12 @@ fn is_in_zone(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     const ZONE: &str = "topology.kubernetes.io/zone";
     const REGION: &str = "topology.kubernetes.io/region";
     // Each label with its present name.
-    let keys = [(ZONE, ZONE), (REGION, REGION), ("failure-domain.beta.kubernetes.io/zone", ZONE), ("failure-domain.beta.kubernetes.io/region", REGION)];
+    let keys = [
+        (ZONE, ZONE),
+        (REGION, REGION),
+        ("failure-domain.beta.kubernetes.io/zone", ZONE),
+        ("failure-domain.beta.kubernetes.io/region", REGION),
+    ];
     let agrees = |(key, present): (&str, &str)| {
         let places = volume.metadata.labels.as_ref().and_then(|labels| labels.get(key));
         let own = node.label(key).or(node.label(present));

@@ -45,9 +45,11 @@ impl Volumes {
     pub(crate) fn hear(&mut self, change: &Change<Event>) {
         let (Change::Put(event) | Change::Delete(event)) = change else { return };
         let about = &event.involved_object;
-        let [namespace, name, uid, message] = [&event.metadata.namespace, &about.name, &about.uid, &event.message]
-            .map(|text| text.clone().unwrap_or_default());
-        let claim = self.claims.get(&(namespace.clone(), name)).filter(|one| one.metadata.uid == about.uid);
+        let [namespace, name, uid, message] =
+            [&event.metadata.namespace, &about.name, &about.uid, &event.message]
+                .map(|text| text.clone().unwrap_or_default());
+        let claim =
+            self.claims.get(&(namespace.clone(), name)).filter(|one| one.metadata.uid == about.uid);
         if claim.map_or(matches!(change, Change::Delete(_)), |claim| is_bound(claim)) {
             self.heard.remove(&(namespace, uid));
             return;
@@ -59,14 +61,20 @@ impl Volumes {
             && event.type_.as_deref() == Some("Warning")
             && !message.starts_with("storageclass.")
         {
-            let revision = event.metadata.resource_version.as_deref().and_then(|it| it.parse().ok());
+            let revision =
+                event.metadata.resource_version.as_deref().and_then(|it| it.parse().ok());
             let warning = (revision.unwrap_or(0), format!("{message:.500}"));
             heard.warning = heard.warning.take().max(Some(warning));
         }
     }
 
     /// The first obstacle among the pod's claims. `waited` is the time since its node was chosen.
-    pub(crate) fn obstacle(&self, pod: &PodInfo, nodes: &[NodeInfo], waited: Duration) -> Option<Obstacle> {
+    pub(crate) fn obstacle(
+        &self,
+        pod: &PodInfo,
+        nodes: &[NodeInfo],
+        waited: Duration,
+    ) -> Option<Obstacle> {
         claims_of(pod).find_map(|key| {
             let claim = self.claims.get(&key)?;
             let (cause, way_out) = if is_lost(claim) {
@@ -86,12 +94,15 @@ impl Volumes {
         let describe = format!("kubectl describe pvc {name} -n {namespace}");
         let heard = self.heard.get(&heard_key(claim)).cloned().unwrap_or_default();
         if let Some((_, warning)) = heard.warning {
-            let way_out = format!("remove that cause, or create the claim again with another spec or class ({describe})");
+            let way_out = format!(
+                "remove that cause, or create the claim again with another spec or class ({describe})"
+            );
             return Some((format!("gets no volume: {warning}"), way_out));
         }
         if let Some(volume) = volume_name(claim) {
             let way_out = "create that volume, or the claim again without volumeName";
-            let missing = (format!("names the missing PersistentVolume {volume}"), way_out.to_owned());
+            let missing =
+                (format!("names the missing PersistentVolume {volume}"), way_out.to_owned());
             return (!self.volumes.contains_key(volume)).then_some(missing);
         }
         let Some(class) = self.class(claim) else {
@@ -115,11 +126,19 @@ impl Volumes {
     }
 
     /// A local volume on a node that is cordoned, not ready or gone.
-    fn stranded(&self, claim: &PersistentVolumeClaim, pod: &PodInfo, nodes: &[NodeInfo]) -> Option<(String, String)> {
+    fn stranded(
+        &self,
+        claim: &PersistentVolumeClaim,
+        pod: &PodInfo,
+        nodes: &[NodeInfo],
+    ) -> Option<(String, String)> {
         let volume = self.local_volume(claim)?;
         let Some(home) = nodes.iter().find(|node| reaches(volume, node)) else {
             let way_out = "let that node join again, or create the claim again and fill it from an export (skiffctl volume import)";
-            return Some(("has its data on a node that has left the cluster".to_owned(), way_out.to_owned()));
+            return Some((
+                "has its data on a node that has left the cluster".to_owned(),
+                way_out.to_owned(),
+            ));
         };
         let (name, refusals) = (home.name(), every_refusal(pod, home));
         let target = nodes.iter().find(|node| {
@@ -127,11 +146,18 @@ impl Volumes {
         });
         let command = move_command(claim, target.map_or("NODE", NodeInfo::name));
         let is_down = home.properties.taints.iter().any(|taint| {
-            matches!(taint.key.strip_prefix("node.kubernetes.io/"), Some("not-ready" | "unreachable"))
+            matches!(
+                taint.key.strip_prefix("node.kubernetes.io/"),
+                Some("not-ready" | "unreachable")
+            )
         });
         let (state, way_out) = match refusals.first()? {
-            _ if is_down => ("not ready", format!("start {name}; then the volume can be moved ({command})")),
-            Refusal::Cordoned => ("cordoned", format!("move the volume ({command}), or run kubectl uncordon {name}")),
+            _ if is_down => {
+                ("not ready", format!("start {name}; then the volume can be moved ({command})"))
+            }
+            Refusal::Cordoned => {
+                ("cordoned", format!("move the volume ({command}), or run kubectl uncordon {name}"))
+            }
             _ => return None,
         };
         Some((format!("has its data on node {name}, which is {state}"), way_out))
@@ -140,13 +166,15 @@ impl Volumes {
     /// The commands that bring the pod's local volumes to the node.
     pub(crate) fn moves(&self, pod: &PodInfo, node: &NodeInfo) -> Vec<String> {
         let claims = claims_of(pod).filter_map(|key| self.claims.get(&key));
-        let away = claims.filter(|claim| self.local_volume(claim).is_some_and(|it| !reaches(it, node)));
+        let away =
+            claims.filter(|claim| self.local_volume(claim).is_some_and(|it| !reaches(it, node)));
         away.map(|claim| move_command(claim, node.name())).collect()
     }
 
     fn local_volume(&self, claim: &PersistentVolumeClaim) -> Option<&PersistentVolume> {
         let volume: &PersistentVolume = self.volumes.get(volume_name(claim)?)?;
-        (volume.metadata.annotations.as_ref()?.get(PROVISIONED_BY)? == LOCAL_PROVISIONER).then_some(volume)
+        (volume.metadata.annotations.as_ref()?.get(PROVISIONED_BY)? == LOCAL_PROVISIONER)
+            .then_some(volume)
     }
 }
 

@@ -43,10 +43,7 @@ fn class(provisioner: &str) -> Value {
 }
 
 fn user(name: &str) -> PodInfo {
-    pod(
-        name,
-        json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}),
-    )
+    pod(name, json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}))
 }
 
 #[test]
@@ -107,8 +104,7 @@ fn a_pod_runs_where_its_claims_can_be_used() {
         ),
     ];
     for (name, objects, expected) in cases {
-        let placed =
-            place(&user("p"), &cluster(objects)).map_err(|refused| refused.to_string());
+        let placed = place(&user("p"), &cluster(objects)).map_err(|refused| refused.to_string());
         assert_eq!(placed.as_deref().map_err(String::as_str), expected, "{name}");
     }
 }
@@ -174,10 +170,7 @@ fn a_choice_ends_with_its_volume_its_reservation_or_a_new_list() {
         let (mut volumes, mut data) = (Volumes::default(), claim("data", "", Value::Null, ""));
         data["metadata"]["namespace"] = json!("default");
         let mut taken = volume("v", "b");
-        volumes.assume(
-            "b",
-            &[Choice::Take(Arc::new(typed(data)), Arc::new(typed(taken.clone())))],
-        );
+        volumes.assume("b", &[Choice::Take(Arc::new(typed(data)), Arc::new(typed(taken.clone())))]);
         taken["spec"]["claimRef"] = json!({"uid": "data"});
         volumes.upsert_volume(typed(taken));
         assert!(volumes.has_assumed(&user("p")));
@@ -229,15 +222,29 @@ fn put<K: serde::de::DeserializeOwned>(object: Value) -> Box<skiff_client::Chang
 fn a_volume_counts_once_against_the_limit_until_it_is_detached() {
     let disk = |name: &str| json!({"metadata": {"name": name}, "spec": {"csi": {"driver": "d", "volumeHandle": name}}});
     let data = claim("data", "later", json!({BIND_COMPLETED: "yes"}), "v");
-    let objects = vec![data, claim("new", "later", Value::Null, ""), class("d"), disk("v"), disk("w")];
-    for (attached, used, expected) in [("", "", "a"), ("v", "data", "a"), ("w", "", "max volume count"), ("", "new", "max volume count")] {
+    let objects =
+        vec![data, claim("new", "later", Value::Null, ""), class("d"), disk("v"), disk("w")];
+    for (attached, used, expected) in [
+        ("", "", "a"),
+        ("v", "data", "a"),
+        ("w", "", "max volume count"),
+        ("", "new", "max volume count"),
+    ] {
         let mut cluster = cluster(objects.clone());
         cluster.remove_node("b");
         let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": used}}]);
-        cluster.upsert_pod(Arc::new(PodInfo { node: Some("a".into()), ..pod("q", json!({"volumes": volumes})) }));
-        let (csi, drivers) = (&mut cluster.volumes_mut().csi, json!([{"name": "d", "allocatable": {"count": 1}}]));
-        csi.apply(CsiChange::Node(put(json!({"metadata": {"name": "a"}, "spec": {"drivers": drivers}}))));
-        csi.apply(CsiChange::Attachment(put(json!({"spec": {"nodeName": "a", "source": {"persistentVolumeName": attached}}}))));
+        cluster.upsert_pod(Arc::new(PodInfo {
+            node: Some("a".into()),
+            ..pod("q", json!({"volumes": volumes}))
+        }));
+        let (csi, drivers) =
+            (&mut cluster.volumes_mut().csi, json!([{"name": "d", "allocatable": {"count": 1}}]));
+        csi.apply(CsiChange::Node(put(
+            json!({"metadata": {"name": "a"}, "spec": {"drivers": drivers}}),
+        )));
+        csi.apply(CsiChange::Attachment(put(
+            json!({"spec": {"nodeName": "a", "source": {"persistentVolumeName": attached}}}),
+        )));
         let placed = place(&user("p"), &cluster).unwrap_or_else(|why| why.to_string());
         assert!(placed.trim_end_matches('.').ends_with(expected), "{attached} {used}: {placed}");
     }
@@ -246,10 +253,16 @@ fn a_volume_counts_once_against_the_limit_until_it_is_detached() {
 #[test]
 fn a_new_volume_needs_published_capacity() {
     let mut cluster = cluster(vec![claim("data", "later", Value::Null, ""), class("d")]);
-    let cases = [(false, "1Mi", None, "a"), (true, "1Gi", None, "b"), (true, "1Ti", Some("1Mi"), "enough free storage.")];
+    let cases = [
+        (false, "1Mi", None, "a"),
+        (true, "1Gi", None, "b"),
+        (true, "1Ti", Some("1Mi"), "enough free storage."),
+    ];
     for (publishes, free, largest, expected) in cases {
         let csi = &mut cluster.volumes_mut().csi;
-        csi.apply(CsiChange::Driver(put(json!({"metadata": {"name": "d"}, "spec": {"storageCapacity": publishes}}))));
+        csi.apply(CsiChange::Driver(put(
+            json!({"metadata": {"name": "d"}, "spec": {"storageCapacity": publishes}}),
+        )));
         csi.apply(CsiChange::Capacity(put(json!({
             "storageClassName": "later", "capacity": free, "maximumVolumeSize": largest,
             "nodeTopology": {"matchLabels": {"kubernetes.io/hostname": "b"}},
@@ -261,18 +274,28 @@ fn a_new_volume_needs_published_capacity() {
 
 #[test]
 fn a_stranded_local_volume_has_a_way_out() {
-    let down = json!({"taints": [{"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"}]});
+    let down =
+        json!({"taints": [{"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"}]});
     let cases = [
         ("b", json!({}), "none"),
-        ("b", json!({"unschedulable": true}), "move the volume (skiffctl volume move data --to a -n default)"),
+        (
+            "b",
+            json!({"unschedulable": true}),
+            "move the volume (skiffctl volume move data --to a -n default)",
+        ),
         ("b", down, "start b"),
         ("gone", json!({}), "let that node join"),
     ];
     for (host, spec, expected) in cases {
         let mut local = volume("v", host);
-        local["metadata"]["annotations"] = json!({"pv.kubernetes.io/provisioned-by": LOCAL_PROVISIONER});
-        let mut cluster = cluster(vec![claim("data", "later", json!({BIND_COMPLETED: "yes"}), "v"), local]);
-        cluster.upsert_node(&node("a", json!({"metadata": {"annotations": {LOCAL_VOLUMES_DIR: "/v"}}})));
+        local["metadata"]["annotations"] =
+            json!({"pv.kubernetes.io/provisioned-by": LOCAL_PROVISIONER});
+        let mut cluster =
+            cluster(vec![claim("data", "later", json!({BIND_COMPLETED: "yes"}), "v"), local]);
+        cluster.upsert_node(&node(
+            "a",
+            json!({"metadata": {"annotations": {LOCAL_VOLUMES_DIR: "/v"}}}),
+        ));
         cluster.upsert_node(&node("b", json!({"spec": spec})));
         let found = cluster.volumes().obstacle(&user("p"), cluster.nodes(), Default::default());
         let way_out = found.as_ref().map_or("none", |found| found.way_out.as_str());

@@ -75,11 +75,7 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
         &["lifecycle.postStart.tcpSocket", "lifecycle.preStop.tcpSocket"],
         "hooks need exec, httpGet or sleep",
     ),
-    (
-        &["PersistentVolume spec"],
-        &["local.fsType"],
-        "the directory is mounted as it is",
-    ),
+    (&["PersistentVolume spec"], &["local.fsType"], "the directory is mounted as it is"),
     (
         &["PersistentVolume spec"],
         &["persistentVolumeReclaimPolicy: Recycle"],

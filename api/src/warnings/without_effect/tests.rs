@@ -98,7 +98,7 @@ fn use_draws_a_warning_and_defaults_do_not() {
         (
             "StorageClass",
             json!({"provisioner": "skiff.dev/local", "mountOptions": ["a"]}),
-"mountOptions",
+            "mountOptions",
         ),
         ("StorageClass", json!({"provisioner": "example.com/x", "mountOptions": ["a"]}), ""),
     ];

@@ -83,7 +83,13 @@ pub(super) fn roles() -> Vec<RoleSpec> {
                 events(),
             ],
         ),
-        role("skiff:scheduler", vec![rule(READ, "resource.k8s.io", "resourceclaimtemplates"), rule("list watch", "core", "events")]),
+        role(
+            "skiff:scheduler",
+            vec![
+                rule(READ, "resource.k8s.io", "resourceclaimtemplates"),
+                rule("list watch", "core", "events"),
+            ],
+        ),
         role("skiff:controllers", controller_manager()),
     ];
     roles.extend(certificate_roles());

@@ -120,7 +120,8 @@ impl Attacher {
                     return Ok(());
                 }
                 for user in volume.users_on(node) {
-                    let message = format!("AttachVolume.Attach succeeded for volume \"{}\" ", user.source);
+                    let message =
+                        format!("AttachVolume.Attach succeeded for volume \"{}\" ", user.source);
                     self.record(user, Severity::Normal, "SuccessfulAttachVolume", message);
                 }
             }
@@ -128,9 +129,12 @@ impl Attacher {
             Step::Detach(node, _) => {
                 let Some(attachment) = volume.attachment(node) else { return Ok(()) };
                 self.update_node(volume, node, step).await?;
-                let params = DeleteParams::default().preconditions(meta::identity(&attachment.metadata));
-                let deleted = self.attachments().delete(meta::name(&attachment.metadata), &params).await;
-                ignore_not_found(deleted).doing(|| format!("detach {} from node {node}", volume.name))?;
+                let params =
+                    DeleteParams::default().preconditions(meta::identity(&attachment.metadata));
+                let deleted =
+                    self.attachments().delete(meta::name(&attachment.metadata), &params).await;
+                ignore_not_found(deleted)
+                    .doing(|| format!("detach {} from node {node}", volume.name))?;
             }
         }
         info!(volume = %volume.name, ?step, "applied");
@@ -141,21 +145,32 @@ impl Attacher {
         let users = volume.users_on(node);
         let mut attachment = VolumeAttachment::default();
         attachment.metadata.name = Some(volume.attachment_name(node));
-        attachment.metadata.annotations = Some([(ATTACHED_VOLUME.to_owned(), volume.name.clone())].into());
+        attachment.metadata.annotations =
+            Some([(ATTACHED_VOLUME.to_owned(), volume.name.clone())].into());
         attachment.spec.attacher = volume.driver().to_owned();
         attachment.spec.node_name = node.to_owned();
         attachment.spec.source.persistent_volume_name = users.first().map(|one| one.source.clone());
         let created = self.attachments().create(&PostParams::default(), &attachment).await;
         if let Err(error) = &created {
             for user in users {
-                self.record(user, Severity::Warning, FAILED, obstacle::failure(user, &chain(error)));
+                self.record(
+                    user,
+                    Severity::Warning,
+                    FAILED,
+                    obstacle::failure(user, &chain(error)),
+                );
             }
         }
         created.map(drop).doing(|| format!("attach {} to node {node}", volume.name))
     }
 
     /// Applies a step to the server's Node. Returns whether that changed it.
-    async fn update_node(&self, volume: &Volume, name: &str, step: Step<'_>) -> Result<bool, Error> {
+    async fn update_node(
+        &self,
+        volume: &Volume,
+        name: &str,
+        step: Step<'_>,
+    ) -> Result<bool, Error> {
         let _turn = self.node_turn.lock().await;
         let api: Api<Node> = Api::all(self.context.client.clone());
         let node = unless_absent(name, api.get(name).await).doing(|| format!("get node {name}"))?;
@@ -168,7 +183,8 @@ impl Attacher {
         let listed = node.status.as_ref().and_then(|status| status.volumes_attached.clone());
         let mut listed = listed.unwrap_or_default();
         match (matches!(step, Step::Report(_)), listed.iter().any(|one| one.name == volume.name)) {
-            (true, false) => listed.push(AttachedVolume { name: volume.name.clone(), device_path: String::new() }),
+            (true, false) => listed
+                .push(AttachedVolume { name: volume.name.clone(), device_path: String::new() }),
             (false, true) => listed.retain(|one| one.name != volume.name),
             _ => return Ok(false),
         }
@@ -180,7 +196,8 @@ impl Attacher {
     fn warn(&self, volume: &Volume, user: &User) -> Option<Duration> {
         let Some(message) = obstacle::warning(volume, user, meta::now()) else {
             let node = pods::node_name(&user.pod);
-            let waits = volume.attachment(node).is_some() && volume.shows(Evidence::Unreported, node);
+            let waits =
+                volume.attachment(node).is_some() && volume.shows(Evidence::Unreported, node);
             return waits.then_some(obstacle::FIRST_SIGN);
         };
         let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);

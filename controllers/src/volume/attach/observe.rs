@@ -44,7 +44,8 @@ pub(super) fn volume(caches: &Caches, name: &str, listed: Option<Vec<VolumeAttac
     let names = volume.users.iter().map(|user| pods::node_name(&user.pod)).chain(holders);
     let mut nodes = caches.nodes.indexed(name);
     nodes.extend(names.filter_map(|node| caches.nodes.get(&Key::new("", node))));
-    volume.nodes = nodes.into_iter().map(|one| (meta::name(&one.metadata).to_owned(), one)).collect();
+    volume.nodes =
+        nodes.into_iter().map(|one| (meta::name(&one.metadata).to_owned(), one)).collect();
     volume
 }
 
@@ -102,7 +103,8 @@ pub(super) fn set_triggers(queue: &Queue<String>, caches: &Caches) {
     let (volumes, attachments) = (caches.volumes.clone(), caches.attachments.clone());
     let all_pods = caches.pods.clone();
     queue.watches(&caches.nodes, move |old, new| {
-        let mut names = Vec::from_iter((&entries(old) ^ &entries(new)).into_iter().map(|one| one.1));
+        let mut names =
+            Vec::from_iter((&entries(old) ^ &entries(new)).into_iter().map(|one| one.1));
         let state = |node: &Arc<Node>| (is_ready(node), is_out_of_service(node));
         if let Some(node) = new.or(old).filter(|_| old.map(state) != new.map(state)) {
             let here = pods::on_node(meta::name(&node.metadata));
@@ -117,7 +119,10 @@ pub(super) fn set_triggers(queue: &Queue<String>, caches: &Caches) {
     });
 }
 
-fn of_claims(volumes: &Cache<PersistentVolume>, claims: impl IntoIterator<Item = Key>) -> Vec<String> {
+fn of_claims(
+    volumes: &Cache<PersistentVolume>,
+    claims: impl IntoIterator<Item = Key>,
+) -> Vec<String> {
     let bound = claims.into_iter().flat_map(|claim| volumes.indexed(&by_claim(&claim)));
     bound.filter_map(|volume| csi_name(&volume)).collect()
 }

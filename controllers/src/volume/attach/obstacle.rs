@@ -23,10 +23,13 @@ pub(super) fn warning(volume: &Volume, user: &User, now: Timestamp) -> Option<St
     }
     if let Some(rival) = volume.rival(node) {
         let (cause, way_out) = (other_users(volume, user, rival), release(volume, rival));
-        return Some(format!("Multi-Attach error for volume \"{source}\" Volume is already {cause}. {way_out}"));
+        return Some(format!(
+            "Multi-Attach error for volume \"{source}\" Volume is already {cause}. {way_out}"
+        ));
     }
     let attachment = volume.attachment(node).filter(|one| !is_attached(one))?;
-    let error = attachment.status.as_ref().and_then(|all| all.attach_error.as_ref()?.message.clone());
+    let error =
+        attachment.status.as_ref().and_then(|all| all.attach_error.as_ref()?.message.clone());
     let created = attachment.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
     let is_taken = attachment.metadata.finalizers.as_ref().is_some_and(|all| !all.is_empty());
     let (age, driver) = (skiff_clock::elapsed(created, now), volume.driver());
@@ -52,7 +55,8 @@ pub(super) fn failure(user: &User, cause: &str) -> String {
 /// Names the pods of the user's namespace, and only counts those of others.
 fn other_users(volume: &Volume, user: &User, rival: &VolumeAttachment) -> String {
     let others = volume.users_on(&rival.spec.node_name);
-    let near = others.iter().filter(|one| one.pod.metadata.namespace == user.pod.metadata.namespace);
+    let near =
+        others.iter().filter(|one| one.pod.metadata.namespace == user.pod.metadata.namespace);
     let names = Vec::from_iter(near.map(|one| meta::name(&one.pod.metadata)));
     match (names.len(), others.len()) {
         (_, 0) => "exclusively attached to one node and can't be attached to another".into(),
@@ -70,11 +74,15 @@ fn release(volume: &Volume, rival: &VolumeAttachment) -> String {
         let name = meta::name(&rival.metadata);
         format!("If node {node} does not use it: kubectl delete volumeattachment {name}")
     } else if volume.shows(Evidence::Lost, node) {
-        format!("Node {node} is not ready. If it is switched off: kubectl taint node {node} {OUT_OF_SERVICE}:NoExecute")
+        format!(
+            "Node {node} is not ready. If it is switched off: kubectl taint node {node} {OUT_OF_SERVICE}:NoExecute"
+        )
     } else if volume.users_on(node).is_empty() {
         format!("Node {node} has to unmount it first; if that lasts, check the driver there")
     } else {
-        format!("End them, or run this pod on node {node} too; a Deployment needs the strategy Recreate")
+        format!(
+            "End them, or run this pod on node {node} too; a Deployment needs the strategy Recreate"
+        )
     }
 }
 
@@ -82,6 +90,8 @@ fn detaching(attachment: &VolumeAttachment) -> String {
     let (node, driver) = (&attachment.spec.node_name, &attachment.spec.attacher);
     match attachment.status.as_ref().and_then(|all| all.detach_error.as_ref()?.message.as_ref()) {
         Some(error) => format!("The driver {driver} cannot detach it from node {node}: {error}"),
-        None => format!("It is being detached from node {node}; if that lasts, check the attacher of {driver}"),
+        None => format!(
+            "It is being detached from node {node}; if that lasts, check the attacher of {driver}"
+        ),
     }
 }

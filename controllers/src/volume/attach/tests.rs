@@ -97,7 +97,9 @@ async fn an_exclusive_volume_has_one_node_and_the_other_pod_learns_why() {
         let said = obstacle::warning(&volume, volume.users_on("b")[0], at(10)).unwrap_or_default();
         assert!(said.contains(part) && said.is_empty() == part.is_empty(), "{facts:?}: {said}");
     }
-    for (modes, nodes) in [("ReadWriteMany", 2), ("ReadOnlyMany", 2), ("ReadOnlyMany ReadWriteOnce", 1)] {
+    for (modes, nodes) in
+        [("ReadWriteMany", 2), ("ReadOnlyMany", 2), ("ReadOnlyMany ReadWriteOnce", 1)]
+    {
         assert_eq!(plan(&observed(modes, ["pod"; 2]), &[]).len(), nodes, "{modes}");
     }
 }
@@ -128,6 +130,9 @@ async fn a_cache_that_lags_causes_no_write() {
         });
         let context = cluster(kube::Client::new(service, "default"), "ReadWriteOnce", cached);
         let outcome = Attacher::new(&context).0.pass(&NAME.to_owned()).await;
-        assert!(matches!((&outcome, is_ok), (Ok(_), true) | (Err(Error::Unfinished(_)), false)), "{outcome:?}");
+        assert!(
+            matches!((&outcome, is_ok), (Ok(_), true) | (Err(Error::Unfinished(_)), false)),
+            "{outcome:?}"
+        );
     }
 }
