@@ -34,6 +34,7 @@ pub mod untyped;
 pub mod validation;
 mod versions;
 pub mod volume;
+pub mod volume_transfer;
 pub mod warnings;
 
 /// A JSON object, as clients send it and as the store keeps it.

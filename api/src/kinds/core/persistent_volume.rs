@@ -16,6 +16,7 @@ use crate::kinds::core::pod::{scheduling, volume};
 use crate::kinds::core::remote_volume;
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::validation::{MetaRules, names};
+use crate::volume_transfer::Transfer;
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -83,13 +84,19 @@ impl Validate for PersistentVolume {
         }
     }
 
-    /// Checks an update of a PersistentVolume. Its source is immutable.
+    /// Checks an update of a PersistentVolume. Its source is immutable, but a transfer may
+    /// take a local volume to another node.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part != Part::Main {
             return;
         }
         Self::validate(errors, new);
-        let (new, old) = (or_default(&new.spec), or_default(&old.spec));
+        let may_move = Transfer::of(old).is_some();
+        let (new, mut old) = (or_default(&new.spec), or_default(&old.spec));
+        if may_move && old.local.is_some() && new.local.is_some() {
+            old.to_mut().local.clone_from(&new.local);
+            old.to_mut().node_affinity = None;
+        }
         let mut source = source_of(&new);
         if let (Some(new), Some(old)) = (&mut source.csi, &old.csi)
             && old.controller_expand_secret_ref.is_none()
@@ -357,6 +364,20 @@ mod tests {
                 "spec.local.path: Required",
                 "spec.nodeAffinity: Required: Local volume requires node affinity",
             ],
+        );
+        let on = |key: &str| {
+            let term = json!({"matchExpressions": [{"key": key, "operator": "Exists"}]});
+            json!({"required": {"nodeSelectorTerms": [term]}})
+        };
+        kind.updates_from(
+            &[
+                ("/spec/hostPath", json!(null)),
+                ("/spec/local", json!({"path": "/a"})),
+                ("/spec/nodeAffinity", on("a")),
+                ("/metadata/annotations", json!({"skiff.dev/transfer": "move:b:1"})),
+            ],
+            Part::Main,
+            &[("/spec/local/path", json!("/b"), &[]), ("/spec/nodeAffinity", on("b"), &[])],
         );
         kind.updates(
             Part::Main,
