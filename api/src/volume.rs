@@ -173,6 +173,17 @@ pub fn is_bound_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> 
     })
 }
 
+/// Annotation of a provisioned volume whose capacity is a limit.
+pub const SIZE_ENFORCED: &str = "skiff.dev/size-enforced";
+
+/// The size in bytes of such a volume's file system: whole MiB, and enough for a journal.
+pub fn size_limit(volume: &PersistentVolume) -> Option<u64> {
+    const MIB: u64 = 1 << 20;
+    volume.metadata.annotations.as_ref()?.get(SIZE_ENFORCED)?;
+    let bytes = u64::try_from(capacity(offer(volume)).bytes()).unwrap_or_default();
+    Some(bytes.next_multiple_of(MIB).max(8 * MIB))
+}
+
 /// Checks a volume that the claim names. The error is upstream's message.
 pub fn mismatch(
     volume: &PersistentVolume,
