@@ -54,6 +54,9 @@ pub(super) fn create_body(spec: &ContainerSpec) -> ContainerCreateBody {
 fn host_config(spec: &ContainerSpec) -> HostConfig {
     let limits = &spec.limits;
     let log_options = [("max-size", LOG_MAX_SIZE), ("max-file", LOG_MAX_FILES)];
+    let nodes: Vec<_> = spec.devices.iter().filter_map(device_node).collect();
+    let requests = spec.devices.iter().filter(|request| request.as_node().is_none());
+    let requests: Vec<_> = requests.map(device_request).collect();
     HostConfig {
         network_mode: Some(spec.network.clone()),
         ipc_mode: Some(spec.ipc.clone()),
@@ -66,8 +69,8 @@ fn host_config(spec: &ContainerSpec) -> HostConfig {
             HostConfigCgroupnsModeEnum::EMPTY
         }),
         mounts: Some(spec.mounts.iter().map(mount).collect()),
-        device_requests: (!spec.devices.is_empty())
-            .then(|| spec.devices.iter().map(device_request).collect()),
+        devices: (!nodes.is_empty()).then_some(nodes),
+        device_requests: (!requests.is_empty()).then_some(requests),
         cgroup_parent: spec.cgroup_parent.clone(),
         cpu_shares: limits.cpu_shares,
         cpu_period: limits.cpu_quota_us.map(|_| CPU_PERIOD_US),
@@ -94,6 +97,11 @@ fn host_config(spec: &ContainerSpec) -> HostConfig {
         }),
         ..Default::default()
     }
+}
+
+fn device_node(request: &DeviceRequest) -> Option<bollard::models::DeviceMapping> {
+    let [path_on_host, path_in_container, cgroup_permissions] = request.as_node()?.clone().map(Some);
+    Some(bollard::models::DeviceMapping { path_on_host, path_in_container, cgroup_permissions })
 }
 
 /// Selects a driver by name and requests its only capability.

@@ -90,10 +90,22 @@ impl ContainerSpec {
 /// Request for devices of one driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceRequest {
-    /// The driver, `nvidia` or `cdi`.
+    /// The driver, `nvidia` or `cdi`; `node` for a device node, which needs none.
     pub driver: String,
     /// Device ids of the driver. An empty list only checks that the driver exists.
     pub ids: Vec<String>,
+}
+
+impl DeviceRequest {
+    /// A device node of the host at `target`, with `permissions` out of `rwm`.
+    pub(crate) fn node(source: &str, target: &str, permissions: &str) -> Self {
+        Self { driver: "node".into(), ids: [source, target, permissions].map(String::from).into() }
+    }
+
+    /// The arguments of [`Self::node`].
+    pub(super) fn as_node(&self) -> Option<&[String; 3]> {
+        self.ids.first_chunk().filter(|_| self.driver == "node")
+    }
 }
 
 /// One bind mount.

@@ -139,8 +139,8 @@ impl Inner {
 
     /// Docker's error for an unknown device driver.
     fn unserved(&self, id: &str) -> Option<String> {
-        let asked = &self.specs.get(id)?.devices;
-        let unknown = asked.iter().find(|request| !self.drivers.contains(&request.driver))?;
+        let mut asked = self.specs.get(id)?.devices.iter().filter(|one| one.as_node().is_none());
+        let unknown = asked.find(|request| !self.drivers.contains(&request.driver))?;
         let driver = &unknown.driver;
         Some(format!("could not select device driver \"{driver}\" with capabilities: [[gpu]]"))
     }
