@@ -92,10 +92,10 @@ pub async fn teardown(
     };
     match containers.await {
         Ok(found) => {
-            let results = futures::future::join_all(
-                found.iter().map(|container| runtime.remove(&container.id)),
-            )
-            .await;
+            let removals = found.iter().map(|container| runtime.remove(&container.id));
+            let removals = futures::future::join_all(removals);
+            let mounts = crate::layout::Layout::of(data_dir).pods();
+            let results = volume::mounts::aborting_hung_mounts(&mounts, removals).await;
             for result in results {
                 match result {
                     Ok(()) => removed.containers += 1,
@@ -142,8 +142,11 @@ pub async fn teardown(
             failures.push(skiff_client::chain(&error));
         }
     }
-    for uid in ended_pods {
-        match volume::remove(&config.pod_dir(&uid)).await {
+    // Together, since each may wait for a server that is gone.
+    let dirs: Vec<_> = ended_pods.iter().map(|uid| config.pod_dir(uid)).collect();
+    let results = futures::future::join_all(dirs.iter().map(|dir| volume::remove(dir))).await;
+    for (uid, result) in ended_pods.iter().zip(results) {
+        match result {
             Ok(()) => removed.pod_dirs += 1,
             Err(error) => failures.push(format!("files of pod {uid} not removed: {error}")),
         }

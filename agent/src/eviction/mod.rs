@@ -218,8 +218,8 @@ impl Evictor {
         if found.iter().any(|one| one.is_running() && !is_sandbox(one)) {
             return Ok(false);
         }
-        match volume::remove(&dir).await {
-            Ok(()) => Ok(true),
+        match volume::free_disk(&dir).await {
+            Ok(freed) => Ok(freed),
             Err(error) => {
                 warn!(%error, dir = %dir.display(), "files of an evicted pod not removed");
                 Ok(false)

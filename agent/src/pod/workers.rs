@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use super::inbox::Inbox;
 use super::model::Disruption;
 use crate::probe::Health;
+use crate::volume::Drivers;
 
 /// Inboxes of all workers by pod UID.
 #[derive(Default)]
@@ -18,6 +19,8 @@ pub struct PodWorkers {
     pub(super) limited: Notify,
     /// Locked while deciding whether a resize may start.
     pub(super) resizing: Mutex<()>,
+    /// The drivers of the pods' volumes.
+    pub(crate) drivers: Drivers,
 }
 
 impl PodWorkers {
@@ -35,6 +38,12 @@ impl PodWorkers {
         if let Some(inbox) = self.get(uid) {
             inbox.objects();
         }
+    }
+
+    /// Makes the pod's worker call the drivers of its volumes again.
+    pub(crate) fn volumes_changed(&self, uid: &str) {
+        self.drivers.outdate(uid);
+        self.objects_changed(uid);
     }
 
     /// The results of a container's probes have changed.

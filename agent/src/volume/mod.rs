@@ -12,11 +12,18 @@
 //! Volumes that no container uses are skipped. An image volume is a copy (`image`),
 //! created once for the pod.
 //!
-//! Left out: network storage. Only claims whose volume is a directory on this machine
-//! are supported ([`persistent`]).
+//! Claims and network storage go through a `driver`, which mounts in the kubelet's directory.
 
+mod access;
 mod atomic;
 mod container;
+pub(crate) mod driver;
+mod drivers;
+mod hanging;
+mod marks;
+pub(crate) mod nfs;
+mod on_node;
+mod record;
 mod empty_dir;
 mod host_path;
 mod image;
@@ -40,16 +47,16 @@ use k8s_openapi::api::core::v1::{
 };
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
-use ownership::GroupChange;
-use persistent::Source;
+use drivers::Wanted;
+use marks::{is_set_up, mark, mark_of};
 use skiff_api::pod::{all_containers, spec};
-use skiff_api::volume::claim_name;
 
 use crate::env::Sources;
 use crate::runtime::Tar;
-use crate::selinux;
 
+pub(crate) use access::Access;
 pub use container::container_mounts;
+pub(crate) use drivers::Drivers;
 pub(crate) use container::{is_deeply_read_only, mount_target};
 pub(crate) use host_path::restore_host_paths;
 
@@ -136,6 +143,14 @@ pub struct Volumes {
     pub failed: Option<VolumeError>,
 }
 
+impl Volumes {
+    fn renew_by(&mut self, at: Timestamp) {
+        if at < self.renew_at.unwrap_or(Timestamp::MAX) {
+            self.renew_at = Some(at);
+        }
+    }
+}
+
 /// One volume on the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Prepared {
@@ -177,11 +192,23 @@ pub async fn prepare(
     lookup: &dyn Lookup,
     known: &Volumes,
 ) -> Result<Volumes, VolumeError> {
+    prepare_with(&Drivers::default(), pod, pod_dir, sources, lookup, known).await
+}
+
+/// Like [`prepare`], with the node's drivers.
+pub(crate) async fn prepare_with(
+    drivers: &Drivers,
+    pod: &Pod,
+    pod_dir: &Path,
+    sources: &Sources,
+    lookup: &dyn Lookup,
+    known: &Volumes,
+) -> Result<Volumes, VolumeError> {
     let mut volumes = Volumes::default();
-    for volume in spec(pod).volumes.iter().flatten() {
-        if !is_used(pod, &volume.name) {
-            continue;
-        }
+    let (driven, own): (Vec<&Volume>, Vec<&Volume>) = spec(pod).volumes.iter().flatten()
+        .filter(|volume| is_used(pod, &volume.name))
+        .partition(|volume| needs_driver(volume));
+    for volume in own {
         let lasts = !payload::is_made_of_objects(volume);
         if let Some(known) = known.paths.get(&volume.name).filter(|_| lasts) {
             volumes.paths.insert(volume.name.clone(), known.clone());
@@ -199,7 +226,19 @@ pub async fn prepare(
         };
         volumes.paths.insert(volume.name.clone(), prepared);
     }
+    // Last, so that tokens are renewed while a driver fails.
+    for volume in driven {
+        let wanted = Wanted { pod, volume, pod_dir, lookup };
+        let is_known = known.paths.contains_key(&volume.name);
+        let prepared = Box::pin(drivers.prepare(wanted, is_known, &mut volumes)).await?;
+        volumes.paths.insert(volume.name.clone(), prepared);
+    }
     Ok(volumes)
+}
+
+fn needs_driver(volume: &Volume) -> bool {
+    let is_plain = volume.empty_dir.is_some() || volume.host_path.is_some() || volume.image.is_some();
+    !is_plain && !payload::is_made_of_objects(volume)
 }
 
 /// The volume as prepared earlier for this pod; `None` if it was not.
@@ -211,33 +250,6 @@ fn shown(volume: &Volume, pod_dir: &Path) -> Option<Prepared> {
     }
     let path = std::fs::read_link(mark_of(pod_dir, &volume.name)).ok()?;
     Some(Prepared { path, read_only: is_read_only(volume), of_image: false })
-}
-
-/// Path of a link to a volume outside the pod's directory. Its existence tells the next
-/// agent that the volume is set up for the pod.
-fn mark_of(pod_dir: &Path, volume: &str) -> PathBuf {
-    pod_dir.join("set-up").join(volume)
-}
-
-fn mark(pod_dir: &Path, volume: &str, path: &Path) -> std::io::Result<()> {
-    let mark = mark_of(pod_dir, volume);
-    if std::fs::read_link(&mark).is_ok_and(|known| known == path) {
-        return Ok(());
-    }
-    if let Some(parent) = mark.parent() {
-        mounts::ensure_dir(parent, 0o700)?;
-    }
-    match std::fs::remove_file(&mark) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    std::os::unix::fs::symlink(path, mark)
-}
-
-/// Whether the volume at `path` is set up for one of these pods.
-fn is_set_up(path: &Path, pod_dirs: &[PathBuf]) -> bool {
-    let marks = pod_dirs.iter().filter_map(|dir| std::fs::read_dir(dir.join("set-up")).ok());
-    marks.flatten().flatten().any(|mark| mark.path().read_link().is_ok_and(|known| known == path))
 }
 
 /// Whether the pod mounts its claim read-only.
@@ -279,14 +291,15 @@ async fn prepare_files(
     let fs_group = spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
     let dir = volume_path(pod_dir, &volume.name);
     let text = |error: std::io::Error| error.to_string();
+    let (marked, name) = (pod_dir.to_owned(), volume.name.clone());
     if let Some(source) = &volume.empty_dir {
         let medium = empty_dir::medium(pod, source, &sources.allocatable)?;
         let group = fs_group.and_then(|group| u32::try_from(group).ok());
         let target = dir.clone();
-        blocking(move || empty_dir::ensure(&target, &medium, group)).await.map_err(text)?;
+        let make = move || empty_dir::ensure(&target, &medium, group).map(|()| show_empty_dir(&marked, &name));
+        blocking(make).await.map_err(text)?;
         return Ok(Prepared { path: dir, ..Prepared::default() });
     }
-    let (marked, name) = (pod_dir.to_owned(), volume.name.clone());
     if let Some(host) = &volume.host_path {
         let (path, kind) = (PathBuf::from(&host.path), host.type_.clone());
         let made = path.clone();
@@ -296,38 +309,6 @@ async fn prepare_files(
         };
         blocking(make).await.map_err(text)?;
         return Ok(Prepared { path, ..Prepared::default() });
-    }
-    let pod_name = pod.metadata.name.as_deref().unwrap_or_default();
-    if let Some(claim) = claim_name(pod_name, volume) {
-        let source = lookup.claimed_volume(&claim, volume.ephemeral.is_some()).await?;
-        let source = persistent::source(&source, &volumes_beside(pod_dir))?;
-        // As in the kubelet, the owner of a hostPath is not changed.
-        let group = fs_group.filter(|_| !matches!(source, Source::HostPath(..)));
-        let is_managed = match source {
-            Source::Ours(_) => true,
-            Source::Local(_) => !is_read_only(volume),
-            Source::HostPath(..) => false,
-        };
-        let needs_labels = is_managed && lookup.needs_labels().await?;
-        let path = persistent::ensure(source).await.map_err(text)?;
-        let read_only = is_read_only(volume);
-        let group = group.filter(|_| !read_only);
-        let (given, change) = (path.clone(), GroupChange::of(pod));
-        let active = lookup.active_pod_dirs();
-        let give = move || {
-            // Not while a pod uses the volume: databases and ssh insist on their modes.
-            let is_given = std::fs::read_link(mark_of(&marked, &name)).is_ok();
-            if let Some(group) = group.filter(|_| !is_given && !is_set_up(&given, &active)) {
-                ownership::give_volume_to_group(&given, group, change)?;
-            }
-            // For each new pod, since a policy may give files the level of their creator.
-            if needs_labels && !(is_given && selinux::is_labelled(&given)) {
-                selinux::relabel(&given, selinux::level::SHARED);
-            }
-            mark(&marked, &name, &given)
-        };
-        blocking(give).await.map_err(text)?;
-        return Ok(Prepared { path, read_only, of_image: false });
     }
     let gather = payload::gather(pod, volume, sources, lookup);
     let gathered = if atomic::is_written(&dir) {
@@ -367,23 +348,70 @@ fn is_used(pod: &Pod, volume: &str) -> bool {
     })
 }
 
-/// The directory of local volumes, given a pod's `DATA/pods/UID`.
-fn volumes_beside(pod_dir: &Path) -> PathBuf {
-    persistent::volumes_dir(pod_dir.ancestors().nth(2).unwrap_or(pod_dir))
+/// `DATA`, given a pod's `DATA/pods/UID`.
+fn data_dir_of(pod_dir: &Path) -> &Path {
+    pod_dir.ancestors().nth(2).unwrap_or(pod_dir)
 }
 
-/// Removes the volumes in the directory of a finished pod; termination messages stay.
-pub(crate) async fn release(pod_dir: &Path) -> std::io::Result<()> {
-    for part in ["subpaths", "volumes", "set-up"] {
-        remove(&pod_dir.join(part)).await?;
+/// Creates the pod's own directory and the one in the kubelet's.
+pub(crate) fn ensure_pod_dirs(pod_dir: &Path) -> std::io::Result<()> {
+    mounts::ensure_dir(pod_dir, 0o700)?;
+    // A running pod must be adopted on a full disk too.
+    if let Err(error) = mounts::ensure_dir(&record::kubelet_dir(pod_dir), 0o750) {
+        tracing::warn!(%error, "pod not shown to add-ons");
     }
     Ok(())
 }
 
-/// Removes a pod's directory and unmounts everything below it.
+/// Binds an emptyDir where backup tools look for it. The pod does not depend on that.
+fn show_empty_dir(pod_dir: &Path, name: &str) {
+    let shown = record::kubelet_dir(pod_dir);
+    let target = shown.join("volumes/kubernetes.io~empty-dir").join(name);
+    if shown.exists() && let Err(error) = mounts::ensure_bind(&volume_path(pod_dir, name), &target) {
+        tracing::warn!(%error, ?target, "volume not shown to add-ons");
+    }
+}
+
+/// Whether a driver has yet to tear down a volume of the pod.
+pub(crate) fn has_drivers(pod_dir: &Path) -> bool {
+    record::dir(pod_dir).exists()
+}
+
+/// Removes a pod's files, except for the records that drivers need. Returns whether there
+/// were any.
+pub(crate) async fn free_disk(pod_dir: &Path) -> std::io::Result<bool> {
+    if !has_drivers(pod_dir) {
+        return remove(pod_dir).await.map(|()| true);
+    }
+    let mut parts: Vec<_> = std::fs::read_dir(pod_dir)?.flatten().map(|it| it.path()).collect();
+    parts.retain(|part| *part != record::dir(pod_dir));
+    for part in &parts {
+        mounts::detach_tree(part).await?;
+    }
+    Ok(!parts.is_empty())
+}
+
+/// Removes the volumes in the directory of a finished pod; termination messages stay.
+pub(crate) async fn release(pod_dir: &Path) -> std::io::Result<()> {
+    let parts = ["subpaths", "volumes", "set-up"].map(|part| pod_dir.join(part));
+    for part in parts.into_iter().chain([record::kubelet_dir(pod_dir)]) {
+        blocking(move || mounts::remove_tree(&part)).await?;
+    }
+    Ok(())
+}
+
+/// Removes a pod's directory and unmounts everything below it. Volumes that their drivers
+/// have not torn down are only unmounted.
 pub async fn remove(pod_dir: &Path) -> std::io::Result<()> {
+    if has_drivers(pod_dir) {
+        mounts::detach_tree(&pod_dir.join("subpaths")).await?;
+        mounts::detach_tree(&record::kubelet_dir(pod_dir)).await?;
+    }
     let dir = pod_dir.to_path_buf();
-    blocking(move || mounts::remove_tree(&dir)).await
+    blocking(move || {
+ mounts::remove_tree(&record::kubelet_dir(&dir))?;
+ mounts::remove_tree(&dir)
+}).await
 }
 
 /// The last bytes of a file that a container can write and therefore make arbitrarily

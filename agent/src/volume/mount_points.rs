@@ -19,8 +19,9 @@ pub(super) type Row = (PathBuf, String);
 
 /// Whether `place` is a mount point; false for a missing path.
 pub(super) fn is_mount_point(place: &Path) -> io::Result<bool> {
-    let Some(look) = look(place)? else { return Ok(false) };
-    match is_mounted(&look) {
+    let Some(look) = look(place).transpose() else { return Ok(false) };
+    // A stale or broken mount answers with an error.
+    match look.ok().as_ref().and_then(is_mounted) {
         Some(mounted) => Ok(mounted),
         None => {
             let place = resolved(place)?;
@@ -88,9 +89,9 @@ fn looked_through(dir: &Path, places: usize) -> io::Result<Option<Vec<PathBuf>>>
     Ok(Some(found))
 }
 
-/// `statx` of a path; `None` if it is missing.
+/// `statx` of a path; `None` if it is missing. Does not ask the server of a network mount.
 fn look(place: &Path) -> io::Result<Option<Statx>> {
-    let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
+    let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
     match statx(CWD, place, flags, StatxFlags::TYPE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => Ok(Some(other?)),

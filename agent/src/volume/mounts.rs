@@ -8,16 +8,20 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
+use super::blocking;
 use super::mount_points::{below, is_mount_point, outermost};
+
+pub(crate) use super::hanging::{ANSWER, aborting_hung_mounts, detach_tree, may_hang, run_on_host};
 
 /// Maximum number of stacked mounts to remove from one path; usually one or two.
 const STACKED: usize = 16;
 
-/// Creates a directory with exactly this mode.
+/// Creates a directory with exactly this mode. Not for network mounts: all callers share a lock.
 pub fn ensure_dir(dir: &Path, mode: u32) -> io::Result<()> {
     ensure_dir_of(dir, mode, None)
 }
@@ -75,12 +79,53 @@ pub(super) fn ensure_mount(dir: &Path, kind: &str, options: &str) -> io::Result<
     })
 }
 
+/// Whether something is mounted at `path`. Does not ask the mount's server.
+pub(crate) async fn is_mounted(path: &Path) -> io::Result<bool> {
+    let path = path.to_owned();
+    blocking(move || in_host_namespace(|| is_mount_point(&path))).await
+}
+
+/// Binds the directory `source` to `target` unless that is a mount point.
+pub(crate) async fn bind(source: &Path, target: &Path) -> io::Result<()> {
+    let source = source.to_owned();
+    may_hang(target, ANSWER, move |target| ensure_bind(&source, target)).await
+}
+
+pub(super) fn ensure_bind(source: &Path, target: &Path) -> io::Result<()> {
+    in_host_namespace(|| {
+        if is_mount_point(target)? {
+            return Ok(());
+        }
+        ensure_dir(target, 0o750)?;
+        Ok(mount(Some(source), target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
+    })
+}
+
+/// Creates `target`, and mounts there with the machine's `mount`.
+pub(super) async fn mount_with_helper(
+    kind: &str,
+    source: &str,
+    options: &str,
+    target: &Path,
+    limit: Duration,
+) -> io::Result<()> {
+    let made = target.to_owned();
+    blocking(move || in_host_namespace(|| ensure_dir(&made, 0o750))).await?;
+    let options = if options.is_empty() { "defaults" } else { options };
+    let place = target.to_string_lossy();
+    run_on_host("mount", &["-t", kind, "-o", options, "--", source, &*place], limit).await?;
+    if is_mounted(target).await? {
+        return Ok(());
+    }
+    Err(io::Error::other("mount reported success, but mounted nothing"))
+}
+
 /// Unmounts everything in a directory and removes it, without touching the host's own
 /// files. A missing directory is fine.
 ///
 /// Both happen in the mount namespace of the mounts: the agent of a lab may still see a
 /// mount that is gone there, and would remove the host's files behind it.
-pub(super) fn remove_tree(dir: &Path) -> io::Result<()> {
+pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         unmount_below(dir)?;
         skiff_files::remove_tree(dir)
@@ -101,13 +146,21 @@ fn unmount_below(dir: &Path) -> io::Result<()> {
 }
 
 /// Removes the topmost mount at `point`, with the mounts in it.
-pub(super) fn unmount(point: &Path) -> io::Result<()> {
-    // Made private first: unmounting a shared copy of a hostPath would also unmount the
-    // host's own mounts in it.
-    let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
-    mount(None::<&str>, point, None::<&str>, private, None::<&str>)?;
+pub(crate) fn unmount(point: &Path) -> io::Result<()> {
+    make_private(point)?;
     // Lazy: a process with open files must not delay the removal.
     Ok(umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?)
+}
+
+/// Precedes an unmount: that of a shared copy of a hostPath would also unmount the host's own
+/// mounts in it.
+pub(super) fn make_private(point: &Path) -> io::Result<()> {
+    let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
+    match mount(None::<&str>, point, None::<&str>, private, None::<&str>) {
+        // Only an unmount can reach a stale mount.
+        Err(nix::errno::Errno::ESTALE) => Ok(()),
+        other => Ok(other?),
+    }
 }
 
 /// Makes all mounts at and below `dir` read-only and private, so that later mounts do
@@ -140,7 +193,7 @@ fn restrictions(options: &str) -> MsFlags {
 }
 
 /// Runs `work` on a thread in the machine's mount namespace.
-pub(super) fn in_host_namespace<T: Send>(
+pub(crate) fn in_host_namespace<T: Send>(
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
     let host = Path::new("/proc/1/ns/mnt");

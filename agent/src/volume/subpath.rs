@@ -76,8 +76,9 @@ fn bind_opened(target: &Path, open: impl FnOnce() -> io::Result<OwnedFd> + Send)
         let opened = format!("/proc/thread-self/fd/{}", part.as_raw_fd());
         let found = fs::metadata(&opened)?;
         if is_mount_point(target)? {
-            let bound = fs::metadata(target)?;
-            if (bound.dev(), bound.ino()) == (found.dev(), found.ino()) {
+            // A stale mount has no metadata.
+            let bound = fs::metadata(target).ok().map(|bound| (bound.dev(), bound.ino()));
+            if bound == Some((found.dev(), found.ino())) {
                 return Ok(());
             }
             // The path may refer to another file now, for example after an update of a
@@ -116,7 +117,8 @@ fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
         })
         .collect::<io::Result<_>>()?;
     let real_root = root.canonicalize()?;
-    let root = File::open(root)?;
+    // Not for reading, which an NFS server may refuse to root.
+    let root = File::from(open(root, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?);
     // New directories get the permissions of the volume's root.
     let mode = root.metadata()?.permissions().mode() & 0o7777;
     let root: OwnedFd = root.into();

@@ -16,6 +16,7 @@ use super::super::files;
 use super::super::model::Attempt;
 use super::{Failed, Ready, Shared, cgroup, create};
 use crate::env::Sources;
+use crate::events::Severity;
 use crate::runtime::{Container, ContainerSpec, RuntimeError, State, labels, sandbox_image};
 use crate::selinux;
 use crate::volume::{self, Volumes};
@@ -223,7 +224,7 @@ pub async fn prepare_volumes(
     let failed = |error: std::io::Error| Failed::new("FailedMount", error);
     let dir = ctx.config.pod_dir(uid(pod));
     let made = dir.clone();
-    let make = move || volume::mounts::ensure_dir(&made, 0o700);
+    let make = move || volume::ensure_pod_dirs(&made);
     volume::blocking(make).await.map_err(failed)?;
     if spec(pod).host_network == Some(true) {
         // The setup may be skipped for a running sandbox, so the files are checked
@@ -232,8 +233,19 @@ pub async fn prepare_volumes(
     }
     let sources = base_sources(ctx, pod, ips);
     let lookup = ApiLookup { ctx, pod, tokens: tokens.clone() };
-    let prepared = volume::prepare(pod, &dir, &sources, &lookup, known).await;
+    let prepared = volume::prepare_with(&ctx.pods.drivers, pod, &dir, &sources, &lookup, known).await;
     prepared.map_err(|error| Failed::new(error.reason(), error))
+}
+
+/// Has the drivers tear down the pod's volumes. A failure becomes an Event.
+pub(super) async fn tear_down_volumes(ctx: &Context, pod: &Pod) -> Result<(), String> {
+    let dir = ctx.config.pod_dir(uid(pod));
+    Box::pin(ctx.pods.drivers.tear_down(&dir)).await.inspect_err(|error| {
+        // Remains without containers have no name.
+        if pod.metadata.name.as_ref().is_some_and(|name| !name.is_empty()) {
+            ctx.recorder.pod(pod, None, Severity::Warning, "FailedUnmount", error.clone());
+        }
+    })
 }
 
 /// Data on the node and the pod for environment variables and volumes.
@@ -258,6 +270,7 @@ pub async fn release_sandbox(
     }
     ctx.objects.release(uid(pod));
     // Before the sandbox, whose presence makes the next plan try again.
+    tear_down_volumes(ctx, pod).await?;
     let released = volume::release(&ctx.config.pod_dir(uid(pod))).await;
     released.map_err(|error| format!("volumes not removed: {error}"))?;
     if let Some(sandbox) = sandbox {

@@ -5,9 +5,11 @@ use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container as Spec, Pod};
 use skiff_api::pod::{container_named, is_static, uid};
+use tokio::sync::SemaphorePermit;
 
 use super::super::container::{self, Inputs};
 use super::super::context::Context;
@@ -23,6 +25,9 @@ use crate::volume::{self, Volumes};
 
 /// Maximum size of a file with variables, since containers write it.
 const ENV_FILE_BYTES: usize = 1 << 20;
+
+/// Time after which a creation or start does not count as work for the runtime.
+const HANGING: Duration = Duration::from_secs(30);
 
 /// Gets the image, then creates and starts the container.
 pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container, Failed> {
@@ -40,17 +45,17 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
         say(Severity::Warning, "Failed", format!("Error: {}", failed.message));
     })?;
     cgroup::warn_of_void_limits(ctx, pod, &start.name, &spec.limits);
-    let permit = ctx.starts.acquire().await;
+    let mut permit = ctx.starts.acquire().await.ok();
     ctx.metrics.starts.inc();
     let timer = ctx.metrics.start_seconds.start_timer();
-    let id = create(ctx, &spec, &start.shared).await.map_err(|error| {
+    let id = holding(&mut permit, create(ctx, &spec, &start.shared)).await.map_err(|error| {
         say(Severity::Warning, "Failed", format!("Error: {error}"));
         ctx.metrics.start_errors.inc();
         Failed::new("CreateContainerError", error)
     })?;
     say(Severity::Normal, "Created", "Container created".to_owned());
     ctx.cgroups.before_start(&id, &start.sandbox.container);
-    let started = ctx.runtime.start(&id).await;
+    let started = holding(&mut permit, ctx.runtime.start(&id)).await;
     drop(permit);
     timer.observe_duration();
     if start.attempt > 0 {
@@ -71,6 +76,17 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
     }
 }
 
+/// Awaits a call of the runtime. One that hangs, as on a dead mount, gives up its `permit`, so
+/// that other pods can start.
+async fn holding<T>(permit: &mut Option<SemaphorePermit<'_>>, call: impl Future<Output = T>) -> T {
+    let mut call = std::pin::pin!(call);
+    if let Ok(done) = tokio::time::timeout(HANGING, &mut call).await {
+        return done;
+    }
+    *permit = None;
+    call.await
+}
+
 /// Reads all objects that the container's spec refers to, and computes its parameters.
 async fn container_spec(
     ctx: &Context,
@@ -81,11 +97,15 @@ async fn container_spec(
 ) -> Result<ContainerSpec, Failed> {
     let config_error = |message: String| Failed::new("CreateContainerConfigError", message);
     let target = start.target.clone().map_err(config_error)?;
+    let pod_dir = ctx.config.pod_dir(uid(pod));
+    let access = volume::Access::check(wanted, &pod_dir).await.map_err(|message| {
+        ctx.pods.volumes_changed(uid(pod));
+        Failed::new("CreateContainerError", message)
+    })?;
     let mut sources = env_sources(ctx, pod, wanted, &start.ips).await.map_err(config_error)?;
     sources.files = env_files(wanted, &start.volumes).await;
     let env = env::resolve(pod, wanted, &sources).map_err(|error| config_error(error.0))?;
     let seccomp = seccomp_text(ctx, pod, wanted).await.map_err(config_error)?;
-    let pod_dir = ctx.config.pod_dir(uid(pod));
     volume::restore_host_paths(pod, wanted)
         .await
         .map_err(|error| config_error(error.to_string()))?;
@@ -129,6 +149,7 @@ async fn container_spec(
         .map_err(|error| config_error(error.0))?;
     let asked = wanted.image.as_deref().unwrap_or_default();
     spec.labels.insert(labels::IMAGE.into(), images::reference(asked, image));
+    access.grant(wanted, &mut spec);
     confine(ctx, pod, wanted, start, &mut spec).await.map_err(config_error)?;
     Ok(spec)
 }

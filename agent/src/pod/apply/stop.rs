@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::super::context::Context;
 use super::super::hooks;
 use super::super::model::Attempt;
+use super::sandbox::tear_down_volumes;
 use super::{labels_of, lift_cpu_limit, termination_log};
 use crate::events::Severity;
 use crate::runtime::{Container, LogOptions, Output, Runtime, RuntimeError};
@@ -228,6 +229,9 @@ pub async fn clean_up(ctx: &Context, pod: &Pod, sandbox: Option<Attempt>) -> Res
     failures.extend(ctx.detach(pod).await.err());
     if failures.is_empty() {
         failures.extend(ctx.cgroups.remove(uid(pod)).await.err());
+    }
+    if failures.is_empty() {
+        failures.extend(tear_down_volumes(ctx, pod).await.err());
     }
     // Files are removed last, because remaining containers may write to them.
     if failures.is_empty() {

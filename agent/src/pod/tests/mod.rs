@@ -7,6 +7,7 @@ mod changes;
 mod clock;
 mod devices;
 mod docker_faults;
+mod drivers;
 mod eviction;
 mod faults;
 mod features;
@@ -96,6 +97,7 @@ struct TestNode<R> {
     api: FakeApi,
     runtime: Arc<R>,
     network: Arc<FakeNetwork>,
+    driver: Arc<drivers::FakeDriver>,
     cgroups: Arc<cgroup::FakeCgroups>,
     /// Limit of processes per pod.
     pod_pids: Option<i64>,
@@ -119,6 +121,13 @@ struct TestNode<R> {
 
 const POD: &str = "/api/v1/namespaces/ns/pods/p";
 
+impl<R> Drop for TestNode<R> {
+    /// Unmounts the volumes of pods that still run.
+    fn drop(&mut self) {
+        let _ = crate::volume::mounts::remove_tree(self.dir.path());
+    }
+}
+
 impl<R: Runtime> TestNode<R> {
     async fn new(runtime: Arc<R>) -> Self {
         sandbox_image::ensure(runtime.as_ref()).await.unwrap();
@@ -127,6 +136,7 @@ impl<R: Runtime> TestNode<R> {
             api,
             runtime,
             network,
+            driver: Arc::default(),
             cgroups: Arc::default(),
             pod_pids: None,
             pressures: watch::Sender::default(),
@@ -166,6 +176,7 @@ impl<R: Runtime> TestNode<R> {
         let (recorder, events) = Recorder::new(client.clone(), "n1".into(), cancel.clone());
         tasks.spawn(events);
         let workers = Arc::new(PodWorkers::default());
+        workers.drivers.register(self.driver.clone());
         let woken = workers.clone();
         let wake = Arc::new(move |uid: &str| woken.objects_changed(uid));
         let (objects, services) = Objects::new(client.clone(), wake, cancel.clone());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use skiff_api::pod::{container_named, is_ready, spec};
+use skiff_api::pod::{container_named, is_ready, spec, uid};
 use skiff_clock::{elapsed, later, signed};
 use tracing::{debug, warn};
 
@@ -14,11 +14,12 @@ use super::super::api;
 use super::super::apply::{self, Turn};
 use super::super::context::Context;
 use super::super::model::Work;
-use super::super::plan::{Action, Plan};
+use super::super::plan::{Action, Plan, outcome};
 use super::{JobResult, Worker};
 use crate::events::{About, Severity};
 use crate::probe::{KillRequest, Target, initial_health};
 use crate::runtime::{Limits, labels};
+use crate::volume;
 
 /// Key for a refresh of volumes in `busy`. A slash cannot occur in a name.
 pub(super) const VOLUMES: &str = "/volumes";
@@ -57,10 +58,37 @@ impl Worker {
                 Action::DeleteObject => self.delete_object(),
             }
         }
-        if self.volumes_due(now).is_some_and(|due| due <= now) {
-            self.refresh_volumes();
+        self.tend_volumes(plan, now)
+    }
+
+    /// Refreshes the volumes while the pod needs them. Returns whether to plan again.
+    fn tend_volumes(&mut self, plan: &Plan, now: Timestamp) -> bool {
+        if self.needs_volumes(now) {
+            if self.volumes_due(now).is_some_and(|due| due <= now) {
+                self.refresh_volumes();
+            }
+            return false;
+        }
+        // A driver that hangs must not delay the pod's end.
+        if let Some(refresh) = self.refreshing.take() {
+            refresh.abort();
+            self.observed.busy.remove(VOLUMES);
+            return true;
+        }
+        // The plan releases nothing for a pod that has finished without a sandbox.
+        let is_idle = plan.actions.is_empty() && self.observed.busy.is_empty();
+        let may_act = is_idle && !self.runtime_lost && !self.end_retry.waits(now);
+        if may_act && volume::has_drivers(&self.ctx.config.pod_dir(uid(&self.pod))) {
+            self.release_sandbox();
         }
         false
+    }
+
+    /// Whether a container of the pod runs, or may still start.
+    fn needs_volumes(&self, now: Timestamp) -> bool {
+        let is_deleted = self.gone || self.pod.metadata.deletion_timestamp.is_some();
+        self.observed.running().next().is_some()
+            || (!is_deleted && outcome(&self.pod, &self.observed, now).is_none())
     }
 
     async fn remove(&mut self, ids: &[String]) {
@@ -223,7 +251,8 @@ impl Worker {
 
     /// Time of the next volume refresh.
     pub(super) fn volumes_due(&self, now: Timestamp) -> Option<Timestamp> {
-        if self.observed.cleaned || self.gone || self.observed.live_sandbox().is_none() {
+        let is_over = self.observed.cleaned || self.gone || !self.needs_volumes(now);
+        if is_over || self.observed.live_sandbox().is_none() {
             return None;
         }
         // A refresh beside the pod's clean-up would mount the volumes again.
@@ -245,9 +274,9 @@ impl Worker {
         let (ctx, pod, ips) = (self.ctx.clone(), self.wanted.clone(), self.observed.ips.clone());
         let (tokens, known) =
             (self.shared.tokens.clone(), self.volumes.clone().unwrap_or_default());
-        self.spawn_job(async move {
+        self.refreshing = Some(self.spawn_job(async move {
             JobResult::Volumes(apply::prepare_volumes(&ctx, &pod, &ips, &tokens, &known).await)
-        });
+        }));
     }
 
     /// Starts probing all running containers.

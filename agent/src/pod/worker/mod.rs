@@ -99,6 +99,8 @@ pub struct Worker {
     end_retry: Retry,
     volumes_stale: bool,
     volumes_retry: Retry,
+    /// The running refresh of volumes.
+    refreshing: Option<AbortHandle>,
     jobs: JoinSet<JobResult>,
     /// Jobs by container that can be aborted.
     starting: BTreeMap<String, AbortHandle>,
@@ -152,6 +154,7 @@ impl Worker {
             // Tokens and objects may have changed while no agent was running.
             volumes_stale: is_found,
             volumes_retry: Retry::default(),
+            refreshing: None,
             jobs: JoinSet::new(),
             starting: BTreeMap::new(),
             stopping: BTreeMap::new(),

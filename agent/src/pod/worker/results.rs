@@ -92,6 +92,7 @@ impl Worker {
     }
 
     fn take_volumes(&mut self, result: Result<Volumes, Failed>, now: Timestamp) {
+        self.refreshing = None;
         self.observed.busy.remove(VOLUMES);
         match result {
             Ok(volumes) => self.keep_volumes(volumes, now),

@@ -1,0 +1,61 @@
+//! A container's access to the volumes of drivers: the check before its start, raw block
+//! devices, and supplementary groups.
+
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::Container;
+
+use super::record::{Ready, Record};
+use super::{hanging, mount_target};
+use crate::runtime::{ContainerSpec, DeviceRequest, Mount, Propagation};
+
+/// The volumes that drivers have set up for a pod, by name.
+pub(crate) struct Access(Vec<(String, Ready)>);
+
+impl Access {
+    /// Checks the container's volumes. Docker would start it on the empty directory below a
+    /// lost mount, and would hang on one without a server.
+    pub(crate) async fn check(container: &Container, pod_dir: &Path) -> Result<Self, String> {
+        let records = Record::all(pod_dir).map_err(|error| error.to_string())?;
+        let all = Self(records.into_iter().filter_map(|it| Some((it.volume, it.ready?))).collect());
+        for (name, ready) in &all.0 {
+            let is_mounted = container.volume_mounts.iter().flatten().any(|it| it.name == *name);
+            let is_device = container.volume_devices.iter().flatten().any(|it| it.name == *name);
+            if is_mounted && ready.is_block {
+                return Err(format!("volume {name} has volumeMode Block; use volumeDevices"));
+            }
+            if is_device && !ready.is_block {
+                return Err(format!("volume {name} has volumeMode Filesystem; use volumeMounts"));
+            }
+            if (is_mounted || is_device) && !ready.is_intact().await {
+                return Err(format!("volume {name} has lost its mount, and is set up again"));
+            }
+            if is_mounted && ready.is_mount {
+                let answer = hanging::probe(&ready.path).await;
+                answer.map_err(|error| format!("volume {name}: {error}; check its server"))?;
+            }
+        }
+        Ok(all)
+    }
+
+    /// Adds the volumes' groups and the container's `volumeDevices` to its parameters.
+    pub(crate) fn grant(&self, container: &Container, spec: &mut ContainerSpec) {
+        for (name, ready) in &self.0 {
+            let group = ready.group.map(i64::from).filter(|group| !spec.groups.contains(group));
+            spec.groups.extend(group);
+            for device in container.volume_devices.iter().flatten().filter(|it| it.name == *name) {
+                let source = ready.path.to_string_lossy().into_owned();
+                let (target, read_only) = (mount_target(&device.device_path), ready.read_only);
+                if spec.privileged {
+                    // It gets all devices of the host, whose own `/dev/xvda` would win over a
+                    // device of that name, but not over a mount.
+                    let propagation = Propagation::Private;
+                    spec.mounts.push(Mount { source, target, read_only, propagation });
+                } else {
+                    let permissions = if read_only { "r" } else { "rwm" };
+                    spec.devices.push(DeviceRequest::node(&source, &target, permissions));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Operations on mounts whose server may never answer.
+//!
+//! A system call on such a mount cannot be cancelled. So it runs on a thread or in a process
+//! of its own, which the caller leaves behind at its deadline. Tokio's pool has a limit, and
+//! other pods need it.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::mount::{MntFlags, umount2};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use skiff_panics::{Work, catch};
+use tokio::time::timeout;
+
+use super::blocking;
+use super::mount_points::{below, outermost};
+use super::mounts::{in_host_namespace, make_private, remove_tree};
+
+/// Time after which a file system counts as hanging.
+pub(crate) const ANSWER: Duration = Duration::from_secs(10);
+
+/// Runs `work` in the machine's mount namespace; `TimedOut` after `limit`. Calls for one
+/// `path` take turns, so a hanging mount costs one thread however often it is asked.
+pub(crate) async fn may_hang<T: Send + 'static>(
+    path: &Path,
+    limit: Duration,
+    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let run = async {
+        let (turn, path) = (turn_of(path).lock_owned().await, path.to_owned());
+        let (done_tx, done_rx) = tokio::sync::oneshot::channel();
+        std::thread::Builder::new().name("volume".into()).spawn(move || {
+            let done = in_host_namespace(|| {
+                let caught = catch(Work::Pod, || path.display().to_string(), || work(&path));
+                caught.map_err(|bug| io::Error::other(bug.to_string()))?
+            });
+            drop(turn);
+            // The caller may have given up.
+            let _ = done_tx.send(done);
+        })?;
+        done_rx.await.map_err(io::Error::other)?
+    };
+    timeout(limit, run).await.unwrap_or_else(|_| Err(late(path.display(), limit)))
+}
+
+fn turn_of(path: &Path) -> Arc<tokio::sync::Mutex<()>> {
+    static TURNS: Mutex<BTreeMap<PathBuf, Arc<tokio::sync::Mutex<()>>>> =
+        Mutex::new(BTreeMap::new());
+    let mut turns = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
+    turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+    turns.entry(path.to_owned()).or_default().clone()
+}
+
+fn late(who: impl std::fmt::Display, limit: Duration) -> io::Error {
+    io::Error::new(ErrorKind::TimedOut, format!("{who} gave no answer in {} s", limit.as_secs()))
+}
+
+/// Fails if the mount at `path` hangs, is stale, or has lost its FUSE daemon.
+pub(super) async fn probe(path: &Path) -> io::Result<()> {
+    // No client answers `statfs` from its cache.
+    let ask = |path: &Path| match nix::sys::statvfs::statvfs(path) {
+        Err(error @ (Errno::ESTALE | Errno::ENOTCONN)) => Err(io::Error::from(error)),
+        _ => Ok(()),
+    };
+    may_hang(path, ANSWER, ask).await
+}
+
+/// Runs a program in the machine's mount namespace and returns its output; `NotFound` if it
+/// is not installed. Kills it with its children after `limit`, or when the call is dropped.
+pub(crate) async fn run_on_host(
+    program: &str,
+    args: &[impl AsRef<OsStr> + Sync],
+    limit: Duration,
+) -> io::Result<String> {
+    let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    path.push(":/usr/sbin:/sbin");
+    let mut command = tokio::process::Command::new(program);
+    command.args(args).env("PATH", path).env("LC_ALL", "C").process_group(0);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let runtime = tokio::runtime::Handle::current();
+    let child = in_host_namespace(|| {
+        let _entered = runtime.enter();
+        command.spawn()
+    })
+    .map_err(|error| io::Error::new(error.kind(), format!("cannot run {program}: {error}")))?;
+    let mut group = KillOnDrop(child.id().map(|id| Pid::from_raw(id.cast_signed())));
+    let output = timeout(limit, child.wait_with_output()).await;
+    let output = output.map_err(|_| late(program, limit))??;
+    group.0.take();
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    let said = if output.stderr.is_empty() { &output.stdout } else { &output.stderr };
+    let said = String::from_utf8_lossy(said).split_whitespace().collect::<Vec<_>>().join(" ");
+    Err(io::Error::other(format!("{program} failed ({}): {said}", output.status)))
+}
+
+/// A process group.
+struct KillOnDrop(Option<Pid>);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        if let Some(group) = self.0 {
+            // It may have ended.
+            let _ = killpg(group, Signal::SIGKILL);
+        }
+    }
+}
+
+/// Like [`remove_tree`], for a directory that may hold network mounts.
+///
+/// The last unmount of a file system waits for its server, even a lazy one and after the
+/// mount has left the tree. A thread in that wait could keep Skiff from exiting.
+pub(crate) async fn detach_tree(dir: &Path) -> io::Result<()> {
+    let (searched, removed) = (dir.to_owned(), dir.to_owned());
+    let find = move || {
+        let points = outermost(&searched)?;
+        points.iter().try_for_each(|point| make_private(point))?;
+        Ok(points)
+    };
+    let detach = |point: PathBuf| async move {
+        // Lazy, without a helper, and without looking at the path.
+        let args = [OsStr::new("-lic"), point.as_os_str()];
+        if let Err(error) = run_on_host("umount", &args, ANSWER).await {
+            tracing::debug!(%error, ?point, "unmount not confirmed");
+        }
+    };
+    let points = blocking(move || in_host_namespace(find)).await?;
+    futures::future::join_all(points.into_iter().map(detach)).await;
+    blocking(move || remove_tree(&removed)).await
+}
+
+/// Awaits `work`, and meanwhile fails the requests of every hanging mount below `dir`: a
+/// killed process ends only after its writes. Data that the server has not taken is lost.
+pub(crate) async fn aborting_hung_mounts<T>(dir: &Path, work: impl Future<Output = T>) -> T {
+    let abort = |(point, _): (PathBuf, String)| async move {
+        if probe(&point).await.is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
+            tracing::warn!(?point, "the volume's server does not answer, aborting its requests");
+            let force = move || {
+                // Keeps the mount busy, and so in place for the next round.
+                let flags = nix::fcntl::OFlag::O_PATH | nix::fcntl::OFlag::O_CLOEXEC;
+                let _held = nix::fcntl::open(&point, flags, nix::sys::stat::Mode::empty())?;
+                Ok(umount2(&point, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW)?)
+            };
+            let _busy = blocking(move || in_host_namespace(force)).await;
+        }
+    };
+    let mut work = std::pin::pin!(work);
+    loop {
+        let round = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let points = in_host_namespace(|| below(dir)).unwrap_or_default();
+            futures::future::join_all(points.into_iter().map(abort)).await;
+        };
+        tokio::select! {
+            done = &mut work => return done,
+            () = round => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+    use crate::volume::mounts::{ensure_mount, is_mounted};
+
+    const SHORT: Duration = Duration::from_millis(20);
+
+    #[tokio::test]
+    async fn a_hanging_path_takes_one_thread_and_delays_no_other() {
+        let (go_tx, go_rx) = std::sync::mpsc::channel::<()>();
+        let (hung, other) = (Path::new("/hung"), Path::new("/other"));
+        let first = may_hang(hung, SHORT, move |_| Ok(go_rx.recv().is_ok())).await;
+        assert_eq!(first.unwrap_err().kind(), ErrorKind::TimedOut);
+        assert!(may_hang(hung, SHORT, |_| Ok(())).await.is_err());
+        may_hang(other, Duration::MAX, |_| Ok(())).await.unwrap();
+        drop(go_tx);
+        may_hang(hung, Duration::MAX, |_| Ok(())).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn programs_report_output_failure_and_silence() {
+        for (script, limit, expected) in [
+            ("echo a", Duration::MAX, Ok("a\n")),
+            ("echo no >&2; exit 32", Duration::MAX, Err("sh failed (exit status: 32): no")),
+            ("sleep 600", SHORT, Err("sh gave no answer in 0 s")),
+        ] {
+            let ran = run_on_host("sh", &["-c", script], limit).await;
+            let ran = ran.map_err(|error| error.to_string());
+            assert_eq!(ran.as_deref().map_err(String::as_str), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_mount_that_never_answers_is_found_and_removed() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let (pod, point) = (dir.path().join("pod"), dir.path().join("pod/volume"));
+        std::fs::create_dir_all(&point).unwrap();
+        let fuse = std::fs::File::options().read(true).write(true).open("/dev/fuse").unwrap();
+        let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", fuse.as_raw_fd());
+        ensure_mount(&point, "fuse", &options).unwrap();
+        let asked = may_hang(&point, SHORT, |path| Ok(rustix::fs::statvfs(path).is_ok())).await;
+        assert_eq!(asked.unwrap_err().kind(), ErrorKind::TimedOut);
+        assert!(is_mounted(&point).await.unwrap());
+        detach_tree(&pod).await.unwrap();
+        assert!(!pod.exists());
+    }
+}

@@ -1,0 +1,32 @@
+//! Links in `DATA/pods/UID/set-up/` to the volumes outside a pod's directory.
+
+use std::path::{Path, PathBuf};
+
+use super::mounts;
+
+/// Path of a link to a volume outside the pod's directory. Its existence tells the next
+/// agent that the volume is set up for the pod.
+pub(super) fn mark_of(pod_dir: &Path, volume: &str) -> PathBuf {
+    pod_dir.join("set-up").join(volume)
+}
+
+pub(super) fn mark(pod_dir: &Path, volume: &str, path: &Path) -> std::io::Result<()> {
+    let mark = mark_of(pod_dir, volume);
+    if std::fs::read_link(&mark).is_ok_and(|known| known == path) {
+        return Ok(());
+    }
+    if let Some(parent) = mark.parent() {
+        mounts::ensure_dir(parent, 0o700)?;
+    }
+    match std::fs::remove_file(&mark) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    std::os::unix::fs::symlink(path, mark)
+}
+
+/// Whether the volume at `path` is set up for one of these pods.
+pub(super) fn is_set_up(path: &Path, pod_dirs: &[PathBuf]) -> bool {
+    let marks = pod_dirs.iter().filter_map(|dir| std::fs::read_dir(dir.join("set-up")).ok());
+    marks.flatten().flatten().any(|mark| mark.path().read_link().is_ok_and(|known| known == path))
+}

@@ -1,0 +1,84 @@
+//! The driver of `local` and `hostPath` PersistentVolumes: directories and disks of this node.
+
+use std::io;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::driver::{Driver, Mounted, Request, Source};
+use super::mounts::{self, ANSWER, may_hang, run_on_host};
+use super::persistent;
+
+/// Time for creating a file system, or for replaying its journal.
+const DISK_WORK: Duration = Duration::from_secs(1800);
+
+/// The driver of volumes that lie on this node.
+pub(super) struct OnNode;
+
+#[async_trait]
+impl Driver for OnNode {
+    fn plugin(&self) -> &'static str {
+        "kubernetes.io~local-volume"
+    }
+
+    fn handles(&self, source: Source<'_>) -> bool {
+        source.spec().is_some_and(|spec| spec.local.is_some() || spec.host_path.is_some())
+    }
+
+    async fn set_up(&self, request: &Request<'_>) -> Result<Mounted, String> {
+        let text = |error: io::Error| error.to_string();
+        if let Some(local) = request.source.spec().and_then(|spec| spec.local.as_ref())
+            && is_block_device(Path::new(&local.path)).await.map_err(text)?
+        {
+            if request.source.is_block() {
+                return Ok(Mounted { path: local.path.clone().into(), ..Mounted::default() });
+            }
+            let kind = local.fs_type.as_deref().filter(|kind| !kind.is_empty());
+            mount_disk(request, &local.path, kind).await.map_err(text)?;
+            let (path, relabel) = (request.place.dir.clone(), !request.read_only);
+            return Ok(Mounted { path, fs_group: true, relabel, ..Mounted::default() });
+        }
+        let (Source::Persistent(volume), false) = (request.source, request.source.is_block()) else {
+            return Err("volumeMode is Block, but local.path names no block device here".into());
+        };
+        let source = persistent::source(volume, &persistent::volumes_dir(request.data_dir))?;
+        // As in the kubelet, the files of a hostPath are not changed.
+        let is_managed = !matches!(source, persistent::Source::HostPath(..));
+        let is_foreign = matches!(source, persistent::Source::Local(..));
+        let path = persistent::ensure(source).await.map_err(text)?;
+        // Only for backup tools, which look in the kubelet's directory.
+        if is_managed && let Err(error) = mounts::bind(&path, &request.place.dir).await {
+            tracing::warn!(%error, dir = ?request.place.dir, "volume not shown to add-ons");
+        }
+        let relabel = is_managed && !(is_foreign && request.read_only);
+        Ok(Mounted { path, fs_group: is_managed, relabel, ..Mounted::default() })
+    }
+}
+
+/// Whether `path` leads to a block device.
+pub(super) async fn is_block_device(path: &Path) -> io::Result<bool> {
+    let look = |path: &Path| Ok(path.metadata().is_ok_and(|it| it.file_type().is_block_device()));
+    may_hang(path, ANSWER, look).await
+}
+
+/// Mounts a disk. As in the kubelet, one without any signature gets a file system first.
+async fn mount_disk(request: &Request<'_>, device: &str, kind: Option<&str>) -> io::Result<()> {
+    // Two pods must not both find the disk blank.
+    static FORMATTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let target = &request.place.dir;
+    if mounts::is_mounted(target).await? {
+        return Ok(());
+    }
+    let formatting = FORMATTING.lock().await;
+    // Only lists. Unlike `blkid`, it tells a blank disk from one that it cannot open.
+    let signatures = run_on_host("wipefs", &["--no-act", "--", device], ANSWER).await?;
+    if signatures.trim().is_empty() && !request.read_only {
+        let mkfs = format!("mkfs.{}", kind.unwrap_or("ext4"));
+        run_on_host(&mkfs, &["--", device], DISK_WORK).await?;
+    }
+    drop(formatting);
+    let options = request.source.mount_options().join(",");
+    mounts::mount_with_helper(kind.unwrap_or("auto"), device, &options, target, DISK_WORK).await
+}
