@@ -214,6 +214,7 @@ mod tests {
         let asked = may_hang(&point, SHORT, |path| Ok(rustix::fs::statvfs(path).is_ok())).await;
         assert_eq!(asked.unwrap_err().kind(), ErrorKind::TimedOut);
         assert!(is_mounted(&point).await.unwrap());
+        skiff_files::tree::walk(&pod, |_| Ok(false), |_, _| Ok(())).unwrap();
         detach_tree(&pod).await.unwrap();
         assert!(!pod.exists());
     }

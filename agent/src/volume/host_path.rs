@@ -8,16 +8,21 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use skiff_api::pod::spec;
 
+use super::mounts::{ANSWER, may_hang};
+
 /// Repeats the set-up of the container's host paths that have disappeared, as happens in
 /// `/tmp`. Docker refuses to mount a missing path.
 pub(crate) async fn restore_host_paths(pod: &Pod, container: &Container) -> io::Result<()> {
     for volume in spec(pod).volumes.iter().flatten() {
         let is_mounted =
             container.volume_mounts.iter().flatten().any(|one| one.name == volume.name);
-        if let Some(host) = volume.host_path.clone().filter(|_| is_mounted)
-            && !tokio::fs::try_exists(&host.path).await?
-        {
-            super::blocking(move || ensure(Path::new(&host.path), host.type_.as_deref())).await?;
+        if let Some(host) = volume.host_path.clone().filter(|_| is_mounted) {
+            let kind = host.type_;
+            let restore = move |path: &Path| match path.try_exists()? {
+                true => Ok(()),
+                false => ensure(path, kind.as_deref()),
+            };
+            may_hang(Path::new(&host.path), ANSWER, restore).await?;
         }
     }
     Ok(())

@@ -302,12 +302,9 @@ async fn prepare_files(
     }
     if let Some(host) = &volume.host_path {
         let (path, kind) = (PathBuf::from(&host.path), host.type_.clone());
-        let made = path.clone();
-        let make = move || {
-            host_path::ensure(&made, kind.as_deref())?;
-            mark(&marked, &name, &made)
-        };
-        blocking(make).await.map_err(text)?;
+        let make = move |path: &Path| host_path::ensure(path, kind.as_deref());
+        mounts::may_hang(&path, mounts::ANSWER, make).await.map_err(text)?;
+        mark(pod_dir, &name, &path).map_err(text)?;
         return Ok(Prepared { path, ..Prepared::default() });
     }
     let gather = payload::gather(pod, volume, sources, lookup);

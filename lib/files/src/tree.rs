@@ -96,7 +96,12 @@ fn enter_all(
         if name == c"." || name == c".." {
             continue;
         }
-        let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+        // A mount point must not make the walk wait for the mount's server.
+        let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC) {
+            Err(Errno::INVAL) => statat(dir, name, AtFlags::SYMLINK_NOFOLLOW),
+            stat => stat,
+        };
+        let stat = match stat {
             Err(Errno::NOENT) => continue,
             stat => stat?,
         };
