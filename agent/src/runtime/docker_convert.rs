@@ -100,7 +100,8 @@ fn host_config(spec: &ContainerSpec) -> HostConfig {
 }
 
 fn device_node(request: &DeviceRequest) -> Option<bollard::models::DeviceMapping> {
-    let [path_on_host, path_in_container, cgroup_permissions] = request.as_node()?.clone().map(Some);
+    let [path_on_host, path_in_container, cgroup_permissions] =
+        request.as_node()?.clone().map(Some);
     Some(bollard::models::DeviceMapping { path_on_host, path_in_container, cgroup_permissions })
 }
 

@@ -121,7 +121,8 @@ impl Drivers {
             None => None,
         };
         let source = claimed.as_ref().map_or(Source::Inline(volume), Source::Persistent);
-        let driver = self.find(|driver| driver.handles(source)).ok_or_else(|| unsupported(source))?;
+        let driver =
+            self.find(|driver| driver.handles(source)).ok_or_else(|| unsupported(source))?;
         let persistent = claimed.as_ref().and_then(|volume| volume.metadata.name.clone());
         let mut record = plan_record(records, &volume.name, driver.plugin(), persistent)?;
         record.write(pod_dir).await.map_err(text)?;
@@ -161,7 +162,8 @@ impl Drivers {
         for record in Record::all(pod_dir).map_err(text)? {
             if let Err(error) = self.tear_down_one(&record, pod_dir).await {
                 let name = &record.volume;
-                failures.push(format!("UnmountVolume.TearDown failed for volume {name:?} : {error}"));
+                failures
+                    .push(format!("UnmountVolume.TearDown failed for volume {name:?} : {error}"));
             }
         }
         if !failures.is_empty() {

@@ -19,19 +19,19 @@ mod atomic;
 mod container;
 pub(crate) mod driver;
 mod drivers;
-mod hanging;
-mod marks;
-pub(crate) mod nfs;
-mod on_node;
-mod record;
 mod empty_dir;
+mod hanging;
 mod host_path;
 mod image;
+mod marks;
 mod mount_points;
 pub mod mounts;
+pub(crate) mod nfs;
+mod on_node;
 mod ownership;
 pub mod payload;
 pub mod persistent;
+mod record;
 mod subpath;
 
 use std::collections::BTreeMap;
@@ -56,8 +56,8 @@ use crate::runtime::Tar;
 
 pub(crate) use access::Access;
 pub use container::container_mounts;
-pub(crate) use drivers::Drivers;
 pub(crate) use container::{is_deeply_read_only, mount_target};
+pub(crate) use drivers::Drivers;
 pub(crate) use host_path::restore_host_paths;
 
 /// Time-out for reading the objects of a volume that already has content.
@@ -205,7 +205,10 @@ pub(crate) async fn prepare_with(
     known: &Volumes,
 ) -> Result<Volumes, VolumeError> {
     let mut volumes = Volumes::default();
-    let (driven, own): (Vec<&Volume>, Vec<&Volume>) = spec(pod).volumes.iter().flatten()
+    let (driven, own): (Vec<&Volume>, Vec<&Volume>) = spec(pod)
+        .volumes
+        .iter()
+        .flatten()
         .filter(|volume| is_used(pod, &volume.name))
         .partition(|volume| needs_driver(volume));
     for volume in own {
@@ -237,7 +240,8 @@ pub(crate) async fn prepare_with(
 }
 
 fn needs_driver(volume: &Volume) -> bool {
-    let is_plain = volume.empty_dir.is_some() || volume.host_path.is_some() || volume.image.is_some();
+    let is_plain =
+        volume.empty_dir.is_some() || volume.host_path.is_some() || volume.image.is_some();
     !is_plain && !payload::is_made_of_objects(volume)
 }
 
@@ -296,7 +300,9 @@ async fn prepare_files(
         let medium = empty_dir::medium(pod, source, &sources.allocatable)?;
         let group = fs_group.and_then(|group| u32::try_from(group).ok());
         let target = dir.clone();
-        let make = move || empty_dir::ensure(&target, &medium, group).map(|()| show_empty_dir(&marked, &name));
+        let make = move || {
+            empty_dir::ensure(&target, &medium, group).map(|()| show_empty_dir(&marked, &name))
+        };
         blocking(make).await.map_err(text)?;
         return Ok(Prepared { path: dir, ..Prepared::default() });
     }
@@ -364,7 +370,9 @@ pub(crate) fn ensure_pod_dirs(pod_dir: &Path) -> std::io::Result<()> {
 fn show_empty_dir(pod_dir: &Path, name: &str) {
     let shown = record::kubelet_dir(pod_dir);
     let target = shown.join("volumes/kubernetes.io~empty-dir").join(name);
-    if shown.exists() && let Err(error) = mounts::ensure_bind(&volume_path(pod_dir, name), &target) {
+    if shown.exists()
+        && let Err(error) = mounts::ensure_bind(&volume_path(pod_dir, name), &target)
+    {
         tracing::warn!(%error, ?target, "volume not shown to add-ons");
     }
 }
@@ -406,9 +414,10 @@ pub async fn remove(pod_dir: &Path) -> std::io::Result<()> {
     }
     let dir = pod_dir.to_path_buf();
     blocking(move || {
- mounts::remove_tree(&record::kubelet_dir(&dir))?;
- mounts::remove_tree(&dir)
-}).await
+        mounts::remove_tree(&record::kubelet_dir(&dir))?;
+        mounts::remove_tree(&dir)
+    })
+    .await
 }
 
 /// The last bytes of a file that a container can write and therefore make arbitrarily

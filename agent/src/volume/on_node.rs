@@ -40,7 +40,8 @@ impl Driver for OnNode {
             let (path, relabel) = (request.place.dir.clone(), !request.read_only);
             return Ok(Mounted { path, fs_group: true, relabel, ..Mounted::default() });
         }
-        let (Source::Persistent(volume), false) = (request.source, request.source.is_block()) else {
+        let (Source::Persistent(volume), false) = (request.source, request.source.is_block())
+        else {
             return Err("volumeMode is Block, but local.path names no block device here".into());
         };
         let source = persistent::source(volume, &persistent::volumes_dir(request.data_dir))?;

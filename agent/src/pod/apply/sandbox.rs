@@ -233,7 +233,8 @@ pub async fn prepare_volumes(
     }
     let sources = base_sources(ctx, pod, ips);
     let lookup = ApiLookup { ctx, pod, tokens: tokens.clone() };
-    let prepared = volume::prepare_with(&ctx.pods.drivers, pod, &dir, &sources, &lookup, known).await;
+    let prepared =
+        volume::prepare_with(&ctx.pods.drivers, pod, &dir, &sources, &lookup, known).await;
     prepared.map_err(|error| Failed::new(error.reason(), error))
 }
 

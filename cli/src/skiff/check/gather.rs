@@ -49,6 +49,8 @@ pub(super) fn machine(
         installer: installer(),
         kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
         has_nft: preflight::need_nft().is_ok(),
+        has_nfs_client: is_in_sbin("mount.nfs"),
+        has_nfs_server: is_in_sbin("exportfs"),
         missing_modules: features::missing_modules(cluster).map_err(|error| error.to_string()),
         missing_controllers: controllers::missing(&args.docker_socket)
             .map_err(|error| error.to_string()),
@@ -96,7 +98,11 @@ fn lacks_apparmor_parser() -> bool {
     // Without the first directory, as in a container, Docker does not use AppArmor.
     Path::new("/sys/kernel/security/apparmor").exists()
         && read("/sys/module/apparmor/parameters/enabled").starts_with('Y')
-        && !["/sbin", "/usr/sbin"].iter().any(|dir| Path::new(dir).join("apparmor_parser").exists())
+        && !is_in_sbin("apparmor_parser")
+}
+
+fn is_in_sbin(program: &str) -> bool {
+    ["/sbin", "/usr/sbin"].iter().any(|dir| Path::new(dir).join(program).exists())
 }
 
 fn taken_ports() -> Vec<(String, &'static str)> {

@@ -35,6 +35,8 @@ pub(super) struct Machine {
     pub(super) installer: &'static str,
     pub(super) kernel: String,
     pub(super) has_nft: bool,
+    pub(super) has_nfs_client: bool,
+    pub(super) has_nfs_server: bool,
     pub(super) missing_modules: Result<Vec<&'static str>, String>,
     pub(super) missing_controllers: Result<Vec<Controller>, String>,
     /// Docker's version, and the reason that some pods cannot run on it.
@@ -68,6 +70,7 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
     let mut found = vec![kernel(machine), docker(machine)];
     found.extend(cgroups(machine));
     found.extend(security_modules(machine));
+    found.push(nfs(machine));
     if !machine.is_root {
         found.push(Finding::warning(
             "user",
@@ -202,6 +205,21 @@ fn security_modules(machine: &Machine) -> impl Iterator<Item = Finding> {
     apparmor.into_iter().chain(selinux)
 }
 
+/// Only a warning: other volumes work without it.
+fn nfs(machine: &Machine) -> Finding {
+    let message = match (machine.has_nfs_client, machine.has_nfs_server) {
+        (true, true) => return Finding::ok("nfs", "client and server are installed"),
+        (true, false) => "exportfs is missing: other nodes cannot use shared volumes of this one",
+        (false, _) => "mount.nfs is missing: no nfs volumes, and no shared volumes between nodes",
+    };
+    let packages = match machine.installer.split(' ').next() {
+        Some("apt-get") => "nfs-common nfs-kernel-server",
+        Some("zypper") => "nfs-client nfs-kernel-server",
+        _ => "nfs-utils",
+    };
+    Finding::warning("nfs", message, format!("{} {packages}", machine.installer))
+}
+
 fn ports(machine: &Machine) -> Vec<Finding> {
     if machine.is_in_use {
         return vec![Finding::ok("ports", "in use by the Skiff that runs here")];
@@ -283,6 +301,8 @@ mod tests {
             is_node: false,
             installer: "dnf install",
             has_nft: true,
+            has_nfs_client: true,
+            has_nfs_server: true,
             missing_modules: Ok(Vec::new()),
             missing_controllers: Ok(Vec::new()),
             docker: Ok(("20.10.24".into(), None)),
@@ -313,6 +333,8 @@ mod tests {
             (|m| m.missing_modules = Err("EPERM".into()), "kernel", Level::Error, "privileged"),
             (|m| m.kernel = "5.4.0-216-generic".into(), "kernel", Level::Warning, "5.6 or newer"),
             (|m| m.has_nft = false, "kernel", Level::Error, "dnf install nftables"),
+            (|m| m.has_nfs_client = false, "nfs", Level::Warning, "dnf install nfs-utils"),
+            (|m| m.has_nfs_server = false, "nfs", Level::Warning, "dnf install nfs-utils"),
             (|m| m.docker = Err(busy()), "docker", Level::Error, "try again"),
             (
                 |m| m.missing_controllers = Ok(vec![Controller::Memory]),
