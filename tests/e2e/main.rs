@@ -9,6 +9,7 @@ mod apply;
 mod backup;
 mod check;
 mod connectivity;
+mod csi;
 mod docker;
 mod etcd;
 mod examples;

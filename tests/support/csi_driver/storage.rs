@@ -1,0 +1,133 @@
+//! The driver's volumes: directories that it bind-mounts. A call that the specification forbids
+//! in the volume's state is refused, and noted as a violation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+use tonic::Status;
+
+use super::Fault;
+use super::messages::{AtPath, Publish, Stage};
+
+/// A node and a volume.
+type Key = (String, String);
+
+fn key(node: &str, volume: &str) -> Key {
+    (node.into(), volume.into())
+}
+
+#[derive(Default)]
+pub(super) struct Storage {
+    pub(super) dir: PathBuf,
+    /// Faults by method and volume.
+    pub(super) faults: BTreeMap<(String, String), Fault>,
+    /// Each call as `METHOD VOLUME NODE FAULT REQUEST`.
+    pub(super) calls: Vec<String>,
+    pub(super) violations: Vec<String>,
+    pub(super) attached: BTreeSet<Key>,
+    /// Volumes by path.
+    pub(super) staged: BTreeMap<String, Key>,
+    pub(super) published: BTreeMap<String, Key>,
+}
+
+impl Storage {
+    pub(super) fn attach(&mut self, node: &str, volume: &str) -> Result<(), Status> {
+        let elsewhere = self.attached.iter().any(|(at, one)| one == volume && at != node);
+        self.require(!elsewhere, volume, "attached to two nodes")?;
+        self.attached.insert(key(node, volume));
+        Ok(())
+    }
+
+    pub(super) fn detach(&mut self, node: &str, volume: &str) -> Result<(), Status> {
+        let key = key(node, volume);
+        self.require(self.staged.values().all(|one| *one != key), volume, "detached while staged")?;
+        self.attached.remove(&key);
+        Ok(())
+    }
+
+    pub(super) fn stage(&mut self, node: &str, call: &Stage) -> Result<(), Status> {
+        let (key, volume) = (key(node, &call.volume), &call.volume);
+        self.require(self.attached.contains(&key), volume, "staged while detached")?;
+        self.require(call.attachment.get("node") == Some(&key.0), volume, "no publish context")?;
+        self.require(call.capability.is_some(), volume, "no capability")?;
+        self.require(Path::new(&call.staging).is_dir(), volume, "no staging directory")?;
+        if self.staged.insert(call.staging.clone(), key).is_none() {
+            bind(&self.dir.join(volume), &call.staging)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn unstage(&mut self, node: &str, call: &AtPath) -> Result<(), Status> {
+        let in_use = self.published.values().any(|one| *one == key(node, &call.volume));
+        self.require(!in_use, &call.volume, "unstaged while published")?;
+        if self.staged.remove(&call.path).is_some() {
+            unmount(&call.path);
+        }
+        Ok(())
+    }
+
+    pub(super) fn publish(&mut self, node: &str, call: &Publish) -> Result<(), Status> {
+        let (key, volume, target) = (key(node, &call.volume), &call.volume, Path::new(&call.target));
+        let is_inline = call.context.get("csi.storage.k8s.io/ephemeral").is_some_and(|is| is == "true");
+        if !is_inline && self.staged.get(&call.staging) != Some(&key) {
+            // The driver may have lied about it.
+            let stage = format!("NodeStageVolume {volume} {node} Some(Lie)");
+            let has_lied = self.calls.iter().any(|one| one.starts_with(&stage));
+            self.require(has_lied, volume, "published before it is staged")?;
+            return Err(Status::failed_precondition("not staged"));
+        }
+        self.require(target.parent().is_some_and(Path::is_dir), volume, "no parent of the target")?;
+        if self.published.insert(call.target.clone(), key).is_some() {
+            return Ok(());
+        }
+        if call.capability.as_ref().is_some_and(|one| one.block.is_some()) {
+            // Linux reserves this major number for local use.
+            let made = mknod(target, SFlag::S_IFBLK, Mode::S_IRWXU, makedev(60, 1));
+            return Ok(made.map_err(std::io::Error::from)?);
+        }
+        Ok(bind(&self.dir.join(volume), &call.target)?)
+    }
+
+    pub(super) fn unpublish(&mut self, call: &AtPath) -> Result<(), Status> {
+        if self.published.remove(&call.path).is_some() {
+            unmount(&call.path);
+            fs::remove_dir(&call.path).or_else(|_| fs::remove_file(&call.path))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn require_mounted(&mut self, path: &str) -> Result<(), Status> {
+        let is_known = self.published.contains_key(path) || self.staged.contains_key(path);
+        self.require(is_known, path, "neither staged nor published")
+    }
+
+    /// Removes the mounts of the nodes whose names start with `node`.
+    pub(super) fn lose_mounts(&mut self, node: &str) {
+        for mounts in [&mut self.published, &mut self.staged] {
+            mounts.iter().filter(|(_, key)| key.0.starts_with(node)).for_each(|(path, _)| unmount(path));
+            mounts.retain(|_, key| !key.0.starts_with(node));
+        }
+    }
+
+    fn require(&mut self, holds: bool, volume: &str, violation: &str) -> Result<(), Status> {
+        if holds {
+            return Ok(());
+        }
+        self.violations.push(format!("{volume}: {violation}"));
+        Err(Status::failed_precondition(violation))
+    }
+}
+
+fn bind(source: &Path, target: &str) -> std::io::Result<()> {
+    fs::create_dir_all(source)?;
+    fs::create_dir_all(target)?;
+    Ok(mount(Some(source), target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
+}
+
+fn unmount(path: &str) {
+    // A block device is no mount.
+    let _ = umount2(path, MntFlags::MNT_DETACH);
+}
