@@ -62,7 +62,8 @@ fn a_pod_gets_file_systems_block_devices_and_inline_volumes() {
     lab.kubectl_line("create secret generic login --from-literal=password=sesame").ok();
     let (mut files, mut block) = (CsiDriver::volume("files"), CsiDriver::volume("block"));
     files[0]["spec"]["mountOptions"] = json!(["noatime"]);
-    files[0]["spec"]["csi"]["nodeStageSecretRef"] = json!({"namespace": "default", "name": "login"});
+    files[0]["spec"]["csi"]["nodeStageSecretRef"] =
+        json!({"namespace": "default", "name": "login"});
     block.iter_mut().for_each(|object| object["spec"]["volumeMode"] = json!("Block"));
     let mut all = pod("all", "node-1", "files");
     let spec = &mut all["spec"];
@@ -74,18 +75,25 @@ fn a_pod_gets_file_systems_block_devices_and_inline_volumes() {
     ]);
     let container = &mut spec["containers"][0];
     container["volumeDevices"] = json!([{"name": "block", "devicePath": "/dev/disk"}]);
-    container["volumeMounts"].as_array_mut().unwrap().push(json!({"name": "inline", "mountPath": "/inline"}));
+    container["volumeMounts"]
+        .as_array_mut()
+        .unwrap()
+        .push(json!({"name": "inline", "mountPath": "/inline"}));
     lab.apply(&[&files[..], &block[..], &[all][..]].concat());
     written(&driver, "files", "all");
     shows(&lab, "exec all -- stat -c %g /data/log", "2000");
     shows(&lab, "exec all -- stat -c %F,%t /dev/disk", "block special file,3c");
     has_all(&lab.kubectl_line("exec all -- touch /inline/a").refused(), &["Read-only"]);
-    has_all(&driver.called("NodeStageVolume files"), &["sesame", "noatime", "ext4", "mode: Some(1)"]);
+    has_all(
+        &driver.called("NodeStageVolume files"),
+        &["sesame", "noatime", "ext4", "mode: Some(1)"],
+    );
     has_all(&driver.called("NodePublishVolume files"), &[r#"/pod.name": "all""#, "vault", "eyJ"]);
     has_all(&driver.called("NodePublishVolume csi-"), &["sesame", "green", "read_only: true"]);
 
     step("statistics");
-    let used = r#"kubelet_volume_stats_used_bytes{namespace="default",persistentvolumeclaim="files"} 700"#;
+    let used =
+        r#"kubelet_volume_stats_used_bytes{namespace="default",persistentvolumeclaim="files"} 700"#;
     shows(&lab, "get --raw /api/v1/nodes/node-1/proxy/metrics", used);
 
     step("expansion, with the test as the resizer");
@@ -116,9 +124,12 @@ fn a_driver_that_hangs_dies_or_lies_loses_no_data() {
             cases.push((name, [up, down].map(|verb| format!("Node{verb}Volume")), fault));
         }
     }
-    let objects = |name: &str| [&CsiDriver::volume(name)[..], &[pod(name, "node-1", name)][..]].concat();
+    let objects =
+        |name: &str| [&CsiDriver::volume(name)[..], &[pod(name, "node-1", name)][..]].concat();
     for (phase, other) in ["first", "second"].into_iter().enumerate() {
-        cases.iter().for_each(|(name, methods, fault)| driver.inject(&methods[phase], name, *fault));
+        cases
+            .iter()
+            .for_each(|(name, methods, fault)| driver.inject(&methods[phase], name, *fault));
         if phase == 0 {
             lab.apply(&cases.iter().flat_map(|(name, ..)| objects(name)).collect::<Vec<_>>());
             shows(&lab, "describe pod stage-die", "FailedMount");

@@ -66,7 +66,8 @@ impl CsiDriver {
         let storage = watch::Sender::new(Storage { dir: dir.path().into(), ..Storage::default() });
         let runtime = Runtime::new().expect("a runtime");
         let mut config = Kubeconfig::read_from(lab.kubeconfig()).expect("the kubeconfig");
-        let server = config.clusters.remove(0).cluster.and_then(|one| one.server).expect("a server");
+        let server =
+            config.clusters.remove(0).cluster.and_then(|one| one.server).expect("a server");
         let attachments = Api::all(runtime.block_on(client_of(&lab.kubeconfig(), &server)));
         runtime.spawn(attach(attachments, storage.clone()));
         Self { runtime, storage, nodes: BTreeMap::new(), lab_dir: lab.path(), dir }
@@ -94,7 +95,8 @@ impl CsiDriver {
         let dir = std::fs::File::open(&registry).expect("the node's plug-in registry");
         let listener = UnixListener::bind(format!("/proc/self/fd/{}/csi.sock", dir.as_raw_fd()));
         let socket = registry.join("csi.sock");
-        let service = node::Node { name: node.into(), socket: socket.clone(), storage: self.storage.clone() };
+        let service =
+            node::Node { name: node.into(), socket: socket.clone(), storage: self.storage.clone() };
         let task = tokio::spawn(service.serve(listener.expect("a socket")));
         self.nodes.insert(node.into(), (socket, task));
     }
@@ -114,7 +116,8 @@ impl CsiDriver {
 
     /// Gives a method a fault for one volume; `""` for a method without a volume.
     pub fn inject(&self, method: &str, volume: &str, fault: Fault) {
-        self.storage.send_modify(|all| all.faults.extend([((method.into(), volume.into()), fault)]));
+        self.storage
+            .send_modify(|all| all.faults.extend([((method.into(), volume.into()), fault)]));
     }
 
     /// Ends all faults.
@@ -167,7 +170,10 @@ impl Drop for CsiDriver {
 
 /// Attaches and detaches as VolumeAttachments ask.
 async fn attach(api: Api<VolumeAttachment>, storage: watch::Sender<Storage>) {
-    let mut changes = watcher(api.clone(), watcher::Config::default()).default_backoff().applied_objects().boxed();
+    let mut changes = watcher(api.clone(), watcher::Config::default())
+        .default_backoff()
+        .applied_objects()
+        .boxed();
     while let Some(change) = changes.next().await {
         let Ok(VolumeAttachment { metadata, spec, status }) = change else { continue };
         let (name, node) = (metadata.name.unwrap_or_default(), spec.node_name);
@@ -184,7 +190,8 @@ async fn attach(api: Api<VolumeAttachment>, storage: watch::Sender<Storage>) {
         } else if !status.is_some_and(|status| status.attached)
             && storage.send_if_modified(|storage| storage.attach(&node, &volume).is_ok())
         {
-            let status = json!({"status": {"attached": true, "attachmentMetadata": {"node": node}}});
+            let status =
+                json!({"status": {"attached": true, "attachmentMetadata": {"node": node}}});
             let _ = api.patch_status(&name, &params, &Patch::Merge(status)).await;
         }
     }

@@ -17,7 +17,10 @@ use tokio::task::JoinSet;
 use tonic::Status;
 use tonic_prost::ProstCodec;
 
-use super::messages::{AtPath, Capabilities, Expand, NodeCapability, NodeInfo, PluginInfo, Publish, Stage, Stats, Topology, Usage};
+use super::messages::{
+    AtPath, Capabilities, Expand, NodeCapability, NodeInfo, PluginInfo, Publish, Stage, Stats,
+    Topology, Usage,
+};
 use super::storage::Storage;
 use super::{CsiDriver, Fault};
 
@@ -46,7 +49,9 @@ impl Node {
             let service = hyper::service::service_fn(move |request| {
                 node.clone().route(Call(request, die.clone())).map(Ok::<_, Infallible>)
             });
-            let serving = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).boxed();
+            let serving = http2::Builder::new(TokioExecutor::new())
+                .serve_connection(TokioIo::new(stream), service)
+                .boxed();
             connections.spawn(async move {
                 tokio::select! {
                     _ = serving => {}
@@ -59,33 +64,61 @@ impl Node {
     fn route(self, call: Call) -> Answer {
         let path = call.0.uri().path().to_owned();
         match path.as_str() {
-            "/pluginregistration.Registration/GetInfo" => self.answer::<(), _>(call, |node, _, _| {
-                let (name, endpoint) = (CsiDriver::NAME.into(), node.socket.display().to_string());
-                Ok(PluginInfo { kind: "CSIPlugin".into(), name, endpoint, versions: vec!["1.0.0".into()] })
-            }),
-            "/pluginregistration.Registration/NotifyRegistrationStatus" => self.answer::<bool, _>(call, |_, _, _| Ok(())),
+            "/pluginregistration.Registration/GetInfo" => {
+                self.answer::<(), _>(call, |node, _, _| {
+                    let (name, endpoint) =
+                        (CsiDriver::NAME.into(), node.socket.display().to_string());
+                    Ok(PluginInfo {
+                        kind: "CSIPlugin".into(),
+                        name,
+                        endpoint,
+                        versions: vec!["1.0.0".into()],
+                    })
+                })
+            }
+            "/pluginregistration.Registration/NotifyRegistrationStatus" => {
+                self.answer::<bool, _>(call, |_, _, _| Ok(()))
+            }
             "/csi.v1.Node/NodeGetInfo" => self.answer::<(), _>(call, |node, _, _| {
                 let segments = [(format!("{}/rack", CsiDriver::NAME), node.name.clone())].into();
-                Ok(NodeInfo { id: format!("id-{}", node.name), max_volumes: 20, topology: Some(Topology { segments }) })
+                Ok(NodeInfo {
+                    id: format!("id-{}", node.name),
+                    max_volumes: 20,
+                    topology: Some(Topology { segments }),
+                })
             }),
             "/csi.v1.Node/NodeGetCapabilities" => self.answer::<(), _>(call, |_, _, _| {
-                Ok(Capabilities { all: CAPABILITIES.map(|one| NodeCapability { rpc: Some(one) }).into() })
+                Ok(Capabilities {
+                    all: CAPABILITIES.map(|one| NodeCapability { rpc: Some(one) }).into(),
+                })
             }),
-            "/csi.v1.Node/NodeStageVolume" => self.answer::<Stage, _>(call, |node, storage, one| storage.stage(&node.name, one)),
-            "/csi.v1.Node/NodeUnstageVolume" => self.answer::<AtPath, _>(call, |node, storage, one| storage.unstage(&node.name, one)),
-            "/csi.v1.Node/NodePublishVolume" => self.answer::<Publish, _>(call, |node, storage, one| storage.publish(&node.name, one)),
-            "/csi.v1.Node/NodeUnpublishVolume" => self.answer::<AtPath, _>(call, |_, storage, one| storage.unpublish(one)),
+            "/csi.v1.Node/NodeStageVolume" => {
+                self.answer::<Stage, _>(call, |node, storage, one| storage.stage(&node.name, one))
+            }
+            "/csi.v1.Node/NodeUnstageVolume" => self
+                .answer::<AtPath, _>(call, |node, storage, one| storage.unstage(&node.name, one)),
+            "/csi.v1.Node/NodePublishVolume" => self
+                .answer::<Publish, _>(call, |node, storage, one| storage.publish(&node.name, one)),
+            "/csi.v1.Node/NodeUnpublishVolume" => {
+                self.answer::<AtPath, _>(call, |_, storage, one| storage.unpublish(one))
+            }
             "/csi.v1.Node/NodeExpandVolume" => self.answer::<Expand, _>(call, |_, storage, one| {
                 storage.require_mounted(&one.path).map(|()| one.bytes.unwrap_or_default())
             }),
             "/csi.v1.Node/NodeGetVolumeStats" => self.answer::<AtPath, _>(call, |_, _, _| {
                 Ok(Stats { usage: vec![Usage { available: 300, total: 1000, used: 700, unit: 1 }] })
             }),
-            _ => self.answer::<(), ()>(call, |_, _, _| Err(Status::unimplemented("unknown method"))),
+            _ => {
+                self.answer::<(), ()>(call, |_, _, _| Err(Status::unimplemented("unknown method")))
+            }
         }
     }
 
-    fn answer<Q, A>(self, Call(request, die): Call, act: fn(&Self, &mut Storage, &Q) -> Result<A, Status>) -> Answer
+    fn answer<Q, A>(
+        self,
+        Call(request, die): Call,
+        act: fn(&Self, &mut Storage, &Q) -> Result<A, Status>,
+    ) -> Answer
     where
         Q: Message + Debug + Default + 'static,
         A: Message + Default + 'static,

@@ -70,8 +70,10 @@ impl Storage {
     }
 
     pub(super) fn publish(&mut self, node: &str, call: &Publish) -> Result<(), Status> {
-        let (key, volume, target) = (key(node, &call.volume), &call.volume, Path::new(&call.target));
-        let is_inline = call.context.get("csi.storage.k8s.io/ephemeral").is_some_and(|is| is == "true");
+        let (key, volume, target) =
+            (key(node, &call.volume), &call.volume, Path::new(&call.target));
+        let is_inline =
+            call.context.get("csi.storage.k8s.io/ephemeral").is_some_and(|is| is == "true");
         if !is_inline && self.staged.get(&call.staging) != Some(&key) {
             // The driver may have lied about it.
             let stage = format!("NodeStageVolume {volume} {node} Some(Lie)");
@@ -107,7 +109,10 @@ impl Storage {
     /// Removes the mounts of the nodes whose names start with `node`.
     pub(super) fn lose_mounts(&mut self, node: &str) {
         for mounts in [&mut self.published, &mut self.staged] {
-            mounts.iter().filter(|(_, key)| key.0.starts_with(node)).for_each(|(path, _)| unmount(path));
+            mounts
+                .iter()
+                .filter(|(_, key)| key.0.starts_with(node))
+                .for_each(|(path, _)| unmount(path));
             mounts.retain(|_, key| !key.0.starts_with(node));
         }
     }

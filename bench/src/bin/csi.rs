@@ -1,0 +1,42 @@
+//! Delay that a CSI volume adds to the start of a pod, on a lab of one node.
+//!
+//! Pods with and without a volume alternate. The claim is bound already; each start attaches,
+//! stages and publishes its volume. The figure includes the test driver's own time: two bind
+//! mounts, and the attacher's two writes.
+
+use serde_json::json;
+use skiff_bench::pods::{self, Pods};
+use skiff_bench::report::{head, row, spread};
+use skiff_tests::{CsiDriver, Lab};
+
+const ROUNDS: usize = 15;
+
+fn main() -> anyhow::Result<()> {
+    let lab = Lab::up(1);
+    let mut driver = CsiDriver::install(&lab);
+    driver.start("node-1");
+    lab.apply(&CsiDriver::volume("data"));
+    driver.called("NotifyRegistrationStatus");
+    let kubeconfig = lab.kubeconfig();
+    let pods = Pods { kubeconfig: &kubeconfig, namespace: "default" };
+    let plain = pods::pod("p", vec![pods::container("c")]);
+    let mut mounting = plain.clone();
+    mounting["spec"]["volumes"] =
+        json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    mounting["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
+
+    let (mut with, mut without) = (Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
+        for (pod, times) in [(&plain, &mut without), (&mounting, &mut with)] {
+            times.push(pods.start(&pods::list(vec![pod.clone()]))?.as_secs_f64());
+            pods.delete(1)?;
+        }
+        driver.assert_released();
+    }
+    let ((_, with, slowest), without) = (spread(&mut with), spread(&mut without).1);
+    head();
+    let measured =
+        format!("{:.2} s ({with:.2} against {without:.2}; slowest {slowest:.2})", with - without);
+    row("median delay of a pod's start by a CSI volume", &measured, "0.3 s");
+    Ok(())
+}
