@@ -25,6 +25,7 @@ use crate::metrics::Metrics;
 use crate::namespace_lock::NamespaceLock;
 use crate::node::{Health, NodeAgent};
 use crate::oom_score;
+use crate::plugins;
 use crate::pod::context::Context;
 use crate::pod::image_users::ImageUsersCache;
 use crate::pod::manager::Manager;
@@ -169,6 +170,23 @@ pub async fn run_with(
     };
     let (policies, enforcing) = skiff_policy::start(protected, client.clone(), cancel.clone());
     tasks.spawn(named("network policies", enforcing));
+
+    // Let plug-ins register.
+    let pods = Arc::downgrade(&workers);
+    let wake = move |uid: &str| pods.upgrade().iter().for_each(|pods| pods.volumes_changed(uid));
+    let csi = crate::volume::csi::Csi::open(
+        &config,
+        client.clone(),
+        recorder.clone(),
+        wake,
+        cancel.clone(),
+    );
+    tasks.spawn(named("CSI", csi.clone().run()));
+    workers.drivers.register(Arc::new(csi.clone()));
+    let mut handlers = plugins::Handlers::new();
+    handlers.insert("CSIPlugin", Arc::new(csi));
+    let registry = crate::layout::Layout::of(&config.data_dir).plugins_registry();
+    tasks.spawn(named("plug-ins", plugins::watch(registry, handlers, cancel.clone())));
 
     // Run pods.
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);

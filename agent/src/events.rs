@@ -3,7 +3,7 @@
 //! The client's recorder writes them, limited for each object. When the API is unavailable
 //! or the queue is full, events are dropped; the log keeps them.
 
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolumeClaim, Pod};
 use skiff_client::RecorderOptions;
 pub use skiff_client::Severity;
 use tokio_util::sync::CancellationToken;
@@ -46,6 +46,16 @@ impl About {
             name: pod.metadata.name.clone().unwrap_or_default(),
             uid: pod.metadata.uid.clone().unwrap_or_default(),
             field_path,
+        }
+    }
+
+    pub(crate) fn claim(claim: &PersistentVolumeClaim) -> Self {
+        Self {
+            kind: "PersistentVolumeClaim".into(),
+            namespace: claim.metadata.namespace.clone().unwrap_or_default(),
+            name: claim.metadata.name.clone().unwrap_or_default(),
+            uid: claim.metadata.uid.clone().unwrap_or_default(),
+            field_path: None,
         }
     }
 }

@@ -163,6 +163,7 @@ impl NodeAgent {
         BTreeMap::from([
             (LOCAL_VOLUMES_DIR.to_owned(), dir.to_string_lossy().into_owned()),
             (HARDWARE_LABELS.to_owned(), own.join(",")),
+            (skiff_api::csi::CONTROLLER_ATTACHES.to_owned(), "true".to_owned()),
         ])
     }
 

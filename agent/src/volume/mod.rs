@@ -17,6 +17,7 @@
 mod access;
 mod atomic;
 mod container;
+pub(crate) mod csi;
 pub(crate) mod driver;
 mod drivers;
 mod empty_dir;

@@ -1,0 +1,133 @@
+//! Calls to the node service of one driver.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use prost::Message;
+use tonic::{Code, Status};
+
+use super::proto::{Capabilities, Feature, Stats, Unit, VolumeAt};
+use crate::layout::Layout;
+use crate::plugins::{Plugin, grpc};
+use crate::volume::driver::Usage;
+
+pub(super) const GET_INFO: &str = "/csi.v1.Node/NodeGetInfo";
+pub(super) const STAGE: &str = "/csi.v1.Node/NodeStageVolume";
+pub(super) const PUBLISH: &str = "/csi.v1.Node/NodePublishVolume";
+pub(super) const UNPUBLISH: &str = "/csi.v1.Node/NodeUnpublishVolume";
+pub(super) const UNSTAGE: &str = "/csi.v1.Node/NodeUnstageVolume";
+pub(super) const EXPAND: &str = "/csi.v1.Node/NodeExpandVolume";
+const GET_CAPABILITIES: &str = "/csi.v1.Node/NodeGetCapabilities";
+const GET_STATS: &str = "/csi.v1.Node/NodeGetVolumeStats";
+
+/// The kubelet's time-out, on which drivers base their own.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Time-out of the calls that do no work.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A driver's socket and capabilities.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Client {
+    pub(super) name: String,
+    pub(super) socket: PathBuf,
+    pub(super) features: Vec<i32>,
+    /// Set for a driver that sees the node's directories at the standard paths.
+    pub(super) redirected: Option<Layout>,
+}
+
+impl Client {
+    /// A client that knows no capabilities yet.
+    pub(super) fn new(plugin: &Plugin, layout: &Layout) -> Self {
+        let socket = layout.on_host(&plugin.endpoint);
+        let redirected = (socket != plugin.endpoint).then(|| layout.clone());
+        Self { name: plugin.name.clone(), socket, features: Vec::new(), redirected }
+    }
+
+    /// Asks for the capabilities. A driver can be replaced without a new registration.
+    pub(super) async fn with_features(self) -> Result<Self, CallError> {
+        let found: Capabilities = self.call(GET_CAPABILITIES, ()).await?;
+        let features = found.capabilities.into_iter().filter_map(|one| Some(one.rpc?.value));
+        Ok(Self { features: features.collect(), ..self })
+    }
+
+    pub(super) fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&(feature as i32))
+    }
+
+    /// A path of the host as the driver sees it.
+    pub(super) fn path(&self, path: &Path) -> String {
+        let seen = self.redirected.as_ref().map(|layout| layout.in_pods(path));
+        seen.as_deref().unwrap_or(path).to_string_lossy().into_owned()
+    }
+
+    pub(super) async fn call<A: Message + Default + 'static>(
+        &self,
+        method: &'static str,
+        request: impl Message + 'static,
+    ) -> Result<A, CallError> {
+        let timeout =
+            if matches!(method, GET_CAPABILITIES | GET_STATS) { SHORT_TIMEOUT } else { TIMEOUT };
+        let answer = grpc::call(&self.socket, method, request, timeout).await;
+        answer.map_err(|status| CallError { driver: self.name.clone(), method, status })
+    }
+
+    /// The driver's figures for a published volume, if it has any.
+    pub(super) async fn usage(
+        &self,
+        handle: &str,
+        path: &Path,
+    ) -> Result<Option<Usage>, CallError> {
+        if !self.has(Feature::Stats) {
+            return Ok(None);
+        }
+        let request = VolumeAt { volume_id: handle.to_owned(), path: self.path(path) };
+        let stats: Stats = self.call(GET_STATS, request).await?;
+        let figures = |unit: Unit| {
+            let found = stats.usage.iter().find(|one| one.unit == unit as i32);
+            let found = found.map_or([0; 3], |one| [one.total, one.available, one.used]);
+            found.map(|figure| u64::try_from(figure).unwrap_or(0))
+        };
+        let [capacity_bytes, available_bytes, used_bytes] = figures(Unit::Bytes);
+        let [inodes, inodes_free, inodes_used] = figures(Unit::Inodes);
+        let usage =
+            Usage { capacity_bytes, available_bytes, used_bytes, inodes, inodes_free, inodes_used };
+        Ok((usage != Usage::default()).then_some(usage))
+    }
+}
+
+/// A call that failed.
+#[derive(Debug)]
+pub(super) struct CallError {
+    driver: String,
+    method: &'static str,
+    status: Status,
+}
+
+impl CallError {
+    pub(super) fn code(&self) -> Code {
+        self.status.code()
+    }
+
+    /// Whether the driver may have done the work, or may still do it.
+    pub(super) fn is_uncertain(&self) -> bool {
+        use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable};
+        matches!(
+            self.code(),
+            Aborted | Cancelled | DeadlineExceeded | ResourceExhausted | Unavailable
+        )
+    }
+}
+
+impl fmt::Display for CallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let method = self.method.rsplit('/').next().unwrap_or_default();
+        write!(f, "{method} of CSI driver {}: {}", self.driver, grpc::describe(&self.status))?;
+        if matches!(self.code(), Code::Unavailable | Code::DeadlineExceeded) {
+            f.write_str("; check the driver's pod on this node")?;
+        }
+        Ok(())
+    }
+}
+
+impl std::error::Error for CallError {}

@@ -1,0 +1,180 @@
+//! The paths of a volume, and the records from which it is torn down without the API.
+//!
+//! Both are the kubelet's, because drivers and backup tools read them.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use skiff_files::Access;
+
+use crate::layout::Layout;
+use crate::volume::driver::Place;
+use crate::volume::{blocking, mount_points, mounts};
+
+pub(super) const PLUGIN: &str = "kubernetes.io~csi";
+const RECORD: &str = "vol_data.json";
+
+/// The content of `vol_data.json`. Other readers expect only strings.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Record {
+    #[serde(rename = "specVolID")]
+    pub(super) name: String,
+    pub(super) driver_name: String,
+    pub(super) volume_handle: String,
+    pub(super) node_name: String,
+    pub(super) volume_lifecycle_mode: String,
+    /// The name of the VolumeAttachment; empty if the volume needs none.
+    #[serde(rename = "attachmentID")]
+    pub(super) attachment: String,
+    /// `Block` or `Filesystem`. The kubelet has no such key.
+    #[serde(default)]
+    pub(super) volume_mode: String,
+}
+
+impl Record {
+    pub(super) fn read(place: &Place) -> Result<Option<Self>> {
+        let file = place.dir.join(RECORD);
+        let read = match std::fs::read(&file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            read => read.and_then(|bytes| Ok(Some(serde_json::from_slice::<Self>(&bytes)?))),
+        };
+        read.with_context(|| format!("cannot read {}; repair or remove it", file.display()))
+    }
+
+    /// The volume's name in the Node's status.
+    pub(super) fn unique_name(&self) -> String {
+        skiff_api::csi::unique_name(&self.driver_name, &self.volume_handle)
+    }
+}
+
+/// A path that a driver mounts. While its record exists, the driver may have done so.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Point {
+    pub(super) path: PathBuf,
+    record: PathBuf,
+}
+
+impl Point {
+    /// The target of a file system within the pod's directory.
+    pub(super) fn in_pod(place: &Place) -> Self {
+        Self { path: place.dir.join("mount"), record: place.dir.join(RECORD) }
+    }
+
+    /// In doubt, true.
+    pub(super) fn is_recorded(&self) -> bool {
+        self.record.try_exists().unwrap_or(true)
+    }
+
+    /// Creates `dir`, and writes the record durably.
+    pub(super) async fn record(&self, record: &Record, dir: Option<&Path>) -> Result<()> {
+        let (file, dir, text) =
+            (self.record.clone(), dir.map(Path::to_owned), serde_json::to_vec(record)?);
+        let write = move || {
+            for dir in file.parent().into_iter().chain(dir.as_deref()) {
+                create_dir(dir)?;
+            }
+            skiff_files::ensure(&file, &text, Access::Public)
+        };
+        blocking(write).await.with_context(|| format!("cannot write {}", self.record.display()))
+    }
+
+    /// Removes the record, and the directories that are empty without it.
+    pub(super) fn forget(&self) -> Result<()> {
+        let removed = tolerate(ErrorKind::NotFound, std::fs::remove_file(&self.record));
+        removed.with_context(|| format!("cannot remove {}", self.record.display()))?;
+        // Directories that other volumes share stay.
+        let own = self.path.parent().filter(|dir| !dir.ends_with("volumeDevices/staging"));
+        for dir in self.record.parent().into_iter().chain(own) {
+            let _ = std::fs::remove_dir(dir);
+        }
+        Ok(())
+    }
+
+    /// Whether there is a mount at the path or, as with Ceph's staging, below it.
+    pub(super) async fn is_mounted(&self) -> Result<bool> {
+        self.on_host(|path| Ok(!mount_points::outermost(path)?.is_empty())).await
+    }
+
+    pub(super) async fn exists(&self) -> Result<bool> {
+        self.on_host(Path::try_exists).await
+    }
+
+    /// Removes the path unless it holds data. Returns whether it is gone.
+    pub(super) async fn remove_if_empty(&self) -> Result<bool> {
+        self.on_host(|path| {
+            let removed = path.symlink_metadata().and_then(|found| match found.is_dir() {
+                true => std::fs::remove_dir(path),
+                false if found.is_file() && found.len() > 0 => {
+                    Err(ErrorKind::DirectoryNotEmpty.into())
+                }
+                false => std::fs::remove_file(path),
+            });
+            match tolerate(ErrorKind::NotFound, removed) {
+                Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(false),
+                removed => removed.map(|()| true),
+            }
+        })
+        .await
+    }
+
+    async fn on_host(&self, work: fn(&Path) -> io::Result<bool>) -> Result<bool> {
+        let done = mounts::may_hang(&self.path, mounts::ANSWER, work).await;
+        done.with_context(|| format!("cannot check {}", self.path.display()))
+    }
+}
+
+/// One volume of one pod.
+#[derive(Debug, Clone)]
+pub(super) struct Volume {
+    pub(super) record: Record,
+    /// Shared by the pods of this node.
+    pub(super) staging: Point,
+    pub(super) target: Point,
+}
+
+impl Volume {
+    pub(super) fn new(layout: &Layout, place: &Place, record: Record) -> Self {
+        let root = layout.plugins().join("kubernetes.io/csi");
+        let dir = root.join(&record.driver_name).join(sha256(&record.volume_handle));
+        let mut staging = Point { path: dir.join("globalmount"), record: dir.join(RECORD) };
+        let mut target = Point::in_pod(place);
+        if record.volume_mode == "Block" {
+            let of_volume = |part: &str| root.join("volumeDevices").join(part).join(&place.name);
+            staging = Point { path: of_volume("staging"), record: of_volume("data").join(RECORD) };
+            target.path = of_volume("publish").join(&place.pod_uid);
+        }
+        Self { record, staging, target }
+    }
+}
+
+/// The places of all CSI volumes on disk.
+pub(super) fn places(layout: &Layout) -> Vec<Place> {
+    let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let name = |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+    let mut places = Vec::new();
+    for pod in entries(layout.pods()) {
+        for volume in entries(pod.path().join("volumes").join(PLUGIN)) {
+            places.push(Place { pod_uid: name(&pod), name: name(&volume), dir: volume.path() });
+        }
+    }
+    places
+}
+
+pub(super) fn sha256(text: &str) -> String {
+    Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Does not look at a `dir` that exists: it may be a mount that is stale or hangs.
+fn create_dir(dir: &Path) -> io::Result<()> {
+    dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+    let made = rustix::fs::mkdir(dir, rustix::fs::Mode::from_raw_mode(0o750));
+    tolerate(ErrorKind::AlreadyExists, made.map_err(io::Error::from))
+}
+
+fn tolerate(kind: ErrorKind, done: io::Result<()>) -> io::Result<()> {
+    done.or_else(|error| if error.kind() == kind { Ok(()) } else { Err(error) })
+}

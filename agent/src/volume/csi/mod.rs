@@ -1,0 +1,413 @@
+//! CSI on the node: volumes that an external driver mounts.
+//!
+//! A pod's volume waits for its driver and its attachment (`node`), is described to the driver
+//! (`describe`), staged and published (`operations`), and grown (`expand`). The records in
+//! `files` suffice to undo that, also for the next agent.
+//!
+//! A volume has one operation at a time. It runs in a task of its own that holds the volume's
+//! lock, so the end of a pod cannot let an unpublish overtake a publish.
+//!
+//! Left out: provisioning, attaching and snapshots, which the drivers' sidecars do.
+
+mod client;
+mod describe;
+mod expand;
+mod files;
+mod node;
+mod operations;
+mod proto;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use async_trait::async_trait;
+use k8s_openapi::api::storage::v1::CSIDriverSpec;
+use kube::runtime::watcher;
+use serde::de::DeserializeOwned;
+use skiff_client::{Api, Cache, Key, Reflector, chain};
+use skiff_panics::{Work, subtask};
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::warn;
+
+use super::driver::{Driver, Mounted, Place, Request, Source, Usage};
+use crate::events::{About, Recorder, Severity};
+use crate::layout::Layout;
+use crate::plugins::Plugin;
+use client::Client;
+use describe::Description;
+use expand::Expander;
+use files::{Point, Record, Volume};
+use operations::Progress;
+use proto::{Feature, NodeInfo};
+
+const API_TIMEOUT: Duration = Duration::from_secs(10);
+/// Wait before a driver counts as missing: after a restart, pods and sockets are found together.
+const DRIVER_WAIT: Duration = Duration::from_secs(1);
+/// Wait before a missing attachment is an error. The controller reports known causes earlier.
+const ATTACH_WAIT: Duration = Duration::from_secs(60);
+/// Time after which the pod is told that its driver is slow.
+const SLOW: Duration = Duration::from_secs(10);
+/// Interval for `requiresRepublish`. Tokens have at least two minutes left when they are sent.
+const REPUBLISH: Duration = Duration::from_secs(60);
+
+/// The driver for all `csi` volumes, and the handler of their plug-ins. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct Csi {
+    api: kube::Client,
+    node: String,
+    layout: Layout,
+    recorder: Recorder,
+    /// Makes the pod with this UID try its volumes again.
+    wake: Arc<dyn Fn(&str) + Send + Sync>,
+    cancel: CancellationToken,
+    state: watch::Sender<State>,
+    volumes_changed: Arc<Notify>,
+    drivers_changed: Arc<Notify>,
+    /// Held while the drivers are written to the API.
+    reporting: Arc<Mutex<()>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The registered instances of each driver that this agent has seen. The last one serves.
+    drivers: BTreeMap<String, Vec<(Plugin, NodeInfo)>>,
+    /// Whether the drivers have had time to register with this agent.
+    is_settled: bool,
+    specs: Cache<CSIDriverSpec>,
+    /// Pods' volumes from the first attempt to the end of the teardown, by directory.
+    users: BTreeMap<PathBuf, User>,
+    /// Volumes that the Node lists as both in use and attached.
+    attached: BTreeSet<String>,
+}
+
+struct User {
+    pod_uid: String,
+    volume: Volume,
+    /// The same for all users of a volume.
+    lock: Lock,
+    /// Whether a set-up or teardown has begun and not succeeded.
+    is_waiting: bool,
+    /// Stops the task that expands the volume.
+    expanding: Option<DropGuard>,
+}
+
+type Lock = Arc<Mutex<Progress>>;
+
+impl State {
+    fn plugin(&self, driver: &str) -> Option<&Plugin> {
+        self.drivers.get(driver)?.last().map(|(plugin, _)| plugin)
+    }
+
+    /// The spec of a CSIDriver, or the defaults if there is none.
+    fn spec(&self, driver: &str) -> CSIDriverSpec {
+        let found = self.specs.objects().and_then(|all| all.get(&Key::new("", driver)));
+        found.cloned().unwrap_or_default()
+    }
+}
+
+#[async_trait]
+impl Driver for Csi {
+    fn plugin(&self) -> &'static str {
+        files::PLUGIN
+    }
+
+    fn handles(&self, source: Source<'_>) -> bool {
+        match source {
+            Source::Inline(volume) => volume.csi.is_some(),
+            Source::Persistent(_) => source.spec().is_some_and(|spec| spec.csi.is_some()),
+        }
+    }
+
+    async fn set_up(&self, request: &Request<'_>) -> Result<Mounted, String> {
+        self.mount(request).await.map_err(|error| format!("{error:#}"))
+    }
+
+    async fn tear_down(&self, place: &Place) -> Result<(), String> {
+        self.unmount(place).await.map_err(|error| format!("{error:#}"))
+    }
+
+    async fn usage(&self, place: &Place, path: &Path) -> Result<Option<Usage>, String> {
+        let ask = async {
+            let Some(record) = Record::read(place)? else { return anyhow::Ok(None) };
+            let client = self.connect(&record.driver_name).await?;
+            Ok(client.usage(&record.volume_handle, path).await?)
+        };
+        ask.await.map_err(|error| format!("{error:#}"))
+    }
+}
+
+impl Csi {
+    /// Reads the records of earlier agents, so that their volumes never leave `volumesInUse`.
+    pub(crate) fn open(
+        config: &crate::config::Config,
+        api: kube::Client,
+        recorder: Recorder,
+        wake: impl Fn(&str) + Send + Sync + 'static,
+        cancel: CancellationToken,
+    ) -> Self {
+        let csi = Self {
+            api,
+            node: config.node_name.clone(),
+            layout: Layout::of(&config.data_dir),
+            recorder,
+            wake: Arc::new(wake),
+            cancel,
+            state: watch::Sender::default(),
+            volumes_changed: Arc::default(),
+            drivers_changed: Arc::default(),
+            reporting: Arc::default(),
+        };
+        for place in files::places(&csi.layout) {
+            match Record::read(&place) {
+                Ok(Some(record)) => drop(csi.add_user(&place, record)),
+                Ok(None) => {}
+                Err(error) => warn!(error = format!("{error:#}"), "CSI volume not recovered"),
+            }
+        }
+        csi
+    }
+
+    async fn mount(&self, request: &Request<'_>) -> Result<Mounted> {
+        let place = request.place;
+        let description = Description::of(request).context("the volume has no CSI source")?;
+        let record = description.record(&place.name, &self.node);
+        let (mut volume, lock) = self.add_user(place, record.clone());
+        ensure!(
+            volume.record.unique_name() == record.unique_name(),
+            "an inline volume has the name of PersistentVolume {}; rename it",
+            place.name
+        );
+        // Wait for the driver, its CSIDriver object and the attachment.
+        let client = self.connect(&record.driver_name).await?;
+        let listed = timeout(API_TIMEOUT, self.until(|state| state.specs.objects().is_some()));
+        listed.await.context("the API does not list CSIDrivers")?;
+        description.check_mode(&self.state.borrow().spec(&client.name))?;
+        if !description.is_inline {
+            volume.record.attachment = self.attachment(place, &record).await?;
+        }
+        let spec = self.state.borrow().spec(&client.name);
+        let requests = description.requests(&self.api, &client, &spec, &volume, request).await?;
+        let republishes = spec.requires_republish == Some(true);
+        let mounted = Mounted {
+            path: volume.target.path.clone(),
+            read_only: description.read_only,
+            fs_group: description.takes_fs_group(&client, &spec),
+            relabel: !description.read_only && !description.is_block,
+            renew_at: republishes.then(|| skiff_clock::later(skiff_clock::now(), REPUBLISH)),
+        };
+
+        // Stage, publish, and expand before the containers start.
+        let expander = self.expander(request, &client, &volume, description);
+        let mut progress = self.tell_if_slow(request, &record, lock.lock_owned()).await;
+        let (csi, own) = (self.clone(), place.clone());
+        let operation = self.spawn(place, async move {
+            operations::set_up(&client, &volume, &mut progress, requests).await?;
+            if let Some(expander) = expander {
+                expander.attempt(&mut progress).await;
+                csi.keep_expanding(&own, expander);
+            }
+            Ok(())
+        });
+        self.tell_if_slow(request, &record, operation).await??;
+        self.update(place, |user| user.is_waiting = false);
+        Ok(mounted)
+    }
+
+    async fn unmount(&self, place: &Place) -> Result<()> {
+        // A record can appear until a set-up that was abandoned has ended.
+        let known = self.state.borrow().users.get(&place.dir).map(|user| user.lock.clone());
+        let lock = match (known, Record::read(place)?) {
+            (None, Some(record)) => self.add_user(place, record).1,
+            (known, _) => known.unwrap_or_default(),
+        };
+        let mut progress = lock.lock_owned().await;
+        self.update(place, |user| (user.is_waiting, user.expanding) = (true, None));
+        let (csi, own) = (self.clone(), place.clone());
+        let operation = self.spawn(place, async move {
+            if let Some(record) = Record::read(&own)? {
+                let client = csi.connect(&record.driver_name).await?;
+                let volume = Volume::new(&csi.layout, &own, record);
+                operations::tear_down(&client, &volume, &mut progress, csi.is_last(&volume))
+                    .await?;
+            } else {
+                operations::clear(&Point::in_pod(&own)).await?;
+            }
+            csi.state.send_modify(|state| drop(state.users.remove(&own.dir)));
+            csi.volumes_changed.notify_one();
+            Ok(())
+        });
+        operation.await?
+    }
+
+    /// Whether no other pod may have published the volume from its staging path.
+    fn is_last(&self, volume: &Volume) -> bool {
+        !self.state.borrow().users.values().any(|User { volume: other, .. }| {
+            other.staging == volume.staging
+                && other.target != volume.target
+                && other.target.is_recorded()
+        })
+    }
+
+    /// A client for a driver that is registered and answers.
+    async fn connect(&self, driver: &str) -> Result<Client> {
+        let _ = timeout(DRIVER_WAIT, self.until(|state| state.plugin(driver).is_some())).await;
+        let client = self.state.borrow().plugin(driver).map(|one| Client::new(one, &self.layout));
+        let client = client.with_context(|| {
+            format!(
+                "driver name {driver} not found in the list of registered CSI drivers; install \
+                 it, or check its pod on node {} and the node's Events",
+                self.node
+            )
+        })?;
+        Ok(client.with_features().await?)
+    }
+
+    /// Reports the volume as in use, and waits until it is attached. Returns the attachment's
+    /// name, which is empty if the driver needs none.
+    async fn attachment(&self, place: &Place, record: &Record) -> Result<String> {
+        let Record { driver_name: driver, volume_handle, .. } = record;
+        let is_needed = |state: &State| state.spec(driver).attach_required != Some(false);
+        let name = skiff_api::csi::attachment_name(driver, volume_handle, &self.node);
+        let report = || {
+            let name = if is_needed(&self.state.borrow()) { name.clone() } else { String::new() };
+            self.update(place, |user| {
+                if std::mem::replace(&mut user.volume.record.attachment, name.clone()) != name {
+                    self.volumes_changed.notify_one();
+                }
+            });
+            name
+        };
+        let unique = record.unique_name();
+        // The CSIDriver may arrive meanwhile, and say that nothing is attached.
+        while !report().is_empty() {
+            if self.state.borrow().attached.contains(&unique) {
+                return Ok(name.clone());
+            }
+            let done = self.until(|state| state.attached.contains(&unique) || !is_needed(state));
+            ensure!(
+                timeout(ATTACH_WAIT, done).await.is_ok(),
+                "the volume is not attached to this node; check VolumeAttachment {name} and the \
+                 attacher of {driver}, or set attachRequired: false in its CSIDriver if it has none"
+            );
+        }
+        Ok(String::new())
+    }
+
+    /// The expander for a claim's volume, if the driver expands and none is running.
+    fn expander(
+        &self,
+        request: &Request<'_>,
+        client: &Client,
+        volume: &Volume,
+        description: Description,
+    ) -> Option<Expander> {
+        let claim = request.source.spec()?.claim_ref.as_ref()?;
+        let claim = Key::new(claim.namespace.as_deref()?, claim.name.as_deref()?);
+        let is_running = self.state.borrow().users.get(&request.place.dir)?.expanding.is_some();
+        let (csi, volume, pod) = (self.clone(), volume.clone(), About::pod(request.pod, None));
+        (client.has(Feature::Expand) && !is_running).then_some(Expander {
+            csi,
+            volume,
+            description,
+            claim,
+            pod,
+        })
+    }
+
+    fn keep_expanding(&self, place: &Place, expander: Expander) {
+        self.update(place, |user| {
+            let stop = CancellationToken::new();
+            let following = expander.follow(user.lock.clone(), stop.clone());
+            user.expanding = Some(stop.drop_guard());
+            self.spawn(place, futures::FutureExt::map(following, Ok));
+        });
+    }
+
+    /// Marks a pod's volume as waiting. A known one keeps its record.
+    fn add_user(&self, place: &Place, record: Record) -> (Volume, Lock) {
+        let name = record.unique_name();
+        let (mut volume, mut lock) = (Volume::new(&self.layout, place, record), Lock::default());
+        self.state.send_modify(|State { users, .. }| {
+            if let Some(other) = users.values().find(|one| one.volume.record.unique_name() == name)
+            {
+                lock = other.lock.clone();
+            }
+            let user = users.entry(place.dir.clone()).or_insert_with(|| User {
+                pod_uid: place.pod_uid.clone(),
+                volume: volume.clone(),
+                lock: lock.clone(),
+                is_waiting: true,
+                expanding: None,
+            });
+            user.is_waiting = true;
+            volume = user.volume.clone();
+        });
+        (volume, lock)
+    }
+
+    fn update(&self, place: &Place, change: impl FnOnce(&mut User)) {
+        self.state.send_if_modified(|state| state.users.get_mut(&place.dir).map(change).is_some());
+    }
+
+    fn wake_waiting(&self) {
+        let waiting = |user: &User| user.is_waiting.then(|| user.pod_uid.clone());
+        let pods: BTreeSet<_> = self.state.borrow().users.values().filter_map(waiting).collect();
+        pods.iter().for_each(|uid| (self.wake)(uid));
+    }
+
+    async fn until(&self, holds: impl FnMut(&State) -> bool) {
+        // It fails only without a sender, and `self` is one.
+        let _ = self.state.subscribe().wait_for(holds).await;
+    }
+
+    /// Runs work that only the agent's stop can cut short.
+    fn spawn(
+        &self,
+        place: &Place,
+        work: impl Future<Output = Result<()>> + Send + 'static,
+    ) -> JoinHandle<Result<()>> {
+        let (name, work) =
+            (place.name.clone(), self.cancel.clone().run_until_cancelled_owned(Box::pin(work)));
+        let work = async { work.await.context("the agent stops")? };
+        tokio::spawn(subtask(Work::Pod, move || format!("CSI volume {name}"), work))
+    }
+
+    async fn tell_if_slow<F: Future>(
+        &self,
+        request: &Request<'_>,
+        record: &Record,
+        work: F,
+    ) -> F::Output {
+        let mut work = std::pin::pin!(work);
+        if let Ok(done) = timeout(SLOW, &mut work).await {
+            return done;
+        }
+        let Record { name, driver_name, .. } = record;
+        let message = format!(
+            "CSI driver {driver_name} has not answered for volume {name:?} in {SLOW:?}; still \
+             waiting, check its pod on this node"
+        );
+        self.recorder.pod(request.pod, None, Severity::Warning, "FailedMount", message);
+        work.await
+    }
+}
+
+/// Runs a request to the API with a time-out.
+async fn in_time<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
+    let answer = timeout(API_TIMEOUT, request).await.context("the API does not answer")?;
+    answer.map_err(|error| anyhow!(chain(&error)))
+}
+
+/// Watches one object, which is all that a node may do for most kinds.
+fn watch_one<K>(api: Api<K>, name: &str) -> Reflector<K>
+where
+    K: kube::Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
+{
+    Reflector::new(api, watcher::Config::default().fields(&format!("metadata.name={name}")))
+}

@@ -1,0 +1,270 @@
+//! Registers drivers, and reports them and their volumes in the Node and the CSINode.
+//!
+//! A volume is staged only after one version of the Node has it in both `volumesInUse` and
+//! `volumesAttached`. The controller removes it from the second only while it is missing from
+//! the first, so the two never decide against each other.
+//!
+//! Watches begin with the node's first driver or volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use async_trait::async_trait;
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSINodeDriver, VolumeNodeResources};
+use kube::api::{Patch, PatchParams, PostParams};
+use kube::runtime::watcher;
+use kube::{Resource as _, ResourceExt as _};
+use serde_json::{Value, json};
+use skiff_client::{Api, Reflector};
+use tokio::sync::Notify;
+use tracing::warn;
+
+use super::client::{Client, GET_INFO};
+use super::proto::{NodeInfo, Strings};
+use super::{Csi, State, in_time, watch_one};
+use crate::events::Severity;
+use crate::plugins::{Handler, Plugin};
+
+/// Annotation with the node's id for each driver, as JSON.
+const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
+/// Time for the drivers of an earlier agent to register again, before their entries go.
+const SETTLE: Duration = Duration::from_secs(10);
+const RETRY_MIN: Duration = Duration::from_millis(20);
+const RETRY_MAX: Duration = Duration::from_secs(10);
+
+#[async_trait]
+impl Handler for Csi {
+    async fn register(&self, plugin: &Plugin) -> Result<(), String> {
+        self.add_driver(plugin).await.map_err(|error| {
+            let message = format!("CSI driver {} is not registered: {error:#}", plugin.name);
+            let mut node = Node::default();
+            node.metadata.name = Some(self.node.clone());
+            self.recorder.node(&node, Severity::Warning, "FailedRegistration", &message);
+            message
+        })
+    }
+
+    fn deregister(&self, plugin: &Plugin) {
+        self.state.send_modify(|state| {
+            let instances = state.drivers.entry(plugin.name.clone()).or_default();
+            instances.retain(|(known, _)| known.socket != plugin.socket);
+        });
+        self.drivers_changed.notify_one();
+    }
+}
+
+impl Csi {
+    /// Keeps the Node and the CSINode current until cancelled.
+    pub(crate) async fn run(self) {
+        self.cancel.run_until_cancelled(skiff_panics::keep_running("CSI", || self.report())).await;
+    }
+
+    async fn report(&self) {
+        let drivers = || async move {
+            let _alone = self.reporting.lock().await;
+            self.report_drivers().await
+        };
+        let volumes = repeat(&self.volumes_changed, || self.report_volumes());
+        tokio::join!(volumes, repeat(&self.drivers_changed, drivers), self.watch(), self.settle());
+    }
+
+    async fn settle(&self) {
+        tokio::time::sleep(SETTLE).await;
+        self.state.send_modify(|state| state.is_settled = true);
+        self.drivers_changed.notify_one();
+    }
+
+    async fn watch(&self) {
+        self.until(|state| !state.drivers.is_empty() || !state.users.is_empty()).await;
+        let node = watch_one(Api::<Node>::all(self.api.clone()), &self.node).into_stream();
+        let csi_node = watch_one(Api::<CSINode>::all(self.api.clone()), &self.node).into_stream();
+        let mut own = futures::stream::select(node.map(drop), csi_node.map(drop));
+        let mut specs =
+            Reflector::new(Api::<CSIDriver>::all(self.api.clone()), watcher::Config::default());
+        loop {
+            tokio::select! {
+                _ = own.next() => {
+                    self.volumes_changed.notify_one();
+                    self.drivers_changed.notify_one();
+                }
+                change = specs.next() => {
+                    let was_synced = self.state.borrow().specs.objects().is_some();
+                    let apply = |state: &mut State| state.specs.apply(change, |one| Some(one.spec));
+                    if self.state.send_if_modified(apply) && was_synced {
+                        self.wake_waiting();
+                    }
+                }
+            }
+        }
+    }
+
+    async fn add_driver(&self, plugin: &Plugin) -> Result<()> {
+        let Plugin { name, versions, .. } = plugin;
+        let is_v1 = |text: &String| text.trim_start_matches('v').split('.').next() == Some("1");
+        ensure!(versions.iter().any(is_v1), "it offers CSI {versions:?}, and Skiff needs 1.x");
+        let info: NodeInfo = Client::new(plugin, &self.layout).call(GET_INFO, ()).await?;
+        ensure!(!info.node_id.is_empty(), "NodeGetInfo gave no node id");
+        let node = self.read_node().await?;
+        for (key, value) in topology(&info) {
+            if let Some(other) = node.labels().get(&key).filter(|other| **other != value) {
+                bail!(
+                    "its topology {key}={value} collides with the node's label {key}={other}; remove the label"
+                );
+            }
+        }
+        // One at a time, so that a driver which the API refuses does not fail another.
+        let _alone = self.reporting.lock().await;
+        let instance = (plugin.clone(), info);
+        self.state
+            .send_modify(|state| state.drivers.entry(name.clone()).or_default().push(instance));
+        self.wake_waiting();
+        self.report_drivers().await.inspect_err(|_| self.deregister(plugin))
+    }
+
+    async fn read_node(&self) -> Result<Node> {
+        in_time(Api::<Node>::all(self.api.clone()).get(&self.node)).await
+    }
+
+    /// Writes `volumesInUse`, and notes the volumes that may be staged.
+    async fn report_volumes(&self) -> Result<()> {
+        let mut desired = BTreeSet::new();
+        self.state.send_modify(|state| {
+            let records = state.users.values().map(|user| &user.volume.record);
+            desired.extend(
+                records.filter(|one| !one.attachment.is_empty()).map(|one| one.unique_name()),
+            );
+            state.attached.retain(|name| desired.contains(name));
+        });
+        let mut node = self.read_node().await?;
+        let observed = node.status.as_ref().and_then(|status| status.volumes_in_use.as_deref());
+        if !observed.unwrap_or_default().iter().eq(&desired) {
+            // With the version, a write that timed out cannot undo a later one.
+            let patch = Patch::Merge(json!({
+                "metadata": {"resourceVersion": node.metadata.resource_version},
+                "status": {"volumesInUse": (!desired.is_empty()).then_some(&desired)},
+            }));
+            let nodes = Api::<Node>::all(self.api.clone());
+            node = in_time(nodes.patch_status(&self.node, &PatchParams::default(), &patch)).await?;
+        }
+        let attached = node.status.and_then(|status| status.volumes_attached).unwrap_or_default();
+        desired.retain(|name| attached.iter().any(|one| one.name == *name));
+        self.state.send_modify(|state| state.attached = desired);
+        Ok(())
+    }
+
+    /// Writes the drivers to the Node, and then to the CSINode, whose readers expect the labels.
+    async fn report_drivers(&self) -> Result<()> {
+        let (api, params) = (Api::<CSINode>::all(self.api.clone()), PostParams::default());
+        let node = self.read_node().await?;
+        let observed = in_time(api.get_opt(&self.node)).await?;
+        let mut object = observed.clone().unwrap_or_default();
+        let (entries, patch) = plan_drivers(&self.state.borrow(), &node, &object.spec.drivers);
+        if let Some(patch) = patch {
+            let nodes = Api::<Node>::all(self.api.clone());
+            let written =
+                in_time(nodes.patch(&self.node, &PatchParams::default(), &Patch::Merge(patch)))
+                    .await;
+            written.context("cannot write topology and id to the Node")?;
+        }
+        object.metadata.name = Some(self.node.clone());
+        object.metadata.owner_references = node.owner_ref(&()).map(|owner| vec![owner]);
+        // An entry is immutable, so one that changes is removed first.
+        if object.spec.drivers.iter().any(|old| !entries.contains(old)) {
+            object.spec.drivers.retain(|old| entries.contains(old));
+            object = in_time(api.replace(&self.node, &params, &object)).await?;
+        }
+        object.spec.drivers = entries;
+        match observed {
+            Some(observed) if observed == object => return Ok(()),
+            Some(_) => in_time(api.replace(&self.node, &params, &object)).await?,
+            None => in_time(api.create(&params, &object)).await?,
+        };
+        Ok(())
+    }
+}
+
+/// Runs a pass at the start, after each wake-up, and until it succeeds.
+async fn repeat<F: Future<Output = Result<()>>>(wake: &Notify, pass: impl Fn() -> F) {
+    let mut pause = RETRY_MIN;
+    loop {
+        let Err(error) = pass().await else {
+            pause = RETRY_MIN;
+            wake.notified().await;
+            continue;
+        };
+        // Conflicts are usual, and pass sooner.
+        if pause == RETRY_MAX {
+            warn!(error = format!("{error:#}"), "CSI state not reported, will be tried again");
+        }
+        let _ = tokio::time::timeout(pause, wake.notified()).await;
+        pause = pause.saturating_mul(2).min(RETRY_MAX);
+    }
+}
+
+/// The entries of the CSINode, and the patch that the Node needs. Labels outlast their driver,
+/// because PersistentVolumes select by them.
+fn plan_drivers(
+    state: &State,
+    node: &Node,
+    observed: &[CSINodeDriver],
+) -> (Vec<CSINodeDriver>, Option<Value>) {
+    let mut entries = observed.to_vec();
+    entries.retain(|old| !state.is_settled && !state.drivers.contains_key(&old.name));
+    let mut labels = Strings::new();
+    for (plugin, info) in state.drivers.values().filter_map(|instances| instances.last()) {
+        let (topology, limit) = (topology(info), info.max_volumes_per_node);
+        let count = Some(i32::try_from(limit).unwrap_or(i32::MAX));
+        entries.push(CSINodeDriver {
+            name: plugin.name.clone(),
+            node_id: info.node_id.clone(),
+            topology_keys: (!topology.is_empty()).then(|| topology.keys().cloned().collect()),
+            allocatable: (limit > 0).then_some(VolumeNodeResources { count }),
+        });
+        labels.extend(topology);
+    }
+    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    labels.retain(|key, _| !node.labels().contains_key(key));
+    let ids: BTreeMap<_, _> = entries.iter().map(|one| (&one.name, &one.node_id)).collect();
+    let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
+    let differs = !labels.is_empty() || node.annotations().get(NODE_IDS) != ids.as_ref();
+    (
+        entries,
+        differs.then(|| json!({"metadata": {"labels": labels, "annotations": {NODE_IDS: ids}}})),
+    )
+}
+
+fn topology(info: &NodeInfo) -> Strings {
+    info.accessible_topology.clone().unwrap_or_default().segments
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::proto::Topology;
+    use super::*;
+
+    #[test]
+    fn an_entry_outlasts_a_restart_of_the_agent_but_not_its_driver() {
+        let plugin =
+            Plugin { name: "d".into(), endpoint: "".into(), versions: vec![], socket: "".into() };
+        let accessible_topology = Some(Topology { segments: [("zone".into(), "a".into())].into() });
+        let info = NodeInfo { node_id: "n".into(), max_volumes_per_node: 3, accessible_topology };
+        let with =
+            |instances| State { drivers: [("d".into(), instances)].into(), ..State::default() };
+        let registered = with(vec![(plugin, info)]);
+        let (entries, patch) = plan_drivers(&registered, &Node::default(), &[]);
+        let entry = json!({"name": "d", "nodeID": "n", "topologyKeys": ["zone"], "allocatable": {"count": 3}});
+        assert_eq!(json!(entries), json!([entry]));
+        let node: Node = serde_json::from_value(patch.unwrap()).unwrap();
+        assert_eq!([&node.labels()["zone"], &node.annotations()[NODE_IDS]], ["a", r#"{"d":"n"}"#]);
+        for state in [registered, State::default()] {
+            assert_eq!(plan_drivers(&state, &node, &entries), (entries.clone(), None));
+        }
+        for state in [with(vec![]), State { is_settled: true, ..State::default() }] {
+            let patch = json!({"metadata": {"labels": {}, "annotations": {NODE_IDS: null}}});
+            assert_eq!(plan_drivers(&state, &node, &entries), (vec![], Some(patch)));
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! The messages of `csi.v1.Node`, with the fields that the agent uses. Fields are numbered in
+//! their order, from 1.
+
+pub(super) type Strings = std::collections::BTreeMap<String, String>;
+
+/// Optional parts of a driver: `NodeServiceCapability.RPC.Type`.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Feature {
+    Stage = 1,
+    Stats = 2,
+    Expand = 3,
+    SingleNodeMultiWriter = 5,
+    MountGroup = 6,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum AccessMode {
+    SingleNodeWriter = 1,
+    MultiNodeReaderOnly = 3,
+    MultiNodeMultiWriter = 5,
+    SingleNodeSingleWriter = 6,
+    SingleNodeMultiWriter = 7,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Unit {
+    Bytes = 1,
+    Inodes = 2,
+}
+
+/// `NodeGetInfoResponse`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct NodeInfo {
+    #[prost(string)]
+    pub(super) node_id: String,
+    #[prost(int64)]
+    pub(super) max_volumes_per_node: i64,
+    #[prost(message, optional)]
+    pub(super) accessible_topology: Option<Topology>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Topology {
+    #[prost(btree_map = "string, string")]
+    pub(super) segments: Strings,
+}
+
+/// `NodeGetCapabilitiesResponse`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Capabilities {
+    #[prost(message, repeated)]
+    pub(super) capabilities: Vec<Capability>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Capability {
+    #[prost(message, optional)]
+    pub(super) rpc: Option<Choice>,
+}
+
+/// A message with one enum: `NodeServiceCapability.RPC` or `VolumeCapability.AccessMode`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Choice {
+    #[prost(int32)]
+    pub(super) value: i32,
+}
+
+/// Has either `block` or `mount`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct VolumeCapability {
+    #[prost(message, optional)]
+    pub(super) block: Option<()>,
+    #[prost(message, optional)]
+    pub(super) mount: Option<MountVolume>,
+    #[prost(message, optional)]
+    pub(super) access_mode: Option<Choice>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct MountVolume {
+    #[prost(string)]
+    pub(super) fs_type: String,
+    #[prost(string, repeated)]
+    pub(super) mount_flags: Vec<String>,
+    #[prost(string)]
+    pub(super) volume_mount_group: String,
+}
+
+/// `NodeStageVolumeRequest`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Stage {
+    #[prost(string)]
+    pub(super) volume_id: String,
+    #[prost(btree_map = "string, string")]
+    pub(super) publish_context: Strings,
+    #[prost(string)]
+    pub(super) staging_target_path: String,
+    #[prost(message, optional)]
+    pub(super) volume_capability: Option<VolumeCapability>,
+    #[prost(btree_map = "string, string")]
+    pub(super) secrets: Strings,
+    #[prost(btree_map = "string, string")]
+    pub(super) volume_context: Strings,
+}
+
+/// `NodePublishVolumeRequest`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Publish {
+    #[prost(string)]
+    pub(super) volume_id: String,
+    #[prost(btree_map = "string, string")]
+    pub(super) publish_context: Strings,
+    #[prost(string)]
+    pub(super) staging_target_path: String,
+    #[prost(string)]
+    pub(super) target_path: String,
+    #[prost(message, optional)]
+    pub(super) volume_capability: Option<VolumeCapability>,
+    #[prost(bool)]
+    pub(super) readonly: bool,
+    #[prost(btree_map = "string, string")]
+    pub(super) secrets: Strings,
+    #[prost(btree_map = "string, string")]
+    pub(super) volume_context: Strings,
+}
+
+/// The request of `NodeUnpublishVolume`, `NodeUnstageVolume` and `NodeGetVolumeStats`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct VolumeAt {
+    #[prost(string)]
+    pub(super) volume_id: String,
+    #[prost(string)]
+    pub(super) path: String,
+}
+
+/// `NodeExpandVolumeRequest`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Expand {
+    #[prost(string)]
+    pub(super) volume_id: String,
+    #[prost(string)]
+    pub(super) volume_path: String,
+    #[prost(message, optional)]
+    pub(super) capacity_range: Option<CapacityRange>,
+    #[prost(string)]
+    pub(super) staging_target_path: String,
+    #[prost(message, optional)]
+    pub(super) volume_capability: Option<VolumeCapability>,
+    #[prost(btree_map = "string, string")]
+    pub(super) secrets: Strings,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct CapacityRange {
+    #[prost(int64)]
+    pub(super) required_bytes: i64,
+}
+
+/// `NodeGetVolumeStatsResponse`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Stats {
+    #[prost(message, repeated)]
+    pub(super) usage: Vec<VolumeUsage>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct VolumeUsage {
+    #[prost(int64)]
+    pub(super) available: i64,
+    #[prost(int64)]
+    pub(super) total: i64,
+    #[prost(int64)]
+    pub(super) used: i64,
+    #[prost(int32)]
+    pub(super) unit: i32,
+}
