@@ -9,6 +9,7 @@ use kube::Resource;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use skiff_api::node::is_ready;
+use skiff_api::quantity::Quantity;
 use skiff_api::untyped::Place as _;
 use skiff_api::volume::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, PROVISIONER, class_of_claim, default_class, is_built_in,
@@ -36,6 +37,8 @@ use crate::runner::{Controller, Next};
 const COMPONENT: &str = "persistentvolume-controller";
 /// The same annotation as [`PROVISIONER`], which older provisioners look for.
 const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
+/// Annotation by a resizer: the size of a file system that a node has yet to expand.
+const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 /// Number of passes that may wait for a deletion or for a NAS. New claims need passes too.
 const DELETIONS: usize = 12;
 
@@ -229,11 +232,18 @@ impl VolumeBinder {
         let spec = volume.spec.as_ref();
         let modes = spec.and_then(|spec| spec.access_modes.as_ref());
         if claim_phase(&claim) != Some("Bound") {
-            let status = json!({
+            let mut status = json!({
                 "phase": "Bound",
                 "accessModes": modes,
                 "capacity": spec.and_then(|spec| spec.capacity.clone()),
+                "currentVolumeAttributesClassName":
+                    spec.and_then(|spec| spec.volume_attributes_class_name.as_ref()),
             });
+            if let Some(size) = meta::annotation(&volume.metadata, PRE_RESIZE_CAPACITY)
+                && size.parse::<Quantity>().is_ok()
+            {
+                status.put(&["capacity", "storage"], size);
+            }
             self.claim_status(&claim, status).await?;
             info!(claim = %Key::of(&claim.metadata), volume = name, "bound");
         } else if claim.status.as_ref().and_then(|status| status.access_modes.as_ref()) != modes {
