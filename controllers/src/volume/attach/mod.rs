@@ -32,7 +32,7 @@ use skiff_client::Api;
 use tokio::time::Instant;
 use tracing::info;
 
-use self::plan::{Evidence, Step, User, Volume, plan};
+use self::plan::{Step, User, Volume, plan};
 use super::write;
 use crate::context::Context;
 use crate::countdown::Countdowns;
@@ -194,11 +194,9 @@ impl Attacher {
 
     /// Tells a waiting pod its obstacle. Returns the time after which there may be more to tell.
     fn warn(&self, volume: &Volume, user: &User) -> Option<Duration> {
-        let Some(message) = obstacle::warning(volume, user, meta::now()) else {
-            let node = pods::node_name(&user.pod);
-            let waits =
-                volume.attachment(node).is_some() && volume.shows(Evidence::Unreported, node);
-            return waits.then_some(obstacle::FIRST_SIGN);
+        let now = meta::now();
+        let Some(message) = obstacle::warning(volume, user, now) else {
+            return obstacle::patience(volume.attachment(pods::node_name(&user.pod))?, now);
         };
         let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
         warned.retain(|_, at| at.elapsed() < REMINDER);

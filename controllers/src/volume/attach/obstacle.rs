@@ -11,7 +11,7 @@ use crate::podgc::OUT_OF_SERVICE;
 use crate::{meta, pods};
 
 /// Time in which a running attacher puts its finalizer on a new attachment.
-pub(super) const FIRST_SIGN: Duration = Duration::from_secs(5);
+const FIRST_SIGN: Duration = Duration::from_secs(5);
 /// Time that a driver may take to attach before that is reported, as upstream.
 const SLOW: Duration = Duration::from_secs(120);
 
@@ -30,9 +30,8 @@ pub(super) fn warning(volume: &Volume, user: &User, now: Timestamp) -> Option<St
     let attachment = volume.attachment(node).filter(|one| !is_attached(one))?;
     let error =
         attachment.status.as_ref().and_then(|all| all.attach_error.as_ref()?.message.clone());
-    let created = attachment.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
     let is_taken = attachment.metadata.finalizers.as_ref().is_some_and(|all| !all.is_empty());
-    let (age, driver) = (skiff_clock::elapsed(created, now), volume.driver());
+    let (age, driver) = (age(attachment, now), volume.driver());
     let cause = match error {
         _ if meta::is_deleting(&attachment.metadata) => detaching(attachment),
         Some(error) => error,
@@ -46,6 +45,17 @@ pub(super) fn warning(volume: &Volume, user: &User, now: Timestamp) -> Option<St
         None => return None,
     };
     Some(failure(user, &cause))
+}
+
+/// The time until an unanswered attachment may draw a warning.
+pub(super) fn patience(attachment: &VolumeAttachment, now: Timestamp) -> Option<Duration> {
+    let left = [FIRST_SIGN, SLOW].map(|limit| limit.saturating_sub(age(attachment, now)));
+    left.into_iter().find(|left| !left.is_zero() && !is_attached(attachment))
+}
+
+fn age(attachment: &VolumeAttachment, now: Timestamp) -> Duration {
+    let created = attachment.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
+    skiff_clock::elapsed(created, now)
 }
 
 pub(super) fn failure(user: &User, cause: &str) -> String {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::Evidence::{Lost, Released, Unreported};
+use super::plan::Evidence::{Lost, Released, Unreported};
 use super::Step::{Attach, Detach, Report, Withdraw};
 use super::*;
 use crate::podgc::OUT_OF_SERVICE;
