@@ -130,12 +130,7 @@ pub(crate) fn explain(
     // The room that is kept for the pod must not count against it.
     let nominated = cluster.withdraw(&info.uid);
     let mut result = explain_pending(&info, placer, cluster);
-    if let Some(obstacle) = cluster.volumes().obstacle(&info, cluster.nodes(), Duration::ZERO) {
-        if result.verdict == Verdict::Schedulable {
-            (result.verdict, result.message) = (Verdict::Unschedulable, obstacle.to_string());
-        }
-        result.changes = vec![obstacle.way_out];
-    }
+    let obstacle = cluster.volumes().obstacle(&info, cluster.nodes(), Duration::ZERO);
     if let Some(node) = nominated {
         let on_node = cluster.node(&node).map_or(&[][..], |node| &node.pods);
         let ending = on_node.iter().filter(|pod| pod.terminating);
@@ -151,6 +146,14 @@ pub(crate) fn explain(
     }
     if let Some(reported) = reported.filter(|_| result.verdict != Verdict::Schedulable) {
         result.message = reported.to_owned();
+    }
+    if let Some(obstacle) = obstacle {
+        result.message = match result.verdict {
+            Verdict::Schedulable => obstacle.cause,
+            // The way out has its own field.
+            _ => result.message.replace(&obstacle.to_string(), &obstacle.cause),
+        };
+        (result.verdict, result.changes) = (Verdict::Unschedulable, vec![obstacle.way_out]);
     }
     result
 }

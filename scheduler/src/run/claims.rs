@@ -88,7 +88,7 @@ impl Scheduler {
     pub(super) fn explain_waiting(&self, uid: &str) -> Option<Explanation> {
         let Waiting { pod, node, .. } = self.waiting.get(uid)?;
         let (verdict, message, changes) = match self.obstacle(pod) {
-            Some(found) => (Verdict::Unschedulable, found.to_string(), vec![found.way_out]),
+            Some(found) => (Verdict::Unschedulable, found.cause, vec![found.way_out]),
             None => {
                 (Verdict::Schedulable, format!("Waiting for its volumes on {node}."), Vec::new())
             }

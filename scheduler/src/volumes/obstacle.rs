@@ -8,6 +8,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Event, PersistentVolume, PersistentVolumeClaim};
 use skiff_api::csi::is_built_in;
 use skiff_api::volume::{LOCAL_PROVISIONER, PROVISIONED_BY, class_of_claim};
+use skiff_api::volume_transfer::blocked;
 use skiff_client::Change;
 
 use super::{Volumes, claims_of, is_bound, is_lost, key_of, reaches, volume_name};
@@ -21,13 +22,13 @@ pub(crate) const FIRST_SIGN: Duration = Duration::from_secs(3);
 pub(crate) const SLOW: Duration = Duration::from_secs(60);
 
 pub(crate) struct Obstacle {
-    cause: String,
+    pub(crate) cause: String,
     pub(crate) way_out: String,
 }
 
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}. To solve this, {}.", self.cause.trim_end_matches('.'), self.way_out)
+        write!(f, "{} To solve this, {}.", self.cause, self.way_out)
     }
 }
 
@@ -85,7 +86,10 @@ impl Volumes {
             } else {
                 self.unbound(claim, waited)?
             };
-            Some(Obstacle { cause: format!("Claim {} {cause}", key.1), way_out })
+            Some(Obstacle {
+                cause: format!("Claim {} {}.", key.1, cause.trim_end_matches('.')),
+                way_out,
+            })
         })
     }
 
@@ -132,7 +136,8 @@ impl Volumes {
         pod: &PodInfo,
         nodes: &[NodeInfo],
     ) -> Option<(String, String)> {
-        let volume = self.local_volume(claim)?;
+        // A transfer has its own message.
+        let volume = self.local_volume(claim).filter(|volume| blocked(volume).is_none())?;
         let Some(home) = nodes.iter().find(|node| reaches(volume, node)) else {
             let way_out = "let that node join again, or create the claim again and fill it from an export (skiffctl volume import)";
             return Some((

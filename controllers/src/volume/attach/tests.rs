@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use super::plan::Evidence::{Lost, Released, Unreported};
 use super::Step::{Attach, Detach, Report, Withdraw};
+use super::plan::Evidence::{Lost, Released, Unreported};
 use super::*;
 use crate::podgc::OUT_OF_SERVICE;
 use crate::testing::{at, context, server, typed};
