@@ -157,6 +157,9 @@ pub async fn run_with(
         .context("cannot move the pods to the node's new podCIDR")?;
     let devices = detect_devices(&config, runtime.as_ref()).await;
     node.set_devices(devices.clone());
+    let reporter = node.clone();
+    let changed = move || reporter.devices_changed.notify_one();
+    tasks.spawn(named("device plug-ins", devices.plugins.clone().run(changed, cancel.clone())));
     let allocatable = node.allocatable();
     network_tx.send_replace(None);
     let routes = keep_routes(network.clone(), client.clone(), cancel.clone());
@@ -281,7 +284,7 @@ fn open_images(config: &Config, client: kube::Client, runtime: Arc<dyn Runtime>)
 /// The machine's devices that the runtime can give to containers.
 async fn detect_devices(config: &Config, runtime: &dyn Runtime) -> Arc<Devices> {
     let hardware = Facts::read(&config.hardware_root);
-    Arc::new(Devices::new(devices::offer::find(&hardware, runtime, config).await))
+    Arc::new(Devices::open(config, devices::offer::find(&hardware, runtime, config).await))
 }
 
 /// The node as its server sees it.

@@ -25,6 +25,11 @@ impl Allocation {
         self.0.get(container)
     }
 
+    /// Ids of the devices of one resource, possibly with duplicates.
+    pub(super) fn ids_of(&self, resource: &str) -> Vec<String> {
+        self.0.values().filter_map(|all| all.get(resource)).flatten().cloned().collect()
+    }
+
     /// Ids of all devices, possibly with duplicates.
     pub fn ids(&self) -> impl Iterator<Item = &str> {
         self.0.values().flat_map(BTreeMap::values).flatten().map(String::as_str)
@@ -72,7 +77,7 @@ pub fn allocate(pod: &Pod, mut free: BTreeMap<String, Vec<String>>) -> Result<Al
 }
 
 /// Numbers of devices that a container requests. For devices, requests equal limits.
-fn asked(container: &Container) -> impl Iterator<Item = (String, usize)> {
+pub(super) fn asked(container: &Container) -> impl Iterator<Item = (String, usize)> {
     let limits = container.resources.as_ref().and_then(|own| own.limits.as_ref());
     limits.into_iter().flatten().filter_map(|(name, amount)| {
         let count = usize::try_from(parse_quantity(amount)?.units()).ok()?;

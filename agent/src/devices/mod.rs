@@ -1,4 +1,4 @@
-//! Assigns GPUs to containers.
+//! Assigns GPUs and the devices of plug-ins to containers.
 //!
 //! [`facts`] detects the machine's GPUs, [`offer`] finds out which of them the runtime
 //! can give to a container, and how; [`allocate`] assigns them and is pure. [`Devices`]
@@ -9,18 +9,19 @@
 //! Assignments are stored only on the containers. Each carries its pod's allocation as
 //! a label, so a restarted agent reads it back before it admits pods.
 //!
-//! Left out: parts of a GPU, device health, and devices that are added while the agent
-//! runs.
+//! Parts of a GPU, device health and other hardware need a device plug-in; see `plugin`. One
+//! for the resource of the built-in GPUs takes it over.
 
 pub mod allocate;
 pub mod facts;
 pub mod offer;
+pub(crate) mod plugin;
 
 #[cfg(test)]
 mod docker_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use k8s_openapi::api::core::v1::{Container as Spec, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -31,6 +32,7 @@ use tracing::warn;
 pub use allocate::{Allocation, Short};
 pub use offer::{Offers, Pool};
 
+use crate::config::Config;
 use crate::runtime::{Container, DeviceRequest, labels};
 
 /// Environment variable that tells NVIDIA's tools which GPUs a container sees.
@@ -45,6 +47,7 @@ pub struct Devices {
     held: Mutex<BTreeMap<String, Held>>,
     /// Notified when devices are released.
     released: Notify,
+    pub(crate) plugins: Arc<plugin::Plugins>,
 }
 
 /// The devices of one pod.
@@ -84,7 +87,13 @@ impl Devices {
         Self { offers, ..Self::default() }
     }
 
-    /// Number of devices by resource.
+    /// Like [`Self::new`], with the plug-ins' assignments from the data directory.
+    pub(crate) fn open(config: &Config, offers: Offers) -> Self {
+        let plugins = Arc::new(plugin::Plugins::open(config, &offers));
+        Self { plugins, ..Self::new(offers) }
+    }
+
+    /// Number of built-in devices by resource.
     pub fn capacity(&self) -> BTreeMap<String, Quantity> {
         let count = |pool: &Pool| Quantity(pool.ids.len().to_string());
         self.offers.pools.iter().map(|(name, pool)| (name.clone(), count(pool))).collect()
@@ -116,7 +125,8 @@ impl Devices {
             let free = |pool: &Pool| {
                 pool.ids.iter().filter(|id| !taken.contains(id.as_str())).cloned().collect()
             };
-            self.offers.pools.iter().map(|(name, pool)| (name.clone(), free(pool))).collect()
+            let pools = self.offers.pools.iter().filter(|(name, _)| !self.plugins.serves(name));
+            pools.map(|(name, pool)| (name.clone(), free(pool))).collect()
         };
         let taken = held.values().flat_map(|held| held.allocation.ids()).collect();
         match allocate::allocate(pod, free(taken)) {
@@ -143,6 +153,7 @@ impl Devices {
 
     /// Releases the devices of an ended pod.
     pub fn release(&self, uid: &str) {
+        self.plugins.release(uid);
         if self.held().remove(uid).is_some() {
             self.released.notify_waiters();
         }

@@ -17,7 +17,7 @@ use crate::runtime::{ContainerSpec, DeviceRequest, Runtime, RuntimeError, labels
 /// Device driver that NVIDIA's hook serves.
 pub const NVIDIA: &str = "nvidia";
 /// Device driver for requests by CDI name.
-const CDI: &str = "cdi";
+pub(super) const CDI: &str = "cdi";
 /// Resource name of NVIDIA GPUs.
 const NVIDIA_GPU: &str = "nvidia.com/gpu";
 /// Device class that is offered, for any vendor.

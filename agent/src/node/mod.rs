@@ -101,6 +101,7 @@ pub struct NodeAgent {
     runtime_hangs_tx: watch::Sender<bool>,
     /// The devices for pods, once they are detected.
     devices: OnceLock<Arc<Devices>>,
+    pub(crate) devices_changed: Notify,
     pod_cidr: OnceLock<skiff_ip::Cidrs>,
     pod_cidr_changed: Notify,
     /// The node's addresses, the preferred one first.
@@ -133,6 +134,7 @@ impl NodeAgent {
             facts_tx: watch::Sender::default(),
             runtime_hangs_tx: watch::Sender::default(),
             devices: OnceLock::new(),
+            devices_changed: Notify::new(),
             pod_cidr: OnceLock::new(),
             pod_cidr_changed: Notify::new(),
             ips,
@@ -280,6 +282,7 @@ impl NodeAgent {
                     }
                 },
                 () = facts.answered() => {}
+                () = self.devices_changed.notified() => {}
                 () = changed(&mut health.runtime_rx) => facts.outdate(),
                 () = changed(&mut health.network_rx) => {}
                 () = changed(&mut health.shutdown_rx) => {}
@@ -366,6 +369,9 @@ impl NodeAgent {
     ) -> NodeStatus {
         let pressures = self.measure_pressures(facts);
         let (mut capacity, mut allocatable) = (self.capacity(), self.allocatable());
+        if let Some(devices) = self.devices.get() {
+            devices.plugins.report(&mut capacity, &mut allocatable);
+        }
         for name in gpus.iter().filter(|_| self.devices.get().is_some()) {
             for resources in [&mut capacity, &mut allocatable] {
                 resources.entry(name.clone()).or_insert_with(|| Quantity("0".into()));

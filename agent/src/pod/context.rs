@@ -161,8 +161,17 @@ impl Context {
     /// the pod still does not fit.
     fn ensure_room(&self, pod: &Pod, node: &NodeFacts) -> Option<Refusal> {
         let others = self.pods.with_room(uid(pod));
-        let (name, allocatable) = (self.config.node_name.as_str(), &self.allocatable);
-        let place = Place { name, node, allocatable, others: &others };
+        if let Some(short) = self.devices.plugins.shortage(pod, &others) {
+            return Some(Refusal::new("UnexpectedAdmissionError", short.to_string()));
+        }
+        let mut allocatable = self.allocatable.clone();
+        allocatable.retain(|resource, _| !self.devices.plugins.serves(resource));
+        let place = Place {
+            name: &self.config.node_name,
+            node,
+            allocatable: &allocatable,
+            others: &others,
+        };
         let refused = misfit(pod, &place)?;
         let Some(victims) = victims(pod, &place) else { return Some(refused) };
         for victim in victims {

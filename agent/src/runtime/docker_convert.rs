@@ -1,5 +1,6 @@
 //! Converts between runtime types and Docker's JSON. Pure.
 
+use std::collections::HashMap;
 use std::path::Path;
 
 use bollard::models::{
@@ -10,6 +11,7 @@ use bollard::models::{
 };
 use jiff::Timestamp;
 
+use super::labels::ANNOTATION;
 use super::{
     CgroupDriver, Container, ContainerSpec, DeviceRequest, Event, EventKind, Image, Limits, Mount,
     Propagation, State, User,
@@ -57,7 +59,11 @@ fn host_config(spec: &ContainerSpec) -> HostConfig {
     let nodes: Vec<_> = spec.devices.iter().filter_map(device_node).collect();
     let requests = spec.devices.iter().filter(|request| request.as_node().is_none());
     let requests: Vec<_> = requests.map(device_request).collect();
+    let annotations: HashMap<_, _> = (spec.labels.iter())
+        .filter_map(|(key, value)| Some((key.strip_prefix(ANNOTATION)?.to_owned(), value.clone())))
+        .collect();
     HostConfig {
+        annotations: (!annotations.is_empty()).then_some(annotations),
         network_mode: Some(spec.network.clone()),
         ipc_mode: Some(spec.ipc.clone()),
         pid_mode: Some(spec.pid.clone()),

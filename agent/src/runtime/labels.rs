@@ -26,6 +26,9 @@ pub const SPEC_HASH: &str = "skiff.spec-hash";
 /// The devices of all containers of the pod, as JSON; see [`crate::devices`].
 pub const DEVICES: &str = "skiff.devices";
 
+/// Prefix of the labels that the OCI runtime gets as annotations.
+pub(crate) const ANNOTATION: &str = "skiff.annotation.";
+
 /// The image reference in the container's status. The image may be retagged later.
 pub const IMAGE: &str = "skiff.image";
 

@@ -104,7 +104,10 @@ async fn container_spec(
     })?;
     let mut sources = env_sources(ctx, pod, wanted, &start.ips).await.map_err(config_error)?;
     sources.files = env_files(wanted, &start.volumes).await;
-    let env = env::resolve(pod, wanted, &sources).map_err(|error| config_error(error.0))?;
+    let mut env = env::resolve(pod, wanted, &sources).map_err(|error| config_error(error.0))?;
+    let mut devices = ctx.devices.grant(pod, wanted).await.map_err(config_error)?;
+    let of_plugins = ctx.devices.grant_of_plugins(pod, wanted).await.map_err(config_error)?;
+    of_plugins.apply_env(&mut env, &mut devices);
     let seccomp = seccomp_text(ctx, pod, wanted).await.map_err(config_error)?;
     volume::restore_host_paths(pod, wanted)
         .await
@@ -138,7 +141,7 @@ async fn container_spec(
         node_memory_bytes: ctx.memory_bytes,
         pids: ctx.config.container_pids,
         cgroup_parent: parent,
-        devices: ctx.devices.grant(pod, wanted).await.map_err(config_error)?,
+        devices,
     };
     let made = container::container(&ctx.owner(pod), wanted, inputs);
     // Containers use the same OCI runtime as their sandbox, since they share
@@ -149,6 +152,7 @@ async fn container_spec(
         .map_err(|error| config_error(error.0))?;
     let asked = wanted.image.as_deref().unwrap_or_default();
     spec.labels.insert(labels::IMAGE.into(), images::reference(asked, image));
+    of_plugins.apply(&mut spec);
     access.grant(wanted, &mut spec);
     confine(ctx, pod, wanted, start, &mut spec).await.map_err(config_error)?;
     Ok(spec)

@@ -203,6 +203,8 @@ impl<R: Runtime> TestNode<R> {
         // Never uses the machine's own bus.
         let shutdown = shutdown.on_bus(bus.map_or("unix:path=/nonexistent", String::as_str));
         tasks.spawn(shutdown.run(cancel.clone()));
+        let devices = Arc::new(Devices::open(&self.config(), self.offers.clone()));
+        tasks.spawn(devices.plugins.clone().run(|| {}, cancel.clone()));
         let ctx = Arc::new(Context {
             policies: None,
             config: self.config(),
@@ -218,7 +220,7 @@ impl<R: Runtime> TestNode<R> {
             recorder,
             probes,
             starts: Semaphore::new(8),
-            devices: Arc::new(Devices::new(self.offers.clone())),
+            devices,
             node_ips: vec![IpAddr::from([192, 0, 2, 1])],
             allocatable: [("cpu", "4"), ("pods", "20")]
                 .map(|(name, amount)| (name.to_owned(), Quantity(amount.into())))

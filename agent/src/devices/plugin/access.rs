@@ -1,0 +1,80 @@
+//! Applies the plug-ins' answers to a container. The pod's own variables and mounts take
+//! precedence, and then the first plug-in's.
+
+use std::collections::BTreeSet;
+
+use super::messages::Access;
+use crate::devices::{Granted, VISIBLE, offer};
+use crate::layout::Layout;
+use crate::runtime::{ContainerSpec, DeviceRequest, Mount, Propagation, labels};
+
+/// Prefix of annotations that list CDI devices. Docker does not read them.
+const CDI_ANNOTATION: &str = "cdi.k8s.io/";
+
+impl Access {
+    /// Redirects mounts like the hostPaths of the plug-in's own pod.
+    pub(super) fn resolve(&mut self, layout: &Layout) {
+        for mount in &mut self.mounts {
+            mount.host_path = layout.on_host(&mount.host_path).to_string_lossy().into_owned();
+        }
+    }
+
+    pub(super) fn add(&mut self, mut later: Self) {
+        later.envs.append(&mut self.envs);
+        later.annotations.append(&mut self.annotations);
+        (self.envs, self.annotations) = (later.envs, later.annotations);
+        self.mounts.extend(later.mounts);
+        self.devices.extend(later.devices);
+        self.cdi_devices.extend(later.cdi_devices);
+    }
+
+    /// Adds the variables, in time for the expansion of the container's command.
+    pub(crate) fn apply_env(&self, env: &mut Vec<(String, String)>, granted: &mut Granted) {
+        for (name, value) in &self.envs {
+            if name == VISIBLE {
+                granted.visible = Some(value.clone());
+            }
+            if env.iter().all(|(known, _)| known != name) {
+                env.push((name.clone(), value.clone()));
+            }
+        }
+    }
+
+    /// Adds mounts, devices and annotations.
+    pub(crate) fn apply(self, spec: &mut ContainerSpec) {
+        let absolute = |path: &str| std::path::Path::new("/").join(path);
+        let mut taken: BTreeSet<_> = spec.mounts.iter().map(|one| absolute(&one.target)).collect();
+        for mount in
+            self.mounts.into_iter().filter(|one| taken.insert(absolute(&one.container_path)))
+        {
+            spec.mounts.push(Mount {
+                source: mount.host_path,
+                target: absolute(&mount.container_path).to_string_lossy().into_owned(),
+                read_only: mount.read_only,
+                propagation: Propagation::Private,
+            });
+        }
+        // A device that is also mounted still needs its cgroup's permission.
+        taken.clear();
+        for node in &self.devices {
+            let target =
+                if node.container_path.is_empty() { &node.host_path } else { &node.container_path };
+            let permissions = if node.permissions.is_empty() { "rwm" } else { &node.permissions };
+            if taken.insert(absolute(target)) {
+                spec.devices.push(DeviceRequest::node(&node.host_path, target, permissions));
+            }
+        }
+        let mut cdi: BTreeSet<String> = self.cdi_devices.into_iter().map(|one| one.name).collect();
+        for (key, value) in self.annotations {
+            if key.starts_with(CDI_ANNOTATION) {
+                cdi.extend(value.split_terminator(',').map(str::to_owned));
+            } else {
+                spec.labels.insert(format!("{}{key}", labels::ANNOTATION), value);
+            }
+        }
+        if !cdi.is_empty() {
+            spec.devices
+                .push(DeviceRequest { driver: offer::CDI.into(), ids: cdi.into_iter().collect() });
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Device plug-ins: programs that offer devices as an extended resource.
+//!
+//! `register` follows the plug-ins and their devices, `state` records the assignments,
+//! and `access` applies a plug-in's answer to a container.
+//!
+//! Admission only counts. A container gets its devices when it is created, so a plug-in that
+//! hangs or starts late delays its own pods and fails none. Assignments reach the disk before
+//! their container exists.
+//!
+//! Left out: NUMA alignment, the pod resources API, device health in a pod's status.
+
+mod access;
+mod messages;
+mod register;
+mod state;
+#[cfg(test)]
+pub(crate) mod testing;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use skiff_api::pod::uid;
+use skiff_panics::Work;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::warn;
+
+pub(crate) use messages::Access;
+use messages::{AllocateResponse, Choices, IdLists, Ids};
+use register::{Connection, TIMEOUT};
+use state::{Request, State};
+
+use super::allocate::{Short, asked};
+use super::{Devices, Offers};
+use crate::config::Config;
+
+/// Wait for a plug-in that restarts or a pod that ends, before a container reports the problem.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// The device plug-ins of a node.
+#[derive(Debug, Default)]
+pub(crate) struct Plugins {
+    state: watch::Sender<State>,
+    data_dir: PathBuf,
+    /// The state's file, locked while it is written.
+    file: Arc<Mutex<PathBuf>>,
+    /// The resources that the node offers without a plug-in.
+    built_in: BTreeSet<String>,
+    boot_id: String,
+}
+
+impl Plugins {
+    /// Reads the resources and assignments that the last agent knew.
+    pub(super) fn open(config: &Config, offers: &Offers) -> Self {
+        let file = config.data_dir.join("agent/devices.json");
+        let read = std::fs::read(&file).and_then(|text| Ok(serde_json::from_slice(&text)?));
+        let mut state: State = read.unwrap_or_else(|error| {
+            if error.kind() != std::io::ErrorKind::NotFound {
+                warn!(%error, ?file, "assignments are lost; delete the pods that have devices of plug-ins");
+            }
+            State::default()
+        });
+        for resource in state.resources.values_mut() {
+            resource.disconnect();
+            resource.pods.retain(|uid, _| config.pod_dir(uid).exists());
+        }
+        Self {
+            state: watch::Sender::new(state),
+            data_dir: config.data_dir.clone(),
+            file: Arc::new(Mutex::new(file)),
+            built_in: offers
+                .pools
+                .keys()
+                .chain(config.extended_resources.keys())
+                .cloned()
+                .collect(),
+            boot_id: crate::boot::boot_id(),
+        }
+    }
+
+    /// Whether the resource belongs to a plug-in, which may be away.
+    pub(crate) fn serves(&self, resource: &str) -> bool {
+        self.state.borrow().resources.contains_key(resource)
+    }
+
+    /// Sets the plug-ins' resources in a node's status. Only healthy devices are allocatable.
+    pub(crate) fn report(
+        &self,
+        capacity: &mut BTreeMap<String, Quantity>,
+        allocatable: &mut BTreeMap<String, Quantity>,
+    ) {
+        for (name, resource) in &self.state.borrow().resources {
+            capacity.insert(name.clone(), Quantity(resource.capacity.to_string()));
+            allocatable.insert(name.clone(), Quantity(resource.healthy.len().to_string()));
+        }
+    }
+
+    /// The devices that a new pod lacks beside the `others`.
+    pub(crate) fn shortage(&self, pod: &Pod, others: &[Arc<Pod>]) -> Option<Short> {
+        self.state.borrow().shortage(pod, others)
+    }
+
+    pub(super) fn release(&self, uid: &str) {
+        self.state.send_if_modified(|state| {
+            state.resources.values_mut().filter_map(|one| one.pods.remove(uid)).count() > 0
+        });
+    }
+
+    /// Prepares a container's devices of one resource for a start.
+    async fn grant(&self, request: &Request<'_>) -> Result<Access, String> {
+        let known = self.state.borrow().assignment(request).cloned();
+        // Paths and CDI names may change with a boot, so the plug-in is asked again then.
+        let assignment = match known.filter(|known| known.boot_id.as_ref() == Some(&self.boot_id)) {
+            Some(known) => known,
+            None => self.allocate(request).await?,
+        };
+        self.save().await?;
+        if self.state.borrow().needs_pre_start(request) {
+            let plugin = self.wait_for(|state| state.plugin(request)).await?;
+            plugin.call::<_, ()>(messages::PRE_START, Ids { ids: assignment.ids }).await?;
+        }
+        Ok(assignment.access)
+    }
+
+    async fn allocate(&self, request: &Request<'_>) -> Result<state::Assignment, String> {
+        let ready = |state: &State| state.choice(request).and_then(|_| state.plugin(request));
+        let plugin: Arc<Connection> = self.wait_for(ready).await?;
+        let turn = timeout(TIMEOUT, plugin.turn.lock()).await;
+        let _turn = turn.map_err(|_| "the device plug-in is busy with other containers")?;
+
+        // Choose and reserve the devices.
+        let choice = self.state.borrow().choice(request)?;
+        let mut preferred = Vec::new();
+        if plugin.options.has_preference && choice.must_include.len() < request.count {
+            let choices = Choices { containers: vec![choice] };
+            let answer: IdLists = plugin.call(messages::PREFERRED, choices).await?;
+            preferred.extend(answer.containers.into_iter().flat_map(|one| one.ids));
+        }
+        let mut reserved = Ok(Vec::new());
+        self.state.send_modify(|state| reserved = state.reserve(request, &preferred));
+        let ids = reserved?;
+
+        // Ask the plug-in for access to them.
+        let lists = IdLists { containers: vec![Ids { ids: ids.clone() }] };
+        let answer: AllocateResponse = plugin.call(messages::ALLOCATE, lists).await?;
+        let access = answer.containers.into_iter().next();
+        let mut access = access.ok_or("the device plug-in's answer to Allocate is empty")?;
+        access.resolve(&crate::layout::Layout::of(&self.data_dir));
+        let assignment = state::Assignment { ids, access, boot_id: Some(self.boot_id.clone()) };
+        self.state.send_modify(|state| state.assign(request, assignment.clone()));
+        Ok(assignment)
+    }
+
+    async fn wait_for<T>(&self, get: impl Fn(&State) -> Result<T, String>) -> Result<T, String> {
+        let mut state_rx = self.state.subscribe();
+        drop(timeout(PATIENCE, state_rx.wait_for(|state| get(state).is_ok())).await);
+        get(&self.state.borrow())
+    }
+
+    async fn save(&self) -> Result<(), String> {
+        let (file, state_rx) = (self.file.clone(), self.state.subscribe());
+        let saved = skiff_panics::spawn_blocking(Work::Pod, "device assignments", move || {
+            // The state is read under the lock, so an older one never replaces a newer one.
+            let file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            let write = || {
+                let text = serde_json::to_vec(&*state_rx.borrow())?;
+                file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+                skiff_files::ensure(&file, &text, skiff_files::Access::Private)
+            };
+            write().map_err(|error| format!("cannot write {}: {error}", file.display()))
+        });
+        saved.await.map_err(|error| error.to_string())?
+    }
+}
+
+impl Devices {
+    /// Prepares the devices that a container gets from plug-ins.
+    pub(crate) async fn grant_of_plugins(
+        &self,
+        pod: &Pod,
+        container: &Container,
+    ) -> Result<Access, String> {
+        let mut all = Access::default();
+        for (resource, count) in asked(container).collect::<Vec<_>>() {
+            let holders = self.holders(&resource);
+            // A pod keeps the GPUs that it got before the plug-in came.
+            if !self.plugins.serves(&resource) || holders.contains_key(uid(pod)) {
+                continue;
+            }
+            let built_in = holders.into_values().flatten().collect();
+            let request =
+                Request { pod, container: &container.name, resource: &resource, count, built_in };
+            let granted = self.plugins.grant(&request).await;
+            all.add(granted.map_err(|error| format!("cannot get {resource}: {error}"))?);
+        }
+        Ok(all)
+    }
+
+    /// The built-in devices of a resource that are in use, by pod.
+    fn holders(&self, resource: &str) -> BTreeMap<String, Vec<String>> {
+        let held = self.held();
+        let all = held.iter().map(|(uid, held)| (uid.clone(), held.allocation.ids_of(resource)));
+        all.filter(|(_, ids)| !ids.is_empty()).collect()
+    }
+}

@@ -1,0 +1,210 @@
+//! Registers device plug-ins, and follows their lists of devices.
+//!
+//! A plug-in calls `kubelet.sock`, or has a socket in the plug-in registry. It counts until its
+//! `ListAndWatch` ends, or another one registers for its resource.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::{FutureExt, StreamExt};
+use prost::Message;
+use skiff_api::validation::names::qualified_name;
+use skiff_panics::{Work, guard};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Code, Status};
+use tracing::{info, warn};
+
+use super::Plugins;
+use super::messages::{self, DeviceList, Options, RegisterRequest, VERSION};
+use super::state::Resource;
+use crate::layout::Layout;
+use crate::plugins::{Handler, Plugin, grpc};
+
+/// Time-out for each call.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for a plug-in that has registered to open its socket.
+const DIAL: Duration = Duration::from_secs(10);
+const DIAL_RETRY: Duration = Duration::from_millis(100);
+
+/// One registration of a plug-in.
+#[derive(Debug, Default)]
+pub(super) struct Connection {
+    socket: PathBuf,
+    pub(super) options: Options,
+    /// Plug-ins expect one allocation at a time.
+    pub(super) turn: tokio::sync::Mutex<()>,
+}
+
+impl Connection {
+    pub(super) async fn call<Q, A>(&self, method: &'static str, request: Q) -> Result<A, String>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        grpc::call(&self.socket, method, request, TIMEOUT).await.map_err(|status| {
+            let name = method.rsplit('/').next().unwrap_or(method);
+            format!("{name} failed: {}; see the device plug-in's log", grpc::describe(&status))
+        })
+    }
+}
+
+impl Plugins {
+    /// Serves plug-ins until cancelled. Calls `changed` when the node's resources may differ.
+    pub(crate) async fn run(self: Arc<Self>, changed: impl Fn(), cancel: CancellationToken) {
+        let serve = async {
+            let dir = Layout::of(&self.data_dir).device_plugins();
+            if let Err(error) = self.clone().serve(dir.clone()).await {
+                warn!(%error, ?dir, "device plug-ins cannot register");
+            }
+        };
+        cancel.run_until_cancelled(futures::future::join(self.clone().keep(changed), serve)).await;
+    }
+
+    async fn serve(self: Arc<Self>, dir: PathBuf) -> io::Result<()> {
+        remove_sockets(&dir)?;
+        let listener = grpc::listen(&dir.join("kubelet.sock"))?;
+        let register = move |request: RegisterRequest| {
+            let (plugins, socket) =
+                (self.clone(), dir.join(request.endpoint.trim_start_matches('/')));
+            let connect = async move {
+                let resource = request.resource_name;
+                plugins.connect(&resource, socket, &[request.version]).await.map_err(|error| {
+                    warn!(resource, error, "device plug-in not registered");
+                    Status::unknown(error)
+                })
+            };
+            connect.boxed()
+        };
+        grpc::serve_one(listener, register).await;
+        Ok(())
+    }
+
+    async fn connect(
+        &self,
+        name: &str,
+        socket: PathBuf,
+        versions: &[String],
+    ) -> Result<(), String> {
+        if !versions.iter().any(|version| version == VERSION) {
+            return Err(format!("the API versions {versions:?} are not supported; use {VERSION}"));
+        }
+        if !is_extended(name) {
+            return Err(format!("{name:?} is no extended resource such as example.com/device"));
+        }
+        let begun = Instant::now();
+        let options = loop {
+            match grpc::call::<(), Options>(&socket, messages::OPTIONS, (), TIMEOUT).await {
+                Ok(options) => break options,
+                Err(status) if status.code() == Code::Unavailable && begun.elapsed() < DIAL => {}
+                Err(status) => {
+                    return Err(format!(
+                        "GetDevicePluginOptions failed: {}",
+                        grpc::describe(&status)
+                    ));
+                }
+            }
+            sleep(DIAL_RETRY).await;
+        };
+        info!(resource = name, ?socket, "device plug-in registered");
+        let plugin = Arc::new(Connection { socket, options, ..Connection::default() });
+        self.state
+            .send_modify(|state| state.resources.entry(name.into()).or_default().connect(plugin));
+        Ok(())
+    }
+
+    /// Keeps one task for each plug-in, ends grace periods, and saves changes.
+    async fn keep(self: Arc<Self>, changed: impl Fn()) {
+        let mut state_rx = self.state.subscribe();
+        let mut tasks = BTreeMap::<String, (Arc<Connection>, AbortOnDropHandle<()>)>::new();
+        loop {
+            let mut former = std::mem::take(&mut tasks);
+            for (name, resource) in &self.state.borrow().resources {
+                let Some(plugin) = resource.plugin.clone() else { continue };
+                let known = former.remove(name).filter(|(known, _)| Arc::ptr_eq(known, &plugin));
+                let task = known.unwrap_or_else(|| {
+                    let follow = self.clone().follow(name.clone(), plugin.clone());
+                    (plugin, AbortOnDropHandle::new(tokio::spawn(follow)))
+                });
+                tasks.insert(name.clone(), task);
+            }
+            drop(former);
+            let next = self.state.borrow().resources.values().filter_map(|one| one.expires).min();
+            tokio::select! {
+                _ = state_rx.changed() => {}
+                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {}
+            }
+            self.state.send_if_modified(|state| state.expire(Instant::now(), &self.built_in));
+            if let Err(error) = self.save().await {
+                warn!(error, "devices of plug-ins not saved");
+            }
+            changed();
+        }
+    }
+
+    async fn follow(self: Arc<Self>, name: String, plugin: Arc<Connection>) {
+        let is_it = |known: &Connection| std::ptr::eq(known, Arc::as_ptr(&plugin));
+        let watch = async {
+            let mut lists =
+                grpc::stream::<(), DeviceList>(&plugin.socket, messages::LIST_AND_WATCH, ())
+                    .await?;
+            while let Some(list) = lists.next().await.transpose()? {
+                self.change(&name, is_it, |resource| resource.list(list.devices));
+            }
+            Ok::<(), Status>(())
+        };
+        let ended = guard(Work::Request, || name.clone(), watch).await;
+        let error = ended.ok().and_then(Result::err).map(|status| grpc::describe(&status));
+        warn!(resource = name, error, "lost a device plug-in");
+        self.change(&name, is_it, Resource::disconnect);
+    }
+
+    /// Changes a resource, unless another plug-in has taken it over.
+    fn change(
+        &self,
+        name: &str,
+        is_it: impl Fn(&Connection) -> bool,
+        change: impl FnOnce(&mut Resource),
+    ) {
+        self.state.send_if_modified(|state| {
+            let resource = state.resources.get_mut(name);
+            resource.filter(|one| one.plugin.as_deref().is_some_and(is_it)).map(change).is_some()
+        });
+    }
+}
+
+#[async_trait]
+impl Handler for Plugins {
+    async fn register(&self, plugin: &Plugin) -> Result<(), String> {
+        let socket = Layout::of(&self.data_dir).on_host(&plugin.endpoint);
+        self.connect(&plugin.name, socket, &plugin.versions).await
+    }
+
+    fn deregister(&self, plugin: &Plugin) {
+        let socket = Layout::of(&self.data_dir).on_host(&plugin.endpoint);
+        self.change(&plugin.name, |known| known.socket == socket, Resource::disconnect);
+    }
+}
+
+/// Tells plug-ins to register again: they watch their own socket, or `kubelet.sock`.
+fn remove_sockets(dir: &Path) -> io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    for entry in std::fs::read_dir(dir)?.flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_socket()) {
+            // Its plug-in may be faster.
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
+    Ok(())
+}
+
+fn is_extended(name: &str) -> bool {
+    let is_reserved = name.contains("kubernetes.io/") || name.starts_with("requests.");
+    name.contains('/') && !is_reserved && qualified_name(&format!("requests.{name}")).is_empty()
+}

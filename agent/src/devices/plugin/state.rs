@@ -1,0 +1,260 @@
+//! The plug-ins' devices and their assignments to containers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use serde::{Deserialize, Serialize};
+use skiff_api::pod::{is_sidecar, is_terminal, requests, spec, uid};
+use tokio::time::Instant;
+
+use super::messages::{Access, Choice, Device, HEALTHY};
+use super::register::Connection;
+use crate::devices::Short;
+
+/// Time for which the devices of a lost plug-in stay in the capacity, as in the kubelet.
+const GRACE: Duration = Duration::from_secs(300);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct State {
+    /// A resource outlives its plug-in. Otherwise containers would start without their devices.
+    pub(super) resources: BTreeMap<String, Resource>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Resource {
+    /// Assignments by pod and container.
+    pub(super) pods: BTreeMap<String, BTreeMap<String, Assignment>>,
+    pub(super) capacity: usize,
+    pre_start_required: bool,
+    #[serde(skip)]
+    pub(super) healthy: BTreeSet<String>,
+    #[serde(skip)]
+    pub(super) plugin: Option<Arc<Connection>>,
+    /// The end of a lost plug-in's grace period.
+    #[serde(skip)]
+    pub(super) expires: Option<Instant>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Assignment {
+    pub(super) ids: Vec<String>,
+    pub(super) access: Access,
+    /// The boot in which the plug-in gave the access; `None` until it has.
+    pub(super) boot_id: Option<String>,
+}
+
+/// A container's need for devices of one resource.
+pub(super) struct Request<'a> {
+    pub(super) pod: &'a Pod,
+    pub(super) container: &'a str,
+    pub(super) resource: &'a str,
+    pub(super) count: usize,
+    /// The GPUs of this resource that pods got without the plug-in.
+    pub(super) built_in: Vec<String>,
+}
+
+impl Resource {
+    /// Replaces the plug-in. Its devices count once it lists them.
+    pub(super) fn connect(&mut self, plugin: Arc<Connection>) {
+        self.healthy.clear();
+        self.pre_start_required = plugin.options.pre_start_required;
+        (self.plugin, self.expires) = (Some(plugin), None);
+    }
+
+    pub(super) fn list(&mut self, devices: Vec<Device>) {
+        self.capacity = devices.iter().map(|one| &one.id).collect::<BTreeSet<_>>().len();
+        self.healthy =
+            devices.into_iter().filter(|one| one.health == HEALTHY).map(|one| one.id).collect();
+    }
+
+    pub(super) fn disconnect(&mut self) {
+        self.healthy.clear();
+        (self.plugin, self.expires) = (None, Some(skiff_clock::after(Instant::now(), GRACE)));
+    }
+}
+
+impl State {
+    /// Ends grace periods. A `built_in` resource returns to the node when no pod has devices of
+    /// its plug-in. Returns whether anything changed.
+    pub(super) fn expire(&mut self, now: Instant, built_in: &BTreeSet<String>) -> bool {
+        let mut changed = false;
+        self.resources.retain(|name, one| {
+            if one.expires.take_if(|at| *at <= now).is_some() {
+                (one.capacity, changed) = (0, true);
+            }
+            let is_unused = one.plugin.is_none() && one.expires.is_none() && one.pods.is_empty();
+            let returns = is_unused && built_in.contains(name);
+            changed |= returns;
+            !returns
+        });
+        changed
+    }
+
+    /// Counts as the scheduler does. Without any healthy device the plug-in may be restarting,
+    /// and the pod waits for it.
+    pub(super) fn shortage(&self, pod: &Pod, others: &[Arc<Pod>]) -> Option<Short> {
+        self.resources.iter().filter(|(_, one)| !one.healthy.is_empty()).find_map(|(name, one)| {
+            let count = |pod: &Pod| {
+                let milli = requests(pod, None).get(name).copied().unwrap_or_default();
+                usize::try_from(milli / 1000).unwrap_or_default()
+            };
+            let asked = Some(count(pod)).filter(|asked| *asked > 0)?;
+            let used = others.iter().filter(|other| !is_terminal(other)).map(|other| count(other));
+            let free = used.fold(one.healthy.len(), usize::saturating_sub);
+            (asked > free).then(|| Short { resource: name.clone(), asked, free })
+        })
+    }
+
+    pub(super) fn plugin(&self, request: &Request<'_>) -> Result<Arc<Connection>, String> {
+        let plugin = self.resources.get(request.resource).and_then(|one| one.plugin.clone());
+        plugin.ok_or_else(|| {
+            "no device plug-in is registered for it; check the plug-in's pod on this node".into()
+        })
+    }
+
+    pub(super) fn needs_pre_start(&self, request: &Request<'_>) -> bool {
+        self.resources.get(request.resource).is_some_and(|one| one.pre_start_required)
+    }
+
+    pub(super) fn assignment(&self, request: &Request<'_>) -> Option<&Assignment> {
+        self.resources.get(request.resource)?.pods.get(uid(request.pod))?.get(request.container)
+    }
+
+    /// The devices that a container can have. It must take those that it or an ended init
+    /// container had, or the pod would hold more than the scheduler counted.
+    pub(super) fn choice(&self, request: &Request<'_>) -> Result<Choice, String> {
+        self.plugin(request)?;
+        let resource = &self.resources[request.resource];
+        let mut free = resource.healthy.clone();
+        for gpu in &request.built_in {
+            if !resource.healthy.iter().any(|id| is_same_gpu(gpu, id)) {
+                return Err(format!(
+                    "a pod got {gpu} before the device plug-in came, which has another name for it; delete that pod"
+                ));
+            }
+            free.retain(|id| !is_same_gpu(gpu, id));
+        }
+        let mut own = self.assignment(request).map(|known| known.ids.clone()).unwrap_or_default();
+        for (pod, containers) in &resource.pods {
+            for (name, Assignment { ids, .. }) in containers {
+                if pod != uid(request.pod) || run_together(request.pod, name, request.container) {
+                    free.retain(|id| !ids.contains(id));
+                } else {
+                    own.extend_from_slice(ids);
+                }
+            }
+        }
+        let (count, left) = (request.count, free.len());
+        if left < count {
+            return Err(format!(
+                "{left} devices are healthy and free, and the container needs {count}; see the device plug-in's log"
+            ));
+        }
+        let available = free.iter().cloned().collect();
+        let must_include = own.iter().filter_map(|id| free.take(id)).take(count).collect();
+        Ok(Choice { available, must_include, size: count.try_into().unwrap_or(i32::MAX) })
+    }
+
+    /// Assigns devices, the `preferred` ones as far as they are available.
+    pub(super) fn reserve(
+        &mut self,
+        request: &Request<'_>,
+        preferred: &[String],
+    ) -> Result<Vec<String>, String> {
+        let Choice { available, must_include, .. } = self.choice(request)?;
+        let mut free: BTreeSet<String> = available.iter().cloned().collect();
+        let wanted = must_include.iter().chain(preferred).chain(&available);
+        let ids: Vec<String> = wanted.filter_map(|id| free.take(id)).take(request.count).collect();
+        self.assign(request, Assignment { ids: ids.clone(), ..Assignment::default() });
+        Ok(ids)
+    }
+
+    pub(super) fn assign(&mut self, request: &Request<'_>, assignment: Assignment) {
+        let pods = &mut self.resources.entry(request.resource.into()).or_default().pods;
+        pods.entry(uid(request.pod).into())
+            .or_default()
+            .insert(request.container.into(), assignment);
+    }
+}
+
+/// Whether two containers can run at once: the earlier one is not a plain init container.
+fn run_together(pod: &Pod, one: &str, other: &str) -> bool {
+    let mut inits = spec(pod).init_containers.iter().flatten();
+    one != other && inits.find(|init| init.name == one || init.name == other).is_none_or(is_sidecar)
+}
+
+/// Compares a built-in GPU, `[VENDOR/gpu=]UUID`, with a plug-in's, `UUID[::TIME_SLICE]`.
+fn is_same_gpu(built_in: &str, id: &str) -> bool {
+    built_in.rsplit('=').next() == id.split("::").next()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::testing::{RESOURCE, devices};
+    use super::*;
+    use crate::pod::testing::pod;
+
+    fn words(text: &str) -> Vec<String> {
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn containers_get_healthy_devices_that_no_other_uses() {
+        let inits = json!([{"name": "side", "restartPolicy": "Always"}, {"name": "init"}]);
+        let pod =
+            pod(json!({"initContainers": inits, "containers": [{"name": "a"}, {"name": "b"}]}));
+        let mut state = State::default();
+        // Each step builds on the last: devices, built-in GPUs, container, count, preference.
+        let steps = [
+            ("!0 1 2 3 4", "", "side", 1, "", Some("1")),
+            ("!0 1 2 3 4", "", "init", 2, "0 1 unknown 4 4", Some("4 2")),
+            ("!0 1 2 3 4", "", "a", 1, "3", Some("4")),
+            ("!0 1 2 3 4", "", "b", 3, "", None),
+            ("!0 1 2 3 4", "", "b", 2, "", Some("2 3")),
+            ("0 1 2 3 4", "", "b", 2, "0", Some("2 3")),
+            ("0 1 !2 3 4", "", "b", 2, "", Some("3 0")),
+            ("x::0 x::1 y::0", "nvidia.com/gpu=x", "a", 1, "", Some("y::0")),
+            ("x::0 x::1 y::0", "7", "b", 1, "", None),
+        ];
+        for (step, (listed, built_in, container, count, preferred, expected)) in
+            steps.into_iter().enumerate()
+        {
+            let resource = state.resources.entry(RESOURCE.into()).or_default();
+            resource.connect(Arc::default());
+            resource.list(devices(listed));
+            let request = Request {
+                pod: &pod,
+                container,
+                resource: RESOURCE,
+                count,
+                built_in: words(built_in),
+            };
+            assert_eq!(
+                state.reserve(&request, &words(preferred)).ok(),
+                expected.map(words),
+                "{step}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_lost_plugin_leaves_no_capacity_or_the_built_in_one() {
+        let mut state = State::default();
+        for name in words("gpu held other") {
+            let resource = state.resources.entry(name).or_default();
+            resource.list(devices("0 1"));
+            resource.disconnect();
+        }
+        state.resources.get_mut("held").unwrap().pods.insert("uid".into(), BTreeMap::new());
+        let built_in = words("gpu held").into_iter().collect();
+        assert!(!state.expire(Instant::now(), &built_in));
+        assert!(state.expire(Instant::now() + GRACE, &built_in));
+        let left = state.resources.iter().map(|(name, one)| (name.as_str(), one.capacity));
+        assert_eq!(left.collect::<Vec<_>>(), [("held", 0), ("other", 0)]);
+    }
+}
