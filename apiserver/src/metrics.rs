@@ -144,7 +144,12 @@ impl Metrics {
     }
 
     /// `/metrics`.
-    pub(crate) fn page(&self, source: &Store, quota_bytes: u64) -> Response<Body> {
+    pub(crate) fn page(
+        &self,
+        source: &Store,
+        quota_bytes: u64,
+        aggregated: Family,
+    ) -> Response<Body> {
         let mut text = skiff_metrics::registered(&self.registry);
         text += &service_level(&text);
         // The scheduler and the controllers run in this process.
@@ -152,6 +157,7 @@ impl Metrics {
         let quota = Family::gauge("skiff_store_quota_bytes", "Quota for live keys and values.");
         let computed = [
             self.in_flight(),
+            aggregated,
             quota.with(&[], quota_bytes),
             objects(&source.snapshot()),
             skiff_panics::metric(),

@@ -104,7 +104,7 @@ async fn summaries(streams: &Streams, nodes: Vec<String>) -> BTreeMap<String, Va
 
 async fn summary(streams: &Streams, node: &str) -> Result<Value, ApiError> {
     let broken = |error: &dyn std::fmt::Display| ApiError::internal(error.to_string());
-    let response = streams.get_from_agent(node, "/stats/summary").await?;
+    let response = streams.get_from_agent(node, "/stats/summary?only_cpu_and_memory=true").await?;
     let body = Limited::new(response.into_body(), MAX_SUMMARY).collect().await;
     let body = body.map_err(|error| broken(&error))?.to_bytes();
     serde_json::from_slice(&body).map_err(|error| broken(&error))

@@ -73,6 +73,16 @@ impl Aggregation {
         remotes
     }
 
+    /// The metric that says which of the other servers do not answer.
+    pub(crate) fn metric(&self) -> skiff_metrics::Family {
+        let help = "1 if the server of an APIService is unavailable.";
+        let mut family = skiff_metrics::Family::gauge("aggregator_unavailable_apiservice", help);
+        for Remote { group, version, available, .. } in self.remotes() {
+            family.add(&[("name", &format!("{version}.{group}"))], u8::from(!available));
+        }
+        family
+    }
+
     /// The server of a group version, if it is another one.
     pub(crate) fn find(&self, group: &str, version: &str) -> Option<Remote> {
         let name = format!("{version}.{group}");

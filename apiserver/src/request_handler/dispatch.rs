@@ -158,7 +158,10 @@ impl State {
             return Err(ApiError::method_not_allowed());
         }
         match path {
-            "/metrics" => return Ok(self.metrics.page(store, self.registry.store_quota.bytes())),
+            "/metrics" => {
+                let quota = self.registry.store_quota.bytes();
+                return Ok(self.metrics.page(store, quota, self.aggregation.metric()));
+            }
             backup::PATH => return backup::answer(&self.registry.store).await,
             "/.well-known/openid-configuration" => {
                 return Ok(json(&self.authenticator.openid_configuration()));
