@@ -73,14 +73,11 @@ pub async fn run_with(
     client: kube::Client,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let runtime: Arc<dyn Runtime> =
-        Arc::new(Docker::new(&config.docker_socket).with_seccomp_default(options.seccomp_default));
+    let _kubelet_dir = crate::volume::for_add_ons::KubeletDir::open(&config.data_dir);
+    let runtime = docker(&config, options);
     let pods_dir = config.data_dir.join("pods");
     std::fs::create_dir_all(&pods_dir)
         .with_context(|| format!("cannot create {}", pods_dir.display()))?;
-    if let Err(error) = crate::layout::Layout::create(&config.data_dir) {
-        warn!(%error, "the directories for add-ons are not created");
-    }
     let manifests = static_pods(&config)?;
     // Every part stops when the first one ends.
     let cancel = cancel.child_token();
@@ -243,6 +240,13 @@ pub async fn run_with(
     }
 }
 
+/// The runtime of this node.
+fn docker(config: &Config, options: ContainerOptions) -> Arc<dyn Runtime> {
+    let node = labels::of_node(&config.instance, &config.node_name);
+    let docker = Docker::new(&config.docker_socket).with_seccomp_default(options.seccomp_default);
+    Arc::new(docker.of_node(node, crate::layout::Layout::of(&config.data_dir)))
+}
+
 /// Ends the sandboxes whose addresses are of an earlier podCIDR. Their pods keep their
 /// volumes and restart with new addresses.
 async fn end_stray_sandboxes(
@@ -303,8 +307,10 @@ fn backend(
         }
     };
     let node = config.node_name.clone();
-    let numbers = move || metrics.render(&node, &workers.pods());
+    let counted = workers.clone();
+    let numbers = move || metrics.render(&node, &counted.pods());
     server::backend::Node::new(runtime, &config.instance, &config.node_name, pods, numbers)
+        .measuring(workers, &config.data_dir)
         .configured(config)
 }
 

@@ -152,7 +152,7 @@ pub async fn teardown(
         }
     }
     if failures.is_empty()
-        && let Err(error) = crate::layout::Layout::of(data_dir).remove()
+        && let Err(error) = volume::for_add_ons::KubeletDir::remove(data_dir).await
     {
         failures.push(format!("the directories for add-ons not removed: {error}"));
     }

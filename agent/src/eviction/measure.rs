@@ -1,6 +1,6 @@
 //! Measures what each pod uses of a resource that runs short.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -9,14 +9,13 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{spec, uid};
-use skiff_files::tree::{self, Entry};
 
 use super::rank::PodUse;
 use crate::config::Config;
 use crate::node::Kind;
 use crate::pod::disk_limits::is_on_disk;
 use crate::runtime::{Container, Result, Runtime, RuntimeError, State, labels};
-use crate::usage::Meter;
+use crate::usage::{Meter, Tree};
 use crate::volume::{blocking, volume_path};
 
 /// Memory in bytes, or number of processes, of running containers by pod UID.
@@ -115,63 +114,9 @@ fn writable_layer(mounts: &str) -> Option<&str> {
     root.split(',').find_map(|option| option.strip_prefix("upperdir="))
 }
 
-/// Disk use of a directory tree.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Tree {
-    /// Bytes on the disk.
-    bytes: u64,
-    /// Number of files and directories, without the root.
-    files: u64,
-}
-
-impl Tree {
-    /// Counts everything below `root` on the same file system. Does not follow symbolic
-    /// links, and counts a file with several hard links once. Ignores files that vanish
-    /// meanwhile.
-    fn of(root: &Path) -> io::Result<Self> {
-        let device = fs::symlink_metadata(root)?.dev();
-        let mut found = Self::default();
-        let mut known = HashSet::new();
-        let count = |entry: &Entry<'_>| {
-            let stat = &entry.stat;
-            if stat.st_dev != device || (stat.st_nlink > 1 && !known.insert(stat.st_ino)) {
-                return Ok(false);
-            }
-            // `st_blocks` is in units of 512 bytes on every file system.
-            found.bytes += u64::try_from(stat.st_blocks).unwrap_or_default() * 512;
-            found.files += 1;
-            Ok(entry.is_dir())
-        };
-        // A directory that the pod moves ends the walk. The part before it still counts.
-        if let Err(error) = tree::walk(root, count, |_, _| Ok(())) {
-            tracing::debug!(%error, root = %root.display(), "disk use measured in part");
-        }
-        Ok(found)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_tree_counts_each_file_once_and_follows_no_link() {
-        let dir = tempfile::tempdir().unwrap();
-        let root = dir.path().join("volume");
-        fs::create_dir_all(root.join("a/b")).unwrap();
-        fs::write(root.join("a/b/file"), vec![1; 1 << 20]).unwrap();
-        let one = Tree::of(&root).unwrap();
-        assert_eq!(one.files, 3);
-        assert!(one.bytes >= 1 << 20, "{one:?}");
-        fs::hard_link(root.join("a/b/file"), root.join("again")).unwrap();
-        assert_eq!(Tree::of(&root).unwrap(), one);
-        fs::write(dir.path().join("outside"), vec![1; 1 << 20]).unwrap();
-        std::os::unix::fs::symlink(dir.path(), root.join("out")).unwrap();
-        let linked = Tree::of(&root).unwrap();
-        assert_eq!(linked.files, 4);
-        assert!(linked.bytes < one.bytes + (1 << 20), "{linked:?}");
-        assert!(Tree::of(&dir.path().join("none")).is_err());
-    }
 
     #[test]
     fn the_writable_layer_is_that_of_the_root() {

@@ -33,6 +33,7 @@ use crate::config::Config;
 use crate::config::thresholds::{EVICTION_GRACE, Signal};
 use crate::events::{Recorder, Severity};
 use crate::images::Images;
+use crate::metrics::operations::EVICTIONS;
 use crate::node::{Kind, Pressures, Shortage};
 use crate::pod::model::Disruption;
 use crate::pod::plan::spec_grace;
@@ -44,6 +45,8 @@ use measure::Place;
 use skiff_api::pod::{is_evictable, is_terminal, uid};
 use skiff_clock::after;
 
+/// The signal in metrics for a pod that exceeds one of its own limits.
+const DISK_LIMIT: &str = "ephemeralpodfs.limit";
 /// Time for an evicted pod to end after its grace period before another one is
 /// selected; as in the kubelet.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -82,6 +85,9 @@ impl Evictor {
         workers: Arc<PodWorkers>,
         recorder: Recorder,
     ) -> Self {
+        for signal in config.thresholds.hard.keys().map(|one| one.name()).chain([DISK_LIMIT]) {
+            EVICTIONS.add(&[("eviction_signal", signal)], 0);
+        }
         let meter = Meter::new(runtime.clone(), &config.instance, &config.node_name);
         Self {
             config,
@@ -122,7 +128,7 @@ impl Evictor {
                 Some((pod, message)) = offenders.recv() => {
                     // It may have ended during the measurement.
                     if self.workers.pods().iter().any(|now| uid(now) == uid(&pod) && is_evictable(now)) {
-                        self.evict(&pod, message, EVICTION_GRACE);
+                        self.evict(&pod, DISK_LIMIT, message, EVICTION_GRACE);
                     }
                 }
                 never = &mut monitor => match never {},
@@ -165,7 +171,7 @@ impl Evictor {
         if let Some(pod) = rank::victim(kind, &pods, &uses) {
             let used = uses.get(uid(pod)).cloned().unwrap_or_default();
             let grace = self.config.thresholds.pod_grace(short.is_hard, spec_grace(pod));
-            self.evict(pod, rank::message(short, pod, &used), grace);
+            self.evict(pod, short.signal.name(), rank::message(short, pod, &used), grace);
         }
         Ok(())
     }
@@ -247,11 +253,12 @@ impl Evictor {
         }
     }
 
-    fn evict(&mut self, pod: &Pod, message: String, grace: Duration) {
+    fn evict(&mut self, pod: &Pod, signal: &str, message: String, grace: Duration) {
         let pods = self.workers.pods();
         self.evicted.retain(|known| pods.iter().any(|pod| uid(pod) == known));
         // Without the API, an evicted pod keeps its files and is found again at every pass.
         if self.evicted.insert(uid(pod).to_owned()) {
+            EVICTIONS.add(&[("eviction_signal", signal)], 1);
             let patience = after(Instant::now(), PATIENCE.saturating_add(grace));
             self.going = Some(Going { uid: uid(pod).to_owned(), patience, grace });
         }

@@ -64,6 +64,11 @@ impl Identity {
             .is_ok_and(|(not_before, not_after)| not_before <= now && now < not_after)
     }
 
+    /// The end of the certificate; 1970 for an unreadable one.
+    pub(crate) fn end(&self) -> Timestamp {
+        validity(&self.certificate_pem).unwrap_or_default().1
+    }
+
     /// Whether the certificate has ended at `now`.
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
         !validity(&self.certificate_pem).is_ok_and(|(_, not_after)| now < not_after)

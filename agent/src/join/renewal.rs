@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::JoinError;
 use super::identity::{CurrentIdentity, Identity};
 use super::request::{self, Purpose};
+use crate::metrics::operations::{CLIENT_RENEW_ERRORS, CLIENT_TTL};
 
 /// Pauses between attempts. The first are short: after a suspend the network is back soon.
 const PAUSES: Delays = Delays::new(Duration::from_secs(2), Duration::from_secs(600));
@@ -36,7 +37,9 @@ impl Renewal {
     /// refuses it, so that the node needs a token.
     pub async fn keep_valid(mut self) -> JoinError {
         let mut pauses = PAUSES;
+        CLIENT_RENEW_ERRORS.add(&[], 0);
         loop {
+            CLIENT_TTL.count_down(self.identity.end());
             let (timer, now) = (WallTimer::start(), skiff_clock::now());
             let due = self.identity.due(now);
             if due > now {
@@ -44,7 +47,7 @@ impl Renewal {
                 timer.wait_until(due).await;
                 continue;
             }
-            match self.renew().await {
+            match self.renew().await.inspect_err(|_| CLIENT_RENEW_ERRORS.add(&[], 1)) {
                 Ok(()) => tracing::info!("renewed the node's certificate"),
                 Err(JoinError::Request(error))
                     if error.is_unauthorized() && self.identity.has_expired(now) =>

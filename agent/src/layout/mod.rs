@@ -9,7 +9,7 @@ mod owner;
 
 use std::path::{Path, PathBuf};
 
-pub(crate) use owner::is_machines_node;
+use owner::is_machines_node;
 
 const KUBELET: &str = "/var/lib/kubelet";
 const LOG: &str = "/var/log";
@@ -54,6 +54,11 @@ impl Layout {
     /// The directory of drivers' sockets, data and staged volumes.
     pub fn plugins(&self) -> PathBuf {
         self.kubelet.join("plugins")
+    }
+
+    /// The part of [`Self::plugins`] in which the agent has volumes staged.
+    pub(crate) fn staging(&self) -> PathBuf {
+        self.plugins().join("kubernetes.io")
     }
 
     /// The directory of registration sockets.

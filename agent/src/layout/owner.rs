@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use skiff_files::data_dir::remove_if_empty;
 use skiff_files::{is_same_place, remove_tree};
 
-use super::{Layout, entries, logs};
+use super::{Layout, entries};
 
 /// Files that only a real kubelet has.
 const OF_A_KUBELET: [&str; 4] = ["config.yaml", "kubeadm-flags.env", "pki", "cpu_manager_state"];
 
 /// Whether this process is in the network namespace of process 1, as no node of a lab is.
-pub(crate) fn is_machines_node() -> bool {
+pub(super) fn is_machines_node() -> bool {
     // Each namespace has its own inode for this file.
     let inode = |of: &str| fs::metadata(format!("/proc/{of}/net/dev")).ok().map(|one| one.ino());
     inode("1").is_some_and(|first| Some(first) == inode("thread-self"))
@@ -39,21 +39,19 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Removes sockets, links to removed logs, and empty directories. Drivers' data stays, and
-    /// with it the mark of the owner. No container of the node may be left.
+    /// Removes sockets and empty directories. Drivers' data stays, and
+    /// with it the mark of the owner. No container or mount may be left.
     pub(crate) fn remove(&self) -> io::Result<()> {
-        logs::prune(self)?;
         if self.has_kubelet() {
             return remove_tree(&self.mark());
         }
+        // `csi/DRIVER/VOLUME/globalmount`
+        remove_records(&self.staging(), 4)?;
         // A driver's socket is in `plugins/NAME`. Anything deeper is its data.
         let mut dirs = entries(&self.plugins());
         dirs.extend(self.directories().map(|(dir, _)| dir));
-        let device = |path: &Path| fs::symlink_metadata(path).ok().map(|found| found.dev());
         for dir in dirs.iter().filter(|dir| !dir.is_symlink()) {
-            if device(dir) == device(&self.kubelet) {
-                entries(dir).iter().filter(|one| is_socket(one)).try_for_each(fs::remove_file)?;
-            }
+            entries(dir).iter().filter(|one| is_socket(one)).try_for_each(fs::remove_file)?;
             remove_if_empty(dir)?;
         }
         if entries(&self.kubelet) == [self.mark()] {
@@ -89,7 +87,8 @@ impl Layout {
         skiff_files::sync_parent(&self.mark())
     }
 
-    fn has_kubelet(&self) -> bool {
+    /// Whether a real kubelet uses the directory.
+    pub(crate) fn has_kubelet(&self) -> bool {
         OF_A_KUBELET.iter().any(|name| self.kubelet.join(name).exists())
     }
 
@@ -125,6 +124,15 @@ impl Layout {
     fn mark(&self) -> PathBuf {
         self.kubelet.join(".skiff-owner")
     }
+}
+
+/// Removes the records of staged volumes and empty directories, down to `depth`.
+fn remove_records(dir: &Path, depth: u8) -> io::Result<()> {
+    if depth > 0 && dir.is_dir() && !dir.is_symlink() {
+        remove_tree(&dir.join("vol_data.json"))?;
+        entries(dir).iter().try_for_each(|inner| remove_records(inner, depth - 1))?;
+    }
+    remove_if_empty(dir)
 }
 
 fn is_socket(path: &Path) -> bool {
@@ -174,7 +182,8 @@ mod tests {
     #[test]
     fn removal_keeps_the_data_of_drivers() {
         let root = tempfile::tempdir().unwrap();
-        let layout = machine(root.path(), "k/plugins/a/data");
+        let layout =
+            machine(root.path(), "k/plugins/a/data k/plugins/kubernetes.io/csi/a/v/vol_data.json");
         let [data, socket] = ["a/data", "a/csi.sock"].map(|file| layout.plugins().join(file));
         layout.take(root.path()).unwrap();
         std::os::unix::net::UnixListener::bind(&socket).unwrap();

@@ -27,6 +27,17 @@ pub(super) enum Outcome {
     Unknown(String),
 }
 
+impl Outcome {
+    /// The label `result` in metrics.
+    pub(super) fn word(&self) -> &'static str {
+        match self {
+            Self::Success(_) => "successful",
+            Self::Failure(_) => "failed",
+            Self::Unknown(_) => "unknown",
+        }
+    }
+}
+
 impl From<Result<Option<String>, String>> for Outcome {
     fn from(answer: Result<Option<String>, String>) -> Self {
         answer.map_or_else(Self::Failure, Self::Success)

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::events::{About, Recorder, Severity};
+use crate::metrics::probes;
 use crate::runtime::Runtime;
 use check::{Check, Outcome};
 pub use health::{Health, KillRequest};
@@ -269,6 +270,7 @@ impl Task {
         let Some(machine) = entry.machines.get_mut(&kind) else { return };
         let before = entry.health.clone();
         let name = entry.target.container.name.clone();
+        probes::count(&entry.target.about.uid, &name, kind.word(), outcome.word());
         if let Some((reason, text)) = event(kind, &outcome) {
             self.recorder.about(entry.target.about.clone(), Severity::Warning, reason, text);
         }

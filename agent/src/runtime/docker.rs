@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bollard::container::LogOutput;
@@ -31,6 +31,7 @@ use super::archive::{self, Entry};
 use super::docker_convert as convert;
 use super::docker_errors::{from_docker, gone_is_fine, is_empty_image};
 use super::docker_pull;
+use super::inspected::Inspected;
 use super::line_times::LineTimes;
 use super::processes;
 use super::repeated_lines::RepeatedLines;
@@ -41,6 +42,8 @@ use super::{
     Image, Limits, LogOptions, Output, Progress, Result, Runtime, RuntimeError, Session, State,
     Stats, Tar, Terminal, TerminalSize, User, Version,
 };
+use crate::layout::Layout;
+use crate::metrics::operations;
 
 /// Time-out of calls, except those that wait for a container.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -58,6 +61,7 @@ pub struct Docker {
     seccomp_default: bool,
     /// Client with the negotiated API version.
     negotiated: Mutex<Option<(bollard::Docker, ApiVersion)>>,
+    inspected: Option<Inspected>,
 }
 
 /// A container that mounts files from `DATA/pods/UID`.
@@ -73,7 +77,12 @@ pub(crate) struct PodFiles {
 impl Docker {
     /// A client for the Docker at `socket`. Connects at the first call.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: socket.into(), seccomp_default: true, negotiated: Mutex::default() }
+        Self {
+            socket: socket.into(),
+            seccomp_default: true,
+            negotiated: Mutex::default(),
+            inspected: None,
+        }
     }
 
     async fn client(&self) -> Result<bollard::Docker> {
@@ -101,6 +110,27 @@ impl Docker {
         Self { seccomp_default, ..self }
     }
 
+    /// Makes it remember the containers with the labels `node`, and link their logs.
+    pub(crate) fn of_node(self, node: BTreeMap<String, String>, layout: Layout) -> Self {
+        Self { inspected: Some(Inspected::new(node, layout)), ..self }
+    }
+
+    fn inspected_with(&self, labels: &BTreeMap<String, String>) -> Option<&Inspected> {
+        self.inspected.as_ref().filter(|inspected| inspected.node == *labels)
+    }
+
+    async fn read_cgroup<T: Send + 'static>(&self, id: &str, read: stats::Reader<T>) -> Result<T> {
+        let none = || RuntimeError::NotFound(format!("{id} has no cgroup with statistics"));
+        let found = match self.inspected.as_ref().and_then(|inspected| inspected.get(id)) {
+            Some(known) => known,
+            None => self.inspect(id).await?,
+        };
+        let State::Running { pid, .. } = found.state else { return Err(none()) };
+        let socket = self.socket.clone();
+        let read = spawn_blocking(move || stats::of_container(&socket, pid, &found.id, read)).await;
+        read.ok().flatten().ok_or_else(none)
+    }
+
     /// Removes the name that a failed load has left.
     async fn discard(&self, name: &str) {
         if let Err(error) = self.remove_image(name).await {
@@ -117,7 +147,11 @@ impl Docker {
             let instance = labels.remove(super::labels::INSTANCE)?;
             let uid = labels.remove(super::labels::POD_UID)?;
             let own = format!("/pods/{uid}/");
-            let mut sources = summary.mounts?.into_iter().filter_map(|mount| mount.source);
+            let sources = summary.mounts?.into_iter().filter_map(|mount| mount.source);
+            // Drivers mount at `volumes/VENDOR~PLUGIN` in the kubelet's directory of the pod.
+            let mut sources = sources.filter(|source| {
+                source.split_once(&own).is_some_and(|(_, rest)| !rest.contains('~'))
+            });
             let data_dir = sources.find_map(|source| Some(source.split_once(&own)?.0.into()))?;
             let is_running = summary.state.is_some_and(|state| state.as_ref() == "running");
             Some(PodFiles { instance, uid, data_dir, is_running })
@@ -168,13 +202,34 @@ impl Runtime for Docker {
     }
 
     async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>> {
+        let began = Instant::now();
         // Docker's list lacks exit codes and times; only inspect has them.
         let inspected = futures::stream::iter(self.ids(labels).await?)
             .map(|id| async move { (id.clone(), self.inspect(&id).await) })
             .buffer_unordered(8)
             .collect::<Vec<_>>()
             .await;
-        inspected.into_iter().filter_map(|(id, result)| readable(&id, result)).collect()
+        let found: Result<Vec<_>> =
+            inspected.into_iter().filter_map(|(id, result)| readable(&id, result)).collect();
+        let found = operations::runtime("list_containers", began, found)?;
+        if let Some(inspected) = self.inspected_with(labels) {
+            operations::RELIST.observe(&[], began);
+            inspected.listed().await;
+        }
+        Ok(found)
+    }
+
+    async fn running(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>> {
+        match self.inspected_with(labels).and_then(Inspected::running) {
+            Some(known) => Ok(known),
+            None => {
+                Ok(self.list(labels).await?.into_iter().filter(Container::is_running).collect())
+            }
+        }
+    }
+
+    fn logs_dir(&self) -> Option<PathBuf> {
+        self.inspected.as_ref()?.logs_dir()
     }
 
     async fn images_in_use(&self) -> Result<BTreeSet<String>> {
@@ -189,14 +244,23 @@ impl Runtime for Docker {
             .await?
             .inspect_container(id, None::<query::InspectContainerOptions>)
             .await;
-        Ok(convert::container(found.map_err(from_docker)?))
+        let log = found.as_ref().ok().and_then(|found| found.log_path.clone()).unwrap_or_default();
+        let found = found.map(convert::container).map_err(from_docker);
+        match (&self.inspected, &found) {
+            (Some(inspected), Ok(found)) => inspected.note(found, log.into()).await,
+            (Some(inspected), Err(RuntimeError::NotFound(_))) => inspected.forget(id).await,
+            _ => {}
+        }
+        found
     }
 
     async fn create(&self, spec: &ContainerSpec) -> Result<String> {
         let options = query::CreateContainerOptionsBuilder::new().name(&spec.name).build();
+        let began = Instant::now();
         let created =
             self.client().await?.create_container(Some(options), convert::create_body(spec)).await;
-        let created = created.map_err(from_docker)?;
+        let created =
+            operations::runtime("create_container", began, created).map_err(from_docker)?;
         for warning in &created.warnings {
             warn!(container = spec.name, "Docker warns: {warning}");
         }
@@ -204,9 +268,10 @@ impl Runtime for Docker {
     }
 
     async fn start(&self, id: &str) -> Result<()> {
+        let began = Instant::now();
         let started =
             self.client().await?.start_container(id, None::<query::StartContainerOptions>).await;
-        started.map_err(from_docker)
+        operations::runtime("start_container", began, started).map_err(from_docker)
     }
 
     async fn stop(&self, id: &str, grace: Duration) -> Result<()> {
@@ -214,7 +279,9 @@ impl Runtime for Docker {
         // Docker counts whole seconds; round up, so that no container is killed early.
         let seconds = grace.as_secs_f64().ceil().min(f64::from(i32::MAX)) as i32;
         let options = query::StopContainerOptionsBuilder::new().t(seconds).build();
-        gone_is_fine(client.stop_container(id, Some(options)).await)
+        let began = Instant::now();
+        let stopped = gone_is_fine(client.stop_container(id, Some(options)).await);
+        operations::runtime("stop_container", began, stopped)
     }
 
     async fn kill(&self, id: &str, signal: &str) -> Result<()> {
@@ -246,13 +313,19 @@ impl Runtime for Docker {
 
     async fn remove(&self, id: &str) -> Result<()> {
         let options = query::RemoveContainerOptionsBuilder::new().force(true).v(true).build();
-        match gone_is_fine(self.client().await?.remove_container(id, Some(options)).await) {
-            // Another removal is in progress; the result is the same.
-            Err(RuntimeError::Conflict(message)) if message.contains("already in progress") => {
-                Ok(())
-            }
-            other => other,
+        let began = Instant::now();
+        let removed =
+            match gone_is_fine(self.client().await?.remove_container(id, Some(options)).await) {
+                // Another removal is in progress; the result is the same.
+                Err(RuntimeError::Conflict(message)) if message.contains("already in progress") => {
+                    Ok(())
+                }
+                other => other,
+            };
+        if let (Some(inspected), Ok(())) = (&self.inspected, &removed) {
+            inspected.forget(id).await;
         }
+        operations::runtime("remove_container", began, removed)
     }
 
     async fn update(&self, id: &str, limits: &Limits) -> Result<()> {
@@ -302,7 +375,9 @@ impl Runtime for Docker {
         told: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Image> {
         let (client, api) = self.negotiated().await?;
-        docker_pull::pull(client, api, name, credentials, told).await?;
+        let began = Instant::now();
+        let pulled = docker_pull::pull(client, api, name, credentials, told).await;
+        operations::runtime("pull_image", began, pulled)?;
         self.image(name).await?.ok_or_else(|| {
             RuntimeError::NotFound(format!("{name} was pulled but is not among the images"))
         })
@@ -498,11 +573,11 @@ impl Runtime for Docker {
     }
 
     async fn stats(&self, id: &str) -> Result<Stats> {
-        let none = || RuntimeError::NotFound(format!("{id} has no cgroup with statistics"));
-        let (found, socket) = (self.inspect(id).await?, self.socket.clone());
-        let State::Running { pid, .. } = found.state else { return Err(none()) };
-        let read = spawn_blocking(move || stats::of_container(&socket, pid, &found.id)).await;
-        read.ok().flatten().ok_or_else(none)
+        self.read_cgroup(id, stats::read).await
+    }
+
+    async fn details(&self, id: &str) -> Result<stats::Details> {
+        self.read_cgroup(id, stats::read_details).await
     }
 
     async fn file(&self, id: &str, path: &str) -> Result<Option<Vec<u8>>> {

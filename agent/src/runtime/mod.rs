@@ -18,6 +18,7 @@ mod docker_pull;
 pub mod engine;
 pub mod fake;
 pub mod image_name;
+mod inspected;
 pub mod labels;
 mod line_times;
 mod processes;
@@ -42,6 +43,7 @@ use jiff::Timestamp;
 
 pub use api_version::ApiVersion;
 pub use spec::{ContainerSpec, DeviceRequest, Limits, Mount, Propagation};
+pub use stats::Details;
 pub use streams::{
     AttachOptions, ExecOptions, LogOptions, Output, Session, Terminal, TerminalSize,
 };
@@ -109,6 +111,17 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// The same containers with their details.
     async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>>;
+
+    /// The running ones among them, with at least the labels that name them. The answer may
+    /// come from memory.
+    async fn running(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>> {
+        Ok(self.list(labels).await?.into_iter().filter(Container::is_running).collect())
+    }
+
+    /// The directory below which containers have their log files, once one has started.
+    fn logs_dir(&self) -> Option<std::path::PathBuf> {
+        None
+    }
 
     /// Ids of images that have containers of any owner.
     async fn images_in_use(&self) -> Result<BTreeSet<String>>;
@@ -212,6 +225,11 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Resource use of a running container.
     async fn stats(&self, id: &str) -> Result<Stats>;
+
+    /// Further counters of a running container.
+    async fn details(&self, _id: &str) -> Result<Details> {
+        Ok(Details::default())
+    }
 
     /// Disk use of a container. Expensive: the runtime counts its files.
     async fn disk_use(&self, id: &str) -> Result<DiskUse>;

@@ -3,6 +3,7 @@
 //! Docker's own statistics include the network. They fail as a whole for a container that
 //! joins a sandbox whose network Docker has not set up.
 
+use std::collections::BTreeMap;
 use std::fs::read_to_string;
 use std::path::Path;
 
@@ -10,8 +11,24 @@ use jiff::Timestamp;
 
 use super::{Stats, cgroups, daemon};
 
+/// Counters of a container that only monitoring reads.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Details {
+    /// Periods of the CPU quota in which it ran.
+    pub(crate) periods: u64,
+    pub(crate) throttled_periods: u64,
+    pub(crate) throttled_nanos: u64,
+    pub(crate) swap_bytes: u64,
+    pub(crate) oom_kills: u64,
+    /// Bytes read, bytes written, reads and writes, by the device's `MAJOR:MINOR`.
+    pub(crate) disks: BTreeMap<String, [u64; 4]>,
+}
+
+/// Reads counters, given the cgroup mounts, the text of `/proc/PID/cgroup` and a container's id.
+pub(super) type Reader<T> = fn(&Path, &str, &str) -> Option<T>;
+
 /// Counters of container `id`, whose first process is `pid`; `None` if it has ended. Blocks.
-pub(super) fn of_container(socket: &Path, pid: i32, id: &str) -> Option<Stats> {
+pub(super) fn of_container<T>(socket: &Path, pid: i32, id: &str, read: Reader<T>) -> Option<T> {
     let cgroups = cgroups::of_process(pid, id)?;
     let below = |root: &str| read(Path::new(&format!("{root}/sys/fs/cgroup")), &cgroups, id);
     // An agent with a `/sys` of its own, as under `ip netns exec`, sees no cgroups there.
@@ -20,11 +37,8 @@ pub(super) fn of_container(socket: &Path, pid: i32, id: &str) -> Option<Stats> {
 
 /// `cgroups` is the text of `/proc/PID/cgroup`. Without the memory or pids controller the
 /// processes are asked, or eviction would pick pods by name.
-fn read(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
-    let text = |controller: &str, file: &str| {
-        let of = |controller| cgroups::directory(mounts, cgroups, controller, id);
-        read_to_string(of(controller).or_else(|| of(""))?.join(file)).ok()
-    };
+pub(super) fn read(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
+    let text = |controller: &str, file: &str| text_of(mounts, cgroups, id, controller, file);
     let number = |controller, file| text(controller, file)?.trim().parse::<u64>().ok();
     let sum = |file, key| sum_of(&text("cpuacct", "cgroup.procs").unwrap_or_default(), file, key);
     let usage = number("memory", "memory.current")
@@ -45,6 +59,51 @@ fn read(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
             .or_else(|| field(&text("", "cpu.stat")?, "usage_usec")?.checked_mul(1000))?,
         at: Timestamp::now(),
     })
+}
+
+/// Counters that a controller lacks are zero.
+pub(super) fn read_details(mounts: &Path, cgroups: &str, id: &str) -> Option<Details> {
+    let text = |controller: &str, file: &str| text_of(mounts, cgroups, id, controller, file);
+    let memory = |file: &str, name: &str| field(&text("memory", file)?, name);
+    let mut disks = BTreeMap::<String, [u64; 4]>::new();
+    for (file, first, keys) in [
+        ("io.stat", 0, &["rbytes", "wbytes", "rios", "wios"][..]),
+        ("blkio.throttle.io_service_bytes", 0, &["Read", "Write"]),
+        ("blkio.throttle.io_serviced", 2, &["Read", "Write"]),
+    ] {
+        // `8:0 rbytes=1 wbytes=2` or `8:0 Read 1`
+        for line in text("blkio", file).unwrap_or_default().lines() {
+            let words: Vec<_> = line.split([' ', '=']).collect();
+            // Some kernels put devices without counters at the start of the next line.
+            let Some(&device) = words.iter().rfind(|word| word.contains(':')) else { continue };
+            for pair in words.windows(2) {
+                if let Some(at) = keys.iter().position(|key| *key == pair[0]) {
+                    let number = pair[1].parse().unwrap_or_default();
+                    disks.entry(device.to_owned()).or_default()[first + at] = number;
+                }
+            }
+        }
+    }
+    let swap = || text("memory", "memory.swap.current")?.trim().parse::<u64>().ok();
+    let cpu = text("cpu", "cpu.stat")?;
+    Some(Details {
+        periods: field(&cpu, "nr_periods").unwrap_or_default(),
+        throttled_periods: field(&cpu, "nr_throttled").unwrap_or_default(),
+        throttled_nanos: field(&cpu, "throttled_time")
+            .or_else(|| field(&cpu, "throttled_usec")?.checked_mul(1000))
+            .unwrap_or_default(),
+        swap_bytes: swap().or_else(|| memory("memory.stat", "total_swap")).unwrap_or_default(),
+        oom_kills: memory("memory.events", "oom_kill")
+            .or_else(|| memory("memory.oom_control", "oom_kill"))
+            .unwrap_or_default(),
+        disks,
+    })
+}
+
+/// A file in the container's cgroup of a v1 controller, or else of v2.
+fn text_of(mounts: &Path, cgroups: &str, id: &str, controller: &str, file: &str) -> Option<String> {
+    let of = |controller| cgroups::directory(mounts, cgroups, controller, id);
+    read_to_string(of(controller).or_else(|| of(""))?.join(file)).ok()
 }
 
 /// Adds up one value of `/proc/PID/FILE` for the processes that still exist.
@@ -79,13 +138,24 @@ mod tests {
     #[test]
     fn both_cgroup_versions_give_the_same_counters() {
         let mounts = tempfile::tempdir().unwrap();
-        let v1 = "inactive_file 1\ntotal_cache 40\ntotal_rss 50\ntotal_inactive_file 30\n";
+        let v1 =
+            "inactive_file 1\ntotal_cache 40\ntotal_rss 50\ntotal_inactive_file 30\ntotal_swap 4";
         for (file, text) in [
             ("cpuacct/pod/c1/cpuacct.usage", "7000\n"),
             ("memory/pod/c1/memory.usage_in_bytes", "100\n"),
             ("memory/pod/c1/memory.stat", v1),
             ("pids/pod/c1/pids.current", "3\n"),
-            ("pod/docker-c1.scope/cpu.stat", "usage_usec 7\nuser_usec 5\n"),
+            (
+                "pod/docker-c1.scope/cpu.stat",
+                "usage_usec 7\nnr_periods 9\nnr_throttled 2\nthrottled_usec 3",
+            ),
+            ("pod/docker-c1.scope/memory.swap.current", "4\n"),
+            ("pod/docker-c1.scope/memory.events", "oom 7\noom_kill 1\n"),
+            ("pod/docker-c1.scope/io.stat", "7:0 8:0 rbytes=5 wbytes=6 rios=7 wios=8 dios=0\n"),
+            ("cpu/pod/c1/cpu.stat", "nr_periods 9\nnr_throttled 2\nthrottled_time 3000\n"),
+            ("memory/pod/c1/memory.oom_control", "oom_kill_disable 0\noom_kill 1\n"),
+            ("blkio/pod/c1/blkio.throttle.io_service_bytes", "8:0 Read 5\n8:0 Write 6\nTotal 11"),
+            ("blkio/pod/c1/blkio.throttle.io_serviced", "8:0 Read 7\n8:0 Write 8\n8:0 Sync 1"),
             ("pod/docker-c1.scope/memory.current", "100\n"),
             (
                 "pod/docker-c1.scope/memory.stat",
@@ -96,6 +166,19 @@ mod tests {
             let path = mounts.path().join(file);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
+        }
+        for cgroups in
+            ["3:blkio:/pod/c1\n2:cpu:/pod/c1\n1:memory:/pod/c1", "0::/pod/docker-c1.scope"]
+        {
+            let expected = Details {
+                periods: 9,
+                throttled_periods: 2,
+                throttled_nanos: 3000,
+                swap_bytes: 4,
+                oom_kills: 1,
+                disks: [("8:0".into(), [5, 6, 7, 8])].into(),
+            };
+            assert_eq!(read_details(mounts.path(), cgroups, "c1"), Some(expected), "{cgroups}");
         }
         let all = Some([7000, 70, 50, 40, 3]);
         for (cgroups, expected) in [

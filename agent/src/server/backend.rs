@@ -19,6 +19,7 @@ use tokio::net::TcpStream;
 use super::configz;
 use crate::config::{Config, ContainerOptions};
 use crate::images::Images;
+use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Runtime, RuntimeError, State, labels};
 use crate::usage::Meter;
 use crate::volume::persistent::volumes_dir;
@@ -138,6 +139,11 @@ impl Node {
     pub fn configured(self, config: &Config) -> Self {
         let settings = configz::kubelet_configuration(config);
         Self { volumes_dir: volumes_dir(&config.data_dir), settings, ..self }
+    }
+
+    /// Gives the meter the node's pods.
+    pub(crate) fn measuring(self, workers: Arc<PodWorkers>, data_dir: &Path) -> Self {
+        Self { meter: self.meter.with_pods(workers, data_dir), ..self }
     }
 
     /// Adds the options for containers to the settings of a configured node.

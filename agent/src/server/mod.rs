@@ -59,6 +59,7 @@ use backend::{Backend, BackendError};
 use token_access::{ApiReviewer, Verdict};
 
 use crate::join::{Identity, RequestError, obtain_serving};
+use crate::metrics::operations::{SERVER_RENEW_ERRORS, SERVER_TTL};
 
 /// Time-out of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -153,7 +154,9 @@ async fn keep_fresh(
     let mut pauses = Delays::new(RETRY, LONGEST_ADDRESS_RETRY);
     let mut address_retry = Some(Duration::ZERO);
     let mut retries = Delays::new(RETRY, RENEWAL_RETRY);
+    SERVER_RENEW_ERRORS.add(&[], 0);
     loop {
+        SERVER_TTL.count_down(identity.end());
         let (timer, now) = (WallTimer::start(), skiff_clock::now());
         let due = identity.due(now);
         let early = address_retry
@@ -187,6 +190,7 @@ async fn keep_fresh(
         match renewed {
             Ok(new) => identity = new,
             Err(error) => {
+                SERVER_RENEW_ERRORS.add(&[], 1);
                 tracing::warn!(
                     error = format!("{error:#}"),
                     "cannot renew the serving certificate"
@@ -308,7 +312,6 @@ fn router(backend: Node, reviewer: token_access::Shared) -> Router {
         .route("/attach/{namespace}/{pod}/{container}", get(exec::attach).post(exec::attach))
         .route("/portForward/{namespace}/{pod}", get(port_forward::serve).post(port_forward::serve))
         .route("/podConnections/{namespace}/{pod}/{port}", get(pod_connection::serve))
-        .route("/pods", get(async |State(node): State<Node>| Json(node.pods())))
         .route("/runningpods/", get(running_pods))
         .route("/serviceTraffic", get(service_traffic::serve))
         .route("/configz", get(configz::serve))
@@ -323,12 +326,20 @@ fn router(backend: Node, reviewer: token_access::Shared) -> Router {
     let shared =
         Router::new().route("/images/tar", get(images::tar)).layer(middleware::from_fn(nodes_too));
     let numbers = Router::new()
-        .route("/metrics", get(async |State(node): State<Node>| node.metrics()))
+        .route("/metrics", get(usage::metrics))
+        .route("/metrics/probes", get(usage::probes))
+        .route("/metrics/slis", get(usage::health))
+        .route("/pods", get(pods))
+        .route("/pods/", get(pods))
         .route("/metrics/cadvisor", get(usage::cadvisor))
         .route("/metrics/resource", get(usage::resources))
         .route("/stats/summary", get(usage::summary))
         .layer(middleware::from_fn_with_state(reviewer, tokens_too));
     guarded.merge(shared).merge(numbers).route("/healthz", get(async || "ok")).with_state(backend)
+}
+
+async fn pods(State(node): State<Node>) -> Json<Value> {
+    Json(node.pods())
 }
 
 async fn running_pods(State(node): State<Node>) -> Result<Json<Value>, BackendError> {
@@ -371,7 +382,7 @@ async fn tokens_too(
         return only_the_api_server(Extension(caller), request, next).await;
     };
     let subresource = token_access::subresource(request.uri().path());
-    match reviewer.review(token, subresource).await {
+    match token_access::review(&reviewer, token, subresource).await {
         Ok(Verdict::Allowed) => next.run(request).await,
         Ok(Verdict::Forbidden) => {
             let why = format!("Forbidden: it takes the verb get on nodes/{subresource}");

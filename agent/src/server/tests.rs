@@ -107,7 +107,7 @@ struct Tokens;
 impl Reviewer for Tokens {
     async fn review(&self, token: &str, subresource: &str) -> Result<Verdict, kube::Error> {
         Ok(match (token, subresource) {
-            ("reader", "metrics") => Verdict::Allowed,
+            ("reader", "metrics") | ("other", "proxy") => Verdict::Allowed,
             ("reader" | "other", _) => Verdict::Forbidden,
             _ => Verdict::Unknown,
         })
@@ -322,7 +322,10 @@ async fn bearer_tokens_only_allow_metrics() {
         ("/metrics", Some("guessed"), 401),
         ("/metrics", None, 401),
         ("/containerLogs/ns/p/c", Some("reader"), 401),
-        ("/pods", Some("reader"), 401),
+        ("/pods", Some("reader"), 403),
+        ("/pods", Some("other"), 200),
+        ("/pods/", None, 401),
+        ("/metrics/probes", Some("reader"), 200),
         ("/healthz", None, 200),
     ];
     for (path, token, expected) in cases {

@@ -1,11 +1,10 @@
-//! Authorizes bearer tokens for a node's metrics, as Prometheus uses them.
+//! Authorizes bearer tokens for a node's metrics and pods, as monitoring uses them.
 //!
 //! The API server authenticates the token (TokenReview) and authorizes its user to
 //! `get` the node's subresource (SubjectAccessReview), such as `nodes/metrics`. Results
 //! are cached for a minute.
 //!
-//! Left out: all paths other than metrics, which are available only through the API
-//! server.
+//! Left out: all other paths, which are available only through the API server.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -133,7 +132,23 @@ fn access(user: UserInfo, node: &str, subresource: &str) -> SubjectAccessReviewS
 
 /// The Node subresource for a path, as in the kubelet.
 pub(super) fn subresource(path: &str) -> &'static str {
-    if path.starts_with("/stats/") { "stats" } else { "metrics" }
+    match path {
+        "/pods" | "/pods/" => "pods",
+        "/stats/summary" => "stats",
+        _ => "metrics",
+    }
+}
+
+/// Reviews a token. As in the kubelet, `nodes/proxy` includes `nodes/pods`.
+pub(super) async fn review(
+    reviewer: &Shared,
+    token: &str,
+    subresource: &str,
+) -> Result<Verdict, kube::Error> {
+    match reviewer.review(token, subresource).await? {
+        Verdict::Forbidden if subresource == "pods" => reviewer.review(token, "proxy").await,
+        verdict => Ok(verdict),
+    }
 }
 
 /// The bearer token of a request.

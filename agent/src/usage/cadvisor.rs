@@ -2,21 +2,23 @@
 //! labels.
 //!
 //! Container metrics have the labels `container`, `pod`, `namespace`, `image`, `name`
-//! (the container's id) and `id`. Network counters belong to the pod's sandbox. Metrics
-//! of the whole machine have `id="/"`.
+//! (the container's id) and `id`. Network counters belong to the pod's sandbox, whose
+//! `container` is empty. Metrics of the whole machine have `id="/"`.
 //!
-//! Left out: block devices, throttling, sockets, and cgroups outside pods.
+//! Left out: sockets, and all cgroups but those of containers.
 
-use std::os::unix::fs::MetadataExt as _;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use futures::StreamExt;
 use jiff::Timestamp;
+use skiff_api::pod::{container_named, uid};
 use skiff_metrics::{Family, Labels};
 
+use super::network::{self, Traffic};
 use super::{AT_ONCE, Meter, NodeUse};
 use crate::images::garbage_collection::Disk;
-use crate::runtime::{Container, Limits, Result, State, Stats, labels};
+use crate::runtime::{Container, Details, Result, State, Stats, labels};
 
 /// Usage of one container.
 #[derive(Debug, Clone)]
@@ -24,65 +26,45 @@ struct Used {
     container: Container,
     started: Timestamp,
     stats: Stats,
-}
-
-/// Network counters of one interface of a pod.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Traffic {
-    interface: String,
-    /// Bytes, packets, errors and drops.
-    received: [u64; 4],
-    sent: [u64; 4],
+    details: Details,
 }
 
 impl Meter {
     /// Renders `/metrics/cadvisor`; disk usage is that of the file system of `dir`.
     pub async fn cadvisor(&self, dir: &Path) -> Result<String> {
-        let running = self.runtime.list(&self.wanted).await?.into_iter();
-        let running = running.filter_map(|container| match container.state {
-            State::Running { started, pid } => Some((container, started, pid)),
-            _ => None,
-        });
-        let (sandboxes, containers): (Vec<_>, Vec<_>) =
-            running.partition(|(one, ..)| one.label(labels::CONTAINER) == labels::SANDBOX);
-        // Skips containers that ended meanwhile.
-        let used = futures::stream::iter(containers)
-            .map(|(container, started, _)| async move {
-                let stats = self.runtime.stats(&container.id).await.ok()?;
-                Some(Used { container, started, stats })
-            })
+        let mut running = self.runtime.running(&self.wanted).await?;
+        let pods = self.workers.pods();
+        for one in &mut running {
+            // Containers are created from the image's id.
+            let pod = pods.iter().find(|pod| uid(pod) == one.label(labels::POD_UID));
+            let spec = pod.and_then(|pod| container_named(pod, one.label(labels::CONTAINER)));
+            if let Some(name) = spec.and_then(|spec| spec.image.clone()) {
+                one.image = name;
+            }
+        }
+        let used = futures::stream::iter(running.clone())
+            .map(|container| self.used_by(container))
             .buffered(AT_ONCE)
             .filter_map(std::future::ready)
             .collect::<Vec<_>>()
             .await;
-        let traffic = sandboxes.iter().flat_map(|(sandbox, _, pid)| {
-            traffic(*pid).into_iter().map(move |traffic| (sandbox, traffic))
+        let traffic = running.iter().flat_map(|sandbox| {
+            network::of_pod(sandbox).into_iter().map(move |traffic| (sandbox, traffic))
         });
         let traffic: Vec<_> = traffic.collect();
         Ok(render(&used, &traffic, NodeUse::read(), Disk::of(dir)))
     }
-}
 
-/// Network counters in the namespace of process `pid`; empty for the host's namespace,
-/// which belongs to no pod.
-fn traffic(pid: i32) -> Vec<Traffic> {
-    let network = |of: &str| std::fs::metadata(format!("/proc/{of}/ns/net")).map(|meta| meta.ino());
-    match (network("self"), network(&pid.to_string())) {
-        (Ok(own), Ok(pods)) if own != pods => {}
-        _ => return Vec::new(),
+    /// `None` for a sandbox, and for a container that ended meanwhile.
+    async fn used_by(&self, container: Container) -> Option<Used> {
+        let State::Running { started, .. } = container.state else { return None };
+        if container.label(labels::CONTAINER) == labels::SANDBOX {
+            return None;
+        }
+        let details = self.runtime.details(&container.id).await.unwrap_or_default();
+        let stats = self.runtime.stats(&container.id).await.ok()?;
+        Some(Used { container, started, stats, details })
     }
-    parse(&std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default())
-}
-
-fn parse(dev: &str) -> Vec<Traffic> {
-    let lines = dev.lines().filter_map(|line| line.split_once(':'));
-    let interfaces = lines.filter_map(|(interface, numbers)| {
-        let numbers: Vec<u64> = numbers.split_whitespace().map_while(|n| n.parse().ok()).collect();
-        let received = numbers.get(..4)?.try_into().ok()?;
-        let sent = numbers.get(8..12)?.try_into().ok()?;
-        Some(Traffic { interface: interface.trim().to_owned(), received, sent })
-    });
-    interfaces.filter(|traffic| traffic.interface != "lo").collect()
 }
 
 const WHOLE_MACHINE: Labels<'_> = &[("id", "/")];
@@ -90,8 +72,9 @@ const WHOLE_MACHINE: Labels<'_> = &[("id", "/")];
 /// Adds a sample with the labels of a container, and one more.
 fn add(family: &mut Family, container: &Container, more: Option<(&str, &str)>, value: f64) {
     let id = format!("/docker/{}", container.id);
+    let name = container.label(labels::CONTAINER);
     let mut all = vec![
-        ("container", container.label(labels::CONTAINER)),
+        ("container", if name == labels::SANDBOX { "" } else { name }),
         ("id", &id),
         ("image", &container.image),
         ("name", &container.id),
@@ -102,7 +85,57 @@ fn add(family: &mut Family, container: &Container, more: Option<(&str, &str)>, v
     family.add(&all, value);
 }
 
-type Value<'a> = &'a dyn Fn(&Used) -> Option<f64>;
+/// The name after `container_`, the description, and the value for a container.
+type Series = (&'static str, &'static str, fn(&Used) -> Option<f64>);
+
+const SERIES: [Series; 17] = [
+    ("memory_working_set_bytes", "Working set.", |one| Some(one.stats.memory_bytes as f64)),
+    ("memory_usage_bytes", "Memory with cache.", |one| Some(one.stats.memory_usage_bytes as f64)),
+    ("memory_rss", "Bytes of anonymous memory.", |one| Some(one.stats.memory_rss_bytes as f64)),
+    ("memory_cache", "Bytes of page cache.", |one| Some(one.stats.memory_cache_bytes as f64)),
+    ("memory_swap", "Bytes in swap.", |one| Some(one.details.swap_bytes as f64)),
+    ("oom_events_total", "Kills for lack of memory.", |one| Some(one.details.oom_kills as f64)),
+    ("spec_memory_limit_bytes", "Limit.", |one| Some(one.container.limits.memory_bytes? as f64)),
+    ("spec_cpu_shares", "CPU weight.", |one| Some(one.container.limits.cpu_shares? as f64)),
+    ("spec_cpu_quota", "CPU quota.", |one| Some(one.container.limits.cpu_quota_us? as f64)),
+    ("spec_cpu_period", "Period of the quota.", |one| with_quota(one, 100_000)),
+    ("cpu_cfs_periods_total", "Periods with work.", |one| with_quota(one, one.details.periods)),
+    ("cpu_cfs_throttled_periods_total", "Periods that used up the quota.", |one| {
+        with_quota(one, one.details.throttled_periods)
+    }),
+    ("cpu_cfs_throttled_seconds_total", "Time spent waiting for the quota.", |one| {
+        Some(with_quota(one, one.details.throttled_nanos)? / 1e9)
+    }),
+    ("processes", "Processes and threads.", |one| Some(one.stats.processes as f64)),
+    ("threads", "Threads.", |one| Some(one.stats.processes as f64)),
+    ("start_time_seconds", "Start.", |one| Some(one.started.as_millisecond() as f64 / 1e3)),
+    ("last_seen", "Time of this reading.", |one| Some(one.stats.at.as_second() as f64)),
+];
+
+/// A value that only containers with a CPU limit have.
+fn with_quota(one: &Used, value: u64) -> Option<f64> {
+    one.container.limits.cpu_quota_us.map(|_| value as f64)
+}
+
+/// Reads and writes by block device. `partitions` is the text of `/proc/partitions`.
+fn disks(used: &[Used], partitions: &str) -> [Family; 4] {
+    let named = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
+        [major, minor, _, name] => Some((format!("{major}:{minor}"), format!("/dev/{name}"))),
+        _ => None,
+    };
+    let names: BTreeMap<_, _> = partitions.lines().filter_map(named).collect();
+    let mut families = ["reads_bytes", "writes_bytes", "reads", "writes"]
+        .map(|name| Family::counter(&format!("container_fs_{name}_total"), "Block I/O."));
+    for one in used {
+        for (device, counters) in &one.details.disks {
+            let device = Some(("device", names.get(device).unwrap_or(device).as_str()));
+            for (family, value) in families.iter_mut().zip(counters) {
+                add(family, &one.container, device, *value as f64);
+            }
+        }
+    }
+    families
+}
 
 fn render(
     used: &[Used],
@@ -111,10 +144,6 @@ fn render(
     disk: Option<Disk>,
 ) -> String {
     let seconds = |nanos: u64| nanos as f64 / 1e9;
-    let limit = |get: fn(&Limits) -> Option<i64>| {
-        move |one: &Used| get(&one.container.limits).map(|value| value as f64)
-    };
-
     let help = "Cumulative cpu time consumed in seconds.";
     let mut cpu = Family::counter("container_cpu_usage_seconds_total", help);
     cpu.add(&[("cpu", "total"), ("id", "/")], seconds(node.cpu_nanos));
@@ -122,72 +151,18 @@ fn render(
         add(&mut cpu, &one.container, Some(("cpu", "total")), seconds(one.stats.cpu_nanos));
     }
     let mut families = vec![cpu];
-    let gauges: [(&str, &str, Value<'_>, Option<f64>); 9] = [
-        (
-            "container_memory_working_set_bytes",
-            "Current working set in bytes.",
-            &|one| Some(one.stats.memory_bytes as f64),
-            Some(node.working_set() as f64),
-        ),
-        (
-            "container_memory_usage_bytes",
-            "Current memory usage in bytes, including all memory regardless of when it was accessed",
-            &|one| Some(one.stats.memory_usage_bytes as f64),
-            Some(node.working_set() as f64),
-        ),
-        (
-            "container_memory_rss",
-            "Size of RSS in bytes.",
-            &|one| Some(one.stats.memory_rss_bytes as f64),
-            None,
-        ),
-        (
-            "container_memory_cache",
-            "Number of bytes of page cache memory.",
-            &|one| Some(one.stats.memory_cache_bytes as f64),
-            None,
-        ),
-        (
-            "container_spec_memory_limit_bytes",
-            "Memory limit for the container.",
-            &limit(|limits| limits.memory_bytes),
-            None,
-        ),
-        (
-            "container_spec_cpu_quota",
-            "CPU quota of the container.",
-            &limit(|limits| limits.cpu_quota_us),
-            None,
-        ),
-        (
-            "container_spec_cpu_period",
-            "CPU period of the container.",
-            &limit(|limits| limits.cpu_quota_us.map(|_| 100_000)),
-            None,
-        ),
-        (
-            "container_processes",
-            "Number of processes running inside the container.",
-            &|one| Some(one.stats.processes as f64),
-            None,
-        ),
-        (
-            "container_start_time_seconds",
-            "Start time of the container since unix epoch in seconds.",
-            &|one| Some(one.started.as_millisecond() as f64 / 1e3),
-            None,
-        ),
-    ];
-    for (name, help, value, whole) in gauges {
-        let mut family = Family::gauge(name, help);
-        if let Some(whole) = whole {
-            family.add(WHOLE_MACHINE, whole);
+    for (name, help, value) in SERIES {
+        let start = if name.ends_with("_total") { Family::counter } else { Family::gauge };
+        let mut family = start(&format!("container_{name}"), help);
+        if matches!(name, "memory_working_set_bytes" | "memory_usage_bytes") {
+            family.add(WHOLE_MACHINE, node.working_set());
         }
         for (one, value) in used.iter().filter_map(|one| Some((one, value(one)?))) {
             add(&mut family, &one.container, None, value);
         }
         families.push(family);
     }
+    families.extend(disks(used, &std::fs::read_to_string("/proc/partitions").unwrap_or_default()));
 
     let ways = [
         ("receive", "received", (|one| &one.received) as fn(&Traffic) -> &[u64; 4]),
@@ -230,7 +205,7 @@ fn render(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::{ContainerSpec, Runtime, fake::FakeRuntime};
+    use crate::runtime::{ContainerSpec, Limits, Runtime, fake::FakeRuntime};
 
     #[tokio::test]
     async fn metrics_match_cadvisors() {
@@ -247,13 +222,16 @@ mod tests {
         }
         let stats = Stats { cpu_nanos: 2_500_000_000, memory_bytes: 32, ..Stats::default() };
         let started = Timestamp::from_second(5).unwrap();
-        let used = [Used { container: found[0].clone(), started, stats }];
+        let details =
+            Details { disks: [("8:0".into(), [1, 2, 3, 4])].into(), ..Details::default() };
+        let used = [Used { container: found[0].clone(), started, stats, details }];
         let dev = "Inter-|   Receive  |  Transmit\n face |bytes packets errs drop fifo frame compressed multicast|bytes\n\
                    lo: 9 9 9 9 9 9 9 9 9 9 9 9 9 9 9 9\n  eth0: 1 2 3 4 0 0 0 0 5 6 7 8 0 0 0 0\n";
-        let traffic: Vec<_> = parse(dev).into_iter().map(|one| (&found[1], one)).collect();
+        let traffic: Vec<_> = network::parse(dev).into_iter().map(|one| (&found[1], one)).collect();
         let node = NodeUse { cpu_nanos: 7_000_000_000, memory_total: 100, memory_available: 40 };
         let disk = Disk { capacity: 10, available: 4 };
-        let text = render(&used, &traffic, node, Some(disk));
+        let text = render(&used, &traffic, node, Some(disk))
+            + &skiff_metrics::page(disks(&used, " 8  0  9 sda"));
 
         let id = &found[0].id;
         let web = format!(
@@ -261,10 +239,8 @@ mod tests {
         );
         let sandbox = &found[1];
         let eth0 = format!(
-            r#"container="{}",id="/docker/{2}",image="{1}",name="{2}",namespace="ns",pod="p",interface="eth0""#,
-            labels::SANDBOX,
-            sandbox.image,
-            sandbox.id
+            r#"container="",id="/docker/{1}",image="{0}",name="{1}",namespace="ns",pod="p",interface="eth0""#,
+            sandbox.image, sandbox.id
         );
         for line in [
             format!("container_cpu_usage_seconds_total{{{web},cpu=\"total\"}} 2.5"),
@@ -275,6 +251,7 @@ mod tests {
             format!("container_network_receive_bytes_total{{{eth0}}} 1"),
             format!("container_network_transmit_packets_dropped_total{{{eth0}}} 8"),
             r#"container_fs_usage_bytes{id="/"} 6"#.to_owned(),
+            format!("container_fs_reads_total{{{web},device=\"/dev/sda\"}} 3"),
             "machine_memory_bytes 100".to_owned(),
         ] {
             assert!(text.lines().any(|found| found == line), "{line} is not in\n{text}");

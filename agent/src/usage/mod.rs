@@ -8,9 +8,12 @@
 //! `/metrics/resource` (KEP-727).
 
 mod cadvisor;
+mod network;
+mod tree;
+mod volumes;
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,10 +21,14 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use nix::sys::statvfs::statvfs;
 use serde_json::{Value, json};
+use skiff_api::pod::uid;
 use skiff_api::untyped::Place as _;
 use skiff_metrics::Family;
 use tokio::sync::Mutex;
 
+pub(crate) use tree::Tree;
+
+use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Result, Runtime, State, Stats, labels};
 
 /// Minimum time between two readings for a rate.
@@ -31,7 +38,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 const USUAL_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum age of the earlier reading.
 const STALE: Duration = Duration::from_secs(60);
-/// Number of concurrent requests to the runtime.
+/// Number of cgroups that are read at the same time.
 const AT_ONCE: usize = 8;
 
 /// Measures resource usage on one node.
@@ -39,6 +46,9 @@ pub struct Meter {
     runtime: Arc<dyn Runtime>,
     wanted: BTreeMap<String, String>,
     node: String,
+    workers: Arc<PodWorkers>,
+    /// `DATA/pods`.
+    pods_dir: PathBuf,
     /// Recent readings, the oldest first.
     recent: Mutex<Vec<Reading>>,
 }
@@ -77,7 +87,19 @@ impl Meter {
             (labels::INSTANCE.to_owned(), instance.to_owned()),
             (labels::NODE.to_owned(), node.to_owned()),
         ]);
-        Self { runtime, wanted, node: node.to_owned(), recent: Mutex::default() }
+        Self {
+            runtime,
+            wanted,
+            node: node.to_owned(),
+            workers: Arc::default(),
+            pods_dir: PathBuf::new(),
+            recent: Mutex::default(),
+        }
+    }
+
+    /// Adds the node's pods, for their volumes, probes and the names of their images.
+    pub(crate) fn with_pods(self, workers: Arc<PodWorkers>, data_dir: &Path) -> Self {
+        Self { workers, pods_dir: data_dir.join("pods"), ..self }
     }
 
     async fn read(&self) -> Result<Reading> {
@@ -87,7 +109,7 @@ impl Meter {
 
     /// Counters of running containers.
     pub(crate) async fn containers(&self) -> Result<Vec<ContainerUse>> {
-        let containers = self.runtime.list(&self.wanted).await?;
+        let containers = self.runtime.running(&self.wanted).await?;
         let running = containers.into_iter().filter_map(|container| match container.state {
             State::Running { started, .. }
                 if container.label(labels::CONTAINER) != labels::SANDBOX =>
@@ -139,6 +161,35 @@ impl Meter {
 
     /// Renders `/stats/summary`; disk usage is that of the file system of `dir`.
     pub async fn summary(&self, dir: &Path) -> Result<Value> {
+        let pods = self.workers.pods();
+        let volumes = futures::future::join_all(pods.iter().map(|pod| self.volume_summary(pod)));
+        let (summary, volumes) = tokio::join!(self.short_summary(dir), volumes);
+        let (mut summary, running) = (summary?, self.runtime.running(&self.wanted).await?);
+        let mut volumes: BTreeMap<_, _> = pods.iter().map(|pod| uid(pod)).zip(volumes).collect();
+        if let Some(network) = network::summary(&network::of_node(&running)) {
+            summary.put(&["node", "network"], network);
+        }
+        for pod in summary.get_mut("pods").and_then(Value::as_array_mut).into_iter().flatten() {
+            let uid = pod["podRef"]["uid"].as_str().unwrap_or_default().to_owned();
+            let own = running.iter().filter(|one| one.label(labels::POD_UID) == uid);
+            if let Some(network) = network::summary(&Vec::from_iter(own.flat_map(network::of_pod)))
+            {
+                pod.put(&["network"], network);
+            }
+            if let Some(volumes) = volumes.remove(uid.as_str()).filter(|all| !all.is_empty()) {
+                pod.put(&["volume"], Value::from(volumes));
+            }
+        }
+        Ok(summary)
+    }
+
+    /// Renders `/metrics/probes`.
+    pub(crate) fn probes(&self) -> String {
+        crate::metrics::probes::render(&self.workers.pods())
+    }
+
+    /// The summary without volumes and network.
+    pub(crate) async fn short_summary(&self, dir: &Path) -> Result<Value> {
         let (earlier, now) = self.window().await?;
         Ok(summary(&self.node, &earlier, &now, disk(dir)))
     }

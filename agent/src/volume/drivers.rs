@@ -23,6 +23,7 @@ use super::ownership::{GroupChange, give_volume_to_group};
 use super::record::{self, Ready, Record};
 use super::{Lookup, Prepared, VolumeError, Volumes, data_dir_of, marks, mounts};
 use crate::boot::boot_id;
+use crate::metrics::operations::storage;
 use crate::selinux;
 
 /// Annotation of a PersistentVolume: a group that its pods get.
@@ -130,7 +131,7 @@ impl Drivers {
         let (place, data_dir) = (record.place(pod_dir), data_dir_of(pod_dir));
         let read_only = is_only_read(pod, volume);
         let request = Request { pod, source, place: &place, read_only, data_dir, lookup };
-        let mounted = driver.set_up(&request).await?;
+        let mounted = storage("volume_mount", driver.plugin(), driver.set_up(&request)).await?;
         let ready = Ready {
             path: mounted.path.clone(),
             read_only: mounted.read_only || super::is_read_only(volume),
@@ -177,7 +178,9 @@ impl Drivers {
         let driver = self.find(|driver| driver.plugin() == record.plugin);
         let unknown = || io::Error::other(format!("this agent has no driver {}", record.plugin));
         let place = record.place(pod_dir);
-        driver.ok_or_else(unknown)?.tear_down(&place).await.map_err(io::Error::other)?;
+        let driver = driver.ok_or_else(unknown)?;
+        let call = driver.tear_down(&place);
+        storage("volume_unmount", driver.plugin(), call).await.map_err(io::Error::other)?;
         mounts::detach_tree(&place.dir).await?;
         // A mark without a record would count as an older agent's.
         skiff_files::remove_tree(&marks::mark_of(pod_dir, &record.volume))?;

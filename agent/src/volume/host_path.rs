@@ -3,16 +3,26 @@
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use skiff_api::pod::spec;
 
 use super::mounts::{ANSWER, may_hang};
+use crate::layout::Layout;
+
+/// The place of a pod's host path on this node.
+pub(super) fn place(pod_dir: &Path, path: &str) -> PathBuf {
+    Layout::of(super::data_dir_of(pod_dir)).on_host(path)
+}
 
 /// Repeats the set-up of the container's host paths that have disappeared, as happens in
 /// `/tmp`. Docker refuses to mount a missing path.
-pub(crate) async fn restore_host_paths(pod: &Pod, container: &Container) -> io::Result<()> {
+pub(crate) async fn restore_host_paths(
+    pod: &Pod,
+    container: &Container,
+    pod_dir: &Path,
+) -> io::Result<()> {
     for volume in spec(pod).volumes.iter().flatten() {
         let is_mounted =
             container.volume_mounts.iter().flatten().any(|one| one.name == volume.name);
@@ -22,7 +32,7 @@ pub(crate) async fn restore_host_paths(pod: &Pod, container: &Container) -> io::
                 true => Ok(()),
                 false => ensure(path, kind.as_deref()),
             };
-            may_hang(Path::new(&host.path), ANSWER, restore).await?;
+            may_hang(&place(pod_dir, &host.path), ANSWER, restore).await?;
         }
     }
     Ok(())

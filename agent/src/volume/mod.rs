@@ -21,6 +21,7 @@ pub(crate) mod csi;
 pub(crate) mod driver;
 mod drivers;
 mod empty_dir;
+pub(crate) mod for_add_ons;
 mod hanging;
 mod host_path;
 mod image;
@@ -308,7 +309,7 @@ async fn prepare_files(
         return Ok(Prepared { path: dir, ..Prepared::default() });
     }
     if let Some(host) = &volume.host_path {
-        let (path, kind) = (PathBuf::from(&host.path), host.type_.clone());
+        let (path, kind) = (host_path::place(pod_dir, &host.path), host.type_.clone());
         let make = move |path: &Path| host_path::ensure(path, kind.as_deref());
         mounts::may_hang(&path, mounts::ANSWER, make).await.map_err(text)?;
         mark(pod_dir, &name, &path).map_err(text)?;

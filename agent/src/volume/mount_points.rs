@@ -55,6 +55,16 @@ pub(super) fn below(dir: &Path) -> io::Result<Vec<Row>> {
     Ok(table()?.into_iter().filter(|(point, _)| point.starts_with(&dir)).collect())
 }
 
+/// Whether the mount that holds `path`, which has no links, propagates new mounts.
+pub(super) fn is_shared(path: &Path) -> io::Result<bool> {
+    let table = fs::read("/proc/thread-self/mountinfo")?;
+    let table = String::from_utf8_lossy(&table);
+    let rows = table.lines().filter_map(|line| Some((unescaped(line.split(' ').nth(4)?), line)));
+    let above = rows.filter(|(point, _)| path.starts_with(point));
+    let holder = above.max_by_key(|(point, _)| point.as_os_str().len());
+    Ok(holder.is_some_and(|(_, line)| line.contains(" shared:")))
+}
+
 /// A path as the mount table spells it. A link at its end is not followed.
 fn resolved(place: &Path) -> io::Result<PathBuf> {
     match (place.parent(), place.file_name()) {

@@ -15,7 +15,9 @@ pub(super) async fn parent(ctx: &Context, pod: &Pod) -> Result<Option<String>, S
     let Some(limits) = pod_limits(pod, ctx.config.pod_pids, &ctx.allocatable) else {
         return Ok(None);
     };
+    let began = std::time::Instant::now();
     let made = ctx.cgroups.ensure(uid(pod), &limits).await;
+    crate::metrics::operations::CGROUPS.observe(&[("operation_type", "update")], began);
     made.map(Some).map_err(|error| format!("cannot make the pod's cgroup: {error}"))
 }
 

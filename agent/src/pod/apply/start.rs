@@ -109,7 +109,7 @@ async fn container_spec(
     let of_plugins = ctx.devices.grant_of_plugins(pod, wanted).await.map_err(config_error)?;
     of_plugins.apply_env(&mut env, &mut devices);
     let seccomp = seccomp_text(ctx, pod, wanted).await.map_err(config_error)?;
-    volume::restore_host_paths(pod, wanted)
+    volume::restore_host_paths(pod, wanted, &pod_dir)
         .await
         .map_err(|error| config_error(error.to_string()))?;
     let volumes = volume::container_mounts(wanted, &start.volumes, &env, &pod_dir)
@@ -155,6 +155,10 @@ async fn container_spec(
     of_plugins.apply(&mut spec);
     access.grant(wanted, &mut spec);
     confine(ctx, pod, wanted, start, &mut spec).await.map_err(config_error)?;
+    let (data_dir, logs_dir) = (&ctx.config.data_dir, ctx.runtime.logs_dir());
+    volume::for_add_ons::complete(&mut spec.mounts, data_dir, logs_dir)
+        .await
+        .map_err(config_error)?;
     Ok(spec)
 }
 

@@ -374,6 +374,7 @@ impl Worker {
         for id in std::mem::take(&mut self.probed) {
             self.ctx.probes.forget(&id).await;
         }
+        crate::metrics::probes::forget(uid(&self.pod));
         self.ctx.objects.release(uid(&self.pod));
         self.ctx.devices.release(uid(&self.pod));
     }

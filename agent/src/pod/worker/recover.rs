@@ -41,6 +41,14 @@ impl Worker {
         job: impl Future<Output = JobResult> + Send + 'static,
     ) -> AbortHandle {
         let name = self.describe("job");
+        let began = std::time::Instant::now();
+        let job = futures::FutureExt::inspect(job, move |done| {
+            // Other jobs wait for grace periods or the API.
+            if matches!(done, JobResult::SetUp(..) | JobResult::Start(..)) {
+                crate::metrics::operations::POD_WORKER
+                    .observe(&[("operation_type", "sync")], began);
+            }
+        });
         self.jobs.spawn(subtask(Work::Pod, move || name.clone(), job))
     }
 

@@ -3,6 +3,9 @@
 //!
 //! The registry is separate, because the API server may run in the same process.
 
+pub(crate) mod operations;
+pub(crate) mod probes;
+
 use k8s_openapi::api::core::v1::{ContainerState, Pod};
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, IntGaugeVec, Opts, Registry};
 
@@ -102,7 +105,9 @@ impl Metrics {
             let number = states.iter().filter(|known| **known == state).count();
             self.kubelet_containers.with_label_values(&[state]).set(count(number));
         }
-        skiff_metrics::registered(&self.registry) + &skiff_metrics::page([skiff_panics::metric()])
+        let computed = operations::families().into_iter().chain(skiff_metrics::process());
+        let computed = skiff_metrics::page(computed.chain([skiff_panics::metric()]));
+        [skiff_metrics::registered(&self.registry), computed].concat()
     }
 }
 
@@ -138,8 +143,13 @@ mod tests {
                  "state": {"terminated": {"exitCode": 0}}}],
         }}));
         let pods = [Arc::new(pod.unwrap()), Arc::new(Pod::default())];
-        let text = metrics.render("n1", &pods);
+        operations::runtime("x", std::time::Instant::now(), Err::<(), _>(())).unwrap_err();
+        probes::count("", "counted", "Liveness", "failed");
+        let text = metrics.render("n1", &pods) + &probes::render(&pods[..1]);
         for line in [
+            r#"kubelet_runtime_operations_errors_total{operation_type="x"} 1"#,
+            r#"kubelet_runtime_operations_duration_seconds_count{operation_type="x"} 1"#,
+            r#"prober_probe_total{container="counted",namespace="",pod="",pod_uid="",probe_type="Liveness",result="failed"} 1"#,
             "skiff_agent_pods 2",
             "skiff_agent_container_restarts_total 1",
             "kubelet_node_name{node=\"n1\"} 1",

@@ -1,0 +1,138 @@
+//! Counts operations all over the agent under the kubelet's names.
+//!
+//! A process has one agent, so the counts are global, and no part needs a handle. A series
+//! takes memory from its first use on.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use jiff::Timestamp;
+use skiff_metrics::{Family, Labels};
+
+/// Upper bounds of buckets, in seconds.
+const BOUNDS: [f64; 12] = [0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0];
+
+/// A metric's name and description.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Metric(&'static str, &'static str);
+
+pub(crate) const POD_WORKER: Metric =
+    Metric("kubelet_pod_worker_duration_seconds", "Time to set up a pod or start a container.");
+pub(crate) const RELIST: Metric =
+    Metric("kubelet_pleg_relist_duration_seconds", "Time to list all containers.");
+pub(crate) const CGROUPS: Metric =
+    Metric("kubelet_cgroup_manager_duration_seconds", "Time to set up a pod's cgroup.");
+pub(crate) const EVICTIONS: Metric = Metric("kubelet_evictions", "Evicted pods.");
+pub(crate) const CLIENT_TTL: Metric =
+    Metric("kubelet_certificate_manager_client_ttl_seconds", "Time until the certificate ends.");
+pub(crate) const SERVER_TTL: Metric =
+    Metric("kubelet_certificate_manager_server_ttl_seconds", "Time until the certificate ends.");
+pub(crate) const CLIENT_RENEW_ERRORS: Metric =
+    Metric("kubelet_certificate_manager_client_expiration_renew_errors", "Failed renewals.");
+pub(crate) const SERVER_RENEW_ERRORS: Metric =
+    Metric("kubelet_server_expiration_renew_errors", "Failed renewals.");
+const RUNTIME: Metric =
+    Metric("kubelet_runtime_operations_duration_seconds", "Time of calls to Docker.");
+const RUNTIME_CALLS: Metric = Metric("kubelet_runtime_operations_total", "Calls to Docker.");
+const RUNTIME_ERRORS: Metric =
+    Metric("kubelet_runtime_operations_errors_total", "Failed calls to Docker.");
+const STORAGE: Metric =
+    Metric("storage_operation_duration_seconds", "Time to set up or tear down a volume.");
+const STORAGE_ERRORS: Metric =
+    Metric("storage_operation_errors_total", "Failures to set up or tear down a volume.");
+
+type Series<T> = BTreeMap<Metric, BTreeMap<Vec<(String, String)>, T>>;
+
+struct Counts {
+    numbers: Series<u64>,
+    /// Observations by bucket, and their sum.
+    times: Series<([u64; BOUNDS.len() + 1], f64)>,
+    ends: BTreeMap<Metric, Timestamp>,
+}
+
+fn counts() -> MutexGuard<'static, Counts> {
+    static COUNTS: Mutex<Counts> = Mutex::new(Counts {
+        numbers: BTreeMap::new(),
+        times: BTreeMap::new(),
+        ends: BTreeMap::new(),
+    });
+    COUNTS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Metric {
+    /// Adds to a counter. Zero creates it, so that `rate()` sees its first step.
+    pub(crate) fn add(self, labels: Labels<'_>, amount: u64) {
+        *self.entry(&mut counts().numbers, labels) += amount;
+    }
+
+    /// Adds the time since `began` to a histogram.
+    pub(crate) fn observe(self, labels: Labels<'_>, began: Instant) {
+        let (seconds, mut counts) = (began.elapsed().as_secs_f64(), counts());
+        let (buckets, sum) = self.entry(&mut counts.times, labels);
+        buckets[BOUNDS.partition_point(|bound| *bound < seconds)] += 1;
+        *sum += seconds;
+    }
+
+    /// Makes a gauge show the seconds until `end`.
+    pub(crate) fn count_down(self, end: Timestamp) {
+        counts().ends.insert(self, end);
+    }
+
+    fn entry<'a, T: Default>(self, all: &'a mut Series<T>, labels: Labels<'_>) -> &'a mut T {
+        let labels = labels.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+        all.entry(self).or_default().entry(labels.collect()).or_default()
+    }
+}
+
+/// Counts a call to the runtime, and passes its result on.
+pub(crate) fn runtime<T, E>(operation: &str, began: Instant, result: Result<T, E>) -> Result<T, E> {
+    let labels = [("operation_type", operation)];
+    RUNTIME.observe(&labels, began);
+    RUNTIME_CALLS.add(&labels, 1);
+    RUNTIME_ERRORS.add(&labels, result.is_err().into());
+    result
+}
+
+/// Counts a call to the volume driver with the directory name `plugin`.
+pub(crate) async fn storage<T, E>(
+    operation: &str,
+    plugin: &str,
+    call: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let began = Instant::now();
+    let result = call.await;
+    let plugin = plugin.replace('~', "/");
+    let status = if result.is_ok() { "success" } else { "fail-unknown" };
+    let labels =
+        [("operation_name", operation), ("volume_plugin", plugin.as_str()), ("status", status)];
+    STORAGE.observe(&labels, began);
+    STORAGE_ERRORS.add(&labels[..2], result.is_err().into());
+    result
+}
+
+pub(super) fn families() -> Vec<Family> {
+    fn borrowed(labels: &[(String, String)]) -> Vec<(&str, &str)> {
+        labels.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+    }
+    let (counts, mut families) = (counts(), Vec::new());
+    for (Metric(name, help), series) in &counts.numbers {
+        // promtool refuses a counter without this suffix, which some of the kubelet's lack.
+        let start = if name.ends_with("_total") { Family::counter } else { Family::gauge };
+        let mut family = start(name, help);
+        series.iter().for_each(|(labels, number)| family.add(&borrowed(labels), number));
+        families.push(family);
+    }
+    for (Metric(name, help), series) in &counts.times {
+        let mut family = Family::histogram(name, help);
+        for (labels, (buckets, sum)) in series {
+            family.add_buckets(&borrowed(labels), &BOUNDS, buckets, *sum);
+        }
+        families.push(family);
+    }
+    for (Metric(name, help), end) in &counts.ends {
+        let left = end.duration_since(skiff_clock::now()).as_secs();
+        families.push(Family::gauge(name, help).with(&[], left));
+    }
+    families
+}

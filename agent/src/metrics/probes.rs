@@ -1,0 +1,47 @@
+//! `/metrics/probes`: counts results of probes, across the restarts of a container.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use k8s_openapi::api::core::v1::Pod;
+use skiff_api::pod::uid;
+use skiff_metrics::Family;
+
+/// By pod UID, then by container, type of probe and result.
+type Counts = BTreeMap<String, BTreeMap<(String, &'static str, &'static str), u64>>;
+
+fn counts() -> MutexGuard<'static, Counts> {
+    static COUNTS: Mutex<Counts> = Mutex::new(BTreeMap::new());
+    COUNTS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Counts one result.
+pub(crate) fn count(uid: &str, container: &str, probe: &'static str, result: &'static str) {
+    let series = (container.to_owned(), probe, result);
+    *counts().entry(uid.to_owned()).or_default().entry(series).or_default() += 1;
+}
+
+/// Drops the counts of a pod that has left the node.
+pub(crate) fn forget(uid: &str) {
+    counts().remove(uid);
+}
+
+/// Renders the counts of these pods.
+pub(crate) fn render(pods: &[Arc<Pod>]) -> String {
+    let mut family = Family::counter("prober_probe_total", "Probes by their result.");
+    let counts = counts();
+    for pod in pods {
+        for ((container, probe, result), number) in counts.get(uid(pod)).into_iter().flatten() {
+            let labels = [
+                ("container", container.as_str()),
+                ("namespace", pod.metadata.namespace.as_deref().unwrap_or_default()),
+                ("pod", pod.metadata.name.as_deref().unwrap_or_default()),
+                ("pod_uid", uid(pod)),
+                ("probe_type", *probe),
+                ("result", *result),
+            ];
+            family.add(&labels, number);
+        }
+    }
+    skiff_metrics::page([family])
+}

@@ -1,0 +1,73 @@
+//! Reads the counters of network interfaces from `/proc`.
+
+use std::fs::read_to_string;
+use std::os::unix::fs::MetadataExt as _;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
+
+use crate::runtime::{Container, State, labels};
+
+/// Counters of one interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Traffic {
+    pub(super) interface: String,
+    /// Bytes, packets, errors and drops.
+    pub(super) received: [u64; 4],
+    pub(super) sent: [u64; 4],
+}
+
+/// The counters of a pod, if the container is its sandbox and has a network of its own.
+pub(super) fn of_pod(sandbox: &Container) -> Vec<Traffic> {
+    let (State::Running { pid, .. }, labels::SANDBOX) =
+        (&sandbox.state, sandbox.label(labels::CONTAINER))
+    else {
+        return Vec::new();
+    };
+    let network = |of: &str| std::fs::metadata(format!("/proc/{of}/ns/net")).map(|meta| meta.ino());
+    match (network("self"), network(&pid.to_string())) {
+        (Ok(own), Ok(pods)) if own != pods => {}
+        _ => return Vec::new(),
+    }
+    parse(&read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default())
+}
+
+/// The counters of the node, without its ends of containers' veth pairs.
+pub(super) fn of_node(containers: &[Container]) -> Vec<Traffic> {
+    let uids = containers.iter().map(|one| one.label(labels::POD_UID));
+    let of_pods: Vec<_> = uids.map(skiff_pod_network::interface_name).collect();
+    let mut all = parse(&read_to_string("/proc/self/net/dev").unwrap_or_default());
+    all.retain(|one| {
+        let is_dockers = ["veth", "docker"].iter().any(|start| one.interface.starts_with(start));
+        !is_dockers && !of_pods.contains(&one.interface)
+    });
+    all
+}
+
+pub(super) fn parse(dev: &str) -> Vec<Traffic> {
+    let lines = dev.lines().filter_map(|line| line.split_once(':'));
+    let interfaces = lines.filter_map(|(interface, numbers)| {
+        let numbers: Vec<u64> = numbers.split_whitespace().map_while(|n| n.parse().ok()).collect();
+        let received = numbers.get(..4)?.try_into().ok()?;
+        let sent = numbers.get(8..12)?.try_into().ok()?;
+        Some(Traffic { interface: interface.trim().to_owned(), received, sent })
+    });
+    interfaces.filter(|traffic| traffic.interface != "lo").collect()
+}
+
+/// The field `network` of the summary. Its own counters are those of `eth0`, or else of the
+/// busiest interface.
+pub(super) fn summary(all: &[Traffic]) -> Option<Value> {
+    let fields = |one: &Traffic| {
+        json!({
+            "name": one.interface,
+            "rxBytes": one.received[0], "rxErrors": one.received[2],
+            "txBytes": one.sent[0], "txErrors": one.sent[2],
+        })
+    };
+    let mut main = fields(all.iter().max_by_key(|one| (one.interface == "eth0", one.received[0]))?);
+    main.put(&["time"], json!(Timestamp::now()));
+    main.put(&["interfaces"], Value::from_iter(all.iter().map(fields)));
+    Some(main)
+}

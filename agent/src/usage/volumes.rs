@@ -1,0 +1,122 @@
+//! Volume statistics, for `/metrics` and `/stats/summary`.
+//!
+//! A volume that does not answer in time has no figures, and the page comes without it.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use futures::future::join_all;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Value, json};
+use skiff_api::pod::{spec, uid};
+use skiff_api::untyped::Place as _;
+use skiff_api::volume::claim_name;
+use skiff_metrics::Family;
+use tokio::time::timeout;
+
+use super::{Meter, Tree};
+use crate::volume::driver::Usage;
+use crate::volume::{mounts, volume_path};
+
+/// Well below the ten seconds for which Prometheus waits.
+const PATIENCE: Duration = Duration::from_secs(4);
+
+impl Meter {
+    /// Renders the series about volumes in `/metrics`.
+    pub(crate) async fn volume_metrics(&self) -> String {
+        let pods = self.workers.pods();
+        let measured = join_all(pods.iter().map(|pod| self.of_drivers(pod))).await;
+        // Pods may share a claim, and Prometheus refuses a series twice.
+        let mut claims = BTreeMap::new();
+        for (pod, volumes) in pods.iter().zip(measured) {
+            let of_claim = |(name, usage): (String, Usage)| Some((claim(pod, &name)?, usage));
+            claims.extend(volumes.into_iter().filter_map(of_claim));
+        }
+        type Get = fn(&Usage) -> u64;
+        let series: [(&str, &str, Get); 6] = [
+            ("capacity_bytes", "Size of the volume.", |one| one.capacity_bytes),
+            ("available_bytes", "Free space.", |one| one.available_bytes),
+            ("used_bytes", "Used space.", |one| one.used_bytes),
+            ("inodes", "Inodes of the volume.", |one| one.inodes),
+            ("inodes_free", "Free inodes.", |one| one.inodes_free),
+            ("inodes_used", "Used inodes.", |one| one.inodes_used),
+        ];
+        let families = series.map(|(name, help, get)| {
+            let mut family = Family::gauge(&format!("kubelet_volume_stats_{name}"), help);
+            for ((namespace, claim), usage) in &claims {
+                let labels = [("namespace", *namespace), ("persistentvolumeclaim", claim.as_str())];
+                family.add(&labels, get(usage));
+            }
+            family
+        });
+        let number = |phases: &[&str]| -> usize {
+            let of_pod = |pod: &Pod| {
+                let phase = pod.status.as_ref()?.phase.as_deref()?;
+                spec(pod).volumes.as_ref().map(Vec::len).filter(|_| phases.contains(&phase))
+            };
+            pods.iter().map(AsRef::as_ref).filter_map(of_pod).sum()
+        };
+        let help = "Volumes of running pods; desired are those of pending pods too.";
+        let total = Family::gauge("volume_manager_total_volumes", help)
+            .with(&[("state", "actual_state_of_world")], number(&["Running"]))
+            .with(&[("state", "desired_state_of_world")], number(&["Running", "Pending"]));
+        skiff_metrics::page(families.into_iter().filter(Family::has_samples).chain([total]))
+    }
+
+    /// The field `volume` of a pod in the summary.
+    pub(super) async fn volume_summary(&self, pod: &Pod) -> Vec<Value> {
+        let (of_drivers, of_pod) = tokio::join!(self.of_drivers(pod), self.of_directories(pod));
+        let item = |(name, usage): (String, Usage)| {
+            let mut item = json!({
+                "time": Timestamp::now(),
+                "name": name,
+                "capacityBytes": usage.capacity_bytes,
+                "availableBytes": usage.available_bytes,
+                "usedBytes": usage.used_bytes,
+                "inodes": usage.inodes,
+                "inodesFree": usage.inodes_free,
+                "inodesUsed": usage.inodes_used,
+            });
+            if let Some((namespace, claim)) = claim(pod, &name) {
+                item.put(&["pvcRef"], json!({"namespace": namespace, "name": claim}));
+            }
+            item
+        };
+        of_drivers.into_iter().chain(of_pod).map(item).collect()
+    }
+
+    async fn of_drivers(&self, pod: &Pod) -> Vec<(String, Usage)> {
+        let pod_dir = self.pods_dir.join(uid(pod));
+        timeout(PATIENCE, self.workers.drivers.usage(&pod_dir)).await.unwrap_or_default()
+    }
+
+    /// Counts the files of the pod's `emptyDir`s.
+    async fn of_directories(&self, pod: &Pod) -> Vec<(String, Usage)> {
+        let mut found = Vec::new();
+        let (pod_dir, all) = (self.pods_dir.join(uid(pod)), spec(pod).volumes.as_deref());
+        let deadline = skiff_clock::after(tokio::time::Instant::now(), PATIENCE);
+        for volume in all.unwrap_or_default() {
+            let dir = volume_path(&pod_dir, &volume.name);
+            if volume.empty_dir.is_some()
+                && let Ok(Ok(usage)) = tokio::time::timeout_at(deadline, count(&dir)).await
+            {
+                found.push((volume.name.clone(), usage));
+            }
+        }
+        found
+    }
+}
+
+async fn count(dir: &Path) -> std::io::Result<Usage> {
+    let disk = Usage::of_file_system(dir).await?;
+    let tree = mounts::may_hang(dir, PATIENCE, Tree::of).await?;
+    Ok(Usage { used_bytes: tree.bytes, inodes_used: tree.files, ..disk })
+}
+
+/// Namespace and name of the claim behind a pod's volume.
+fn claim<'a>(pod: &'a Pod, volume: &str) -> Option<(&'a str, String)> {
+    let volume = spec(pod).volumes.iter().flatten().find(|one| one.name == volume)?;
+    Some((pod.metadata.namespace.as_deref()?, claim_name(pod.metadata.name.as_deref()?, volume)?))
+}

@@ -1,0 +1,200 @@
+//! Mounts that add-ons depend on: mount propagation, and the targets of the links to logs.
+//!
+//! Docker refuses propagation for a path on a private mount. systemd makes all mounts shared;
+//! without it they are private.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use nix::errno::Errno;
+use nix::mount::{MsFlags, mount};
+use tracing::warn;
+
+use super::mount_points::{below, is_mount_point, is_shared, outermost};
+use super::mounts::{ANSWER, in_host_namespace, may_hang, unmount};
+use crate::layout::Layout;
+use crate::runtime::{Mount, Propagation};
+
+/// File in the kubelet's directory: Skiff has bound that to itself.
+const BOUND: &str = ".skiff-bound";
+
+/// The place where log collectors' charts expect Docker's logs.
+const DOCKER_LOGS: &str = "/var/lib/docker/containers";
+
+/// The kubelet's directory while an agent runs. An agent without pods leaves no mount behind.
+pub(crate) struct KubeletDir(Layout);
+
+impl KubeletDir {
+    /// Creates the directories on a shared mount. Most pods run without them, so a failure
+    /// is only logged.
+    pub(crate) fn open(data_dir: &Path) -> Self {
+        let share = |layout: Layout| in_host_namespace(|| bind_shared(&layout.kubelet_dir()));
+        if let Err(error) = Layout::create(data_dir).and_then(share) {
+            warn!(%error, "the kubelet's directories are not set up; add-ons may fail");
+        }
+        Self(Layout::of(data_dir))
+    }
+
+    /// Unmounts staged volumes and removes the directories of a node without containers. They
+    /// stay if a driver or a user has mounted something else in them.
+    pub(crate) async fn remove(data_dir: &Path) -> io::Result<()> {
+        let layout = Layout::of(data_dir);
+        let dir = layout.kubelet_dir();
+        let work = move |dir: &Path| {
+            crate::layout::logs::prune(&layout)?;
+            if !layout.has_kubelet() {
+                outermost(&layout.staging())?.iter().try_for_each(|point| unmount(point))?;
+            }
+            if !unbind(dir)? {
+                warn!("{} stays, because something is mounted in it", dir.display());
+                return Ok(());
+            }
+            layout.remove()
+        };
+        may_hang(&dir, ANSWER.saturating_mul(3), work).await
+    }
+}
+
+impl Drop for KubeletDir {
+    fn drop(&mut self) {
+        if fs::read_dir(self.0.pods()).is_ok_and(|mut pods| pods.next().is_none())
+            && let Err(error) = in_host_namespace(|| unbind(&self.0.kubelet_dir()))
+        {
+            warn!(%error, "the kubelet's directory stays mounted");
+        }
+    }
+}
+
+/// Puts `dir` on a shared mount, if possible one of its own, so that `/` stays as it is.
+fn bind_shared(dir: &Path) -> io::Result<()> {
+    let dir = dir.canonicalize()?;
+    if is_shared(&dir)? {
+        return Ok(());
+    }
+    // A mount on top would hide those in it.
+    if below(&dir)?.is_empty() {
+        fs::write(dir.join(BOUND), "")?;
+        mount(Some(&dir), &dir, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+    }
+    make_shared(&dir)
+}
+
+/// Undoes [`bind_shared`]. Returns false, and does nothing, if `dir` has other mounts.
+fn unbind(dir: &Path) -> io::Result<bool> {
+    let Ok(dir) = dir.canonicalize() else { return Ok(true) };
+    if below(&dir)?.iter().any(|(point, _)| *point != dir) {
+        return Ok(false);
+    }
+    if dir.join(BOUND).exists() {
+        if is_mount_point(&dir)? {
+            unmount(&dir)?;
+        }
+        skiff_files::remove_tree(&dir.join(BOUND))?;
+    }
+    Ok(true)
+}
+
+/// Makes the mount that holds `path` shared.
+fn make_shared(path: &Path) -> io::Result<()> {
+    for dir in path.canonicalize()?.ancestors() {
+        match mount(None::<&str>, dir, None::<&str>, MsFlags::MS_SHARED, None::<&str>) {
+            // Not a mount point.
+            Err(Errno::EINVAL) => {}
+            done => return Ok(done?),
+        }
+    }
+    Ok(())
+}
+
+/// Prepares the machine for the mounts of a container, and adds those that it needs to read
+/// logs. `logs_dir` is the runtime's.
+pub(crate) async fn complete(
+    mounts: &mut Vec<Mount>,
+    data_dir: &Path,
+    logs_dir: Option<PathBuf>,
+) -> Result<(), String> {
+    for Mount { source, propagation, .. } in mounts.iter() {
+        if *propagation != Propagation::Private {
+            may_hang(Path::new(source), ANSWER, make_shared).await.map_err(|error| {
+                format!("mountPropagation needs {source} on a shared mount: {error}")
+            })?;
+        }
+    }
+    let more = for_logs(mounts, &Layout::of(data_dir).log_dir(), logs_dir.as_deref());
+    // Docker cannot create a mount point in a read-only mount, and must not in the host's.
+    mounts.extend(more.into_iter().filter(|(_, needed)| needed.is_dir()).map(|(mount, _)| mount));
+    Ok(())
+}
+
+/// Mounts of logs that are not where the container looks: beside a real kubelet, or in another
+/// `data-root`. Each comes with a directory that it needs on the machine.
+fn for_logs(mounts: &[Mount], log_dir: &Path, logs_dir: Option<&Path>) -> Vec<(Mount, PathBuf)> {
+    let mut more: Vec<(Mount, PathBuf)> = Vec::new();
+    let mut add = |source: &Path, target: &Path, needed: &Path| {
+        let [source, target] = [source, target].map(|path| path.display().to_string());
+        if mounts.iter().chain(more.iter().map(|(one, _)| one)).all(|one| one.target != target) {
+            let propagation = Propagation::Private;
+            more.push((Mount { source, target, read_only: true, propagation }, needed.to_owned()));
+        }
+    };
+    for mount in mounts {
+        let (source, target) = (Path::new(&mount.source), Path::new(&mount.target));
+        if source == Path::new("/var/log") && source != log_dir {
+            for part in ["pods", "containers"] {
+                add(&log_dir.join(part), &target.join(part), &source.join(part));
+            }
+        }
+        if let Some(real) =
+            logs_dir.filter(|real| source == Path::new(DOCKER_LOGS) && source != *real)
+        {
+            add(real, real, real);
+        }
+    }
+    more
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn collectors_get_logs_that_lie_elsewhere() {
+        for (path, log_dir, docker, expected) in [
+            ("/var/log", "/var/log", "/disk", ""),
+            ("/var/log", "/d", "/disk", "/d/pods:/in/pods /d/containers:/in/containers"),
+            (DOCKER_LOGS, "/d", DOCKER_LOGS, ""),
+            (DOCKER_LOGS, "/d", "/disk", "/disk:/disk"),
+        ] {
+            let (source, target, propagation) = (path.into(), "/in".into(), Propagation::Private);
+            let mounts = [Mount { source, target, read_only: false, propagation }];
+            let more = for_logs(&mounts, Path::new(log_dir), Some(Path::new(docker)));
+            let more = more.iter().map(|(one, _)| format!("{}:{}", one.source, one.target));
+            assert_eq!(Vec::from_iter(more).join(" "), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_directory_on_a_private_mount_is_shared_until_it_is_empty() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
+        let (temporary, none) = (tempfile::tempdir().unwrap(), None::<&str>);
+        let root = temporary.path().canonicalize().unwrap();
+        let (dir, inner) = (root.join("k"), root.join("k/inner"));
+        fs::create_dir_all(&inner).unwrap();
+        // The mounts end with the thread's namespace.
+        let test = move || {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+            mount(none, "/", none, MsFlags::MS_PRIVATE | MsFlags::MS_REC, none).unwrap();
+            (0..2).for_each(|_| bind_shared(&dir).unwrap());
+            assert!(is_shared(&inner).unwrap() && !is_shared(&root).unwrap());
+            mount(Some("tmpfs"), &inner, Some("tmpfs"), MsFlags::empty(), none).unwrap();
+            assert!(!unbind(&dir).unwrap());
+            unmount(&inner).unwrap();
+            assert!(unbind(&dir).unwrap() && below(&dir).unwrap().is_empty());
+            make_shared(&inner).unwrap();
+            assert!(is_shared(&root).unwrap());
+        };
+        std::thread::spawn(test).join().unwrap();
+    }
+}
