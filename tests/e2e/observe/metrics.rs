@@ -35,7 +35,7 @@ fn the_example_is_scraped_and_promtool_accepts_all() {
     }
     let node =
         lab.kubectl(&["get", "pods", "-n", "monitoring", "-o", "jsonpath={..nodeName}"]).ok();
-    let of_node = ["", "/cadvisor", "/resource"]
+    let of_node = ["", "/cadvisor", "/resource", "/probes"]
         .map(|end| format!("/api/v1/nodes/{node}/proxy/metrics{end}"));
     for path in of_node.iter().map(String::as_str).chain(["/metrics", "/metrics/state"]) {
         let mut promtool = Command::new("promtool");

@@ -1,5 +1,6 @@
 //! Traces, the dashboard, metrics and logs on a lab of two nodes.
 
+mod add_ons;
 mod broken;
 mod export;
 mod metrics;
