@@ -185,6 +185,7 @@ pub async fn run_with(
     workers.drivers.register(Arc::new(csi.clone()));
     let mut handlers = plugins::Handlers::new();
     handlers.insert("CSIPlugin", Arc::new(csi));
+    handlers.insert("DevicePlugin", devices.plugins.clone());
     let registry = crate::layout::Layout::of(&config.data_dir).plugins_registry();
     tasks.spawn(named("plug-ins", plugins::watch(registry, handlers, cancel.clone())));
 
