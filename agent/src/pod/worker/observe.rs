@@ -85,7 +85,8 @@ impl Worker {
         }
         if news.objects {
             self.volumes_stale = true;
-            // The missing object may exist now.
+            // The missing object or driver may exist now.
+            self.end_retry.succeeded();
             self.observed.setup_failure = None;
             self.retry_configs();
         }
