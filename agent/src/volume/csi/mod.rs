@@ -16,35 +16,33 @@ mod files;
 mod node;
 mod operations;
 mod proto;
+mod state;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use async_trait::async_trait;
-use k8s_openapi::api::storage::v1::CSIDriverSpec;
 use kube::runtime::watcher;
 use serde::de::DeserializeOwned;
-use skiff_client::{Api, Cache, Key, Reflector, chain};
+use skiff_client::{Api, Key, Reflector, chain};
 use skiff_panics::{Work, subtask};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::driver::{Driver, Mounted, Place, Request, Source, Usage};
 use crate::events::{About, Recorder, Severity};
 use crate::layout::Layout;
-use crate::plugins::Plugin;
 use client::Client;
 use describe::Description;
 use expand::Expander;
 use files::{Point, Record, Volume};
-use operations::Progress;
-use proto::{Feature, NodeInfo};
+use proto::Feature;
+use state::{Lock, State};
 
 const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// Wait before a driver counts as missing: after a restart, pods and sockets are found together.
@@ -71,44 +69,6 @@ pub(crate) struct Csi {
     drivers_changed: Arc<Notify>,
     /// Held while the drivers are written to the API.
     reporting: Arc<Mutex<()>>,
-}
-
-#[derive(Default)]
-struct State {
-    /// The registered instances of each driver that this agent has seen. The last one serves.
-    drivers: BTreeMap<String, Vec<(Plugin, NodeInfo)>>,
-    /// Whether the drivers have had time to register with this agent.
-    is_settled: bool,
-    specs: Cache<CSIDriverSpec>,
-    /// Pods' volumes from the first attempt to the end of the teardown, by directory.
-    users: BTreeMap<PathBuf, User>,
-    /// Volumes that the Node lists as both in use and attached.
-    attached: BTreeSet<String>,
-}
-
-struct User {
-    pod_uid: String,
-    volume: Volume,
-    /// The same for all users of a volume.
-    lock: Lock,
-    /// Whether a set-up or teardown has begun and not succeeded.
-    is_waiting: bool,
-    /// Stops the task that expands the volume.
-    expanding: Option<DropGuard>,
-}
-
-type Lock = Arc<Mutex<Progress>>;
-
-impl State {
-    fn plugin(&self, driver: &str) -> Option<&Plugin> {
-        self.drivers.get(driver)?.last().map(|(plugin, _)| plugin)
-    }
-
-    /// The spec of a CSIDriver, or the defaults if there is none.
-    fn spec(&self, driver: &str) -> CSIDriverSpec {
-        let found = self.specs.objects().and_then(|all| all.get(&Key::new("", driver)));
-        found.cloned().unwrap_or_default()
-    }
 }
 
 #[async_trait]
@@ -178,11 +138,6 @@ impl Csi {
         let description = Description::of(request).context("the volume has no CSI source")?;
         let record = description.record(&place.name, &self.node);
         let (mut volume, lock) = self.add_user(place, record.clone());
-        ensure!(
-            volume.record.unique_name() == record.unique_name(),
-            "an inline volume has the name of PersistentVolume {}; rename it",
-            place.name
-        );
         // Wait for the driver, its CSIDriver object and the attachment.
         let client = self.connect(&record.driver_name).await?;
         let listed = timeout(API_TIMEOUT, self.until(|state| state.specs.objects().is_some()));
@@ -216,7 +171,23 @@ impl Csi {
         });
         self.tell_if_slow(request, &record, operation).await??;
         self.update(place, |user| user.is_waiting = false);
+        self.tell_if_unmounted(request, &mounted.path).await;
         Ok(mounted)
+    }
+
+    /// Warns of a persistent volume that is a plain directory. CSI allows that, so the pod starts.
+    async fn tell_if_unmounted(&self, request: &Request<'_>, target: &Path) {
+        if request.source.spec().is_some()
+            && matches!(super::mounts::is_mounted(target).await, Ok(false))
+            && target.symlink_metadata().is_ok_and(|found| found.is_dir())
+        {
+            let message = format!(
+                "the CSI driver has mounted nothing at {}, so the pod writes to the node's disk; \
+                 the driver's pod needs mountPropagation: Bidirectional there",
+                target.display()
+            );
+            self.recorder.pod(request.pod, None, Severity::Warning, "VolumeNotMounted", message);
+        }
     }
 
     async fn unmount(&self, place: &Place) -> Result<()> {
@@ -243,15 +214,6 @@ impl Csi {
             Ok(())
         });
         operation.await?
-    }
-
-    /// Whether no other pod may have published the volume from its staging path.
-    fn is_last(&self, volume: &Volume) -> bool {
-        !self.state.borrow().users.values().any(|User { volume: other, .. }| {
-            other.staging == volume.staging
-                && other.target != volume.target
-                && other.target.is_recorded()
-        })
     }
 
     /// A client for a driver that is registered and answers.
@@ -327,43 +289,6 @@ impl Csi {
             user.expanding = Some(stop.drop_guard());
             self.spawn(place, futures::FutureExt::map(following, Ok));
         });
-    }
-
-    /// Marks a pod's volume as waiting. A known one keeps its record.
-    fn add_user(&self, place: &Place, record: Record) -> (Volume, Lock) {
-        let name = record.unique_name();
-        let (mut volume, mut lock) = (Volume::new(&self.layout, place, record), Lock::default());
-        self.state.send_modify(|State { users, .. }| {
-            if let Some(other) = users.values().find(|one| one.volume.record.unique_name() == name)
-            {
-                lock = other.lock.clone();
-            }
-            let user = users.entry(place.dir.clone()).or_insert_with(|| User {
-                pod_uid: place.pod_uid.clone(),
-                volume: volume.clone(),
-                lock: lock.clone(),
-                is_waiting: true,
-                expanding: None,
-            });
-            user.is_waiting = true;
-            volume = user.volume.clone();
-        });
-        (volume, lock)
-    }
-
-    fn update(&self, place: &Place, change: impl FnOnce(&mut User)) {
-        self.state.send_if_modified(|state| state.users.get_mut(&place.dir).map(change).is_some());
-    }
-
-    fn wake_waiting(&self) {
-        let waiting = |user: &User| user.is_waiting.then(|| user.pod_uid.clone());
-        let pods: BTreeSet<_> = self.state.borrow().users.values().filter_map(waiting).collect();
-        pods.iter().for_each(|uid| (self.wake)(uid));
-    }
-
-    async fn until(&self, holds: impl FnMut(&State) -> bool) {
-        // It fails only without a sender, and `self` is one.
-        let _ = self.state.subscribe().wait_for(holds).await;
     }
 
     /// Runs work that only the agent's stop can cut short.
