@@ -79,6 +79,7 @@ pub async fn run_with(
     std::fs::create_dir_all(&pods_dir)
         .with_context(|| format!("cannot create {}", pods_dir.display()))?;
     let manifests = static_pods(&config)?;
+    crate::volume::local::recover(&crate::volume::persistent::volumes_dir(&config.data_dir));
     // Every part stops when the first one ends.
     let cancel = cancel.child_token();
     let _stop = cancel.clone().drop_guard();

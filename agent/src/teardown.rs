@@ -156,6 +156,9 @@ pub async fn teardown(
     {
         failures.push(format!("the directories for add-ons not removed: {error}"));
     }
+    if failures.is_empty() {
+        failures = volume::local::unmount_all(&volume::persistent::volumes_dir(data_dir));
+    }
     if failures.is_empty()
         && let Err(error) = name::forget(data_dir)
     {

@@ -320,6 +320,7 @@ fn router(backend: Node, reviewer: token_access::Shared) -> Router {
         .route("/images", get(images::list).post(images::load).delete(images::remove))
         .route("/networkPolicyCounters", get(policy_counters))
         .route("/localVolumes/{name}", delete(volumes::remove))
+        .route("/localVolumes/{name}/size/{bytes}", axum::routing::put(volumes::set_size))
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn(request_log::log))
         .layer(middleware::from_fn(only_the_api_server));

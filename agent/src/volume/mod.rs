@@ -25,6 +25,7 @@ pub(crate) mod for_add_ons;
 mod hanging;
 mod host_path;
 mod image;
+pub(crate) mod local;
 mod marks;
 mod mount_points;
 pub mod mounts;

@@ -1,29 +1,27 @@
 //! Persistent volumes on this machine: provisioned directories, `local` volumes and
 //! `hostPath`.
 //!
-//! Volumes of the class `local` are directories `DATA/volumes/NAME`, next to those of
-//! pods. They are created when a pod first mounts them, and removed at the request of
-//! the API server. Nothing outside `DATA/volumes` is created or removed for a volume
-//! object.
+//! Provisioned volumes (module `local`) are created when a pod first mounts them, and
+//! removed at the request of the API server. Nothing outside `DATA/volumes` is created or
+//! removed for a volume object.
 
 use std::fs;
 use std::io;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skiff_api::placement::NodeView;
-use skiff_api::volume::{CLAIM_PROTECTION, LOCAL_PROVISIONER, PROVISIONED_BY};
+use skiff_api::volume::{CLAIM_PROTECTION, LOCAL_PROVISIONER, PROVISIONED_BY, size_limit};
 
-use super::mount_points;
-use super::mounts::{ensure_dir, in_host_namespace};
+use super::local::Stored;
 use super::{blocking, host_path};
 
 /// Location of a persistent volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Source {
-    /// A directory provisioned by Skiff; may not exist yet.
-    Ours(PathBuf),
+    /// A directory provisioned by Skiff, with its size limit; may not exist yet.
+    Ours(Stored, Option<u64>),
     /// A directory that a user created.
     Local(PathBuf),
     /// A host path with its expected type.
@@ -94,9 +92,10 @@ pub(super) fn source(volume: &PersistentVolume, volumes_dir: &Path) -> Result<So
     if maker.map(String::as_str) != Some(LOCAL_PROVISIONER) {
         return Ok(Source::Local(PathBuf::from(&local.path)));
     }
-    let own = volume_dir(volume.metadata.name.as_deref().unwrap_or_default(), volumes_dir)?;
-    if skiff_files::is_same_place(Path::new(&local.path), &own) {
-        Ok(Source::Ours(own))
+    let own = Stored::named(volume.metadata.name.as_deref().unwrap_or_default(), volumes_dir);
+    let own = own.map_err(|error| error.to_string())?;
+    if skiff_files::is_same_place(Path::new(&local.path), own.path()) {
+        Ok(Source::Ours(own, size_limit(volume)))
     } else {
         Err(format!(
             "volume lies in {}, this node keeps its volumes in {}",
@@ -106,27 +105,10 @@ pub(super) fn source(volume: &PersistentVolume, volumes_dir: &Path) -> Result<So
     }
 }
 
-/// The directory of the volume `name`, which must be a plain file name.
-fn volume_dir(name: &str, volumes_dir: &Path) -> Result<PathBuf, String> {
-    let mut parts = Path::new(name).components();
-    match (parts.next(), parts.next()) {
-        (Some(Component::Normal(part)), None) => Ok(volumes_dir.join(part)),
-        _ => Err(format!("{name:?} is not the name of a volume")),
-    }
-}
-
 /// Makes sure that the volume exists. Returns its path.
 pub(super) async fn ensure(source: Source) -> io::Result<PathBuf> {
     blocking(move || match source {
-        // Accessible to every user, like an emptyDir, because the pod's user is unknown
-        // here.
-        Source::Ours(path) => {
-            if let Some(parent) = path.parent() {
-                ensure_dir(parent, 0o711)?;
-            }
-            ensure_dir(&path, 0o777)?;
-            Ok(path)
-        }
+        Source::Ours(volume, limit) => volume.open(limit),
         Source::Local(path) => match fs::metadata(&path) {
             Ok(found) if found.is_dir() => Ok(path),
             Ok(_) => {
@@ -145,17 +127,8 @@ pub(super) async fn ensure(source: Source) -> io::Result<PathBuf> {
 /// Removes the directory of the volume `name` with its content. A missing one is fine.
 /// `InvalidInput` for an invalid name, `ResourceBusy` while something is mounted in it.
 pub async fn remove(name: &str, volumes_dir: &Path) -> io::Result<()> {
-    let path = volume_dir(name, volumes_dir)
-        .map_err(|message| io::Error::new(io::ErrorKind::InvalidInput, message))?;
-    blocking(move || {
-        let busy = in_host_namespace(|| Ok(!mount_points::below(&path)?.is_empty()))?;
-        if busy {
-            let message = format!("something is mounted in {}", path.display());
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, message));
-        }
-        skiff_files::remove_tree(&path)
-    })
-    .await
+    let volume = Stored::named(name, volumes_dir)?;
+    blocking(move || volume.remove()).await
 }
 
 #[cfg(test)]
@@ -173,16 +146,17 @@ mod tests {
         typed(volume)
     }
 
+    fn stored(volumes_dir: &Path) -> Source {
+        Source::Ours(Stored::named("v", volumes_dir).unwrap(), None)
+    }
+
     #[test]
     fn volumes_are_located_on_this_machine() {
         let ours = Some(LOCAL_PROVISIONER);
         let local = |path: &str| json!({"local": {"path": path}});
         let at = |path: &str| PathBuf::from(path);
         let cases = [
-            (
-                volume("v", ours, local("/data/volumes/v")),
-                Some(Source::Ours(at("/data/volumes/v"))),
-            ),
+            (volume("v", ours, local("/data/volumes/v")), Some(stored(&at("/data/volumes")))),
             (volume("v", None, local("/mnt/disk")), Some(Source::Local(at("/mnt/disk")))),
             (
                 volume("v", None, json!({"hostPath": {"path": "/x", "type": "Directory"}})),
@@ -190,7 +164,7 @@ mod tests {
             ),
             (
                 volume("v", ours, local("/etc/../data/volumes/v")),
-                Some(Source::Ours(at("/data/volumes/v"))),
+                Some(stored(&at("/data/volumes"))),
             ),
             (volume("v", ours, local("/etc")), None),
             (volume("..", ours, local("/data/volumes/..")), None),
@@ -236,13 +210,13 @@ mod tests {
     async fn provisioned_directories_are_created_and_removed() {
         let dir = tempfile::tempdir().unwrap();
         let volumes = volumes_dir(dir.path());
-        let path = ensure(Source::Ours(volumes.join("v"))).await.unwrap();
+        let path = ensure(stored(&volumes)).await.unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o777);
         fs::write(path.join("file"), "kept").unwrap();
-        ensure(Source::Ours(path.clone())).await.unwrap();
+        ensure(stored(&volumes)).await.unwrap();
         assert_eq!(fs::read_to_string(path.join("file")).unwrap(), "kept");
         fs::create_dir(dir.path().join("pods")).unwrap();
-        for name in ["", ".", "..", "../pods", "/etc", "v/../../pods"] {
+        for name in ["", ".", "..", "../pods", "/etc", "v.img", "v/../../pods"] {
             let refused = remove(name, &volumes).await.unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::InvalidInput, "{name:?}");
         }

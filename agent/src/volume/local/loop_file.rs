@@ -1,0 +1,206 @@
+//! An ext4 file system in a file, which makes the size of a volume a limit.
+//!
+//! The file's space is reserved, so a full disk cannot damage the file system. The kernel
+//! frees the loop device with its last mount. Unmounting also removes the mount point, which
+//! would pass for an empty volume. Needs the host's mount namespace, util-linux and e2fsprogs.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use nix::mount::{MntFlags, umount2};
+use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, fstatvfs};
+use rustix::io::Errno;
+use skiff_files::Access;
+use skiff_files::data_dir::remove_if_empty;
+
+use super::busy;
+use crate::volume::mount_points::is_mount_point;
+use crate::volume::mounts::ensure_dir;
+
+/// Large blocks even for a small volume, which may grow, and none kept for root. Discarding
+/// and lazy initialization would give reserved space back.
+const FORMAT: &str = "mkfs.ext4 -q -F -T default -i 8192 -m 0 -E nodiscard,lazy_itable_init=0";
+
+/// The file and its mount point.
+pub(super) struct LoopFile {
+    pub(super) file: PathBuf,
+    pub(super) point: PathBuf,
+}
+
+impl LoopFile {
+    pub(super) fn exists(&self) -> io::Result<bool> {
+        self.file.try_exists()
+    }
+
+    /// The file's length in bytes; `None` if it is missing.
+    pub(super) fn size(&self) -> io::Result<Option<u64>> {
+        match fs::metadata(&self.file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            found => Ok(Some(found?.len())),
+        }
+    }
+
+    /// Creates, formats and mounts the file. The root directory gets `mode`.
+    pub(super) fn create(&self, bytes: u64, mode: u32) -> io::Result<()> {
+        File::options().write(true).create_new(true).mode(0o600).open(&self.file)?;
+        self.allocate(bytes)?;
+        self.run(FORMAT, &[&self.file])?;
+        // On some file systems, formatting punches holes.
+        self.allocate(bytes)?;
+        self.mount()?;
+        fs::set_permissions(&self.point, Permissions::from_mode(mode))
+    }
+
+    /// Checks and mounts the file system unless it is mounted.
+    pub(super) fn mount(&self) -> io::Result<()> {
+        if !is_mount_point(&self.point)? {
+            remove_if_empty(&self.point)?;
+            // If a container still has the file system, `mount` takes the same device.
+            if self.device()?.is_none() {
+                self.run("e2fsck -p", &[&self.file])?;
+            }
+            ensure_dir(&self.point, 0o000)?;
+            if let Err(error) = self.run("mount -t ext4 -o loop", &[&self.file, &self.point]) {
+                return remove_if_empty(&self.point).and(Err(error));
+            }
+            // Databases refuse a directory with anything in it. `e2fsck` creates it again.
+            remove_if_empty(&self.point.join("lost+found"))?;
+        }
+        Ok(())
+    }
+
+    /// Unmounts the file system, if there is one.
+    pub(super) fn unmount(&self) -> io::Result<()> {
+        if !self.exists()? {
+            return Ok(());
+        }
+        if is_mount_point(&self.point)? {
+            umount2(&self.point, MntFlags::UMOUNT_NOFOLLOW).map_err(|error| {
+                busy(format!("cannot unmount {}: {}", self.point.display(), error.desc()))
+            })?;
+        }
+        // This also ends the copies of the mount in other namespaces.
+        remove_if_empty(&self.point)
+    }
+
+    pub(super) fn remove(&self) -> io::Result<()> {
+        self.unmount()?;
+        skiff_files::remove_tree(&self.growth_note())?;
+        skiff_files::remove_tree(&self.file)
+    }
+
+    /// Makes the file at least this long. [`Self::fill`] has to follow.
+    pub(super) fn extend(&self, bytes: u64) -> io::Result<()> {
+        if self.size()? >= Some(bytes) {
+            return Ok(());
+        }
+        skiff_files::ensure(&self.growth_note(), b"", Access::Private)?;
+        self.allocate(bytes)
+    }
+
+    /// Grows the file system to the length of an extended file. Without `CAP_SYS_RESOURCE` the
+    /// kernel refuses that for a mounted one: `ResourceBusy` if it `is_used`.
+    pub(super) fn fill(&self, is_used: bool) -> io::Result<()> {
+        if !self.growth_note().try_exists()? {
+            return Ok(());
+        }
+        self.mount()?;
+        if let Err(refused) = self.fill_mounted() {
+            if refused.kind() == ErrorKind::NotFound {
+                return Err(refused);
+            }
+            if is_used || self.is_bound()? {
+                return Err(busy(refused.to_string()));
+            }
+            self.unmount()?;
+            let filled = self.fill_unmounted();
+            self.mount().and(filled)?;
+        }
+        fs::remove_file(self.growth_note())
+    }
+
+    fn fill_mounted(&self) -> io::Result<()> {
+        let device = self.device()?.ok_or_else(|| io::Error::other("no loop device"))?;
+        self.run("losetup --set-capacity", &[&device])?;
+        self.run("resize2fs", &[&device]).map(drop)
+    }
+
+    fn fill_unmounted(&self) -> io::Result<()> {
+        // The tools refuse a device that is mounted in any namespace, but not its file.
+        let device = self.device()?;
+        let (target, size) = (device.as_ref().unwrap_or(&self.file), self.size()?);
+        let grown =
+            self.run("e2fsck -f -p", &[target]).and_then(|_| self.run("resize2fs", &[target]));
+        grown.map_err(|error| if device.is_some() { busy(error.to_string()) } else { error })?;
+        // `resize2fs` cuts off a rest that is too short for it.
+        self.allocate(size.unwrap_or_default())
+    }
+
+    /// Whether the host has a second mount of the file system.
+    fn is_bound(&self) -> io::Result<bool> {
+        let source = format!("{} ", self.device()?.unwrap_or_default().display());
+        let table = fs::read("/proc/thread-self/mounts")?;
+        Ok(String::from_utf8_lossy(&table).lines().filter(|row| row.starts_with(&source)).count()
+            > 1)
+    }
+
+    fn growth_note(&self) -> PathBuf {
+        self.file.with_extension("grow")
+    }
+
+    fn device(&self) -> io::Result<Option<PathBuf>> {
+        let listed = self.run("losetup --noheadings --output NAME --associated", &[&self.file])?;
+        Ok(listed.split_whitespace().next().map(PathBuf::from))
+    }
+
+    /// Reserves the first `bytes` of the file, or leaves its length as it is.
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        let file = File::options().write(true).open(&self.file)?;
+        let (length, disk) = (file.metadata()?.len(), fstatvfs(&file)?);
+        let (needed, free) = (bytes.saturating_sub(length), disk.f_bavail * disk.f_frsize);
+        // Checked first, because the attempt would fill the disk for a moment.
+        if needed > free {
+            let message = format!(
+                "{} needs {} MiB more, and its disk has {} MiB free; free space or request less",
+                self.file.display(),
+                needed >> 20,
+                free >> 20
+            );
+            return Err(io::Error::new(ErrorKind::StorageFull, message));
+        }
+        match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
+            Ok(()) => {}
+            Err(Errno::OPNOTSUPP) => file.set_len(bytes.max(length))?,
+            Err(error) => return file.set_len(length).and(Err(error.into())),
+        }
+        file.sync_all()
+    }
+
+    /// Runs a tool and returns its output. The tool holds a lock on the file, so one that
+    /// outlives a killed agent finishes before the next one starts.
+    fn run(&self, command: &str, paths: &[&Path]) -> io::Result<String> {
+        let lock = File::open(&self.file)?;
+        flock(&lock, FlockOperation::LockExclusive)?;
+        let mut words = command.split(' ');
+        let program = words.next().unwrap_or_default();
+        let search = std::env::var("PATH").unwrap_or_else(|_| "/usr/bin:/bin".into());
+        let mut tool = Command::new(program);
+        tool.args(words).args(paths).env("PATH", search + ":/usr/sbin:/sbin").stdin(lock);
+        let output = tool.output().map_err(|error| {
+            let message = format!(
+                "cannot run {program}: {error}; a size limit needs e2fsprogs and util-linux on the node"
+            );
+            io::Error::new(error.kind(), message)
+        })?;
+        let is_repaired = program == "e2fsck" && output.status.code() == Some(1);
+        if output.status.success() || is_repaired {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        let said = String::from_utf8_lossy(&output.stderr);
+        let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
+        Err(io::Error::other(format!("{program} failed for {}: {said}", self.file.display())))
+    }
+}

@@ -1,0 +1,112 @@
+//! Tests of stored volumes, with real loop devices.
+
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::process::Command;
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+
+/// A data directory with the place of one volume.
+struct Node {
+    dir: tempfile::TempDir,
+    volume: Stored,
+}
+
+impl Node {
+    fn new() -> Option<Self> {
+        let dir = tempfile::tempdir().unwrap();
+        let name = "pvc-01234567-89ab-cdef-0123-456789abcdef";
+        let volume = Stored::named(name, &dir.path().join("volumes")).unwrap();
+        (!skiff_test_needs::skipped(skiff_test_needs::ROOT)).then_some(Self { dir, volume })
+    }
+
+    fn volumes(&self) -> PathBuf {
+        self.dir.path().join("volumes")
+    }
+
+    fn write(&self, mib: usize) -> Result<(), ErrorKind> {
+        fs::write(self.volume.path().join("big"), vec![1_u8; mib << 20])
+            .map_err(|error| error.kind())
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        unmount_all(&self.volumes());
+    }
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).unwrap();
+    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+#[test]
+fn a_limit_holds_and_grows() {
+    let Some(node) = Node::new() else { return };
+    let path = node.volume.open(Some(16 * MIB)).unwrap();
+    assert_eq!((names(&path).len(), path.metadata().unwrap().mode() & 0o777), (0, MODE));
+    assert_eq!(node.write(17), Err(ErrorKind::StorageFull));
+    assert_eq!(node.volume.reserve(1 << 60).unwrap_err().kind(), ErrorKind::StorageFull);
+
+    // In use, the volume grows only if the kernel permits it; else for the next pod.
+    let marks = node.dir.path().join("pods/u/set-up");
+    fs::create_dir_all(&marks).unwrap();
+    symlink(&path, marks.join("data")).unwrap();
+    if let Err(error) = node.volume.reserve(32 * MIB) {
+        assert_eq!(error.kind(), ErrorKind::ResourceBusy, "{error}");
+        fs::remove_file(marks.join("data")).unwrap();
+        node.volume.open(Some(32 * MIB)).unwrap();
+    }
+    assert_eq!((node.write(33), node.write(17)), (Err(ErrorKind::StorageFull), Ok(())));
+    node.volume.reserve(16 * MIB).unwrap();
+    assert_eq!(node.volume.disk().size().unwrap(), Some(32 * MIB), "never shrinks");
+    assert_eq!(names(&path), ["big"]);
+}
+
+#[test]
+fn content_is_replaced_whole_or_not_at_all() {
+    for limit in [None, Some(16 * MIB)] {
+        let Some(node) = Node::new() else { return };
+        assert_eq!(node.volume.find().unwrap(), None);
+        for (file, commits, expected) in [("a", true, "a"), ("b", false, "a"), ("c", true, "c")] {
+            let staged = node.volume.stage(limit).unwrap();
+            fs::write(staged.path().join(file), "").unwrap();
+            assert!(node.volume.stage(limit).is_err() && node.volume.remove().is_err());
+            if commits {
+                staged.commit().unwrap();
+            }
+            assert_eq!(names(node.volume.path()), [expected], "{limit:?}");
+        }
+        node.volume.remove().unwrap();
+        assert_eq!(names(&node.volumes()), [""; 0]);
+    }
+}
+
+#[test]
+fn a_restart_mounts_again_and_never_shows_an_empty_volume() {
+    let Some(node) = Node::new() else { return };
+    let path = node.volume.open(Some(16 * MIB)).unwrap();
+    node.write(1).unwrap();
+    node.volume.staged_disk().create(16 * MIB, MODE).unwrap();
+    assert!(Command::new("umount").arg(&path).status().unwrap().success());
+    recover(&node.volumes());
+    assert_eq!(names(&path), ["big"]);
+    assert_eq!(unmount_all(&node.volumes()), [""; 0]);
+    assert_eq!(names(&node.volumes()).len(), 1, "only the file stays");
+
+    skiff_files::replace(&node.volume.disk().file, b"damaged", skiff_files::Access::Private)
+        .unwrap();
+    fs::create_dir(&path).unwrap();
+    assert!(node.volume.open(None).is_err() && !path.exists());
+}
+
+#[test]
+fn a_limit_hides_no_files() {
+    let Some(node) = Node::new() else { return };
+    node.volume.open(None).unwrap();
+    node.write(1).unwrap();
+    assert!(node.volume.open(Some(16 * MIB)).is_err());
+    assert_eq!(names(node.volume.path()), ["big"]);
+}
