@@ -168,6 +168,7 @@ fn controllers(
         start(VolumeBinder::new(context), cancel),
         start(crate::volume::SharedVolumes::new(context), cancel),
         start(EphemeralVolumes::new(context), cancel),
+        start(crate::volume::VolumePreparer::new(context), cancel),
         start(ClaimProtection::new(context), cancel),
         start(Attacher::new(context), cancel),
         start(VolumeProtection::new(context), cancel),

@@ -370,3 +370,32 @@ fn missing_images_and_paths_of_image_volumes_are_reported() {
     }
     namespace.kubectl("delete pod --all --now").ok();
 }
+
+#[test]
+fn a_limited_volume_grows_and_is_cloned_to_another_node() {
+    let lab = LAB.get();
+    let namespace = Namespace::new(&lab, "limited");
+    lab.apply(&[serde_json::json!({
+        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "limited"},
+        "provisioner": "skiff.dev/local", "parameters": {"enforceSize": "true"},
+        "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
+    })]);
+    let run_on = |node: &str, name: &str, claim: &str, expected: &str| {
+        let script =
+            "cd /data; ls; head -c 9000000 /dev/zero 2>/dev/null >big && echo fits || echo full";
+        let place = format!("  nodeSelector: {{kubernetes.io/hostname: {node}}}\n");
+        create(&namespace, &format!("{}{place}", pod(name, claim, script)));
+        namespace.wait(expected, &format!("logs {name}"), |log| log.trim() == expected);
+    };
+    let data = claim("data", "  storageClassName: limited\n");
+    create(&namespace, &data);
+    run_on("node-1", "small", "data", "full");
+    create(&namespace, &data.replace("1Mi", "32Mi"));
+    namespace.wait("the new size", "get pvc data", |row| row.contains("32Mi"));
+    run_on("node-1", "grown", "data", "big\nfits");
+    let clone = claim("clone", "  dataSource: {kind: PersistentVolumeClaim, name: data}\n");
+    create(&namespace, &clone.replace("1Mi", "32Mi"));
+    run_on("node-2", "cloned", "clone", "big\nfits");
+    namespace.kubectl("delete pods,pvc --all").ok();
+    namespace.kubectl("delete storageclass limited").ok();
+}

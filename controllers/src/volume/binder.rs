@@ -21,6 +21,7 @@ use tracing::info;
 use super::bound::{self, Reclaim};
 use super::claim::{self, Note};
 use super::local::{self, Local};
+use super::prepare::plan::{is_unfinished, source_claim};
 use super::shared::nas;
 use super::write;
 use super::{claim_phase, claim_uid, volume_name, volume_phase};
@@ -73,11 +74,15 @@ impl VolumeBinder {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Task>) {
         let (queue, caches) = (Queue::new(), &context.caches);
-        let volumes = caches.volumes.clone();
+        let (volumes, claims) = (caches.volumes.clone(), caches.claims.clone());
         queue.watches(&caches.claims, move |old, new| {
             let Some(claim) = new.or(old) else { return Vec::new() };
             let key = Key::of(&claim.metadata);
             let mut tasks = volume_tasks(&volumes.indexed(&by_claim(&key)));
+            // Its clones wait until it is bound.
+            if old.is_some_and(|old| claim_phase(old) != claim_phase(claim)) {
+                tasks.extend(claim_tasks(&claims, |one| source_claim(one).as_ref() == Some(&key)));
+            }
             tasks.push(Task::Claim(key));
             tasks
         });
@@ -141,7 +146,8 @@ impl VolumeBinder {
         let default = default_class(classes.iter().map(|class| &class.metadata));
         match claim::plan(claim, &volumes, class.as_deref(), default) {
             claim::Plan::Bind(name) => {
-                if let Some(volume) = caches.volumes.get(&Key::new("", &name)) {
+                let volume = caches.volumes.get(&Key::new("", &name));
+                if let Some(volume) = volume.filter(|volume| !is_unfinished(volume)) {
                     self.bind(claim, &volume).await?;
                 }
             }

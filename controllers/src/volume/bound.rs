@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use skiff_api::volume::{BOUND_BY_CONTROLLER, PROVISIONED_BY, is_built_in};
 
+use super::prepare::plan::is_unfinished;
 use super::{claim_uid, volume_name, volume_phase};
 use crate::meta;
 
@@ -58,6 +59,8 @@ pub(super) fn reclaim(volume: &PersistentVolume) -> Reclaim {
     let policy = spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     let maker = meta::annotation(&volume.metadata, PROVISIONED_BY);
     match (policy.unwrap_or("Retain"), maker) {
+        // No pod has written to it, and no claim may get it.
+        (_, Some(maker)) if is_built_in(maker) && is_unfinished(volume) => Reclaim::DeleteDirectory,
         ("Delete", Some(maker)) if is_built_in(maker) => Reclaim::DeleteDirectory,
         ("Delete", Some(_)) => Reclaim::Others,
         ("Delete", None) if spec.is_some_and(|spec| spec.csi.is_some()) => Reclaim::Others,

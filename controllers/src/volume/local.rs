@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use http::{Method, Request};
+use http::Request;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{DeleteParams, PostParams};
@@ -19,16 +19,18 @@ use skiff_api::volume::{
     LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, PROVISIONED_BY, SELECTED_NODE, SHARED_PROVISIONER, home,
     is_for_many, is_home,
 };
+use skiff_api::volume_transfer::{copies, url};
 use skiff_client::Api;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::bound::{self, Reclaim};
+use super::prepare::plan::{annotate, is_unfinished, source_claim};
 use super::shared::{self, nas};
-use super::{claim_uid, write};
+use super::{claim_uid, volume_name, write};
 use crate::context::Context;
 use crate::error::{Doing, Error, ignore_not_found, is_already_exists};
 use crate::events::Severity;
-use crate::meta;
+use crate::meta::{self, Key};
 
 /// Finalizer that keeps the object until its directory is deleted; the name is
 /// upstream's.
@@ -97,6 +99,12 @@ impl Local {
                 return Err(Error::Unfinished("no node for a local volume".into()));
             }
         };
+        let source = source_claim(claim).and_then(|key| caches.claims.get(&key));
+        let original = source.as_deref().and_then(volume_name);
+        let original = original.and_then(|name| caches.volumes.get(&Key::new("", name)));
+        annotate(&mut volume, claim, class, source.as_deref().zip(original.as_deref()))
+            .inspect_err(|why| failed(why.clone()))
+            .map_err(Error::Unfinished)?;
         if nas::holds(&volume) {
             let selected = meta::annotation(&claim.metadata, SELECTED_NODE);
             let created = nas::create(&self.context, &mut volume, selected).await;
@@ -112,8 +120,10 @@ impl Local {
                 .inspect_err(|error| failed(crate::error::chain(error)))?,
         };
         info!(volume = name, "created");
-        let message = format!("Successfully provisioned volume {name}");
-        tell(Severity::Normal, "ProvisioningSucceeded", message);
+        if !is_unfinished(&volume) {
+            let message = format!("Successfully provisioned volume {name}");
+            tell(Severity::Normal, "ProvisioningSucceeded", message);
+        }
         Ok(())
     }
 
@@ -131,14 +141,15 @@ impl Local {
         if nas::holds(volume) {
             nas::delete(&self.context, volume).await?;
         } else if let Some(node) = node_of(volume, &nodes).filter(|node| !is_hollow(node)) {
-            let node = meta::name(&node.metadata);
-            let request = Request::builder()
-                .method(Method::DELETE)
-                .uri(format!("/api/v1/nodes/{node}/proxy/localVolumes/{name}"))
-                .body(Vec::new())
-                .map_err(|error| Error::Invalid(error.to_string()))?;
-            let removed = self.context.client.request_text(request).await;
-            removed.doing(|| format!("delete the directory of volume {name} on node {node}"))?;
+            self.delete_directory(name, meta::name(&node.metadata)).await?;
+        }
+        // An interrupted move may have left copies.
+        let ready = nodes.iter().filter(|node| is_ready(node));
+        let names: Vec<&str> = ready.map(|node| meta::name(&node.metadata)).collect();
+        for node in copies(volume) {
+            if !names.contains(&node) || self.delete_directory(name, node).await.is_err() {
+                warn!(volume = name, node, "a copy of the volume stays");
+            }
         }
         self.remove_finalizer(volume).await?;
         let api: Api<PersistentVolume> = Api::all(self.context.client.clone());
@@ -153,6 +164,13 @@ impl Local {
             .doing(|| format!("delete volume {name}"))?;
         info!(volume = name, "deleted");
         Ok(())
+    }
+
+    async fn delete_directory(&self, name: &str, node: &str) -> Result<(), Error> {
+        let request = Request::delete(url(node, name, "", None)).body(Vec::new());
+        let request = request.map_err(|error| Error::Invalid(error.to_string()))?;
+        let removed = self.context.client.request_text(request).await.map(drop);
+        removed.doing(|| format!("delete the directory of volume {name} on node {node}"))
     }
 
     async fn remove_finalizer(&self, volume: &PersistentVolume) -> Result<(), Error> {
@@ -194,11 +212,13 @@ pub(super) fn unsuited(
              create the claim again with storageClassName: shared",
         )
     } else if spec.volume_mode.as_deref() == Some("Block") {
-        Some("a directory cannot be a block device")
+        Some("a directory cannot be a block device; use a CSI driver or a static volume")
     } else if spec.selector.is_some() {
-        Some("claim.spec.selector is not supported")
-    } else if spec.data_source.is_some() || spec.data_source_ref.is_some() {
-        Some("claim.spec.dataSource is not supported")
+        Some("claim.spec.selector is not supported; create the claim again without it")
+    } else if (spec.data_source.is_some() || spec.data_source_ref.is_some())
+        && source_claim(claim).is_none()
+    {
+        Some("claim.spec.dataSource must be a claim; snapshots need the class of a CSI driver")
     } else {
         None
     }

@@ -8,6 +8,7 @@
 //!   object; the node's agent creates the directory when a pod first mounts it, and
 //!   deletes it.
 //! - `shared` makes such a directory, or one on a NAS, available to all nodes.
+//! - `prepare` has nodes reserve, clone and expand these volumes.
 //! - `ephemeral` creates the claims of pods that have a template for one.
 //! - `attach` attaches CSI volumes to nodes; `external_resize` reports their expansion.
 //! - `protection` removes the finalizers that admission adds.
@@ -25,6 +26,7 @@ mod claim;
 mod ephemeral;
 mod external_resize;
 mod local;
+mod prepare;
 mod protection;
 mod shared;
 mod write;
@@ -33,6 +35,7 @@ pub(crate) use attach::Attacher;
 pub(crate) use binder::VolumeBinder;
 pub(crate) use ephemeral::EphemeralVolumes;
 pub(crate) use external_resize::report_external_resizes;
+pub(crate) use prepare::VolumePreparer;
 pub(crate) use protection::{ClaimProtection, VolumeProtection};
 pub(crate) use shared::SharedVolumes;
 

@@ -1,5 +1,5 @@
-//! Storage protection: keeps a claim while a pod uses it, and a volume while it is
-//! bound.
+//! Storage protection: keeps a claim while a pod uses it or it is being cloned, and a volume
+//! while it is bound.
 //!
 //! Admission adds the finalizers. These controllers remove them when the object is
 //! being deleted and not in use, and add missing ones.
@@ -15,9 +15,11 @@ use serde_json::json;
 use skiff_api::volume::{CLAIM_PROTECTION, VOLUME_PROTECTION};
 use skiff_client::Api;
 
-use super::{volume_phase, write};
+use super::prepare::plan::source_volume;
+use super::{bound, volume_name, volume_phase, write};
 use crate::context::Context;
 use crate::error::{Doing, Error};
+use crate::indexes::claim_key;
 use crate::meta::{self, Key};
 use crate::pods;
 use crate::queue::Queue;
@@ -75,6 +77,12 @@ impl ClaimProtection {
             let plan = plan(meta::is_deleting(claim), protected, false);
             (plan != Plan::Keep).then(|| Key::of(claim))
         });
+        let volumes = caches.volumes.clone();
+        queue.watches(&caches.volumes, move |old, _| {
+            let source = old.and_then(|volume| source_volume(volume))?;
+            let source = volumes.get(&Key::new("", &source))?;
+            claim_key(&source)
+        });
         queue.watches(&caches.pods, |old, new| {
             let ended = old.filter(|old| {
                 new.is_none_or(|new| is_shut_down(new) || new.metadata.uid != old.metadata.uid)
@@ -82,6 +90,13 @@ impl ClaimProtection {
             ended.map_or_else(Vec::new, |pod| pods::claims(pod).collect())
         });
         (Arc::new(Self { context: context.clone() }), queue)
+    }
+
+    fn is_being_cloned(&self, claim: &PersistentVolumeClaim) -> bool {
+        let volumes = self.context.caches.volumes.all();
+        let wanted = volumes.iter().filter(|volume| !bound::is_released(volume));
+        let mut sources = wanted.filter_map(|volume| source_volume(volume));
+        sources.any(|source| volume_name(claim) == Some(source.as_str()))
     }
 
     /// Whether a pod uses the claim, according to the cache and then to the server,
@@ -105,7 +120,8 @@ impl Controller for ClaimProtection {
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let Some(claim) = self.context.caches.claims.get(key) else { return Ok(Next::OnChange) };
         let claim: &PersistentVolumeClaim = &claim;
-        let used = meta::is_deleting(&claim.metadata) && self.is_used(&claim.metadata).await?;
+        let used = meta::is_deleting(&claim.metadata)
+            && (self.is_being_cloned(claim) || self.is_used(&claim.metadata).await?);
         apply(&self.context, claim, CLAIM_PROTECTION, used).await
     }
 }

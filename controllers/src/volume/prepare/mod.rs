@@ -1,0 +1,247 @@
+//! Volume preparer: has nodes reserve, clone and expand the volumes that Skiff provisions.
+//!
+//! Writes annotations and capacity of volumes, and capacity and conditions of claims.
+//!
+//! The provisioner notes the work in a new volume, and the binder waits until the notes are
+//! gone. So a claim never gets half a clone, and whatever a node has created has an object
+//! to be reclaimed by. Each request to a node can be repeated.
+
+pub(super) mod plan;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Request;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use serde_json::json;
+use skiff_api::node::{is_hollow, is_ready};
+use skiff_api::quantity::Quantity;
+use skiff_api::volume::{
+    LOCAL_PROVISIONER, PROVISIONED_BY, SIZE_ENFORCED, is_built_in, is_home, size_limit,
+};
+use skiff_api::volume_transfer::{Report, TRANSFER, Transfer, blocked, url};
+use skiff_client::Api;
+
+use super::local::Local;
+use super::{bound, claim_uid, write};
+use crate::context::Context;
+use crate::error::{Doing, Error, chain, is_not_found, unless_absent};
+use crate::events::Severity;
+use crate::indexes::{by_claim, claim_key};
+use crate::meta::{self, Key};
+use crate::pods;
+use crate::queue::Queue;
+use crate::runner::{Controller, Next};
+
+/// Condition of a claim whose file system grows when no pod uses it.
+const RESIZE_PENDING: &str = "FileSystemResizePending";
+/// Wait before the next attempt at that, in case something other than a pod holds the volume.
+const RESIZE_RETRY: Duration = Duration::from_secs(300);
+
+/// The volume preparer. Its keys are those of claims.
+pub(crate) struct VolumePreparer {
+    context: Context,
+}
+
+impl VolumePreparer {
+    /// The controller and the queue that the caches feed.
+    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
+        let (queue, caches) = (Queue::new(), &context.caches);
+        queue.watches(&caches.claims, |_, new| new.map(|claim| Key::of(&claim.metadata)));
+        queue.watches(&caches.volumes, |_, new| new.and_then(|volume| claim_key(volume)));
+        queue.watches(&caches.pods, |old, new| {
+            let [before, after] = [old, new].map(|pod| pod?.status.as_ref()?.phase.as_deref());
+            old.filter(|_| before != after).map_or_else(Vec::new, |pod| pods::claims(pod).collect())
+        });
+        (Arc::new(Self { context: context.clone() }), queue)
+    }
+
+    /// Gives a new volume its space and content. If its node or its source is gone, deletes
+    /// it: the provisioner then starts again, or tells why it cannot.
+    async fn finish(
+        &self,
+        claim: &PersistentVolumeClaim,
+        cached: &PersistentVolume,
+    ) -> Result<(), Error> {
+        let name = meta::name(&cached.metadata);
+        // The cache may still show a volume as unfinished that a pod writes to.
+        let Some(volume) = self.live(name).await?.filter(plan::is_unfinished) else {
+            return Ok(());
+        };
+        let has_node = self.context.caches.nodes.all().iter().any(|node| is_home(&volume, node));
+        let is_possible = match plan::source_volume(&volume) {
+            _ if !has_node || meta::is_deleting(&volume.metadata) => false,
+            Some(source) => self.copy(claim, &source, &volume).await?,
+            None => self.reserve(&volume).await.map(|()| true)?,
+        };
+        if !is_possible {
+            return Local::new(&self.context).delete(&volume).await;
+        }
+        let notes = json!({TRANSFER: null, SIZE_ENFORCED: size_limit(&volume).map(|_| "true")});
+        // The binder may have written the volume meanwhile, which is no reason to copy again.
+        let same = |now: &PersistentVolume| now.metadata.annotations == volume.metadata.annotations;
+        let Some(now) = self.live(name).await?.filter(same) else { return Ok(()) };
+        write::patch(
+            &self.context.client,
+            &now,
+            json!({"metadata": {"annotations": notes}}),
+            false,
+        )
+        .await?;
+        let message = format!("Successfully provisioned volume {name}");
+        self.tell(claim, Severity::Normal, "ProvisioningSucceeded", message);
+        Ok(())
+    }
+
+    /// Fills the volume from the volume `source`. False if that is gone or released.
+    async fn copy(
+        &self,
+        claim: &PersistentVolumeClaim,
+        source: &str,
+        volume: &PersistentVolume,
+    ) -> Result<bool, Error> {
+        let before = self.live(source).await?.filter(|source| !bound::is_released(source));
+        let Some(before) = before else { return Ok(false) };
+        if let Some(why) = blocked(&before) {
+            return Err(Error::Unfinished(why));
+        }
+        self.tell(claim, Severity::Normal, "Provisioning", format!("Copying volume {source}"));
+        if let Some(answer) = self.ask(volume, "/fetch").await? {
+            let failed = |why| Error::Unfinished(format!("cannot copy volume {source}: {why}"));
+            Report::outcome(&answer).map_err(failed)?;
+        }
+        // A deletion, a move and an import each change the object before they touch a file.
+        if self.live(source).await? != Some(before) {
+            return Err(Error::Unfinished(format!("volume {source} changed during the copy")));
+        }
+        Ok(true)
+    }
+
+    /// Expands the file system, if any, then the volume, then the claim.
+    async fn expand(
+        &self,
+        claim: &PersistentVolumeClaim,
+        volume: &PersistentVolume,
+        size: Quantity,
+    ) -> Result<Next, Error> {
+        if let Some(why) = blocked(volume) {
+            return Err(Error::Unfinished(why));
+        }
+        let capacity = Some([("storage".to_owned(), Amount(size.to_string()))].into());
+        let mut grown = volume.clone();
+        grown.spec.get_or_insert_default().capacity.clone_from(&capacity);
+        let pending = match self.reserve(&grown).await {
+            Err(Error::Api { source: kube::Error::Api(status), .. }) if status.code == 409 => {
+                Some(status.message.clone())
+            }
+            reserved => reserved.map(|()| None)?,
+        };
+        let client = &self.context.client;
+        if grown != *volume {
+            write::patch(client, volume, json!({"spec": {"capacity": capacity}}), false).await?;
+        }
+        let conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let (known, others): (Vec<_>, Vec<_>) =
+            conditions.partition(|one| one.type_ == RESIZE_PENDING);
+        let Some(why) = pending else {
+            let others = (!others.is_empty()).then_some(others);
+            let status = json!({"status": {"capacity": capacity, "conditions": others}});
+            write::patch(client, claim, status, true).await?;
+            self.tell(
+                claim,
+                Severity::Normal,
+                "VolumeResizeSuccessful",
+                format!("Expanded to {size}"),
+            );
+            return Ok(Next::OnChange);
+        };
+        if known.is_empty() {
+            let message = format!("Stop all pods of the claim once to finish the expansion: {why}");
+            let own = json!({
+                "type": RESIZE_PENDING, "status": "True", "message": message,
+                "lastTransitionTime": meta::time(meta::now()),
+            });
+            let all: Vec<_> = others.iter().map(|one| json!(one)).chain([own]).collect();
+            write::patch(client, claim, json!({"status": {"conditions": all}}), true).await?;
+            self.tell(claim, Severity::Normal, "FileSystemResizeRequired", message);
+        }
+        Ok(Next::After(RESIZE_RETRY))
+    }
+
+    /// Has the node create or expand the file system of a volume that has a limit.
+    async fn reserve(&self, volume: &PersistentVolume) -> Result<(), Error> {
+        let Some(bytes) = size_limit(volume) else { return Ok(()) };
+        self.ask(volume, &format!("/size/{bytes}")).await.map(drop)
+    }
+
+    /// The answer of the volume's node to an action. `None` for a hollow node, which has no files.
+    async fn ask(&self, volume: &PersistentVolume, action: &str) -> Result<Option<String>, Error> {
+        let (name, nodes) = (meta::name(&volume.metadata), self.context.caches.nodes.all());
+        let Some(node) = nodes.iter().find(|node| is_home(volume, node) && is_ready(node)) else {
+            return Err(Error::Unfinished(format!(
+                "the node of volume {name} is not ready; start it"
+            )));
+        };
+        if is_hollow(node) {
+            return Ok(None);
+        }
+        let node = meta::name(&node.metadata);
+        let request = Request::put(url(node, name, action, Transfer::of(volume).as_ref()));
+        let request =
+            request.body(Vec::new()).map_err(|error| Error::Invalid(error.to_string()))?;
+        match self.context.client.request_text(request).await {
+            Err(error) if is_not_found(&error) => Err(Error::Unfinished(format!(
+                "node {node} cannot limit or clone volumes; upgrade its agent"
+            ))),
+            answer => answer.map(Some).doing(|| format!("prepare volume {name} on node {node}")),
+        }
+    }
+
+    async fn live(&self, name: &str) -> Result<Option<PersistentVolume>, Error> {
+        let api: Api<PersistentVolume> = Api::all(self.context.client.clone());
+        unless_absent(name, api.get(name).await).doing(|| format!("get volume {name}"))
+    }
+
+    fn tell(
+        &self,
+        claim: &PersistentVolumeClaim,
+        severity: Severity,
+        reason: &'static str,
+        message: String,
+    ) {
+        let regarding = meta::object_reference(claim);
+        self.context.events.record(LOCAL_PROVISIONER, &regarding, severity, reason, message);
+    }
+}
+
+impl Controller for VolumePreparer {
+    type Key = Key;
+    const NAME: &'static str = "volume-preparer";
+
+    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+        let caches = &self.context.caches;
+        let Some(claim) = caches.claims.get(key) else { return Ok(Next::OnChange) };
+        let volume = caches.volumes.indexed(&by_claim(key)).into_iter().find(|volume| {
+            let maker = meta::annotation(&volume.metadata, PROVISIONED_BY);
+            maker.is_some_and(is_built_in) && claim_uid(volume) == claim.metadata.uid.as_deref()
+        });
+        let Some(volume) = volume else { return Ok(Next::OnChange) };
+        let (reason, done) = if plan::is_unfinished(&volume) {
+            ("ProvisioningFailed", self.finish(&claim, &volume).await.map(|()| Next::OnChange))
+        } else if let Some(size) = plan::expansion(&claim, &volume) {
+            ("VolumeResizeFailed", self.expand(&claim, &volume, size).await)
+        } else {
+            return Ok(Next::OnChange);
+        };
+        done.inspect_err(|error| {
+            // A conflict only shows that a cache lags.
+            if !(matches!(error, Error::Api { .. }) && error.is_expected()) {
+                self.tell(&claim, Severity::Warning, reason, chain(error));
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,118 @@
+//! Plans the size limit, the first content and the expansion of a provisioned volume. Pure.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use skiff_api::quantity::Quantity;
+use skiff_api::volume::{SIZE_ENFORCED, home};
+use skiff_api::volume_transfer::{TRANSFER, Transfer};
+
+use crate::meta::{self, Key};
+use crate::volume::{claim_phase, claim_uid};
+
+/// Parameter of a class that makes the size of its volumes a limit.
+const ENFORCE_SIZE: &str = "enforceSize";
+/// Value of [`SIZE_ENFORCED`] until the node has reserved the space.
+const PENDING: &str = "pending";
+
+/// The claim that this one clones.
+pub(in crate::volume) fn source_claim(claim: &PersistentVolumeClaim) -> Option<Key> {
+    let source = claim.spec.as_ref()?.data_source.as_ref()?;
+    let is_claim = source.kind == "PersistentVolumeClaim"
+        && source.api_group.as_deref().is_none_or(str::is_empty);
+    is_claim.then(|| Key::new(meta::namespace(&claim.metadata), &source.name))
+}
+
+/// The volume whose content this one has yet to get.
+pub(in crate::volume) fn source_volume(volume: &PersistentVolume) -> Option<String> {
+    match Transfer::of(volume)? {
+        Transfer::Clone { source } => Some(source),
+        _ => None,
+    }
+}
+
+/// Whether the volume lacks its space or its content, and so must not be bound.
+pub(in crate::volume) fn is_unfinished(volume: &PersistentVolume) -> bool {
+    meta::annotation(&volume.metadata, SIZE_ENFORCED) == Some(PENDING)
+        || source_volume(volume).is_some()
+}
+
+/// Notes in a new volume the work that class and claim ask of its node. `source` is the
+/// claim's [`source_claim`] with its volume, if both exist.
+pub(in crate::volume) fn annotate(
+    volume: &mut PersistentVolume,
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    source: Option<(&PersistentVolumeClaim, &PersistentVolume)>,
+) -> Result<(), String> {
+    let mut work = BTreeMap::new();
+    match class.parameters.as_ref().and_then(|all| all.get(ENFORCE_SIZE)).map(String::as_str) {
+        None | Some("false") => {}
+        Some("true") => work.extend([(SIZE_ENFORCED.to_owned(), PENDING.to_owned())]),
+        Some(other) => {
+            return Err(format!(
+                "parameter {ENFORCE_SIZE} is {other:?}; use \"true\" or \"false\""
+            ));
+        }
+    }
+    if let Some(key) = source_claim(claim) {
+        let source = check_source(claim, source);
+        let source = source.map_err(|why| format!("cannot clone claim {key}: {why}"))?;
+        work.insert(TRANSFER.to_owned(), Transfer::Clone { source }.to_string());
+    }
+    if home(volume).is_none() && !work.is_empty() {
+        return Err(format!(
+            "{ENFORCE_SIZE} and dataSource need a volume on a node; use a class without a server"
+        ));
+    }
+    volume.metadata.annotations.get_or_insert_default().extend(work);
+    Ok(())
+}
+
+/// The name of the volume to copy.
+fn check_source(
+    claim: &PersistentVolumeClaim,
+    source: Option<(&PersistentVolumeClaim, &PersistentVolume)>,
+) -> Result<String, String> {
+    // Anybody can name another's volume in a claim, so the volume has to name the claim too.
+    let bound = source.filter(|(source, volume)| {
+        claim_phase(source) == Some("Bound") && claim_uid(volume) == source.metadata.uid.as_deref()
+    });
+    let (source, volume) =
+        bound.ok_or("it is missing or not bound; create it, and start a pod that uses it")?;
+    if meta::is_deleting(&source.metadata) {
+        Err("it is being deleted; name another source".into())
+    } else if home(volume).is_none() {
+        Err("Skiff did not provision its volume on a node; copy the files with a pod".into())
+    } else if requested(claim) < capacity(volume) {
+        Err(format!("it is larger than this claim; request at least {}", capacity(volume)))
+    } else {
+        Ok(meta::name(&volume.metadata).to_owned())
+    }
+}
+
+/// The size that the volume of a bound claim has to grow to.
+pub(super) fn expansion(
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+) -> Option<Quantity> {
+    let observed = storage(claim.status.as_ref()?.capacity.as_ref());
+    let desired = requested(claim).max(capacity(volume));
+    let is_bound = claim_phase(claim) == Some("Bound")
+        && crate::volume::volume_name(claim) == volume.metadata.name.as_deref();
+    (is_bound && observed < desired).then_some(desired)
+}
+
+fn requested(claim: &PersistentVolumeClaim) -> Quantity {
+    storage(claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()))
+}
+
+fn capacity(volume: &PersistentVolume) -> Quantity {
+    storage(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()))
+}
+
+fn storage(list: Option<&BTreeMap<String, Amount>>) -> Quantity {
+    list.and_then(|list| list.get("storage")?.0.parse().ok()).unwrap_or_default()
+}

@@ -1,0 +1,97 @@
+//! Tests of limits, clones and expansion.
+
+use k8s_openapi::api::core::v1::Node;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::*;
+use crate::testing::{self, typed};
+
+fn patched<T: DeserializeOwned>(mut object: Value, patch: &Value) -> T {
+    skiff_api::patch::apply_merge(&mut object, patch);
+    typed(object)
+}
+
+fn claim(patch: &Value) -> PersistentVolumeClaim {
+    let claim = json!({
+        "metadata": {"name": "c", "namespace": "a", "uid": "u"},
+        "spec": {"volumeName": "v", "resources": {"requests": {"storage": "2Gi"}}},
+        "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}},
+    });
+    patched(claim, patch)
+}
+
+fn volume(patch: &Value) -> PersistentVolume {
+    let host = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["n"]});
+    let volume = json!({
+        "metadata": {"name": "v", "annotations": {PROVISIONED_BY: LOCAL_PROVISIONER}},
+        "spec": {
+            "capacity": {"storage": "1Gi"}, "local": {"path": "/v"},
+            "claimRef": {"name": "c", "namespace": "a", "uid": "u"},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [host]}]}},
+        },
+    });
+    patched(volume, patch)
+}
+
+#[test]
+fn only_the_known_parameter_sets_a_limit() {
+    for (parameters, expected) in [
+        (json!({"type": "ssd"}), Some(None)),
+        (json!({"enforceSize": "false"}), Some(None)),
+        (json!({"enforceSize": "true"}), Some(Some(1 << 30))),
+        (json!({"enforceSize": ""}), None),
+    ] {
+        let (mut new, class) = (volume(&json!({})), typed(json!({"parameters": parameters})));
+        let done = plan::annotate(&mut new, &claim(&json!({})), &class, None);
+        assert_eq!(done.ok().map(|()| size_limit(&new)), expected, "{parameters}");
+        assert_eq!(plan::is_unfinished(&new), size_limit(&new).is_some());
+    }
+}
+
+#[test]
+fn a_clone_needs_a_bound_source_that_fits() {
+    let clone =
+        claim(&json!({"spec": {"dataSource": {"kind": "PersistentVolumeClaim", "name": "c"}}}));
+    let deleted = json!({"metadata": {"deletionTimestamp": meta::time(testing::at(1))}});
+    for (of_claim, of_volume, expected) in [
+        (json!({}), json!({}), "is being cloned from v"),
+        (json!({"status": {"phase": "Pending"}}), json!({}), "not bound"),
+        (json!({"metadata": {"uid": "other"}}), json!({}), "not bound"),
+        (deleted, json!({}), "being deleted"),
+        (json!({}), json!({"metadata": {"annotations": null}}), "did not provision"),
+        (json!({}), json!({"spec": {"capacity": {"storage": "3Gi"}}}), "at least 3Gi"),
+    ] {
+        let (mut new, source) = (volume(&json!({})), (&claim(&of_claim), &volume(&of_volume)));
+        let done = plan::annotate(&mut new, &clone, &Default::default(), Some(source));
+        let said = done.err().or_else(|| blocked(&new)).unwrap();
+        assert!(said.contains(expected), "{said}");
+    }
+}
+
+#[tokio::test]
+async fn a_claim_shows_its_new_size_only_after_the_node_has_it() {
+    for (limit, code, expected) in [
+        (None, 200, (2, Some("2Gi"), None)),
+        (Some("true"), 200, (3, Some("2Gi"), None)),
+        (Some("true"), 409, (3, None, Some(RESIZE_PENDING))),
+        (Some("true"), 500, (1, None, None)),
+    ] {
+        let (client, asked) = testing::server([code, 200]);
+        let context = testing::context(client);
+        let (preparer, _queue) = VolumePreparer::new(&context);
+        let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+        context
+            .caches
+            .nodes
+            .apply(typed::<Node>(json!({"metadata": {"name": "n"}, "status": ready})));
+        context.caches.claims.apply(claim(&json!({})));
+        let patch = json!({"metadata": {"annotations": {SIZE_ENFORCED: limit}}});
+        context.caches.volumes.apply(volume(&patch));
+        assert_eq!(preparer.pass(&Key::new("a", "c")).await.is_err(), code == 500);
+        let asked = asked.lock().unwrap();
+        let status = &asked.last().unwrap().1["status"];
+        let (size, condition) = (&status["capacity"]["storage"], &status["conditions"][0]["type"]);
+        assert_eq!((asked.len(), size.as_str(), condition.as_str()), expected, "{limit:?} {code}");
+    }
+}
