@@ -130,4 +130,4 @@ test-deps:
 	@scripts/install-deps --tests
 
 images:
-	@scripts/build-images
+	@scripts/build-images --storage

@@ -37,14 +37,17 @@ examples! {
 }
 
 /// The directories that need more than `kubectl apply`, and have tests in other files.
-const TESTED_ELSEWHERE: [&str; 9] = [
+const TESTED_ELSEWHERE: [&str; 12] = [
+    "database",
     "extension",
     "gateway-api",
     "helm",
     "images",
     "ingress",
+    "logs",
     "monitoring",
     "operator",
+    "registry",
     "statefulset",
     "strategies",
 ];

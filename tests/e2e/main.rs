@@ -34,6 +34,7 @@ mod pods;
 mod single_node;
 mod skiffctl;
 mod statefulsets;
+mod storage_examples;
 mod strategies;
 mod traffic;
 mod upgrade;

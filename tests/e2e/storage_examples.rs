@@ -1,0 +1,82 @@
+//! The examples with rsyslog, a registry and PostgreSQL.
+
+use std::time::Duration;
+
+use skiff_tests::{Dockers, Lab, Shared, docker, eventually, repository, run, skiffctl, words};
+
+const LIMIT: Duration = Duration::from_secs(90);
+const BUSYBOX: &str = "skiff-example/busybox:latest";
+const NODES: [&str; 2] = ["node-1", "node-2"];
+
+static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
+
+/// Applies an example and waits for its workload.
+fn start(lab: &Lab, file: &str, workload: &str) {
+    let text = std::fs::read_to_string(repository().join("examples").join(file)).unwrap();
+    let root = docker(&["info", "--format", "{{.DockerRootDir}}"]).ok();
+    lab.kubectl_with(&words("apply -f -"), &text.replace("/var/lib/docker", root.trim())).ok();
+    ready(lab, workload);
+}
+
+fn ready(lab: &Lab, workload: &str) {
+    let query = ["get", workload, "-o", "jsonpath={.status.readyReplicas}"];
+    lab.wait(workload, LIMIT, &query, |count| count == "1");
+}
+
+/// Starts a pod, named after its node, that prints `hello`.
+fn greet(lab: &Lab, node: &str, image: &str) {
+    let place = format!(r#"--overrides={{"apiVersion":"v1","spec":{{"nodeName":"{node}"}}}}"#);
+    let flags = format!("--image={image} --image-pull-policy=IfNotPresent --restart=Never");
+    lab.kubectl_line(&format!("run {node} {flags} {place} -- echo hello")).ok();
+}
+
+#[test]
+fn logs_of_all_nodes_reach_one_server() {
+    let lab = LAB.get();
+    start(&lab, "logs/logs.yaml", "deploy/log-server");
+    NODES.iter().for_each(|node| greet(&lab, node, BUSYBOX));
+    for node in NODES {
+        let read = format!("exec deploy/log-server -- cat /logs/default/{node}.log");
+        lab.wait("the pod's line, once", LIMIT, &words(&read), |text| {
+            text.trim().split_once(' ').is_some_and(|line| line.1 == format!("{node} {node} hello"))
+        });
+    }
+    lab.kubectl_line("delete deploy/log-server ds/log-collector").ok();
+}
+
+#[test]
+fn all_nodes_pull_from_the_registry() {
+    const IMAGE: &str = "localhost:30500/hello:1";
+    let mut lab = Dockers::up(&[false, false]);
+    lab.docker(1).give("skiff-example/registry:v1");
+    lab.kubectl_line("cordon node-2").ok();
+    start(&lab, "registry/registry.yaml", "deploy/registry");
+    let pusher = lab.docker(2);
+    pusher.give(BUSYBOX);
+    pusher.docker(&["tag", BUSYBOX, IMAGE]).ok();
+    eventually("the push", LIMIT, || pusher.docker(&["push", IMAGE]).result());
+    // A name with a digest cannot come from another node.
+    let exact = pusher.docker(&["inspect", "-f", "{{index .RepoDigests 0}}", IMAGE]).ok();
+    let exact = format!("localhost:30500/hello@{}", exact.trim().split_once('@').unwrap().1);
+    pusher.docker(&["rmi", BUSYBOX, IMAGE]).ok();
+    NODES.iter().for_each(|node| greet(&lab, node, &exact));
+    for node in NODES {
+        lab.wait("the greeting", LIMIT, &["logs", node], |log| log.trim() == "hello");
+    }
+}
+
+#[test]
+fn a_database_survives_the_drain_of_its_node() {
+    let lab = LAB.get();
+    start(&lab, "database/postgres.yaml", "statefulset/db");
+    let sql = |text| ["exec", "db-0", "--", "psql", "-Atc", text];
+    lab.kubectl(&sql("create table notes as select 'kept' as note")).ok();
+    let from = lab.kubectl_line("get pod db-0 -o jsonpath={.spec.nodeName}").ok();
+    let to = NODES.into_iter().find(|node| *node != from).unwrap();
+    lab.kubectl_line(&format!("drain {from} --pod-selector=app=db")).ok();
+    run(skiffctl(&lab.kubeconfig(), &["volume", "move", "data-db-0", "--to", to]), None).ok();
+    lab.wait("the row", LIMIT, &sql("table notes"), |rows| rows.trim() == "kept");
+    let disk = lab.kubectl_line("exec db-0 -- df /data").ok();
+    assert!(disk.contains("/dev/loop"), "the limit moves along: {disk}");
+    lab.kubectl_line(&format!("uncordon {from}")).ok();
+}
