@@ -75,16 +75,10 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
         &["lifecycle.postStart.tcpSocket", "lifecycle.preStop.tcpSocket"],
         "hooks need exec, httpGet or sleep",
     ),
-    (&["PersistentVolume spec"], &["local.fsType"], "the directory is mounted as it is"),
     (
         &["PersistentVolume spec"],
         &["persistentVolumeReclaimPolicy: Recycle"],
         "a released volume fails and keeps its files; use Retain",
-    ),
-    (
-        &["PersistentVolume"],
-        &["metadata.annotations[pv.beta.kubernetes.io/gid]"],
-        "pods do not get the group; use securityContext.supplementalGroups",
     ),
     (&["StorageClass of local volumes"], &["mountOptions"], "directories are mounted as they are"),
     (

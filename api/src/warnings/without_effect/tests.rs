@@ -89,11 +89,6 @@ fn use_draws_a_warning_and_defaults_do_not() {
             "metadata.annotations[kubernetes.io/egress-bandwidth]",
         ),
         ("PersistentVolume", json!({"spec": {"local": {"path": "/a"}}}), ""),
-        (
-            "PersistentVolume",
-            json!({"metadata": {"annotations": {"pv.beta.kubernetes.io/gid": "5"}}}),
-            "metadata.annotations[pv.beta.kubernetes.io/gid]",
-        ),
         ("PersistentVolume", json!({"spec": {"csi": {}}}), ""),
         (
             "StorageClass",
