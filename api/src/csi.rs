@@ -10,11 +10,6 @@ pub const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-
 
 const PREFIX: &str = "kubernetes.io/csi/";
 
-/// Whether a provisioner is part of Skiff, and so needs no driver.
-pub fn is_built_in(provisioner: &str) -> bool {
-    provisioner.starts_with("skiff.dev/")
-}
-
 /// The driver and handle of a CSI volume.
 pub fn source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
     volume.spec.as_ref()?.csi.as_ref()

@@ -7,9 +7,8 @@
 use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
-use skiff_api::csi::is_built_in;
 use skiff_api::untyped::items;
-use skiff_api::volume::PROVISIONED_BY;
+use skiff_api::volume::{PROVISIONED_BY, is_built_in};
 
 use super::{Attributes, Decision};
 use crate::pod_identity;

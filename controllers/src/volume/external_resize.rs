@@ -1,9 +1,8 @@
 //! Reports claims that wait for the resizer of a driver, which does all the work.
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use skiff_api::csi::is_built_in;
 use skiff_api::quantity::Quantity;
-use skiff_api::volume::PROVISIONED_BY;
+use skiff_api::volume::{PROVISIONED_BY, is_built_in};
 
 use super::volume_name;
 use crate::context::Context;

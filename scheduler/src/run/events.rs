@@ -12,6 +12,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::StorageClass;
 use skiff_api::csi;
 use skiff_api::scheduling::Explanation;
+use skiff_api::volume::is_built_in;
 use skiff_client::Change;
 use skiff_panics::{Work, catch};
 
@@ -180,7 +181,7 @@ impl Scheduler {
     fn start_watches(&mut self, update: &Update) {
         let has_driver = match update {
             Update::Class(change) => {
-                put(change).is_some_and(|one| !csi::is_built_in(&one.provisioner))
+                put(change).is_some_and(|one| !is_built_in(&one.provisioner))
             }
             Update::Volume(change) => put(change).and_then(csi::source).is_some(),
             _ => false,

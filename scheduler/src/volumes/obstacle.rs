@@ -6,8 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Event, PersistentVolume, PersistentVolumeClaim};
-use skiff_api::csi::is_built_in;
-use skiff_api::volume::{LOCAL_PROVISIONER, PROVISIONED_BY, class_of_claim};
+use skiff_api::volume::{LOCAL_PROVISIONER, PROVISIONED_BY, class_of_claim, is_built_in};
 use skiff_api::volume_transfer::blocked;
 use skiff_client::Change;
 
