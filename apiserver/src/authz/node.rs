@@ -192,10 +192,6 @@ pub fn decide(graph: &NodeGraph, node: &str, asked: &Attributes<'_>) -> Decision
                 "can only access CSINode with the same name as the requesting node",
             )
         }
-        // A node waits for an attachment before it exists, so no relationship can be required.
-        ("storage.k8s.io", "volumeattachments", "") => {
-            allow(reads_one, "can only read VolumeAttachments by name")
-        }
         _ => allow(every_node_may(asked), ""),
     }
 }
@@ -222,6 +218,7 @@ fn every_node_may(asked: &Attributes<'_>) -> bool {
         }
         ("node.k8s.io", "runtimeclasses", "") => &["get", "list", "watch"],
         ("storage.k8s.io", "csidrivers", "") => &["get", "list", "watch"],
+        ("storage.k8s.io", "volumeattachments", "") => &["get"],
         _ => return false,
     };
     verbs.contains(&asked.verb)
@@ -402,8 +399,8 @@ mod tests {
             let answer = ask(&graph, node, verb, "", resource, at);
             assert_eq!(answer, allowed, "{node} {verb} {resource} {at:?}");
         }
-        for resource in ["csinodes", "volumeattachments"] {
-            assert!(ask(&graph, "n1", "watch", "storage.k8s.io", resource, ("", "n1")));
+        for (resource, by_name) in [("csinodes", true), ("volumeattachments", false)] {
+            assert_eq!(ask(&graph, "n1", "watch", "storage.k8s.io", resource, ("", "n1")), by_name);
             assert!(!ask(&graph, "n1", "watch", "storage.k8s.io", resource, ("", "")));
         }
         let lease = ("coordination.k8s.io", "leases");
