@@ -91,9 +91,9 @@ impl Validate for PersistentVolume {
             return;
         }
         Self::validate(errors, new);
-        let may_move = Transfer::of(old).is_some();
+        let may_move = Transfer::of(old).is_some() && is_in_data_dir(old) && is_in_data_dir(new);
         let (new, mut old) = (or_default(&new.spec), or_default(&old.spec));
-        if may_move && old.local.is_some() && new.local.is_some() {
+        if may_move {
             old.to_mut().local.clone_from(&new.local);
             old.to_mut().node_affinity = None;
         }
@@ -122,6 +122,14 @@ impl Validate for PersistentVolume {
             errors.forbidden(&SPEC.child("volumeAttributesClassName"), detail);
         }
     }
+}
+
+/// Whether the volume has the path that an agent gives it. The right to annotate a volume
+/// must not suffice to point it at any directory of a node.
+fn is_in_data_dir(volume: &PersistentVolume) -> bool {
+    let end = format!("/volumes/{}", volume.metadata.name.as_deref().unwrap_or_default());
+    let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
+    local.is_some_and(|local| local.path.ends_with(&end))
 }
 
 /// Whether an affinity is unchanged, apart from beta labels that became stable ones.
@@ -372,12 +380,12 @@ mod tests {
         kind.updates_from(
             &[
                 ("/spec/hostPath", json!(null)),
-                ("/spec/local", json!({"path": "/a"})),
+                ("/spec/local", json!({"path": "/a/volumes/pv1"})),
                 ("/spec/nodeAffinity", on("a")),
                 ("/metadata/annotations", json!({"skiff.dev/transfer": "move:b:1"})),
             ],
             Part::Main,
-            &[("/spec/local/path", json!("/b"), &[]), ("/spec/nodeAffinity", on("b"), &[])],
+            &[("/spec/local/path", json!("/b/volumes/pv1"), &[]), ("/spec/local/path", json!("/etc"), &["spec.persistentvolumesource: Forbidden: spec.persistentvolumesource is immutable after creation"]), ("/spec/nodeAffinity", on("b"), &[])],
         );
         kind.updates(
             Part::Main,
