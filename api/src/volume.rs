@@ -199,6 +199,9 @@ pub fn mismatch(
     if class_of_volume(volume) != class_of_claim(claim).unwrap_or_default() {
         return Err("storageClassName does not match");
     }
+    if !attributes_fit(offer, ask) {
+        return Err("volumeAttributesClassName does not match");
+    }
     if mode(offer.volume_mode.as_deref()) != mode(ask.volume_mode.as_deref()) {
         return Err("incompatible volumeMode");
     }
@@ -248,6 +251,7 @@ pub fn best_match<'a>(
             || phase != Some("Available")
             || selector.as_ref().is_some_and(|selector| !selector.matches_labels(labels))
             || class_of_volume(volume) != class_of_claim(claim).unwrap_or_default()
+            || !attributes_fit(offer, ask)
             || !reached
         {
             continue;
@@ -287,6 +291,12 @@ fn storage(list: Option<&BTreeMap<String, Amount>>) -> Quantity {
 
 fn mode(mode: Option<&str>) -> &str {
     mode.unwrap_or("Filesystem")
+}
+
+/// Only CSI volumes have a VolumeAttributesClass.
+fn attributes_fit(offer: &PersistentVolumeSpec, ask: &PersistentVolumeClaimSpec) -> bool {
+    let offered = offer.volume_attributes_class_name.as_deref().unwrap_or_default();
+    offer.csi.is_none() || offered == ask.volume_attributes_class_name.as_deref().unwrap_or_default()
 }
 
 fn access_fits(offer: &PersistentVolumeSpec, ask: &PersistentVolumeClaimSpec) -> bool {
@@ -349,6 +359,7 @@ mod tests {
             ("smaller", json!({}), json!({"capacity": {"storage": "1023Mi"}}), false),
             ("another class", json!({}), json!({"storageClassName": "slow"}), false),
             ("no class", json!({"storageClassName": ""}), json!({"storageClassName": null}), true),
+            ("attributes", json!({"volumeAttributesClassName": "a"}), json!({"csi": {}}), false),
             ("mode", json!({"volumeMode": "Block"}), json!({}), false),
             ("access", json!({"accessModes": ["ReadWriteMany"]}), json!({}), false),
             ("selector", json!({"selector": {"matchLabels": {"disk": "ssd"}}}), json!({}), true),
