@@ -50,15 +50,26 @@ fn needs_shared(request: &Attributes<'_>, claim: &Value, default: &str) -> bool 
         let class = request.objects.get(GROUP, "storageclasses", "", class);
         class.is_some_and(|class| class["provisioner"] == provisioner)
     };
+    let (objects, spec) = (request.objects, &claim["spec"]);
+    let size = |list: &Value| list["storage"].as_str()?.parse::<Quantity>().ok();
     let is_prepared = |volume: &Value| {
-        let owner = &volume["spec"]["claimRef"]["name"];
-        let is_free = owner.is_null() || *owner == claim["metadata"]["name"];
-        is_free && is_for_many(volume) && volume["spec"]["storageClassName"] == default
+        let owner = &volume["spec"]["claimRef"];
+        let is_own = owner["name"] == claim["metadata"]["name"]
+            && owner["namespace"] == request.info.namespace.as_str();
+        (owner.is_null() || is_own)
+            && is_for_many(volume)
+            && volume["spec"]["storageClassName"] == default
+            && size(&volume["spec"]["capacity"]) >= size(&spec["resources"]["requests"])
+    };
+    // A named or selected volume may be created after its claim.
+    let waits_for_default = || match spec["volumeName"].as_str().unwrap_or_default() {
+        "" => spec["selector"].is_object() || objects.list("", "persistentvolumes", "").iter().any(is_prepared),
+        name => objects.get("", "persistentvolumes", "", name).is_none_or(|volume| volume["spec"]["storageClassName"] != SHARED_CLASS),
     };
     is_for_many(claim)
         && is_of(default, LOCAL_PROVISIONER)
         && is_of(SHARED_CLASS, SHARED_PROVISIONER)
-        && !request.objects.list("", "persistentvolumes", "").iter().any(is_prepared)
+        && !waits_for_default()
 }
 
 /// Adds a finalizer to new claims and volumes. A controller removes it once a

@@ -430,3 +430,33 @@ async fn affinity_label_keys_get_the_pods_own_values() {
     let added = json!([{ "key": "pod-template-hash", "operator": "In", "values": ["7"] }]);
     assert_eq!(term.unwrap()["labelSelector"]["matchExpressions"], added);
 }
+
+#[tokio::test]
+async fn a_claim_for_several_nodes_is_shared_unless_it_has_a_volume() {
+    let class = |name: &str, is_default: &str| {
+        let annotations = json!({ "storageclass.kubernetes.io/is-default-class": is_default });
+        let meta = json!({ "name": name, "annotations": annotations });
+        let class = json!({ "metadata": meta, "provisioner": format!("skiff.dev/{name}") });
+        ("storage.k8s.io", "storageclasses", class)
+    };
+    let volume = |class: &str| {
+        let spec = json!({ "storageClassName": class, "accessModes": ["ReadWriteMany"], "capacity": { "storage": "1" } });
+        ("", "persistentvolumes", json!({ "metadata": { "name": class }, "spec": spec }))
+    };
+    let chain = chain(&[namespace("a", false), class("local", "true"), class("shared", "false"), volume("local"), volume("shared")]).await;
+    let create = info(http::Method::POST, "/api/v1/namespaces/a/persistentvolumeclaims", "c");
+    let cases = [
+        ("1", json!({}), "local"),
+        ("2", json!({}), "shared"),
+        ("2", json!({ "selector": {} }), "local"),
+        ("2", json!({ "volumeName": "later" }), "local"),
+        ("1", json!({ "volumeName": "shared" }), "shared"),
+    ];
+    for (size, mut spec, expected) in cases {
+        spec["accessModes"] = json!(["ReadWriteMany"]);
+        spec["resources"] = json!({ "requests": { "storage": size } });
+        let claim = json!({ "metadata": { "namespace": "a", "name": "c" }, "spec": spec });
+        let claim = admit(&chain, &UserInfo::new("jane", []), &create, None, claim).await.unwrap();
+        assert_eq!(claim["spec"]["storageClassName"], expected, "{spec}");
+    }
+}
