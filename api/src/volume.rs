@@ -296,7 +296,8 @@ fn mode(mode: Option<&str>) -> &str {
 /// Only CSI volumes have a VolumeAttributesClass.
 fn attributes_fit(offer: &PersistentVolumeSpec, ask: &PersistentVolumeClaimSpec) -> bool {
     let offered = offer.volume_attributes_class_name.as_deref().unwrap_or_default();
-    offer.csi.is_none() || offered == ask.volume_attributes_class_name.as_deref().unwrap_or_default()
+    offer.csi.is_none()
+        || offered == ask.volume_attributes_class_name.as_deref().unwrap_or_default()
 }
 
 fn access_fits(offer: &PersistentVolumeSpec, ask: &PersistentVolumeClaimSpec) -> bool {

@@ -285,7 +285,7 @@ impl ApiServer {
         // The cluster works without these classes, so its policies and webhooks have a say.
         let client = self.client(UserInfo::loopback());
         let class = self.spawn(async move {
-            let write = || bootstrap::ensure_storage_classes(&client);
+            let write = || bootstrap::storage_classes::ensure(&client);
             keep_running("StorageClasses", || attempt::until_accepted(write)).await;
         });
         let _ = tokio::time::timeout(ADMISSION_TIMEOUT, class).await;

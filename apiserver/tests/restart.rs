@@ -73,3 +73,24 @@ async fn a_master_starts_although_its_writes_are_refused() {
     appears(&server, CLASS).await;
     appears(&server, DNS).await;
 }
+
+#[tokio::test]
+async fn local_learns_to_expand_and_static_volumes_keep_the_name_shared() {
+    let (first, shared) = (start().await, CLASS.replace("local", "shared"));
+    appears(&first, CLASS).await;
+    first.delete(&shared, Value::Null).await.expect(200);
+    let mut local = first.get(CLASS).await.expect(200);
+    local["allowVolumeExpansion"] = Value::Null;
+    first.put(CLASS, local).await.expect(200);
+    let volume = json!({"metadata": {"name": "v"}, "spec": {
+        "storageClassName": "shared", "accessModes": ["ReadWriteMany"],
+        "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/a"},
+    }});
+    first.post("/api/v1/persistentvolumes", volume).await.expect(201);
+    first.server.shutdown().await;
+
+    let server = join_on(first.store, |config| config).await;
+    let mut classes = server.watch(&CLASS.replace("/local", "?watch=true")).await;
+    while classes.next().await.unwrap()["object"]["allowVolumeExpansion"] != true {}
+    server.get(&shared).await.expect(404);
+}

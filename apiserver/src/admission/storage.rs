@@ -63,8 +63,13 @@ fn needs_shared(request: &Attributes<'_>, claim: &Value, default: &str) -> bool 
     };
     // A named or selected volume may be created after its claim.
     let waits_for_default = || match spec["volumeName"].as_str().unwrap_or_default() {
-        "" => spec["selector"].is_object() || objects.list("", "persistentvolumes", "").iter().any(is_prepared),
-        name => objects.get("", "persistentvolumes", "", name).is_none_or(|volume| volume["spec"]["storageClassName"] != SHARED_CLASS),
+        "" => {
+            spec["selector"].is_object()
+                || objects.list("", "persistentvolumes", "").iter().any(is_prepared)
+        }
+        name => objects
+            .get("", "persistentvolumes", "", name)
+            .is_none_or(|volume| volume["spec"]["storageClassName"] != SHARED_CLASS),
     };
     is_for_many(claim)
         && is_of(default, LOCAL_PROVISIONER)

@@ -443,7 +443,14 @@ async fn a_claim_for_several_nodes_is_shared_unless_it_has_a_volume() {
         let spec = json!({ "storageClassName": class, "accessModes": ["ReadWriteMany"], "capacity": { "storage": "1" } });
         ("", "persistentvolumes", json!({ "metadata": { "name": class }, "spec": spec }))
     };
-    let chain = chain(&[namespace("a", false), class("local", "true"), class("shared", "false"), volume("local"), volume("shared")]).await;
+    let chain = chain(&[
+        namespace("a", false),
+        class("local", "true"),
+        class("shared", "false"),
+        volume("local"),
+        volume("shared"),
+    ])
+    .await;
     let create = info(http::Method::POST, "/api/v1/namespaces/a/persistentvolumeclaims", "c");
     let cases = [
         ("1", json!({}), "local"),

@@ -1,6 +1,6 @@
 //! Creates the objects that every cluster starts with: namespaces, the Services of
-//! the API and of DNS, the ServiceCIDR, the system PriorityClasses, the StorageClass
-//! `local`, the trust of aggregated API servers, and an APIService for each group version.
+//! the API and of DNS, the ServiceCIDR, the system PriorityClasses, the StorageClasses,
+//! the trust of aggregated API servers, and an APIService for each group version.
 //!
 //! All writes go through the API. An object is only written if it differs from the
 //! desired one, so a restart writes nothing unless the server's address has changed.
@@ -13,15 +13,13 @@ pub(crate) mod attempt;
 pub(crate) mod bundled;
 pub(crate) mod kubernetes_service;
 pub(crate) mod restore;
+pub(crate) mod storage_classes;
 
 use std::net::SocketAddr;
 
 use http::Method;
 use kube::Client;
 use serde_json::{Value, json};
-use skiff_api::volume::{
-    DEFAULT_CLASS, LOCAL_PROVISIONER, SHARED_CLASS, SHARED_PROVISIONER, WAIT_FOR_CONSUMER,
-};
 
 use crate::aggregation;
 use crate::client::send;
@@ -65,13 +63,6 @@ pub(crate) async fn ensure(
         }
     }
     api_services::ensure(client).await.and(ensured)
-}
-
-/// Creates the StorageClasses `local` and `shared` if they are missing.
-pub(crate) async fn ensure_storage_classes(client: &Client) -> Result<(), kube::Error> {
-    let shared = storage_class(json!({"name": SHARED_CLASS}), SHARED_PROVISIONER);
-    let default = json!({"name": "local", "annotations": {DEFAULT_CLASS: "true"}});
-    apply_all(client, vec![shared, storage_class(default, LOCAL_PROVISIONER)]).await
 }
 
 async fn ensure_lease_namespace(client: &Client) -> Result<(), kube::Error> {
@@ -198,18 +189,6 @@ fn dns_service(config: &Config) -> Desired {
     )
 }
 
-/// A StorageClass of volumes in directories on nodes.
-fn storage_class(metadata: Value, provisioner: &str) -> Desired {
-    let class = json!({
-        "metadata": metadata,
-        "provisioner": provisioner,
-        "allowVolumeExpansion": true,
-        "reclaimPolicy": "Delete",
-        "volumeBindingMode": WAIT_FOR_CONSUMER,
-    });
-    Desired { once: true, ..Desired::new("/apis/storage.k8s.io/v1/storageclasses", class) }
-}
-
 /// Applies all objects, also those after one that is refused.
 async fn apply_all(client: &Client, all: Vec<Desired>) -> Result<(), kube::Error> {
     let mut ensured = Ok(());
@@ -225,12 +204,7 @@ async fn apply_all(client: &Client, all: Vec<Desired>) -> Result<(), kube::Error
 async fn apply(client: &Client, desired: &Desired) -> Result<(), kube::Error> {
     let name = desired.object["metadata"]["name"].as_str().unwrap_or_default();
     let path = format!("{}/{name}", desired.collection);
-    let observed = match send(client, Method::GET, &path, None).await {
-        Ok(observed) => Some(observed),
-        Err(kube::Error::Api(status)) if status.code == 404 => None,
-        Err(other) => return Err(other),
-    };
-    match observed {
+    match find(client, &path).await? {
         None => {
             match send(client, Method::POST, desired.collection, Some(&desired.object)).await {
                 // Another master has created it.
@@ -248,6 +222,13 @@ async fn apply(client: &Client, desired: &Desired) -> Result<(), kube::Error> {
         }
     }
     Ok(())
+}
+
+async fn find(client: &Client, path: &str) -> Result<Option<Value>, kube::Error> {
+    match send(client, Method::GET, path, None).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+        found => found.map(Some),
+    }
 }
 
 /// Whether `observed` has all fields of `desired`.

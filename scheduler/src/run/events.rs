@@ -180,9 +180,7 @@ impl Scheduler {
     /// Starts the watches that only clusters with such an object need.
     fn start_watches(&mut self, update: &Update) {
         let has_driver = match update {
-            Update::Class(change) => {
-                put(change).is_some_and(|one| !is_built_in(&one.provisioner))
-            }
+            Update::Class(change) => put(change).is_some_and(|one| !is_built_in(&one.provisioner)),
             Update::Volume(change) => put(change).and_then(csi::source).is_some(),
             _ => false,
         };
