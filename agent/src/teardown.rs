@@ -84,15 +84,15 @@ pub async fn teardown(
     let mut instances = vec![config.instance.clone()];
     let containers = async {
         instances = instance::all(data_dir, &runtime).await?;
-        let mut found = Vec::new();
+        let mut found: Vec<String> = Vec::new();
         for id in &instances {
-            found.extend(runtime.list(&[(labels::INSTANCE.to_owned(), id.clone())].into()).await?);
+            found.extend(runtime.ids(&[(labels::INSTANCE.to_owned(), id.clone())].into()).await?);
         }
         Ok(found)
     };
     match containers.await {
         Ok(found) => {
-            let removals = found.iter().map(|container| runtime.remove(&container.id));
+            let removals = found.iter().map(|id| runtime.remove(id));
             let removals = futures::future::join_all(removals);
             let mounts = crate::layout::Layout::of(data_dir).pods();
             let results = volume::mounts::aborting_hung_mounts(&mounts, removals).await;

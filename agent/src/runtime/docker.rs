@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use bollard::container::LogOutput;
 use bollard::errors::Error;
 use bollard::exec::StartExecResults;
-use bollard::models::{ContainerUpdateBody, ExecConfig};
+use bollard::models::{ContainerSummary, ContainerUpdateBody, ExecConfig};
 use bollard::query_parameters as query;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, future};
@@ -54,6 +54,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Longest wait for Docker to report the end of a container before the next one is
 /// removed.
 const SEEN: Duration = Duration::from_secs(10);
+
+/// Longest wait of a list for a container that is starting.
+const LOCKED: Duration = Duration::from_secs(10);
 
 /// Docker client.
 pub struct Docker {
@@ -131,6 +134,25 @@ impl Docker {
         read.ok().flatten().ok_or_else(none)
     }
 
+    async fn summaries(&self, labels: &BTreeMap<String, String>) -> Result<Vec<ContainerSummary>> {
+        let client = self.client().await?;
+        let options = query::ListContainersOptions {
+            all: true,
+            filters: Some(label_filter(labels)),
+            ..query::ListContainersOptionsBuilder::new().build()
+        };
+        client.list_containers(Some(options)).await.map_err(from_docker)
+    }
+
+    /// Inspects a container of a list. Docker locks a container during its start, which hangs
+    /// on a mount without a server. The list leaves that one out; an event reports its start.
+    async fn listed(&self, summary: ContainerSummary) -> Option<Result<Container>> {
+        let is_new = summary.state.is_some_and(|state| state.as_ref() == "created");
+        let (id, limit) = (summary.id?, if is_new { LOCKED } else { Duration::MAX });
+        let inspected = timeout(limit, self.inspect(&id)).await.ok()?;
+        readable(&id, inspected)
+    }
+
     /// Removes the name that a failed load has left.
     async fn discard(&self, name: &str) {
         if let Err(error) = self.remove_image(name).await {
@@ -191,26 +213,20 @@ impl Runtime for Docker {
     }
 
     async fn ids(&self, labels: &BTreeMap<String, String>) -> Result<Vec<String>> {
-        let client = self.client().await?;
-        let options = query::ListContainersOptions {
-            all: true,
-            filters: Some(label_filter(labels)),
-            ..query::ListContainersOptionsBuilder::new().build()
-        };
-        let found = client.list_containers(Some(options)).await.map_err(from_docker)?;
+        let found = self.summaries(labels).await?;
         Ok(found.into_iter().filter_map(|summary| summary.id).collect())
     }
 
     async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>> {
         let began = Instant::now();
         // Docker's list lacks exit codes and times; only inspect has them.
-        let inspected = futures::stream::iter(self.ids(labels).await?)
-            .map(|id| async move { (id.clone(), self.inspect(&id).await) })
+        let inspected = futures::stream::iter(self.summaries(labels).await?)
+            .map(|summary| self.listed(summary))
             .buffer_unordered(8)
             .collect::<Vec<_>>()
             .await;
         let found: Result<Vec<_>> =
-            inspected.into_iter().filter_map(|(id, result)| readable(&id, result)).collect();
+            inspected.into_iter().flatten().collect();
         let found = operations::runtime("list_containers", began, found)?;
         if let Some(inspected) = self.inspected_with(labels) {
             operations::RELIST.observe(&[], began);
