@@ -225,8 +225,7 @@ impl Runtime for Docker {
             .buffer_unordered(8)
             .collect::<Vec<_>>()
             .await;
-        let found: Result<Vec<_>> =
-            inspected.into_iter().flatten().collect();
+        let found: Result<Vec<_>> = inspected.into_iter().flatten().collect();
         let found = operations::runtime("list_containers", began, found)?;
         if let Some(inspected) = self.inspected_with(labels) {
             operations::RELIST.observe(&[], began);
