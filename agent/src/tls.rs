@@ -115,6 +115,18 @@ pub(crate) fn addresses(certificate_pem: &str) -> Option<Vec<IpAddr>> {
     Some(addresses.collect())
 }
 
+/// The name of a [`Caller::Node`]; empty for other clients.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CallingNode(pub(crate) String);
+
+impl CallingNode {
+    pub(crate) fn new(chain: Option<&[CertificateDer<'_>]>) -> Option<Self> {
+        let (_, certificate) = X509Certificate::from_der(chain?.first()?).ok()?;
+        let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
+        Some(Self(name.strip_prefix(NODE.0)?.to_owned()))
+    }
+}
+
 /// The authenticated client. The handshake has verified its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {

@@ -19,10 +19,12 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use http_body_util::{BodyExt, Empty, Limited};
+use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
 use rustls::ClientConfig;
 use skiff_client::Api;
+use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tracing::debug;
@@ -80,6 +82,17 @@ impl ClusterPeers {
     pub fn new(client: kube::Client, node: &str, ca_pem: &str) -> Self {
         let identity = Mutex::default();
         Self { client, node: node.to_owned(), ca_pem: ca_pem.to_owned(), identity }
+    }
+
+    /// Gets `path` from the agent of another node.
+    pub(crate) async fn get(
+        &self,
+        node: &Node,
+        path: &str,
+    ) -> anyhow::Result<http::Response<Incoming>> {
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let address = address(node).context("it has no address")?;
+        send(self.tls().await?, name, address, http::Request::get(path)).await
     }
 
     async fn tls(&self) -> anyhow::Result<Arc<ClientConfig>> {
@@ -186,6 +199,27 @@ fn address(node: &Node) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, port.unwrap_or(DEFAULT_PORT)))
 }
 
+/// Sends one request to the agent of `node`.
+async fn send(
+    tls: Arc<ClientConfig>,
+    node: &str,
+    address: SocketAddr,
+    request: http::request::Builder,
+) -> anyhow::Result<http::Response<Incoming>> {
+    // The certificate names the node, so another machine with the same address is
+    // rejected.
+    let server = skiff_http::server_name(node)?;
+    let dial = async {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        // By itself, TLS reads 4 KiB with each system call.
+        skiff_http::connect_tls(tls, server, BufReader::with_capacity(256 << 10, stream)).await
+    };
+    let stream = tokio::time::timeout(DIAL_TIMEOUT, dial).await??;
+    let request = request.header(http::header::HOST, node).body(Empty::<Bytes>::new())?;
+    Ok(tokio::time::timeout(ANSWER_TIMEOUT, skiff_http::send_once(stream, request)).await??)
+}
+
 /// Requests the image from one node; `None` when it does not have it.
 async fn ask(
     tls: Arc<ClientConfig>,
@@ -193,21 +227,9 @@ async fn ask(
     image: &str,
     pod: &str,
 ) -> anyhow::Result<Option<Offer>> {
-    // The certificate names the node, so another machine with the same address is
-    // rejected.
-    let server = skiff_http::server_name(&one.node)?;
-    let dial = async {
-        skiff_http::connect_tls(tls, server, TcpStream::connect(one.address).await?).await
-    };
-    let stream = tokio::time::timeout(DIAL_TIMEOUT, dial).await??;
     let image: String = form_urlencoded::byte_serialize(image.as_bytes()).collect();
-    let request = http::Request::builder()
-        .uri(format!("/images/tar?name={image}"))
-        .header(http::header::HOST, &one.node)
-        .header(ACCESS_HEADER, pod)
-        .body(Empty::<Bytes>::new())?;
-    let response =
-        tokio::time::timeout(ANSWER_TIMEOUT, skiff_http::send_once(stream, request)).await??;
+    let request = http::Request::get(format!("/images/tar?name={image}"));
+    let response = send(tls, &one.node, one.address, request.header(ACCESS_HEADER, pod)).await?;
     match response.status() {
         http::StatusCode::OK => {}
         http::StatusCode::NOT_FOUND => return Ok(None),

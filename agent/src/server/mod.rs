@@ -3,8 +3,8 @@
 //!
 //! All other paths require the API server's client certificate; users and programs
 //! connect through the API server, which authorizes them. There are two exceptions:
-//! other nodes fetch images with their node certificates, and clients with a bearer
-//! token can read metrics if the API server allows it ([`token_access`]).
+//! other nodes fetch images and volumes with their node certificates, and clients with a
+//! bearer token can read metrics if the API server allows it ([`token_access`]).
 //!
 //! [`backend`] provides the node's functions. `exec` runs commands over any transport;
 //! `websocket` and [`spdy`] are the transports.
@@ -27,6 +27,7 @@ mod system_logs;
 pub mod token_access;
 mod upgrade;
 mod usage;
+mod volume_transfer;
 mod volumes;
 mod websocket;
 
@@ -53,7 +54,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::tls::{self, Caller, ServingCertificate};
+use crate::tls::{self, Caller, CallingNode, ServingCertificate};
+use crate::volume::transfer::Transfers;
 use anonymous::{AnonymousConnection, AnonymousConnections};
 use backend::{Backend, BackendError};
 use token_access::{ApiReviewer, Verdict};
@@ -104,8 +106,11 @@ pub async fn run(
         Arc::new(ServingCertificate::new(&identity.certificate_pem, &identity.key_pem)?);
     let tls = tls::server_config(&settings.ca_pem, Arc::clone(&certificate))?;
     let reviewer = Arc::new(ApiReviewer::new(client.clone(), &settings.node_name));
+    let transfers =
+        Transfers::new(client.clone(), &settings.node_name, &settings.ca_pem, &settings.data_dir);
+    let router = router(backend, reviewer).merge(volume_transfer::router(transfers));
     tokio::join!(
-        serve(listener, tls, backend, reviewer, cancel.clone()),
+        serve_routes(listener, tls, router, cancel.clone()),
         cancel.run_until_cancelled(keep_fresh(&settings, &client, &certificate, identity)),
         cancel.run_until_cancelled(skiff_hostnet::packet_counts::expire()),
     );
@@ -236,8 +241,16 @@ pub async fn serve(
     reviewer: token_access::Shared,
     cancel: CancellationToken,
 ) {
+    serve_routes(listener, tls, router(backend, reviewer), cancel).await;
+}
+
+async fn serve_routes(
+    listener: TcpListener,
+    tls: Arc<rustls::ServerConfig>,
+    router: Router,
+    cancel: CancellationToken,
+) {
     let acceptor = TlsAcceptor::from(tls);
-    let router = router(backend, reviewer);
     let anonymous = AnonymousConnections::default();
     let connections = TaskTracker::new();
     loop {
@@ -292,6 +305,8 @@ async fn connection(
     let _slot = (caller == Caller::Nobody).then_some(slot);
     let local = stream.get_ref().0.local_addr().ok().map(|local| local.ip().to_canonical());
     let router = router.layer(Extension(service_traffic::NodeAddress(local)));
+    let node = CallingNode::new(stream.get_ref().1.peer_certificates());
+    let router = router.layer(Extension(node.unwrap_or_default()));
     let service = TowerToHyperService::new(router.layer(Extension(caller)));
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())

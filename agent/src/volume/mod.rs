@@ -15,6 +15,7 @@
 //! Claims and network storage go through a `driver`, which mounts in the kubelet's directory.
 
 mod access;
+mod archive;
 mod atomic;
 mod container;
 pub(crate) mod csi;
@@ -36,6 +37,7 @@ pub mod payload;
 pub mod persistent;
 mod record;
 mod subpath;
+pub(crate) mod transfer;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

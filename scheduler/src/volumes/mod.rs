@@ -262,6 +262,9 @@ impl Volumes {
                         "persistentvolumeclaim \"{name}\" bound to non-existent persistentvolume \"{volume}\""
                     ));
                 };
+                if let Some(why) = skiff_api::volume_transfer::blocked(found) {
+                    return Err(why);
+                }
                 wants.bound.push(found);
             } else if volume_name(claim).is_none() && self.waits(claim) {
                 wants.delayed.push(claim);

@@ -1,0 +1,76 @@
+//! Packs a directory tree into a tar archive, and unpacks one.
+//!
+//! Owners, modes, times, extended attributes, links, holes and special files survive; sockets
+//! and SELinux labels do not. Containers and users make the trees and archives, so neither
+//! direction follows a symbolic link.
+//!
+//! The `tar` crate only encodes header blocks here. Its reader takes a truncated archive for a
+//! whole one, splits binary attributes at line feeds, and knows no POSIX sparse files.
+
+mod header;
+mod pack;
+mod unpack;
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use rustix::fs::{Mode, OFlags, mkdirat, openat};
+use rustix::io::Errno;
+
+pub(super) use pack::{Packer, measure};
+pub(super) use unpack::unpack;
+
+/// Opens directories below a root name by name, so that no link is followed and no path is too
+/// long. Keeps the last one open.
+struct Directories<'a> {
+    root: &'a File,
+    last: Option<(Vec<u8>, OwnedFd)>,
+}
+
+impl<'a> Directories<'a> {
+    fn new(root: &'a File) -> Self {
+        Self { root, last: None }
+    }
+
+    /// Opens `path`, which has no `..` and ends with a slash. With `create`, makes missing parts.
+    fn open(&mut self, path: &[u8], create: bool) -> io::Result<BorrowedFd<'_>> {
+        let (known, mut here) = match self.last.take() {
+            Some((last, dir)) if path.starts_with(&last) => (last.len(), dir),
+            _ => (0, OwnedFd::from(self.root.try_clone()?)),
+        };
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        for name in names(&path[known..]) {
+            here = match openat(&here, name, flags, Mode::empty()) {
+                Err(Errno::NOENT) if create => {
+                    mkdirat(&here, name, Mode::from_raw_mode(0o755))?;
+                    openat(&here, name, flags, Mode::empty())?
+                }
+                opened => opened?,
+            };
+        }
+        let (_, here) = &*self.last.insert((path.to_vec(), here));
+        Ok(here.as_fd())
+    }
+}
+
+/// The names in a path.
+fn names(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."))
+}
+
+/// Whether an extended attribute belongs to the data. Labels belong to the machine, and other
+/// systems' archives have names that Linux refuses.
+fn is_kept_attribute(name: &[u8]) -> bool {
+    let spaces = ["user.", "trusted.", "security.", "system.posix_acl_"];
+    name != b"security.selinux" && spaces.iter().any(|space| name.starts_with(space.as_bytes()))
+}
+
+/// Adds a file's path to an error.
+fn at(path: &[u8], error: &io::Error) -> io::Error {
+    let shown = String::from_utf8_lossy(&path[..path.len().min(200)]);
+    io::Error::new(error.kind(), format!("{shown:?}: {error}"))
+}
+
+#[cfg(test)]
+mod tests;

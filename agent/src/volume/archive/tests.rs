@@ -1,0 +1,121 @@
+//! Round trips, also with GNU tar on either side, and broken archives.
+
+use std::path::Path;
+use std::process::Command;
+
+use rustix::fs::{XattrFlags, getxattr, setxattr};
+use tar::EntryType::{self, Directory, Link, Regular, Symlink};
+use tempfile::{TempDir, tempdir};
+
+use super::*;
+
+const TREE: &str = r#"
+long=$(printf %0200d 0); mkdir -p empty d/$long/$long; seq 300000 > d/$long/$long/big
+echo a > "$(printf 'new\nline \377')"; : > ./-; mkfifo pipe; ln pipe d/pipe; echo b > tool
+ln d/$long/$long/big d/$long/hard; ln -s /$long dangling; ln -s .. d/up; truncate -s 2M hole
+for at in $(seq 1 2 61); do echo x | dd of=sparse bs=32K seek=$at status=none; done
+[ $(id -u) != 0 ] || chown -h 3000000:7 . tool dangling
+chmod 4711 tool; chmod 3770 . d; touch -h -d @-1.5 tool; touch -h -d @1000.000000001 dangling d"#;
+const ATTRIBUTE: (&str, &[u8]) = ("user.a=%3D", b"\0\n\xff");
+
+fn shell(dir: &Path, script: &str) -> Vec<u8> {
+    let output = Command::new("sh").args(["-ec", script]).current_dir(dir).output().unwrap();
+    assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    output.stdout
+}
+
+fn packed(dir: &Path) -> Vec<u8> {
+    let mut archive = Vec::new();
+    let mut send = |piece: bytes::Bytes| io::Write::write_all(&mut archive, &piece);
+    let mut packer = Packer::new(&mut send);
+    packer.add_tree(&File::open(dir).unwrap()).unwrap();
+    packer.finish().unwrap();
+    archive
+}
+
+fn unpacked(mut archive: &[u8]) -> io::Result<TempDir> {
+    let dir = tempdir()?;
+    unpack(&mut archive, &File::open(dir.path())?).map(|()| dir)
+}
+
+#[test]
+fn a_tree_survives() {
+    // Not `/tmp`, which may be a tmpfs without extended attributes.
+    let new_dir = || tempfile::tempdir_in("/var/tmp").unwrap();
+    let (tree, by_tar, scratch) = (new_dir(), new_dir(), new_dir());
+    shell(tree.path(), TREE);
+    setxattr(tree.path().join("d"), ATTRIBUTE.0, ATTRIBUTE.1, XattrFlags::empty()).unwrap();
+    let (ours, file) = (packed(tree.path()), scratch.path().join("tar"));
+    std::fs::write(&file, &ours).unwrap();
+    shell(by_tar.path(), &format!("tar --xattrs -xpf {}", file.display()));
+    let by_us = |archive: Vec<u8>| {
+        let dir = new_dir();
+        unpack(&mut archive.as_slice(), &File::open(dir.path()).unwrap()).unwrap();
+        dir
+    };
+    for (name, copy, is_exact) in [
+        ("ours", by_us(ours), true),
+        ("read by tar", by_tar, true),
+        ("posix", by_us(shell(tree.path(), "tar --xattrs -cS .")), true),
+        ("gnu", by_us(shell(tree.path(), "tar -H gnu -czS .; head -c 99 /dev/zero")), false),
+    ] {
+        let time = if is_exact { "%T@" } else { "%Ts" };
+        let list = format!(
+            "find . -printf '%p %y %m %U:%G %n %l {time}\\n' -type f -exec cksum {{}} + | LC_ALL=C sort
+             [ $(du -k sparse | cut -f1) -lt 1500 ]"
+        );
+        let list = |dir: &TempDir| String::from_utf8_lossy(&shell(dir.path(), &list)).into_owned();
+        assert_eq!(list(&copy), list(&tree), "{name}");
+        let mut value = [0_u8; 3];
+        let _ = getxattr(copy.path().join("d"), ATTRIBUTE.0, &mut value);
+        assert_eq!(value == ATTRIBUTE.1, is_exact, "{name}");
+    }
+}
+
+#[test]
+fn every_truncation_is_noticed() {
+    let tree = tempdir().unwrap();
+    let zipped = shell(tree.path(), "head -c 2048 /dev/zero > a; echo b > b; tar -cz .");
+    for (archive, step) in [(packed(tree.path()), 256), (zipped, 1)] {
+        unpacked(&archive).unwrap();
+        for length in (0..archive.len()).step_by(step) {
+            assert!(unpacked(&archive[..length]).is_err(), "{length} of {}", archive.len());
+        }
+    }
+    assert!(unpacked(&[b'x'; 2048]).unwrap_err().to_string().contains("neither tar"));
+}
+
+#[test]
+fn nothing_outside_changes() {
+    let outside = tempdir().unwrap();
+    let list = "find . -printf '%p %m %n %s %C@\\n'";
+    let before = shell(outside.path(), &format!("echo kept > file; {list}"));
+    let dir = outside.path().to_str().unwrap();
+    let (file, up) = (format!("{dir}/file"), format!("../../../..{dir}/file"));
+    let (file, up) = (file.as_str(), up.as_str());
+    let block = |&(kind, path, link): &(EntryType, &str, &str)| {
+        let mut header = tar::Header::new_gnu();
+        header.set_metadata(&std::fs::metadata(dir).unwrap());
+        header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
+        header.set_link_name_literal(link).unwrap();
+        header.set_entry_type(kind);
+        header.set_cksum();
+        *header.as_bytes()
+    };
+    for (members, is_accepted) in [
+        (vec![(Regular, up, "")], false),
+        (vec![(Regular, file, "")], true),
+        (vec![(Link, "a", up)], false),
+        (vec![(Link, "a", file)], false),
+        (vec![(Symlink, ".", dir)], false),
+        (vec![(Symlink, "a", dir), (Regular, "a/file", "")], false),
+        (vec![(Symlink, "a", dir), (Directory, "a", "")], false),
+        (vec![(Directory, "a", ""), (Symlink, "a", dir)], false),
+        (vec![(Symlink, "a", dir), (Link, "b", "a/file")], false),
+        (vec![(Symlink, "a", file), (Link, "b", "a"), (Regular, "a", "")], true),
+    ] {
+        let archive: Vec<u8> = members.iter().flat_map(block).chain([0; 1024]).collect();
+        assert_eq!(unpacked(&archive).is_ok(), is_accepted, "{members:?}");
+        assert_eq!(shell(outside.path(), list), before, "{members:?}");
+    }
+}

@@ -1,0 +1,165 @@
+//! Unpacks an archive into a new directory, and nowhere else.
+//!
+//! A name with `..`, or one that leads through a symbolic link, is an error. A leading slash is
+//! dropped, and a later file replaces an earlier one of its name, as by `tar`.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::unix::fs::FileExt;
+
+use flate2::bufread::MultiGzDecoder;
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
+use tar::EntryType;
+
+use super::header::{Member, SECOND, skip_padding};
+use super::{Directories, at, is_kept_attribute, names};
+
+const GZIP: [u8; 2] = [0x1f, 0x8b];
+/// Bytes of a file after which the disk starts to write them, so that it works while more arrive.
+const WRITE_BACK: u64 = 8 << 20;
+
+/// Unpacks a tar or tar.gz into `root`. After an error its content is incomplete.
+pub(crate) fn unpack(input: &mut dyn BufRead, root: &File) -> io::Result<()> {
+    let mut magic = [0; 2];
+    let unpacked = input.read_exact(&mut magic).and_then(|()| {
+        let mut input = Read::chain(magic.as_slice(), input);
+        if magic != GZIP {
+            return unpack_tar(&mut input, root);
+        }
+        let mut plain = BufReader::with_capacity(256 << 10, MultiGzDecoder::new(input));
+        unpack_tar(&mut plain, root)?;
+        // The checksum comes last. BSD tar pads its output, which then has no further header.
+        match io::copy(&mut plain, &mut io::sink()) {
+            Err(error) if error.to_string() != "invalid gzip header" => Err(error),
+            _ => Ok(()),
+        }
+    });
+    unpacked.map_err(|error| match error.kind() {
+        ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the archive is truncated"),
+        _ => error,
+    })
+}
+
+fn unpack_tar(input: &mut dyn BufRead, root: &File) -> io::Result<()> {
+    // No other user may swap a file between its creation and the change of its mode.
+    let permissions = root.metadata()?.permissions();
+    fs::fchmod(root, Mode::RWXU)?;
+    let mut directories = Directories::new(root);
+    let mut unfinished = Vec::new();
+    while let Some(member) = Member::decode(input)? {
+        let failed = |error: io::Error| at(&member.path, &error);
+        let (parent, name) = split(&member.path).map_err(failed)?;
+        if member.kind.is_dir() {
+            let path = [parent.as_slice(), name, b"/"].concat();
+            directories.open(&path, true).map_err(failed)?;
+            unfinished.push((path, member));
+            continue;
+        }
+        let dir = directories.open(&parent, true).map_err(failed)?;
+        match create(&member, dir, name, root, input) {
+            // GNU tar links a file to itself if it is named twice.
+            Err(_) if member.kind.is_hard_link() && member.link == member.path => {}
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                fs::unlinkat(dir, name, AtFlags::empty()).map_err(|error| failed(error.into()))?;
+                create(&member, dir, name, root, input).map_err(failed)?;
+            }
+            created => created.map_err(failed)?,
+        }
+    }
+    // Directories come last: new files would change their times, and inherit their ACLs.
+    root.set_permissions(permissions)?;
+    for (path, member) in &unfinished {
+        let dir = directories.open(path, false)?;
+        set_metadata(member, dir, b".").map_err(|error| at(path, &error))?;
+    }
+    Ok(())
+}
+
+/// The directory of a path, with a final slash, and its last name.
+fn split(path: &[u8]) -> io::Result<(Vec<u8>, &[u8])> {
+    let (mut parent, mut last) = (Vec::new(), b".".as_slice());
+    for name in names(path) {
+        if name == b".." {
+            return Err(io::Error::new(ErrorKind::InvalidData, "a path may not contain `..`"));
+        }
+        parent.extend_from_slice(last);
+        parent.push(b'/');
+        last = name;
+    }
+    Ok((parent, last))
+}
+
+/// Creates anything but a directory. Reads nothing if the name exists.
+fn create(
+    member: &Member,
+    dir: BorrowedFd<'_>,
+    name: &[u8],
+    root: &File,
+    input: &mut dyn BufRead,
+) -> io::Result<()> {
+    let private = Mode::RUSR | Mode::WUSR;
+    let device = fs::makedev(member.device.0, member.device.1);
+    match member.kind {
+        EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+            write_data(member, &File::from(fs::openat(dir, name, flags, private)?), input)?;
+        }
+        EntryType::Link => {
+            let (parent, first) = split(&member.link)?;
+            let mut directories = Directories::new(root);
+            fs::linkat(directories.open(&parent, false)?, first, dir, name, AtFlags::empty())?;
+            return Ok(());
+        }
+        EntryType::Symlink => fs::symlinkat(member.link.as_slice(), dir, name)?,
+        EntryType::Fifo => fs::mknodat(dir, name, FileType::Fifo, private, 0)?,
+        EntryType::Char => fs::mknodat(dir, name, FileType::CharacterDevice, private, device)?,
+        EntryType::Block => fs::mknodat(dir, name, FileType::BlockDevice, private, device)?,
+        _ => return Err(io::Error::other("incremental and split archives are not supported")),
+    }
+    set_metadata(member, dir, name)
+}
+
+fn write_data(member: &Member, file: &File, input: &mut dyn BufRead) -> io::Result<()> {
+    for (mut offset, mut left) in member.extents.iter().copied() {
+        while left > 0 {
+            let data = input.fill_buf()?;
+            let count = left.min(data.len() as u64);
+            if count == 0 {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+            file.write_all_at(&data[..count as usize], offset)?;
+            input.consume(count as usize);
+            if offset % WRITE_BACK + count >= WRITE_BACK {
+                // Only a hint; the caller syncs.
+                let _ = fs::fadvise(file, 0, None, fs::Advice::DontNeed);
+            }
+            (offset, left) = (offset + count, left - count);
+        }
+    }
+    if member.stored() != member.size {
+        file.set_len(member.size)?;
+    }
+    skip_padding(input, member.stored())
+}
+
+/// Sets the owner first, because that clears set-user-ID bits and capabilities.
+fn set_metadata(member: &Member, dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
+    let (user, group) = (Uid::from_raw(member.owner.0), Gid::from_raw(member.owner.1));
+    fs::chownat(dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
+    for (key, value) in member.attributes.iter().filter(|(key, _)| is_kept_attribute(key)) {
+        let path = [format!("/proc/self/fd/{}/", dir.as_raw_fd()).as_bytes(), name].concat();
+        fs::lsetxattr(path, key.as_slice(), value, fs::XattrFlags::empty())
+            .map_err(|error| at(key, &error.into()))?;
+    }
+    if !member.kind.is_symlink() {
+        fs::chmodat(dir, name, Mode::from_raw_mode(member.mode), AtFlags::empty())?;
+    }
+    let time = |nanos: i128| Timespec {
+        tv_sec: nanos.div_euclid(SECOND) as _,
+        tv_nsec: nanos.rem_euclid(SECOND) as _,
+    };
+    let times =
+        Timestamps { last_access: time(member.accessed), last_modification: time(member.modified) };
+    Ok(fs::utimensat(dir, name, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}

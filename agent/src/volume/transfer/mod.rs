@@ -1,0 +1,327 @@
+//! This node's side of moves, clones, imports, exports and restores of volumes.
+//!
+//! Reads PersistentVolumes and Nodes, and writes none: the caller marks the volume before a
+//! transfer and switches it afterwards ([`skiff_api::volume_transfer`]). A request is only a
+//! prompt. Every change of data is checked against the volume's object, under a lock, so a late
+//! or repeated request destroys nothing.
+
+mod stream;
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{self, BufRead};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use anyhow::{Context, bail, ensure};
+use http_body_util::{BodyExt, Limited};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use kube::ResourceExt;
+use kube::api::ListParams;
+use skiff_api::volume::{is_home, size_limit};
+use skiff_api::volume_transfer::{Report, Transfer, blocked, copies};
+use skiff_client::Api;
+use tokio::runtime::Handle;
+use tokio::sync::OwnedMutexGuard;
+
+use super::local::Stored;
+use super::mounts::in_host_namespace;
+use super::{archive, blocking, mount_points, persistent};
+use crate::images::peers::ClusterPeers;
+
+pub(crate) use stream::{Pieces, Progress};
+
+/// Sends and receives this node's volumes.
+pub(crate) struct Transfers {
+    client: kube::Client,
+    peers: ClusterPeers,
+    node: String,
+    volumes_dir: PathBuf,
+    /// Locks of the volumes whose data is being changed.
+    locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+}
+
+/// The right to replace a volume's content.
+struct Permit {
+    volume: PersistentVolume,
+    transfer: Transfer,
+    lock: OwnedMutexGuard<()>,
+}
+
+impl Transfers {
+    pub(crate) fn new(client: kube::Client, node: &str, ca_pem: &str, data_dir: &Path) -> Self {
+        Self {
+            peers: ClusterPeers::new(client.clone(), node, ca_pem),
+            client,
+            node: node.to_owned(),
+            volumes_dir: persistent::volumes_dir(data_dir),
+            locks: Mutex::default(),
+        }
+    }
+
+    /// The approximate bytes of the volume on this node; zero only without any file.
+    pub(crate) async fn measure(&self, name: &str) -> anyhow::Result<u64> {
+        let stored = self.stored(name)?;
+        let measure = move || match stored.find()? {
+            Some(path) => in_host_namespace(|| archive::measure(&path)),
+            None => Ok(0),
+        };
+        Ok(blocking(measure).await?)
+    }
+
+    /// The archive of a volume of this node.
+    pub(crate) async fn export(self: &Arc<Self>, name: &str) -> anyhow::Result<Pieces> {
+        let (volume, stored) = (self.own_volume(name).await?, self.stored(name)?);
+        if matches!(Transfer::of(&volume), Some(Transfer::Clone { .. } | Transfer::Restore)) {
+            bail!(blocked(&volume).unwrap_or_default());
+        }
+        if let Some(local) = volume.spec.as_ref().and_then(|spec| spec.local.as_ref()) {
+            let is_here = skiff_files::is_same_place(Path::new(&local.path), stored.path());
+            ensure!(is_here, "volume lies in {}, outside the node's data directory", local.path);
+        }
+        let opened = stored.clone();
+        let root = blocking(move || open(&opened)).await?;
+        let (this, before) = (self.clone(), identity(root.as_ref())?);
+        // Files that vanish with their whole volume must not pass for files that a pod deleted.
+        let confirm = move || {
+            let now = Handle::current().block_on(this.own_volume(&volume.name_any()))?;
+            let is_same =
+                now.status == volume.status && identity(open(&stored)?.as_ref())? == before;
+            ensure!(is_same, "the volume was replaced or released meanwhile");
+            Ok(())
+        };
+        Ok(stream::pack(root, confirm))
+    }
+
+    /// Checks that `node` may read the volume `name` in order to fill the volume `target`.
+    pub(crate) async fn check_reader(
+        &self,
+        name: &str,
+        target: &str,
+        node: &str,
+    ) -> anyhow::Result<()> {
+        let target = self.volume(target).await?;
+        let source = source_for(&target, &self.node_named(node).await?);
+        ensure!(source.as_deref() == Some(name), "volume {name} is not going to node {node}");
+        if target.name_any() == name {
+            let stored = self.stored(name)?;
+            blocking(move || check_unused(&stored)).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies the data of a volume that is moved or cloned to this node.
+    pub(crate) async fn fetch(
+        self: &Arc<Self>,
+        name: &str,
+        transfer: &str,
+        progress: &Progress,
+    ) -> anyhow::Result<Report> {
+        let permit = self.permit(name, transfer).await?;
+        let source = source_for(&permit.volume, &self.node_named(&self.node).await?);
+        let source = source.with_context(|| format!("volume {name} is not coming to this node"))?;
+        let original = self.volume(&source).await?;
+        let nodes = Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await?;
+        let home = nodes.iter().find(|node| is_home(&original, node));
+        let home = home.with_context(|| format!("the node of volume {source} is gone"))?;
+        let copy = async {
+            let pieces = match home.name_any() == self.node {
+                true => self.export(&source).await?,
+                false => self.download(home, &source, name).await?,
+            };
+            self.fill(permit, pieces, progress).await
+        };
+        copy.await.with_context(|| format!("cannot copy from node {}", home.name_any()))
+    }
+
+    /// Makes an archive the content of a volume of this node.
+    pub(crate) async fn import(
+        self: &Arc<Self>,
+        name: &str,
+        transfer: &str,
+        overwrite: bool,
+        pieces: Pieces,
+        progress: &Progress,
+    ) -> anyhow::Result<Report> {
+        let permit = self.permit(name, transfer).await?;
+        let is_import = matches!(permit.transfer, Transfer::Import { .. } | Transfer::Restore);
+        ensure!(is_import, "volume {name} is not marked for an import");
+        self.own_volume(name).await?;
+        if !overwrite && self.measure(name).await? > 0 {
+            return Ok(Report::Kept);
+        }
+        self.fill(permit, pieces, progress).await
+    }
+
+    /// Deletes the copy that a move has left here.
+    pub(crate) async fn remove_copy(&self, name: &str) -> anyhow::Result<()> {
+        let (stored, lock) = (self.stored(name)?, self.lock(name).await);
+        let (volume, node) = (self.volume(name).await?, self.node_named(&self.node).await?);
+        ensure!(is_left_over(&volume, &node), "the data of volume {name} here is no spare copy");
+        let remove = move || {
+            let _lock = lock;
+            check_unused(&stored).and_then(|()| stored.remove())
+        };
+        Ok(blocking(remove).await?)
+    }
+
+    /// Unpacks beside the volume, and replaces its content if the transfer is still wanted.
+    async fn fill(
+        self: &Arc<Self>,
+        Permit { volume, transfer, lock }: Permit,
+        pieces: Pieces,
+        progress: &Progress,
+    ) -> anyhow::Result<Report> {
+        let (this, stored) = (self.clone(), self.stored(&volume.name_any())?);
+        let fill = move |archive: &mut dyn BufRead| -> anyhow::Result<()> {
+            let _lock = lock;
+            check_unused(&stored)?;
+            let staged = stored.stage(size_limit(&volume))?;
+            let path = staged.path();
+            let root = in_host_namespace(|| File::open(path))?;
+            archive::unpack(archive, &root)?;
+            // Only a descriptor that is older than a failed write is sure to learn of it.
+            rustix::fs::syncfs(root)?;
+            Handle::current().block_on(this.marked(&volume.name_any(), &transfer.to_string()))?;
+            check_unused(&stored)?;
+            Ok(staged.commit()?)
+        };
+        stream::read(pieces, progress, fill).await?;
+        Ok(Report::Done(progress.load(Ordering::Relaxed)))
+    }
+
+    async fn download(&self, home: &Node, name: &str, target: &str) -> anyhow::Result<Pieces> {
+        let path = format!("/localVolumes/{name}/tar?target={target}");
+        let (head, body) = self.peers.get(home, &path).await?.into_parts();
+        if head.status.is_success() {
+            return Ok(stream::from_node(body));
+        }
+        ensure!(head.status != http::StatusCode::NOT_FOUND, "its Skiff is too old; upgrade it");
+        let said =
+            tokio::time::timeout(stream::SILENCE, Limited::new(body, 4096).collect()).await?;
+        let said = said.map(|said| said.to_bytes()).unwrap_or_default();
+        bail!("{}", String::from_utf8_lossy(&said))
+    }
+
+    async fn permit(&self, name: &str, transfer: &str) -> anyhow::Result<Permit> {
+        let lock = self.lock(name).await;
+        let (volume, transfer) = self.marked(name, transfer).await?;
+        Ok(Permit { volume, transfer, lock })
+    }
+
+    /// The volume, if it is marked for this transfer.
+    async fn marked(
+        &self,
+        name: &str,
+        asked: &str,
+    ) -> anyhow::Result<(PersistentVolume, Transfer)> {
+        let volume = self.volume(name).await?;
+        let transfer = Transfer::of(&volume).filter(|found| found.to_string() == asked);
+        Ok((volume, transfer.context("another command has cancelled or taken over the transfer")?))
+    }
+
+    async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            locks.entry(name.to_owned()).or_default().clone()
+        };
+        lock.lock_owned().await
+    }
+
+    async fn own_volume(&self, name: &str) -> anyhow::Result<PersistentVolume> {
+        let (volume, node) = (self.volume(name).await?, self.node_named(&self.node).await?);
+        ensure!(is_home(&volume, &node), "volume {name} is not on node {}", self.node);
+        Ok(volume)
+    }
+
+    async fn volume(&self, name: &str) -> anyhow::Result<PersistentVolume> {
+        self.stored(name)?;
+        let volumes = Api::<PersistentVolume>::all(self.client.clone());
+        volumes.get(name).await.with_context(|| format!("cannot read volume {name}"))
+    }
+
+    async fn node_named(&self, name: &str) -> anyhow::Result<Node> {
+        let nodes = Api::<Node>::all(self.client.clone());
+        nodes.get(name).await.with_context(|| format!("cannot read node {name}"))
+    }
+
+    fn stored(&self, name: &str) -> io::Result<Stored> {
+        Stored::named(name, &self.volumes_dir)
+    }
+}
+
+/// The name of the volume that `node` may copy into `volume`.
+fn source_for(volume: &PersistentVolume, node: &Node) -> Option<String> {
+    match (Transfer::of(volume)?, is_home(volume, node)) {
+        (Transfer::Move { to, .. }, false) if to == node.name_any() => Some(volume.name_any()),
+        (Transfer::Clone { source }, true) => Some(source),
+        _ => None,
+    }
+}
+
+/// Whether the volume's data on `node` is a copy that nothing needs.
+fn is_left_over(volume: &PersistentVolume, node: &Node) -> bool {
+    let is_needed = is_home(volume, node) || source_for(volume, node).is_some();
+    !is_needed && copies(volume).contains(&node.name_any().as_str())
+}
+
+/// Refuses a volume that is set up for a pod, even one that was deleted by force.
+fn check_unused(stored: &Stored) -> io::Result<()> {
+    if fs::exists(stored.path())? && stored.is_used() {
+        return Err(io::Error::other(
+            "a pod still uses the volume; delete it, and wait for its end",
+        ));
+    }
+    Ok(())
+}
+
+/// The directory of a volume; `None` if no pod has used it yet.
+fn open(stored: &Stored) -> io::Result<Option<File>> {
+    let Some(path) = stored.find()? else { return Ok(None) };
+    in_host_namespace(|| {
+        let path = path.canonicalize()?;
+        match mount_points::below(&path)?.into_iter().find(|row| row.0 != path) {
+            Some(row) => Err(io::Error::other(format!("unmount {} first", row.0.display()))),
+            None => File::open(path).map(Some),
+        }
+    })
+}
+
+fn identity(dir: Option<&File>) -> io::Result<Option<(u64, u64)>> {
+    dir.map(|dir| dir.metadata().map(|meta| (meta.dev(), meta.ino()))).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
+    use skiff_api::volume_transfer::{COPIES, TRANSFER};
+
+    use super::*;
+    use crate::pod::testing::typed;
+
+    #[test]
+    fn the_volume_decides_which_node_reads_and_deletes() {
+        for (transfer, node, source, may_delete) in [
+            ("", "home", None, false),
+            ("", "listed", None, true),
+            ("", "other", None, false),
+            ("move:listed:1", "listed", Some("v"), false),
+            ("move:other:1", "listed", None, true),
+            ("move:home:1", "home", None, false),
+            ("clone:old", "home", Some("old"), false),
+            ("clone:old", "other", None, false),
+            ("import:1", "home", None, false),
+        ] {
+            let volume: PersistentVolume = typed(json!({"metadata": {"name": "v", "annotations": {
+                PROVISIONED_BY: SHARED_PROVISIONER, HOME: "home", COPIES: "home,listed", TRANSFER: transfer,
+            }}}));
+            let object: Node = typed(json!({"metadata": {"name": node}}));
+            assert_eq!(source_for(&volume, &object).as_deref(), source, "{transfer} {node}");
+            assert_eq!(is_left_over(&volume, &object), may_delete, "{transfer} {node}");
+        }
+    }
+}
