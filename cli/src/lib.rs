@@ -9,3 +9,4 @@
 mod manual;
 pub mod skiff;
 pub mod skiffctl;
+mod volumes;

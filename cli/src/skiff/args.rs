@@ -442,6 +442,7 @@ pub enum TokenCommand {
 
 /// `skiff backup`.
 #[derive(Debug, Args)]
+#[command(arg = super::backup::volumes_flag())]
 pub struct BackupArgs {
     /// The file to write; an existing one is replaced only by a complete backup
     pub file: PathBuf,

@@ -6,25 +6,39 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use clap::{Arg, ArgAction, ArgMatches};
 use futures::AsyncReadExt;
 use kube::Client;
 
 use super::args::BackupArgs;
-use super::token;
+use super::{token, volume_backup};
+
+const VOLUMES: &str = "volumes";
+
+/// The flag `--volumes`. It is no field of `BackupArgs`, which other crates build by literal.
+pub(super) fn volumes_flag() -> Arg {
+    let flag = Arg::new(VOLUMES).long(VOLUMES).action(ArgAction::SetTrue);
+    flag.help("Include the files of all local and shared volumes")
+}
 
 /// Requests a backup from the API server, verifies it, and moves it to its
 /// final name.
-pub(super) async fn run(args: BackupArgs) -> anyhow::Result<()> {
+pub(super) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<()> {
     let client = token::client(&args.master.kubeconfig())?;
     let mut name = args.file.clone().into_os_string();
     name.push(".part");
     let part = PathBuf::from(name);
-    let fetched = fetch(&client, &part).await.and_then(|bytes| {
+    let fetched = async {
+        let mut bytes = fetch(&client, &part).await?;
         let contents = skiff_store::inspect(&part).context("the backup did not arrive whole")?;
+        if skiff.subcommand().is_some_and(|(_, flags)| flags.get_flag(VOLUMES)) {
+            // The open file outlives its name.
+            bytes = volume_backup::write(&client, File::open(&part)?, create(&part)?).await?;
+        }
         skiff_files::rename(&part, &args.file)?;
-        Ok((bytes, contents))
-    });
-    let (bytes, contents) = match fetched {
+        anyhow::Ok((bytes, contents))
+    };
+    let (bytes, contents) = match fetched.await {
         Ok(fetched) => fetched,
         Err(error) => {
             // The first error is the useful one.

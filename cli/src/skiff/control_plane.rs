@@ -27,6 +27,7 @@ use super::ranges::Ranges;
 use super::recovery_hint::RecoveryHint;
 use super::store_marker::{self, Backend, store_dir};
 use super::supervise::Supervisor;
+use super::volume_restore;
 
 /// File in the data directory of a master whose cluster has IPv6 as its primary family.
 /// The store knows that too, but opens only with the master's address.
@@ -165,6 +166,7 @@ impl ControlPlane {
             cluster_domain: config.cluster_domain.clone(),
             masters: Vec::new(),
         };
+        volume_restore::hold(data_dir, &store).await?;
         config.bundled = skiff_gateway_control::bundled;
         let api = skiff_apiserver::serve_with(config, limits, pki, store.clone()).await?;
         Ok(Self { api: Arc::new(api), info, store, backend, data_dir: data_dir.to_owned() })
@@ -184,6 +186,7 @@ impl ControlPlane {
         }
         store_marker::write(&common.data_dir, self.backend, &self.store)?;
         self.api.register();
+        volume_restore::spawn(&common.data_dir, &self.api, supervisor)?;
         let leader = Leader {
             api: self.api.clone(),
             info: self.info.clone(),

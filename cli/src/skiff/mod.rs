@@ -54,6 +54,8 @@ mod lab_export;
 mod member;
 mod restore;
 mod token;
+mod volume_backup;
+mod volume_restore;
 
 use std::ffi::OsStr;
 use std::io::Write;
@@ -127,7 +129,7 @@ fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Token(args) => wait_for("warn", token::run(args)),
         Command::Member(args) => wait_for("warn", member::run(args)),
         Command::Status(args) => wait_for("warn", member::status(args)),
-        Command::Backup(args) => wait_for("warn", backup::run(args)),
+        Command::Backup(args) => wait_for("warn", backup::run(args, matches)),
         Command::Restore(args) => restore::run(&args),
         Command::Lab(args) => return lab::run(args),
         Command::Check(args) => return wait_for("error", check::run(args)),

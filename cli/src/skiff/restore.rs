@@ -3,7 +3,7 @@
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use skiff_apiserver::pki;
@@ -12,13 +12,51 @@ use skiff_store::{BackupError, StoreConfig};
 use super::args::RestoreArgs;
 use super::preflight::DataDir;
 use super::store_marker::{self, store_dir, sync_dir};
+use super::{volume_backup, volume_restore};
 
 /// Restores `args.file` into `args.data_dir`, which must not contain a store.
 pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
-    let file = &args.file;
-    skiff_store::inspect(file).with_context(|| format!("cannot restore {}", file.display()))?;
+    let failed = || format!("cannot restore {}", args.file.display());
+    let has_volumes = volume_backup::has_volumes(&args.file);
+    if !has_volumes {
+        skiff_store::inspect(&args.file).with_context(failed)?;
+    }
     let locked = DataDir::take(&args.data_dir)?;
-    let data_dir = locked.path.clone();
+    let store = store_dir(&locked.path);
+    if skiff_files::data_dir::holds_store(&locked.path) && !store.join("RESTORING").exists() {
+        return Err(occupied(&store));
+    }
+    let [archives, older] = volume_restore::dirs(&locked.path);
+    skiff_files::remove_tree(&archives).and_then(|()| skiff_files::remove_tree(&older))?;
+    if !has_volumes {
+        return restore_objects(args, &args.file, locked.path.clone());
+    }
+    // Volumes first: a store without their archives would start pods on empty ones.
+    let objects = volume_backup::split(&args.file, &archives).with_context(failed);
+    let restored = objects.and_then(|objects| restore_objects(args, &objects, locked.path.clone()));
+    if restored.is_err() && !skiff_files::data_dir::holds_store(&locked.path) {
+        skiff_files::remove_tree(&archives)?;
+    }
+    restored?;
+    println!(
+        "skiff: {} volumes go back to their nodes once the cluster runs; one that still has files \
+         keeps them. `skiffctl volume ls -A` shows which ones wait",
+        volume_restore::names(&archives)?.len()
+    );
+    Ok(())
+}
+
+fn occupied(store: &Path) -> anyhow::Error {
+    anyhow::anyhow!(
+        "{} holds a store already; move its content away, or choose another directory with \
+         --data-dir",
+        store.display()
+    )
+}
+
+/// Creates keys and store from the plain backup `objects`.
+fn restore_objects(args: &RestoreArgs, objects: &Path, data_dir: PathBuf) -> anyhow::Result<()> {
+    let file = &args.file;
     let own = pki::dir(&data_dir);
     let keys = match &args.pki {
         // An interrupted restore has copied them.
@@ -58,7 +96,7 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let restored = skiff_store::restore_with_keys(
         &config,
         &other_keys,
-        file,
+        objects,
         store_marker::used_revision(&data_dir),
     );
     if restored.is_err() && keys != &own {
@@ -69,11 +107,7 @@ pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         store_marker::remove(&data_dir).context("cannot remove store.json")?;
     }
     let contents = restored.map_err(|error| match error {
-        BackupError::Exists(dir) => anyhow::anyhow!(
-            "{} holds a store already; move its content away, or choose another directory with \
-             --data-dir",
-            dir.display()
-        ),
+        BackupError::Exists(dir) => occupied(&dir),
         BackupError::Key => anyhow::anyhow!(
             "{} was made under another sealing key than {}; use a copy of pki from its cluster that \
              is newer than the last `skiff key rotate` before the backup",
@@ -181,6 +215,7 @@ mod tests {
         let foreign = other.path().join("pki");
         refused(args(&backup, &target, Some(&foreign)), "another sealing key");
         refused(args(&backup, old.path(), None), "holds a store already");
+        skiff_files::remove_tree(&old.path().join("store")).unwrap();
         refused(args(&backup, old.path(), Some(&foreign)), "exists already");
         refused(args(&backup, old.path(), Some(&foreign)), "move it away and keep it");
         assert!(!store_marker::has_cluster(&target));

@@ -21,7 +21,7 @@ use super::discover::encode;
 use super::errors::{Failures, is_conflict, is_not_found, status};
 use super::select::Selector;
 use super::write::suffix;
-use super::{duration, target, wait};
+use super::{duration, target, volume, wait};
 
 /// Time between two attempts to evict a pod that a budget protects.
 const RETRY: Duration = Duration::from_secs(5);
@@ -89,7 +89,12 @@ pub(super) async fn run(session: &Session, args: DrainArgs) -> anyhow::Result<()
     let mut failures = Failures::default();
     for node in &nodes {
         match tokio::time::timeout(limit, evict_all(session, &args, node.name())).await {
-            Ok(Ok(())) => println!("{} drained{}", node.shown(), suffix(args.dry_run)),
+            Ok(Ok(())) => {
+                println!("{} drained{}", node.shown(), suffix(args.dry_run));
+                if let Some(hint) = volume::hint(session, node.name()).await {
+                    warn(&hint);
+                }
+            }
             Ok(Err(error)) => {
                 failures.add(anyhow!("unable to drain node {:?}: {error:#}", node.name()));
             }

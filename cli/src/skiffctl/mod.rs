@@ -63,6 +63,7 @@ mod taint;
 mod top;
 mod trace;
 mod version;
+mod volume;
 mod wait;
 mod why;
 mod why_connect;

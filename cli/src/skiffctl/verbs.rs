@@ -124,6 +124,8 @@ verbs! {
     Taint(taint::TaintArgs) => taint::run,
     /// Build, load, list and remove images
     Image(image::ImageArgs) => image::run,
+    /// List, export, import and move volumes
+    Volume(volume::VolumeArgs) => volume::run,
     /// List services and print their URLs
     Service(service::ServiceArgs) => service::run,
 

@@ -1,0 +1,166 @@
+//! Requests for a volume's data, through the API server to the agent of a node.
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use futures::TryStreamExt;
+use http::{Request, Response, header, request};
+use http_body_util::BodyExt;
+use hyper_util::rt::TokioIo;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use kube::client::Body;
+use kube::{Client, ResourceExt};
+use serde_json::Value;
+use skiff_api::volume_transfer::{Report, TRAILER_BYTES, Transfer, url};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::time::timeout;
+use tokio_util::io::StreamReader;
+
+/// Silence after which an agent counts as gone. One that works reports twice a second.
+const SILENCE: Duration = Duration::from_secs(60);
+
+/// Receives the number of bytes so far.
+type Progress<'a> = &'a (dyn Fn(u64) + Sync);
+
+/// One volume on one node.
+pub(crate) struct Agent {
+    client: Client,
+    node: String,
+    volume: String,
+}
+
+impl Agent {
+    /// Refuses a node that is not ready, for which each request would take long to fail.
+    pub(crate) fn new(
+        client: &Client,
+        node: &Node,
+        volume: &PersistentVolume,
+    ) -> anyhow::Result<Self> {
+        ensure!(skiff_api::node::is_ready(node), "node {} is not ready", node.name_any());
+        Ok(Self { client: client.clone(), node: node.name_any(), volume: volume.name_any() })
+    }
+
+    /// The approximate size of the data; zero only without any file.
+    pub(crate) async fn usage(&self) -> anyhow::Result<u64> {
+        self.run(Request::get(self.url("/usage", None)), &|_| {}).await
+    }
+
+    /// Lets the node copy the volume from its present one, durably. Returns the bytes.
+    pub(crate) async fn fetch(
+        &self,
+        transfer: &Transfer,
+        progress: Progress<'_>,
+    ) -> anyhow::Result<u64> {
+        self.run(Request::put(self.url("/fetch", Some(transfer))), progress).await
+    }
+
+    /// Deletes the copy that a move has left on the node.
+    pub(crate) async fn remove_copy(&self) -> anyhow::Result<()> {
+        self.run(Request::delete(self.url("/copy", None)), &|_| {}).await.map(drop)
+    }
+
+    /// Writes the volume as a tar. Returns its length.
+    pub(crate) async fn export(
+        &self,
+        out: &mut dyn Write,
+        progress: Progress<'_>,
+    ) -> anyhow::Result<u64> {
+        let response = self.send(Request::get(self.url("/tar", None))).await?;
+        let mut pieces = response.into_body().into_data_stream();
+        let (mut held, mut written) = (Vec::<u8>::new(), 0);
+        while let Ok(Ok(Some(piece))) = timeout(SILENCE, pieces.try_next()).await {
+            held.extend_from_slice(&piece);
+            let ready = held.len().saturating_sub(TRAILER_BYTES);
+            out.write_all(&held[..ready])?;
+            held.drain(..ready);
+            written += ready as u64;
+            progress(written);
+        }
+        match serde_json::from_slice(&held) {
+            Ok(Report::Done(sent)) if sent == written => Ok(written),
+            Ok(Report::Failed(why)) => bail!("node {}: {why}", self.node),
+            _ => Err(self.lost()),
+        }
+    }
+
+    /// Makes an archive the volume's content. Returns its length; `None` if the volume has data
+    /// and keeps it.
+    pub(crate) async fn import(
+        &self,
+        transfer: &Transfer,
+        overwrite: bool,
+        mut archive: impl AsyncRead + Unpin,
+        progress: Progress<'_>,
+    ) -> anyhow::Result<Option<u64>> {
+        let url = format!("{}&overwrite={overwrite}", self.url("/import", Some(transfer)));
+        let request = Request::post(url).header(header::CONNECTION, "Upgrade");
+        let response = self.send(request.header(header::UPGRADE, "tcp")).await?;
+        let (input, mut output) =
+            tokio::io::split(TokioIo::new(hyper::upgrade::on(response).await?));
+        let send = async {
+            let mut buffer = vec![0; 256 << 10];
+            // If the node stops reading, its report has the reason.
+            while let count @ 1.. = archive.read(&mut buffer).await? {
+                if output.write_all(&buffer[..count]).await.is_err() {
+                    break;
+                }
+            }
+            let _ = output.shutdown().await;
+            std::io::Result::Ok(())
+        };
+        tokio::select! {
+            Err(error) = send => Err(anyhow!("cannot read the archive: {error}")),
+            result = self.follow(input, progress) => result,
+        }
+    }
+
+    async fn run(&self, request: request::Builder, progress: Progress<'_>) -> anyhow::Result<u64> {
+        let answer = self.send(request).await?.into_body().into_data_stream();
+        let answer = StreamReader::new(TryStreamExt::map_err(answer, std::io::Error::other));
+        self.follow(answer, progress).await?.context("the volume has data already")
+    }
+
+    /// Reads reports up to the last one.
+    async fn follow(
+        &self,
+        answer: impl AsyncRead + Unpin,
+        progress: Progress<'_>,
+    ) -> anyhow::Result<Option<u64>> {
+        let mut lines = BufReader::new(answer).lines();
+        while let Ok(Ok(Some(line))) = timeout(SILENCE, lines.next_line()).await {
+            match serde_json::from_str(&line) {
+                Ok(Report::Progress(bytes)) => progress(bytes),
+                Ok(Report::Done(bytes)) => return Ok(Some(bytes)),
+                Ok(Report::Kept) => return Ok(None),
+                Ok(Report::Failed(why)) => bail!("node {}: {why}", self.node),
+                _ => break,
+            }
+        }
+        Err(self.lost())
+    }
+
+    async fn send(&self, request: request::Builder) -> anyhow::Result<Response<Body>> {
+        let request = request.body(Body::empty())?;
+        let response =
+            timeout(SILENCE, self.client.send(request)).await.map_err(|_| self.lost())??;
+        match response.status().as_u16() {
+            101 | 200 => return Ok(response),
+            404 => bail!("node {} cannot transfer volumes; upgrade Skiff there", self.node),
+            _ => {}
+        }
+        // The API server answers with a Status, the agent with text.
+        let body = response.into_body().collect_bytes().await?;
+        let status: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let text = String::from_utf8_lossy(&body);
+        bail!("node {}: {}", self.node, status["message"].as_str().unwrap_or(&text))
+    }
+
+    fn url(&self, action: &str, transfer: Option<&Transfer>) -> String {
+        url(&self.node, &self.volume, action, transfer)
+    }
+
+    fn lost(&self) -> anyhow::Error {
+        anyhow!("the connection to node {} broke", self.node)
+    }
+}

@@ -1,0 +1,102 @@
+//! Local and shared volumes as `skiffctl volume`, `skiff backup` and a restore see them: their
+//! objects here, and their data in `agent`.
+
+mod agent;
+
+use anyhow::{Context, ensure};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use kube::api::{ListParams, PostParams};
+use kube::{Client, ResourceExt};
+use skiff_api::volume::{HOME, LOCAL_VOLUMES_DIR, home, is_home};
+use skiff_api::volume_transfer::{TRANSFER, Transfer};
+use skiff_client::Api;
+
+pub(crate) use agent::Agent;
+
+const HOSTNAME: &str = "kubernetes.io/hostname";
+
+/// The volumes whose data Skiff keeps on a node.
+pub(crate) async fn list(client: &Client) -> anyhow::Result<Vec<PersistentVolume>> {
+    let all = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await?;
+    Ok(all.into_iter().filter(|volume| home(volume).is_some()).collect())
+}
+
+pub(crate) async fn nodes(client: &Client) -> anyhow::Result<Vec<Node>> {
+    Ok(Api::<Node>::all(client.clone()).list(&ListParams::default()).await?)
+}
+
+/// The node that has the volume's data.
+pub(crate) fn home_among<'a>(
+    volume: &PersistentVolume,
+    nodes: &'a [Node],
+) -> anyhow::Result<&'a Node> {
+    nodes.iter().find(|node| is_home(volume, node)).with_context(|| {
+        format!(
+            "node {} of {} has left the cluster",
+            home(volume).unwrap_or_default(),
+            shown(volume)
+        )
+    })
+}
+
+/// Namespace and name of the volume's claim, unless that is gone.
+pub(crate) fn claim(volume: &PersistentVolume) -> Option<(&str, &str)> {
+    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref().filter(|_| phase != Some("Released"))?;
+    Some((claim.namespace.as_deref()?, claim.name.as_deref()?))
+}
+
+/// The volume as messages name it.
+pub(crate) fn shown(volume: &PersistentVolume) -> String {
+    match claim(volume) {
+        Some((namespace, name)) => format!("claim {namespace}/{name}"),
+        None => format!("volume {}", volume.name_any()),
+    }
+}
+
+/// Changes a volume atomically: `change` sees the very state that it replaces.
+pub(crate) async fn update(
+    client: &Client,
+    name: &str,
+    change: impl Fn(&mut PersistentVolume) -> anyhow::Result<()>,
+) -> anyhow::Result<PersistentVolume> {
+    let api = Api::<PersistentVolume>::all(client.clone());
+    loop {
+        let mut volume = api.get(name).await?;
+        change(&mut volume)?;
+        match api.replace(name, &PostParams::default(), &volume).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            replaced => return Ok(replaced?),
+        }
+    }
+}
+
+/// Lets pods use the volume again, if `transfer` is still the one that it waits for.
+pub(crate) fn unmark(volume: &mut PersistentVolume, transfer: &Transfer) -> anyhow::Result<()> {
+    let is_current = Transfer::of(volume).as_ref() == Some(transfer);
+    ensure!(is_current, "another command has cancelled or taken over the transfer");
+    volume.annotations_mut().remove(TRANSFER);
+    Ok(())
+}
+
+/// Makes the object say that the data is on `node`.
+pub(crate) fn relocate(volume: &mut PersistentVolume, node: &Node) -> anyhow::Result<()> {
+    let name = node.name_any();
+    let dir = node.annotations().get(LOCAL_VOLUMES_DIR);
+    let dir = dir.with_context(|| format!("node {name} keeps no volumes"))?;
+    let path = format!("{dir}/{}", volume.name_any());
+    if let Some(home) = volume.annotations_mut().get_mut(HOME) {
+        home.clone_from(&name);
+    }
+    let spec = volume.spec.get_or_insert_default();
+    if let Some(local) = &mut spec.local {
+        local.path = path;
+    }
+    let required = spec.node_affinity.iter_mut().flat_map(|affinity| &mut affinity.required);
+    let terms = required.flat_map(|required| &mut required.node_selector_terms);
+    let rules = terms.flat_map(|term| &mut term.match_expressions).flatten();
+    for rule in rules.filter(|rule| rule.key == HOSTNAME) {
+        rule.values = Some(vec![node.labels().get(HOSTNAME).unwrap_or(&name).clone()]);
+    }
+    Ok(())
+}
