@@ -38,5 +38,6 @@ mod storage_examples;
 mod strategies;
 mod traffic;
 mod upgrade;
+mod volume_moves;
 mod volumes;
 mod week;

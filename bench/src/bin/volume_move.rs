@@ -1,0 +1,95 @@
+//! Volume benchmark: `skiffctl volume move` beside `tar | nc` between the same two nodes of a lab.
+//!
+//! Both read from the page cache and end when the copy is durable: `tar | nc` after a `sync`, the
+//! move when it reports the switch. Deleting the old data counts for neither.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use clap::Parser;
+use serde_json::json;
+use skiff_bench::report;
+use skiff_tests::{Lab, eventually, run, skiffctl, words};
+
+const PORT: u16 = 7070;
+
+#[derive(Parser)]
+struct Args {
+    /// Number of moves of each volume
+    #[arg(long, default_value_t = 5)]
+    rounds: usize,
+    /// Size of the large file in MiB; the small files together have a fifth of it
+    #[arg(long, default_value_t = 1000)]
+    size: u64,
+}
+
+fn main() -> anyhow::Result<()> {
+    let args = Args::parse();
+    let lab = Lab::up(2);
+    report::head();
+    for (claim, files, kib) in [("large", 1, args.size << 10), ("small", args.size * 25, 8)] {
+        let name = provision(&lab, claim);
+        let dir = |node: &str| lab.path().join(node).join("volumes").join(&name);
+        let (mut from, mut to) = ("node-1", "node-2");
+        let fill = format!("head -c {}K /dev/urandom | split -a 5 -b {kib}K", files * kib);
+        shell(&lab, from, &dir(from), &fill);
+        let (mut moves, mut pipes) = (Vec::new(), Vec::new());
+        for _ in 0..args.rounds {
+            shell(&lab, from, &dir(from), "tar -c . | wc -c; sync");
+            pipes.push(time_pipe(&lab, from, to, &dir(from))?);
+            shell(&lab, from, &dir(from), "sync");
+            moves.push(time_move(&lab, claim, to)?);
+            (from, to) = (to, from);
+        }
+        let (moved, piped) = (report::spread(&mut moves).1, report::spread(&mut pipes).1);
+        let measured = format!("{moved:.2} s; `tar \\| nc` {piped:.2} s; {:.2}", piped / moved);
+        report::row(&format!("move of {files} × {kib} KiB"), &measured, "0.8 of its speed");
+    }
+    Ok(())
+}
+
+/// Creates an empty volume on node-1, and returns its name.
+fn provision(lab: &Lab, claim: &str) -> String {
+    lab.apply(&[json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": claim},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "9Gi"}}},
+    })]);
+    let import = format!("volume import {claim} --node node-1");
+    run(skiffctl(&lab.kubeconfig(), &words(&import)), Some(&"\0".repeat(1024))).ok();
+    lab.kubectl(&["get", "pvc", claim, "-o=jsonpath={.spec.volumeName}"]).ok()
+}
+
+fn shell(lab: &Lab, node: &str, dir: &Path, script: &str) -> String {
+    lab.exec(node, &["sh", "-ec", &format!("cd \"$0\"; {script}"), &dir.to_string_lossy()]).ok()
+}
+
+fn time_move(lab: &Lab, claim: &str, to: &str) -> anyhow::Result<f64> {
+    let mut command = skiffctl(&lab.kubeconfig(), &["volume", "move", claim, "--to", to]);
+    let start = Instant::now();
+    let mut moving = command.stdout(Stdio::piped()).spawn()?;
+    let line = moving.stdout.as_mut().and_then(|out| BufReader::new(out).lines().next());
+    let seconds = start.elapsed().as_secs_f64();
+    ensure!(moving.wait()?.success(), "the move failed: {line:?}");
+    Ok(seconds)
+}
+
+/// The shells read the clock, so that their own start does not count.
+fn time_pipe(lab: &Lab, from: &str, to: &str, source: &Path) -> anyhow::Result<f64> {
+    let copy = tempfile::tempdir_in(lab.path())?;
+    let address = "-o=jsonpath={.status.addresses[?(@.type==\"InternalIP\")].address}";
+    let address = lab.kubectl(&["get", "node", to, address]).ok();
+    let receive = format!("nc -dl {PORT} | tar -x; sync -f .; date +%s.%N");
+    let (start, end) = std::thread::scope(|scope| {
+        let end = scope.spawn(|| shell(lab, to, copy.path(), &receive));
+        let listens = format!("ss -ltn | grep :{PORT}");
+        eventually("nc", Duration::from_secs(10), || {
+            lab.exec(to, &["sh", "-c", &listens]).result()
+        });
+        let send = format!("date +%s.%N; tar -c . | nc -N {address} {PORT}");
+        (shell(lab, from, source, &send), end.join().unwrap_or_default())
+    });
+    Ok(end.parse::<f64>()? - start.parse::<f64>()?)
+}

@@ -1,0 +1,227 @@
+//! The data of volumes through `skiffctl volume`, faults, and a backup, on a lab of two nodes.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::json;
+use skiff_tests::{Lab, Output, Shared, SmallDisk, eventually, run, skiff, skiffctl, step, words};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const NODES: [&str; 2] = ["node-1", "node-2"];
+const LIST: &str = "find . -printf '%p %y %m %U %n %T@\\n' -type f -exec cksum {} + | sort | cksum";
+
+static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
+
+fn shell(dir: &Path, script: &str) -> String {
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).current_dir(dir);
+    run(command, None).ok()
+}
+
+/// A claim with imported files, at first on node-1.
+struct Volume<'a> {
+    lab: &'a Lab,
+    claim: &'static str,
+    name: String,
+    /// Has `in.tgz`; commands run here.
+    scratch: tempfile::TempDir,
+    listed: String,
+}
+
+impl<'a> Volume<'a> {
+    fn new(lab: &'a Lab, claim: &'static str, class: &str) -> Self {
+        lab.apply(&[json!({
+            "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": claim},
+            "spec": {"storageClassName": class, "accessModes": ["ReadWriteOnce"],
+                     "resources": {"requests": {"storage": "1Gi"}}},
+        })]);
+        let scratch = tempfile::tempdir().unwrap();
+        let make = "mkdir in; cd in; seq 200000 | split -l 400; echo kept > file; chown 7 file";
+        let listed =
+            shell(scratch.path(), &format!("{make}; tar -H posix -czf ../in.tgz .; {LIST}"));
+        let mut volume = Self { lab, claim, name: String::new(), scratch, listed };
+        volume.ctl("import", "in.tgz").ok();
+        volume.ctl("move", "--to node-1").ok();
+        volume.name = lab.kubectl(&["get", "pvc", claim, "-o=jsonpath={.spec.volumeName}"]).ok();
+        volume.assert_only_on("node-1");
+        volume
+    }
+
+    fn command(&self, action: &str, rest: &str) -> Command {
+        let line = format!("volume {action} {} {rest}", self.claim);
+        let mut command = skiffctl(&self.lab.kubeconfig(), &words(line.trim()));
+        command.current_dir(self.scratch.path());
+        command
+    }
+
+    fn ctl(&self, action: &str, rest: &str) -> Output {
+        run(self.command(action, rest), None)
+    }
+
+    fn dir(&self, node: &str) -> PathBuf {
+        self.lab.path().join(node).join("volumes").join(&self.name)
+    }
+
+    #[track_caller]
+    fn assert_only_on(&self, node: &str) {
+        assert_eq!(shell(&self.dir(node), LIST), self.listed);
+        let found = shell(&self.lab.path(), &format!("echo */volumes/{}*", self.name));
+        assert_eq!(found, format!("{node}/volumes/{}", self.name));
+        let rows =
+            run(skiffctl(&self.lab.kubeconfig(), &["volume", "ls", "--node", node]), None).ok();
+        assert!(
+            rows.lines().any(|row| row.contains(&self.name) && row.ends_with("Bound")),
+            "{rows}"
+        );
+    }
+
+    /// Creates a pod that fails without the data.
+    fn add_pod(&self, node: Option<&str>) {
+        self.lab.apply(&[json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": self.claim},
+            "spec": {
+                "nodeName": node, "restartPolicy": "Never", "terminationGracePeriodSeconds": 1,
+                "containers": [{
+                    "name": "c", "image": "skiff-example/busybox", "imagePullPolicy": "Never",
+                    "command": ["sh", "-c", "cat /data/file && sleep 3600"],
+                    "volumeMounts": [{"name": "v", "mountPath": "/data"}],
+                }],
+                "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": self.claim}}],
+            },
+        })]);
+    }
+
+    fn wait_for_pod(&self, verb: &str, text: &str) {
+        let pod = format!("pod/{}", self.claim);
+        self.lab.wait(text, LIMIT, &[verb, &pod], |said| said.contains(text));
+    }
+}
+
+#[test]
+fn faults_during_a_move_lose_nothing() {
+    let lab = LAB.get();
+    let volume = Volume::new(&lab, "faults", "local");
+
+    step("a full disk");
+    let disk = SmallDisk::mount(&lab.path().join("node-2/volumes"), 1);
+    let refused = volume.ctl("move", "--to node-2").refused();
+    assert!(refused.contains("No space left"), "{refused}");
+    volume.assert_only_on("node-1");
+    drop(disk);
+
+    let [mut old, mut new] = NODES;
+    let all = "skiffctl old new master-1";
+    let in_copy = all.split(' ').map(|victim| ("copy", victim));
+    for (moment, victims) in in_copy.chain(["mark", "switch", "removal"].map(|one| (one, all))) {
+        step(&format!("kill -9 of {victims} at the {moment}"));
+        let victims = victims.replace("old", old).replace("new", new);
+        let machines: Vec<&str> = victims.split(' ').filter(|one| *one != "skiffctl").collect();
+        let to = format!("--to {new}");
+        let mut command = volume.command("move", &to);
+        let mut moving = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        // Its first line precedes the mark. A kill that comes late must do no harm either.
+        moving.stderr.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let is_reached = || match moment {
+            "copy" => volume.dir(new).with_extension("new").join("xaa").exists(),
+            "switch" => volume.dir(new).exists(),
+            "removal" => !volume.dir(old).join("xaa").exists(),
+            _ => lab.kubectl(&["describe", "pv", &volume.name]).ok().contains("skiff.dev/copies"),
+        };
+        while !is_reached() && moving.try_wait().unwrap().is_none() {
+            std::thread::sleep(Duration::from_micros(200));
+        }
+        if victims.contains("skiffctl") {
+            moving.kill().unwrap();
+        }
+        for machine in &machines {
+            let pid = std::fs::read_to_string(lab.path().join(format!("{machine}.pid"))).unwrap();
+            let pid = pid.split_whitespace().next().unwrap().parse().unwrap();
+            kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
+        }
+        moving.wait().unwrap();
+        for action in ["kill", "start"].into_iter().filter(|_| !machines.is_empty()) {
+            lab.lab(&[&[action], machines.as_slice()].concat()).ok();
+        }
+        eventually("the second run", LIMIT, || volume.ctl("move", &to).result());
+        volume.assert_only_on(new);
+        (old, new) = (new, old);
+    }
+
+    step("moves at the same time");
+    let moves = [new, new, old].map(|to| volume.command("move", &format!("--to {to}")).spawn());
+    for moving in moves {
+        moving.unwrap().wait().unwrap();
+    }
+    volume.ctl("move", "--to node-1").ok();
+    volume.assert_only_on("node-1");
+}
+
+#[test]
+fn pods_wait_for_a_move_and_follow_it() {
+    let lab = LAB.get();
+    let ctl = |line: &str| run(skiffctl(&lab.kubeconfig(), &words(line)), None);
+    let volume = Volume::new(&lab, "drained", "local");
+    let mark = format!("annotate pv {} skiff.dev/transfer=move:node-2:killed", volume.name);
+    ctl(&mark).ok();
+    volume.add_pod(Some("node-1"));
+    volume.wait_for_pod("describe", "is being moved to node node-2");
+    volume.ctl("cancel", "").ok();
+    volume.wait_for_pod("logs", "kept");
+    assert!(volume.ctl("move", "--to node-2").refused().contains("pod drained on node node-1"));
+
+    assert!(ctl("drain node-1 --force").stderr.contains("volume move --from node-1"));
+    ctl(&mark).ok();
+    ctl("uncordon node-1").ok();
+    volume.add_pod(None);
+    volume.wait_for_pod("describe", "FailedScheduling");
+    ctl("volume move --from node-1").ok();
+    volume.wait_for_pod("logs", "kept");
+    volume.assert_only_on("node-2");
+    ctl("delete pod drained").ok();
+}
+
+#[test]
+fn archives_and_backups_bring_data_back() {
+    let lab = LAB.get();
+    let (lost, kept) = (Volume::new(&lab, "lost", "local"), Volume::new(&lab, "kept", "shared"));
+    kept.ctl("move", "--to node-2").ok();
+    kept.ctl("export", "out.tar").ok();
+    shell(kept.scratch.path(), "head -c -1024 out.tar > cut.tar");
+    assert!(kept.ctl("import", "out.tar").refused().contains("--overwrite"));
+    assert!(kept.ctl("import", "cut.tar --overwrite").refused().contains("truncated"));
+    kept.assert_only_on("node-2");
+    shell(&kept.dir("node-2"), "rm file; touch other");
+    kept.ctl("import", "out.tar --overwrite").ok();
+    kept.assert_only_on("node-2");
+
+    step("back up, and lose the store and a volume");
+    lost.add_pod(None);
+    lost.wait_for_pod("logs", "kept");
+    let (master, file) = (lab.path().join("master-1"), lost.scratch.path().join("backup"));
+    let (master, file) = (master.to_str().unwrap(), file.to_str().unwrap());
+    let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
+    lab.exec("master-1", &[&program, "backup", file, "--volumes", "--data-dir", master]).ok();
+    lab.kubectl_line("delete pod lost").ok();
+    lab.lab(&["stop", "master-1", "node-1"]).ok();
+    shell(&kept.dir("node-2"), "echo newer > file");
+    shell(&lab.path(), &format!("mv master-1/store node-1/volumes/{} .", lost.name));
+    shell(lost.scratch.path(), "head -c 100000 backup > backup.cut");
+    let restore = |file: &str| run(skiff(&["restore", file, "--data-dir", master]), None);
+    assert!(restore(&format!("{file}.cut")).refused().contains("use another one"));
+    restore(file).ok();
+
+    step("the volume waits for its node");
+    lab.lab(&["start", "master-1"]).ok();
+    lab.wait("the report", LIMIT, &["describe", "pvc", "kept"], |said| said.contains("VolumeKept"));
+    assert_eq!(shell(&kept.dir("node-2"), "cat file"), "newer");
+    lab.kubectl_line("delete pod lost --force --grace-period=0").ok();
+    lost.add_pod(Some("node-1"));
+    lab.lab(&["start", "node-1"]).ok();
+    lost.wait_for_pod("logs", "kept");
+    lost.assert_only_on("node-1");
+    lab.kubectl_line("delete pod lost").ok();
+}
