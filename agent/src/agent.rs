@@ -125,9 +125,15 @@ pub async fn run_with(
         recorder.clone(),
     );
     tasks.spawn(named("evictor", evictor.run(pressures.clone(), cancel.clone())));
+    let (shared, sharing) =
+        crate::volume::shared::Shared::start(&config.data_dir, &config.node_name, ips[0]).await?;
+    let sharing = cancel.clone().run_until_cancelled_owned(sharing);
+    tasks.spawn(named("shared volumes", async { sharing.await.unwrap_or_default() }));
+    workers.drivers.register(Arc::new(shared.clone()));
     let shutdown = Shutdown::new(&config, workers.clone(), recorder.clone(), shutdown_tx);
     tasks.spawn(named("shutdown", shutdown.run(cancel.clone())));
     let backend = backend(&config, runtime.clone(), workers.clone(), metrics.clone())
+        .with_shared_volumes(shared)
         .with_images(images.clone())
         .with_options(options);
     let server = serve(&config, client.clone(), backend, cancel.clone());

@@ -151,6 +151,9 @@ pub async fn teardown(
             Err(error) => failures.push(format!("files of pod {uid} not removed: {error}")),
         }
     }
+    if let Err(error) = volume::shared::teardown(data_dir).await {
+        failures.push(format!("the exports of shared volumes not removed: {error:#}"));
+    }
     if failures.is_empty()
         && let Err(error) = volume::for_add_ons::KubeletDir::remove(data_dir).await
     {

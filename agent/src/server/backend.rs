@@ -23,6 +23,7 @@ use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Runtime, RuntimeError, State, labels};
 use crate::usage::Meter;
 use crate::volume::persistent::volumes_dir;
+use crate::volume::shared::Shared;
 
 /// Directory of the machine's logs.
 const LOG_DIR: &str = "/var/log";
@@ -82,6 +83,11 @@ pub trait Backend: Send + Sync + 'static {
     /// The directory of this node's local volumes.
     fn volumes_dir(&self) -> &Path;
 
+    /// This node's part in shared volumes.
+    fn shared_volumes(&self) -> Option<&Shared> {
+        None
+    }
+
     /// Resource usage of the node and its pods.
     fn meter(&self) -> &Meter;
 
@@ -100,6 +106,7 @@ pub struct Node {
     pods: Box<dyn Fn() -> Value + Send + Sync>,
     metrics: Box<dyn Fn() -> String + Send + Sync>,
     images: Images,
+    shared: Option<Shared>,
     volumes_dir: PathBuf,
     meter: Meter,
     settings: Value,
@@ -119,6 +126,7 @@ impl Node {
             images: Images::new(runtime.clone()),
             meter: Meter::new(runtime.clone(), instance, node),
             volumes_dir: PathBuf::new(),
+            shared: None,
             settings: Value::Null,
             runtime,
             instance: instance.to_owned(),
@@ -133,6 +141,10 @@ impl Node {
     /// Sets the images.
     pub fn with_images(self, images: Images) -> Self {
         Self { images, ..self }
+    }
+
+    pub(crate) fn with_shared_volumes(self, shared: Shared) -> Self {
+        Self { shared: Some(shared), ..self }
     }
 
     /// Applies the agent's configuration.
@@ -211,6 +223,10 @@ impl Backend for Node {
 
     fn images(&self) -> &Images {
         &self.images
+    }
+
+    fn shared_volumes(&self) -> Option<&Shared> {
+        self.shared.as_ref()
     }
 
     fn volumes_dir(&self) -> &Path {

@@ -22,6 +22,7 @@ mod pod_connection;
 mod port_forward;
 mod request_log;
 mod service_traffic;
+mod shared_volumes;
 pub mod spdy;
 mod system_logs;
 pub mod token_access;
@@ -329,6 +330,8 @@ fn router(backend: Node, reviewer: token_access::Shared) -> Router {
         .route("/podConnections/{namespace}/{pod}/{port}", get(pod_connection::serve))
         .route("/runningpods/", get(running_pods))
         .route("/serviceTraffic", get(service_traffic::serve))
+        .route("/sharedVolumes", axum::routing::put(shared_volumes::assign))
+        .route("/nasDirectories", axum::routing::put(shared_volumes::ensure_on_nas))
         .route("/configz", get(configz::serve))
         .route("/logs/", get(system_logs::list))
         .route("/logs/{*path}", get(system_logs::serve))

@@ -36,6 +36,7 @@ mod ownership;
 pub mod payload;
 pub mod persistent;
 mod record;
+pub mod shared;
 mod subpath;
 pub(crate) mod transfer;
 

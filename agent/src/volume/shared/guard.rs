@@ -1,0 +1,80 @@
+//! nftables table that keeps pods from the NFS servers of shared volumes.
+//!
+//! ```text
+//! table ip skiff-shared {                  # each rule begins with `tcp dport 2049`
+//!     chain forward { ip daddr SERVER drop }
+//!     chain input {                        # on a server
+//!         iifname "skiff*" drop
+//!         ip saddr CLIENT ip daddr != NODE_IP drop
+//!     }
+//!     chain output { ip daddr FORMER dnat to SERVER:2049 }
+//!     chain postrouting { ip daddr SERVER snat to NODE_IP }
+//! }
+//! ```
+//!
+//! An export trusts a node's address, and a pod's packets get that address when they are
+//! masqueraded. So the pod's node drops them, after Services are translated. It knows one
+//! address of the server, which therefore refuses clients at its other ones.
+//!
+//! `output` lets mounts follow a server to a new address. `postrouting` gives a client with
+//! several addresses the one that the export names.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+use skiff_api::shared_volume::NFS_PORT;
+use skiff_hostnet::nft::expr::{dnat, header, ip, matches, meta, verdict};
+use skiff_hostnet::nft::{Hook, Table};
+use skiff_ip::Family;
+
+use super::state::State;
+
+pub(super) const TABLE: &str = "skiff-shared";
+
+/// Commands that replace the table of `node`, whose address is `own`. None if it needs no table.
+pub(super) fn plan_table(state: &State, node: &str, own: IpAddr) -> Vec<Value> {
+    let family = Family::of(own);
+    let is_near = |address: &IpAddr| Family::of(*address) == family;
+    let to = |op: &str, address: &IpAddr| matches(ip(family, "daddr"), op, address.to_string());
+    let mut rules = Vec::new();
+    for (name, server) in state.servers.iter().filter(|one| one.0 != node && is_near(one.1)) {
+        rules.push(("forward", vec![to("==", server), verdict("drop")]));
+        rules.push(("postrouting", vec![to("==", server), json!({"snat": {"addr": own}})]));
+        for (former, _) in state.former.iter().filter(|one| one.1 == name && is_near(one.0)) {
+            rules.push(("output", vec![to("==", former), dnat((*server, NFS_PORT).into())]));
+        }
+    }
+    if state.servers.contains_key(node) || !state.exports.is_empty() {
+        rules.push(("input", vec![matches(meta("iifname"), "==", "skiff*"), verdict("drop")]));
+    }
+    let clients = state.exports.values().flat_map(|export| export.clients.values().copied());
+    for client in clients.filter(is_near).collect::<BTreeSet<_>>() {
+        let from = matches(ip(family, "saddr"), "==", client.to_string());
+        rules.push(("input", vec![from, to("!=", &own), verdict("drop")]));
+    }
+    if rules.is_empty() {
+        return Vec::new();
+    }
+    let table = Table::of(family, TABLE);
+    let mut commands = table.renew();
+    let chains = [
+        ("filter", "forward", 0),
+        ("filter", "input", 0),
+        ("nat", "output", -100),
+        ("nat", "postrouting", 100),
+    ];
+    for (kind, hook, priority) in chains {
+        commands.push(table.add_chain(hook, Some(Hook { kind, hook, priority })));
+    }
+    for (chain, mut statements) in rules {
+        statements.insert(0, matches(header("tcp", "dport"), "==", NFS_PORT));
+        commands.push(table.rule("add", chain, &statements.into()));
+    }
+    commands
+}
+
+/// Commands that remove the table of this address's family, if there is one.
+pub(super) fn plan_removal(address: IpAddr) -> Vec<Value> {
+    ["add", "delete"].map(|verb| Table::of(Family::of(address), TABLE).itself(verb)).into()
+}

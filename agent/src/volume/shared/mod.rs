@@ -1,0 +1,136 @@
+//! Volumes of the class `shared`: exports those on this node, and mounts those of its pods.
+//!
+//! The controllers send the node its part as an [`Assignment`]. `keeper` applies it: `state`
+//! decides, `guard` keeps pods from the NFS servers, and `server` exports. This file has the
+//! volume driver, which waits until an assignment tells the way to the volume. `nas` creates
+//! and deletes directories on a NAS; pods mount those as plain `nfs` volumes.
+
+mod guard;
+mod keeper;
+pub(crate) mod nas;
+mod server;
+mod state;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use skiff_api::shared_volume::{Access, Assignment, NFS_PORT, Report, Used};
+use skiff_api::volume::{home, is_shared};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::driver::{Driver, Mounted, Request, Source};
+use super::{mounts, nfs};
+pub(crate) use keeper::teardown;
+use keeper::{Job, Keeper};
+
+/// Directory of the state and of temporary mounts, in the data directory.
+const DIR: &str = "agent/shared";
+/// Time that a pod waits for an assignment before it gets an Event.
+const PATIENCE: Duration = Duration::from_secs(15);
+
+/// Handle of a node's shared volumes.
+#[derive(Clone)]
+pub struct Shared {
+    jobs_tx: mpsc::Sender<Job>,
+    used_rx: watch::Receiver<BTreeMap<String, Used>>,
+}
+
+impl Shared {
+    /// Restores the guard, which has to precede the pod network. Returns the handle, and the
+    /// task that restores the exports and applies assignments.
+    pub(crate) async fn start(
+        data_dir: &Path,
+        node: &str,
+        address: IpAddr,
+    ) -> anyhow::Result<(Self, impl Future<Output = ()> + Send + use<>)> {
+        let keeper = Keeper::open(data_dir, node, address).await?;
+        // The controllers send one assignment at a time; a second one waits.
+        let (jobs_tx, jobs_rx) = mpsc::channel(1);
+        Ok((Self { jobs_tx, used_rx: keeper.subscribe() }, keeper.run(jobs_rx)))
+    }
+
+    /// Applies an assignment, to its end even if the caller leaves.
+    pub(crate) async fn assign(&self, desired: Assignment) -> anyhow::Result<Report> {
+        let (report_tx, report_rx) = oneshot::channel();
+        anyhow::ensure!(self.jobs_tx.send((desired, report_tx)).await.is_ok(), "the agent stops");
+        report_rx.await?
+    }
+
+    /// Waits for the answer of `home`. That of an earlier home would lead to outdated files.
+    async fn access(&self, name: &str, home: &str) -> Option<Access> {
+        let mut used_rx = self.used_rx.clone();
+        let told = used_rx.wait_for(|all| all.get(name).is_some_and(|used| used.home == home));
+        let all = tokio::time::timeout(PATIENCE, told).await.ok()?.ok()?;
+        all.get(name).map(|used| used.access.clone())
+    }
+}
+
+#[async_trait]
+impl Driver for Shared {
+    fn plugin(&self) -> &'static str {
+        "skiff.dev~shared"
+    }
+
+    fn handles(&self, source: Source<'_>) -> bool {
+        matches!(source, Source::Persistent(volume) if is_shared(volume))
+    }
+
+    async fn set_up(&self, request: &Request<'_>) -> Result<Mounted, String> {
+        let Source::Persistent(volume) = request.source else { return Err("no claim".into()) };
+        let (name, target) = (&request.place.name, &request.place.dir);
+        let mounted = Mounted { path: target.clone(), ..Mounted::default() };
+        if mounts::is_mounted(target).await.map_err(|error| error.to_string())? {
+            return Ok(mounted);
+        }
+        let home = home(volume).unwrap_or_default();
+        match self.access(name, home).await {
+            Some(Access::Directory(path)) if Path::new(&path).ends_with(name) => {
+                let bound = mounts::bind(Path::new(&path), target).await;
+                bound.map_err(|error| format!("cannot mount {path} of node {home}: {error}"))?;
+                Ok(Mounted { relabel: true, ..mounted })
+            }
+            Some(Access::Directory(path)) => Err(format!("{path} is not volume {name}")),
+            Some(Access::Nfs(server, path)) => {
+                let options = with_version(request.source.mount_options());
+                let done = nfs::mount(&server.to_string(), &path, &options, target).await;
+                done.map(|()| mounted).map_err(|why| {
+                    format!("{why} (the server is node {home}, which must allow {NFS_PORT}/tcp)")
+                })
+            }
+            Some(Access::Refused(why)) => Err(why),
+            None => Err(format!(
+                "node {home} has not shared volume {name} yet; if that lasts, run `skiff check` on a master"
+            )),
+        }
+    }
+}
+
+/// Adds NFS 4 to options without a version. Version 3 would need more ports and daemons for locks.
+fn with_version(options: &[String]) -> Vec<String> {
+    let has_version = options.iter().any(|option| option.contains("vers="));
+    options.iter().cloned().chain((!has_version).then(|| "vers=4".to_owned())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_outlasts_the_agent_but_not_a_move() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = || Shared::start(dir.path(), "n2", [192, 0, 2, 2].into());
+        let (shared, task) = start().await.unwrap();
+        let access = Access::Directory("/n1/volumes/v".into());
+        let used = [("v".into(), Used { home: "n1".into(), access: access.clone() })].into();
+        tokio::select! {
+            () = task => panic!("the keeper has ended"),
+            report = shared.assign(Assignment { used, ..Assignment::default() }) => assert!(report.unwrap().is_empty()),
+        }
+        let (shared, _task) = start().await.unwrap();
+        assert_eq!(shared.access("v", "n1").await, Some(access));
+        assert_eq!(shared.access("v", "n3").await, None);
+    }
+}

@@ -1,0 +1,106 @@
+//! Creates and deletes the directories of volumes on a NAS, through a temporary mount of
+//! their parent.
+
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use skiff_api::shared_volume::NasDirectory;
+
+use crate::volume::driver::Source;
+use crate::volume::mount_points::is_mount_point;
+use crate::volume::{blocking, mounts, nfs};
+
+/// Time after which a request fails. A long deletion goes on, and a later request finds it done.
+const DEADLINE: Duration = Duration::from_secs(25);
+
+/// Creates or deletes the directory. Safe to repeat.
+pub(crate) async fn ensure(data_dir: &Path, desired: &NasDirectory) -> Result<(), String> {
+    let (server, parent, name) = locate(&desired.volume).ok_or(
+        "Skiff did not create this directory: spec.nfs.path must end in the volume's name",
+    )?;
+    let point = mounts_dir(data_dir).join(name);
+    let options = Source::Persistent(&desired.volume).mount_options().iter();
+    let options = options.flat_map(|list| list.split(',')).filter(|option| *option != "ro");
+    let options: Vec<String> = options.map(str::to_owned).collect();
+    nfs::mount(server, parent, &options, &point).await?;
+    let (dir, exists) = (point.join(name), desired.exists);
+    let work = move |point: &Path| {
+        if !is_mount_point(point)? {
+            return Err(io::Error::other("an earlier request has just ended"));
+        }
+        let done = if exists { create(&dir) } else { skiff_files::remove_tree(&dir) };
+        done.and(release(point))
+    };
+    mounts::may_hang(&point, DEADLINE, work).await.map_err(|error| {
+        let verb = if exists { "create" } else { "delete" };
+        let advice = match error.kind() {
+            ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
+                "; export it to the nodes with rw and no_root_squash"
+            }
+            _ => "",
+        };
+        format!("cannot {verb} {name} in {server}:{parent}: {error}{advice}")
+    })
+}
+
+/// Removes the mounts of interrupted requests.
+pub(super) async fn unmount_all(data_dir: &Path) -> io::Result<()> {
+    let Ok(mut points) = fs::read_dir(mounts_dir(data_dir)) else { return Ok(()) };
+    let release_all = move || points.try_for_each(|point| release(&point?.path()));
+    blocking(move || mounts::in_host_namespace(release_all)).await
+}
+
+fn mounts_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(super::DIR).join("nas")
+}
+
+fn release(point: &Path) -> io::Result<()> {
+    mounts::unmount(point)?;
+    fs::remove_dir(point)
+}
+
+/// Server, parent and name of the directory, if it has the form that Skiff gives it.
+fn locate(volume: &PersistentVolume) -> Option<(&str, &str, &str)> {
+    let source = volume.spec.as_ref()?.nfs.as_ref()?;
+    let (parent, name) = source.path.rsplit_once('/')?;
+    let is_ours = name.starts_with("pvc-") && volume.metadata.name.as_deref() == Some(name);
+    is_ours.then_some((source.server.as_str(), if parent.is_empty() { "/" } else { parent }, name))
+}
+
+/// Creates a directory for every user, since the pod's user is unknown.
+fn create(dir: &Path) -> io::Result<()> {
+    match fs::create_dir(dir) {
+        // A link would lead to a directory of this machine.
+        Err(error) if error.kind() != ErrorKind::AlreadyExists || dir.is_symlink() => Err(error),
+        _ => fs::set_permissions(dir, Permissions::from_mode(0o777)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_directory_with_the_volumes_name_is_touched() {
+        let cases = [
+            ("pvc-1", "/k8s/pvc-1", Some("/k8s")),
+            ("pvc-1", "/pvc-1", Some("/")),
+            ("pvc-1", "/k8s/pvc-2", None),
+            ("pvc-1", "/k8s/pvc-1/..", None),
+            ("photos", "/photos", None),
+            ("", "/k8s/", None),
+        ];
+        for (name, path, parent) in cases {
+            let spec = json!({"nfs": {"server": "nas", "path": path}});
+            let volume =
+                crate::pod::testing::typed(json!({"metadata": {"name": name}, "spec": spec}));
+            assert_eq!(locate(&volume), parent.map(|parent| ("nas", parent, name)), "{path}");
+        }
+    }
+}

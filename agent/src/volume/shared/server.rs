@@ -1,0 +1,180 @@
+//! The machine's NFS server: starts it, and adds and removes Skiff's exports.
+//!
+//! Exports stand in a file that the server's service reads before it answers, so clients get
+//! no error after a reboot. A running server gets each change by itself: `exportfs -r` would
+//! drop exports that the user made by command.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+use skiff_api::shared_volume::EXPORTS_FILE;
+use tracing::debug;
+
+use super::state::Export;
+use crate::volume::blocking;
+use crate::volume::mounts::{ensure_dir, in_host_namespace, run_on_host};
+
+const DEADLINE: Duration = Duration::from_secs(45);
+/// Commands that start the server, for systemd, Debian's init scripts and OpenRC.
+const STARTS: [(&str, [&str; 2]); 3] = [
+    ("systemctl", ["start", "nfs-server.service"]),
+    ("service", ["nfs-kernel-server", "start"]),
+    ("rc-service", ["nfs", "start"]),
+];
+/// A transient unit without a process; see [`order_shutdown`].
+const ORDER_UNIT: &str = "nfs-server-for-skiff.service";
+
+/// The reason why this machine cannot export until the user acts.
+pub(super) async fn obstacle() -> Option<&'static str> {
+    match run_on_host("exportfs", &["-s"], DEADLINE).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Some(
+            "it has no NFS server; install nfs-kernel-server (Debian, Ubuntu) or nfs-utils there",
+        ),
+        Ok(exports) if exports.split(['(', ',', ')']).any(|option| option == "fsid=0") => Some(
+            "an export with fsid=0 hides all paths outside it; remove that option, or use a \
+             class whose parameters server and path name that export",
+        ),
+        _ => None,
+    }
+}
+
+/// Starts the server unless it runs.
+pub(super) async fn ensure_running() -> Result<(), String> {
+    let mut failure = None;
+    for (program, args) in STARTS {
+        if is_running().await {
+            return Ok(());
+        }
+        let error = run_on_host(program, &args, DEADLINE).await.err();
+        failure = failure.or(error.filter(|error| error.kind() != ErrorKind::NotFound));
+    }
+    if is_running().await {
+        return Ok(());
+    }
+    let cause = failure.map(|error| format!(" ({error})")).unwrap_or_default();
+    Err(format!("its NFS server does not start{cause}; see `systemctl status nfs-server` there"))
+}
+
+async fn is_running() -> bool {
+    let read = || in_host_namespace(|| std::fs::read_to_string("/proc/fs/nfsd/threads"));
+    blocking(read).await.is_ok_and(|threads| threads.trim() != "0")
+}
+
+/// Makes systemd stop the server after containers and NFS mounts. Those on this machine would
+/// otherwise wait for it, and delay a reboot by minutes.
+pub(super) async fn order_shutdown() {
+    let args = [
+        "--unit",
+        ORDER_UNIT,
+        "--no-block",
+        "--remain-after-exit",
+        "--property=DefaultDependencies=no",
+        "--property=Conflicts=shutdown.target",
+        "--property=After=nfs-server.service",
+        "--property=Wants=remote-fs-pre.target",
+        "--property=Before=remote-fs-pre.target docker.service shutdown.target",
+        "true",
+    ];
+    if let Err(error) = run_on_host("systemd-run", &args, DEADLINE).await {
+        debug!(%error, "the unit exists already, or there is no systemd");
+    }
+}
+
+/// Undoes [`order_shutdown`].
+pub(super) async fn forget_order() {
+    if let Err(error) = run_on_host("systemctl", &["stop", ORDER_UNIT], DEADLINE).await {
+        debug!(%error, "the unit is gone already, or there is no systemd");
+    }
+}
+
+/// Writes the exports for the server's next start.
+pub(super) async fn store(exports: &BTreeMap<String, Export>) -> io::Result<()> {
+    let text: String = exports.iter().map(|(name, export)| line(name, export)).collect();
+    let write = move || {
+        let file = Path::new(EXPORTS_FILE);
+        if text.is_empty() {
+            return skiff_files::remove_tree(file);
+        }
+        file.parent().map_or(Ok(()), |dir| ensure_dir(dir, 0o755))?;
+        skiff_files::ensure(file, text.as_bytes(), skiff_files::Access::Public)
+    };
+    let written = blocking(move || in_host_namespace(write)).await;
+    written.map_err(|error| io::Error::other(format!("cannot write {EXPORTS_FILE}: {error}")))
+}
+
+/// Exports the volume to its clients.
+pub(super) async fn grant(name: &str, export: &Export) -> io::Result<()> {
+    let mut args = vec!["-i".to_owned(), "-o".to_owned(), options(name, export)];
+    args.extend(export.addresses().into_iter().map(|client| target(client, export)));
+    run_on_host("exportfs", &args, DEADLINE).await.map(drop)
+}
+
+/// Ends the exports of `observed` that are not in `desired`.
+pub(super) async fn revoke(
+    observed: &BTreeMap<String, Export>,
+    desired: &BTreeMap<String, Export>,
+) -> io::Result<()> {
+    for (name, export) in observed {
+        let kept = desired.get(name).map(Export::addresses).unwrap_or_default();
+        for &client in export.addresses().difference(&kept) {
+            let args = ["-u".to_owned(), target(client, export)];
+            if let Err(error) = run_on_host("exportfs", &args, DEADLINE).await
+                && error.kind() != ErrorKind::NotFound
+                && !error.to_string().contains("Could not find")
+            {
+                return Err(error);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn target(client: IpAddr, export: &Export) -> String {
+    match client {
+        IpAddr::V4(_) => format!("{client}:{}", export.path),
+        IpAddr::V6(_) => format!("[{client}]:{}", export.path),
+    }
+}
+
+/// The `fsid` keeps file handles valid when device numbers change. With `mountpoint`, clients
+/// wait until the volume is mounted. Without `subtree_check`, a client could guess the handles
+/// of all other files on the node's disk.
+fn options(name: &str, export: &Export) -> String {
+    let id: Vec<_> =
+        Sha256::digest(name).iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+    let bounds =
+        if export.is_file_system { "mountpoint,no_subtree_check" } else { "subtree_check" };
+    format!("rw,sync,secure,no_root_squash,{bounds},fsid={}", id.join(":"))
+}
+
+/// The export in the syntax of exports(5).
+fn line(name: &str, export: &Export) -> String {
+    let escape = |byte: u8| match byte.is_ascii_alphanumeric() || b"/-_.".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("\\{byte:03o}"),
+    };
+    let options = options(name, export);
+    let clients = export.addresses().into_iter().map(|client| format!(" {client}({options})"));
+    export.path.bytes().map(escape).chain(clients).chain(["\n".to_owned()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_export_names_each_client_and_keeps_its_id() {
+        let client = "fd00::2".parse().unwrap();
+        let clients = [("n2".into(), client)].into();
+        let export = Export { path: "/a #b/abc".into(), is_file_system: false, clients };
+        let options = "rw,sync,secure,no_root_squash,subtree_check,\
+                       fsid=ba:78:16:bf:8f:01:cf:ea:41:41:40:de:5d:ae:22:23";
+        let expected = format!("/a\\040\\043b/abc 127.0.0.1({options}) fd00::2({options})\n");
+        assert_eq!(line("abc", &export), expected);
+        assert_eq!(target(client, &export), "[fd00::2]:/a #b/abc");
+    }
+}
