@@ -80,6 +80,33 @@ fn local_volumes_are_provisioned_reused_and_deleted() {
 }
 
 #[test]
+fn a_claim_for_many_nodes_is_shared_without_set_up() {
+    let lab = LAB.get();
+    let namespace = Namespace::new(&lab, "shared");
+    create(&namespace, &claim("data", "").replace("ReadWriteOnce", "ReadWriteMany"));
+    assert_eq!(field(&namespace, "pvc/data", ".spec.storageClassName"), "shared");
+    let nodes = field(&namespace, "nodes", ".items[*].metadata.name");
+    let mut expected = Vec::new();
+    for node in nodes.split_whitespace() {
+        let pod = pod(node, "data", "hostname >> /data/file; cat /data/file; sleep 3600");
+        create(&namespace, &pod.replace("spec:\n", &format!("spec:\n  nodeName: {node}\n")));
+        ready(&namespace, node);
+        expected.push(node);
+        namespace
+            .wait("all lines", &format!("logs {node}"), |log| log.trim() == expected.join("\n"));
+    }
+    assert_eq!(expected.len(), 2);
+
+    let volume = field(&namespace, "pvc/data", ".spec.volumeName");
+    let parent = r".items[0].metadata.annotations.skiff\.dev/local-volumes";
+    let directory = Path::new(&field(&namespace, "nodes", parent)).join(&volume);
+    assert!(directory.join("file").exists(), "{directory:?}");
+    namespace.kubectl("delete pod,pvc --all --now").ok();
+    namespace.wait("no volume", &format!("get pv/{volume} --ignore-not-found"), str::is_empty);
+    assert!(!directory.exists(), "{directory:?} is left");
+}
+
+#[test]
 fn read_write_once_pod_claims_admit_one_pod() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "once-pod");
