@@ -228,7 +228,16 @@ pub(crate) async fn prepare_with(
         let prepared = match prepared {
             Ok(prepared) => prepared,
             Err(error) => {
-                let shown = shown(volume, pod_dir).ok_or_else(|| error.clone())?;
+                let Some(shown) = shown(volume, pod_dir) else {
+                    // The secrets-store driver creates a Secret once its own volume is mounted.
+                    for &volume in &driven {
+                        if volume.csi.is_some() {
+                            let wanted = Wanted { pod, volume, pod_dir, lookup };
+                            Box::pin(drivers.prepare(wanted, false, &mut volumes)).await?;
+                        }
+                    }
+                    return Err(error);
+                };
                 volumes.failed.get_or_insert(error);
                 shown
             }

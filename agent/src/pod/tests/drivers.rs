@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use super::*;
 use crate::volume::driver::{Driver, Mounted, Place, Request, Source};
 
-/// Serves inline `flexVolume`s as plain directories.
+/// Serves inline `csi` volumes as plain directories.
 #[derive(Default)]
 pub(super) struct FakeDriver {
     calls: Mutex<Vec<&'static str>>,
@@ -20,7 +20,7 @@ impl Driver for FakeDriver {
     }
 
     fn handles(&self, source: Source<'_>) -> bool {
-        matches!(source, Source::Inline(volume) if volume.flex_volume.is_some())
+        matches!(source, Source::Inline(volume) if volume.csi.is_some())
     }
 
     async fn set_up(&self, request: &Request<'_>) -> Result<Mounted, String> {
@@ -44,7 +44,7 @@ impl Driver for FakeDriver {
 fn with_volume() -> Value {
     let mut spec = one();
     spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
-    spec["volumes"] = json!([{"name": "v", "flexVolume": {"driver": "fake"}}]);
+    spec["volumes"] = json!([{"name": "v", "csi": {"driver": "fake"}}]);
     spec
 }
 
@@ -57,6 +57,21 @@ async fn running() -> TestNode<FakeRuntime> {
 
 async fn until_calls(node: &TestNode<FakeRuntime>, calls: &[&str]) {
     node.until(&calls.join(", "), |_| *node.driver.calls.lock().unwrap() == calls).await;
+}
+
+#[tokio::test]
+async fn a_driver_can_create_the_object_of_another_volume() {
+    let (mut node, mut spec) = (hollow().await, with_volume());
+    let mounts = spec["containers"][0]["volumeMounts"].as_array_mut().unwrap();
+    mounts.push(json!({"name": "c", "mountPath": "/c"}));
+    spec["volumes"].as_array_mut().unwrap().push(json!({"name": "c", "configMap": {"name": "c"}}));
+    node.apply("p", spec);
+    until_calls(&node, &["up"]).await;
+    let metadata = json!({"name": "c", "namespace": "ns"});
+    let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+    node.api.put("/api/v1/namespaces/ns/configmaps/c", map);
+    node.until("Ready", ready).await;
+    node.stop().await;
 }
 
 #[tokio::test]
