@@ -100,10 +100,11 @@ impl Point {
     }
 
     pub(super) async fn exists(&self) -> Result<bool> {
-        self.on_host(Path::try_exists).await
+        let found = mounts::may_hang(&self.path, mounts::ANSWER, Path::try_exists).await;
+        found.with_context(|| format!("cannot check {}", self.path.display()))
     }
 
-    /// Removes the path unless it holds data. Returns whether it is gone.
+    /// Removes the unmounted path unless it holds data. Returns whether it is gone.
     pub(super) async fn remove_if_empty(&self) -> Result<bool> {
         self.on_host(|path| {
             let removed = path.symlink_metadata().and_then(|found| match found.is_dir() {
@@ -121,8 +122,11 @@ impl Point {
         .await
     }
 
+    /// Runs work that asks no server. It must not queue behind a call that hangs in the mount:
+    /// such a call outlasts a lazy unmount.
     async fn on_host(&self, work: fn(&Path) -> io::Result<bool>) -> Result<bool> {
-        let done = mounts::may_hang(&self.path, mounts::ANSWER, work).await;
+        let path = self.path.clone();
+        let done = blocking(move || mounts::in_host_namespace(|| work(&path))).await;
         done.with_context(|| format!("cannot check {}", self.path.display()))
     }
 }

@@ -155,13 +155,15 @@ async fn ensure_gone(point: &Point) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::{Arc, Mutex, mpsc};
+    use std::time::Duration;
 
     use super::super::files::{self, Record};
     use super::*;
     use crate::layout::Layout;
     use crate::plugins::grpc;
     use crate::volume::driver::Place;
+    use crate::volume::mounts::may_hang;
 
     /// A driver that does nothing, and answers one method with a code.
     #[derive(Default)]
@@ -264,6 +266,14 @@ mod tests {
             assert_eq!(node.records(), records, "{faults:?}");
             assert_eq!(node.volume("a").staging.is_recorded(), records > 0, "{faults:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_call_that_hangs_in_the_mount_does_not_block_the_teardown() {
+        let mut node = Node::new();
+        let (path, (_go_tx, go_rx)) = (node.volume("a").target.path, mpsc::channel::<()>());
+        may_hang(&path, Duration::ZERO, move |_| Ok(go_rx.recv().is_ok())).await.unwrap_err();
+        node.down("a", true).await.unwrap();
     }
 
     #[tokio::test]
