@@ -425,6 +425,9 @@ pub(crate) async fn release(pod_dir: &Path) -> std::io::Result<()> {
 pub async fn remove(pod_dir: &Path) -> std::io::Result<()> {
     if has_drivers(pod_dir) {
         mounts::detach_tree(&pod_dir.join("subpaths")).await?;
+        let layout = crate::layout::Layout::of(data_dir_of(pod_dir));
+        let kept = Box::pin(csi::keep_stray_data(&layout, record::uid_of(pod_dir))).await;
+        kept.map_err(|error| std::io::Error::other(format!("{error:#}")))?;
         mounts::detach_tree(&record::kubelet_dir(pod_dir)).await?;
     }
     let dir = pod_dir.to_path_buf();

@@ -99,6 +99,12 @@ impl Point {
         self.on_host(|path| Ok(!mount_points::outermost(path)?.is_empty())).await
     }
 
+    /// Whether the path is a directory of the node's own disk.
+    pub(super) async fn is_plain_directory(&self) -> Result<bool> {
+        let is_dir = |path: &Path| Ok(path.symlink_metadata().is_ok_and(|found| found.is_dir()));
+        Ok(!self.is_mounted().await? && self.on_host(is_dir).await?)
+    }
+
     pub(super) async fn exists(&self) -> Result<bool> {
         let found = mounts::may_hang(&self.path, mounts::ANSWER, Path::try_exists).await;
         found.with_context(|| format!("cannot check {}", self.path.display()))
@@ -153,6 +159,25 @@ impl Volume {
         }
         Self { record, staging, target }
     }
+}
+
+/// Moves files that a pod wrote to a claim's unmounted target out of the pod's directory, before
+/// that is removed without the driver.
+pub(crate) async fn keep_stray_data(layout: &Layout, pod_uid: &str) -> Result<()> {
+    for place in places(layout) {
+        let (target, record) = (Point::in_pod(&place), Record::read(&place));
+        if place.pod_uid == pod_uid
+            && !matches!(record, Ok(Some(record)) if record.volume_lifecycle_mode == "Ephemeral")
+            && target.is_plain_directory().await?
+            && !target.remove_if_empty().await?
+        {
+            let kept = layout.kubelet_dir().join("kept").join(&place.name).join(pod_uid);
+            let moved = create_dir(&kept).and_then(|()| std::fs::rename(&target.path, &kept));
+            moved.with_context(|| format!("cannot keep {}; move it away", target.path.display()))?;
+            tracing::warn!(path = %kept.display(), "files that never reached their volume are kept");
+        }
+    }
+    Ok(())
 }
 
 /// The places of all CSI volumes on disk.

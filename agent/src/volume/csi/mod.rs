@@ -44,6 +44,8 @@ use files::{Point, Record, Volume};
 use proto::Feature;
 use state::{Lock, State};
 
+pub(super) use files::keep_stray_data;
+
 const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// Wait before a driver counts as missing: after a restart, pods and sockets are found together.
 const DRIVER_WAIT: Duration = Duration::from_secs(1);
@@ -171,20 +173,19 @@ impl Csi {
         });
         self.tell_if_slow(request, &record, operation).await??;
         self.update(place, |user| user.is_waiting = false);
-        self.tell_if_unmounted(request, &mounted.path).await;
+        self.tell_if_unmounted(request, &Point::in_pod(place)).await;
         Ok(mounted)
     }
 
     /// Warns of a persistent volume that is a plain directory. CSI allows that, so the pod starts.
-    async fn tell_if_unmounted(&self, request: &Request<'_>, target: &Path) {
+    async fn tell_if_unmounted(&self, request: &Request<'_>, target: &Point) {
         if request.source.spec().is_some()
-            && matches!(super::mounts::is_mounted(target).await, Ok(false))
-            && target.symlink_metadata().is_ok_and(|found| found.is_dir())
+            && target.is_plain_directory().await.unwrap_or(false)
         {
             let message = format!(
                 "the CSI driver has mounted nothing at {}, so the pod writes to the node's disk; \
                  the driver's pod needs mountPropagation: Bidirectional there",
-                target.display()
+                target.path.display()
             );
             self.recorder.pod(request.pod, None, Severity::Warning, "VolumeNotMounted", message);
         }

@@ -56,9 +56,12 @@ pub(super) async fn set_up(
         }
         return Err(error);
     }
+    // A plain directory cannot lead to a staged mount.
+    let needs_mount = progress.staged.get(&staging.path) == Some(&true);
+    let is_bare = needs_mount && target.is_plain_directory().await?;
     ensure!(
-        target.exists().await?,
-        "CSI driver {} reported success, but {} does not exist; the driver's pod must mount \
+        !is_bare && target.exists().await?,
+        "CSI driver {} reported success, but a mount at {} does not exist; the driver's pod must mount \
          /var/lib/kubelet/pods with mountPropagation: Bidirectional",
         client.name,
         target.path.display()
@@ -287,5 +290,11 @@ mod tests {
         std::fs::rename(target.path.join("data"), staging.path.join("data")).unwrap();
         node.down("a", true).await.unwrap();
         assert!(staging.path.join("data").exists());
+
+        // `skiff down` removes a pod without its driver.
+        std::fs::create_dir_all(target.path.join("data")).unwrap();
+        std::fs::create_dir_all(node.dir.path().join("pods/a/drivers")).unwrap();
+        crate::volume::remove(&node.dir.path().join("pods/a")).await.unwrap();
+        assert!(Layout::of(node.dir.path()).kubelet_dir().join("kept/pv/a/data").exists());
     }
 }
