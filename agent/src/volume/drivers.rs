@@ -142,7 +142,7 @@ impl Drivers {
         };
         verify(&ready, record.ready.as_ref()).await?;
         if !ready.is_block && !is_intact {
-            hand_over(wanted, &mounted, ready.read_only, claimed.is_some()).await?;
+            hand_over(wanted, &mounted, read_only || mounted.read_only, claimed.is_some()).await?;
         }
         let prepared = record.ready.insert(ready).prepared();
         record.write(pod_dir).await.map_err(text)?;

@@ -1,8 +1,7 @@
 //! Applies `fsGroup` to volumes.
 
 use std::fs::{self, Permissions};
-use std::io;
-use std::io::ErrorKind::{NotFound, PermissionDenied, ReadOnlyFilesystem, Unsupported};
+use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -12,6 +11,18 @@ use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, chownat, fstat, open
 use rustix::path::Arg;
 use skiff_api::pod::spec;
 use skiff_files::tree::{self, Entry};
+
+/// Errors that leave one file as it is. NFSv4 calls a group that its server does not know invalid.
+const REFUSALS: [ErrorKind; 8] = [
+    ErrorKind::NotFound,
+    ErrorKind::PermissionDenied,
+    ErrorKind::ReadOnlyFilesystem,
+    ErrorKind::Unsupported,
+    ErrorKind::InvalidInput,
+    ErrorKind::StaleNetworkFileHandle,
+    ErrorKind::QuotaExceeded,
+    ErrorKind::StorageFull,
+];
 
 /// When the group of a persistent volume is changed (`fsGroupChangePolicy`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,14 +65,7 @@ pub(super) fn give_to_group(path: &Path, group: i64, read_only: bool) -> io::Res
     // Some file systems have no owners, and some files are immutable. The pod may not
     // need the change, so it starts.
     let tolerate = |given: io::Result<()>| match given {
-        Err(error)
-            if matches!(
-                error.kind(),
-                NotFound | PermissionDenied | ReadOnlyFilesystem | Unsupported
-            ) =>
-        {
-            Ok(())
-        }
+        Err(error) if REFUSALS.contains(&error.kind()) => Ok(()),
         other => other,
     };
     let enter = |entry: &Entry<'_>| {
