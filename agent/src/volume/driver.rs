@@ -32,6 +32,10 @@ pub(crate) trait Driver: Send + Sync {
 
     /// The usage of the volume that `set_up` put at `path`; `None` if it has no figures.
     async fn usage(&self, _place: &Place, path: &Path) -> Result<Option<Usage>, String> {
+        // `statfs` of a device would describe `/dev`.
+        if super::on_node::is_block_device(path).await.map_err(|error| error.to_string())? {
+            return Ok(None);
+        }
         Usage::of_file_system(path).await.map(Some).map_err(|error| error.to_string())
     }
 }

@@ -193,8 +193,7 @@ impl Drivers {
         let measure = |record: Record| async move {
             let driver = self.find(|driver| driver.plugin() == record.plugin)?;
             let (place, ready) = (record.place(pod_dir), record.ready?);
-            // `statfs` of a device would describe `/dev`.
-            if ready.is_block || !ready.is_intact().await {
+            if !ready.is_intact().await {
                 return None;
             }
             let asked = tokio::time::timeout(USAGE, driver.usage(&place, &ready.path)).await;
