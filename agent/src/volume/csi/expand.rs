@@ -190,13 +190,15 @@ fn plan(
         && spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteMany")
         && !claim.annotations().contains_key(NOT_REQUIRED);
     let phase = status.allocated_resource_statuses.as_ref().and_then(|all| all.get(STORAGE));
+    let has = |kind: &str| status.conditions.iter().flatten().any(|one| one.type_ == kind);
+    let is_handed_over = has("FileSystemResizePending") || (allocated.is_none() && !has("Resizing"));
     match phase.map(String::as_str) {
         Some("NodeResizePending" | IN_PROGRESS) => {
             Some(Step::Finish(allocated.unwrap_or(disk).clone()))
         }
         Some(_) => None,
-        // Older resizers write no phase.
-        None if allocated.is_none() && bytes(disk) > bytes(reported) => {
+        // Older resizers and Longhorn's write no phase.
+        None if is_handed_over && bytes(disk) > bytes(reported) => {
             Some(Step::Finish(disk.clone()))
         }
         None => is_behind.then(|| Step::CatchUp(reported.clone())),
@@ -273,6 +275,16 @@ mod tests {
             let volume = json!({"spec": {"capacity": {STORAGE: "3Gi"}, "accessModes": [mode]}});
             let step = plan(&claim(capacity, phase), &from_value(volume).unwrap(), Some(1 << 30));
             assert_eq!(step, expected, "{capacity} {phase:?} {mode}");
+        }
+    }
+
+    #[test]
+    fn without_a_phase_the_conditions_decide() {
+        let volume = from_value(json!({"spec": {"capacity": {STORAGE: "3Gi"}}})).unwrap();
+        for (kind, expands) in [("Resizing", false), ("FileSystemResizePending", true)] {
+            let conditions = json!([{"type": kind, "status": "True"}]);
+            let claim = json!({"status": {"capacity": {STORAGE: "1Gi"}, "conditions": conditions}});
+            assert_eq!(plan(&from_value(claim).unwrap(), &volume, None).is_some(), expands);
         }
     }
 
