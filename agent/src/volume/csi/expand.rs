@@ -191,16 +191,15 @@ fn plan(
         && !claim.annotations().contains_key(NOT_REQUIRED);
     let phase = status.allocated_resource_statuses.as_ref().and_then(|all| all.get(STORAGE));
     let has = |kind: &str| status.conditions.iter().flatten().any(|one| one.type_ == kind);
-    let is_handed_over = has("FileSystemResizePending") || (allocated.is_none() && !has("Resizing"));
+    let is_handed_over =
+        has("FileSystemResizePending") || (allocated.is_none() && !has("Resizing"));
     match phase.map(String::as_str) {
         Some("NodeResizePending" | IN_PROGRESS) => {
             Some(Step::Finish(allocated.unwrap_or(disk).clone()))
         }
         Some(_) => None,
         // Older resizers and Longhorn's write no phase.
-        None if is_handed_over && bytes(disk) > bytes(reported) => {
-            Some(Step::Finish(disk.clone()))
-        }
+        None if is_handed_over && bytes(disk) > bytes(reported) => Some(Step::Finish(disk.clone())),
         None => is_behind.then(|| Step::CatchUp(reported.clone())),
     }
 }

@@ -173,7 +173,8 @@ pub(crate) async fn keep_stray_data(layout: &Layout, pod_uid: &str) -> Result<()
         {
             let kept = layout.kubelet_dir().join("kept").join(&place.name).join(pod_uid);
             let moved = create_dir(&kept).and_then(|()| std::fs::rename(&target.path, &kept));
-            moved.with_context(|| format!("cannot keep {}; move it away", target.path.display()))?;
+            moved
+                .with_context(|| format!("cannot keep {}; move it away", target.path.display()))?;
             tracing::warn!(path = %kept.display(), "files that never reached their volume are kept");
         }
     }

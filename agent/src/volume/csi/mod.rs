@@ -179,9 +179,7 @@ impl Csi {
 
     /// Warns of a persistent volume that is a plain directory. CSI allows that, so the pod starts.
     async fn tell_if_unmounted(&self, request: &Request<'_>, target: &Point) {
-        if request.source.spec().is_some()
-            && target.is_plain_directory().await.unwrap_or(false)
-        {
+        if request.source.spec().is_some() && target.is_plain_directory().await.unwrap_or(false) {
             let message = format!(
                 "the CSI driver has mounted nothing at {}, so the pod writes to the node's disk; \
                  the driver's pod needs mountPropagation: Bidirectional there",
