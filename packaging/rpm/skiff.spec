@@ -5,7 +5,7 @@ Release: 1
 Summary: Small Kubernetes in one program
 License: Apache-2.0
 Requires: nftables
-Recommends: (moby-engine or docker-ce), ca-certificates, diffutils, (nfs-utils or nfs-kernel-server)
+Recommends: (moby-engine or docker-ce), ca-certificates, diffutils, e2fsprogs, (nfs-utils or nfs-kernel-server)
 Suggests: systemd, iptables, xdg-utils
 
 # The program is stripped, and man pages are compressed.
