@@ -5,9 +5,10 @@
 //! | `NAME` | the content |
 //! | `NAME.img` | with a size limit: the file system that is mounted at `NAME` |
 //! | `NAME.grow` | nothing; it notes that the file system has yet to fill its file |
-//! | `NAME.new`, `NAME.img.new` | content that is being written |
+//! | `NAME.new`, `NAME.img.new` | content that is being written or deleted |
+//! | `.NAME` | after a move: the node that got the content |
 //!
-//! New content gets its name by one rename, so a volume is whole or absent after a crash.
+//! Content gets and loses its name by one rename, so a volume is whole or absent after a crash.
 //! The files alone tell the kind of a volume, so it comes back without the API.
 //! All functions block.
 
@@ -24,6 +25,7 @@ use tracing::warn;
 
 use super::mount_points;
 use super::mounts::{ensure_dir, in_host_namespace};
+use super::record::Record;
 use loop_file::LoopFile;
 
 /// Mode of a new volume. Open to every user, like an emptyDir: the pod's user is unknown.
@@ -122,8 +124,35 @@ impl Stored {
             self.discard_staged()?;
             self.vacate()?;
             self.disk().remove()?;
-            skiff_files::remove_tree(&self.path)
+            skiff_files::remove_tree(&self.move_note())?;
+            // A full disk may refuse the new name.
+            match skiff_files::rename(&self.path, &self.beside(".new")) {
+                Ok(()) => self.discard_staged(),
+                Err(_) => skiff_files::remove_tree(&self.path),
+            }
         })
+    }
+
+    /// Removes the volume, and notes that `node` has its content.
+    pub(crate) fn leave_to(&self, node: &str) -> io::Result<()> {
+        self.remove()?;
+        self.ensure_parent()?;
+        skiff_files::replace(&self.move_note(), node.as_bytes(), skiff_files::Access::Private)
+    }
+
+    /// Refuses a volume that has left this node. An older backup still names the node, and
+    /// the volume would pass for a new one.
+    pub(crate) fn check_not_moved(&self) -> io::Result<()> {
+        let note = self.move_note();
+        if !note.is_file() || self.path.try_exists()? {
+            return Ok(());
+        }
+        let (name, node) = (self.name(), fs::read_to_string(&note)?);
+        Err(io::Error::other(format!(
+            "the files of volume {name} were moved to node {node}; stop its pods and run `skiffctl \
+             volume move pv/{name} --to {node} --adopt`, or delete {} to start empty",
+            note.display()
+        )))
     }
 
     /// Creates the volume unless it exists.
@@ -131,6 +160,7 @@ impl Stored {
         if self.disk().exists()? {
             return Ok(());
         }
+        self.check_not_moved()?;
         self.ensure_parent()?;
         if limit.is_none() {
             return ensure_dir(&self.path, MODE);
@@ -161,9 +191,26 @@ impl Stored {
 
     /// Whether the volume is set up for a pod, whose containers may start at any time.
     pub(crate) fn is_used(&self) -> bool {
+        super::is_set_up(&self.path, &self.pod_dirs())
+    }
+
+    /// Whether a pod of this node has mounted the volume, as a shared one from any node.
+    pub(crate) fn is_mounted_for_pod(&self) -> bool {
+        let mut records = self.pod_dirs().into_iter().flat_map(|dir| Record::all(&dir)).flatten();
+        records.any(|one| one.ready.is_some() && one.persistent.as_deref() == Some(self.name()))
+    }
+
+    fn pod_dirs(&self) -> Vec<PathBuf> {
         let pods = self.path.parent().unwrap_or(&self.path).with_file_name("pods");
-        let pods = fs::read_dir(pods).into_iter().flatten().flatten();
-        super::is_set_up(&self.path, &pods.map(|pod| pod.path()).collect::<Vec<_>>())
+        fs::read_dir(pods).into_iter().flatten().flatten().map(|pod| pod.path()).collect()
+    }
+
+    fn name(&self) -> &str {
+        self.path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+    }
+
+    fn move_note(&self) -> PathBuf {
+        self.path.with_file_name(format!(".{}", self.name()))
     }
 
     fn ensure_parent(&self) -> io::Result<()> {
@@ -199,7 +246,8 @@ impl Staged {
     /// Makes this the volume's content, atomically and durably, and deletes any earlier one.
     /// The caller makes sure that no pod uses the volume.
     pub(crate) fn commit(self) -> io::Result<()> {
-        self.volume.locked(|| self.take_place())
+        self.volume.locked(|| self.take_place())?;
+        skiff_files::remove_tree(&self.volume.move_note())
     }
 
     fn take_place(&self) -> io::Result<()> {

@@ -103,6 +103,20 @@ fn a_restart_mounts_again_and_never_shows_an_empty_volume() {
 }
 
 #[test]
+fn a_volume_that_has_left_is_not_created_again() {
+    for limit in [None, Some(16 * MIB)] {
+        let Some(node) = Node::new() else { return };
+        node.volume.open(limit).unwrap();
+        node.volume.leave_to("b").unwrap();
+        recover(&node.volumes());
+        assert!(node.volume.open(limit).unwrap_err().to_string().contains("--to b --adopt"));
+        node.volume.stage(limit).unwrap().commit().unwrap();
+        node.volume.open(limit).unwrap();
+        assert!(!node.volume.move_note().exists());
+    }
+}
+
+#[test]
 fn a_limit_hides_no_files() {
     let Some(node) = Node::new() else { return };
     node.volume.open(None).unwrap();

@@ -33,6 +33,8 @@ use crate::images::peers::ClusterPeers;
 
 pub(crate) use stream::{Pieces, Progress};
 
+const IN_USE: &str = "a pod still uses the volume; delete it, and wait for its end";
+
 /// Sends and receives this node's volumes.
 pub(crate) struct Transfers {
     client: kube::Client,
@@ -122,6 +124,10 @@ impl Transfers {
         let permit = self.permit(name, transfer).await?;
         let source = source_for(&permit.volume, &self.node_named(&self.node).await?);
         let source = source.with_context(|| format!("volume {name} is not coming to this node"))?;
+        // A clone is whole or absent. After a restore, pods may even have written to it.
+        if source != name && self.measure(name).await? > 0 {
+            return Ok(Report::Done(0));
+        }
         let original = self.volume(&source).await?;
         let nodes = Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await?;
         let home = nodes.iter().find(|node| is_home(&original, node));
@@ -162,7 +168,11 @@ impl Transfers {
         ensure!(is_left_over(&volume, &node), "the data of volume {name} here is no spare copy");
         let remove = move || {
             let _lock = lock;
-            check_unused(&stored).and_then(|()| stored.remove())
+            // Pods of this node may have mounted a shared volume from its new node already.
+            if stored.is_used() {
+                return Err(io::Error::other(IN_USE));
+            }
+            stored.leave_to(skiff_api::volume::home(&volume).unwrap_or_default())
         };
         Ok(blocking(remove).await?)
     }
@@ -270,17 +280,15 @@ fn is_left_over(volume: &PersistentVolume, node: &Node) -> bool {
 
 /// Refuses a volume that is set up for a pod, even one that was deleted by force.
 fn check_unused(stored: &Stored) -> io::Result<()> {
-    if fs::exists(stored.path())? && stored.is_used() {
-        return Err(io::Error::other(
-            "a pod still uses the volume; delete it, and wait for its end",
-        ));
+    if fs::exists(stored.path())? && (stored.is_used() || stored.is_mounted_for_pod()) {
+        return Err(io::Error::other(IN_USE));
     }
     Ok(())
 }
 
 /// The directory of a volume; `None` if no pod has used it yet.
 fn open(stored: &Stored) -> io::Result<Option<File>> {
-    let Some(path) = stored.find()? else { return Ok(None) };
+    let Some(path) = stored.find()? else { return stored.check_not_moved().map(|()| None) };
     in_host_namespace(|| {
         let path = path.canonicalize()?;
         match mount_points::below(&path)?.into_iter().find(|row| row.0 != path) {
