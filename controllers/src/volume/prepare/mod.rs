@@ -78,7 +78,10 @@ impl VolumePreparer {
         if !is_possible {
             return Local::new(&self.context).delete(&volume).await;
         }
-        let notes = json!({TRANSFER: null, SIZE_ENFORCED: size_limit(&volume).map(|_| "true")});
+        // A restore may have marked the volume, and has yet to fill it.
+        let other = meta::annotation(&volume.metadata, TRANSFER);
+        let other = other.filter(|_| plan::source_volume(&volume).is_none());
+        let notes = json!({TRANSFER: other, SIZE_ENFORCED: size_limit(&volume).map(|_| "true")});
         // The binder may have written the volume meanwhile, which is no reason to copy again.
         let same = |now: &PersistentVolume| now.metadata.annotations == volume.metadata.annotations;
         let Some(now) = self.live(name).await?.filter(same) else { return Ok(()) };
