@@ -161,6 +161,22 @@ fn faults_during_a_move_lose_nothing() {
 }
 
 #[test]
+fn an_outdated_object_destroys_and_hides_no_files() {
+    let lab = LAB.get();
+    let volume = Volume::new(&lab, "outdated", "shared");
+    volume.ctl("move", "--to node-2").ok();
+    // The object as a backup during that move has it.
+    let old = format!("{}=node-1 skiff.dev/copies=node-2", skiff_api::volume::HOME);
+    lab.kubectl_line(&format!("annotate --overwrite pv {} {old}", volume.name)).ok();
+    for (action, rest) in [("move", "--to node-2"), ("cancel", ""), ("export", "out.tar")] {
+        let refused = volume.ctl(action, rest).refused();
+        assert!(refused.contains("--to node-2 --adopt"), "{action}: {refused}");
+    }
+    volume.ctl("move", "--to node-2 --adopt").ok();
+    volume.assert_only_on("node-2");
+}
+
+#[test]
 fn pods_wait_for_a_move_and_follow_it() {
     let lab = LAB.get();
     let ctl = |line: &str| run(skiffctl(&lab.kubeconfig(), &words(line)), None);
@@ -199,6 +215,8 @@ fn archives_and_backups_bring_data_back() {
     kept.assert_only_on("node-2");
 
     step("back up, and lose the store and a volume");
+    let empty = Volume::new(&lab, "empty", "local");
+    shell(&empty.dir("node-1"), "rm ./*");
     lost.add_pod(None);
     lost.wait_for_pod("logs", "kept");
     let (master, file) = (lab.path().join("master-1"), lost.scratch.path().join("backup"));
@@ -223,5 +241,6 @@ fn archives_and_backups_bring_data_back() {
     lab.lab(&["start", "node-1"]).ok();
     lost.wait_for_pod("logs", "kept");
     lost.assert_only_on("node-1");
+    lab.wait("the report", LIMIT, &["describe", "pvc", "empty"], |said| said.contains("Restored"));
     lab.kubectl_line("delete pod lost").ok();
 }

@@ -4,7 +4,7 @@
 //!
 //! | member | content |
 //! |---|---|
-//! | `volumes/NAME.tar.gz` | the files of a PersistentVolume; gzip has the checksum |
+//! | `volumes/NAME.tar.gz` | the files of a PersistentVolume; gzip has the checksum; no bytes without files |
 //! | `objects` | a plain backup; it comes last, so a truncated file lacks it |
 
 use std::fs::{DirBuilder, File};
@@ -16,6 +16,7 @@ use anyhow::{Context, ensure};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::{Client, ResourceExt};
 use skiff_api::volume_transfer::Transfer;
 
@@ -25,12 +26,15 @@ const OBJECTS: &str = "objects";
 /// End of the name of a volume's archive.
 pub(super) const SUFFIX: &str = ".tar.gz";
 
-/// Writes all volumes that have files, and the plain backup `objects`, durably. Returns the
+/// Writes all volumes and the plain backup `objects`, durably. Returns the
 /// length of `out`.
 pub(super) async fn write(client: &Client, mut objects: File, out: File) -> anyhow::Result<u64> {
     let nodes = volumes::nodes(client).await?;
     let mut tar = tar::Builder::new(out);
-    for volume in volumes::list(client).await? {
+    let api = skiff_client::Api::<PersistentVolume>::all(client.clone());
+    for listed in volumes::list(client).await? {
+        // It may have been moved or deleted while others were saved.
+        let Some(volume) = api.get_opt(&listed.name_any()).await? else { continue };
         let mut header = tar::Header::new_gnu();
         header.set_metadata(&objects.metadata()?);
         let saved = async {
@@ -39,10 +43,15 @@ pub(super) async fn write(client: &Client, mut objects: File, out: File) -> anyh
                 // Its controller starts again after a restore.
                 Some(Transfer::Clone { .. }) => return Ok(0),
                 Some(Transfer::Restore) => anyhow::bail!("it still waits for a restore"),
-                _ if agent.usage().await? == 0 => return Ok(0),
                 _ => {}
             }
             let path = format!("volumes/{}{SUFFIX}", volume.name_any());
+            if agent.usage().await? == 0 {
+                // Fails if the files are missing because the volume has left the node.
+                agent.export(&mut io::sink(), &|_| {}).await?;
+                tar.append_writer(&mut header, path)?.finish()?;
+                return Ok(0);
+            }
             let mut member =
                 GzEncoder::new(tar.append_writer(&mut header, path)?, Compression::fast());
             let bytes = agent.export(&mut member, &|_| {}).await?;
@@ -77,7 +86,7 @@ pub(super) fn split(file: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
         let mut copy = File::create_new(&path)?;
         let copied = io::copy(&mut member, &mut copy).and_then(|_| copy.sync_all());
         copied.with_context(|| format!("cannot write {}", path.display()))?;
-        if !path.ends_with(OBJECTS) {
+        if !path.ends_with(OBJECTS) && member.size() > 0 {
             io::copy(&mut GzDecoder::new(File::open(&path)?), &mut io::sink()).context(damaged)?;
         }
     }

@@ -142,7 +142,11 @@ impl Sender {
         let nodes = volumes::nodes(&self.objects).await?;
         let agent = Agent::new(&self.tunnels, home_among(volume, &nodes)?, volume)?;
         let archive = tokio::fs::File::open(archive).await?;
-        let sent = agent.import(&Transfer::Restore, false, archive, &|_| {}).await?;
+        let is_taken = match archive.metadata().await?.len() {
+            // A volume without files needs only a node that answers.
+            0 => agent.usage().await? == 0,
+            _ => agent.import(&Transfer::Restore, false, archive, &|_| {}).await?.is_some(),
+        };
         // The node may have registered another data directory than that of the backup.
         let nodes = volumes::nodes(&self.objects).await?;
         let home = home_among(volume, &nodes)?;
@@ -151,6 +155,6 @@ impl Sender {
             unmark(now, &Transfer::Restore).and_then(|()| relocate(now, home))
         };
         update(&self.objects, &volume.name_any(), release).await?;
-        Ok(sent.is_some())
+        Ok(is_taken)
     }
 }

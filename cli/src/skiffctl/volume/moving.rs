@@ -34,6 +34,9 @@ pub(super) struct MoveArgs {
     /// The new node [default with --from: the one with the largest disk that takes their pods]
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
+    /// Use the files that the new node has already; copy and delete nothing
+    #[arg(long, conflicts_with = "from")]
+    adopt: bool,
 }
 
 pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()> {
@@ -49,12 +52,14 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
             if is_home(&volume, node) {
                 moving.push(volume);
             } else if copies(&volume).contains(&from.as_str()) {
-                remove_copies(client, &volume, &nodes).await?;
+                if let Err(error) = remove_copies(client, &volume, &nodes).await {
+                    failures.add(error);
+                }
             }
         }
         if moving.is_empty() {
             println!("node/{from} has no volumes");
-            return Ok(());
+            return failures.result();
         }
     }
     let target = match &args.to {
@@ -69,6 +74,10 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
         }
     };
     for volume in &moving {
+        if args.adopt {
+            adopt(client, volume, target).await?;
+            continue;
+        }
         let moved = move_one(client, volume, target, &nodes).await;
         let removed = remove_copies(client, volume, &nodes).await;
         match (moved, removed) {
@@ -111,8 +120,10 @@ async fn move_one(
         tokio::try_join!(old.usage(), new.usage(), check_unused(client, volume))?;
     ensure!(
         there == 0 || copies(volume).contains(&to.as_str()),
-        "node {to} has other data in volumes/{name} of its data directory; move that away first"
+        "node {to} has other data in volumes/{name} of its data directory; move that away \
+         first, or make it the volume with --adopt"
     );
+    ensure!(total > 0 || there == 0, only_copy(&name, &to));
     eprintln!(
         "moving {} ({}) from node/{} to node/{to}",
         shown(volume),
@@ -138,6 +149,35 @@ async fn move_one(
     with_mark(client, volume, &transfer, work).await?;
     println!("{} moved to node/{to}", shown(volume));
     Ok(())
+}
+
+/// Switches the object to a node that has the files, as after the restore of an older backup.
+async fn adopt(client: &Client, volume: &PersistentVolume, target: &Node) -> anyhow::Result<()> {
+    let (name, to) = (volume.name_any(), target.name_any());
+    // The mark of a move would list these files as a spare copy.
+    let transfer = Transfer::Import { attempt: attempt() };
+    let switch = |now: &mut PersistentVolume| {
+        unmark(now, &transfer)?;
+        note_copy(now, &to, false);
+        relocate(now, target)
+    };
+    let work = async {
+        let there = Agent::new(client, target, volume)?.usage().await?;
+        ensure!(there > 0, "node {to} has no files of it");
+        update(client, &name, switch).await
+    };
+    let adopted = with_mark(client, volume, &transfer, work).await;
+    adopted.with_context(|| format!("cannot move {}", shown(volume)))?;
+    println!("{} uses the files on node/{to}", shown(volume));
+    Ok(())
+}
+
+/// The refusal to destroy a copy that has files, while the volume itself has none.
+fn only_copy(name: &str, node: &str) -> String {
+    format!(
+        "only node {node} has files of it; keep them with `skiffctl volume move pv/{name} --to \
+         {node} --adopt`, or delete volumes/{name}* in that node's data directory"
+    )
 }
 
 /// Removes the volume's mark and its spare copies.
@@ -170,7 +210,12 @@ async fn remove_copies(
         };
         let removed = async {
             if let Ok(node) = node_named(nodes, holder) {
-                Agent::new(client, node, &volume)?.remove_copy().await?;
+                // The volume's node may be lost, or be that of an older backup.
+                let own = Agent::new(client, home_among(&volume, nodes)?, &volume)?;
+                let copy = Agent::new(client, node, &volume)?;
+                let is_spare = own.usage().await? > 0 || copy.usage().await? == 0;
+                ensure!(is_spare, only_copy(&name, holder));
+                copy.remove_copy().await?;
             }
             update(client, &name, forget).await
         };
