@@ -8,6 +8,7 @@ use skiff_tests::{CsiDriver, Fault, Lab, Shared, containers_of, docker, step, wo
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
+const METRICS: &str = "get --raw /api/v1/nodes/node-1/proxy/metrics";
 const DRIVERS: &str = "get csinodes -o jsonpath={..nodeID}";
 
 fn install(lab: &Lab) -> CsiDriver {
@@ -94,7 +95,7 @@ fn a_pod_gets_file_systems_block_devices_and_inline_volumes() {
     step("statistics");
     let used =
         r#"kubelet_volume_stats_used_bytes{namespace="default",persistentvolumeclaim="files"} 700"#;
-    shows(&lab, "get --raw /api/v1/nodes/node-1/proxy/metrics", used);
+    shows(&lab, METRICS, used);
 
     step("expansion, with the test as the resizer");
     driver.inject("NodeExpandVolume", "files", Fault::Die);
@@ -145,8 +146,28 @@ fn a_driver_that_hangs_dies_or_lies_loses_no_data() {
         driver.heal();
         cases.iter().for_each(|(name, ..)| written(&driver, name, name));
     }
+    driver.inject("NodeGetVolumeStats", "second", Fault::Hang);
+    shows(&lab, METRICS, "kubelet_");
+    driver.called("NodeGetVolumeStats second");
     finish(&lab, &driver);
     cases.iter().for_each(|(name, ..)| written(&driver, name, name));
+}
+
+#[test]
+fn registration_recovers_from_a_fault_in_each_call() {
+    let lab = LAB.get();
+    let mut driver = install(&lab);
+    for method in ["GetInfo", "NodeGetInfo", "NotifyRegistrationStatus"] {
+        for fault in [Fault::Hang, Fault::Die, Fault::Lie] {
+            driver.stop("node-1");
+            lab.wait("deregistered", Duration::from_secs(60), &words(DRIVERS), |ids| ids == "id-node-2");
+            driver.inject(method, "", fault);
+            driver.start("node-1");
+            driver.called(&format!("{method}  node-1 Some({fault:?})"));
+            driver.heal();
+            shows(&lab, DRIVERS, "id-node-1");
+        }
+    }
 }
 
 #[test]
@@ -172,7 +193,10 @@ fn a_volume_outlives_restarts_and_is_on_one_node_at_a_time() {
     written(&driver, "once", "a");
 
     step("pods of one node share the volume, and one on another node waits");
+    driver.inject("NodeGetCapabilities", "", Fault::Die);
     lab.apply(&[pod("b", "node-1", "once"), pod("c", "node-2", "once")]);
+    shows(&lab, "describe pod b", "NodeGetCapabilities");
+    driver.heal();
     written(&driver, "once", "a b");
     shows(&lab, "describe pod c", "Multi-Attach");
 
