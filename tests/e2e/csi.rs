@@ -160,7 +160,9 @@ fn registration_recovers_from_a_fault_in_each_call() {
     for method in ["GetInfo", "NodeGetInfo", "NotifyRegistrationStatus"] {
         for fault in [Fault::Hang, Fault::Die, Fault::Lie] {
             driver.stop("node-1");
-            lab.wait("deregistered", Duration::from_secs(60), &words(DRIVERS), |ids| ids == "id-node-2");
+            lab.wait("deregistered", Duration::from_secs(60), &words(DRIVERS), |ids| {
+                ids == "id-node-2"
+            });
             driver.inject(method, "", fault);
             driver.start("node-1");
             driver.called(&format!("{method}  node-1 Some({fault:?})"));
