@@ -12,7 +12,7 @@ use skiff_api::shared_volume::NasDirectory;
 
 use crate::volume::driver::Source;
 use crate::volume::mount_points::is_mount_point;
-use crate::volume::{blocking, mounts, nfs};
+use crate::volume::{mounts, nfs};
 
 /// Time after which a request fails. A long deletion goes on, and a later request finds it done.
 const DEADLINE: Duration = Duration::from_secs(25);
@@ -47,11 +47,10 @@ pub(crate) async fn ensure(data_dir: &Path, desired: &NasDirectory) -> Result<()
     })
 }
 
-/// Removes the mounts of interrupted requests.
+/// Removes the mounts and mount points of failed or interrupted requests.
 pub(super) async fn unmount_all(data_dir: &Path) -> io::Result<()> {
-    let Ok(mut points) = fs::read_dir(mounts_dir(data_dir)) else { return Ok(()) };
-    let release_all = move || points.try_for_each(|point| release(&point?.path()));
-    blocking(move || mounts::in_host_namespace(release_all)).await
+    let dir = mounts_dir(data_dir);
+    if dir.exists() { mounts::detach_tree(&dir).await } else { Ok(()) }
 }
 
 fn mounts_dir(data_dir: &Path) -> PathBuf {
@@ -85,6 +84,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[tokio::test]
+    async fn the_point_of_a_failed_mount_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(mounts_dir(dir.path()).join("pvc-1")).unwrap();
+        unmount_all(dir.path()).await.unwrap();
+        assert!(!mounts_dir(dir.path()).exists());
+    }
 
     #[test]
     fn only_a_directory_with_the_volumes_name_is_touched() {
