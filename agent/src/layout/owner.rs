@@ -54,6 +54,8 @@ impl Layout {
             entries(dir).iter().filter(|one| is_socket(one)).try_for_each(fs::remove_file)?;
             remove_if_empty(dir)?;
         }
+        let rest = entries(&self.kubelet).into_iter();
+        rest.filter(|one| !one.ends_with("lost+found")).try_for_each(|one| remove_if_empty(&one))?;
         if entries(&self.kubelet) == [self.mark()] {
             fs::remove_file(self.mark())?;
         }
@@ -87,9 +89,12 @@ impl Layout {
         skiff_files::sync_parent(&self.mark())
     }
 
-    /// Whether a real kubelet uses the directory.
+    /// Whether a real kubelet uses the directory. Empty files and directories do not count:
+    /// the `hostPath`s of monitoring pods create them.
     pub(crate) fn has_kubelet(&self) -> bool {
-        OF_A_KUBELET.iter().any(|name| self.kubelet.join(name).exists())
+        let is_filled = |path: &PathBuf| path.metadata().is_ok_and(|it| it.is_file() && it.len() > 0);
+        let mut paths = OF_A_KUBELET.iter().map(|name| self.kubelet.join(name));
+        paths.any(|path| is_filled(&path) || entries(&path).iter().any(is_filled))
     }
 
     /// Whether it has at most what the `hostPath`s of pods create.
@@ -144,9 +149,11 @@ mod tests {
     use super::*;
 
     fn machine(root: &Path, files: &str) -> Layout {
-        for file in files.split_whitespace().map(|file| root.join(file)) {
-            fs::create_dir_all(file.parent().unwrap()).unwrap();
-            fs::write(file, "").unwrap();
+        for (dir, file) in files.split_whitespace().map(|path| path.rsplit_once('/').unwrap()) {
+            fs::create_dir_all(root.join(dir)).unwrap();
+            if !file.is_empty() {
+                fs::write(root.join(dir).join(file), "text").unwrap();
+            }
         }
         Layout { kubelet: root.join("k"), log: root.join("log") }
     }
@@ -157,6 +164,8 @@ mod tests {
             (None, "", true),
             (None, "k/plugins/driver/data", true),
             (None, "k/config.yaml", false),
+            (None, "k/config.yaml/ k/pki/", true),
+            (Some("ours"), "k/pki/kubelet.crt/", true),
             (None, "k/pods/u/etc-hosts", false),
             (None, "log/pods/a/b/0.log", false),
             (Some("gone"), "k/pods/u/a", true),
@@ -186,6 +195,7 @@ mod tests {
             machine(root.path(), "k/plugins/a/data k/plugins/kubernetes.io/csi/a/v/vol_data.json");
         let [data, socket] = ["a/data", "a/csi.sock"].map(|file| layout.plugins().join(file));
         layout.take(root.path()).unwrap();
+        machine(root.path(), "k/pod-resources/ k/pki/");
         std::os::unix::net::UnixListener::bind(&socket).unwrap();
         layout.remove().unwrap();
         assert!(!socket.exists() && layout.belongs_to(root.path()));
