@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use skiff_files::data_dir::remove_if_empty;
+use skiff_files::data_dir::{is_ours, remove_if_empty};
 use skiff_files::{is_same_place, remove_tree};
 
 use super::{Layout, entries};
@@ -60,6 +60,14 @@ impl Layout {
             fs::remove_file(self.mark())?;
         }
         remove_if_empty(&self.kubelet)
+    }
+
+    /// The UIDs of pods that have a directory only here. An older Skiff leaves these.
+    pub(crate) fn stray_pods(&self, data_dir: &Path) -> Vec<String> {
+        let dirs = if self.has_kubelet() { Vec::new() } else { entries(&self.pods()) };
+        let uids = dirs.iter().filter_map(|dir| dir.file_name()?.to_str());
+        let is_stray = |own: String| is_ours(&own) && !data_dir.join(&own).exists();
+        uids.filter(|uid| is_stray(format!("pods/{uid}"))).map(str::to_owned).collect()
     }
 
     pub(super) fn belongs_to(&self, data_dir: &Path) -> bool {

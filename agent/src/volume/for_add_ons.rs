@@ -11,7 +11,7 @@ use nix::mount::{MsFlags, mount};
 use tracing::warn;
 
 use super::mount_points::{below, is_mount_point, is_shared, outermost};
-use super::mounts::{ANSWER, in_host_namespace, may_hang, unmount};
+use super::mounts::{ANSWER, detach_tree, in_host_namespace, may_hang, unmount};
 use crate::layout::Layout;
 use crate::runtime::{Mount, Propagation};
 
@@ -39,6 +39,11 @@ impl KubeletDir {
     /// stay if a driver or a user has mounted something else in them.
     pub(crate) async fn remove(data_dir: &Path) -> io::Result<()> {
         let layout = Layout::of(data_dir);
+        for uid in layout.stray_pods(data_dir) {
+            let kept = Box::pin(super::csi::keep_stray_data(&layout, &uid)).await;
+            kept.map_err(|error| io::Error::other(format!("{error:#}")))?;
+            detach_tree(&layout.pod_dir(&uid)).await?;
+        }
         let dir = layout.kubelet_dir();
         let work = move |dir: &Path| {
             crate::layout::logs::prune(&layout)?;
@@ -171,6 +176,22 @@ mod tests {
             let more = more.iter().map(|(one, _)| format!("{}:{}", one.source, one.target));
             assert_eq!(Vec::from_iter(more).join(" "), expected, "{path}");
         }
+    }
+
+    #[tokio::test]
+    async fn removal_unmounts_the_volumes_of_forgotten_pods() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
+        let root = tempfile::tempdir().unwrap();
+        let (layout, file) = (Layout::of(root.path()), root.path().join("volume/file"));
+        let volume = file.parent().unwrap();
+        fs::create_dir(volume).unwrap();
+        fs::write(&file, "").unwrap();
+        let shown = layout.pod_dir(&"a".repeat(32)).join("volumes/a~b/c");
+        crate::volume::mounts::bind(volume, &shown).await.unwrap();
+        KubeletDir::remove(root.path()).await.unwrap();
+        assert!(file.exists() && !layout.kubelet_dir().exists());
     }
 
     #[test]
