@@ -45,7 +45,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const CLUSTER_PATIENCE: Duration = Duration::from_secs(60);
 
 /// Subjects that matter only where pods run.
-const OF_NODES: [&str; 6] = ["docker", "cgroups", "apparmor", "selinux", "tunnel", "name"];
+const OF_NODES: [&str; 7] = ["docker", "cgroups", "apparmor", "selinux", "nfs", "tunnel", "name"];
 
 /// The cure for a token that does not work.
 const NEW_TOKEN: &str = "copy the line that `skiff token create` prints on that master";
