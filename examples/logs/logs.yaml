@@ -69,13 +69,14 @@ spec:
             - {name: config, mountPath: /config}
             - {name: state, mountPath: /state}
             - {name: links, mountPath: /var/log, readOnly: true}
-            # The links lead here. Change both paths if Docker has another data-root.
+            # The links lead here. If Docker has another data-root, Skiff adds that.
             - {name: files, mountPath: /var/lib/docker/containers, readOnly: true}
       volumes:
         - {name: config, configMap: {name: logs}}
+        # The positions in the files. A collector's next pod sends the files again.
         - {name: state, emptyDir: {}}
         - {name: links, hostPath: {path: /var/log}}
-        - {name: files, hostPath: {path: /var/lib/docker/containers, type: Directory}}
+        - {name: files, hostPath: {path: /var/lib/docker/containers}}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
