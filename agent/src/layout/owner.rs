@@ -55,7 +55,8 @@ impl Layout {
             remove_if_empty(dir)?;
         }
         let rest = entries(&self.kubelet).into_iter();
-        rest.filter(|one| !one.ends_with("lost+found")).try_for_each(|one| remove_if_empty(&one))?;
+        rest.filter(|one| !one.ends_with("lost+found"))
+            .try_for_each(|one| remove_if_empty(&one))?;
         if entries(&self.kubelet) == [self.mark()] {
             fs::remove_file(self.mark())?;
         }
@@ -100,7 +101,8 @@ impl Layout {
     /// Whether a real kubelet uses the directory. Empty files and directories do not count:
     /// the `hostPath`s of monitoring pods create them.
     pub(crate) fn has_kubelet(&self) -> bool {
-        let is_filled = |path: &PathBuf| path.metadata().is_ok_and(|it| it.is_file() && it.len() > 0);
+        let is_filled =
+            |path: &PathBuf| path.metadata().is_ok_and(|it| it.is_file() && it.len() > 0);
         let mut paths = OF_A_KUBELET.iter().map(|name| self.kubelet.join(name));
         paths.any(|path| is_filled(&path) || entries(&path).iter().any(is_filled))
     }

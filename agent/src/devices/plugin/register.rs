@@ -69,7 +69,9 @@ impl Plugins {
 
     async fn serve(self: Arc<Self>, dir: PathBuf) -> io::Result<()> {
         if Layout::of(&self.data_dir).has_kubelet() {
-            return Err(io::Error::other("a kubelet has the directory; remove it, or run `skiff down`"));
+            return Err(io::Error::other(
+                "a kubelet has the directory; remove it, or run `skiff down`",
+            ));
         }
         remove_sockets(&dir)?;
         let listener = grpc::listen(&dir.join("kubelet.sock"))?;
