@@ -4,9 +4,13 @@
 //! requests: its node blocks the NFS server for pods, the home exports to that node, and the
 //! node learns the path. Each answer queues the next request.
 //!
+//! An export has to outlast the mount. Without it a client cannot return its locks and
+//! delegations, and the server keeps other nodes from those files.
+//!
 //! Answers are kept in memory only. Agents store their part, so mounts and exports do not
 //! depend on the control plane.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,9 +20,10 @@ use serde_json::json;
 use skiff_api::node::{is_hollow, is_ready};
 use skiff_api::shared_volume::{Access, Assignment};
 use skiff_api::volume::{
-    SELECTED_NODE, SHARED_PROVISIONER, WAIT_FOR_CONSUMER, claim_name, class_of_claim, home,
-    is_bound_to, is_shared,
+    SELECTED_NODE, SHARED_PROVISIONER, WAIT_FOR_CONSUMER, class_of_claim, home, is_bound_to,
+    is_shared,
 };
+use skiff_api::volume_transfer::Transfer;
 use tracing::warn;
 
 use super::plan::{Answer, Answers, InUse, address, boot_id, plan};
@@ -34,6 +39,16 @@ use crate::volume::{local, volume_name, write};
 
 /// Pause after a failure. No event tells that somebody has installed the NFS server.
 const RETRY: Duration = Duration::from_secs(10);
+/// Time for an unmount that no change of the pod will confirm.
+const UNMOUNT: Duration = Duration::from_secs(10);
+
+/// A claim of a pod that has just ended by itself, or was deleted by force.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Leaving {
+    claim: Key,
+    node: String,
+    pod_uid: Option<String>,
+}
 
 /// Subject of a pass.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -43,6 +58,8 @@ pub(crate) enum Task {
     /// The pods of a claim have changed.
     Claim(Key),
     Node(String),
+    /// The time for an unmount is over.
+    Left(Leaving),
 }
 
 /// The shared volume controller.
@@ -50,16 +67,27 @@ pub(crate) struct SharedVolumes {
     context: Context,
     queue: Queue<Task>,
     answers: Mutex<Answers>,
+    leaving: Arc<Mutex<HashSet<Leaving>>>,
 }
 
-/// The claims that a pod needs on its node.
+/// The claims that a pod needs on its node. The agent reports the end of a deleted pod, then
+/// unmounts, and then ends the grace period.
 fn claims_of(pod: &Pod) -> Vec<Key> {
-    if pods::node_name(pod).is_empty() || pods::is_terminal(pod) {
-        return Vec::new();
-    }
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let names = volumes.filter_map(|volume| claim_name(meta::name(&pod.metadata), volume));
-    names.map(|name| Key::new(meta::namespace(&pod.metadata), &name)).collect()
+    let is_needed = !pods::is_terminal(pod) || pod.metadata.deletion_grace_period_seconds > Some(0);
+    pods::claims(pod).filter(|_| is_needed).collect()
+}
+
+/// The claims that may still be mounted although this change ends a pod's need for them.
+fn plan_leaving(old: Option<&Arc<Pod>>, new: Option<&Arc<Pod>>) -> Vec<Leaving> {
+    let is_over = new.is_none_or(|pod| claims_of(pod).is_empty());
+    let Some(pod) = old.filter(|pod| is_over && !pods::is_terminal(pod)) else { return Vec::new() };
+    let (node, uid) = (pods::node_name(pod), &pod.metadata.uid);
+    let leaving = |claim| Leaving { claim, node: node.to_owned(), pod_uid: uid.clone() };
+    pods::claims(pod).map(leaving).collect()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The facts of a node that assignments depend on.
@@ -81,17 +109,23 @@ impl SharedVolumes {
             let unbound = new.filter(|claim| volume_name(claim).is_none());
             unbound.map(|claim| Task::Claim(Key::of(&claim.metadata)))
         });
-        queue.watches(&caches.pods, |old, new| {
+        let leaving: Arc<Mutex<HashSet<Leaving>>> = Arc::default();
+        let (noted, timers) = (leaving.clone(), queue.clone());
+        queue.watches(&caches.pods, move |old, new| {
+            for one in plan_leaving(old, new) {
+                lock(&noted).insert(one.clone());
+                timers.add_after(Task::Left(one), UNMOUNT);
+            }
             let [old, new] = [old, new].map(|pod| Some((pods::node_name(pod?), claims_of(pod?))));
             let changed = if old == new { [None, None] } else { [old, new] };
             Vec::from_iter(changed.into_iter().flatten().flat_map(|one| one.1).map(Task::Claim))
         });
         let answers = Mutex::default();
-        (Arc::new(Self { context: context.clone(), queue: queue.clone(), answers }), queue)
+        (Arc::new(Self { context: context.clone(), queue: queue.clone(), answers, leaving }), queue)
     }
 
     fn answers(&self) -> MutexGuard<'_, Answers> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.answers)
     }
 
     /// The nodes that are machines, and have described themselves.
@@ -103,7 +137,7 @@ impl SharedVolumes {
 
     fn pods_of(&self, claim: Option<Key>) -> Vec<Arc<Pod>> {
         let Some(claim) = claim else { return Vec::new() };
-        let mut pods = self.context.caches.pods.in_namespace(&claim.namespace);
+        let mut pods = self.context.caches.pods.indexed(&pods::with_claim(&claim));
         pods.retain(|pod| claims_of(pod).contains(&claim));
         pods
     }
@@ -116,8 +150,14 @@ impl SharedVolumes {
                 let claim = self.context.caches.claims.get(key);
                 claim.is_some_and(|claim| is_bound_to(&volume, &claim))
             };
-            let pods = self.pods_of(claim_key(&volume).filter(is_own));
-            let users = pods.iter().map(|pod| pods::node_name(pod).to_owned()).collect();
+            let claim = claim_key(&volume).filter(is_own);
+            let pods = self.pods_of(claim.clone());
+            // Late writes to a volume that is being moved would be lost.
+            let claim = claim.filter(|_| Transfer::of(&volume).is_none());
+            let leaving = lock(&self.leaving);
+            let late = leaving.iter().filter(|one| Some(&one.claim) == claim.as_ref());
+            let users = pods.iter().map(|pod| pods::node_name(pod).to_owned());
+            let users = users.chain(late.map(|one| one.node.clone())).collect();
             (volume, users)
         };
         volumes.into_iter().filter(|volume| is_shared(volume)).map(with_users).collect()
@@ -233,6 +273,10 @@ impl Controller for SharedVolumes {
                     self.select_node(&claim).await?;
                 }
             }
+            Task::Left(one) => {
+                lock(&self.leaving).remove(one);
+                self.queue.add(Task::Claim(one.claim.clone()));
+            }
             Task::All => {
                 let was_used = !self.answers().is_empty();
                 if was_used || caches.volumes.all().iter().any(|volume| is_shared(volume)) {
@@ -245,5 +289,40 @@ impl Controller for SharedVolumes {
             }
         }
         Ok(Next::OnChange)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::typed;
+
+    #[test]
+    fn an_export_outlasts_the_mount() {
+        let pod = |(phase, grace): (&str, Option<i64>)| -> Arc<Pod> {
+            let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}});
+            Arc::new(typed(json!({
+                "metadata": {"deletionGracePeriodSeconds": grace},
+                "spec": {"nodeName": "n", "containers": [], "volumes": [volume]},
+                "status": {"phase": phase},
+            })))
+        };
+        let (running, stopped) = (("Running", None), ("Failed", Some(30)));
+        for (old, new, needed, leaving) in [
+            (running, Some(running), 1, 0),
+            (running, Some(stopped), 1, 0),
+            (stopped, Some(("Failed", Some(0))), 0, 0),
+            (stopped, None, 0, 0),
+            (running, Some(("Succeeded", None)), 0, 1),
+            (running, None, 0, 1),
+        ] {
+            let (before, after) = (pod(old), new.map(pod));
+            assert_eq!(
+                plan_leaving(Some(&before), after.as_ref()).len(),
+                leaving,
+                "{old:?} {new:?}"
+            );
+            assert_eq!(after.map_or(0, |pod| claims_of(&pod).len()), needed, "{new:?}");
+        }
     }
 }
