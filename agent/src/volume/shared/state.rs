@@ -19,6 +19,8 @@ pub(super) struct State {
     pub(super) servers: BTreeMap<String, IpAddr>,
     /// Earlier addresses of servers, which mounts may still use, with the server's name.
     pub(super) former: BTreeMap<IpAddr, String>,
+    /// The servers that pods here have used. `used` is empty while the controllers start.
+    reached: BTreeSet<String>,
     pub(super) used: BTreeMap<String, Used>,
     pub(super) exports: BTreeMap<String, Export>,
     /// The volumes that pods use as plain directories.
@@ -57,13 +59,15 @@ impl State {
     /// The state for an assignment, without volumes that are new in it.
     pub(super) fn plan(&self, desired: &Assignment) -> Self {
         let mut former = self.former.clone();
-        let is_mounted = |node: &String| self.used.values().any(|used| used.home == *node);
-        let known = self.servers.iter().filter(|(node, _)| is_mounted(node));
+        let known = self.servers.iter().filter(|(node, _)| self.reached.contains(node.as_str()));
         former.extend(known.map(|(node, ip)| (*ip, node.clone())));
         former.retain(|ip, node| {
             desired.servers.contains_key(node.as_str())
                 && !desired.servers.values().any(|now| now == ip)
         });
+        let mut reached = self.reached.clone();
+        reached.extend(desired.used.values().map(|used| used.home.clone()));
+        reached.retain(|node| desired.servers.contains_key(node));
         let owned = |(name, held): (&String, &Held)| Some((name.clone(), self.owner(name, held)?));
         let owners: BTreeMap<_, _> = desired.held.iter().filter_map(owned).collect();
         let exports = self
@@ -77,6 +81,7 @@ impl State {
         Self {
             servers: desired.servers.clone(),
             former,
+            reached,
             used: desired.used.clone(),
             exports,
             owners,
@@ -172,6 +177,8 @@ mod tests {
         for (now, former) in [(1, vec![]), (2, vec![1]), (3, vec![1, 2]), (1, vec![2, 3])] {
             state = state.plan(&typed(json!({"servers": {"n": ip(now)}, "used": used})));
             assert!(state.former.keys().copied().eq(former.into_iter().map(ip)), "{state:?}");
+            // The first assignment of restarted controllers.
+            state = state.plan(&typed(json!({"servers": {"n": ip(now)}})));
         }
         assert_eq!(state.plan(&Assignment::default()), State::default());
     }
