@@ -16,6 +16,7 @@ use tracing::debug;
 
 use super::state::Export;
 use crate::volume::blocking;
+use crate::volume::mount_points::is_mount_point;
 use crate::volume::mounts::{ensure_dir, in_host_namespace, run_on_host};
 
 const DEADLINE: Duration = Duration::from_secs(45);
@@ -129,8 +130,29 @@ pub(super) async fn revoke(
                 return Err(error);
             }
         }
+        if kept.is_empty() && export.is_file_system {
+            close_files(export.path.clone()).await;
+        }
     }
     Ok(())
+}
+
+/// Makes the server close the files of a file system. Those of a client that died would keep
+/// it busy for a day. Older kernels do that for NFS 3 only.
+async fn close_files(path: String) {
+    let close = move || {
+        // A plain directory would stand for the node's whole disk.
+        if !is_mount_point(Path::new(&path))? {
+            return Ok(());
+        }
+        std::fs::write("/proc/fs/nfsd/unlock_filesystem", format!("{}\n", escaped(&path)))
+    };
+    // Some kernels crash on this request while the server is stopped.
+    if is_running().await
+        && let Err(error) = blocking(move || in_host_namespace(close)).await
+    {
+        debug!(%error, "the NFS server keeps its files open");
+    }
 }
 
 fn target(client: IpAddr, export: &Export) -> String {
@@ -151,15 +173,20 @@ fn options(name: &str, export: &Export) -> String {
     format!("rw,sync,secure,no_root_squash,{bounds},fsid={}", id.join(":"))
 }
 
-/// The export in the syntax of exports(5).
-fn line(name: &str, export: &Export) -> String {
+/// The path as one word, for exports(5) and the kernel.
+fn escaped(path: &str) -> String {
     let escape = |byte: u8| match byte.is_ascii_alphanumeric() || b"/-_.".contains(&byte) {
         true => char::from(byte).to_string(),
         false => format!("\\{byte:03o}"),
     };
+    path.bytes().map(escape).collect()
+}
+
+/// The export in the syntax of exports(5).
+fn line(name: &str, export: &Export) -> String {
     let options = options(name, export);
     let clients = export.addresses().into_iter().map(|client| format!(" {client}({options})"));
-    export.path.bytes().map(escape).chain(clients).chain(["\n".to_owned()]).collect()
+    format!("{}{}\n", escaped(&export.path), clients.collect::<String>())
 }
 
 #[cfg(test)]
