@@ -26,6 +26,8 @@ use super::{mounts, nfs};
 pub(crate) use keeper::teardown;
 use keeper::{Job, Keeper};
 
+/// The driver's name in the paths of pods' mounts.
+pub(super) const PLUGIN: &str = "skiff.dev~shared";
 /// Directory of the state and of temporary mounts, in the data directory.
 const DIR: &str = "agent/shared";
 /// Time that a pod waits for an assignment before it gets an Event.
@@ -71,7 +73,7 @@ impl Shared {
 #[async_trait]
 impl Driver for Shared {
     fn plugin(&self) -> &'static str {
-        "skiff.dev~shared"
+        PLUGIN
     }
 
     fn handles(&self, source: Source<'_>) -> bool {
