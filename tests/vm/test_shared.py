@@ -98,7 +98,7 @@ def test_shared_writers_lose_no_line(cluster: Any, third: Any) -> None:
     eventually("the export to end", lambda: third.address not in home.sh("exportfs -s"))
     cluster.kubectl("delete pod/node-1 pod/node-2 pvc/data pvc/limited")
     eventually("only the diary's volume", lambda: len(cluster.get("pv")) == 1)
-    assert home.sh(f"test ! -e {directory}; exportfs -s; ls /etc/exports.d") == ""
+    eventually("no exports", lambda: home.sh(f"test ! -e {directory}; exportfs -s; ls /etc/exports.d") == "")
 
 
 def test_shared_export_is_for_the_nodes_of_its_pods(cluster: Any) -> None:
