@@ -47,6 +47,7 @@ struct Asked {
 pub(super) fn router(transfers: Transfers) -> Router {
     Router::new()
         .route("/localVolumes/{name}/usage", get(usage))
+        .route("/localVolumes/{name}/hasFiles", get(has_files))
         .route("/localVolumes/{name}/fetch", put(fetch))
         .route("/localVolumes/{name}/import", post(import))
         .route("/localVolumes/{name}/copy", delete(remove_copy))
@@ -59,6 +60,12 @@ pub(super) fn router(transfers: Transfers) -> Router {
 
 async fn usage(State(volumes): Shared, Path(name): Path<String>) -> Body {
     answer(Progress::default(), async move { volumes.measure(&name).await.map(Report::Done) })
+}
+
+/// Answers with 1 or 0.
+async fn has_files(State(volumes): Shared, Path(name): Path<String>) -> Body {
+    let work = async move { volumes.has_files(&name).await.map(u64::from).map(Report::Done) };
+    answer(Progress::default(), work)
 }
 
 async fn fetch(

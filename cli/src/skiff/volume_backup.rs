@@ -46,7 +46,7 @@ pub(super) async fn write(client: &Client, mut objects: File, out: File) -> anyh
                 _ => {}
             }
             let path = format!("volumes/{}{SUFFIX}", volume.name_any());
-            if agent.usage().await? == 0 {
+            if !agent.has_files().await? {
                 // Fails if the files are missing because the volume has left the node.
                 agent.export(&mut io::sink(), &|_| {}).await?;
                 tar.append_writer(&mut header, path)?.finish()?;

@@ -144,7 +144,7 @@ impl Sender {
         let archive = tokio::fs::File::open(archive).await?;
         let is_taken = match archive.metadata().await?.len() {
             // A volume without files needs only a node that answers.
-            0 => agent.usage().await? == 0,
+            0 => !agent.has_files().await?,
             _ => agent.import(&Transfer::Restore, false, archive, &|_| {}).await?.is_some(),
         };
         // The node may have registered another data directory than that of the backup.

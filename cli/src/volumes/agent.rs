@@ -46,6 +46,11 @@ impl Agent {
         self.run(Request::get(self.url("/usage", None)), &|_| {}).await
     }
 
+    /// Whether there is any file. Unlike [`Self::usage`], this does not visit them all.
+    pub(crate) async fn has_files(&self) -> anyhow::Result<bool> {
+        Ok(self.run(Request::get(self.url("/hasFiles", None)), &|_| {}).await? > 0)
+    }
+
     /// Lets the node copy the volume from its present one, durably. Returns the bytes.
     pub(crate) async fn fetch(
         &self,

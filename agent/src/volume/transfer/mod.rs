@@ -73,6 +73,12 @@ impl Transfers {
         Ok(blocking(measure).await?)
     }
 
+    /// Whether the volume has any file on this node.
+    pub(crate) async fn has_files(&self, name: &str) -> anyhow::Result<bool> {
+        let stored = self.stored(name)?;
+        Ok(blocking(move || has_files(&stored)).await?)
+    }
+
     /// The archive of a volume of this node.
     pub(crate) async fn export(self: &Arc<Self>, name: &str) -> anyhow::Result<Pieces> {
         let (volume, stored) = (self.own_volume(name).await?, self.stored(name)?);
@@ -125,7 +131,7 @@ impl Transfers {
         let source = source_for(&permit.volume, &self.node_named(&self.node).await?);
         let source = source.with_context(|| format!("volume {name} is not coming to this node"))?;
         // A clone is whole or absent. After a restore, pods may even have written to it.
-        if source != name && self.measure(name).await? > 0 {
+        if source != name && self.has_files(name).await? {
             return Ok(Report::Done(0));
         }
         let original = self.volume(&source).await?;
@@ -155,7 +161,7 @@ impl Transfers {
         let is_import = matches!(permit.transfer, Transfer::Import { .. } | Transfer::Restore);
         ensure!(is_import, "volume {name} is not marked for an import");
         self.own_volume(name).await?;
-        if !overwrite && self.measure(name).await? > 0 {
+        if !overwrite && self.has_files(name).await? {
             return Ok(Report::Kept);
         }
         self.fill(permit, pieces, progress).await
@@ -284,6 +290,11 @@ fn check_unused(stored: &Stored) -> io::Result<()> {
         return Err(io::Error::other(IN_USE));
     }
     Ok(())
+}
+
+fn has_files(stored: &Stored) -> io::Result<bool> {
+    let Some(path) = stored.find()? else { return Ok(false) };
+    in_host_namespace(|| fs::read_dir(&path)?.next().transpose().map(|first| first.is_some()))
 }
 
 /// The directory of a volume; `None` if no pod has used it yet.

@@ -88,7 +88,8 @@ async fn save(agent: &Agent, path: &Path) -> anyhow::Result<u64> {
 }
 
 async fn write(agent: &Agent, out: &mut dyn Write, compress: bool) -> anyhow::Result<u64> {
-    let progress = Progress::new(agent.usage().await?);
+    // Measuring fails if a pod moves a directory meanwhile; the export does not.
+    let progress = Progress::new(agent.usage().await.unwrap_or(0));
     let show = |bytes: u64| progress.show(bytes);
     if !compress {
         let bytes = agent.export(&mut *out, &show).await?;

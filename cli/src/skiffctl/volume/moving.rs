@@ -116,14 +116,14 @@ async fn move_one(
     }
     let home = home_among(volume, nodes)?;
     let (old, new) = (Agent::new(client, home, volume)?, Agent::new(client, target, volume)?);
-    let (total, there, ()) =
-        tokio::try_join!(old.usage(), new.usage(), check_unused(client, volume))?;
+    let (total, is_there, ()) =
+        tokio::try_join!(old.usage(), new.has_files(), check_unused(client, volume))?;
     ensure!(
-        there == 0 || copies(volume).contains(&to.as_str()),
+        !is_there || copies(volume).contains(&to.as_str()),
         "node {to} has other data in volumes/{name} of its data directory; move that away \
          first, or make it the volume with --adopt"
     );
-    ensure!(total > 0 || there == 0, only_copy(&name, &to));
+    ensure!(total > 0 || !is_there, only_copy(&name, &to));
     eprintln!(
         "moving {} ({}) from node/{} to node/{to}",
         shown(volume),
@@ -162,8 +162,8 @@ async fn adopt(client: &Client, volume: &PersistentVolume, target: &Node) -> any
         relocate(now, target)
     };
     let work = async {
-        let there = Agent::new(client, target, volume)?.usage().await?;
-        ensure!(there > 0, "node {to} has no files of it");
+        let is_there = Agent::new(client, target, volume)?.has_files().await?;
+        ensure!(is_there, "node {to} has no files of it");
         update(client, &name, switch).await
     };
     let adopted = with_mark(client, volume, &transfer, work).await;
@@ -213,7 +213,7 @@ async fn remove_copies(
                 // The volume's node may be lost, or be that of an older backup.
                 let own = Agent::new(client, home_among(&volume, nodes)?, &volume)?;
                 let copy = Agent::new(client, node, &volume)?;
-                let is_spare = own.usage().await? > 0 || copy.usage().await? == 0;
+                let is_spare = own.has_files().await? || !copy.has_files().await?;
                 ensure!(is_spare, only_copy(&name, holder));
                 copy.remove_copy().await?;
             }
