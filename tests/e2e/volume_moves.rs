@@ -206,9 +206,10 @@ fn archives_and_backups_bring_data_back() {
     let (lost, kept) = (Volume::new(&lab, "lost", "local"), Volume::new(&lab, "kept", "shared"));
     kept.ctl("move", "--to node-2").ok();
     kept.ctl("export", "out.tar").ok();
-    shell(kept.scratch.path(), "head -c -1024 out.tar > cut.tar");
+    shell(kept.scratch.path(), "head -c -1024 out.tar > cut.tar; tar -cf none.tar -T /dev/null");
     assert!(kept.ctl("import", "out.tar").refused().contains("--overwrite"));
     assert!(kept.ctl("import", "cut.tar --overwrite").refused().contains("truncated"));
+    assert!(kept.ctl("import", "none.tar --overwrite").refused().contains("keeps its files"));
     kept.assert_only_on("node-2");
     shell(&kept.dir("node-2"), "rm file; touch other");
     kept.ctl("import", "out.tar --overwrite").ok();

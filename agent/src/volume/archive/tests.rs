@@ -35,7 +35,7 @@ fn packed(dir: &Path) -> Vec<u8> {
 
 fn unpacked(mut archive: &[u8]) -> io::Result<TempDir> {
     let dir = tempdir()?;
-    unpack(&mut archive, &File::open(dir.path())?).map(|()| dir)
+    unpack(&mut archive, &File::open(dir.path())?).map(|_| dir)
 }
 
 #[test]
@@ -83,6 +83,22 @@ fn every_truncation_is_noticed() {
         }
     }
     assert!(unpacked(&[b'x'; 2048]).unwrap_err().to_string().contains("neither tar"));
+}
+
+#[test]
+fn the_output_of_a_failed_tar_differs_from_an_empty_directory() {
+    let dir = tempdir().unwrap();
+    let root = File::open(dir.path()).unwrap();
+    for (script, has_members) in [
+        ("tar -c missing || true", false),
+        ("tar -cz missing || true", false),
+        ("head -c 1024 /dev/zero; echo a disk image", false),
+        ("tar -c .", true),
+        ("tar -cz .", true),
+    ] {
+        let archive = shell(dir.path(), script);
+        assert_eq!(unpack(&mut archive.as_slice(), &root).unwrap(), has_members, "{script}");
+    }
 }
 
 #[test]

@@ -20,7 +20,8 @@ const GZIP: [u8; 2] = [0x1f, 0x8b];
 const WRITE_BACK: u64 = 8 << 20;
 
 /// Unpacks a tar or tar.gz into `root`. After an error its content is incomplete.
-pub(crate) fn unpack(input: &mut dyn BufRead, root: &File) -> io::Result<()> {
+/// Returns whether the archive has any member.
+pub(crate) fn unpack(input: &mut dyn BufRead, root: &File) -> io::Result<bool> {
     let mut magic = [0; 2];
     let unpacked = input.read_exact(&mut magic).and_then(|()| {
         let mut input = Read::chain(magic.as_slice(), input);
@@ -28,11 +29,11 @@ pub(crate) fn unpack(input: &mut dyn BufRead, root: &File) -> io::Result<()> {
             return unpack_tar(&mut input, root);
         }
         let mut plain = BufReader::with_capacity(256 << 10, MultiGzDecoder::new(input));
-        unpack_tar(&mut plain, root)?;
+        let has_members = unpack_tar(&mut plain, root)?;
         // The checksum comes last. BSD tar pads its output, which then has no further header.
         match io::copy(&mut plain, &mut io::sink()) {
             Err(error) if error.to_string() != "invalid gzip header" => Err(error),
-            _ => Ok(()),
+            _ => Ok(has_members),
         }
     });
     unpacked.map_err(|error| match error.kind() {
@@ -41,13 +42,14 @@ pub(crate) fn unpack(input: &mut dyn BufRead, root: &File) -> io::Result<()> {
     })
 }
 
-fn unpack_tar(input: &mut dyn BufRead, root: &File) -> io::Result<()> {
+fn unpack_tar(input: &mut dyn BufRead, root: &File) -> io::Result<bool> {
     // No other user may swap a file between its creation and the change of its mode.
     let permissions = root.metadata()?.permissions();
     fs::fchmod(root, Mode::RWXU)?;
     let mut directories = Directories::new(root);
-    let mut unfinished = Vec::new();
+    let (mut unfinished, mut has_members) = (Vec::new(), false);
     while let Some(member) = Member::decode(input)? {
+        has_members = true;
         let failed = |error: io::Error| at(&member.path, &error);
         let (parent, name) = split(&member.path).map_err(failed)?;
         if member.kind.is_dir() {
@@ -73,7 +75,7 @@ fn unpack_tar(input: &mut dyn BufRead, root: &File) -> io::Result<()> {
         let dir = directories.open(path, false)?;
         set_metadata(member, dir, b".").map_err(|error| at(path, &error))?;
     }
-    Ok(())
+    Ok(has_members)
 }
 
 /// The directory of a path, with a final slash, and its last name.

@@ -34,6 +34,8 @@ use crate::images::peers::ClusterPeers;
 pub(crate) use stream::{Pieces, Progress};
 
 const IN_USE: &str = "a pod still uses the volume; delete it, and wait for its end";
+const NO_MEMBERS: &str = "the archive is empty or no tar, so the volume keeps its files; to \
+                          delete them, import the tar of an empty directory";
 
 /// Sends and receives this node's volumes.
 pub(crate) struct Transfers {
@@ -197,7 +199,9 @@ impl Transfers {
             let staged = stored.stage(size_limit(&volume))?;
             let path = staged.path();
             let root = in_host_namespace(|| File::open(path))?;
-            archive::unpack(archive, &root)?;
+            // The output of `tar` for a mistyped path has no members, nor has a disk image.
+            let has_members = archive::unpack(archive, &root)?;
+            ensure!(has_members || !has_files(&stored)?, NO_MEMBERS);
             // Only a descriptor that is older than a failed write is sure to learn of it.
             rustix::fs::syncfs(root)?;
             Handle::current().block_on(this.marked(&volume.name_any(), &transfer.to_string()))?;
