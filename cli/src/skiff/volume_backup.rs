@@ -38,7 +38,11 @@ pub(super) async fn write(client: &Client, mut objects: File, out: File) -> anyh
         let mut header = tar::Header::new_gnu();
         header.set_metadata(&objects.metadata()?);
         let saved = async {
-            let agent = Agent::new(client, home_among(&volume, &nodes)?, &volume)?;
+            let home = home_among(&volume, &nodes).map_err(|error| {
+                let name = volume.name_any();
+                anyhow::anyhow!("{error}; join it again, or delete pv/{name} and its claim")
+            })?;
+            let agent = Agent::new(client, home, &volume)?;
             match Transfer::of(&volume) {
                 // Its controller starts again after a restore.
                 Some(Transfer::Clone { .. }) => return Ok(0),

@@ -9,14 +9,15 @@ use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::storage::v1::StorageClass;
 use kube::ResourceExt;
 use kube::api::PostParams;
-use skiff_api::volume::SELECTED_NODE;
+use skiff_api::volume::{SELECTED_NODE, is_built_in};
 use skiff_api::volume_transfer::Transfer;
 use skiff_client::Api;
 use tokio::io::AsyncRead;
 
-use super::mark::{attempt, check_unused, with_mark};
+use super::mark::{attempt, check_unused, until_ctrl_c, with_mark};
 use super::moving::{choose, node_named};
 use super::progress::{Progress, size};
 use super::{bound_volume, claim_name, find, volume_name};
@@ -64,10 +65,7 @@ pub(super) async fn export(session: &Session, args: ExportArgs) -> anyhow::Resul
         ensure!(!std::io::stdout().is_terminal(), "name a file, or redirect standard output");
         return write(&agent, &mut std::io::stdout(), false).await.map(drop);
     }
-    let saved = tokio::select! {
-        saved = save(&agent, &args.file) => saved,
-        _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
-    };
+    let saved = until_ctrl_c(save(&agent, &args.file)).await;
     let bytes = saved.with_context(|| format!("{} was not written", args.file.display()))?;
     eprintln!("{} ({}) exported to {}", shown(&volume), size(bytes), args.file.display());
     Ok(())
@@ -105,6 +103,11 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
         ensure!(!std::io::stdin().is_terminal(), "name a file, or redirect standard input");
         (0, Box::new(tokio::io::stdin()))
     } else {
+        ensure!(
+            !args.file.is_dir(),
+            "{} is a directory; use `tar -C DIRECTORY -c . | skiffctl volume import CLAIM`",
+            args.file.display()
+        );
         let file = tokio::fs::File::open(&args.file).await;
         let file = file.with_context(|| format!("cannot read {}", args.file.display()))?;
         (file.metadata().await?.len(), Box::new(file))
@@ -141,8 +144,17 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
 async fn provision(session: &Session, name: &str, node: String) -> anyhow::Result<()> {
     let claims =
         Api::<PersistentVolumeClaim>::namespaced(session.client()?.clone(), &session.namespace);
+    let classes = Api::<StorageClass>::all(session.client()?.clone());
     loop {
         let mut claim = claims.get(name).await?;
+        let class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
+        if let Some(class) = class.filter(|class| !class.is_empty()) {
+            let maker = classes.get(class).await?.provisioner;
+            ensure!(
+                is_built_in(&maker),
+                "claim {name} gets its volume from {maker}; use `skiffctl cp`"
+            );
+        }
         claim.annotations_mut().entry(SELECTED_NODE.to_owned()).or_insert_with(|| node.clone());
         match claims.replace(name, &PostParams::default(), &claim).await {
             Err(kube::Error::Api(status)) if status.code == 409 => {}

@@ -20,6 +20,17 @@ use crate::volumes::{claim, shown, unmark, update};
 #[error("interrupted")]
 pub(super) struct Interrupted;
 
+/// Runs `work` until Ctrl-C. After the first call that key does not end the process by itself, so
+/// every long wait needs this.
+pub(super) async fn until_ctrl_c<T>(
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    tokio::select! {
+        result = work => result,
+        _ = tokio::signal::ctrl_c() => Err(anyhow!(Interrupted)),
+    }
+}
+
 /// A value that no earlier command has used.
 pub(super) fn attempt() -> String {
     format!("{:x}-{:x}", jiff::Timestamp::now().as_nanosecond(), std::process::id())
@@ -39,12 +50,9 @@ pub(super) async fn with_mark<T>(
         check_unused(client, volume).await?;
         work.await
     };
-    let result = tokio::select! {
-        result = marked => result,
-        _ = tokio::signal::ctrl_c() => Err(anyhow!(Interrupted)),
-    };
+    let result = until_ctrl_c(Box::pin(marked)).await;
     let give_up = |now: &mut PersistentVolume| unmark(now, transfer).or(Ok(()));
-    if result.is_err() && update(client, &name, give_up).await.is_err() {
+    if result.is_err() && until_ctrl_c(update(client, &name, give_up)).await.is_err() {
         let ways = format!("repeat the command or run `skiffctl volume cancel pv/{name}`");
         warn(&format!("pods of {} may wait until you {ways}", shown(volume)));
     }

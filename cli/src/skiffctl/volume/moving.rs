@@ -17,9 +17,11 @@ use skiff_api::quantity::Quantity;
 use skiff_api::volume::{LOCAL_VOLUMES_DIR, is_home, is_shared};
 use skiff_api::volume_transfer::{TRANSFER, Transfer, copies};
 
-use super::mark::{Interrupted, attempt, check_unused, note_copy, pods_of, with_mark};
+use super::mark::{
+    Interrupted, attempt, check_unused, note_copy, pods_of, until_ctrl_c, with_mark,
+};
 use super::progress::{Progress, size};
-use crate::skiffctl::connect::Session;
+use crate::skiffctl::connect::{Session, warn};
 use crate::skiffctl::errors::Failures;
 use crate::volumes::{self, Agent, home_among, relocate, shown, unmark, update};
 
@@ -42,9 +44,12 @@ pub(super) struct MoveArgs {
 pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()> {
     let client = session.client()?;
     let nodes = volumes::nodes(client).await?;
-    let (mut moving, mut failures) = (Vec::new(), Failures::default());
+    let (mut moving, mut failures) = (Vec::<PersistentVolume>::new(), Failures::default());
     for claim in &args.claims {
-        moving.push(super::find(session, claim).await?);
+        let volume = super::find(session, claim).await?;
+        if !moving.contains(&volume) {
+            moving.push(volume);
+        }
     }
     if let Some(from) = &args.from {
         let node = node_named(&nodes, from)?;
@@ -79,9 +84,9 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
             continue;
         }
         let moved = move_one(client, volume, target, &nodes).await;
-        let removed = remove_copies(client, volume, &nodes).await;
+        let removed = until_ctrl_c(Box::pin(remove_copies(client, volume, &nodes))).await;
         match (moved, removed) {
-            (Err(error), _) if error.is::<Interrupted>() => return Err(error),
+            (Err(error), _) | (_, Err(error)) if error.is::<Interrupted>() => return Err(error),
             (Err(error), _) => failures.add(anyhow!("cannot move {}: {error:#}", shown(volume))),
             (_, Err(error)) => failures.add(error),
             _ => {}
@@ -116,14 +121,19 @@ async fn move_one(
     }
     let home = home_among(volume, nodes)?;
     let (old, new) = (Agent::new(client, home, volume)?, Agent::new(client, target, volume)?);
-    let (total, is_there, ()) =
-        tokio::try_join!(old.usage(), new.has_files(), check_unused(client, volume))?;
+    let look =
+        futures::future::try_join3(old.usage(), new.has_files(), check_unused(client, volume));
+    let (total, is_there, ()) = until_ctrl_c(Box::pin(look)).await?;
     ensure!(
         !is_there || copies(volume).contains(&to.as_str()),
         "node {to} has other data in volumes/{name} of its data directory; move that away \
          first, or make it the volume with --adopt"
     );
     ensure!(total > 0 || !is_there, only_copy(&name, &to));
+    let pods = pods_of(client, volume).await?;
+    if !is_shared(volume) && choose(std::slice::from_ref(target), None, &pods).is_none() {
+        warn(&format!("pods may wait: node {to} is cordoned, tainted or not among their nodes"));
+    }
     eprintln!(
         "moving {} ({}) from node/{} to node/{to}",
         shown(volume),
