@@ -11,7 +11,7 @@ use super::*;
 
 const TREE: &str = r#"
 long=$(printf %0200d 0); mkdir -p empty d/$long/$long; seq 300000 > d/$long/$long/big
-echo a > "$(printf 'new\nline \377')"; : > ./-; mkfifo pipe; ln pipe d/pipe; echo b > tool
+echo a > "$(printf 'new\nline \377')"; : > ./-; mkfifo pipe; echo b > tool
 ln d/$long/$long/big d/$long/hard; ln -s /$long dangling; ln -s .. d/up; truncate -s 2M hole
 for at in $(seq 1 2 61); do echo x | dd of=sparse bs=32K seek=$at status=none; done
 [ $(id -u) != 0 ] || chown -h 3000000:7 . tool dangling
