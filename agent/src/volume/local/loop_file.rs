@@ -164,10 +164,9 @@ impl LoopFile {
         // Checked first, because the attempt would fill the disk for a moment.
         if needed > free {
             let message = format!(
-                "{} needs {} MiB more, and its disk has {} MiB free; free space or request less",
+                "{} needs {} MiB more, which its disk lacks; free space or request less",
                 self.file.display(),
-                needed >> 20,
-                free >> 20
+                needed >> 20
             );
             return Err(io::Error::new(ErrorKind::StorageFull, message));
         }
