@@ -56,10 +56,10 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
         for volume in volumes::list(client).await? {
             if is_home(&volume, node) {
                 moving.push(volume);
-            } else if copies(&volume).contains(&from.as_str()) {
-                if let Err(error) = remove_copies(client, &volume, &nodes).await {
-                    failures.add(error);
-                }
+            } else if copies(&volume).contains(&from.as_str())
+                && let Err(error) = remove_copies(client, &volume, &nodes).await
+            {
+                failures.add(error);
             }
         }
         if moving.is_empty() {
