@@ -364,6 +364,8 @@ pub(super) fn source(page: &mut Page, volume: &Value) {
                 );
             }
         }
+    } else if let Some(csi) = volume.get("csi") {
+        csi_source(page, csi);
     } else if let Some(ephemeral) = volume.get("ephemeral") {
         put!(
             page,
@@ -377,6 +379,17 @@ pub(super) fn source(page: &mut Page, volume: &Value) {
     } else {
         put!(page, 1, "<unknown>");
     }
+}
+
+fn csi_source(page: &mut Page, csi: &Value) {
+    put!(page, 2, "Type:\tCSI (a Container Storage Interface (CSI) volume source)");
+    put!(page, 2, "Driver:\t{}", text(&csi["driver"]));
+    put!(page, 2, "FSType:\t{}", text(&csi["fsType"]));
+    if let Some(handle) = csi.get("volumeHandle") {
+        put!(page, 2, "VolumeHandle:\t{}", text(handle));
+    }
+    put!(page, 2, "ReadOnly:\t{}", text_or(&csi["readOnly"], "false"));
+    page.labels("    ", "VolumeAttributes", &csi["volumeAttributes"]);
 }
 
 /// Topology spread constraints, if there are any.
@@ -423,4 +436,21 @@ fn toleration(toleration: &Value) -> String {
         line.push_str(&format!(" for {seconds}s"));
     }
     line
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_csi_volume_shows_its_driver() {
+        let mut page = Page::default();
+        let csi = json!({"driver": "d", "volumeHandle": "h", "volumeAttributes": {"a": "b"}});
+        source(&mut page, &json!({"csi": csi}));
+        let words = Vec::from_iter(page.finish().split_whitespace()).join(" ");
+        let end = "Driver: d FSType: VolumeHandle: h ReadOnly: false VolumeAttributes: a=b";
+        assert!(words.ends_with(end), "{words}");
+    }
 }
