@@ -27,11 +27,13 @@ const PROVISION: &str = include_str!("../../../packaging/provision");
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
 /// Collections with objects of users, in the order in which they are created again.
-const COLLECTIONS: [&str; 32] = [
+const COLLECTIONS: [&str; 34] = [
     "/api/v1/namespaces",
     DEFINITIONS,
     "/apis/scheduling.k8s.io/v1/priorityclasses",
+    "/apis/storage.k8s.io/v1/csidrivers",
     "/apis/storage.k8s.io/v1/storageclasses",
+    "/apis/storage.k8s.io/v1/volumeattributesclasses",
     "/apis/node.k8s.io/v1/runtimeclasses",
     "/api/v1/persistentvolumes",
     "/api/v1/serviceaccounts",
