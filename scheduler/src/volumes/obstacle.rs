@@ -55,15 +55,19 @@ impl Volumes {
             return;
         }
         let heard = self.heard.entry((namespace, uid)).or_default();
-        heard.has_begun |= event.reason.as_deref() == Some("Provisioning");
+        let revision = event.metadata.resource_version.as_deref().and_then(|it| it.parse().ok());
+        let revision: u64 = revision.unwrap_or(0);
+        // The beginning ends earlier troubles. Later such Events only announce another attempt.
+        if !heard.has_begun && event.reason.as_deref() == Some("Provisioning") {
+            heard.has_begun = true;
+            heard.warning = heard.warning.take().filter(|(at, _)| *at > revision);
+        }
         // A missing class is seen directly, and its Event stays when the class has come.
         if matches!(change, Change::Put(_))
             && event.type_.as_deref() == Some("Warning")
             && !message.starts_with("storageclass.")
         {
-            let revision =
-                event.metadata.resource_version.as_deref().and_then(|it| it.parse().ok());
-            let warning = (revision.unwrap_or(0), format!("{message:.500}"));
+            let warning = (revision, format!("{message:.500}"));
             heard.warning = heard.warning.take().max(Some(warning));
         }
     }

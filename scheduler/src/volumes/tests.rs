@@ -1,5 +1,6 @@
 //! Pods with claims on the nodes `a` and `b`.
 
+use k8s_openapi::api::core::v1::Event;
 use serde_json::{Value, json};
 
 use super::csi::CsiChange;
@@ -300,5 +301,21 @@ fn a_stranded_local_volume_has_a_way_out() {
         let found = cluster.volumes().obstacle(&user("p"), cluster.nodes(), Default::default());
         let way_out = found.as_ref().map_or("none", |found| found.way_out.as_str());
         assert!(way_out.starts_with(expected), "{way_out}");
+    }
+}
+
+#[test]
+fn a_warning_ends_when_provisioning_begins_but_not_when_it_is_repeated() {
+    let mut cluster = cluster(vec![claim("data", "later", Value::Null, ""), class("d")]);
+    let (failed, begun) = (("Warning", "ProvisioningFailed"), ("Normal", "Provisioning"));
+    let events = [(failed, true), (begun, false), (failed, true), (begun, true)];
+    for (revision, ((severity, reason), is_told)) in events.into_iter().enumerate() {
+        let event: Event = typed(json!({
+            "metadata": {"namespace": "default", "resourceVersion": revision.to_string()},
+            "involvedObject": {"name": "data", "uid": "data"}, "type": severity, "reason": reason,
+        }));
+        cluster.volumes_mut().hear(&skiff_client::Change::Put(event));
+        let found = cluster.volumes().obstacle(&user("p"), cluster.nodes(), Default::default());
+        assert_eq!(found.is_some(), is_told, "{revision}");
     }
 }
