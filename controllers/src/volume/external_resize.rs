@@ -1,6 +1,6 @@
 //! Reports claims that wait for the resizer of a driver, which does all the work.
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use skiff_api::quantity::Quantity;
 use skiff_api::volume::{PROVISIONED_BY, is_built_in};
 
@@ -17,19 +17,25 @@ pub(crate) fn report_external_resizes(context: &Context) {
             && unmet_request(claim) > unmet_request(old)
             && let Some(volume) =
                 volume_name(claim).and_then(|name| volumes.get(&Key::new("", name)))
-            && !meta::annotation(&volume.metadata, PROVISIONED_BY).is_some_and(is_built_in)
+            && let Some((severity, message)) = prospect(&volume)
         {
-            let message = "waiting for an external controller to expand this PVC".to_owned();
             let regarding = meta::object_reference(&**claim);
-            events.record(
-                "volume_expand",
-                &regarding,
-                Severity::Normal,
-                "ExternalExpanding",
-                message,
-            );
+            let message = message.to_owned();
+            events.record("volume_expand", &regarding, severity, "ExternalExpanding", message);
         }
     });
+}
+
+/// The message about the expansion of a volume, unless Skiff does that itself.
+fn prospect(volume: &PersistentVolume) -> Option<(Severity, &'static str)> {
+    match meta::annotation(&volume.metadata, PROVISIONED_BY) {
+        Some(maker) if is_built_in(maker) => None,
+        None if skiff_api::csi::source(volume).is_none() => Some((
+            Severity::Warning,
+            "the volume has no provisioner or driver to expand it; enlarge its storage yourself",
+        )),
+        _ => Some((Severity::Normal, "waiting for an external controller to expand this PVC")),
+    }
 }
 
 fn unmet_request(claim: &PersistentVolumeClaim) -> Option<Quantity> {
@@ -38,4 +44,26 @@ fn unmet_request(claim: &PersistentVolumeClaim) -> Option<Quantity> {
     let [requested, capacity] =
         lists.map(|list| list.as_ref()?.get("storage")?.0.parse::<Quantity>().ok());
     requested.filter(|_| requested > capacity)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::typed;
+
+    #[test]
+    fn a_claim_learns_who_expands_its_volume() {
+        let made_by = |maker: &str| json!({"metadata": {"annotations": {PROVISIONED_BY: maker}}});
+        for (volume, start) in [
+            (made_by("skiff.dev/local"), "nothing"),
+            (made_by("d"), "waiting"),
+            (json!({"spec": {"csi": {"driver": "d", "volumeHandle": "h"}}}), "waiting"),
+            (json!({"spec": {"local": {"path": "/d"}}}), "the volume has no"),
+        ] {
+            let said = prospect(&typed(volume)).map_or("nothing", |(_, message)| message);
+            assert!(said.starts_with(start), "{said}");
+        }
+    }
 }
