@@ -7,9 +7,10 @@
 //! Three rules keep an exclusive volume on one node:
 //!
 //! - Writes are planned from the server's attachments, never from cached ones. An attachment
-//!   counts until it is gone, which the attacher's finalizer delays until it is detached.
+//!   counts until it is gone, which the attacher's finalizer delays until it is detached. The
+//!   store refuses the writes of a former leader.
 //! - A node mounts only what `volumesAttached` lists, and that needs a list of attachments with
-//!   no other one. So the late creation by a former leader is never mounted.
+//!   no other one. So one that is stored after its request timed out is never mounted too.
 //! - A node adds to `volumesInUse` before it reads `volumesAttached`. An entry is withdrawn only
 //!   from an unchanged Node that does not use the volume, so one of both sees the other.
 
