@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::{Client, Resource, ResourceExt};
-use skiff_api::volume_transfer::{COPIES, Transfer};
+use skiff_api::volume_transfer::Transfer;
 use skiff_apiserver::ApiServer;
 use skiff_apiserver::user::UserInfo;
 use skiff_client::{Api, Delays, Recorder, RecorderOptions, Severity};
@@ -152,8 +152,6 @@ impl Sender {
         let home = home_among(volume, &nodes)?;
         let release = |now: &mut PersistentVolume| {
             ensure!(skiff_api::volume::is_home(now, home), "it has got another node meanwhile");
-            // After a backup during a move, the "spare" copy may have the newest files.
-            now.annotations_mut().remove(COPIES);
             unmark(now, &Transfer::Restore).and_then(|()| relocate(now, home))
         };
         update(&self.objects, &volume.name_any(), release).await?;
