@@ -45,6 +45,9 @@ pub(super) fn plan_table(state: &State, node: &str, own: IpAddr) -> Vec<Value> {
             rules.push(("output", vec![to("==", former), dnat((*server, NFS_PORT).into())]));
         }
     }
+    for server in state.retired.iter().copied().filter(|one| *one != own && is_near(one)) {
+        rules.push(("forward", vec![to("==", &server), verdict("drop")]));
+    }
     if state.servers.contains_key(node) || !state.exports.is_empty() {
         rules.push(("input", vec![matches(meta("iifname"), "==", "skiff*"), verdict("drop")]));
     }
@@ -77,4 +80,22 @@ pub(super) fn plan_table(state: &State, node: &str, own: IpAddr) -> Vec<Value> {
 /// Commands that remove the table of this address's family, if there is one.
 pub(super) fn plan_removal(address: IpAddr) -> Vec<Value> {
     ["add", "delete"].map(|verb| Table::of(Family::of(address), TABLE).itself(verb)).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pod::testing::typed;
+
+    #[test]
+    fn a_server_that_may_still_export_stays_guarded() {
+        let servers = json!({"home": "192.0.2.1", "unused": "192.0.2.3"});
+        let used = json!({"v": {"home": "home", "access": {"Nfs": ["192.0.2.1", "/v"]}}});
+        let mut state = State::default().plan(&typed(json!({"servers": servers, "used": used})));
+        for desired in [json!({}), json!({"servers": {"home": "192.0.2.1"}}), json!({})] {
+            state = state.plan(&typed(desired));
+            let table = Value::from(plan_table(&state, "n", [192, 0, 2, 2].into())).to_string();
+            assert!(table.contains("192.0.2.1") && !table.contains("192.0.2.3"), "{table}");
+        }
+    }
 }

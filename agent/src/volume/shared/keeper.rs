@@ -229,7 +229,7 @@ pub(crate) async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     let state = load(data_dir);
     end_exports(&state, &State::default()).await?;
     let exported = (!state.exports.is_empty()).then_some(&LOOPBACK);
-    if let Some(address) = state.servers.values().next().or(exported) {
+    if let Some(address) = state.servers.values().chain(&state.retired).next().or(exported) {
         nft::apply(guard::plan_removal(*address)).await?;
     }
     Ok(nas::unmount_all(data_dir).await?)

@@ -21,6 +21,9 @@ pub(super) struct State {
     pub(super) former: BTreeMap<IpAddr, String>,
     /// The servers that pods here have used. `used` is empty while the controllers start.
     reached: BTreeSet<String>,
+    /// Addresses of reached servers that an assignment lacked. They stay guarded: one that has
+    /// left the cluster, or whose agent is down, still exports to this node.
+    pub(super) retired: BTreeSet<IpAddr>,
     pub(super) used: BTreeMap<String, Used>,
     pub(super) exports: BTreeMap<String, Export>,
     /// The volumes that pods use as plain directories.
@@ -67,6 +70,11 @@ impl State {
         });
         let mut reached = self.reached.clone();
         reached.extend(desired.used.values().map(|used| used.home.clone()));
+        let gone = self.servers.iter().filter(|(node, _)| {
+            reached.contains(node.as_str()) && !desired.servers.contains_key(node.as_str())
+        });
+        let mut retired = self.retired.clone();
+        retired.extend(gone.map(|(_, ip)| *ip));
         reached.retain(|node| desired.servers.contains_key(node));
         let owned = |(name, held): (&String, &Held)| Some((name.clone(), self.owner(name, held)?));
         let owners: BTreeMap<_, _> = desired.held.iter().filter_map(owned).collect();
@@ -82,6 +90,7 @@ impl State {
             servers: desired.servers.clone(),
             former,
             reached,
+            retired,
             used: desired.used.clone(),
             exports,
             owners,
@@ -180,6 +189,7 @@ mod tests {
             // The first assignment of restarted controllers.
             state = state.plan(&typed(json!({"servers": {"n": ip(now)}})));
         }
-        assert_eq!(state.plan(&Assignment::default()), State::default());
+        let left = State { retired: [ip(1)].into(), ..State::default() };
+        assert_eq!(state.plan(&Assignment::default()), left);
     }
 }
