@@ -1,6 +1,6 @@
 //! Removes everything that an agent creates on the machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -92,11 +92,7 @@ pub async fn teardown(
     };
     match containers.await {
         Ok(found) => {
-            let removals = found.iter().map(|id| runtime.remove(id));
-            let removals = futures::future::join_all(removals);
-            let mounts = crate::layout::Layout::of(data_dir).pods();
-            let results = volume::mounts::aborting_hung_mounts(&mounts, removals).await;
-            for result in results {
+            for result in Box::pin(remove_in_order(&runtime, found, data_dir)).await {
                 match result {
                     Ok(()) => removed.containers += 1,
                     Err(error) => failures.push(error.to_string()),
@@ -168,6 +164,42 @@ pub async fn teardown(
         failures.push(format!("the node's name not forgotten: {error}"));
     }
     if failures.is_empty() { Ok(removed) } else { Err(failures) }
+}
+
+/// Removes containers. Pods with CSI volumes go first, while the pods that serve these still run.
+async fn remove_in_order(
+    runtime: &Docker,
+    mut ids: Vec<String>,
+    data_dir: &Path,
+) -> Vec<Result<(), RuntimeError>> {
+    let (mut first, mut pods) = (Vec::<String>::new(), BTreeSet::new());
+    for uid in volume::csi::down::pods(data_dir) {
+        let of_pod = BTreeMap::from([(labels::POD_UID.to_owned(), uid.clone())]);
+        if let Ok(found) = runtime.ids(&of_pod).await
+            && !found.is_empty()
+            && found.iter().all(|id| ids.contains(id))
+        {
+            first.extend(found);
+            pods.insert(uid);
+        }
+    }
+    ids.retain(|id| !first.contains(id));
+    let mut results = remove_together(runtime, &first, data_dir).await;
+    if results.iter().all(Result::is_ok) {
+        volume::csi::down::unmount(data_dir, &pods).await;
+    }
+    results.extend(remove_together(runtime, &ids, data_dir).await);
+    results
+}
+
+async fn remove_together(
+    runtime: &Docker,
+    ids: &[String],
+    data_dir: &Path,
+) -> Vec<Result<(), RuntimeError>> {
+    let removals = futures::future::join_all(ids.iter().map(|id| runtime.remove(id)));
+    let mounts = crate::layout::Layout::of(data_dir).pods();
+    volume::mounts::aborting_hung_mounts(&mounts, removals).await
 }
 
 /// Refuses a Docker that the node is not known to use, if it lacks a pod that is still attached

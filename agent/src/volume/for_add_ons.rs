@@ -44,6 +44,9 @@ impl KubeletDir {
             kept.map_err(|error| io::Error::other(format!("{error:#}")))?;
             detach_tree(&layout.pod_dir(&uid)).await?;
         }
+        if !layout.has_kubelet() {
+            super::hanging::detach_mounts(&layout.staging()).await?;
+        }
         let dir = layout.kubelet_dir();
         let work = move |dir: &Path| {
             crate::layout::logs::prune(&layout)?;

@@ -115,11 +115,18 @@ impl Drop for KillOnDrop {
 }
 
 /// Like [`remove_tree`], for a directory that may hold network mounts.
+pub(crate) async fn detach_tree(dir: &Path) -> io::Result<()> {
+    detach_mounts(dir).await?;
+    let dir = dir.to_owned();
+    blocking(move || remove_tree(&dir)).await
+}
+
+/// Tries to unmount everything at and below `dir`, in child processes.
 ///
 /// The last unmount of a file system waits for its server, even a lazy one and after the
 /// mount has left the tree. A thread in that wait could keep Skiff from exiting.
-pub(crate) async fn detach_tree(dir: &Path) -> io::Result<()> {
-    let (searched, removed) = (dir.to_owned(), dir.to_owned());
+pub(super) async fn detach_mounts(dir: &Path) -> io::Result<()> {
+    let searched = dir.to_owned();
     let find = move || {
         let points = outermost(&searched)?;
         points.iter().try_for_each(|point| make_private(point))?;
@@ -134,7 +141,7 @@ pub(crate) async fn detach_tree(dir: &Path) -> io::Result<()> {
     };
     let points = blocking(move || in_host_namespace(find)).await?;
     futures::future::join_all(points.into_iter().map(detach)).await;
-    blocking(move || remove_tree(&removed)).await
+    Ok(())
 }
 
 /// Awaits `work`, and meanwhile fails the requests of every hanging mount below `dir`: a

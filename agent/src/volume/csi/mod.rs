@@ -11,6 +11,7 @@
 
 mod client;
 mod describe;
+pub(crate) mod down;
 mod expand;
 mod files;
 mod node;
