@@ -141,7 +141,9 @@ impl Drivers {
             boot_id: boot_id(),
         };
         verify(&ready, record.ready.as_ref()).await?;
-        if !ready.is_block && !is_intact {
+        // The driver of an inline volume may have written new files, such as a certificate.
+        let is_renewed = mounted.renew_at.is_some() && claimed.is_none();
+        if !ready.is_block && (!is_intact || is_renewed) {
             hand_over(wanted, &mounted, read_only || mounted.read_only, claimed.is_some()).await?;
         }
         let prepared = record.ready.insert(ready).prepared();
