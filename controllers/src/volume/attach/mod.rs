@@ -2,15 +2,16 @@
 //!
 //! Reads pods, claims, volumes, CSIDrivers and Nodes. Writes VolumeAttachments, on which the
 //! driver's attacher acts, and `Node.status.volumesAttached`. A pass is about one volume of a
-//! driver, and all state is in these objects.
+//! driver.
 //!
 //! Three rules keep an exclusive volume on one node:
 //!
 //! - Writes are planned from the server's attachments, never from cached ones. An attachment
 //!   counts until it is gone, which the attacher's finalizer delays until it is detached. The
-//!   store refuses the writes of a former leader.
+//!   store refuses the writes of a former leader, and a creation that may still be stored is
+//!   repeated before anything else.
 //! - A node mounts only what `volumesAttached` lists, and that needs a list of attachments with
-//!   no other one. So one that is stored after its request timed out is never mounted too.
+//!   no other one.
 //! - A node adds to `volumesInUse` before it reads `volumesAttached`. An entry is withdrawn only
 //!   from an unchanged Node that does not use the volume, so one of both sees the other.
 
@@ -22,7 +23,7 @@ mod obstacle;
 mod tests;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{AttachedVolume, Node};
@@ -37,7 +38,7 @@ use self::plan::{Step, User, Volume, plan};
 use super::write;
 use crate::context::Context;
 use crate::countdown::Countdowns;
-use crate::error::{Doing, Error, chain, ignore_not_found, unless_absent};
+use crate::error::{Doing, Error, chain, ignore_not_found, is_already_exists, unless_absent};
 use crate::events::Severity;
 use crate::indexes::ATTACHED_VOLUME;
 use crate::queue::Queue;
@@ -58,6 +59,8 @@ pub(crate) struct Attacher {
     countdowns: Mutex<HashMap<String, HashMap<String, Countdowns<()>>>>,
     /// The times of recent warnings, by the pod's uid and message.
     warned: Mutex<HashMap<(String, String), Instant>>,
+    /// Attachments whose creation has an unknown outcome, by volume.
+    undecided: Mutex<HashMap<String, VolumeAttachment>>,
     /// Held during a change of a Node: the volumes of one pod would conflict.
     node_turn: tokio::sync::Mutex<()>,
 }
@@ -67,6 +70,7 @@ impl Controller for Attacher {
     const NAME: &'static str = "attach-detach";
 
     async fn pass(&self, name: &String) -> Result<Next, Error> {
+        self.repeat_undecided(name).await?;
         let mut volume = observe::volume(&self.context.caches, name, None);
         let (overdue, next_count) = self.count_down(&volume);
         if !plan(&volume, &overdue).is_empty() {
@@ -89,8 +93,11 @@ impl Attacher {
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
         let queue = Queue::new();
         observe::set_triggers(&queue, &context.caches);
-        let (countdowns, warned, node_turn) = Default::default();
-        (Arc::new(Self { context: context.clone(), countdowns, warned, node_turn }), queue)
+        let (countdowns, warned, undecided, node_turn) = Default::default();
+        (
+            Arc::new(Self { context: context.clone(), countdowns, warned, undecided, node_turn }),
+            queue,
+        )
     }
 
     fn attachments(&self) -> Api<VolumeAttachment> {
@@ -153,6 +160,9 @@ impl Attacher {
         attachment.spec.source.persistent_volume_name = users.first().map(|one| one.source.clone());
         let created = self.attachments().create(&PostParams::default(), &attachment).await;
         if let Err(error) = &created {
+            if !matches!(error, kube::Error::Api(status) if status.code < 500) {
+                self.undecided().insert(volume.name.clone(), attachment);
+            }
             for user in users {
                 self.record(
                     user,
@@ -163,6 +173,22 @@ impl Attacher {
             }
         }
         created.map(drop).doing(|| format!("attach {} to node {node}", volume.name))
+    }
+
+    fn undecided(&self) -> MutexGuard<'_, HashMap<String, VolumeAttachment>> {
+        self.undecided.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Repeats a creation that timed out, even if its pod is gone. The store keeps the order of
+    /// writes, so afterwards the first attempt cannot appear beside another node's attachment.
+    async fn repeat_undecided(&self, volume: &str) -> Result<(), Error> {
+        let Some(attachment) = self.undecided().get(volume).cloned() else { return Ok(()) };
+        let created = self.attachments().create(&PostParams::default(), &attachment).await;
+        if !created.as_ref().is_err_and(is_already_exists) {
+            created.doing(|| format!("attach {volume} to node {}", attachment.spec.node_name))?;
+        }
+        self.undecided().remove(volume);
+        Ok(())
     }
 
     /// Applies a step to the server's Node. Returns whether that changed it.

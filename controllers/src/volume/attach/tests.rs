@@ -136,3 +136,16 @@ async fn a_cache_that_lags_causes_no_write() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_creation_that_timed_out_is_repeated_even_without_its_pod() {
+    for (code, requests) in [(504, 3), (403, 1)] {
+        let (client, asked) = server([code, 504, 201]);
+        let (attacher, _queue) = Attacher::new(&cluster(client, "ReadWriteOnce", ["", ""]));
+        attacher.attach(&observed("ReadWriteOnce", ["", ""]), "a").await.unwrap_err();
+        for fails in [code == 504, false, false] {
+            assert_eq!(attacher.pass(&NAME.to_owned()).await.is_err(), fails);
+        }
+        assert_eq!(asked.lock().unwrap().len(), requests);
+    }
+}
