@@ -20,6 +20,8 @@ pub struct Details {
     pub(crate) throttled_nanos: u64,
     pub(crate) swap_bytes: u64,
     pub(crate) oom_kills: u64,
+    /// Without their threads, which [`Stats`] counts too.
+    pub(crate) processes: usize,
     /// Bytes read, bytes written, reads and writes, by the device's `MAJOR:MINOR`.
     pub(crate) disks: BTreeMap<String, [u64; 4]>,
 }
@@ -96,6 +98,7 @@ pub(super) fn read_details(mounts: &Path, cgroups: &str, id: &str) -> Option<Det
         oom_kills: memory("memory.events", "oom_kill")
             .or_else(|| memory("memory.oom_control", "oom_kill"))
             .unwrap_or_default(),
+        processes: text("cpu", "cgroup.procs").unwrap_or_default().lines().count(),
         disks,
     })
 }
@@ -149,6 +152,8 @@ mod tests {
                 "pod/docker-c1.scope/cpu.stat",
                 "usage_usec 7\nnr_periods 9\nnr_throttled 2\nthrottled_usec 3",
             ),
+            ("cpu/pod/c1/cgroup.procs", "11\n12\n"),
+            ("pod/docker-c1.scope/cgroup.procs", "11\n12\n"),
             ("pod/docker-c1.scope/memory.swap.current", "4\n"),
             ("pod/docker-c1.scope/memory.events", "oom 7\noom_kill 1\n"),
             ("pod/docker-c1.scope/io.stat", "7:0 8:0 rbytes=5 wbytes=6 rios=7 wios=8 dios=0\n"),
@@ -176,6 +181,7 @@ mod tests {
                 throttled_nanos: 3000,
                 swap_bytes: 4,
                 oom_kills: 1,
+                processes: 2,
                 disks: [("8:0".into(), [5, 6, 7, 8])].into(),
             };
             assert_eq!(read_details(mounts.path(), cgroups, "c1"), Some(expected), "{cgroups}");

@@ -106,7 +106,7 @@ const SERIES: [Series; 17] = [
     ("cpu_cfs_throttled_seconds_total", "Time spent waiting for the quota.", |one| {
         Some(with_quota(one, one.details.throttled_nanos)? / 1e9)
     }),
-    ("processes", "Processes and threads.", |one| Some(one.stats.processes as f64)),
+    ("processes", "Processes.", |one| Some(one.details.processes as f64)),
     ("threads", "Threads.", |one| Some(one.stats.processes as f64)),
     ("start_time_seconds", "Start.", |one| Some(one.started.as_millisecond() as f64 / 1e3)),
     ("last_seen", "Time of this reading.", |one| Some(one.stats.at.as_second() as f64)),
@@ -226,8 +226,10 @@ mod tests {
             Details { disks: [("8:0".into(), [1, 2, 3, 4])].into(), ..Details::default() };
         let used = [Used { container: found[0].clone(), started, stats, details }];
         let dev = "Inter-|   Receive  |  Transmit\n face |bytes packets errs drop fifo frame compressed multicast|bytes\n\
+                   docker0: 9 9 9 9 9 9 9 9 9 9 9 9\n veth1: 9 9 9 9 9 9 9 9 9 9 9 9\n\
                    lo: 9 9 9 9 9 9 9 9 9 9 9 9 9 9 9 9\n  eth0: 1 2 3 4 0 0 0 0 5 6 7 8 0 0 0 0\n";
         let traffic: Vec<_> = network::parse(dev).into_iter().map(|one| (&found[1], one)).collect();
+        assert_eq!(traffic.len(), 1);
         let node = NodeUse { cpu_nanos: 7_000_000_000, memory_total: 100, memory_available: 40 };
         let disk = Disk { capacity: 10, available: 4 };
         let text = render(&used, &traffic, node, Some(disk))

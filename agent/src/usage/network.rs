@@ -38,13 +38,11 @@ pub(super) fn of_node(containers: &[Container]) -> Vec<Traffic> {
     let uids = containers.iter().map(|one| one.label(labels::POD_UID));
     let of_pods: Vec<_> = uids.map(skiff_pod_network::interface_name).collect();
     let mut all = parse(&read_to_string("/proc/self/net/dev").unwrap_or_default());
-    all.retain(|one| {
-        let is_dockers = ["veth", "docker"].iter().any(|start| one.interface.starts_with(start));
-        !is_dockers && !of_pods.contains(&one.interface)
-    });
+    all.retain(|one| !of_pods.contains(&one.interface));
     all
 }
 
+/// Skips loopback and Docker's interfaces, as cAdvisor does. A pod may run a Docker too.
 pub(super) fn parse(dev: &str) -> Vec<Traffic> {
     let lines = dev.lines().filter_map(|line| line.split_once(':'));
     let interfaces = lines.filter_map(|(interface, numbers)| {
@@ -53,7 +51,9 @@ pub(super) fn parse(dev: &str) -> Vec<Traffic> {
         let sent = numbers.get(8..12)?.try_into().ok()?;
         Some(Traffic { interface: interface.trim().to_owned(), received, sent })
     });
-    interfaces.filter(|traffic| traffic.interface != "lo").collect()
+    let is_inner =
+        |name: &str| name == "lo" || name.starts_with("veth") || name.starts_with("docker");
+    interfaces.filter(|traffic| !is_inner(&traffic.interface)).collect()
 }
 
 /// The field `network` of the summary. Its own counters are those of `eth0`, or else of the
