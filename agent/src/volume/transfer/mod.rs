@@ -5,6 +5,7 @@
 //! prompt. Every change of data is checked against the volume's object, under a lock, so a late
 //! or repeated request destroys nothing.
 
+mod room;
 mod stream;
 
 use std::collections::HashMap;
@@ -45,6 +46,7 @@ pub(crate) struct Transfers {
     volumes_dir: PathBuf,
     /// Locks of the volumes whose data is being changed.
     locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    room: room::Room,
 }
 
 /// The right to replace a volume's content.
@@ -62,6 +64,7 @@ impl Transfers {
             node: node.to_owned(),
             volumes_dir: persistent::volumes_dir(data_dir),
             locks: Mutex::default(),
+            room: room::Room::default(),
         }
     }
 
@@ -129,6 +132,22 @@ impl Transfers {
         transfer: &str,
         progress: &Progress,
     ) -> anyhow::Result<Report> {
+        loop {
+            let steps = self.room.steps(name);
+            let fetched = self.fetch_once(name, transfer, progress).await;
+            if fetched.is_ok() || self.room.steps(name) <= steps {
+                return fetched;
+            }
+            progress.store(0, Ordering::Relaxed);
+        }
+    }
+
+    async fn fetch_once(
+        self: &Arc<Self>,
+        name: &str,
+        transfer: &str,
+        progress: &Progress,
+    ) -> anyhow::Result<Report> {
         let permit = self.permit(name, transfer).await?;
         let source = source_for(&permit.volume, &self.node_named(&self.node).await?);
         let source = source.with_context(|| format!("volume {name} is not coming to this node"))?;
@@ -145,7 +164,7 @@ impl Transfers {
                 true => self.export(&source).await?,
                 false => self.download(home, &source, name).await?,
             };
-            self.fill(permit, pieces, progress).await
+            self.fill(permit, size_limit(&original).is_some(), pieces, progress).await
         };
         copy.await.with_context(|| format!("cannot copy from node {}", home.name_any()))
     }
@@ -166,7 +185,9 @@ impl Transfers {
         if !overwrite && self.has_files(name).await? {
             return Ok(Report::Kept);
         }
-        self.fill(permit, pieces, progress).await
+        // The master repeats a restore that fails.
+        let must_fit = matches!(permit.transfer, Transfer::Restore);
+        self.fill(permit, must_fit, pieces, progress).await
     }
 
     /// Deletes the copy that a move has left here.
@@ -186,9 +207,11 @@ impl Transfers {
     }
 
     /// Unpacks beside the volume, and replaces its content if the transfer is still wanted.
+    /// Content `must_fit` if it was written under the volume's limit, or a lower one.
     async fn fill(
         self: &Arc<Self>,
         Permit { volume, transfer, lock }: Permit,
+        must_fit: bool,
         pieces: Pieces,
         progress: &Progress,
     ) -> anyhow::Result<Report> {
@@ -196,15 +219,22 @@ impl Transfers {
         let fill = move |archive: &mut dyn BufRead| -> anyhow::Result<()> {
             let _lock = lock;
             check_unused(&stored)?;
-            let staged = stored.stage(size_limit(&volume))?;
+            let (name, limit) = (volume.name_any(), size_limit(&volume));
+            let roomy = limit.filter(|_| must_fit).map(|limit| this.room.size(&name, limit));
+            let staged = stored.stage(roomy.or(limit))?;
             let path = staged.path();
             let root = in_host_namespace(|| File::open(path))?;
             // The output of `tar` for a mistyped path has no members, nor has a disk image.
-            let has_members = archive::unpack(archive, &root)?;
+            let has_members = archive::unpack(archive, &root).inspect_err(|error| {
+                if roomy.is_some() && error.kind() == io::ErrorKind::StorageFull {
+                    this.room.widen(&name);
+                }
+            })?;
+            this.room.forget(&name);
             ensure!(has_members || !has_files(&stored)?, NO_MEMBERS);
             // Only a descriptor that is older than a failed write is sure to learn of it.
             rustix::fs::syncfs(root)?;
-            Handle::current().block_on(this.marked(&volume.name_any(), &transfer.to_string()))?;
+            Handle::current().block_on(this.marked(&name, &transfer.to_string()))?;
             check_unused(&stored)?;
             Ok(staged.commit()?)
         };

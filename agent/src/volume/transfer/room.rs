@@ -1,0 +1,56 @@
+//! Sizes the file system for the copy of a volume that has a limit.
+//!
+//! A full volume need not fit a new file system of its size: one that was expanded has kept its
+//! small journal and inode tables. So a copy that overflows gets more room at its next attempt.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+const MIB: u64 = 1 << 20;
+/// Two steps cover the largest difference. The others serve a copy that was filled again.
+const MOST_STEPS: u64 = 4;
+
+/// The steps of extra room that unfinished copies have got, by volume.
+#[derive(Default)]
+pub(super) struct Room(Mutex<HashMap<String, u64>>);
+
+impl Room {
+    /// The bytes for the next attempt.
+    pub(super) fn size(&self, name: &str, limit: u64) -> u64 {
+        let step = (limit / 8).next_multiple_of(MIB).saturating_add(4 * MIB);
+        limit.saturating_add(step.saturating_mul(self.steps(name)))
+    }
+
+    pub(super) fn steps(&self, name: &str) -> u64 {
+        self.all().get(name).copied().unwrap_or_default()
+    }
+
+    pub(super) fn widen(&self, name: &str) {
+        let steps = self.steps(name).saturating_add(1).min(MOST_STEPS);
+        self.all().insert(name.to_owned(), steps);
+    }
+
+    pub(super) fn forget(&self, name: &str) {
+        self.all().remove(name);
+    }
+
+    fn all(&self) -> MutexGuard<'_, HashMap<String, u64>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn room_grows_with_each_overflow_up_to_a_bound() {
+        let room = Room::default();
+        for expected in [128, 148, 168, 188, 208, 208] {
+            assert_eq!(room.size("v", 128 * MIB), expected * MIB);
+            room.widen("v");
+        }
+        room.forget("v");
+        assert_eq!(room.size("v", 128 * MIB), 128 * MIB);
+    }
+}
