@@ -24,7 +24,7 @@ use skiff_client::Api;
 use tracing::{info, warn};
 
 use super::bound::{self, Reclaim};
-use super::prepare::plan::{annotate, is_unfinished, source_claim};
+use super::prepare::plan::{annotate, ignored_parameters, is_unfinished, source_claim};
 use super::shared::{self, nas};
 use super::{claim_uid, volume_name, write};
 use crate::context::Context;
@@ -120,6 +120,10 @@ impl Local {
                 .inspect_err(|error| failed(crate::error::chain(error)))?,
         };
         info!(volume = name, "created");
+        if let Some(warning) = ignored_parameters(class).filter(|_| component == LOCAL_PROVISIONER)
+        {
+            tell(Severity::Warning, "UnknownParameter", warning);
+        }
         if !is_unfinished(&volume) {
             let message = format!("Successfully provisioned volume {name}");
             tell(Severity::Normal, "ProvisioningSucceeded", message);

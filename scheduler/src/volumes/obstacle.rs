@@ -63,8 +63,10 @@ impl Volumes {
             heard.warning = heard.warning.take().filter(|(at, _)| *at > revision);
         }
         // A missing class is seen directly, and its Event stays when the class has come.
+        // An unknown parameter does not stop the local provisioner.
         if matches!(change, Change::Put(_))
             && event.type_.as_deref() == Some("Warning")
+            && event.reason.as_deref() != Some("UnknownParameter")
             && !message.starts_with("storageclass.")
         {
             let warning = (revision, format!("{message:.500}"));

@@ -71,6 +71,19 @@ pub(in crate::volume) fn annotate(
     Ok(())
 }
 
+/// The warning for a local class with unknown parameters. Such a class still provisions.
+pub(in crate::volume) fn ignored_parameters(class: &StorageClass) -> Option<String> {
+    let keys = class.parameters.as_ref()?.keys();
+    let unknown: Vec<&String> = keys.filter(|key| key.as_str() != ENFORCE_SIZE).collect();
+    (!unknown.is_empty()).then(|| {
+        format!(
+            "StorageClass {:?} has the unknown parameters {unknown:?}; the only one is \
+             {ENFORCE_SIZE}. If you meant that, create class and claim again",
+            meta::name(&class.metadata)
+        )
+    })
+}
+
 /// The name of the volume to copy.
 fn check_source(
     claim: &PersistentVolumeClaim,

@@ -46,6 +46,7 @@ fn only_the_known_parameter_sets_a_limit() {
         let done = plan::annotate(&mut new, &claim(&json!({})), &class, None);
         assert_eq!(done.ok().map(|()| size_limit(&new)), expected, "{parameters}");
         assert_eq!(plan::is_unfinished(&new), size_limit(&new).is_some());
+        assert_eq!(plan::ignored_parameters(&class).is_some(), parameters.get("type").is_some());
     }
 }
 
