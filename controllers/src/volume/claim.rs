@@ -118,7 +118,17 @@ fn plan_unbound(
     let refused = class.is_some_and(|class| {
         is_built_in(&class.provisioner) && local::unsuited(claim, class).is_some()
     });
-    let place = if delayed || (waits && !refused) { Place::Undecided } else { Place::Anywhere };
+    // A free volume lacks the source's data. A selector asks for one all the same.
+    let needs_data = class.is_some_and(|class| is_built_in(&class.provisioner))
+        && claim
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.data_source.is_some() && spec.selector.is_none());
+    let place = if delayed || needs_data || (waits && !refused) {
+        Place::Undecided
+    } else {
+        Place::Anywhere
+    };
     if let Some(volume) = best_match(claim, volumes.iter().copied(), place) {
         return Plan::Bind(meta::name(&volume.metadata).to_owned());
     }
@@ -204,7 +214,17 @@ mod tests {
         let later = || Some(class("x/y", WAIT_FOR_CONSUMER));
         let free = || vec![volume("v", "fast", none.clone())];
         let with = |reference: &Value| vec![volume("v", "fast", reference.clone())];
+        let copy = || {
+            claim(
+                json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "old"}}),
+                json!({}),
+            )
+        };
+        let own = || Some(class(skiff_api::volume::LOCAL_PROVISIONER, "Immediate"));
         let cases = [
+            ("a clone takes no free volume", copy(), free(), own(), "Provision"),
+            ("a clone takes its own", copy(), with(&mine), own(), "Bind v"),
+            ("a driver's clone, as upstream", copy(), free(), now(), "Bind v"),
             ("free volume", plain(), free(), now(), "Bind v"),
             ("free volume, class is gone", plain(), free(), None, "Bind v"),
             ("none, make one", plain(), vec![], now(), "Provision"),

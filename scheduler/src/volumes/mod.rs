@@ -21,7 +21,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use skiff_api::volume::{
     BIND_COMPLETED, LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, Place, SELECTED_NODE, WAIT_FOR_CONSUMER,
-    best_match, claim_name, class_of_claim,
+    best_match, claim_name, class_of_claim, is_bound_to, is_built_in,
 };
 
 use self::csi::Csi;
@@ -358,6 +358,7 @@ impl Volumes {
             // With a selected node, a provisioner is at work already.
             let found = best_match(claim, free, Place::Reached(&here))
                 .filter(|_| annotation(claim, SELECTED_NODE).is_none())
+                .filter(|volume| is_bound_to(volume, claim) || !self.needs_data(claim))
                 .and_then(|volume| self.volumes.get(volume.metadata.name.as_ref()?));
             if let Some(volume) = found {
                 used.insert(volume.metadata.name.as_deref().unwrap_or_default());
@@ -371,6 +372,14 @@ impl Volumes {
             }
         }
         Ok(choices)
+    }
+
+    /// Whether Skiff has to fill the claim's volume, so that no free one serves. The binder has
+    /// the same rule.
+    fn needs_data(&self, claim: &PersistentVolumeClaim) -> bool {
+        let spec = claim.spec.as_ref();
+        spec.is_some_and(|spec| spec.data_source.is_some() && spec.selector.is_none())
+            && self.class(claim).is_some_and(|class| is_built_in(&class.provisioner))
     }
 
     fn may_provision(&self, claim: &PersistentVolumeClaim, node: &NodeInfo) -> bool {
