@@ -20,7 +20,8 @@ def test_defaults_fit_two_networks(cluster):
     assert cluster.node_addresses() == [node.address for node in cluster.nodes]
     assert cluster.field("endpointslice kubernetes", ".endpoints[*].addresses[*]") == cluster.master.address
     assert each(cluster.nodes, lambda node: node.check()) == [[], []]
-    assert cluster.master.check() == []
+    # A heartbeat from before the restored guests got their clocks set looks like a skew.
+    eventually("a master without findings", lambda: cluster.master.check() == [])
     assert "nothing to change" in cluster.master.sh("./provision server 2>&1")
 
 
