@@ -353,6 +353,7 @@ fn router(backend: Node, reviewer: token_access::Shared) -> Router {
         .route("/metrics/cadvisor", get(usage::cadvisor))
         .route("/metrics/resource", get(usage::resources))
         .route("/stats/summary", get(usage::summary))
+        .layer(middleware::from_fn(request_log::log))
         .layer(middleware::from_fn_with_state(reviewer, tokens_too));
     guarded.merge(shared).merge(numbers).route("/healthz", get(async || "ok")).with_state(backend)
 }
