@@ -1,0 +1,1 @@
+//! Redirects the TCP connections of member pods to the mesh's process.

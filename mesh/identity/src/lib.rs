@@ -1,0 +1,1 @@
+//! SPIFFE identities: certificates, their renewal, and the directory of members.
