@@ -22,7 +22,8 @@ pub struct Peer {
 }
 
 impl Peer {
-    pub(crate) fn new(address: IpAddr) -> Self {
+    /// Describes a connection without TLS.
+    pub fn new(address: IpAddr) -> Self {
         let (server_name, certificates) = Default::default();
         Self { address, destination: None, tls: false, server_name, certificates }
     }
