@@ -10,6 +10,7 @@ mod endpoints;
 mod fence;
 mod filter;
 mod index;
+pub(crate) mod load;
 mod pattern;
 mod policy;
 mod route;

@@ -102,18 +102,8 @@ impl Route {
     pub fn is_guarded(&self) -> bool {
         let guards =
             |filter: &Filter| matches!(filter, Filter::ExternalAuth(_) | Filter::Refuse(..));
-        self.filters.iter().any(guards) || self.policies.iter().any(|policy| is_guard(policy))
+        self.filters.iter().any(guards) || self.policies.iter().any(|policy| policy.is_guard())
     }
-}
-
-fn is_guard(policy: &Policy) -> bool {
-    policy.invalid.is_some()
-        || policy.basic_auth.is_some()
-        || !(policy.allow.is_empty() && policy.deny.is_empty())
-        || policy.traffic.as_deref().is_some_and(|traffic| {
-            let refuses = traffic.fixed_response.as_ref().is_some_and(|it| !it.status.is_success());
-            refuses || traffic.authenticates() || traffic.edits.may_refuse()
-        })
 }
 
 impl PathMatch {
