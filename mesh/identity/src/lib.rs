@@ -1,1 +1,3 @@
 //! SPIFFE identities: certificates, their renewal, and the directory of members.
+
+pub mod directory;
