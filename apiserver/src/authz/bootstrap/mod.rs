@@ -5,12 +5,13 @@
 //! permissions are in roles named `skiff:…`. [`ensure`] creates missing objects, and
 //! restores missing rules of roles and missing subjects of bindings; additions stay.
 //! Objects with `rbac.authorization.kubernetes.io/autoupdate: "false"` are not
-//! changed. The gateway's role is the exception: it is always reset.
+//! changed. The roles of the gateway and the mesh are the exception: they are always reset.
 
 mod controller_accounts;
 mod controllers;
 mod ensure;
 mod gateway;
+mod mesh;
 mod namespaced;
 mod nodes;
 mod retired;
@@ -86,7 +87,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
             ],
         ),
     ];
-    roles.push(gateway::cluster_role());
+    roles.extend([gateway::cluster_role(), mesh::cluster_role()]);
     roles.extend(nodes::roles());
     roles.extend(user_roles::roles());
     roles.extend(controllers::roles());
@@ -112,7 +113,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         bind("system:kube-dns", &[Account("kube-dns")]),
         bind("system:node", &[]),
     ];
-    bindings.push(gateway::binding());
+    bindings.extend([gateway::binding(), mesh::binding()]);
     bindings.extend(controller_accounts::bindings());
     (roles, bindings)
 }
