@@ -346,3 +346,19 @@ fn a_pods_port_has_the_protocol_on_which_its_services_agree() {
         assert_eq!(mesh.table().declared(&pod, 8080), expected, "{path}");
     }
 }
+
+#[test]
+fn a_guard_on_a_route_is_warned_and_one_on_a_service_reaches_its_pods() {
+    let mut mesh = Mesh::new();
+    let pod = mesh.pod("a/p", "10.0.0.1", "app: web");
+    mesh.service("a/web", "clusterIPs: [10.96.0.1], selector: {app: web}");
+    mesh.route("a/web", PARENT, "");
+    for (kind, expected) in [("HTTPRoute", (true, 0)), ("Service", (false, 1))] {
+        let policy =
+            format!("spec: {{targetRefs: [{{kind: {kind}, name: web}}], deny: [10.0.0.0/8]}}");
+        mesh.put(Kind::TrafficPolicy, "a/p", &policy);
+        let last = mesh.writes(Kind::TrafficPolicy, "a/p").pop();
+        let is_warned = matches!(last, Some(Write::Event(it)) if it["reason"] == "GuardAtClient");
+        assert_eq!((is_warned, mesh.table().guards(&pod, 8080).len()), expected, "{kind}");
+    }
+}

@@ -7,7 +7,7 @@ use super::View;
 use super::conditions::{Condition, Conditions};
 use crate::gateway_api::route::Rules;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::Key;
 use crate::objects::Objects;
 use crate::policies::{Traffic, has_section};
 use crate::references::Problem;
@@ -76,11 +76,10 @@ pub(crate) fn is_of_mesh(objects: &Objects, plan: &Traffic) -> bool {
         let parents = route["spec"]["parentRefs"].list();
         !parents.is_empty() && parents.iter().all(|parent| parent["kind"] == "Service")
     };
-    !plan.targets.is_empty()
-        && plan.targets.iter().all(|(target, _)| {
-            matches!(target.kind, Kind::Service | Kind::Namespace)
-                || objects.get(target).is_some_and(|route| has_only_services(route.value()))
-        })
+    let mut targets = plan.targets.iter().map(|(key, _)| objects.get(key));
+    plan.mesh.is_some()
+        || (targets.len() > 0
+            && targets.all(|it| it.is_some_and(|route| has_only_services(route.value()))))
 }
 
 pub(crate) fn traffic_status(
@@ -89,6 +88,14 @@ pub(crate) fn traffic_status(
     observed: &Value,
     conditions: Conditions<'_>,
 ) -> Value {
+    let problem = match &plan.mesh {
+        Some(attachment) => attachment.problem.clone(),
+        None => traffic_problem(objects, plan),
+    };
+    json!({"conditions": conditions.merge(observed, vec![Condition::unless("Accepted", problem.as_ref())])})
+}
+
+fn traffic_problem(objects: &Objects, plan: &Traffic) -> Option<Problem> {
     let missing = plan.targets.iter().find_map(|(target, section)| {
         let Some(object) = objects.get(target) else {
             return Some(format!("{target} does not exist"));
@@ -109,8 +116,7 @@ pub(crate) fn traffic_status(
             .then(|| format!("{target} has no listener or rule {section}{effect}"))
     });
     let invalid = plan.policy.invalid.as_ref().map(|error| Problem::new("Invalid", error));
-    let problem = invalid.or(missing.map(|message| Problem::new("TargetNotFound", message)));
-    json!({"conditions": conditions.merge(observed, vec![Condition::unless("Accepted", problem.as_ref())])})
+    invalid.or(missing.map(|message| Problem::new("TargetNotFound", message)))
 }
 
 /// Replaces one controller's entries in a list that controllers share. The order stays, or two
