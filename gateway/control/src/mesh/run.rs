@@ -167,10 +167,12 @@ impl State {
             stale.extend(KINDS.iter().chain(Kind::ISTIO).flat_map(|kind| self.objects.keys(*kind)));
         }
         for key in stale {
-            if Kind::MESH_ROUTES.contains(&key.kind) || key.kind == Kind::TrafficPolicy {
-                self.writer.queue.insert(key);
-            } else if Kind::ISTIO.contains(&key.kind) {
+            let is_istio = Kind::ISTIO.contains(&key.kind);
+            let policy = self.model.policies.traffic.get(&key);
+            if is_istio || policy.and_then(|it| it.mesh.as_ref()?.problem.as_ref()).is_some() {
                 self.writer.postpone(key.clone(), AWAIT_WARNING);
+            }
+            if is_istio || policy.is_some() || Kind::MESH_ROUTES.contains(&key.kind) {
                 self.writer.queue.insert(key);
             }
         }

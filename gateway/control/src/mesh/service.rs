@@ -4,7 +4,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_api::meta;
 use skiff_gateway::table::traffic::Balance;
 use skiff_gateway::table::{Endpoints, Policy, Speaks, Template};
 use skiff_mesh_identity::directory::Workload;
@@ -13,9 +12,6 @@ use super::attachment::{Selector, selector, selects};
 use super::endpoints::{Lists, Selection};
 use crate::json::Json as _;
 use crate::translation::Scope;
-
-/// Label of a Service that another proxy serves.
-const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 
 pub(super) struct Service {
     /// Empty for a headless Service.
@@ -94,11 +90,7 @@ impl Service {
     }
 }
 
-/// The addresses under which the mesh serves a Service.
 pub(super) fn cluster_ips(service: &Value) -> Vec<IpAddr> {
-    if meta::label(service, PROXY_NAME).is_some() {
-        return Vec::new();
-    }
     service["spec"]["clusterIPs"].list().iter().filter_map(|ip| ip.text().parse().ok()).collect()
 }
 

@@ -29,6 +29,8 @@ impl Mesh {
     /// Has the Services `a/web` at 10.96.0.1, `a/next` at .2 and `b/own` at .3, with one endpoint each.
     pub(crate) fn new() -> Self {
         let directory = Directory::default();
+        directory.apply(Change::Listing);
+        directory.apply(Change::Listed([].into()));
         let mut mesh = Self {
             objects: Objects::default(),
             model: Model::new("here", directory.clone()),
