@@ -124,6 +124,9 @@ pub const PULL_ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(3);
 /// wait.
 pub const SETTLED: SignedDuration = SignedDuration::from_secs(1);
 
+/// Run time after which the mesh's process restarts without a delay.
+const MESH_QUIET: SignedDuration = SignedDuration::from_secs(1);
+
 /// Delay after `count` failures: 10 s, doubling, at most 5 min.
 pub fn back_off(count: u32) -> SignedDuration {
     if count == 0 {
@@ -220,11 +223,20 @@ impl Attempt {
     /// Whether it ran long enough to forget earlier crashes.
     fn was_quiet(&self) -> bool {
         match &self.container.state {
+            // Somebody's `kill -9` says nothing about the next attempt.
+            State::Exited { exit_code: 137, oom_killed: false, .. } if self.is_mesh() => true,
             State::Exited { started: Some(started), finished, .. } => {
-                finished.duration_since(*started) >= QUIET
+                finished.duration_since(*started) >= if self.is_mesh() { MESH_QUIET } else { QUIET }
             }
             _ => false,
         }
+    }
+
+    /// Whether it is the mesh's process, for which the connections of all members wait.
+    fn is_mesh(&self) -> bool {
+        let owner = self.container.label(labels::POD_NAME).rsplit_once('-').unzip().0;
+        self.container.label(labels::POD_NAMESPACE) == skiff_api::mesh::NAMESPACE
+            && owner == Some(skiff_api::mesh::NAME)
     }
 
     /// Whether it was created from this spec. Crashes of a container with another spec
@@ -236,7 +248,8 @@ impl Attempt {
     /// Number of consecutive restarts for the next attempt.
     pub fn crashes_of_next(&self, next: &ContainerSpec) -> u32 {
         match self.is_made_from(next) {
-            true if self.was_quiet() => 1,
+            // The delay of the mesh does not grow.
+            true if self.was_quiet() || self.is_mesh() => 1,
             true => self.crashes + 1,
             false => 0,
         }
