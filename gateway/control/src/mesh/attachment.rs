@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_gateway::table::{Route, StreamRoute};
+use skiff_gateway::table::{Policy, Route, StreamRoute};
 use skiff_mesh_identity::directory::Workload;
 
 use crate::json::Json as _;
@@ -24,6 +24,8 @@ pub(crate) struct Attachment {
     pub(crate) labels: Selector,
     pub(crate) http: Vec<Arc<Route>>,
     pub(crate) stream: Option<Arc<StreamRoute>>,
+    /// The policies of the backends of `stream`.
+    pub(crate) policies: Vec<Arc<Policy>>,
 }
 
 impl Attachment {

@@ -74,8 +74,11 @@ impl Front {
     }
 
     fn build(&self, endpoints: &Arc<Endpoints>, chosen: &[usize]) -> Destination {
+        let mut policies = Vec::from_iter(self.port.unrouted.clone().filter(|_| chosen.is_empty()));
         let mut chosen = chosen.iter().map(|at| &self.attachments[*at]);
         let http = Vec::from_iter(chosen.clone().flat_map(|it| &it.http).map(|route| ("", route)));
+        policies
+            .extend(chosen.clone().flat_map(|it| &it.policies).chain(&self.port.policies).cloned());
         // Nothing tells the connections of two routes apart, so the oldest gets them all.
         let stream = chosen.find_map(|it| it.stream.clone());
         let upstream = Ok(upstream(&self.service, self.port.number, endpoints.clone()));
@@ -94,7 +97,7 @@ impl Front {
                 ..Route::default()
             }),
             stream,
-            policies: self.port.policies.clone(),
+            policies,
         }
     }
 }

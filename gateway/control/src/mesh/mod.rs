@@ -13,16 +13,19 @@ mod model;
 
 pub(crate) mod attachment;
 pub(crate) mod endpoints;
+pub mod istio;
 mod route;
 mod service;
 
 mod addresses;
 mod front;
 
+mod explain;
 mod status;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use explain::{Explainer, Routing};
 pub use run::{Config, run};
 pub use table::Table;

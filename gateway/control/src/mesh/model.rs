@@ -8,6 +8,7 @@ use skiff_mesh_identity::directory::Directory;
 use super::addresses::{Addresses, Node};
 use super::endpoints::{Lists, Locality};
 use super::front::Front;
+use super::istio::Istio;
 use super::route::{self, Parent};
 use super::service::{self, Service};
 use super::table::Table;
@@ -31,6 +32,7 @@ pub(super) struct Model {
     pub(super) policies: Policies,
     services: Memos<Arc<Service>>,
     pub(super) routes: Memos<Vec<Parent>>,
+    pub(super) istio: Istio,
     fronts: BTreeMap<(Key, u16), Arc<Front>>,
     /// A new `Arc` after each change.
     pub(super) table: Arc<Table>,
@@ -91,9 +93,10 @@ impl Model {
         self.routes.update(&mut pass, Kind::MESH_ROUTES, &|reader, key, object| {
             Some(route::plan(Scope { key, reader, services, policies, settings }, lists, object))
         });
+        self.istio.update(&mut pass, lists, policies);
         self.services.update(&mut pass, &[Kind::Service], &|reader, key, object| {
             let scope = Scope { key, reader, services, policies, settings };
-            Some(Arc::new(service::plan(scope, lists, object)))
+            Some(Arc::new(service::plan(scope, lists, &self.istio, object)))
         });
         pass.translated
     }
@@ -117,7 +120,9 @@ impl Model {
     fn assemble(&mut self, objects: &Objects) -> Table {
         let mut by_port: BTreeMap<_, Vec<_>> = BTreeMap::new();
         let parents = self.routes.oldest_first().into_iter().flat_map(|(_, parents)| parents);
-        for attachment in parents.flat_map(|parent| &parent.attachments) {
+        for attachment in
+            parents.flat_map(|parent| &parent.attachments).chain(self.istio.attachments())
+        {
             by_port
                 .entry((&attachment.service, attachment.port))
                 .or_default()
@@ -140,6 +145,7 @@ impl Model {
             addresses: Arc::new(addresses),
             services: Arc::new(services),
             guards: self.policies.mesh_guards(),
+            istio: self.istio.guards(),
             ..Table::default()
         }
     }

@@ -109,6 +109,7 @@ fn attach(scope: Scope<'_>, lists: &Lists, spec: &Value, service: &Key, port: u1
         labels: Selector::new(),
         http,
         stream,
+        policies: Vec::new(),
     }
 }
 

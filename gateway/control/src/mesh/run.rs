@@ -23,7 +23,7 @@ use crate::watch::{AWAIT_DATA, AWAIT_WARNING, TRIM_EVENTS, TRIM_PAUSE, Watch, wa
 use crate::writer::Writer;
 
 /// The kinds that are always watched. Istio's are watched while they have a definition.
-const KINDS: &[Kind] = &[
+pub(super) const KINDS: &[Kind] = &[
     Kind::Node,
     Kind::Service,
     Kind::EndpointSlice,

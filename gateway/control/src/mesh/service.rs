@@ -10,6 +10,7 @@ use skiff_mesh_identity::directory::Workload;
 
 use super::attachment::{Selector, selector, selects};
 use super::endpoints::{Lists, Selection};
+use super::istio::Istio;
 use crate::json::Json as _;
 use crate::translation::Scope;
 
@@ -28,6 +29,8 @@ pub(super) struct ServicePort {
     pub(super) speaks: Speaks,
     /// The settings of clients, closest first.
     pub(super) policies: Vec<Arc<Policy>>,
+    /// A DestinationRule's settings for the clients without routes.
+    pub(super) unrouted: Option<Arc<Policy>>,
     /// The endpoints of connections that no route takes.
     pub(super) endpoints: Vec<(Way, Arc<Endpoints>)>,
     /// The number or name of the pods' port.
@@ -42,7 +45,7 @@ pub(super) struct Way {
     pub(super) is_external: bool,
 }
 
-pub(super) fn plan(scope: Scope<'_>, lists: &Lists, service: &Value) -> Service {
+pub(super) fn plan(scope: Scope<'_>, lists: &Lists, istio: &Istio, service: &Value) -> Service {
     let Scope { key, reader, policies, .. } = scope;
     let (spec, cluster_ips) = (&service["spec"], cluster_ips(service));
     let is_exposed = matches!(spec["type"].text(), "NodePort" | "LoadBalancer")
@@ -67,6 +70,7 @@ pub(super) fn plan(scope: Scope<'_>, lists: &Lists, service: &Value) -> Service 
             node_port: port["nodePort"].number().filter(|number| *number != 0),
             speaks: speaks(port),
             policies: settings,
+            unrouted: istio.policy_of(reader, key, number),
             endpoints: endpoints.collect(),
             target: port.get("targetPort").unwrap_or(&port["port"]).clone(),
         })

@@ -19,7 +19,7 @@ pub(super) fn plan_writes(objects: &Objects, model: &Model, key: &Key, now: &str
     let Some(stored) = objects.get(key) else { return Vec::new() };
     let (object, observed) = (stored.value(), stored.status());
     let conditions = Conditions { generation: &object["metadata"]["generation"], now };
-    let (mut desired, mut warnings) = (None, Vec::new());
+    let (mut desired, mut warnings) = (None, model.istio.warnings(key));
     if let Some(parents) = model.routes.get(key) {
         let own = parents.iter().map(|parent| {
             let reference = object["spec"]["parentRefs"][parent.index].clone();

@@ -8,6 +8,7 @@ use skiff_gateway::table::{Destination, Policy, Speaks};
 use skiff_mesh_identity::directory::Workload;
 
 use super::addresses::Addresses;
+use super::istio::IstioGuards;
 use super::service::{Service, protocol};
 use crate::policies::MeshGuards;
 
@@ -18,6 +19,7 @@ pub struct Table {
     /// By namespace.
     pub(super) services: Arc<BTreeMap<Arc<str>, Vec<Arc<Service>>>>,
     pub(super) guards: MeshGuards,
+    pub(super) istio: IstioGuards,
     pub(super) extra: Vec<SocketAddr>,
     pub(super) refused: Vec<SocketAddr>,
 }
@@ -53,7 +55,9 @@ impl Table {
 
     /// The policies that a connection to a pod's port has to pass, closest first.
     pub fn guards(&self, pod: &Workload, port: u16) -> Vec<Arc<Policy>> {
-        self.guards.of(&pod.namespace, &pod.labels, &pod.ports, port)
+        let mut all = self.istio.of(pod, port);
+        all.extend(self.guards.of(&pod.namespace, &pod.labels, &pod.ports, port));
+        all
     }
 
     /// The node ports and external addresses that lead to members, and so have to be captured.

@@ -87,6 +87,10 @@ impl Mesh {
         self.model.table.clone()
     }
 
+    pub(crate) fn explainer(&self) -> super::Explainer {
+        super::Explainer { directory: self.directory.clone(), table: self.table() }
+    }
+
     pub(crate) fn writes(&self, kind: Kind, path: &str) -> Vec<Write> {
         plan_writes(&self.objects, &self.model, &key(kind, path), "2026-01-01T00:00:00Z")
     }

@@ -138,7 +138,12 @@ impl Policies {
     }
 
     /// The client halves of a target's policies. Those that name the port go first.
-    fn at_clients(&self, reader: &Reader<'_>, target: &Key, port: &str) -> Vec<Arc<Policy>> {
+    pub(crate) fn at_clients(
+        &self,
+        reader: &Reader<'_>,
+        target: &Key,
+        port: &str,
+    ) -> Vec<Arc<Policy>> {
         let mut all = self.traffic.read_all(reader, Kind::TrafficPolicy, &target.namespace);
         all.retain(|(_, plan)| super::covers(&plan.targets, target, port));
         all.sort_by_key(|(_, plan)| super::covers(&plan.targets, target, ""));

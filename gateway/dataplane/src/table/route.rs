@@ -97,6 +97,13 @@ pub enum ValueMatch {
     Regex(Pattern),
 }
 
+impl ValueMatch {
+    /// The value is absent, or does not match the expression.
+    pub fn unless(pattern: Pattern) -> Self {
+        Self::Regex(Pattern { is_negated: true, ..pattern })
+    }
+}
+
 impl Route {
     /// Tests whether the route refuses some clients. Limits do not count.
     pub fn is_guarded(&self) -> bool {

@@ -130,6 +130,19 @@ impl<'a> Guards<'a> {
         self.authorize(caller, head, claims)
     }
 
+    /// Checks whether some request of a client could pass. For explanations only.
+    pub fn may_admit(self, caller: &Caller<'_>) -> Result<(), Denial> {
+        self.admit_client(caller)?;
+        self.decide(&|rule| rule.holds(caller, None, false), &|rule| rule.holds(caller, None, true))
+    }
+
+    /// Whether a policy checks passwords, keys or tokens.
+    pub fn asks_for_credentials(self) -> bool {
+        self.0.iter().any(|it| {
+            it.basic_auth.is_some() || it.traffic.as_deref().is_some_and(Traffic::authenticates)
+        })
+    }
+
     /// The application gets the path as it was sent, so each way to read it has to pass.
     pub(crate) fn authorize(
         self,
@@ -162,14 +175,22 @@ impl<'a> Guards<'a> {
     }
 
     fn apply_rules(self, caller: &Caller<'_>, http: Option<&Http<'_>>) -> Result<(), Denial> {
+        self.decide(&|rule| rule.denies(caller, http), &|rule| rule.allows(caller, http))
+    }
+
+    fn decide(
+        self,
+        denies: &dyn Fn(&Rule) -> bool,
+        allows: &dyn Fn(&Rule) -> bool,
+    ) -> Result<(), Denial> {
         for (policy, own) in self.authorizations() {
-            if let Some(index) = own.deny.iter().position(|rule| rule.denies(caller, http)) {
+            if let Some(index) = own.deny.iter().position(denies) {
                 return Err(Denial::Denied(policy.name.clone(), index + 1));
             }
         }
         let lists = || self.authorizations().filter_map(|(of, it)| Some((of, it.allow.as_ref()?)));
         let mut rules = lists().flat_map(|(_, rules)| rules);
-        if lists().next().is_none() || rules.any(|rule| rule.allows(caller, http)) {
+        if lists().next().is_none() || rules.any(allows) {
             return Ok(());
         }
         Err(Denial::NotAllowed(lists().map(|(policy, _)| policy.name.clone()).collect()))

@@ -126,7 +126,12 @@ impl Rule {
     }
 
     /// `in_doubt` is the result for an attribute that is unknown or ambiguous.
-    fn holds(&self, caller: &Caller<'_>, http: Option<&Http<'_>>, in_doubt: bool) -> bool {
+    pub(super) fn holds(
+        &self,
+        caller: &Caller<'_>,
+        http: Option<&Http<'_>>,
+        in_doubt: bool,
+    ) -> bool {
         match self {
             Self::All(parts) => parts.iter().all(|part| part.holds(caller, http, in_doubt)),
             Self::Any(parts) => parts.iter().any(|part| part.holds(caller, http, in_doubt)),
