@@ -69,7 +69,9 @@ pub(crate) async fn answer(
     let id = mesh::spiffe_id(&info.namespace, &info.name);
     let failed = |error: PkiError| ApiError::internal(error.to_string());
     let authority = pki::mesh::authority(pki.ca()).map_err(failed)?;
-    let certificate = pki::mesh::sign(&authority, request, &id, lifetime, skiff_clock::now());
+    // Only the key comes from the request.
+    let certificate =
+        pki::mesh::sign(&authority, &request.public_key, &id, lifetime, skiff_clock::now());
     Ok(json!({
         "certificate": certificate.map_err(failed)?,
         "roots": authority.certificate_pem(),
