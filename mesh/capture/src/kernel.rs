@@ -17,6 +17,7 @@ use rtnetlink::packet_route::rule::RuleAction;
 use skiff_hostnet::{nft, route};
 use skiff_ip::Family;
 
+use crate::ports;
 use crate::rules::{self, Capture, REPLY_MARK, TABLE};
 
 /// Number of the routing table, priority of its rule, and protocol of its route.
@@ -24,9 +25,16 @@ const ROUTING: u8 = 117;
 /// The index of `lo` in every network namespace.
 const LOOPBACK: u32 = 1;
 
-/// A packet without a conntrack entry is not redirected and would leave in plain. By default
-/// that happens outside the expected window, and a minute after one side has closed.
-const CONNTRACK: [(&str, &str); 2] = [("be_liberal", "1"), ("timeout_close_wait", "432000")];
+/// Settings `net.netfilter.nf_conntrack_tcp_*` of the pod.
+const CONNTRACK: [(&str, &str); 3] = [
+    // A packet without an entry is not redirected and would leave in plain. By default that
+    // happens outside the expected window, and a minute after one side has closed.
+    ("be_liberal", "1"),
+    ("timeout_close_wait", "432000"),
+    // The last ACK of an earlier connection would make an entry, and that would get the next
+    // connection from its port refused.
+    ("loose", "0"),
+];
 
 /// The state of a pod's table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,16 +54,24 @@ pub(crate) async fn observe() -> io::Result<Table> {
     })
 }
 
-pub(crate) async fn load(own: Vec<IpAddr>, capture: Option<Capture>) -> io::Result<()> {
-    set_routes(&own, true).await?;
-    let is_guarded = capture.as_ref().is_some_and(|one| one.guarded != Default::default());
-    let listening = if is_guarded { listening_ports(&own)? } else { BTreeSet::new() };
-    let script = rules::plan(&own, capture.as_ref(), &listening);
-    nft::apply_script(&script).await.map_err(io::Error::other)?;
+/// Readies a namespace for its first table.
+pub(crate) async fn prepare(own: Vec<IpAddr>) -> io::Result<()> {
+    if !fs::exists("/proc/sys/net/netfilter/nf_conntrack_max")? {
+        // The settings appear when a rule has loaded the module.
+        load(own, None).await?;
+    }
     for (name, value) in CONNTRACK {
         fs::write(format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}"), value)?;
     }
-    Ok(())
+    ports::reserve_those_of_clients()
+}
+
+pub(crate) async fn load(own: Vec<IpAddr>, capture: Option<Capture>) -> io::Result<()> {
+    set_routes(&own, true).await?;
+    let is_guarded = capture.as_ref().is_some_and(|one| one.guarded != Default::default());
+    let listening = if is_guarded { ports::listening()? } else { BTreeSet::new() };
+    let script = rules::plan(&own, capture.as_ref(), &listening);
+    nft::apply_script(&script).await.map_err(io::Error::other)
 }
 
 pub(crate) async fn remove(own: Vec<IpAddr>) -> io::Result<()> {
@@ -99,21 +115,4 @@ fn tolerate(errno: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> 
         Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -errno => Ok(()),
         other => other.map_err(|error| io::Error::other(format!("cannot route replies: {error}"))),
     }
-}
-
-fn listening_ports(own: &[IpAddr]) -> io::Result<BTreeSet<u16>> {
-    let read = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
-    // An IPv6 socket also takes IPv4, but a kernel may lack the family.
-    let v6 = match read("tcp6") {
-        Err(_) if own.iter().all(IpAddr::is_ipv4) => String::new(),
-        other => other?,
-    };
-    Ok(read("tcp")?.lines().chain(v6.lines()).filter_map(listening_port).collect())
-}
-
-/// Reads a line such as `0: 00000000:1F90 00000000:0000 0A …`, where `0A` means listening.
-fn listening_port(line: &str) -> Option<u16> {
-    let mut fields = line.split_whitespace();
-    let (_, port) = fields.nth(1)?.split_once(':')?;
-    u16::from_str_radix(port, 16).ok().filter(|_| fields.nth(1) == Some("0A"))
 }

@@ -13,6 +13,7 @@
 mod rules;
 
 mod kernel;
+mod ports;
 
 mod sockets;
 

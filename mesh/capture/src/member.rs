@@ -185,6 +185,9 @@ impl Member {
 
     async fn load(&mut self, info: &PodInfo, capture: Option<Capture>) -> io::Result<()> {
         let _turn = self.hub.loads.acquire().await;
+        if self.table == Some(Table::Absent) {
+            self.namespace.run(kernel::prepare(info.addresses.clone())).await?;
+        }
         if capture.is_none() {
             self.notices = None;
         } else if self.notices.is_none() {

@@ -129,7 +129,8 @@ impl Script {
         self.rule("inbound-guard", format!("{SYN} {IS_FIRST} {HAS_SOCKET} drop"));
         self.rule("inbound-guard", format!("{SYN} {RESET}"));
         // Conntrack cannot tell who opened a connection from before the table; its port can.
-        let ports = listening.iter().filter(|port| guarded.contains(**port));
+        let is_ours = |port| listeners.iter().any(|(_, listener)| listener.port() == port);
+        let ports = listening.iter().filter(|port| guarded.contains(**port) && !is_ours(**port));
         if let Some(ports) = set(ports.map(u16::to_string).collect()) {
             self.rule("inbound-guard", format!("tcp dport {ports} tcp flags & rst == 0 {RESET}"));
         }
