@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use super::Policies;
-use crate::message::digest;
 use crate::request::Request;
-use crate::table::traffic::{Balance, Traffic};
+use crate::table::traffic::Traffic;
 use crate::table::{Route, Timeouts, Upstream};
 use crate::upstream::balance::{self, Algorithm, Choice};
 use crate::upstream::retry::{Budget, Rules};
@@ -24,17 +23,10 @@ pub(crate) fn call<'a>(
     upstream: &'a Upstream,
     request: &'a Request,
 ) -> Call<'a> {
+    let balance = setting(policies, |of| of.delivery.balance.as_ref());
     let choice = Choice {
         session: balance::session(route, &request.head.headers),
-        algorithm: match setting(policies, |of| of.delivery.balance.as_ref()) {
-            None | Some(Balance::RoundRobin) => Algorithm::RoundRobin,
-            Some(Balance::LeastRequest) => Algorithm::LeastRequest,
-            Some(Balance::Random) => Algorithm::Random,
-            Some(Balance::Hash(key, subset)) => Algorithm::Hash {
-                key: digest(request.render(key).as_bytes()) as u64,
-                subset: *subset,
-            },
-        },
+        algorithm: Algorithm::of(balance, &|key| request.render(key)),
         ejection: setting(policies, |of| of.delivery.ejection.as_ref()),
     };
     let rules = Rules {

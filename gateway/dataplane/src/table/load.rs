@@ -51,6 +51,12 @@ impl Loads {
 }
 
 impl Load {
+    /// Admits a connection without HTTP, if there is room.
+    pub(crate) fn stream(self: Arc<Self>) -> Option<Ticket> {
+        let _connection = Some(take(&self.connections)?);
+        Some(Ticket { _load: self, _connection, _request: None, pending: None })
+    }
+
     /// Admits a request, or names the limit. With HTTP/1 it waits for a connection's turn.
     pub(crate) async fn request(self: Arc<Self>, is_http2: bool) -> Result<Ticket, &'static str> {
         let pending = Some(take(&self.pending).ok_or("pending requests")?);

@@ -11,9 +11,10 @@ use http::request::Parts;
 use super::pool;
 use crate::message;
 use crate::table::load::Ticket;
-use crate::table::traffic::Ejection;
+use crate::table::traffic::{Balance, Ejection};
 use crate::table::{
     Address, Affinity, Backend, Dialler, Endpoint, EndpointState, Endpoints, Members, Route,
+    Template,
 };
 
 /// The way in which a request picks its endpoint.
@@ -83,6 +84,19 @@ pub(crate) fn by_weight(backends: &[Backend]) -> Option<&Backend> {
 /// Picks the endpoint of a TCP connection or a UDP flow.
 pub(crate) fn next(endpoints: &Endpoints) -> Option<Chosen> {
     Choice::default().pick(endpoints, Dialler::PROCESS, &[])
+}
+
+impl Algorithm {
+    pub(crate) fn of(balance: Option<&Balance>, render: &dyn Fn(&Template) -> String) -> Self {
+        match balance {
+            None | Some(Balance::RoundRobin) => Self::RoundRobin,
+            Some(Balance::LeastRequest) => Self::LeastRequest,
+            Some(Balance::Random) => Self::Random,
+            Some(Balance::Hash(key, subset)) => {
+                Self::Hash { key: message::digest(render(key).as_bytes()) as u64, subset: *subset }
+            }
+        }
+    }
 }
 
 impl Choice<'_> {

@@ -12,6 +12,7 @@ mod http2;
 pub(crate) mod pool;
 pub(crate) mod resolve;
 pub(crate) mod retry;
+pub(crate) mod stream;
 mod wire;
 
 use std::io;
