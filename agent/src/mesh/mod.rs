@@ -22,7 +22,7 @@ use k8s_openapi::api::core::v1::{Container, Namespace, Pod};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use skiff_api::mesh::{self, CONDITION, ENABLED, LEAVING};
 use skiff_api::pod::{condition, is_static, spec};
-use skiff_client::{Api, Reflector, chain};
+use skiff_client::{Api, Delays, Reflector, chain, watch_with};
 use skiff_mesh_capture::{DIRECTORY, Hub, Scope};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -70,7 +70,9 @@ impl Mesh {
         let maximum = getrlimit(Resource::Nofile).maximum;
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
         let follow = async {
-            let mut namespaces = Reflector::new(Api::all(self.client.clone()), Default::default());
+            let events =
+                watch_with(Api::all(self.client.clone()), Default::default(), Delays::ONE_SECOND);
+            let mut namespaces = Reflector::over("namespaces", events);
             loop {
                 let change = namespaces.next().await;
                 if self.labels_tx.send_if_modified(|labels| labels.apply(change)) {

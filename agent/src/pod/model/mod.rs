@@ -519,6 +519,28 @@ mod tests {
     }
 
     #[test]
+    fn the_mesh_restarts_at_once_unless_it_fails_at_its_start() {
+        use crate::pod::testing::{at, container};
+        let next = ContainerSpec { name: "mesh".into(), ..ContainerSpec::default() };
+        for (namespace, exit_code, ran, expected) in [
+            ("kube-system", 137, 0, None),
+            ("kube-system", 1, 2, None),
+            ("kube-system", 1, 0, Some(at(10))),
+            ("default", 137, 0, Some(at(10))),
+        ] {
+            let (started, finished, error) = (Some(at(0)), at(ran), String::new());
+            let state = State::Exited { exit_code, oom_killed: false, error, started, finished };
+            let mut ended = container("mesh", 1, state);
+            ended.labels.insert(labels::POD_NAMESPACE.into(), namespace.into());
+            ended.labels.insert(labels::POD_NAME.into(), "skiff-mesh-x7k2p".into());
+            ended.labels.insert(labels::CRASHES.into(), "1".into());
+            let observed = Observed::new([ended]);
+            let due = observed.latest("mesh").unwrap().successor_waits_until(&next, finished);
+            assert_eq!(due, expected, "{namespace} {exit_code} {ran}");
+        }
+    }
+
+    #[test]
     fn back_off_doubles_to_five_minutes() {
         let cases = [
             (0, 0),
