@@ -21,6 +21,7 @@ const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ran
 pub(super) struct Addresses {
     cluster_ips: BTreeMap<IpAddr, Vec<Arc<Front>>>,
     nodes: BTreeSet<IpAddr>,
+    pub(super) tunnel_ends: BTreeSet<IpAddr>,
     node_ports: BTreeMap<u16, Arc<Front>>,
     external: BTreeMap<SocketAddr, External>,
 }
@@ -82,6 +83,7 @@ impl Addresses {
     /// Adds a node, after all Services: anybody can name a pod's address among `externalIPs`.
     pub(super) fn add_node(&mut self, node: &Node) {
         self.nodes.extend(&node.addresses);
+        self.tunnel_ends.extend(node.pod_ranges.iter().map(IpNet::network));
         self.external.retain(|at, _| !node.pod_ranges.iter().any(|range| range.contains(&at.ip())));
     }
 

@@ -1,6 +1,6 @@
 //! The mesh's table: routes for the connections that leave a pod, guards for those that enter.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -58,6 +58,17 @@ impl Table {
         let mut all = self.istio.of(pod, port);
         all.extend(self.guards.of(&pod.namespace, &pod.labels, &pod.ports, port));
         all
+    }
+
+    /// The ports of a pod whose guards may differ from those of all its other ports.
+    pub fn guarded_ports(&self, pod: &Workload) -> BTreeSet<u16> {
+        let named = pod.ports.iter().map(|(_, number)| *number);
+        named.chain(self.guards.ports(&pod.namespace)).chain(self.istio.ports()).collect()
+    }
+
+    /// Whether a node has this address of its pods' range, as its end of the tunnel.
+    pub fn is_tunnel_end(&self, ip: IpAddr) -> bool {
+        self.addresses.tunnel_ends.contains(&ip)
     }
 
     /// The node ports and external addresses that lead to members, and so have to be captured.

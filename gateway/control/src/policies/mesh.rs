@@ -152,6 +152,12 @@ impl Policies {
 }
 
 impl MeshGuards {
+    /// The ports that a namespace's policies name by number.
+    pub(crate) fn ports(&self, namespace: &str) -> impl Iterator<Item = u16> {
+        let guards = self.0.get(namespace).into_iter().flatten();
+        guards.filter_map(|guard| guard.pods.port.as_ref()?.number())
+    }
+
     /// The guards of a pod's port, the closest first.
     pub(crate) fn of(
         &self,

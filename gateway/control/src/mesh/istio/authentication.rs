@@ -18,7 +18,7 @@ pub(super) struct Modes {
     pub(super) namespace: Arc<str>,
     pub(super) selector: Selector,
     default: Option<MutualTls>,
-    ports: BTreeMap<u16, MutualTls>,
+    pub(super) ports: BTreeMap<u16, MutualTls>,
     /// The guard of its strict ports.
     strict: Arc<Policy>,
 }

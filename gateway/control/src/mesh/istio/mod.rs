@@ -125,6 +125,11 @@ impl Istio {
 }
 
 impl IstioGuards {
+    /// The ports that have a mode of their own.
+    pub(crate) fn ports(&self) -> impl Iterator<Item = u16> {
+        self.modes.iter().flat_map(|mode| mode.ports.keys().copied())
+    }
+
     /// The guards of a pod's port. None of them makes it permissive.
     pub(crate) fn of(&self, pod: &Workload, port: u16) -> Vec<Arc<Policy>> {
         let strict = authentication::guard(&self.modes, pod, port);
