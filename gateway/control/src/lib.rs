@@ -30,6 +30,7 @@ mod services;
 mod translation;
 
 mod publish;
+mod member;
 mod scale;
 mod writer;
 

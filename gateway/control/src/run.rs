@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use crate::kind::{Key, Kind};
+use crate::member::Membership;
 use crate::model::{HostPorts, Model};
 use crate::objects::{Changes, Objects};
 use crate::publish::address::{Bound, Reach};
@@ -76,6 +77,7 @@ pub async fn run(
         config,
         admin,
         proxy,
+        membership: Membership::new(client.clone()),
         writer: Writer::new(client),
         objects,
         model,
@@ -153,6 +155,7 @@ struct State {
     config: Config,
     admin: SocketAddr,
     proxy: Proxy,
+    membership: Membership,
     writer: Writer,
     objects: Objects,
     model: Model,
@@ -209,6 +212,9 @@ impl State {
             return;
         }
         self.proxy.configure(self.objects.settings.edge().0);
+        if let Some(dialler) = self.membership.follow(&self.objects) {
+            self.proxy.set_dialler(dialler);
+        }
         let since = Instant::now();
         let Some(Held { changes, translated, .. }) = self.translate(since) else { return };
         let has_new_pods =
