@@ -43,8 +43,15 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
             ],
         ),
         role("system:public-info-viewer", vec![paths("get", health)]),
-        // Traces and the picture check the user's rights to each kind themselves.
-        role("skiff:dashboard", vec![paths("get", "/ui /ui/* /skiff/trace /skiff/picture")]),
+        // These paths check the user's rights to each kind themselves.
+        role(
+            "skiff:dashboard",
+            vec![paths(
+                "get",
+                "/ui /ui/* /skiff/trace /skiff/picture /skiff/mesh/stats /skiff/mesh/tap",
+            )],
+        ),
+        role("skiff:mesh-tap", vec![rule("get", "core", "pods/tap")]),
         role("skiff:join-master", vec![paths("post", crate::members::JOIN_PATH)]),
         // Masters ask the leading one for its scheduler's reasons.
         role("skiff:master", vec![rule("get", "core", "pods/scheduling")]),
