@@ -21,7 +21,6 @@ use crate::eviction::Evictor;
 use crate::images::Images;
 use crate::images::peers::ClusterPeers;
 use crate::images::pull_records::PullRecords;
-use crate::mesh::Mesh;
 use crate::metrics::Metrics;
 use crate::namespace_lock::NamespaceLock;
 use crate::node::{Health, NodeAgent};
@@ -178,11 +177,6 @@ pub async fn run_with(
     };
     let (policies, enforcing) = skiff_policy::start(protected, client.clone(), cancel.clone());
     tasks.spawn(named("network policies", enforcing));
-    let (mesh, pods) =
-        (workers.mesh.get_or_init(|| Mesh::new(&config, client.clone())), workers.clone());
-    let linking =
-        cancel.clone().run_until_cancelled_owned(mesh.clone().run(move || pods.wake_all()));
-    tasks.spawn(named("mesh", async { linking.await.unwrap_or_default() }));
 
     // Let plug-ins register.
     let pods = Arc::downgrade(&workers);

@@ -25,7 +25,6 @@ pub mod admission;
 pub mod audit;
 pub mod authn;
 pub mod authz;
-mod mesh_certificates;
 pub mod pki;
 
 mod aggregation;

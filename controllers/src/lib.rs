@@ -44,9 +44,7 @@ mod endpoints;
 
 mod load_balancer;
 
-mod daemon;
 mod gateway;
-mod mesh;
 
 mod namespace;
 

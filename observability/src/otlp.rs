@@ -73,8 +73,7 @@ pub fn request(spans: &[Value]) -> String {
     json!({"resourceSpans": [{"resource": resource, "scopeSpans": [scope]}]}).to_string()
 }
 
-/// An attribute with a text as its value.
-pub fn attribute(key: &str, value: &str) -> Value {
+fn attribute(key: &str, value: &str) -> Value {
     json!({"key": key, "value": {"stringValue": value}})
 }
 

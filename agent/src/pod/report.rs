@@ -76,8 +76,7 @@ impl Worker {
             Some(given) => resize::as_given(&base, given),
             None => base,
         };
-        let mut computed = status::compute(&base, &self.observed, &self.ctx.node_ips, now);
-        crate::mesh::set_condition(&mut computed, &base, &self.mesh, now);
+        let computed = status::compute(&base, &self.observed, &self.ctx.node_ips, now);
         if base.status.as_ref().is_some_and(|known| same(known, &computed)) {
             return;
         }
@@ -147,7 +146,6 @@ pub(super) fn is_ours(condition: &PodCondition) -> bool {
             | "Ready"
             | "ContainersReady"
             | "PodScheduled"
-            | skiff_api::mesh::CONDITION
             | status::RESIZE_PENDING
             | status::RESIZE_IN_PROGRESS
     )

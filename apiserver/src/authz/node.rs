@@ -114,13 +114,7 @@ impl NodeGraph {
         pod.is_some_and(|pod| pod.node == node)
     }
 
-    pub(super) fn refers(
-        &self,
-        node: &str,
-        resource: &'static str,
-        namespace: &str,
-        name: &str,
-    ) -> bool {
+    fn refers(&self, node: &str, resource: &'static str, namespace: &str, name: &str) -> bool {
         let slot = (node.to_owned(), (resource, namespace.to_owned(), name.to_owned()));
         self.counts.contains_key(&slot)
     }

@@ -2,7 +2,6 @@
 
 mod escalation;
 mod gateway;
-mod mesh;
 
 use std::time::Duration;
 

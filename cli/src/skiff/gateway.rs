@@ -45,7 +45,13 @@ pub(super) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
             kube::Config::incluster().context("not in a pod; pass --kubeconfig")?,
         )?,
     };
-    let stop = stop_signal()?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let stop = async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = tokio::signal::ctrl_c() => {}
+        }
+    };
     let config = Config {
         addresses: args.address,
         pod: args.pod_name,
@@ -53,15 +59,4 @@ pub(super) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
         access_log: !args.no_access_log,
     };
     control::run(client, config, Box::pin(stop)).await.context("the gateway cannot start")
-}
-
-/// Ends at SIGTERM or Ctrl-C.
-pub(super) fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    Ok(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = tokio::signal::ctrl_c() => {}
-        }
-    })
 }

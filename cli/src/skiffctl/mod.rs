@@ -50,7 +50,6 @@ mod ingress;
 mod kustomize;
 mod label;
 mod logs;
-mod mesh;
 mod patch;
 mod port_forward;
 mod proxy;

@@ -21,25 +21,6 @@ impl Problem {
     }
 }
 
-/// The target of a reference, if it is one of `kinds`.
-pub(crate) fn supported(
-    from: &Key,
-    reference: &Value,
-    kinds: &[Kind],
-    wrong_kind: &'static str,
-) -> Result<Key, Problem> {
-    from.target(reference, kinds).ok_or_else(|| {
-        let names = Vec::from_iter(kinds.iter().map(|kind| kind.name())).join(" or ");
-        Problem::new(
-            wrong_kind,
-            format!(
-                "kind {} of group {} is not supported; use a {names}",
-                reference["kind"], reference["group"]
-            ),
-        )
-    })
-}
-
 /// The target of a reference, if it is one of `kinds` and `from` may use it.
 pub(crate) fn permitted(
     reader: &Reader<'_>,
@@ -48,7 +29,16 @@ pub(crate) fn permitted(
     kinds: &[Kind],
     wrong_kind: &'static str,
 ) -> Result<Key, Problem> {
-    let to = supported(from, reference, kinds, wrong_kind)?;
+    let to = from.target(reference, kinds).ok_or_else(|| {
+        let names = Vec::from_iter(kinds.iter().map(|kind| kind.name())).join(" or ");
+        Problem::new(
+            wrong_kind,
+            format!(
+                "kind {} of group {} is not supported; use a {names}",
+                reference["kind"], reference["group"]
+            ),
+        )
+    })?;
     let grants = |grant: &Value| permits(&grant["spec"], &from.object(), &to.object());
     if to.namespace == from.namespace
         || reader.list(Kind::ReferenceGrant, &to.namespace).iter().any(grants)

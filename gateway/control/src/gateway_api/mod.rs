@@ -4,10 +4,10 @@ pub(super) mod gateway;
 pub(super) mod listener;
 pub(super) mod route;
 
-pub(super) mod backends;
+mod backends;
 mod filters;
 mod join;
-pub(super) mod rules;
+mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 

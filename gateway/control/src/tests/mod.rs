@@ -28,14 +28,6 @@ pub(crate) fn key(kind: Kind, path: &str) -> Key {
     Key::new(kind, namespace, name)
 }
 
-pub(crate) fn named_object(path: &str, yaml: &str) -> Value {
-    let (namespace, name) = path.split_once('/').unwrap();
-    let mut object: Value = skiff_yaml::read(yaml).unwrap();
-    object["metadata"]["namespace"] = json!(namespace);
-    object["metadata"]["name"] = json!(name);
-    object
-}
-
 impl Cluster {
     /// Has a ready pod, the Gateway `a/gw` and the Services `a/web` and `b/web`.
     pub(crate) fn new() -> Self {
@@ -55,7 +47,10 @@ impl Cluster {
 
     /// Writes an object, and returns the objects that were translated again.
     pub(crate) fn put(&mut self, kind: Kind, path: &str, yaml: &str) -> Vec<Key> {
-        self.event(kind, Change::Put(named_object(path, yaml)))
+        let mut object: Value = skiff_yaml::read(yaml).unwrap();
+        object["metadata"]["namespace"] = json!(key(kind, path).namespace);
+        object["metadata"]["name"] = json!(key(kind, path).name);
+        self.event(kind, Change::Put(object))
     }
 
     pub(crate) fn event(&mut self, kind: Kind, event: Change<Value, Key>) -> Vec<Key> {

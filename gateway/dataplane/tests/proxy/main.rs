@@ -15,5 +15,4 @@ mod policies;
 mod protocols;
 mod routing;
 mod snippets;
-mod traffic;
 mod transformations;
