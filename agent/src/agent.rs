@@ -21,6 +21,7 @@ use crate::eviction::Evictor;
 use crate::images::Images;
 use crate::images::peers::ClusterPeers;
 use crate::images::pull_records::PullRecords;
+use crate::mesh::Mesh;
 use crate::metrics::Metrics;
 use crate::namespace_lock::NamespaceLock;
 use crate::node::{Health, NodeAgent};
@@ -177,6 +178,11 @@ pub async fn run_with(
     };
     let (policies, enforcing) = skiff_policy::start(protected, client.clone(), cancel.clone());
     tasks.spawn(named("network policies", enforcing));
+    let (mesh, pods) =
+        (workers.mesh.get_or_init(|| Mesh::new(&config, client.clone())), workers.clone());
+    let linking =
+        cancel.clone().run_until_cancelled_owned(mesh.clone().run(move || pods.wake_all()));
+    tasks.spawn(named("mesh", async { linking.await.unwrap_or_default() }));
 
     // Let plug-ins register.
     let pods = Arc::downgrade(&workers);

@@ -8,7 +8,8 @@
 //! in-memory fake; [`pod`] decides (`plan`, `status`) and acts (`apply`); [`images`]
 //! pulls images from a registry or another node; [`volume`] prepares volumes and
 //! [`env`](mod@env) environment variables; [`probe`] runs probes; [`skiff_pod_network`] gives
-//! each pod an address; [`cgroup`] limits a pod as a whole; [`devices`] assigns GPUs; [`node`]
+//! each pod an address; `mesh` takes pods into the mesh;
+//! [`cgroup`] limits a pod as a whole; [`devices`] assigns GPUs; [`node`]
 //! reports the machine; [`eviction`] ends pods when resources run short, [`shutdown`]
 //! before the machine turns off; [`server`] serves logs and exec to the API server;
 //! `join` registers the machine as a node, whose [`name`] is kept, and `agent` wires
@@ -36,6 +37,7 @@ pub mod images;
 pub mod instance;
 mod join;
 pub mod layout;
+mod mesh;
 pub mod metrics;
 pub mod name;
 mod namespace_lock;

@@ -147,6 +147,11 @@ pub async fn teardown(
             Err(error) => failures.push(format!("files of pod {uid} not removed: {error}")),
         }
     }
+    if failures.is_empty()
+        && let Err(error) = crate::mesh::teardown(data_dir)
+    {
+        failures.push(format!("the mesh's socket not removed: {error}"));
+    }
     if let Err(error) = volume::shared::teardown(data_dir).await {
         failures.push(format!("the exports of shared volumes not removed: {error:#}"));
     }

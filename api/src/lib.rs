@@ -16,6 +16,7 @@ pub mod jsonpath;
 mod kinds;
 pub mod load_balancer;
 pub mod managed;
+pub mod mesh;
 pub mod meta;
 pub mod node;
 pub mod openapi;

@@ -25,6 +25,7 @@ pub mod admission;
 pub mod audit;
 pub mod authn;
 pub mod authz;
+mod mesh_certificates;
 pub mod pki;
 
 mod aggregation;

@@ -1,5 +1,5 @@
 //! Serves `podidentities.network.skiff.dev`: pods, reduced to the fields that
-//! NetworkPolicies refer to.
+//! NetworkPolicies and the mesh refer to.
 //!
 //! A node needs the labels and addresses of all pods, but must not read the commands,
 //! environment and annotations of other nodes' pods. The resource is authorized under
@@ -7,8 +7,9 @@
 //! leaves it out, so that backup tools and the garbage collector do too.
 
 use serde_json::{Value, json};
+use skiff_api::mesh;
 use skiff_api::pod::CONFIG_MIRROR;
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, items};
 
 use crate::request_info::RequestInfo;
 
@@ -31,10 +32,23 @@ pub(crate) fn redirect(info: &mut RequestInfo) -> bool {
 
 /// The identity of a pod. Fields keep their paths.
 pub(crate) fn of(pod: &Value) -> Value {
-    let mut metadata =
-        pick(&pod["metadata"], &["namespace", "name", "uid", "resourceVersion", "labels"]);
+    let mut metadata = pick(
+        &pod["metadata"],
+        &[
+            "namespace",
+            "name",
+            "uid",
+            "resourceVersion",
+            "labels",
+            "creationTimestamp",
+            "deletionTimestamp",
+        ],
+    );
+    let owners = items(&pod["metadata"]["ownerReferences"]).iter();
+    let owners = owners.map(|owner| pick(owner, &["kind", "name", "controller"]));
+    metadata.put(&["ownerReferences"], Value::from_iter(owners));
     metadata.put(&["annotations"], pick(&pod["metadata"]["annotations"], &[CONFIG_MIRROR]));
-    let mut spec = pick(&pod["spec"], &["nodeName", "hostNetwork"]);
+    let mut spec = pick(&pod["spec"], &["nodeName", "hostNetwork", "serviceAccountName"]);
     for list in ["containers", "initContainers"] {
         let containers = pod["spec"][list].as_array().into_iter().flatten();
         spec.put(
@@ -42,12 +56,18 @@ pub(crate) fn of(pod: &Value) -> Value {
             containers.map(|container| pick(container, &["ports"])).collect::<Value>(),
         );
     }
+    let mut status = pick(&pod["status"], &["phase", "podIPs", "hostIPs"]);
+    let conditions = items(&pod["status"]["conditions"])
+        .iter()
+        .filter(|it| it["type"] == "Ready" || it["type"] == mesh::CONDITION)
+        .map(|it| pick(it, &["type", "status", "reason"]));
+    status.put(&["conditions"], Value::from_iter(conditions));
     json!({
         "kind": "PodIdentity",
         "apiVersion": API_VERSION,
         "metadata": metadata,
         "spec": spec,
-        "status": pick(&pod["status"], &["phase", "podIPs"]),
+        "status": status,
     })
 }
 

@@ -204,7 +204,7 @@ pub async fn serve_with(
     let large = Arc::new(Semaphore::new(LARGE_AT_ONCE));
     let scheduling = Arc::new(Scheduling::new(Arc::clone(&pki)));
     let observability =
-        Observability::new(Arc::clone(&registry), Arc::clone(&scheduling), Arc::clone(&large));
+        Observability::new(registry.clone(), scheduling.clone(), pki.clone(), large.clone());
     let service = ApiService(Arc::new(State {
         registry,
         authenticator,

@@ -69,6 +69,16 @@ impl UserInfo {
         self.extra.get(TERM)?.first()?.parse().ok()
     }
 
+    /// The node to which, or to whose pod, the user's token is bound.
+    pub(crate) fn node_of_token(&self) -> Option<&str> {
+        Some(self.extra.get("authentication.kubernetes.io/node-name")?.first()?)
+    }
+
+    /// Whether this is the account of the gateway or the mesh, whose tokens every node can get.
+    pub(crate) fn is_built_in_proxy(&self) -> bool {
+        [skiff_api::gateway::USER, skiff_api::mesh::USER].contains(&&*self.name)
+    }
+
     /// Whether the user is in `group`.
     pub fn in_group(&self, group: &str) -> bool {
         self.groups.iter().any(|g| g == group)

@@ -15,9 +15,6 @@ use crate::error::ApiError;
 use crate::in_flight::{Permit, Pool, is_system};
 use crate::user::UserInfo;
 
-/// Attribute of a user whose token is bound to a pod.
-const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
-
 pub(crate) struct WatchLimit {
     users: Arc<Pool>,
     system: Arc<Pool>,
@@ -31,9 +28,9 @@ impl WatchLimit {
 
     /// Counts a new watch, or fails with a 429.
     pub(crate) fn permit(&self, user: &UserInfo) -> Result<Permit, ApiError> {
-        let is_own = is_system(user) || user.name == skiff_api::gateway::USER;
+        let is_own = is_system(user) || user.is_built_in_proxy();
         let pool = if is_own { &self.system } else { &self.users };
-        let holder = match user.extra.get(NODE_NAME).and_then(|names| names.first()) {
+        let holder = match user.node_of_token() {
             Some(node) => format!("user {:?} on node {node:?}", user.name),
             None => format!("user {:?}", user.name),
         };

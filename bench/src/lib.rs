@@ -5,6 +5,7 @@
 //! `bench/README.md`.
 
 pub mod docker;
+pub mod envoy;
 pub mod pods;
 pub mod process;
 pub mod report;

@@ -1,8 +1,44 @@
-//! CPU time, memory and disk writes of a process, from proc(5).
+//! Measured processes: their CPU time, memory and disk writes, from proc(5).
 
+use std::process::{Child, Command};
 use std::time::Duration;
 
 use anyhow::Context;
+
+/// A process that is killed when it is dropped.
+pub struct Process(pub Child);
+
+impl Process {
+    /// Starts a command.
+    pub fn start(command: &mut Command) -> anyhow::Result<Self> {
+        command
+            .spawn()
+            .map(Self)
+            .with_context(|| format!("cannot start {:?}", command.get_program()))
+    }
+
+    /// See [`cpu_micros`].
+    pub fn cpu_micros(&self) -> anyhow::Result<f64> {
+        cpu_micros(self.0.id())
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// CPU time of the living threads by the scheduler's counters, for spans of a few clock ticks.
+pub fn cpu_micros(pid: u32) -> anyhow::Result<f64> {
+    let mut nanos = 0.0;
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+        let counters = std::fs::read_to_string(thread?.path().join("schedstat"))?;
+        nanos += counters.split(' ').next().unwrap_or_default().parse::<f64>()?;
+    }
+    Ok(nanos / 1e3)
+}
 
 /// CPU time that a process has used so far.
 pub fn cpu(pid: u32) -> anyhow::Result<Duration> {

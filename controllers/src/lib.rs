@@ -44,7 +44,9 @@ mod endpoints;
 
 mod load_balancer;
 
+mod daemon;
 mod gateway;
+mod mesh;
 
 mod namespace;
 

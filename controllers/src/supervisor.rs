@@ -24,6 +24,7 @@ use crate::gateway::{Authority, Gateways};
 use crate::gc::Collector;
 use crate::job::Jobs;
 use crate::load_balancer::LoadBalancers;
+use crate::mesh::Mesh;
 use crate::namespace::{NamespaceDefaults, Namespaces};
 use crate::node::{NodeAddresses, NodeLifecycle, TaintEvictions};
 use crate::podgc::PodCollector;
@@ -175,6 +176,7 @@ fn controllers(
         start(Expiry::new(context, &caches.events), cancel),
         start(Expiry::new(context, &caches.bootstrap_tokens), cancel),
         start(Expiry::new(context, &caches.signing_requests), cancel),
+        start(Mesh::new(context), cancel),
     ];
     controllers.extend(issue.map(|issue| start(TokenSecrets::new(context, issue), cancel)));
     let gateways = Gateways::new(context);

@@ -3,7 +3,7 @@
 /** Creates an element from `tag.class.class`, attributes or `on…` handlers, and children. */
 export function h(selector, attributes = {}, ...children) {
   const [tag, ...classes] = selector.split(".");
-  const element = ["svg", "path"].includes(tag)
+  const element = ["svg", "g", "path", "text"].includes(tag)
     ? document.createElementNS("http://www.w3.org/2000/svg", tag)
     : document.createElement(tag);
   element.classList.add(...classes);

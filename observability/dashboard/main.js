@@ -47,7 +47,8 @@ function render() {
   allKinds.value = "";
   setNamespaces([...namespaces.options].map((option) => option.value));
   mount(main, `${namespace} ${view}`, async (content, signal) => {
-    if (view) await (await import("./list.js")).showList(content, view, { namespace, filter, signal });
+    if (view === "mesh") (await import("./mesh.js")).showMesh(content, { namespace, filter, signal });
+    else if (view) await (await import("./list.js")).showList(content, view, { namespace, filter, signal });
     else showPicture(content, { namespace, filter, signal });
   });
   aside.hidden = !open;
@@ -107,7 +108,7 @@ function switchTheme() {
 }
 
 const entry = (value, label) => h("button", { value, onclick: () => go({ view: value, open: "" }) }, label);
-nav.append(entry("", "Overview"));
+nav.append(entry("", "Overview"), entry("mesh", "Mesh"));
 for (const [title, kinds] of Object.entries(MENU)) {
   nav.append(h("span.label", {}, title), ...kinds.map((kind) => entry(kind, LABELS[kind] ?? `${kind}s`)));
 }

@@ -49,6 +49,10 @@ kinds! {
     UDPRoute "gateway.networking.k8s.io" "udproutes",
     Gateway "gateway.networking.k8s.io" "gateways",
     NetworkPolicy "networking.k8s.io" "networkpolicies",
+    TrafficPolicy "gateway.skiff.dev" "trafficpolicies",
+    PeerAuthentication "security.istio.io" "peerauthentications",
+    AuthorizationPolicy "security.istio.io" "authorizationpolicies",
+    VirtualService "networking.istio.io" "virtualservices",
     EndpointSlice "discovery.k8s.io" "endpointslices",
     Event "" "events",
     Node "" "nodes",
@@ -63,6 +67,14 @@ impl Kind {
         Self::TLSRoute,
         Self::TCPRoute,
         Self::UDPRoute,
+    ];
+
+    /// The further kinds that a trace names for a member of the mesh.
+    pub const MESH: &[Self] = &[
+        Self::TrafficPolicy,
+        Self::PeerAuthentication,
+        Self::AuthorizationPolicy,
+        Self::VirtualService,
     ];
 
     /// Finds a kind by its name in manifests.
@@ -83,6 +95,7 @@ impl Kind {
     /// Whether the dashboard's picture needs this kind.
     pub fn is_drawn(self) -> bool {
         !matches!(self, Self::Event | Self::Gateway | Self::NetworkPolicy)
+            && !Self::MESH.contains(&self)
     }
 
     /// The kind through which this one owns its pods, if not directly.

@@ -17,6 +17,7 @@ pub mod cluster;
 pub mod trace;
 pub mod traffic;
 
+pub mod mesh;
 pub mod otlp;
 pub mod page;
 pub mod picture;

@@ -90,6 +90,13 @@ parts! {
         pod_selector: Value,
         policy_types: Vec<String>,
         ingress: Vec<IgnoredAny>,
+        // The mesh's policies and VirtualServices
+        target_refs: Value,
+        #[serde(rename = "mutualTLS")] mutual_tls: Value,
+        mtls: Value,
+        authorization: Option<IgnoredAny>,
+        hosts: Value,
+        gateways: Value,
         // Nodes
         unschedulable: bool,
     }

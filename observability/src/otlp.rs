@@ -73,7 +73,8 @@ pub fn request(spans: &[Value]) -> String {
     json!({"resourceSpans": [{"resource": resource, "scopeSpans": [scope]}]}).to_string()
 }
 
-fn attribute(key: &str, value: &str) -> Value {
+/// An attribute with a text as its value.
+pub fn attribute(key: &str, value: &str) -> Value {
     json!({"key": key, "value": {"stringValue": value}})
 }
 

@@ -99,7 +99,14 @@ fn status(object: &Object) -> (State, String) {
         Kind::EndpointSlice if object.endpoints.iter().flatten().next().is_none() => {
             (State::Failed, String::new())
         }
-        Kind::EndpointSlice | Kind::Event | Kind::Gateway | Kind::NetworkPolicy => {
+        Kind::EndpointSlice
+        | Kind::Event
+        | Kind::Gateway
+        | Kind::NetworkPolicy
+        | Kind::TrafficPolicy
+        | Kind::PeerAuthentication
+        | Kind::AuthorizationPolicy
+        | Kind::VirtualService => {
             (done_if(object.ready_endpoints().next().is_some()), String::new())
         }
         Kind::Ingress

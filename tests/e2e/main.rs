@@ -25,6 +25,7 @@ mod kubectl_kinds;
 mod kubectl_streams;
 mod lab;
 mod libraries;
+mod mesh;
 mod network_repair;
 mod node_pressure;
 mod observe;

@@ -10,7 +10,10 @@ import (
 	"sigs.k8s.io/gateway-api/conformance"
 )
 
-var image = regexp.MustCompile(`image: \S+/(echo-basic|coredns):\S+`)
+var image = regexp.MustCompile(`image: \S+/(echo-basic|echo-advanced|coredns):\S+`)
+
+// The label of the mesh tests' namespaces. --namespace-labels would put the gateway's tests into the mesh too.
+var meshLabel = regexp.MustCompile(`(?m)^( +)gateway-conformance: mesh.*$`)
 
 func TestConformance(t *testing.T) {
 	manifests := fstest.MapFS{}
@@ -19,6 +22,7 @@ func TestConformance(t *testing.T) {
 			return err
 		}
 		text, err := conformance.Manifests.ReadFile(path)
+		text = meshLabel.ReplaceAll(text, []byte("$0\n${1}skiff.dev/mesh: enabled"))
 		manifests[path] = &fstest.MapFile{Data: image.ReplaceAll(text, []byte("image: skiff-conformance/$1:local"))}
 		return err
 	})

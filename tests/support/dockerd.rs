@@ -67,6 +67,11 @@ impl Dockers {
     pub fn docker(&mut self, number: usize) -> &mut Dockerd {
         &mut self.nodes[number - 1]
     }
+
+    /// Runs `docker` against the daemon of `node-NUMBER`.
+    pub fn docker_on(&self, number: usize, arguments: &[&str]) -> Output {
+        self.nodes[number - 1].docker(arguments)
+    }
 }
 
 impl Deref for Dockers {

@@ -76,7 +76,8 @@ impl Worker {
             Some(given) => resize::as_given(&base, given),
             None => base,
         };
-        let computed = status::compute(&base, &self.observed, &self.ctx.node_ips, now);
+        let mut computed = status::compute(&base, &self.observed, &self.ctx.node_ips, now);
+        crate::mesh::set_condition(&mut computed, &base, &self.mesh, now);
         if base.status.as_ref().is_some_and(|known| same(known, &computed)) {
             return;
         }
@@ -146,6 +147,7 @@ pub(super) fn is_ours(condition: &PodCondition) -> bool {
             | "Ready"
             | "ContainersReady"
             | "PodScheduled"
+            | skiff_api::mesh::CONDITION
             | status::RESIZE_PENDING
             | status::RESIZE_IN_PROGRESS
     )

@@ -1,13 +1,14 @@
 //! Registry of pod workers. Other modules send messages to workers through it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::Notify;
 
 use super::inbox::Inbox;
 use super::model::Disruption;
+use crate::mesh::Mesh;
 use crate::probe::Health;
 use crate::volume::Drivers;
 
@@ -21,6 +22,8 @@ pub struct PodWorkers {
     pub(super) resizing: Mutex<()>,
     /// The drivers of the pods' volumes.
     pub(crate) drivers: Drivers,
+    /// The mesh; absent beside a fake network.
+    pub(crate) mesh: OnceLock<Arc<Mesh>>,
 }
 
 impl PodWorkers {
@@ -59,6 +62,11 @@ impl PodWorkers {
         for inbox in self.inboxes().values() {
             inbox.room_changed();
         }
+    }
+
+    /// Makes every worker plan again.
+    pub(crate) fn wake_all(&self) {
+        self.inboxes().values().for_each(|inbox| inbox.wake.notify_one());
     }
 
     /// Ends the pod for this reason.

@@ -1,12 +1,11 @@
 //! Runs one probe: a command in the container, an HTTP request, a TCP connection, or a
 //! gRPC health check. Connections go from the node to the pod's address.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;
 use skiff_api::pod::port_number;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::exec::{begin, ended};
@@ -47,6 +46,7 @@ impl From<Result<Option<String>, String>> for Outcome {
 /// A prepared probe.
 pub(super) struct Check {
     id: String,
+    pod: Option<IpAddr>,
     timeout: Duration,
     action: Action,
 }
@@ -95,7 +95,12 @@ impl Check {
         } else {
             Action::Exec(Vec::new())
         };
-        Self { id: target.id.clone(), timeout: Duration::from_secs(timeout), action }
+        Self {
+            id: target.id.clone(),
+            pod: target.host,
+            timeout: Duration::from_secs(timeout),
+            action,
+        }
     }
 
     pub(super) async fn run(self, runtime: &dyn Runtime) -> Outcome {
@@ -156,7 +161,7 @@ impl Check {
 
     async fn connect(&self, host: &str, port: u16) -> Result<Option<String>, String> {
         let to = http::authority(host, port);
-        match timeout(self.timeout, TcpStream::connect((host, port))).await {
+        match timeout(self.timeout, crate::mesh::connect_to_host(host, port, self.pod)).await {
             Ok(Ok(_)) => Ok(None),
             Ok(Err(error)) => Err(http::dial_error(&to, &error)),
             Err(_) => Err(format!("dial tcp {to}: i/o timeout")),

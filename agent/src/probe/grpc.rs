@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
-use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::http::{BODY_BYTES, Purpose, dial_error};
@@ -24,7 +23,7 @@ impl Drop for Hangup {
 /// Returns success if the server reports `service` as serving.
 pub(super) async fn health(to: SocketAddr, service: &str, timeout: Duration) -> Result<(), String> {
     let exchange = async {
-        let stream = TcpStream::connect(to).await.map_err(|error| {
+        let stream = crate::mesh::connect(to).await.map_err(|error| {
             let error = dial_error(&to.to_string(), &error);
             format!("error: failed to connect service at \"{to}\": {error}")
         })?;

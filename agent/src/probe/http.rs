@@ -14,7 +14,6 @@ use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
 use skiff_api::pod::port_number;
 use skiff_http::{HandshakeFailure, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
-use tokio::net::TcpStream;
 
 pub use crate::compat::probe_http::{get, is_plain_answer};
 
@@ -25,6 +24,8 @@ pub(super) const BODY_BYTES: usize = 10 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     to: String,
+    /// The address of the pod on whose behalf it is sent.
+    pod: Option<IpAddr>,
     port: u16,
     tls: bool,
     path: String,
@@ -144,6 +145,7 @@ impl Request {
             headers.filter(|one| !(one.name.eq_ignore_ascii_case("host") && one.value.is_empty()));
         Ok(Self {
             to,
+            pod: host,
             port,
             tls: get.scheme.as_deref() == Some("HTTPS"),
             path: format!("/{}", escaped(path.strip_prefix('/').unwrap_or(path))),
@@ -224,7 +226,7 @@ pub(crate) async fn fetch(request: &Request, timeout: Duration) -> Result<Answer
 }
 
 async fn get_once(request: &Request) -> Result<Answer, Cause> {
-    let stream = TcpStream::connect((request.to.as_str(), request.port))
+    let stream = crate::mesh::connect_to_host(&request.to, request.port, request.pod)
         .await
         .map_err(|error| Cause::Other(dial_error(&request.authority(), &error)))?;
     if request.tls {

@@ -16,7 +16,6 @@ use axum::{
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use skiff_panics::{Work, guard};
-use tokio::net::TcpStream;
 
 use super::Node;
 
@@ -39,7 +38,7 @@ pub(super) async fn serve(
         let text = format!("pod {namespace}/{pod} has no address on this node");
         return (StatusCode::NOT_FOUND, text).into_response();
     };
-    let dial = TcpStream::connect(SocketAddr::new(ip, port));
+    let dial = crate::mesh::connect(SocketAddr::new(ip, port));
     let stream = match tokio::time::timeout(DIAL_TIMEOUT, dial).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return (StatusCode::BAD_GATEWAY, error.to_string()).into_response(),

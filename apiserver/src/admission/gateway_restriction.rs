@@ -2,14 +2,15 @@
 //!
 //! Every node can get the gateway's token. RBAC decides by kind; this plug-in keeps the
 //! account from naming further Secrets, from taking the traffic of other Services, and
-//! from scaling other Deployments until one of their pods lands on its node.
+//! from scaling other Deployments until one of their pods lands on its node. The mesh's
+//! account writes only statuses, under the same rule.
 
 use std::net::IpAddr;
 
 use serde_json::Value;
 use skiff_api::gateway::{
     CLASS, CONTROLLER, GROUP, INGRESS_SERVICE, MANAGED_BY, NAME, NAMESPACE, POLICY_GROUP,
-    SLICE_MANAGED_BY, USER, service_name, service_type,
+    SLICE_MANAGED_BY, service_name, service_type,
 };
 use skiff_api::meta;
 use skiff_api::untyped::items;
@@ -21,7 +22,7 @@ pub(super) struct GatewayRestriction;
 
 impl Plugin for GatewayRestriction {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        if request.user.name != USER {
+        if !request.user.is_built_in_proxy() {
             return Ok(());
         }
         let (info, old) = (request.info, request.old.unwrap_or(&Value::Null));
@@ -51,7 +52,8 @@ impl Plugin for GatewayRestriction {
             ),
             _ => return Ok(()),
         };
-        if is_allowed { Ok(()) } else { Err(request.forbidden(format!("{NAME} can only {rule}"))) }
+        let name = request.user.name.rsplit(':').next().unwrap_or_default();
+        if is_allowed { Ok(()) } else { Err(request.forbidden(format!("{name} can only {rule}"))) }
     }
 }
 

@@ -5,7 +5,7 @@
 use serde_json::{Value, json};
 use skiff_api::node::HOLLOW;
 use skiff_api::untyped::{Place as _, items};
-use skiff_api::{gateway, meta};
+use skiff_api::{gateway, mesh, meta};
 
 use super::{Attributes, Operation, Plugin};
 use crate::authz::node::{claim_name, node_name, refers_to_objects};
@@ -131,6 +131,10 @@ fn check_mirror_pod(request: &Attributes<'_>, pod: &Value, node: &str) -> Result
     let is_gateway = meta::namespace(pod) == gateway::NAMESPACE
         && meta::label(pod, gateway::POD_LABEL) == Some(gateway::NAME);
     ensure(!is_gateway, || format!("node {node:?} can not create pods with the gateway's label"))?;
+    // The oldest of the mesh's pods writes the statuses, and they share rate limits.
+    let is_mesh = meta::namespace(pod) == mesh::NAMESPACE
+        && meta::label(pod, gateway::POD_LABEL) == Some(mesh::NAME);
+    ensure(!is_mesh, || format!("node {node:?} can not create pods with the mesh's label"))?;
     let projects =
         items(&pod["spec"]["volumes"]).iter().any(|volume| volume["projected"].is_object());
     ensure(!projects && !refers_to_objects(pod), || {

@@ -96,7 +96,7 @@ impl Peer {
 /// Authenticates requests.
 pub struct Authenticator {
     objects: Objects,
-    pki: Arc<Pki>,
+    pub(crate) pki: Arc<Pki>,
     issuer: String,
     verified: VerifiedTokens,
     uses: secret_token::Uses,

@@ -7,8 +7,11 @@
 //!
 //! The requests have the ordinary paths, so gateways and masters of different releases
 //! work together. The admission plug-in GatewayRestriction checks the account's writes.
+//!
+//! The mesh's account has the same watches of ConfigMaps and of its own pods, and no Secrets.
 
 use skiff_api::gateway::{NAME, NAMESPACE, POD_LABEL, SECRET_SELECTOR, USER};
+use skiff_api::mesh;
 
 use super::Attributes;
 use crate::request_info::RequestInfo;
@@ -20,13 +23,14 @@ const SUBRESOURCE: &str = "gateway";
 /// Turns one of the gateway's lists and watches into a request for the subresource.
 pub(crate) fn narrow(user: &UserInfo, info: &mut RequestInfo, query: &str) {
     let is_collection = matches!(info.verb, "list" | "watch") && info.name.is_empty();
-    if user.name != USER || !is_collection || info.group_version() != "v1" {
+    if !user.is_built_in_proxy() || !is_collection || info.group_version() != "v1" {
         return;
     }
     let Ok(Options { field_selector, label_selector, .. }) = Options::parse(query) else { return };
+    let name = if user.name == USER { NAME } else { mesh::NAME };
     let is_own = match (&*info.resource, &*info.namespace, &*field_selector) {
         ("secrets", "", SECRET_SELECTOR) | ("configmaps", "", "") => label_selector.is_empty(),
-        ("pods", NAMESPACE, "") => label_selector == format!("{POD_LABEL}={NAME}"),
+        ("pods", NAMESPACE, "") => label_selector == format!("{POD_LABEL}={name}"),
         _ => false,
     };
     if is_own {
@@ -34,11 +38,14 @@ pub(crate) fn narrow(user: &UserInfo, info: &mut RequestInfo, query: &str) {
     }
 }
 
-/// Whether an access is refused whatever the roles say. A master serves for a moment before it
+/// The reason to refuse an access whatever the roles say. A master serves for a moment before it
 /// has reset the gateway's role, and a master of an older release widens that role again.
-pub(super) fn is_barred(asked: &Attributes<'_>) -> bool {
-    asked.user.name == USER
-        && (asked.group, asked.resource, asked.subresource) == ("", "secrets", "")
+pub(super) fn barred(asked: &Attributes<'_>) -> Option<&'static str> {
+    match (asked.group, asked.resource, asked.subresource, &*asked.user.name) {
+        ("", "secrets", "", USER) => Some("the gateway gets only the Secrets that routes name"),
+        ("", "secrets", _, mesh::USER) => Some("the mesh gets no Secrets"),
+        _ => None,
+    }
 }
 
 /// Whether [`narrow`] has changed the request. In a path a subresource follows a name.

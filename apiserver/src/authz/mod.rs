@@ -144,6 +144,12 @@ impl Authorizer {
         }
     }
 
+    /// Whether a pod on `node` has this ServiceAccount. Mirror pods do not count.
+    pub(crate) async fn runs_account(&self, node: &str, namespace: &str, account: &str) -> bool {
+        self.policy_cache.catch_up(CATCH_UP).await;
+        self.policy_cache.runs_account(node, namespace, account)
+    }
+
     /// Fails with a 403 unless the access is allowed.
     pub async fn require(&self, attributes: &Attributes<'_>) -> Result<(), ApiError> {
         match self.authorize(attributes).await {

@@ -114,7 +114,13 @@ impl NodeGraph {
         pod.is_some_and(|pod| pod.node == node)
     }
 
-    fn refers(&self, node: &str, resource: &'static str, namespace: &str, name: &str) -> bool {
+    pub(super) fn refers(
+        &self,
+        node: &str,
+        resource: &'static str,
+        namespace: &str,
+        name: &str,
+    ) -> bool {
         let slot = (node.to_owned(), (resource, namespace.to_owned(), name.to_owned()));
         self.counts.contains_key(&slot)
     }

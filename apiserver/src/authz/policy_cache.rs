@@ -164,8 +164,8 @@ impl PolicyCache {
         if asked.user.in_group(MASTERS) {
             return Decision::Allow(String::new());
         }
-        if gateway::is_barred(asked) {
-            return Decision::Deny("the gateway gets only the Secrets that routes name".into());
+        if let Some(why) = gateway::barred(asked) {
+            return Decision::Deny(why.into());
         }
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let mut reason = String::new();
@@ -179,6 +179,11 @@ impl PolicyCache {
             Some(why) => Decision::Allow(why),
             None => Decision::Deny(reason),
         }
+    }
+
+    pub(super) fn runs_account(&self, node: &str, namespace: &str, account: &str) -> bool {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        state.nodes.refers(node, "serviceaccounts", namespace, account)
     }
 
     /// Reads the roles and bindings under a lock. Keep `read` short: writers wait.

@@ -7,6 +7,7 @@
 mod mirror;
 
 mod ask;
+mod mesh;
 mod picture;
 mod trace;
 
@@ -28,6 +29,7 @@ use crate::authz::Attributes;
 use crate::error::ApiError;
 use crate::in_flight::{Permit, Pool};
 use crate::object_keys;
+use crate::pki::Pki;
 use crate::registry::Registry;
 use crate::response::json_response;
 use crate::scheduling::Scheduling;
@@ -44,6 +46,7 @@ const COUNT_PERIOD: Duration = Duration::from_secs(3);
 pub(crate) struct Observability {
     registry: Arc<Registry>,
     scheduling: Arc<Scheduling>,
+    pki: Arc<Pki>,
     /// Permits for work on much data, shared with requests that have large bodies.
     large: Arc<Semaphore>,
     /// Limit for open traces and dashboards.
@@ -54,9 +57,11 @@ impl Observability {
     pub(crate) fn new(
         registry: Arc<Registry>,
         scheduling: Arc<Scheduling>,
+        pki: Arc<Pki>,
         large: Arc<Semaphore>,
     ) -> Self {
-        Self { registry, scheduling, large, observers: Pool::new(MAX_OBSERVERS, MAX_OBSERVERS / 2) }
+        let observers = Pool::new(MAX_OBSERVERS, MAX_OBSERVERS / 2);
+        Self { registry, scheduling, pki, large, observers }
     }
 
     /// Answers an authorized GET request, if its path belongs to this module.
@@ -70,6 +75,8 @@ impl Observability {
         Some(match path {
             "/skiff/trace" => trace::serve(call).await,
             "/skiff/picture" => picture::serve(call).await,
+            "/skiff/mesh/stats" => Box::pin(mesh::stats(call)).await,
+            "/skiff/mesh/tap" => mesh::tap(call).await,
             "/metrics/state" => state_page(self).await,
             "/ui" => {
                 let mut response = with_headers(Body::empty(), &[("location", "/ui/")]);

@@ -69,7 +69,8 @@ async fn select(call: Call<'_>, key: &Key, watch: bool) -> Result<Selection, Api
         Err(_) => {}
     }
     let in_front = if key.kind.is_route() { &[] } else { Kind::ROUTES };
-    for &kind in [Kind::Node, Kind::NetworkPolicy, Kind::Gateway].iter().chain(in_front) {
+    let around = [Kind::Node, Kind::NetworkPolicy, Kind::Gateway];
+    for &kind in around.iter().chain(in_front).chain(Kind::MESH) {
         if !kinds.contains(&kind) && require(kind).await.is_ok() {
             kinds.push(kind);
         }

@@ -30,7 +30,7 @@ use super::{
     files::{self, Access},
 };
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
+pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 3600);
 /// Start of the name of an authority that Skiff has made.
 const NAME_PREFIX: &str = "skiff-ca@";

@@ -18,10 +18,12 @@
 //! a renewal needs no restart.
 
 pub mod ca;
+mod derived;
 pub(crate) mod encryption_key;
 pub mod files;
 pub mod front_proxy;
 pub mod kubeconfig;
+pub(crate) mod mesh;
 pub mod service_account;
 pub mod signer;
 pub mod tls;

@@ -20,7 +20,9 @@ use crate::response::{self, json_response};
 use crate::scheduling::Scheduling;
 use crate::stream::watch_socket::WatchSocket;
 use crate::user::UserInfo;
-use crate::{backup, key_rotation, members, pod_identity, resource_metrics, watch_limit};
+use crate::{
+    backup, key_rotation, members, mesh_certificates, pod_identity, resource_metrics, watch_limit,
+};
 
 impl State {
     /// Answers an authorized request. A watch counts against its user's limit while it lasts.
@@ -71,6 +73,11 @@ impl State {
         }
         if Scheduling::serves(&info) {
             return self.scheduling.answer(&self.registry, &info, &user).await;
+        }
+        if mesh_certificates::serves(&info) {
+            mesh_certificates::authorize(&self.authorizer, &user, &info).await?;
+            let (pki, objects) = (&self.authenticator.pki, &self.registry.admission.objects);
+            return Ok(json(&mesh_certificates::answer(pki, objects, &info, body).await?));
         }
         if gateway::is_narrowed(&info) {
             info.subresource.clear();

@@ -95,6 +95,18 @@ impl Streams {
         }
     }
 
+    /// Connects to a pod's port through its node's agent.
+    pub(crate) async fn dial_pod(
+        &self,
+        node: &str,
+        namespace: &str,
+        pod: &str,
+        port: u16,
+    ) -> Result<Box<dyn skiff_http::Stream>, ApiError> {
+        let agent = Agent::of(&self.objects, node)?;
+        Ok(Box::new(agent.dial_pod(&self.tls, namespace, pod, port).await?))
+    }
+
     async fn log(
         &self,
         info: &RequestInfo,

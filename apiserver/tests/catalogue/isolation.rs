@@ -1,5 +1,5 @@
 //! Sends every verb to every route with the rights of one namespace, of one node, and of the
-//! gateway, whose token every node can get.
+//! gateway and the mesh, whose tokens every node can get.
 //!
 //! Others own one object of each kind, with a mark that no request contains. Each test lists
 //! all that its user reads and writes outside the namespace `mine`, so a new kind or route
@@ -12,7 +12,7 @@ use futures::FutureExt as _;
 use http::Request;
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
-use skiff_api::{catalogue, gateway};
+use skiff_api::{catalogue, gateway, mesh};
 use skiff_apiserver::user::UserInfo;
 use skiff_apiserver::{backup, members, object_keys};
 use skiff_store::KeyRange;
@@ -60,7 +60,17 @@ async fn a_node_reaches_only_what_all_nodes_need() {
 async fn the_gateway_reaches_only_what_routing_needs() {
     let reached = walk(UserInfo::new(gateway::USER, ["system:authenticated"])).await;
     let read = "deployments/scale endpointslices events ingressclasses ingresses namespaces \
-                nodes services";
+                nodes podidentities services";
+    assert_eq!(reached.read, set(read));
+    assert_eq!(reached.written, set(&format!("events {SELF_REVIEWS}")));
+    assert_eq!(reached.stored, set("events"));
+}
+
+#[tokio::test]
+async fn the_mesh_reaches_only_what_routing_needs() {
+    let reached = walk(UserInfo::new(mesh::USER, ["system:authenticated"])).await;
+    let read = "customresourcedefinitions endpointslices events namespaces nodes podidentities \
+                servicecidrs services";
     assert_eq!(reached.read, set(read));
     assert_eq!(reached.written, set(&format!("events {SELF_REVIEWS}")));
     assert_eq!(reached.stored, set("events"));
@@ -162,6 +172,9 @@ impl Walk {
             "/.well-known/openid-configuration",
             "/ui/",
             "/ui/../metrics",
+            "/skiff/mesh/stats",
+            "/skiff/mesh/stats?namespace=default&namespace=mine",
+            "/skiff/mesh/tap?namespace=default",
             "/skiff/picture",
             "/skiff/picture?namespace=default&namespace=mine",
             "/skiff/trace?kind=pod&namespace=default&name=sample",
@@ -267,7 +280,7 @@ fn routes(samples: &[Sample]) -> Vec<Route> {
         let mut objects = sample.map_or_else(plain, |it| [it.object.clone(), it.further(0, "new")]);
         objects.iter_mut().for_each(|object| resource.encode(object));
         let subresources = resource.subresources.iter().map(|it| it.name);
-        let own = resource.group.is_empty().then_some(["gateway", "scheduling"]);
+        let own = resource.group.is_empty().then_some(["gateway", "meshcertificate", "scheduling"]);
         Route {
             api_version: resource.api_version(),
             plural: resource.plural,

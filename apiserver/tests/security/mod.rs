@@ -2,6 +2,7 @@
 
 mod escalation;
 mod gateway;
+mod mesh;
 
 use std::time::Duration;
 

@@ -45,13 +45,7 @@ pub(super) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
             kube::Config::incluster().context("not in a pod; pass --kubeconfig")?,
         )?,
     };
-    let mut terminate = signal(SignalKind::terminate())?;
-    let stop = async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = tokio::signal::ctrl_c() => {}
-        }
-    };
+    let stop = stop_signal()?;
     let config = Config {
         addresses: args.address,
         pod: args.pod_name,
@@ -59,4 +53,15 @@ pub(super) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
         access_log: !args.no_access_log,
     };
     control::run(client, config, Box::pin(stop)).await.context("the gateway cannot start")
+}
+
+/// Ends at SIGTERM or Ctrl-C.
+pub(super) fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = tokio::signal::ctrl_c() => {}
+        }
+    })
 }

@@ -45,6 +45,7 @@ mod certificates;
 mod check;
 mod down;
 pub mod gateway;
+mod mesh;
 mod hollow;
 mod install;
 mod key;
@@ -106,6 +107,11 @@ fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     }
     if let Some(matches) = matches.subcommand_matches("kubeconfig") {
         wait_for("warn", kubeconfig::run(kubeconfig::KubeconfigArgs::from_arg_matches(matches)?))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(matches) = matches.subcommand_matches("mesh") {
+        let args = mesh::MeshArgs::from_arg_matches(matches)?;
+        wait_for(&args.log.clone(), mesh::run(args))?;
         return Ok(ExitCode::SUCCESS);
     }
     let cli = Cli::from_arg_matches(matches)?;

@@ -50,6 +50,7 @@ mod ingress;
 mod kustomize;
 mod label;
 mod logs;
+mod mesh;
 mod patch;
 mod port_forward;
 mod proxy;

@@ -112,6 +112,8 @@ verbs! {
     Dashboard(dashboard::DashboardArgs) => dashboard::run,
     /// Work with the built-in ingress controller
     Ingress(ingress::IngressArgs) => ingress::run,
+    /// Switch the service mesh on or off, and see its traffic
+    Mesh(mesh::MeshArgs) => mesh::run,
     /// Describe the fields of a type
     Explain(explain::ExplainArgs) => explain::run,
 

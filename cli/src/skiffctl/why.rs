@@ -20,14 +20,15 @@ Examples:
   skiffctl why deploy/web -o yaml
   skiffctl why connect web-0 db:5432
   skiffctl why connect deploy/web 192.0.2.53:53/udp
+  skiffctl why connect deploy/web POST http://orders/cart
   skiffctl why GET https://shop.test/cart -H 'X-Canary: always'";
 
 /// `why`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct WhyArgs {
-    /// POD, pod/POD, or TYPE/NAME of a workload: one of its pods. Or: connect POD HOST:PORT. Or: METHOD URL
-    #[arg(required = true, num_args = 1..=3)]
+    /// POD, pod/POD, or TYPE/NAME of a workload: one of its pods. Or: connect POD HOST:PORT. Or: connect POD METHOD URL. Or: METHOD URL
+    #[arg(required = true, num_args = 1..=4)]
     target: Vec<String>,
     /// A header of the request, as NAME: VALUE
     #[arg(short = 'H', long)]
@@ -38,14 +39,13 @@ pub(super) struct WhyArgs {
 }
 
 pub(super) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> {
-    let question = routes::question(&args.target, &args.header)?;
     if let [verb, words @ ..] = &args.target[..]
         && verb == "connect"
         && !words.is_empty()
     {
-        return super::why_connect::run(session, words, args.output.as_deref()).await;
+        return super::why_connect::run(session, words, &args.header, args.output.as_deref()).await;
     }
-    if let Some(question) = question {
+    if let Some(question) = routes::question(&args.target, &args.header)? {
         return routes::why(session, &question, args.output.as_deref()).await;
     }
     let pod = target::pod(session, &args.target.join("/"), Purpose::Logs).await?;

@@ -1,4 +1,4 @@
-//! `why connect`: names the NetworkPolicy rules that allow or deny a connection.
+//! `why connect`: names the rules of NetworkPolicies and the mesh that allow or deny a connection.
 //!
 //! Decides with the agents' own code, from objects that the user may read, and sends no
 //! packet. Counters come from the agents.
@@ -7,14 +7,17 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, bail};
+use http::request::Parts;
 use serde::Serialize;
 use serde_json::Value;
 use skiff_api::untyped::{items, text};
+use skiff_gateway_control::mesh;
 use skiff_policy::{Connection, Direction, Kind, Name, Pod, Protocol, Verdict, View};
 use skiff_policy::{Counters, denied_counter, rule_counter};
 
 use super::connect::Session;
-use super::output::columns;
+use super::mesh::why as in_mesh;
+use super::output::{columns, escape_controls};
 use super::target::{self, Purpose};
 
 /// `HOST:PORT[/PROTOCOL]`.
@@ -46,6 +49,8 @@ struct Check {
 struct Explainer<'a> {
     session: &'a Session,
     view: &'a View,
+    mesh: Option<mesh::Explainer>,
+    request: Option<Parts>,
     /// The counters of the nodes that were asked; none if one did not answer.
     counters: BTreeMap<Box<str>, Counters>,
 }
@@ -53,32 +58,43 @@ struct Explainer<'a> {
 pub(super) async fn run(
     session: &Session,
     words: &[String],
+    headers: &[String],
     output: Option<&str>,
 ) -> anyhow::Result<()> {
-    let [from, to] = words else { bail!("name pod and destination: why connect POD HOST:PORT") };
+    let (of_url, request) = in_mesh::request(&words[1..], headers)?.unzip();
+    let (([from, to], None) | ([from, ..], Some(to))) = (words, &of_url) else {
+        bail!("name pod and destination: why connect POD HOST:PORT")
+    };
     let destination =
         parse(to).with_context(|| format!("{to:?} is not HOST:PORT[/tcp|udp|sctp]"))?;
     let client = Pod::read(&target::pod(session, from, Purpose::Logs).await?);
     let client = client.filter(|pod| !pod.addresses.is_empty()).with_context(|| {
         format!("{from} has no pod address: it is not running, or uses its node's network")
     })?;
-    let view = read_view(session).await?;
-    let mut explainer = Explainer { session, view: &view, counters: BTreeMap::new() };
+    let pods = target::items(session.get("/api/v1/pods").await?);
+    let view = read_view(session, &pods).await?;
     let (dns, protocol) = (Pod::cluster_dns(), destination.protocol);
+    let mesh = in_mesh::read(session, &client.node, &pods).await;
+    let mut explainer =
+        Explainer { session, view: &view, mesh, request, counters: BTreeMap::new() };
+    let mut routes = Vec::new();
     let mut endpoints = Vec::new();
     if let Some(address) = cluster_dns(session, &destination).await {
         endpoints.push(explainer.explain(&client, address, Some(&dns), protocol).await?);
     } else {
-        for address in resolve(session, &view, &destination).await? {
+        for address in resolve(&explainer, &client, &destination, &mut routes).await? {
             let server = view.pods().find(|pod| pod.addresses.contains(&address.ip()));
             endpoints.push(explainer.explain(&client, address, server, protocol).await?);
         }
     }
-    let answer = serde_json::json!({"endpoints": endpoints});
+    let mut answer = serde_json::json!({"endpoints": endpoints});
+    if !routes.is_empty() {
+        answer["routes"] = routes.clone().into();
+    }
     match output {
         Some("yaml") => print!("{}", skiff_yaml::write(&answer)?),
         Some(_) => println!("{}", serde_json::to_string_pretty(&answer)?),
-        None => print!("{}", render(&client.name, to, &endpoints)),
+        None => print!("{}", render(&client.name, to, &routes, &endpoints)),
     }
     Ok(())
 }
@@ -90,15 +106,15 @@ fn parse(text: &str) -> Option<Destination<'_>> {
     Some(Destination { host, port: port.parse().ok()?, protocol: Protocol::parse(protocol)? })
 }
 
-async fn read_view(session: &Session) -> anyhow::Result<View> {
+async fn read_view(session: &Session, pods: &[Value]) -> anyhow::Result<View> {
     let mut view = View::default();
     for (kind, path) in [
         (Kind::Policy, "/apis/networking.k8s.io/v1/networkpolicies"),
         (Kind::Namespace, "/api/v1/namespaces"),
-        (Kind::Pod, "/api/v1/pods"),
     ] {
         items(&session.get(path).await?["items"]).iter().for_each(|object| view.put(kind, object));
     }
+    pods.iter().for_each(|pod| view.put(Kind::Pod, pod));
     Ok(view)
 }
 
@@ -115,11 +131,14 @@ async fn cluster_dns(session: &Session, to: &Destination<'_>) -> Option<SocketAd
 }
 
 /// The servers behind a Service's name or address, a pod's name, or any other address.
+/// Fills `routes` if the mesh's routes choose them.
 async fn resolve(
-    session: &Session,
-    view: &View,
+    explainer: &Explainer<'_>,
+    client: &Pod,
     to: &Destination<'_>,
+    routes: &mut Vec<String>,
 ) -> anyhow::Result<Vec<SocketAddr>> {
+    let Explainer { session, view, mesh, request, .. } = explainer;
     let mut labels = to.host.split('.');
     let (name, namespace) = (labels.next().unwrap_or_default(), labels.next());
     let name = format!("{}/{name}", namespace.unwrap_or(&session.namespace));
@@ -130,6 +149,14 @@ async fn resolve(
         None => Name::of(service).to_string() == name,
     });
     if let Some(service) = service {
+        if let Some(mesh) = mesh.as_ref().filter(|_| to.protocol == Protocol::Tcp)
+            && let Some(ip) = address.or(addresses(service).next())
+            && let Some(routing) =
+                mesh.route(client.addresses[0], (ip, to.port).into(), request.as_ref())
+        {
+            *routes = routing.rules;
+            return Ok(routing.endpoints.into_iter().collect());
+        }
         return endpoints_of(session, service, to).await;
     }
     let of_pod =
@@ -213,6 +240,23 @@ impl Explainer<'_> {
             let (direction, peer) = (Direction::Ingress, Some(client));
             let ingress = Connection { pod, direction, peer_address: source, peer, ..egress };
             checks.push(self.check(&ingress).await);
+            let verdict = self
+                .mesh
+                .as_ref()
+                .and_then(|mesh| mesh.admit(source, address, self.request.as_ref()));
+            checks.extend(verdict.map(|verdict| {
+                let (allowed, reason) = match protocol {
+                    Protocol::Tcp => verdict,
+                    _ => (true, "plain: the mesh protects only TCP".into()),
+                };
+                Check {
+                    pod: pod.name.to_string(),
+                    direction: "mesh".into(),
+                    allowed,
+                    reason,
+                    packets: None,
+                }
+            }));
         }
         Ok(Endpoint { address, allowed: checks.iter().all(|check| check.allowed), checks })
     }
@@ -258,7 +302,12 @@ impl Explainer<'_> {
     }
 }
 
-fn render(client: &Name, to: &str, endpoints: &[Endpoint]) -> String {
+fn render(client: &Name, to: &str, routes: &[String], endpoints: &[Endpoint]) -> String {
+    let routes =
+        String::from_iter(routes.iter().map(|it| format!("Route: {}\n", escape_controls(it))));
+    if endpoints.is_empty() {
+        return format!("The routes of pod {client} for {to} lead to no pod.\n{routes}");
+    }
     let summary = match endpoints.iter().filter(|endpoint| endpoint.allowed).count() {
         0 => "may not connect to".to_owned(),
         all if all == endpoints.len() => "may connect to".to_owned(),
@@ -278,5 +327,5 @@ fn render(client: &Name, to: &str, endpoints: &[Endpoint]) -> String {
             ]
         }));
     }
-    format!("Pod {client} {summary} {to}.\n\n{}", columns(&rows))
+    format!("Pod {client} {summary} {to}.\n{routes}\n{}", columns(&rows))
 }

@@ -13,10 +13,9 @@ mod users;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use kube::ResourceExt as _;
-use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams};
+use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::runtime::watcher;
 use serde_json::{Value, json};
 use skiff_api::gateway::{
@@ -24,21 +23,17 @@ use skiff_api::gateway::{
     POD_ADDRESSES, serves_ingress,
 };
 use skiff_client::{Api, watch_any_version};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::addresses::Named;
 pub(crate) use self::authority::Authority;
 use crate::cache::{Cache, RECONNECT, Shape};
 use crate::context::Context;
-use crate::error::{Doing, Error, ignore_not_found, is_already_exists};
+use crate::daemon::Daemon;
+use crate::error::{Doing, Error, ignore_not_found};
 use crate::meta::{self, Key};
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};
-
-/// Time that the pods stay after their last use: they remove their addresses from
-/// statuses, and an object that is deleted and created again finds them running.
-const LINGER: Duration = Duration::from_secs(5);
 
 const NETWORKING: &str = "networking.k8s.io";
 
@@ -52,7 +47,7 @@ pub(crate) struct Gateways {
     gateway_classes: Cache<DynamicObject>,
     listener_sets: Cache<DynamicObject>,
     named: Named,
-    unused_since: Mutex<Option<Instant>>,
+    daemon: Daemon,
 }
 
 impl Gateways {
@@ -75,13 +70,6 @@ impl Gateways {
             });
             cache
         };
-        queue.watches(&context.caches.daemon_sets, |old, new| {
-            new.or(old).filter(|set| set.metadata.name.as_deref() == Some(NAME)).map(|_| NAME)
-        });
-        queue.watches(&context.caches.nodes, |old, new| {
-            (old.and_then(|node| pods::version(node)) != new.and_then(|node| pods::version(node)))
-                .then_some(NAME)
-        });
         queue.watches(&context.caches.pods, |old, new| {
             old.into_iter().chain(new).any(|pod| host_ports::matters(pod)).then_some(NAME)
         });
@@ -93,7 +81,7 @@ impl Gateways {
             gateway_classes: classes(),
             listener_sets: Cache::new(Shape { strip: users::strip, ..Shape::default() }),
             named: Named::watch(&queue, &context.caches),
-            unused_since: Mutex::default(),
+            daemon: Daemon::new(NAME, pods::objects, context, &queue),
         };
         (Arc::new(controller), queue)
     }
@@ -174,23 +162,6 @@ impl Gateways {
         all
     }
 
-    async fn apply_pods(&self, versions: &str) -> Result<(), Error> {
-        let secret = pods::secret(&uuid::Uuid::new_v4().to_string());
-        for (plural, object) in [("serviceaccounts", pods::account()), ("secrets", secret)] {
-            match self.api("", plural, NAMESPACE).create(&PostParams::default(), &object).await {
-                Err(err) if is_already_exists(&err) => {}
-                created => _ = created.doing(|| format!("create {plural} {NAMESPACE}/{NAME}"))?,
-            }
-        }
-        // Apply keeps what users have added, such as tolerations.
-        let (params, set) = (PatchParams::apply(NAME).force(), pods::daemon_set(versions));
-        let applied = self
-            .api("apps", "daemonsets", NAMESPACE)
-            .patch(NAME, &params, &Patch::Apply(&set))
-            .await;
-        applied.map(drop).doing(|| format!("apply daemon set {NAMESPACE}/{NAME}"))
-    }
-
     async fn annotate_pods(&self) -> Result<(), Error> {
         let (api, params) = (self.api("", "pods", NAMESPACE), PatchParams::default());
         let addresses = self.named.annotation(&self.context.caches);
@@ -209,32 +180,6 @@ impl Gateways {
         }
         Ok(())
     }
-
-    async fn ensure_pods(&self, is_used: bool) -> Result<Next, Error> {
-        let unused_for = {
-            let mut since = self.unused_since.lock().unwrap_or_else(PoisonError::into_inner);
-            *since = (!is_used).then(|| since.unwrap_or_else(Instant::now));
-            since.map(|since| since.elapsed())
-        };
-        let observed = self.context.caches.daemon_sets.get(&Key::new(NAMESPACE, NAME));
-        let sets = self.api("apps", "daemonsets", NAMESPACE);
-        match unused_for {
-            None => {
-                let versions = pods::versions(&self.context.caches.nodes.all());
-                if observed.is_none_or(|set| pods::is_outdated(&set, &versions)) {
-                    self.apply_pods(&versions).await?;
-                }
-            }
-            Some(_) if observed.is_none() => {}
-            Some(time) if time < LINGER => return Ok(Some(LINGER.saturating_sub(time)).into()),
-            Some(_) => {
-                let deleted = sets.delete(NAME, &DeleteParams::background()).await;
-                ignore_not_found(deleted)
-                    .doing(|| format!("delete daemon set {NAMESPACE}/{NAME}"))?;
-            }
-        }
-        Ok(Next::OnChange)
-    }
 }
 
 impl Controller for Gateways {
@@ -244,7 +189,7 @@ impl Controller for Gateways {
     async fn pass(&self, _: &&'static str) -> Result<Next, Error> {
         self.synced().await;
         let is_used = !self.own_gateways().is_empty() || !self.own_ingresses().is_empty();
-        let next = self.ensure_pods(is_used).await?;
+        let next = self.daemon.ensure(is_used).await?;
         for class in self.own_classes() {
             let Some(status) = class::plan_status(&class, jiff::Timestamp::now()) else { continue };
             let (name, patch) = (class.name_any(), json!({"status": status}));

@@ -12,6 +12,7 @@ mod faults;
 mod hollow;
 mod lab;
 mod long_names;
+mod mesh;
 mod nodes;
 mod preemption;
 mod quota;

@@ -19,7 +19,7 @@ spec:
     - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
     schema:
       openAPIV3Schema:
-        description: Adds authentication, limits, caching and transformations to Gateways, routes and Ingresses.
+        description: Adds authentication, limits, caching and transformations to Gateways, routes, Ingresses and the mesh.
         type: object
         required: [spec]
         properties:
@@ -29,6 +29,13 @@ spec:
           spec:
             type: object
             required: [targetRefs]
+            x-kubernetes-validations:
+            - rule: "self.targetRefs.all(t, t.kind in ['Service', 'Namespace']) || !self.targetRefs.exists(t, t.kind in ['Service', 'Namespace'])"
+              message: Services and Namespaces need a policy apart from that of other targets
+            - rule: "!(has(self.mutualTLS) || has(self.authorization)) || self.targetRefs.all(t, t.kind in ['Service', 'Namespace'])"
+              message: mutualTLS and authorization need a Service or Namespace as their target
+            - rule: "!self.targetRefs.exists(t, t.kind == 'Namespace' && has(t.sectionName))"
+              message: a Namespace has no sectionName
             properties:
               targetRefs:
                 description: The objects in this namespace that the policy applies to.
@@ -40,9 +47,43 @@ spec:
                   required: [kind, name]
                   properties:
                     group: {type: string}
-                    kind: {type: string, enum: [Gateway, HTTPRoute, GRPCRoute, Ingress]}
+                    kind: {type: string, enum: [Gateway, HTTPRoute, GRPCRoute, Ingress, Service, Namespace]}
                     name: &name {type: string, maxLength: 253, pattern: "^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$"}
-                    sectionName: {type: string, description: The name of one listener or rule.}
+                    sectionName: {type: string, description: The name of one listener or rule or of a Service's port.}
+              mutualTLS: {type: string, enum: [Strict, Permissive], description: Strict refuses clients outside the mesh.}
+              authorization:
+                description: Rules for the clients of pods in the mesh. A rule matches if each of its fields has a matching value.
+                type: object
+                minProperties: 1
+                properties:
+                  deny:
+                    description: Refuses what matches one of these rules.
+                    type: array
+                    maxItems: 128
+                    items: &rule
+                      type: object
+                      # A misspelt field makes the policy invalid. Pruning it would widen the rule.
+                      x-kubernetes-preserve-unknown-fields: true
+                      properties:
+                        serviceAccounts: &values {type: array, minItems: 1, maxItems: 64, items: {type: string, maxLength: 1024}}
+                        namespaces: *values
+                        addresses: *values
+                        ports: {type: array, minItems: 1, maxItems: 64, items: {type: integer, minimum: 1, maximum: 65535}}
+                        methods: *values
+                        paths: *values
+                        hosts: *values
+                        headers: &named {type: object, minProperties: 1, maxProperties: 16, additionalProperties: *values}
+                        claims: *named
+                        except:
+                          description: A rule that must not match.
+                          type: object
+                          minProperties: 1
+                          x-kubernetes-preserve-unknown-fields: true
+                  allow:
+                    description: Refuses all that matches no allow rule of any policy.
+                    type: array
+                    maxItems: 128
+                    items: *rule
               allow:
                 description: Addresses and CIDR ranges. Other clients get a 403.
                 type: array
@@ -85,12 +126,13 @@ spec:
                   header: {type: string, description: X-API-Key by default.}
                   queryParameter: {type: string, description: Also accepts the key in this parameter.}
               jwt:
-                description: Requires a bearer token, signed by a key from jwksURL or from the Secret.
+                description: Requires a bearer token, signed by a key from jwksURL, the Secret or the ConfigMap.
                 type: object
-                oneOf: [{required: [jwksURL]}, {required: [secretRef]}]
+                oneOf: [{required: [jwksURL]}, {required: [secretRef]}, {required: [configMapRef]}]
                 properties:
                   jwksURL: &url {type: string, maxLength: 2048, pattern: "^https?://"}
                   secretRef: *secret
+                  configMapRef: *secret
                   caCertificateRefs: &authorities
                     description: Trusts the ca.crt of these objects for the URL, in place of the system's authorities.
                     type: array
@@ -199,7 +241,7 @@ spec:
                 type: object
                 required: [type]
                 properties:
-                  type: {type: string, enum: [RoundRobin, LeastRequest, ConsistentHash]}
+                  type: {type: string, enum: [RoundRobin, LeastRequest, Random, ConsistentHash]}
                   key: {type: string, description: A template for ConsistentHash such as $http_x_tenant.}
               outlierDetection:
                 description: Sends no requests to an endpoint that keeps failing.
@@ -207,6 +249,33 @@ spec:
                 properties:
                   consecutiveFailures: {type: integer, minimum: 1, description: 5 by default.}
                   ejectFor: *duration
+                  maxPercent: {type: integer, minimum: 1, maximum: 100, description: The share of endpoints that may be ejected. 50 by default.}
+                  onlyGatewayErrors: {type: boolean, description: "Of the 5xx answers, counts only 502, 503 and 504."}
+              timeout: *duration
+              connectionPool:
+                description: Limits the load of each client pod or gateway on a backend. Further requests get a 503.
+                type: object
+                properties:
+                  maxConnections: {type: integer, minimum: 1, description: TCP streams and HTTP/1 connections in use.}
+                  maxPending: {type: integer, minimum: 1, description: Requests that wait for a free or new connection.}
+                  maxRequests: {type: integer, minimum: 1, description: Requests in progress.}
+                  maxRequestsPerConnection: {type: integer, minimum: 1, description: For HTTP/1.}
+              fault:
+                description: Delays or fails requests on purpose.
+                type: object
+                properties:
+                  delay:
+                    type: object
+                    required: [duration]
+                    properties:
+                      duration: *duration
+                      percent: &percent {type: number, minimum: 0, maximum: 100, description: 100 by default.}
+                  abort:
+                    type: object
+                    properties:
+                      status: {type: integer, minimum: 200, maximum: 599, description: 503 by default.}
+                      grpcStatus: {type: integer, minimum: 1, maximum: 16}
+                      percent: *percent
               circuitBreaker:
                 description: Answers 503 at once while a backend fails or is overloaded.
                 type: object

@@ -21,7 +21,8 @@ macro_rules! kinds {
         pub(crate) enum Kind { $($kind),+ }
 
         impl Kind {
-            pub(crate) const ALL: &[Self] = &[$(Self::$kind),+];
+            /// All kinds of the gateway.
+            pub(crate) const ALL: &[Self] = [$(Self::$kind),+].split_at(Self::Definition as usize).0;
 
             pub(crate) fn names(self) -> [&'static str; 4] {
                 match self { $(Self::$kind => [$name, $group, $version, $plural]),+ }
@@ -51,11 +52,25 @@ kinds! {
     ReferenceGrant: "ReferenceGrant", GROUP, "v1beta1", "referencegrants";
     BackendTlsPolicy: "BackendTLSPolicy", GROUP, "v1", "backendtlspolicies";
     TrafficPolicy: "TrafficPolicy", POLICY_GROUP, "v1alpha1", "trafficpolicies";
+    // Only the mesh watches the rest.
+    Definition: "CustomResourceDefinition", "apiextensions.k8s.io", "v1", "customresourcedefinitions";
+    VirtualService: "VirtualService", "networking.istio.io", "v1", "virtualservices";
+    DestinationRule: "DestinationRule", "networking.istio.io", "v1", "destinationrules";
+    PeerAuthentication: "PeerAuthentication", "security.istio.io", "v1", "peerauthentications";
+    AuthorizationPolicy: "AuthorizationPolicy", "security.istio.io", "v1", "authorizationpolicies";
 }
 
 impl Kind {
     pub(crate) const ROUTES: &[Self] =
         &[Self::HttpRoute, Self::GrpcRoute, Self::TlsRoute, Self::TcpRoute, Self::UdpRoute];
+    /// The routes that may have a Service as their parent.
+    pub(crate) const MESH_ROUTES: &[Self] = &[Self::HttpRoute, Self::GrpcRoute, Self::TcpRoute];
+    pub(crate) const ISTIO: &[Self] = &[
+        Self::VirtualService,
+        Self::DestinationRule,
+        Self::PeerAuthentication,
+        Self::AuthorizationPolicy,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         self.names()[0]
@@ -91,6 +106,8 @@ impl Kind {
         match self {
             Self::Pod => (NAMESPACE, config.labels(&format!("{POD_LABEL}={NAME}"))),
             Self::Secret => ("", config.fields(SECRET_SELECTOR)),
+            // The definitions of a real Istio lack the label.
+            Self::Definition => ("", config.labels("skiff.dev/istio=translated")),
             _ => ("", config),
         }
     }

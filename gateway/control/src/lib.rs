@@ -4,6 +4,8 @@
 //! Watch events go into `objects`. `model` translates the changed ones through `ingress`
 //! and `gateway_api`, and plans the table. `publish` plans writes, and `writer` sends them.
 //! Without an API server the last table keeps serving.
+//!
+//! [`mesh`] is the same loop for the mesh, made of the same parts.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
@@ -13,6 +15,7 @@ mod issued;
 mod kind;
 mod objects;
 mod settings;
+mod watch;
 
 mod memo;
 mod model;
@@ -27,10 +30,12 @@ mod services;
 mod translation;
 
 mod publish;
+mod member;
 mod scale;
 mod writer;
 
 pub mod check;
+pub mod mesh;
 
 mod bundled;
 mod json;

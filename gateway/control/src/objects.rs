@@ -14,6 +14,8 @@ use crate::settings::Settings;
 
 /// Label of an EndpointSlice with the name of its Service.
 pub(crate) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+/// Label of a Node with its zone.
+pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// All objects, and their changes since the last pass.
 #[derive(Default)]
@@ -78,13 +80,17 @@ impl Objects {
     pub(crate) fn apply(&mut self, kind: Kind, change: Change<Value, Key>) {
         match change {
             Change::Listing => {}
-            // Only the addresses of a Node matter, and its status is large.
+            // Only the addresses and the zone of a Node matter, and its status is large.
             Change::Put(node) if kind == Kind::Node => {
                 let status = json!({"addresses": node["status"]["addresses"]});
+                let metadata = json!({"labels": {ZONE_LABEL: meta::label(&node, ZONE_LABEL)}});
                 self.put(
                     Key::of(kind, &node),
-                    Some(json!({"spec": node["spec"], "status": status})),
+                    Some(json!({"metadata": metadata, "spec": node["spec"], "status": status})),
                 );
+            }
+            Change::Put(value) if kind == Kind::Definition => {
+                self.put(Key::of(kind, &value), Some(json!({"status": value["status"]})));
             }
             Change::Put(value) => self.put(Key::of(kind, &value), Some(value)),
             Change::Delete(value) => self.put(Key::of(kind, &value), None),
@@ -100,6 +106,10 @@ impl Objects {
     /// Whether every kind has been listed. Before that, a route could lack its policy.
     pub(crate) fn is_complete(&self) -> bool {
         self.listed.len() == Kind::ALL.len()
+    }
+
+    pub(crate) fn is_listed(&self, kind: Kind) -> bool {
+        self.listed.contains(&kind)
     }
 
     pub(crate) fn get(&self, key: &Key) -> Option<&Object> {

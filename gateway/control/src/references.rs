@@ -21,15 +21,14 @@ impl Problem {
     }
 }
 
-/// The target of a reference, if it is one of `kinds` and `from` may use it.
-pub(crate) fn permitted(
-    reader: &Reader<'_>,
+/// The target of a reference, if it is one of `kinds`.
+pub(crate) fn supported(
     from: &Key,
     reference: &Value,
     kinds: &[Kind],
     wrong_kind: &'static str,
 ) -> Result<Key, Problem> {
-    let to = from.target(reference, kinds).ok_or_else(|| {
+    from.target(reference, kinds).ok_or_else(|| {
         let names = Vec::from_iter(kinds.iter().map(|kind| kind.name())).join(" or ");
         Problem::new(
             wrong_kind,
@@ -38,7 +37,18 @@ pub(crate) fn permitted(
                 reference["kind"], reference["group"]
             ),
         )
-    })?;
+    })
+}
+
+/// The target of a reference, if it is one of `kinds` and `from` may use it.
+pub(crate) fn permitted(
+    reader: &Reader<'_>,
+    from: &Key,
+    reference: &Value,
+    kinds: &[Kind],
+    wrong_kind: &'static str,
+) -> Result<Key, Problem> {
+    let to = supported(from, reference, kinds, wrong_kind)?;
     let grants = |grant: &Value| permits(&grant["spec"], &from.object(), &to.object());
     if to.namespace == from.namespace
         || reader.list(Kind::ReferenceGrant, &to.namespace).iter().any(grants)

@@ -5,13 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
 use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
 use kube::Client;
-use serde_json::Value;
 use skiff_api::gateway::ADMIN_PORT;
-use skiff_client::{Change, Delays, Reflector, warnings, watch_any_version};
 use skiff_gateway::server::{Options, Proxy};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -19,12 +16,14 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use crate::kind::{Key, Kind};
+use crate::member::Membership;
 use crate::model::{HostPorts, Model};
 use crate::objects::{Changes, Objects};
 use crate::publish::address::{Bound, Reach};
 use crate::publish::{Pod, View, ready_pods};
 use crate::settings::Settings;
 use crate::translation::{Frontend, service_key};
+use crate::watch::{AWAIT_DATA, AWAIT_WARNING, TRIM_EVENTS, TRIM_PAUSE, watch};
 use crate::writer::Writer;
 
 /// Pause before another attempt at a busy port. The kernel does not tell when it is free.
@@ -33,16 +32,6 @@ const REBIND: Duration = Duration::from_secs(5);
 const WITHDRAW: Duration = Duration::from_secs(1);
 /// Time for running requests at a stop.
 const DRAIN: Duration = Duration::from_secs(10);
-
-/// Time that a new table waits for a Secret or ConfigMap. It comes and goes with the route that
-/// names it, but on another watch, so either may be first.
-const AWAIT_DATA: Duration = Duration::from_millis(250);
-/// Further time before an Ingress is told that one is missing: an Event cannot be taken back.
-const AWAIT_WARNING: Duration = Duration::from_secs(1);
-
-/// The heap is trimmed after this many events, once the loop is idle for the pause.
-const TRIM_EVENTS: usize = 500;
-const TRIM_PAUSE: Duration = Duration::from_millis(200);
 
 /// Configuration of one gateway.
 pub struct Config {
@@ -88,6 +77,7 @@ pub async fn run(
         config,
         admin,
         proxy,
+        membership: Membership::new(client.clone()),
         writer: Writer::new(client),
         objects,
         model,
@@ -142,25 +132,6 @@ pub async fn run(
     Ok(())
 }
 
-fn watch(client: &Client, kind: Kind) -> BoxStream<'static, (Kind, Change<Value, Key>)> {
-    let (namespace, selection) = kind.selection();
-    let events = watch_any_version(kind.apis(client, namespace), selection, Delays::ONE_SECOND);
-    let reflector = Reflector::over(kind.name(), events).keyed(move |object| Key::of(kind, object));
-    let changes = stream::unfold(reflector.logging(warnings!()), move |mut reflector| async move {
-        let mut change = reflector.next().await;
-        // An older master's role lacks Nodes, and the gateway must start beside it.
-        if kind == Kind::Node
-            && !reflector.is_synced()
-            && matches!(change, Change::Listing)
-            && matches!(reflector.list_error(), Some(kube::Error::Api(it)) if it.code == 403)
-        {
-            change = Change::Listed([].into());
-        }
-        Some(((kind, change), reflector))
-    });
-    changes.boxed()
-}
-
 /// Waits for a busy port: an old pod that cannot hand it over stops when this one runs.
 async fn serve_admin(proxy: &Proxy, admin: SocketAddr, token: &str) -> io::Result<()> {
     let began = Instant::now();
@@ -184,6 +155,7 @@ struct State {
     config: Config,
     admin: SocketAddr,
     proxy: Proxy,
+    membership: Membership,
     writer: Writer,
     objects: Objects,
     model: Model,
@@ -240,6 +212,9 @@ impl State {
             return;
         }
         self.proxy.configure(self.objects.settings.edge().0);
+        if let Some(dialler) = self.membership.follow(&self.objects) {
+            self.proxy.set_dialler(dialler);
+        }
         let since = Instant::now();
         let Some(Held { changes, translated, .. }) = self.translate(since) else { return };
         let has_new_pods =

@@ -37,14 +37,8 @@ impl Services {
     ) -> Result<(Upstream, String), String> {
         let service = reader.get(key).ok_or_else(|| format!("{key} does not exist"))?;
         let spec = &service["spec"];
-        let field = if port.is_string() { "name" } else { "port" };
-        let is_meant = |own: &&Value| {
-            own[field] == *port && own["protocol"].as_str().unwrap_or("TCP") == protocol
-        };
-        let found = spec["ports"].list().iter().find(is_meant).unwrap_or(&Value::Null);
+        let (found, number) = find_port(key, spec, port, protocol)?;
         let is_external = spec["type"] == "ExternalName";
-        let number = found["port"].number().or(port.number().filter(|_| is_external));
-        let number: u16 = number.ok_or_else(|| format!("{key} has no {protocol} port {port}"))?;
         let port_name = found["name"].text().to_owned();
         let endpoints = if is_external {
             let address = Address::Name(
@@ -105,8 +99,24 @@ impl Services {
     }
 }
 
+/// The entry and the number of a port. An ExternalName Service has every number.
+pub(crate) fn find_port<'a>(
+    key: &Key,
+    spec: &'a Value,
+    port: &Value,
+    protocol: &str,
+) -> Result<(&'a Value, u16), String> {
+    let field = if port.is_string() { "name" } else { "port" };
+    let is_meant =
+        |own: &&Value| own[field] == *port && own["protocol"].as_str().unwrap_or("TCP") == protocol;
+    let found = spec["ports"].list().iter().find(is_meant).unwrap_or(&Value::Null);
+    let number =
+        found["port"].number().or(port.number().filter(|_| spec["type"] == "ExternalName"));
+    Ok((found, number.ok_or_else(|| format!("{key} has no {protocol} port {port}"))?))
+}
+
 /// Lists the ready endpoints of a port; without any, those that still serve while they terminate.
-fn fill(list: &Endpoints, slices: &[Value], port_name: &str) {
+pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str) {
     let (mut ready, mut serving) = (BTreeMap::new(), BTreeMap::new());
     for slice in slices {
         let port = slice["ports"].list().iter().find(|port| port["name"].text() == port_name);

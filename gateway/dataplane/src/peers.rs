@@ -1,4 +1,4 @@
-//! The other gateways of the cluster, and calls to their admin ports.
+//! The other gateways or mesh processes of the cluster, and calls to their admin ports.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
@@ -27,6 +27,7 @@ struct Members {
     own: Option<SocketAddr>,
     others: Vec<SocketAddr>,
     token: Option<HeaderValue>,
+    dialler: Dialler,
 }
 
 impl Peers {
@@ -43,6 +44,10 @@ impl Peers {
         self.0.write().token = Some(HeaderValue::from_str(token).map_err(io::Error::other)?)
             .filter(|token| !token.is_empty());
         Ok(())
+    }
+
+    pub(crate) fn set_dialler(&self, dialler: Dialler) {
+        self.0.write().dialler = dialler;
     }
 
     pub(crate) fn accepts(&self, given: Option<&HeaderValue>) -> bool {
@@ -65,7 +70,7 @@ impl Peers {
         let reachable = members
             .others
             .iter()
-            .filter(|peer| !pool::is_down(Dialler::PROCESS, &Address::Ip(**peer)))
+            .filter(|peer| !pool::is_down(&members.dialler, &Address::Ip(**peer)))
             .chain(&members.own);
         let owner = reachable
             .max_by_key(|peer| BuildHasherDefault::<DefaultHasher>::new().hash_one((key, peer)));
@@ -82,7 +87,7 @@ impl Peers {
         let answer = self.post(peer, path, serde_json::to_vec(request).ok()?).await;
         let answer = answer.and_then(|body| serde_json::from_slice(&body).ok());
         if answer.is_none() {
-            pool::mark_down(Dialler::PROCESS, &Address::Ip(peer));
+            pool::mark_down(&self.0.read().dialler, &Address::Ip(peer));
         }
         answer
     }
@@ -93,11 +98,12 @@ impl Peers {
         let upstream = Upstream { name: peer.to_string(), endpoints, http2: true, tls: None };
         let mut head = upstream::get(&upstream, path).ok()?;
         head.method = Method::POST;
-        head.headers.insert(TOKEN_HEADER, self.0.read().token.clone()?);
+        if let Some(token) = &self.0.read().token {
+            head.headers.insert(TOKEN_HEADER, token.clone());
+        }
+        let dialler = self.0.read().dialler.clone();
         let response =
-            upstream::fetch(&upstream, Dialler::PROCESS, &head, body.into(), CALL_TIMEOUT)
-                .await
-                .ok()?;
+            upstream::fetch(&upstream, &dialler, &head, body.into(), CALL_TIMEOUT).await.ok()?;
         response.status().is_success().then(|| response.into_body())
     }
 }

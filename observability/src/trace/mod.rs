@@ -9,6 +9,7 @@ mod step;
 mod workload;
 
 mod container;
+mod mesh;
 mod pod;
 mod policy;
 mod route;
@@ -188,6 +189,7 @@ impl<'a> Scope<'a> {
             steps.extend(service::steps(self, service, &answers.reports));
         }
         steps.extend(policy::step(self));
+        steps.extend(mesh::steps(self));
         steps.extend(route::steps(self, &answers.reports));
         order(&mut steps);
         let state = steps.last().map_or(State::Done, |last| last.state);

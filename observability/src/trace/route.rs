@@ -70,6 +70,12 @@ fn verdict(cluster: &Cluster, route: &Object) -> Option<Step> {
             format!("Create Gateway {name} in namespace {namespace}, or correct its parentRefs.");
         return Some(step.failed(&format!("Gateway {name} does not exist"), &advice));
     }
+    let mut parents = items(&route.spec.parent_refs);
+    let is_of_mesh = parents.len() > 0 && parents.all(|parent| parent["kind"] == "Service");
+    if route.status.parents.is_empty() && is_of_mesh {
+        let advice = "A Service as parent needs group \"\", and `skiffctl mesh enable NAMESPACE`.";
+        return Some(step.warning("The mesh has not accepted it yet", advice));
+    }
     if route.status.parents.is_empty() {
         let advice = "If this lasts, check that its parentRefs name a Gateway of the class skiff.";
         return Some(step.warning("No Gateway has accepted it yet", advice));
@@ -80,6 +86,10 @@ fn verdict(cluster: &Cluster, route: &Object) -> Option<Step> {
         Some(format!("({}): {}", found.reason, found.message))
     };
     if let Some(why) = problem("Accepted", "False") {
+        if is_of_mesh {
+            let advice = "Make its parentRefs name a TCP port of a Service with a cluster IP.";
+            return Some(step.failed(&format!("The mesh refuses it {why}"), advice));
+        }
         let advice = "Make its parentRefs and hostnames match a listener that allows the route.";
         return Some(step.failed(&format!("A Gateway refuses it {why}"), advice));
     }
@@ -123,7 +133,7 @@ fn backend(scope: &Scope<'_>, step: Step, name: &str, port: &Value) -> Step {
 }
 
 /// The controller's warnings since the route was last changed.
-fn warnings(scope: &Scope<'_>, route: &Object) -> Vec<Step> {
+pub(super) fn warnings(scope: &Scope<'_>, route: &Object) -> Vec<Step> {
     let changed = route.marks.changes.last().map_or(0, |change| change.mark.revision);
     let events = scope.cluster.events(route).into_iter();
     let events =

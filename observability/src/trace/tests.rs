@@ -264,3 +264,29 @@ fn a_volume_fails_until_it_is_attached_and_mounted() {
         );
     }
 }
+
+#[test]
+fn a_member_shows_its_guards_and_routes() {
+    let mut cluster = Cluster::default();
+    let target = json!([{"kind": "Service", "name": "web"}]);
+    for (kind, name, spec) in [
+        (Kind::Service, "web", json!({"selector": {"app": "a"}})),
+        (Kind::TrafficPolicy, "own", json!({"targetRefs": target, "mutualTLS": "Strict"})),
+        (Kind::AuthorizationPolicy, "all", json!({})),
+        (Kind::AuthorizationPolicy, "other", json!({"selector": {"matchLabels": {"app": "b"}}})),
+        (Kind::VirtualService, "split", json!({"hosts": ["web.n.svc.cluster.local"]})),
+        (Kind::VirtualService, "far", json!({"hosts": ["web.m"]})),
+    ] {
+        put(&mut cluster, kind, name, [1, 1], json!({"spec": spec}));
+    }
+    let all = ["pod/p", "trafficpolicy/own", "authorizationpolicy/all", "virtualservice/split"];
+    for (status, state, shown) in [("False", State::Warning, 1), ("True", State::Done, 4)] {
+        let mut pod = running(true);
+        pod["metadata"]["labels"] = json!({"app": "a"});
+        pod["status"]["conditions"] = json!([{"type": "skiff.dev/Mesh", "status": status}]);
+        put(&mut cluster, Kind::Pod, "p", [1, 1 + shown as u64], pod);
+        let steps = mesh::steps(&Scope::of(&cluster, &Key::new(Kind::Pod, "n", "p"), 1).unwrap());
+        assert_eq!(Vec::from_iter(steps.iter().map(|step| &*step.object)), all[..shown]);
+        assert_eq!(steps[0].state, state);
+    }
+}

@@ -99,6 +99,9 @@ async fn attach(ctx: &Context, pod: &Pod, sandbox: &Container) -> Result<Vec<IpA
     if let Some(policies) = &ctx.policies {
         policies.before_attach(pod).await.map_err(no_sandbox)?;
     }
+    if let Some(mesh) = ctx.pods.mesh.get() {
+        mesh.read_label(pod).await.map_err(no_sandbox)?;
+    }
     let attached = ctx.network.attach(uid(pod), pid, &HostPort::all_of(spec(pod))).await;
     let mut ips = Vec::new();
     ips.extend(attached.map_err(no_sandbox)?.iter());

@@ -124,6 +124,9 @@ pub const PULL_ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(3);
 /// wait.
 pub const SETTLED: SignedDuration = SignedDuration::from_secs(1);
 
+/// Run time after which the mesh's process restarts without a delay.
+const MESH_QUIET: SignedDuration = SignedDuration::from_secs(1);
+
 /// Delay after `count` failures: 10 s, doubling, at most 5 min.
 pub fn back_off(count: u32) -> SignedDuration {
     if count == 0 {
@@ -220,11 +223,20 @@ impl Attempt {
     /// Whether it ran long enough to forget earlier crashes.
     fn was_quiet(&self) -> bool {
         match &self.container.state {
+            // Somebody's `kill -9` says nothing about the next attempt.
+            State::Exited { exit_code: 137, oom_killed: false, .. } if self.is_mesh() => true,
             State::Exited { started: Some(started), finished, .. } => {
-                finished.duration_since(*started) >= QUIET
+                finished.duration_since(*started) >= if self.is_mesh() { MESH_QUIET } else { QUIET }
             }
             _ => false,
         }
+    }
+
+    /// Whether it is the mesh's process, for which the connections of all members wait.
+    fn is_mesh(&self) -> bool {
+        let owner = self.container.label(labels::POD_NAME).rsplit_once('-').unzip().0;
+        self.container.label(labels::POD_NAMESPACE) == skiff_api::mesh::NAMESPACE
+            && owner == Some(skiff_api::mesh::NAME)
     }
 
     /// Whether it was created from this spec. Crashes of a container with another spec
@@ -236,7 +248,8 @@ impl Attempt {
     /// Number of consecutive restarts for the next attempt.
     pub fn crashes_of_next(&self, next: &ContainerSpec) -> u32 {
         match self.is_made_from(next) {
-            true if self.was_quiet() => 1,
+            // The delay of the mesh does not grow.
+            true if self.was_quiet() || self.is_mesh() => 1,
             true => self.crashes + 1,
             false => 0,
         }
@@ -502,6 +515,28 @@ mod tests {
         ];
         for (now, expected) in cases {
             assert_eq!(waits_until(at(100), wait, now), expected, "at {now}");
+        }
+    }
+
+    #[test]
+    fn the_mesh_restarts_at_once_unless_it_fails_at_its_start() {
+        use crate::pod::testing::{at, container};
+        let next = ContainerSpec { name: "mesh".into(), ..ContainerSpec::default() };
+        for (namespace, exit_code, ran, expected) in [
+            ("kube-system", 137, 0, None),
+            ("kube-system", 1, 2, None),
+            ("kube-system", 1, 0, Some(at(10))),
+            ("default", 137, 0, Some(at(10))),
+        ] {
+            let (started, finished, error) = (Some(at(0)), at(ran), String::new());
+            let state = State::Exited { exit_code, oom_killed: false, error, started, finished };
+            let mut ended = container("mesh", 1, state);
+            ended.labels.insert(labels::POD_NAMESPACE.into(), namespace.into());
+            ended.labels.insert(labels::POD_NAME.into(), "skiff-mesh-x7k2p".into());
+            ended.labels.insert(labels::CRASHES.into(), "1".into());
+            let observed = Observed::new([ended]);
+            let due = observed.latest("mesh").unwrap().successor_waits_until(&next, finished);
+            assert_eq!(due, expected, "{namespace} {exit_code} {ran}");
         }
     }
 

@@ -8,6 +8,7 @@
 //! If a job panics, so does the worker; `recover` then replaces it.
 
 mod act;
+mod mesh;
 mod mirror;
 mod observe;
 mod recover;
@@ -33,6 +34,7 @@ use super::report::Reported;
 use super::resize::{self, Pending};
 use super::status::disruption_of;
 use crate::events::Severity;
+use crate::mesh::{Membership, View};
 use crate::runtime::Container;
 use crate::volume::Volumes;
 
@@ -83,6 +85,8 @@ pub struct Worker {
     mirror_retry: Retry,
     pub(super) observed: Observed,
     volumes: Option<Volumes>,
+    membership: Option<Membership>,
+    pub(super) mesh: View,
     /// State shared by its jobs.
     shared: Shared,
     /// Ids of running containers, for stops that wait for others.
@@ -143,6 +147,8 @@ impl Worker {
             gone,
             observed,
             volumes: None,
+            membership: None,
+            mesh: View::default(),
             shared: Shared::default(),
             running_tx: watch::Sender::default(),
             reported: None,
@@ -173,6 +179,7 @@ impl Worker {
             let now = self.read_clock();
             self.note_deletion(now);
             self.recall_addresses(now);
+            self.tend_mesh();
             self.settle_resize();
             self.publish_running();
             self.forget_probes().await;

@@ -10,7 +10,7 @@ use skiff_api::meta;
 use skiff_api::untyped::{Place as _, items, text};
 
 use super::spec::{AUTOUPDATE, BindingSpec, GROUP, RoleSpec};
-use super::{gateway, namespaced, policy, retired};
+use super::{gateway, mesh, namespaced, policy, retired};
 use crate::authz::coverage::uncovered;
 use crate::authz::rbac::{Rule, read_rules};
 use crate::client::send;
@@ -90,8 +90,8 @@ fn is_unmanaged(observed: &Value) -> bool {
 
 /// The observed role with its missing rules and without retired ones; `None` if it is complete.
 fn plan_role(desired: &Value, observed: &Value) -> Option<Value> {
-    // Every node can act with this role, so it keeps no rule beyond the desired ones.
-    if desired["metadata"]["name"] == gateway::ROLE {
+    // Every node can act with these roles, so they keep no rule beyond the desired ones.
+    if [gateway::ROLE, mesh::ROLE].contains(&meta::name(desired)) {
         let mut repaired = observed.clone();
         repaired.put(&["rules"], desired["rules"].clone());
         return (read_rules(observed) != read_rules(desired)).then_some(repaired);

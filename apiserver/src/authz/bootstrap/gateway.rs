@@ -3,7 +3,8 @@
 
 use skiff_api::gateway::{GROUP, NAME, POLICY_GROUP};
 
-use super::spec::{BindingSpec, RoleSpec, Subject, bind, events, role, rule};
+use super::spec::{BindingSpec, RoleSpec, Subject, bind, events, named, role, rule};
+use crate::pod_identity;
 
 pub(super) const ROLE: &str = "skiff:gateway";
 
@@ -25,6 +26,9 @@ pub(super) fn cluster_role() -> RoleSpec {
         rule(write, "discovery.k8s.io", "endpointslices"),
         // Deployments that sleep until a request comes.
         rule("get patch", "apps", "deployments/scale"),
+        // The gateway is a member of the mesh.
+        named("create", "core", "serviceaccounts/meshcertificate", NAME),
+        rule("list watch", pod_identity::GROUP, pod_identity::RESOURCE),
     ];
     role(ROLE, rules)
 }

@@ -5,12 +5,13 @@
 //! permissions are in roles named `skiff:…`. [`ensure`] creates missing objects, and
 //! restores missing rules of roles and missing subjects of bindings; additions stay.
 //! Objects with `rbac.authorization.kubernetes.io/autoupdate: "false"` are not
-//! changed. The gateway's role is the exception: it is always reset.
+//! changed. The roles of the gateway and the mesh are the exception: they are always reset.
 
 mod controller_accounts;
 mod controllers;
 mod ensure;
 mod gateway;
+mod mesh;
 mod namespaced;
 mod nodes;
 mod retired;
@@ -42,8 +43,15 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
             ],
         ),
         role("system:public-info-viewer", vec![paths("get", health)]),
-        // Traces and the picture check the user's rights to each kind themselves.
-        role("skiff:dashboard", vec![paths("get", "/ui /ui/* /skiff/trace /skiff/picture")]),
+        // These paths check the user's rights to each kind themselves.
+        role(
+            "skiff:dashboard",
+            vec![paths(
+                "get",
+                "/ui /ui/* /skiff/trace /skiff/picture /skiff/mesh/stats /skiff/mesh/tap",
+            )],
+        ),
+        role("skiff:mesh-tap", vec![rule("get", "core", "pods/tap")]),
         role("skiff:join-master", vec![paths("post", crate::members::JOIN_PATH)]),
         // Masters ask the leading one for its scheduler's reasons.
         role("skiff:master", vec![rule("get", "core", "pods/scheduling")]),
@@ -86,7 +94,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
             ],
         ),
     ];
-    roles.push(gateway::cluster_role());
+    roles.extend([gateway::cluster_role(), mesh::cluster_role()]);
     roles.extend(nodes::roles());
     roles.extend(user_roles::roles());
     roles.extend(controllers::roles());
@@ -112,7 +120,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         bind("system:kube-dns", &[Account("kube-dns")]),
         bind("system:node", &[]),
     ];
-    bindings.push(gateway::binding());
+    bindings.extend([gateway::binding(), mesh::binding()]);
     bindings.extend(controller_accounts::bindings());
     (roles, bindings)
 }

@@ -109,5 +109,6 @@ fn table() -> Vec<(&'static str, RoleSpec, BindingSpec)> {
             ),
             bind("system:controller:token-cleaner", &[Account("token-cleaner")]),
         ),
+        ("kube-system", super::mesh::settings_role(), super::mesh::binding()),
     ]
 }

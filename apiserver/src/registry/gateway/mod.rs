@@ -46,7 +46,11 @@ pub(crate) async fn answer(
     info: &RequestInfo,
     options: &Options,
 ) -> Result<Response<Body>, ApiError> {
-    let view = View { registry: Arc::clone(registry), resource: registry.resolve(info).await? };
+    let view = View {
+        registry: Arc::clone(registry),
+        resource: registry.resolve(info).await?,
+        is_of_mesh: user.name == skiff_api::mesh::USER,
+    };
     let newest = registry.store.snapshot_latest().await?;
     if info.verb == "list" {
         return Ok(json_response(StatusCode::OK, view.list(&newest).to_string().into()));
@@ -61,14 +65,18 @@ pub(crate) async fn answer(
     Ok(json_response(StatusCode::OK, body))
 }
 
-/// One kind as the gateway sees it.
+/// One kind as the gateway or the mesh sees it.
 struct View {
     registry: Arc<Registry>,
     resource: &'static Resource,
+    is_of_mesh: bool,
 }
 
 impl View {
     fn named(&self, snapshot: &Snapshot) -> Named {
+        if self.is_of_mesh {
+            return self.registry.gateway_routes.of_mesh(snapshot);
+        }
         self.registry.gateway_routes.named(snapshot, self.resource.kind, self.resource.plural)
     }
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skiff_api::gateway::references::{SOURCES, Summary, named, settings};
-use skiff_api::gateway::{NAME, NAMESPACE};
+use skiff_api::gateway::{NAME, NAMESPACE, POLICY_GROUP};
+use skiff_api::mesh;
 use skiff_store::{Entry, Event, Snapshot};
 
 use crate::object_keys;
@@ -28,13 +29,33 @@ impl Routes {
         let own = snapshot.get(&object_keys::object("", "configmaps", NAMESPACE, NAME));
         let own = settings(&own.and_then(|entry| decode(&entry)).unwrap_or_default());
         let all = named(&Vec::from_iter(summaries.iter().map(Arc::as_ref).chain([&own])));
-        let entries = all.into_iter().filter(|object| object.kind == kind).map(|object| {
-            let key = object_keys::object("", plural, &object.namespace, &object.name);
-            let entry = snapshot.get(&key);
-            (key, entry)
-        });
-        entries.collect()
+        let all = all.into_iter().filter(|object| object.kind == kind);
+        all.map(|object| entry(snapshot, plural, &object.namespace, &object.name)).collect()
     }
+
+    /// The mesh's settings, and the ConfigMaps that TrafficPolicies name.
+    pub(super) fn of_mesh(&self, snapshot: &Snapshot) -> Named {
+        let policies = self.0.iter().zip(SOURCES).filter(|(_, of)| of.0 == POLICY_GROUP);
+        let policies = Vec::from_iter(policies.flat_map(|(source, _)| source.read(snapshot)));
+        named(&Vec::from_iter(policies.iter().map(Arc::as_ref)))
+            .into_iter()
+            .filter(|object| object.kind == "ConfigMap")
+            .map(|object| (&*object.namespace, &*object.name))
+            .chain([(mesh::NAMESPACE, mesh::NAME)])
+            .map(|(namespace, name)| entry(snapshot, "configmaps", namespace, name))
+            .collect()
+    }
+}
+
+fn entry(
+    snapshot: &Snapshot,
+    plural: &str,
+    namespace: &str,
+    name: &str,
+) -> (String, Option<Arc<Entry>>) {
+    let key = object_keys::object("", plural, namespace, name);
+    let entry = snapshot.get(&key);
+    (key, entry)
 }
 
 /// Whether an event changes a named object, the settings, or the references of a route.

@@ -11,7 +11,7 @@ mod load;
 mod peers;
 
 use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -20,7 +20,8 @@ use clap::Parser;
 use cluster::Cluster;
 use load::{Mode, Target};
 use peers::Setup;
-use skiff_bench::{process, report};
+use skiff_bench::process::{self, Process};
+use skiff_bench::report;
 use tokio_util::sync::CancellationToken;
 
 /// An address on the namespace's loopback interface. Endpoints must not be in 127.0.0.0/8.
@@ -59,9 +60,6 @@ struct Args {
     #[arg(long, default_value_t = 45)]
     turns: usize,
 }
-
-/// A process that is killed when it is dropped.
-struct Process(Child);
 
 /// A proxy under test.
 struct Proxy<'a> {
@@ -147,30 +145,4 @@ async fn churn(
     let resident = report::megabytes(process::resident(cluster.gateway.0.id())?);
     report::row("resident memory afterwards", &format!("{resident:.1} MB"), "40 MB");
     Ok(())
-}
-
-impl Process {
-    fn start(command: &mut Command) -> anyhow::Result<Self> {
-        command
-            .spawn()
-            .map(Self)
-            .with_context(|| format!("cannot start {:?}", command.get_program()))
-    }
-
-    /// Reads the scheduler's counters, since a turn lasts only a few clock ticks of CPU time.
-    fn cpu_micros(&self) -> anyhow::Result<f64> {
-        let mut nanos = 0.0;
-        for thread in std::fs::read_dir(format!("/proc/{}/task", self.0.id()))? {
-            let counters = std::fs::read_to_string(thread?.path().join("schedstat"))?;
-            nanos += counters.split(' ').next().unwrap_or_default().parse::<f64>()?;
-        }
-        Ok(nanos / 1e3)
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
+use skiff_bench::envoy::extension;
 
 use crate::{ADDRESS, Args, Process};
 
@@ -120,10 +121,6 @@ fn envoy(
     program: &Path,
     Setup { dir, routes, backend, logs }: Setup<'_>,
 ) -> anyhow::Result<Process> {
-    let extension = |name: &str, mut config: Value| {
-        config["@type"] = format!("type.googleapis.com/envoy.extensions.{name}").into();
-        json!({"name": name, "typed_config": config})
-    };
     let address = |port| json!({"socket_address": {"address": ADDRESS, "port_value": port}});
     let rules = json!([{"match": {"prefix": "/app"}, "route": {"cluster": "app"}}]);
     let host = |name: String| json!({"name": name, "domains": [name], "routes": rules});
@@ -162,10 +159,7 @@ fn envoy(
     let cluster =
         json!({"name": "app", "load_assignment": {"cluster_name": "app", "endpoints": endpoints}});
     let config = json!({"static_resources": {"listeners": listeners, "clusters": [cluster]}});
-    std::fs::write(dir.join("envoy.json"), config.to_string())?;
-    let flags = ["-c", "envoy.json", "--concurrency", "1", "--disable-hot-restart", "-l", "error"];
-    let flush = ["--file-flush-interval-msec", "100"];
-    Process::start(Command::new(program.canonicalize()?).args(flags).args(flush).current_dir(dir))
+    skiff_bench::envoy::start(program, dir, "envoy.json", &config)
 }
 
 /// Traefik adds the forwarding headers by itself, and has no request ID.

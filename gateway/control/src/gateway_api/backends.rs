@@ -6,14 +6,23 @@ use skiff_gateway::table::{Backend, Upstream};
 use super::gateway::Gateway;
 use super::route::Rules;
 use crate::json::Json as _;
-use crate::kind::Kind;
-use crate::references::{Problem, permitted};
+use crate::kind::{Key, Kind};
+use crate::references::{Problem, permitted, supported};
 use crate::translation::Scope;
 
-/// Collects the rules of one route for one Gateway.
+/// The origin of the connections to a route's backends.
+#[derive(Clone, Copy)]
+pub(crate) enum Caller<'a> {
+    Gateway(&'a Gateway),
+    /// A member of the mesh, with the resolver of a Service and port. It connects under its own
+    /// address and identity, so other namespaces need no ReferenceGrant to protect them.
+    Member(&'a dyn Fn(&Key, &Value) -> Result<Upstream, String>),
+}
+
+/// Collects the rules of one route for one caller.
 pub(super) struct Builder<'a> {
     pub(super) scope: Scope<'a>,
-    pub(super) gateway: &'a Gateway,
+    pub(super) caller: Caller<'a>,
     pub(super) rules: Rules,
 }
 
@@ -30,6 +39,15 @@ impl Builder<'_> {
     /// Resolves a reference, with the TLS settings of its BackendTLSPolicy.
     pub(super) fn upstream(&mut self, reference: &Value) -> Result<Upstream, String> {
         let Scope { key, reader, services, policies, .. } = self.scope;
+        let gateway = match self.caller {
+            Caller::Gateway(gateway) => gateway,
+            Caller::Member(resolve) => {
+                let service = supported(key, reference, &[Kind::Service], "InvalidKind")
+                    .map_err(|problem| self.unresolved(problem))?;
+                return resolve(&service, &reference["port"])
+                    .map_err(|error| self.unresolved(Problem::new("BackendNotFound", error)));
+            }
+        };
         let service = permitted(reader, key, reference, &[Kind::Service], "InvalidKind")
             .map_err(|problem| self.unresolved(problem))?;
         let protocol = if key.kind == Kind::UdpRoute { "UDP" } else { "TCP" };
@@ -41,7 +59,7 @@ impl Builder<'_> {
             let found = policies.backend_tls_of(reader, &service, &port);
             self.rules.tls_policies.extend(found.iter().map(|(key, _)| (*key).clone()));
             if let Some((name, policy)) = found.first() {
-                let client = self.gateway.client.clone().map_err(|problem| problem.message)?;
+                let client = gateway.client.clone().map_err(|problem| problem.message)?;
                 upstream.tls =
                     Some(policy.client(client).map_err(|error| format!("{name}: {error}"))?);
             }

@@ -4,10 +4,10 @@ pub(super) mod gateway;
 pub(super) mod listener;
 pub(super) mod route;
 
-mod backends;
+pub(super) mod backends;
 mod filters;
 mod join;
-mod rules;
+pub(super) mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 

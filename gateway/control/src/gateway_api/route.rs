@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use skiff_gateway::table::{Route, StreamRoute};
 
+use super::backends::Caller;
 use super::gateway::{Gateway, parent_of};
 use super::rules;
 use crate::json::Json as _;
@@ -30,18 +31,18 @@ pub(crate) struct Rules {
     pub(crate) unresolved: Option<Problem>,
     /// The problem of the first rule that is dropped or refuses its requests.
     pub(crate) invalid: Option<Problem>,
-    pub(super) http: Vec<Arc<Route>>,
+    pub(crate) http: Vec<Arc<Route>>,
     /// Refusals in place of dropped rules without guards, for hosts that namespaces share.
     pub(super) dropped: Vec<Arc<Route>>,
     pub(super) has_valid_rule: bool,
     pub(super) has_foreign_backend: bool,
-    pub(super) stream: Option<Arc<StreamRoute>>,
+    pub(crate) stream: Option<Arc<StreamRoute>>,
     pub(super) tls_policies: Vec<Key>,
 }
 
 impl Rules {
     /// The problem of a route without a valid rule. It is not accepted, but keeps its hosts.
-    pub(super) fn refusal(&self) -> Option<&Problem> {
+    pub(crate) fn refusal(&self) -> Option<&Problem> {
         self.invalid.as_ref().filter(|_| !self.has_valid_rule)
     }
 }
@@ -61,9 +62,10 @@ pub(super) fn plan(scope: Scope<'_>, gateways: &Memos<Gateway>, route: &Value) -
         let Some(key) = key else { continue };
         let Some(gateway) = gateways.read(scope.reader, &key) else { continue };
         let earlier = || parents.iter().filter(|parent| parent.gateway == key);
-        let rules = earlier()
-            .next()
-            .map_or_else(|| Arc::new(rules::plan(scope, gateway, spec)), |same| same.rules.clone());
+        let rules = earlier().next().map_or_else(
+            || Arc::new(rules::plan(scope, Caller::Gateway(gateway), spec)),
+            |same| same.rules.clone(),
+        );
         let select = |takes: &dyn Fn(&[Kind]) -> bool| {
             attach(scope, gateway, &owner, reference, spec["hostnames"].texts(), takes)
         };

@@ -11,9 +11,8 @@ use skiff_gateway::table::{
     ValueMatch,
 };
 
-use super::backends::Builder;
+use super::backends::{Builder, Caller};
 use super::filters::parse;
-use super::gateway::Gateway;
 use super::route::Rules;
 use crate::json::Json as _;
 use crate::kind::Kind;
@@ -21,8 +20,8 @@ use crate::translation::Scope;
 
 const REGEX: &str = "RegularExpression";
 
-pub(super) fn plan(scope: Scope<'_>, gateway: &Gateway, spec: &Value) -> Rules {
-    let mut builder = Builder { scope, gateway, rules: Rules::default() };
+pub(crate) fn plan(scope: Scope<'_>, caller: Caller<'_>, spec: &Value) -> Rules {
+    let mut builder = Builder { scope, caller, rules: Rules::default() };
     let rules = spec["rules"].list().iter();
     let mut references = rules.clone().flat_map(|rule| rule["backendRefs"].list());
     builder.rules.has_foreign_backend =

@@ -125,7 +125,7 @@ impl Rights {
 }
 
 /// The Service in a name such as `db.shop.svc.cluster.local`.
-fn named_service(address: &Address) -> Option<Key> {
+pub(crate) fn named_service(address: &Address) -> Option<Key> {
     let Address::Name(host, _) = address else { return None };
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     let (name, namespace) =

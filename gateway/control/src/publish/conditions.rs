@@ -6,7 +6,7 @@ use skiff_api::conditions;
 use crate::json::Json as _;
 use crate::references::Problem;
 
-pub(super) struct Condition {
+pub(crate) struct Condition {
     name: &'static str,
     holds: bool,
     reason: &'static str,
@@ -39,9 +39,9 @@ impl Condition {
 
 /// The generation and time of one status.
 #[derive(Clone, Copy)]
-pub(super) struct Conditions<'a> {
-    pub(super) generation: &'a Value,
-    pub(super) now: &'a str,
+pub(crate) struct Conditions<'a> {
+    pub(crate) generation: &'a Value,
+    pub(crate) now: &'a str,
 }
 
 impl Conditions<'_> {

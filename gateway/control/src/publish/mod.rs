@@ -5,9 +5,9 @@
 //! lease has to be renewed.
 
 pub(super) mod address;
-mod conditions;
+pub(super) mod conditions;
 mod gateway;
-mod route;
+pub(super) mod route;
 
 use std::net::IpAddr;
 
@@ -23,7 +23,7 @@ use self::conditions::Conditions;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::model::{HostPorts, Model};
-use crate::objects::Objects;
+use crate::objects::{Object, Objects};
 use crate::references::Problem;
 use crate::translation::Frontend;
 
@@ -102,7 +102,15 @@ impl View<'_> {
             Kind::Gateway => self.gateway_status(key, &observed, conditions, &mut warnings),
             Kind::ListenerSet => self.listener_set_status(key, &object, &observed, conditions),
             Kind::BackendTlsPolicy => self.backend_tls_status(key, &observed, conditions),
-            Kind::TrafficPolicy => self.traffic_status(key, &observed, conditions),
+            Kind::TrafficPolicy => {
+                let plan = self
+                    .model
+                    .policies
+                    .traffic
+                    .get(key)
+                    .filter(|plan| !route::is_of_mesh(self.objects, plan));
+                plan.map(|plan| route::traffic_status(self.objects, plan, &observed, conditions))
+            }
             Kind::ConfigMap => {
                 let all = self.objects.settings.warnings.iter().cloned();
                 warnings.extend(all.map(|(reason, message)| Problem::new(reason, message)));
@@ -110,13 +118,8 @@ impl View<'_> {
             }
             _ => self.route_status(key, &object, &observed, conditions),
         };
-        if let Some(status) = desired.filter(|desired| differs(&observed, desired)) {
-            let patch = json!({"metadata": {"resourceVersion": stored.revision}, "status": status});
-            writes.push(Write::Status(key.clone(), patch));
-        }
-        writes.extend(
-            warnings.iter().take(MAX_EVENTS).map(|warning| self.event(key, &object, warning)),
-        );
+        writes.extend(status_write(key, stored, desired));
+        writes.extend(events(NAME, key, &object, &warnings, &self.now));
         writes
     }
 
@@ -140,8 +143,24 @@ impl View<'_> {
         let entries: Value = addresses.iter().map(|ip| json!({"ip": ip})).collect();
         reach.pending.is_none().then(|| json!({"loadBalancer": {"ingress": entries}}))
     }
+}
 
-    fn event(&self, key: &Key, object: &Value, warning: &Problem) -> Write {
+/// The write of a status, unless the object has it.
+pub(super) fn status_write(key: &Key, stored: &Object, desired: Option<Value>) -> Option<Write> {
+    let status = desired.filter(|desired| differs(&stored.status(), desired))?;
+    let patch = json!({"metadata": {"resourceVersion": stored.revision}, "status": status});
+    Some(Write::Status(key.clone(), patch))
+}
+
+/// One Event for each warning about an object.
+pub(super) fn events(
+    component: &'static str,
+    key: &Key,
+    object: &Value,
+    warnings: &[Problem],
+    now: &str,
+) -> Vec<Write> {
+    let event = |warning: &Problem| {
         let hash = short_hash(&format!("{}{}", object["metadata"], warning.message));
         let regarding = ObjectReference {
             api_version: Some(key.kind.api_version()),
@@ -153,9 +172,10 @@ impl View<'_> {
         };
         let (reason, message) = (warning.reason.into(), format!("{:.1000}", warning.message));
         let event =
-            Event { component: NAME, regarding, severity: Warning, reason, message, action: None };
-        Write::Event(event.unique(&hash, self.now.parse().unwrap_or_default()))
-    }
+            Event { component, regarding, severity: Warning, reason, message, action: None };
+        Write::Event(event.unique(&hash, now.parse().unwrap_or_default()))
+    };
+    warnings.iter().take(MAX_EVENTS).map(event).collect()
 }
 
 /// Whether a field of `desired` has another value. An empty list equals a missing one.

@@ -5,9 +5,11 @@ use skiff_api::gateway::{CONTROLLER, GROUP};
 
 use super::View;
 use super::conditions::{Condition, Conditions};
+use crate::gateway_api::route::Rules;
 use crate::json::Json as _;
 use crate::kind::Key;
-use crate::policies::has_section;
+use crate::objects::Objects;
+use crate::policies::{Traffic, has_section};
 use crate::references::Problem;
 
 /// The API's limit of ancestors in a policy's status.
@@ -22,16 +24,11 @@ impl View<'_> {
         conditions: Conditions<'_>,
     ) -> Option<Value> {
         let desired = self.model.gateway_api.routes.get(key)?.iter().map(|parent| {
-            let mut list = vec![
-                Condition::unless("Accepted", parent.refused.as_ref()),
-                Condition::unless("ResolvedRefs", parent.rules.unresolved.as_ref()),
-            ];
-            let invalid = parent.rules.invalid.as_ref().filter(|_| parent.refused.is_none());
-            list.extend(invalid.map(|problem| Condition::because("PartiallyInvalid", problem)));
+            let list = route_conditions(parent.refused.as_ref(), &parent.rules);
             (route["spec"]["parentRefs"][parent.index].clone(), list)
         });
         Some(
-            json!({"parents": merge_entries(&observed["parents"], "parentRef", desired.collect(), conditions)}),
+            json!({"parents": merge_entries(CONTROLLER, &observed["parents"], "parentRef", desired.collect(), conditions)}),
         )
     }
 
@@ -49,61 +46,92 @@ impl View<'_> {
             ];
             (json!({"group": GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name}), list)
         });
-        let mut ancestors =
-            merge_entries(&observed["ancestors"], "ancestorRef", desired.collect(), conditions);
+        let mut ancestors = merge_entries(
+            CONTROLLER,
+            &observed["ancestors"],
+            "ancestorRef",
+            desired.collect(),
+            conditions,
+        );
         ancestors.truncate(MAX_ANCESTORS);
         Some(json!({"ancestors": ancestors}))
     }
-
-    pub(super) fn traffic_status(
-        &self,
-        key: &Key,
-        observed: &Value,
-        conditions: Conditions<'_>,
-    ) -> Option<Value> {
-        let plan = self.model.policies.traffic.get(key)?;
-        let missing = plan.targets.iter().find_map(|(target, section)| {
-            let Some(object) = self.objects.get(target) else {
-                return Some(format!("{target} does not exist"));
-            };
-            let object = object.value();
-            let named =
-                object["spec"]["listeners"].list().iter().find(|it| it["name"].text() == section);
-            if let Some(protocol @ ("TCP" | "TLS" | "UDP")) = named.map(|it| it["protocol"].text())
-                && (plan.guards_requests || !plan.lists_addresses)
-            {
-                return Some(format!(
-                    "only allow and deny apply to the {protocol} listener {section} of {target}"
-                ));
-            }
-            let effect = if plan.is_guard {
-                "; all of it is guarded until you correct sectionName"
-            } else {
-                ""
-            };
-            (!has_section(&object, section))
-                .then(|| format!("{target} has no listener or rule {section}{effect}"))
-        });
-        let invalid = plan.policy.invalid.as_ref().map(|error| Problem::new("Invalid", error));
-        let problem = invalid.or(missing.map(|message| Problem::new("TargetNotFound", message)));
-        Some(
-            json!({"conditions": conditions.merge(observed, vec![Condition::unless("Accepted", problem.as_ref())])}),
-        )
-    }
 }
 
-/// Replaces Skiff's entries in a list that controllers share. The order stays, or two
+/// The conditions of a route under one parent.
+pub(crate) fn route_conditions(refused: Option<&Problem>, rules: &Rules) -> Vec<Condition> {
+    let mut list = vec![
+        Condition::unless("Accepted", refused),
+        Condition::unless("ResolvedRefs", rules.unresolved.as_ref()),
+    ];
+    let invalid = rules.invalid.as_ref().filter(|_| refused.is_none());
+    list.extend(invalid.map(|problem| Condition::because("PartiallyInvalid", problem)));
+    list
+}
+
+/// Whether a policy's status is the mesh's to write. Only the gateway reads Secrets, so the two
+/// may disagree, and would overwrite each other forever.
+pub(crate) fn is_of_mesh(objects: &Objects, plan: &Traffic) -> bool {
+    let has_only_services = |route: Value| {
+        let parents = route["spec"]["parentRefs"].list();
+        !parents.is_empty() && parents.iter().all(|parent| parent["kind"] == "Service")
+    };
+    let mut targets = plan.targets.iter().map(|(key, _)| objects.get(key));
+    plan.mesh.is_some()
+        || (targets.len() > 0
+            && targets.all(|it| it.is_some_and(|route| has_only_services(route.value()))))
+}
+
+pub(crate) fn traffic_status(
+    objects: &Objects,
+    plan: &Traffic,
+    observed: &Value,
+    conditions: Conditions<'_>,
+) -> Value {
+    let problem = match &plan.mesh {
+        Some(attachment) => attachment.problem.clone(),
+        None => traffic_problem(objects, plan),
+    };
+    json!({"conditions": conditions.merge(observed, vec![Condition::unless("Accepted", problem.as_ref())])})
+}
+
+fn traffic_problem(objects: &Objects, plan: &Traffic) -> Option<Problem> {
+    let missing = plan.targets.iter().find_map(|(target, section)| {
+        let Some(object) = objects.get(target) else {
+            return Some(format!("{target} does not exist"));
+        };
+        let object = object.value();
+        let named =
+            object["spec"]["listeners"].list().iter().find(|it| it["name"].text() == section);
+        if let Some(protocol @ ("TCP" | "TLS" | "UDP")) = named.map(|it| it["protocol"].text())
+            && (plan.guards_requests || !plan.lists_addresses)
+        {
+            return Some(format!(
+                "only allow and deny apply to the {protocol} listener {section} of {target}"
+            ));
+        }
+        let effect =
+            if plan.is_guard { "; all of it is guarded until you correct sectionName" } else { "" };
+        (!has_section(&object, section))
+            .then(|| format!("{target} has no listener or rule {section}{effect}"))
+    });
+    let invalid = plan.policy.invalid.as_ref().map(|error| Problem::new("Invalid", error));
+    invalid.or(missing.map(|message| Problem::new("TargetNotFound", message)))
+}
+
+/// Replaces one controller's entries in a list that controllers share. The order stays, or two
 /// controllers would take turns at changing it.
-fn merge_entries(
+pub(crate) fn merge_entries(
+    controller: &str,
     observed: &Value,
     field: &str,
     mut desired: Vec<(Value, Vec<Condition>)>,
     conditions: Conditions<'_>,
 ) -> Vec<Value> {
-    let entry = |old: &Value, (reference, list): (Value, Vec<Condition>)| json!({field: reference, "controllerName": CONTROLLER, "conditions": conditions.merge(old, list)});
+    let entry = |old: &Value, (reference, list): (Value, Vec<Condition>)| json!({field: reference, "controllerName": controller, "conditions": conditions.merge(old, list)});
     let mut entries = Vec::new();
     for old in observed.list() {
-        if old["controllerName"] != CONTROLLER {
+        if old["controllerName"] != controller {
             entries.push(old.clone());
         } else if let Some(index) =
             desired.iter().position(|(reference, _)| *reference == old[field])

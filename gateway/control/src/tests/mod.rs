@@ -28,6 +28,14 @@ pub(crate) fn key(kind: Kind, path: &str) -> Key {
     Key::new(kind, namespace, name)
 }
 
+pub(crate) fn named_object(path: &str, yaml: &str) -> Value {
+    let (namespace, name) = path.split_once('/').unwrap();
+    let mut object: Value = skiff_yaml::read(yaml).unwrap();
+    object["metadata"]["namespace"] = json!(namespace);
+    object["metadata"]["name"] = json!(name);
+    object
+}
+
 impl Cluster {
     /// Has a ready pod, the Gateway `a/gw` and the Services `a/web` and `b/web`.
     pub(crate) fn new() -> Self {
@@ -47,10 +55,7 @@ impl Cluster {
 
     /// Writes an object, and returns the objects that were translated again.
     pub(crate) fn put(&mut self, kind: Kind, path: &str, yaml: &str) -> Vec<Key> {
-        let mut object: Value = skiff_yaml::read(yaml).unwrap();
-        object["metadata"]["namespace"] = json!(key(kind, path).namespace);
-        object["metadata"]["name"] = json!(key(kind, path).name);
-        self.event(kind, Change::Put(object))
+        self.event(kind, Change::Put(named_object(path, yaml)))
     }
 
     pub(crate) fn event(&mut self, kind: Kind, event: Change<Value, Key>) -> Vec<Key> {

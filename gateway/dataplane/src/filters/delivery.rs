@@ -1,10 +1,11 @@
 //! Gathers the settings for a request's way to its backend from its route and policies.
 
+use std::time::Duration;
+
 use super::Policies;
-use crate::message::digest;
 use crate::request::Request;
-use crate::table::traffic::{Balance, Traffic};
-use crate::table::{Route, Upstream};
+use crate::table::traffic::Traffic;
+use crate::table::{Route, Timeouts, Upstream};
 use crate::upstream::balance::{self, Algorithm, Choice};
 use crate::upstream::retry::{Budget, Rules};
 use crate::upstream::{Buffering, Call};
@@ -22,16 +23,10 @@ pub(crate) fn call<'a>(
     upstream: &'a Upstream,
     request: &'a Request,
 ) -> Call<'a> {
+    let balance = setting(policies, |of| of.delivery.balance.as_ref());
     let choice = Choice {
         session: balance::session(route, &request.head.headers),
-        algorithm: match setting(policies, |of| of.delivery.balance.as_ref()) {
-            None | Some(Balance::RoundRobin) => Algorithm::RoundRobin,
-            Some(Balance::LeastRequest) => Algorithm::LeastRequest,
-            Some(Balance::Hash(key, subset)) => Algorithm::Hash {
-                key: digest(request.render(key).as_bytes()) as u64,
-                subset: *subset,
-            },
-        },
+        algorithm: Algorithm::of(balance, &|key| request.render(key)),
         ejection: setting(policies, |of| of.delivery.ejection.as_ref()),
     };
     let rules = Rules {
@@ -41,7 +36,14 @@ pub(crate) fn call<'a>(
             .map(|&percent| Budget { percent, debt: &upstream.endpoints.retry_debt }),
         wait: setting(policies, |of| of.wait_for_backend.as_ref()).copied(),
     };
+    let limit = |own: Option<Duration>, field| own.or_else(|| setting(policies, field).copied());
+    let timeouts = Timeouts {
+        request: limit(route.timeouts.request, |of| of.delivery.timeout.as_ref()),
+        connect: limit(route.timeouts.connect, |of| of.delivery.connect_timeout.as_ref()),
+        ..route.timeouts
+    };
     Call {
+        pool: setting(policies, |of| of.delivery.pool.as_ref()),
         choice,
         rules,
         buffering: match setting(policies, |of| of.delivery.buffers_requests.as_ref()) {
@@ -53,7 +55,7 @@ pub(crate) fn call<'a>(
         dialler: &request.dialler,
         interim: request.interim.as_deref(),
         passes_resets: request.head.version == http::Version::HTTP_2,
-        ..Call::new(upstream, &request.head, &route.timeouts)
+        ..Call::new(upstream, &request.head, &timeouts)
     }
 }
 

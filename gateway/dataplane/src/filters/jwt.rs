@@ -49,7 +49,7 @@ impl Jwt {
         let token = token.ok_or_else(|| refuse("no bearer token"))?;
         let claims = match &self.keys {
             Keys::Fixed(keys) => jwt_keys::verify(keys, token),
-            Keys::Url(source) => key_sets.verify(source, token).await?,
+            Keys::Url(source) => key_sets.verify(source, &request.dialler, token).await?,
         };
         let claims = claims.ok_or_else(|| refuse("no key verifies the token"))?;
         self.validate(&claims, jiff::Timestamp::now().as_second() as f64).map_err(refuse)?;
@@ -113,12 +113,13 @@ fn has_any(claim: &Value, wanted: &[String]) -> bool {
 }
 
 impl KeySets {
-    async fn verify(&self, source: &KeySource, token: &str) -> Result<Option<Value>, Refusal> {
+    async fn verify(&self, source: &KeySource, dialler: &Dialler, token: &str) -> Result<Option<Value>, Refusal> {
         let fence_id = source.upstream.endpoints.fence().map_or(0, |fence| fence.id());
         let set = self.0.lock().entry(source.id ^ fence_id).or_default().clone();
         let known = set.current().ok();
         let claims = known.as_ref().and_then(|keys| jwt_keys::verify(keys, token));
-        set.refresh(source, if claims.is_some() { REFRESH_PERIOD } else { MIN_REFRESH_PERIOD });
+        let period = if claims.is_some() { REFRESH_PERIOD } else { MIN_REFRESH_PERIOD };
+set.refresh(source, dialler, period);
         if claims.is_some() {
             return Ok(claims);
         }
@@ -141,13 +142,13 @@ impl KeySet {
     }
 
     /// Downloads in a task of its own, which a departing client cannot cancel.
-    fn refresh(self: &Arc<Self>, source: &KeySource, period: Duration) {
+    fn refresh(self: &Arc<Self>, source: &KeySource, dialler: &Dialler, period: Duration) {
         let Ok(mut attempted) = self.attempted.clone().try_lock_owned() else { return };
         if attempted.is_none_or(|time| time.elapsed() >= period) {
-            let (set, source) = (self.clone(), source.clone());
+            let (set, source, dialler) = (self.clone(), source.clone(), dialler.clone());
             let name = || "a download of JWT keys".to_owned();
             tokio::spawn(guard(Work::Connection, name, async move {
-                let keys = download(&source).await.inspect_err(|error| {
+                let keys = download(&source, &dialler).await.inspect_err(|error| {
                     tracing::warn!(url = source.url, error, "cannot get JWT keys")
                 });
                 let keys = keys.or_else(|cause| set.current().map_err(|_| cause));
@@ -158,11 +159,11 @@ impl KeySet {
     }
 }
 
-async fn download(KeySource { upstream, target, .. }: &KeySource) -> Result<Arc<[Key]>, String> {
+async fn download(KeySource { upstream, target, .. }: &KeySource, dialler: &Dialler) -> Result<Arc<[Key]>, String> {
     let head = upstream::get(upstream, target).map_err(|err| err.reason)?;
     let response = upstream::fetch(
         upstream,
-        Dialler::PROCESS,
+        dialler,
         &head,
         Default::default(),
         Duration::from_secs(5),

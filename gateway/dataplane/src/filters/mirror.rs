@@ -28,7 +28,11 @@ pub(crate) fn tee(
         if let Filter::Mirror(upstream, fraction) = filter
             && rand::random::<f64>() < *fraction
         {
-            body = body.tee(sender(request, upstream.clone(), request.head.clone()));
+            let mut head = request.head.clone();
+            if route.policies.iter().flat_map(|it| &it.traffic).any(|it| it.delivery.shadows_host) {
+                shadow_host(&mut head);
+            }
+            body = body.tee(sender(request, upstream.clone(), head));
         }
     }
     let mirror = route.edits().find_map(|edits| edits.mirror.as_ref());
@@ -46,6 +50,14 @@ pub(crate) fn tee(
         return body;
     }
     body.tee(sender(request, mirror.upstream.clone(), head))
+}
+
+/// Turns `web:80` into `web-shadow:80`.
+fn shadow_host(head: &mut Parts) {
+    if let Some(host) = message::text(&head.headers, HOST).filter(|host| !host.starts_with('[')) {
+        let (name, port) = host.split_at(host.find(':').unwrap_or(host.len()));
+        head.headers.insert(HOST, message::value(format!("{name}-shadow{port}")));
+    }
 }
 
 fn sender(request: &Request, upstream: Upstream, mut head: Parts) -> Box<dyn FnOnce(Bytes) + Send> {

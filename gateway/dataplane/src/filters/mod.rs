@@ -4,6 +4,7 @@
 //! one state for the process, by name, so that a new table resets none of them.
 
 mod authentication;
+pub(crate) mod authorization;
 mod basic_auth;
 mod breaker;
 pub(crate) mod cache;
@@ -14,6 +15,7 @@ pub(crate) mod delivery;
 pub(crate) mod edit;
 pub(crate) mod error_page;
 pub(crate) mod external_auth;
+pub(crate) mod fault;
 pub(crate) mod grpc_web;
 mod jwt;
 pub(crate) mod mirror;
@@ -35,8 +37,8 @@ use tokio::sync::mpsc;
 use crate::message::{Refusal, digest};
 use crate::peers::Peers;
 use crate::request::Request;
-use crate::table::traffic::{CircuitBreaker, Traffic};
-use crate::table::{Policy, RateLimit, Variable};
+use crate::table::traffic::{Attribute, CircuitBreaker, Guards, Traffic};
+use crate::table::{Policy, RateLimit, Upstream, Variable};
 
 #[derive(Default)]
 pub(crate) struct State {
@@ -56,6 +58,8 @@ pub(crate) struct State {
 #[derive(Clone, Copy)]
 pub(crate) struct Policies<'a> {
     pub(crate) gateway: &'a [Arc<Policy>],
+    /// Those of the chosen upstream.
+    backend: &'a [Arc<Policy>],
     pub(crate) route: &'a [Arc<Policy>],
 }
 
@@ -68,6 +72,28 @@ pub(crate) struct Grant {
     quota: Option<rate_limit::Verdict>,
     /// Cookies of authentication services; `true` leaves one out of an error response.
     cookies: Vec<(HeaderValue, bool)>,
+}
+
+/// Applies authorization, and the address lists, limits and authentication of all policies.
+pub(crate) async fn guard(
+    state: &State,
+    policies: Policies<'_>,
+    request: &mut Request,
+    grant: &mut Grant,
+) -> Result<(), Refusal> {
+    // Rules go first if they can, so that refused clients use up no limits.
+    let guards = Guards(policies.gateway);
+    let needs_token = guards.uses(Attribute::needs_token);
+    if !needs_token {
+        authorization::check(guards, request)?;
+    }
+    for policy in policies.iter() {
+        policy.check_client(request.client)?;
+        if policy.counts_or_authenticates() {
+            Box::pin(admit(state, policy, request, grant)).await?;
+        }
+    }
+    if needs_token { authorization::check(guards, request) } else { Ok(()) }
 }
 
 /// Applies a policy's limits and authentication.
@@ -151,6 +177,9 @@ impl Policy {
             (has(|traffic| traffic.delivery.failover.is_some()), "failover"),
             (has(|traffic| traffic.delivery.buffers_requests == Some(true)), "request buffering"),
             (has(|traffic| traffic.retry.is_some()), "retries"),
+            (has(|traffic| traffic.delivery.timeout.is_some()), "time-out"),
+            (has(|traffic| traffic.delivery.pool.is_some()), "connection pool"),
+            (has(|traffic| traffic.fault.is_some()), "fault injection"),
             (has(|traffic| traffic.wait_for_backend.is_some()), "wait for a backend"),
         ];
         settings
@@ -173,8 +202,19 @@ impl Policy {
 }
 
 impl<'a> Policies<'a> {
+    pub(crate) fn new(gateway: &'a [Arc<Policy>], route: &'a [Arc<Policy>]) -> Self {
+        Self { gateway, backend: &[], route }
+    }
+
+    /// Adds the policies that apply only on the way to this upstream.
+    pub(crate) fn towards(self, upstream: &Upstream) -> Self {
+        let mut wrapped = self.traffic().filter_map(|traffic| traffic.of_upstream.as_ref());
+        let own = wrapped.find(|(name, _)| *name == upstream.name);
+        own.map_or(self, |(_, backend)| Self { backend, ..self })
+    }
+
     pub(crate) fn iter(self) -> impl DoubleEndedIterator<Item = &'a Arc<Policy>> {
-        self.gateway.iter().chain(self.route)
+        self.gateway.iter().chain(self.backend).chain(self.route)
     }
 
     pub(crate) fn traffic(self) -> impl DoubleEndedIterator<Item = &'a Traffic> {
@@ -188,6 +228,7 @@ impl<'a> Policies<'a> {
     ) -> Option<(&'a Policy, &'a T)> {
         self.route
             .iter()
+            .chain(self.backend)
             .chain(self.gateway)
             .find_map(|policy| Some((&**policy, setting(policy.traffic.as_ref()?)?)))
     }

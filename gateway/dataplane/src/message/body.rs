@@ -115,12 +115,22 @@ impl Body {
 
     /// Streams the body unchanged, and calls `done` with a copy if it completes and fits in memory.
     pub(crate) fn tee(self, done: Box<dyn FnOnce(Bytes) + Send>) -> Self {
+        self.tee_up_to(usize::MAX, done)
+    }
+
+    /// As [`Self::tee`], but gives up on a stream that exceeds `max_bytes`.
+    pub(crate) fn tee_up_to(self, max_bytes: usize, done: Box<dyn FnOnce(Bytes) + Send>) -> Self {
         if let Self::Full(bytes) = &self {
             // A clone would keep a connection's whole read buffer alive.
             done(Bytes::copy_from_slice(bytes));
             return self;
         }
-        Self::Stream(Box::pin(Tee { body: self, buffer: Buffer::default(), done: Some(done) }))
+        Self::Stream(Box::pin(Tee {
+            body: self,
+            buffer: Buffer::default(),
+            max_bytes,
+            done: Some(done),
+        }))
     }
 }
 
@@ -241,6 +251,7 @@ impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> HttpBody for Lim
 struct Tee {
     body: Body,
     buffer: Buffer,
+    max_bytes: usize,
     done: Option<Box<dyn FnOnce(Bytes) + Send>>,
 }
 
@@ -257,7 +268,7 @@ impl HttpBody for Tee {
             Some(Err(_)) => false,
             None => true,
         };
-        if !copied {
+        if !copied || this.buffer.as_ref().len() > this.max_bytes {
             this.buffer = Buffer::default();
         } else if frame.is_none()
             || this.body.is_end_stream()

@@ -5,6 +5,7 @@ pub(crate) mod buffer;
 pub(crate) mod headers;
 pub(crate) mod http2;
 mod interim;
+pub(crate) mod path;
 pub(crate) mod raw_target;
 mod refusal;
 pub(crate) mod xml;
@@ -19,6 +20,8 @@ use sha2::{Digest, Sha256};
 
 /// Limits the head of a request.
 pub(crate) const MAX_HEAD_BYTES: usize = 64 << 10;
+
+pub(crate) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// Returns the first value of a header.
 pub(crate) fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
@@ -102,6 +105,17 @@ pub(crate) fn json_text(value: &serde_json::Value) -> String {
 /// Returns half of a SHA-256 hash.
 pub(crate) fn digest(bytes: &[u8]) -> u128 {
     Sha256::digest(bytes)[..16].iter().fold(0, |digest, &byte| digest << 8 | u128::from(byte))
+}
+
+/// Returns the HTTP status for a gRPC code that reports trouble of the server.
+pub(crate) fn grpc_failure(code: u16) -> Option<http::StatusCode> {
+    match code {
+        2 | 13 | 15 => Some(http::StatusCode::INTERNAL_SERVER_ERROR), // UNKNOWN, INTERNAL, DATA_LOSS
+        4 => Some(http::StatusCode::GATEWAY_TIMEOUT),                 // DEADLINE_EXCEEDED
+        8 => Some(http::StatusCode::TOO_MANY_REQUESTS),               // RESOURCE_EXHAUSTED
+        14 => Some(http::StatusCode::SERVICE_UNAVAILABLE),            // UNAVAILABLE
+        _ => None,
+    }
 }
 
 fn split(headers: &HeaderMap, name: HeaderName, separator: u8) -> impl Iterator<Item = &str> {

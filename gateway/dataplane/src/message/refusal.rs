@@ -73,7 +73,9 @@ impl Refusal {
         };
         let mut response = Response::new(Body::empty());
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        response.headers_mut().insert("grpc-status", code.into());
+        let given = self.headers.iter().find(|(name, _)| name == message::GRPC_STATUS);
+        let code = given.map_or(code.into(), |(_, code)| code.clone());
+        response.headers_mut().insert(message::GRPC_STATUS, code);
         response.headers_mut().insert("grpc-message", message::value(self.status.to_string()));
         response
     }

@@ -1,7 +1,6 @@
 //! A request's validated head, its route, and its template variables.
 
 pub(crate) mod certificate;
-mod path;
 mod peer;
 mod remembered;
 mod routing;
@@ -20,7 +19,7 @@ pub(crate) use remembered::Remembered;
 use serde_json::Value;
 pub(crate) use variables::Variables;
 
-use crate::message::{self, Interim, Refusal, headers};
+use crate::message::{self, Interim, Refusal, headers, path};
 use crate::table::Dialler;
 
 const MAX_TARGET_BYTES: usize = 16 << 10;

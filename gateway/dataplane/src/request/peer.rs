@@ -4,6 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use rustls_pki_types::CertificateDer;
 
+use crate::table::traffic::Caller;
+
 /// The facts about a connection that all its requests share. No HTTP header changes them.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -19,11 +21,19 @@ pub struct Peer {
     /// The client's chain, leaf first. The client has the leaf's key, but a listener with
     /// optional validation has not checked the issuer.
     pub certificates: Vec<CertificateDer<'static>>,
+    /// The SPIFFE id in the client's verified certificate of the mesh.
+    pub identity: Option<std::sync::Arc<str>>,
 }
 
 impl Peer {
-    pub(crate) fn new(address: IpAddr) -> Self {
+    pub(crate) fn caller(&self) -> Caller<'_> {
+        let identity = self.identity.as_deref();
+        Caller { identity, address: self.address, destination: self.destination }
+    }
+
+    /// Describes a connection without TLS.
+    pub fn new(address: IpAddr) -> Self {
         let (server_name, certificates) = Default::default();
-        Self { address, destination: None, tls: false, server_name, certificates }
+        Self { address, destination: None, tls: false, server_name, certificates, identity: None }
     }
 }

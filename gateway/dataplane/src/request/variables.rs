@@ -83,6 +83,7 @@ impl Request {
             (Name::Common(variable), _) => read(self, variable),
             (Name::OfSnippet(name), Some(run)) => run.variables.value(self, name, None),
             (Name::OfSnippet(_), None) => String::new(),
+            (Name::Identity, _) => self.peer.identity.as_deref().unwrap_or_default().to_owned(),
         }
     }
 

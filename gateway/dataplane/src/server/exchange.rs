@@ -24,6 +24,7 @@ use crate::request::Request;
 use crate::table::{Listener, Match, Port, Protocol, Route, Source};
 use crate::telemetry::access_log::Entry;
 use crate::telemetry::consumers::Naming;
+use crate::telemetry::observer::{Notes, Outcome, Way};
 use crate::upstream::balance::Chosen;
 
 /// The record of a request. Dropping it updates the metrics and writes the access log.
@@ -40,6 +41,7 @@ pub(super) struct Exchange {
     pub(super) sent_bytes: u64,
     pub(super) upgrade: Option<Box<Upgrade>>,
     started: Instant,
+    notes: Option<Notes>,
     pub(super) grant: Grant,
     busy: Busy,
 }
@@ -58,7 +60,7 @@ const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
 
 pub(super) async fn serve(
     busy: Busy,
-    head: Parts,
+    mut head: Parts,
     body: Body,
     interim: Option<Arc<Interim>>,
 ) -> Response<Reply> {
@@ -72,6 +74,7 @@ pub(super) async fn serve(
     let (grpc, version) = (message::is_grpc(&head.headers), head.version);
     let mut exchange = Box::new(Exchange {
         method: head.method.clone(),
+        notes: connection.observer().map(|observer| Notes::begin(observer, &mut head)),
         request: Request::of_peer(head, connection.peer.clone(), port.number),
         route: None,
         endpoint: None,
@@ -181,6 +184,9 @@ impl Exchange {
         if let Some(compressor) = &self.compressor {
             compressor.apply(&mut response);
         }
+        if let Some(notes) = &mut self.notes {
+            notes.head(response.headers(), self.started.elapsed());
+        }
         response
     }
 }
@@ -257,9 +263,18 @@ impl Drop for Exchange {
     fn drop(&mut self) {
         let (shared, elapsed) = (&self.busy.connection.shared, self.started.elapsed());
         let consumer = self.naming.consumer(&self.request);
-        match &self.route {
-            Some(route) => shared.metrics.record_route(route, consumer, self.status, elapsed),
-            None => shared.metrics.record(&Source::default(), self.status, elapsed),
+        match (self.busy.connection.observer().zip(self.notes.take()), &self.route) {
+            (Some((observer, notes)), route) => {
+                let route = route.as_ref().map(|route| &route.source);
+                let endpoint = self.endpoint.as_ref().map(|endpoint| &endpoint.address);
+                let (status, sent_bytes) = (self.status, self.sent_bytes);
+                observer.request(
+                    Way { peer: &self.request.peer, route, endpoint },
+                    Outcome { status, reason: self.reason.as_deref(), elapsed, sent_bytes, notes },
+                );
+            }
+            (_, Some(route)) => shared.metrics.record_route(route, consumer, self.status, elapsed),
+            (_, None) => shared.metrics.record(&Source::default(), self.status, elapsed),
         }
         if let Some(log) = &shared.access_log {
             let connection = &self.busy.connection;
@@ -290,6 +305,9 @@ impl http_body::Body for Reply {
             exchange.busy.set(polled.is_pending());
             match &polled {
                 Poll::Ready(Some(Ok(frame))) => {
+                    if let Some((notes, all)) = exchange.notes.as_mut().zip(frame.trailers_ref()) {
+                        notes.trailers(all);
+                    }
                     exchange.sent_bytes += frame.data_ref().map_or(0, |data| data.len() as u64)
                 }
                 Poll::Ready(Some(Err(err))) => {

@@ -46,7 +46,7 @@ pub(super) async fn forward(
     body: Body,
 ) -> Result<Response<Body>, Refusal> {
     let (route, request) = (&*routed.route, &mut exchange.request);
-    let policies = Policies { gateway: &routed.gateway_policies, route: &route.policies };
+    let policies = Policies::new(&routed.gateway_policies, &route.policies);
     exchange.compressor = Compressor::of(policies, &request.head);
     exchange.naming = Naming::of(policies);
     filters::delivery::choose_dialler(policies, request);
@@ -54,12 +54,7 @@ pub(super) async fn forward(
     let backend_filters = backend.map_or(&[][..], |backend| &backend.filters);
     edit::before_policies(route, request)?;
     snippet::input(request);
-    for policy in policies.iter() {
-        policy.check_client(request.client)?;
-        if policy.counts_or_authenticates() {
-            Box::pin(filters::admit(&shared.filters, policy, request, &mut exchange.grant)).await?;
-        }
-    }
+    filters::guard(&shared.filters, policies, request, &mut exchange.grant).await?;
     let (body, upload) = limit(shared, policies, request, body)?;
     for filter in route.filters.iter().chain(backend_filters) {
         match filter {
@@ -70,6 +65,10 @@ pub(super) async fn forward(
         }
     }
     snippet::request(request);
+    let policies = backend.iter().flat_map(|it| &it.upstream).fold(policies, Policies::towards);
+    if let Some((policy, fault)) = policies.closest(|traffic| traffic.fault.as_ref()) {
+        Box::pin(filters::fault::inject(policy, fault)).await?;
+    }
     // Mirrors get the request as the backend does, and none that was refused.
     let body = mirror::tee(&routed.route, backend_filters, request, body);
     if let Some((_, fixed)) = policies.closest(|traffic| traffic.fixed_response.as_ref()) {
@@ -182,7 +181,10 @@ impl Leg<'_> {
             }
             None => sending.await,
         };
-        let status = outcome.as_ref().map(Response::status).map_err(|refusal| refusal.status);
+        let status = outcome
+            .as_ref()
+            .map(|response| call.status(response))
+            .map_err(|refusal| refusal.status);
         if let Some((circuit, settings)) = breaker
             && let Some(has_failed) = call.has_failed(status)
         {

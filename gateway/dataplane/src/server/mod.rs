@@ -159,6 +159,18 @@ impl Proxy {
         self.shared.filters.peers.set(own, all);
     }
 
+    /// Sets the origin of calls to peers. Its identity takes the place of the token.
+    pub fn set_peer_dialler(&self, dialler: crate::table::Dialler) {
+        self.shared.filters.peers.set_dialler(dialler);
+    }
+
+    /// Answers a peer's call to a shared rate limit, for an admin port that has authenticated it.
+    pub fn answer_peer(&self, path: &str, body: &[u8]) -> Option<Vec<u8>> {
+        let take = serde_json::from_slice(body).ok().filter(|_| path == "/peer/take")?;
+        serde_json::to_vec(&self.shared.filters.counters.take(&take, std::time::Instant::now()))
+            .ok()
+    }
+
     /// Stops listening, and gives open requests up to `grace` to finish.
     pub async fn drain(&self, grace: Duration) {
         *self.sockets.lock() = Default::default();

@@ -12,6 +12,7 @@ use super::tunnel::{self, End};
 use crate::filters::{self, Grant, edit, external_auth};
 use crate::message::Refusal;
 use crate::request::Request;
+use crate::table::traffic::Guards;
 use crate::table::{Filter, Policy};
 use crate::upstream::balance;
 use crate::upstream::http1::Upgraded;
@@ -32,6 +33,7 @@ pub(super) async fn serve(
     let (backend, early) = backend?.take()?;
     let ends: [End; 2] = [(Box::new(TokioIo::new(client)), Vec::new()), (backend, early.into())];
     upgrade.request.dialler = exchange.request.dialler.clone();
+    upgrade.request.claims = exchange.request.claims.clone();
     let source = upgrade.routed.route.source.clone();
     let mut reason = None;
     let revoked = async {
@@ -74,6 +76,7 @@ impl Upgrade {
                 filters::admit(&connection.shared.filters, &policy, request, grant).await?;
             }
         }
+        filters::authorization::check(Guards(&routed.gateway_policies), request)?;
         if !Arc::ptr_eq(old, new) {
             let backend = balance::backend(new, &request.head);
             let backend_filters = backend.map_or(&[][..], |backend| &backend.filters);

@@ -11,6 +11,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::load::Loads;
 use super::{Address, Endpoint, Fence, Policy};
 
 /// The endpoints of a Service port, shared by all its routes.
@@ -23,6 +24,7 @@ pub struct Endpoints {
     pub(super) stream_policies: Vec<Arc<Policy>>,
     /// Hundredths of retries that later requests have not paid for yet.
     pub(crate) retry_debt: Mutex<u32>,
+    pub(crate) loads: Loads,
 }
 
 /// One version of the list.

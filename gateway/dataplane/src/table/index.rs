@@ -334,10 +334,12 @@ impl Condition {
                 (message::cookie(&request.headers, name).map(Into::into), expected)
             }
         };
-        value.is_some_and(|value| match expected {
-            ValueMatch::Exact(text) => value == *text,
-            ValueMatch::Regex(pattern) => pattern.is_match(&value),
-        })
+        match expected {
+            ValueMatch::Exact(text) => value.is_some_and(|value| value == *text),
+            ValueMatch::Regex(pattern) => {
+                value.is_some_and(|value| pattern.is_match(&value)) != pattern.is_negated
+            }
+        }
     }
 }
 

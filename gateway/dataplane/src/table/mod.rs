@@ -5,11 +5,13 @@
 //! Only [`Endpoints`] change in place: a rollout touches no route.
 
 mod backend;
+mod destination;
 mod dialler;
 mod endpoints;
 mod fence;
 mod filter;
 mod index;
+pub(crate) mod load;
 mod pattern;
 mod policy;
 mod route;
@@ -25,6 +27,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub use backend::*;
+pub use destination::{Destination, Speaks};
 pub use dialler::{Dial, Dialler};
 pub use endpoints::Endpoints;
 pub(crate) use endpoints::{EndpointState, Members};

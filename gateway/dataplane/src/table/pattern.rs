@@ -27,6 +27,8 @@ pub struct Pattern {
     pub(super) stem: Box<str>,
     /// The length as the user wrote it, which decides precedence.
     pub length: usize,
+    /// See `ValueMatch::unless`.
+    pub(super) is_negated: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -59,7 +61,12 @@ impl Pattern {
     /// Matches what starts with `text`, also within a segment: `/admin` covers `/admin.php`.
     pub fn prefix(text: &str) -> Self {
         let regex = Engine::Prefix { text: text.into(), ignores_case: false };
-        Self { regex, stem: text.into(), length: text.trim_end_matches('/').len().max(1) }
+        Self {
+            regex,
+            stem: text.into(),
+            length: text.trim_end_matches('/').len().max(1),
+            is_negated: false,
+        }
     }
 
     /// Stands in for an expression that does not compile. It has the same precedence, and
@@ -67,7 +74,7 @@ impl Pattern {
     pub fn closing(expression: &str) -> Self {
         let stem = stem(expression);
         let regex = Engine::Prefix { text: stem.clone(), ignores_case: true };
-        Self { regex, stem, length: expression.len() }
+        Self { regex, stem, length: expression.len(), is_negated: false }
     }
 
     /// Matches any part of the text, also with look-around.
@@ -84,7 +91,7 @@ impl Pattern {
     }
 
     /// Tests a text. An undecided match counts as one.
-    pub(crate) fn is_match(&self, text: &str) -> bool {
+    pub fn is_match(&self, text: &str) -> bool {
         self.decide(text.as_bytes()) != Some(false)
     }
 
@@ -160,7 +167,7 @@ impl Pattern {
         if regex.captures_len() > 33 {
             return Err(format!("{expression:?} has more than 32 groups; use (?:...)"));
         }
-        Ok(Self { regex, stem: stem(expression), length: expression.len() })
+        Ok(Self { regex, stem: stem(expression), length: expression.len(), is_negated: false })
     }
 }
 

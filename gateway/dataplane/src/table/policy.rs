@@ -44,6 +44,26 @@ impl Policy {
     pub fn traffic_mut(&mut self) -> &mut Traffic {
         Arc::get_mut(self.traffic.get_or_insert_default()).expect("the policy is not shared yet")
     }
+
+    /// Wraps policies for a route, so that they apply only on the way to the upstream of this
+    /// name. They yield to the route's own, and go before the listener's. Guards have no effect.
+    pub fn for_upstream(name: &str, policies: Vec<Arc<Self>>) -> Arc<Self> {
+        let mut wrapper = Self { name: format!("policies of {name}"), ..Self::default() };
+        wrapper.traffic_mut().of_upstream = Some((name.to_owned(), policies));
+        Arc::new(wrapper)
+    }
+
+    pub(super) fn is_guard(&self) -> bool {
+        self.invalid.is_some()
+            || self.basic_auth.is_some()
+            || !(self.allow.is_empty() && self.deny.is_empty())
+            || self.traffic.as_deref().is_some_and(|traffic| {
+                traffic.fixed_response.as_ref().is_some_and(|it| !it.status.is_success())
+                    || traffic.authenticates()
+                    || traffic.access.authorization.is_some()
+                    || traffic.edits.may_refuse()
+            })
+    }
 }
 
 /// A limit of requests for each value of a key.

@@ -97,23 +97,20 @@ pub enum ValueMatch {
     Regex(Pattern),
 }
 
+impl ValueMatch {
+    /// The value is absent, or does not match the expression.
+    pub fn unless(pattern: Pattern) -> Self {
+        Self::Regex(Pattern { is_negated: true, ..pattern })
+    }
+}
+
 impl Route {
     /// Tests whether the route refuses some clients. Limits do not count.
     pub fn is_guarded(&self) -> bool {
         let guards =
             |filter: &Filter| matches!(filter, Filter::ExternalAuth(_) | Filter::Refuse(..));
-        self.filters.iter().any(guards) || self.policies.iter().any(|policy| is_guard(policy))
+        self.filters.iter().any(guards) || self.policies.iter().any(|policy| policy.is_guard())
     }
-}
-
-fn is_guard(policy: &Policy) -> bool {
-    policy.invalid.is_some()
-        || policy.basic_auth.is_some()
-        || !(policy.allow.is_empty() && policy.deny.is_empty())
-        || policy.traffic.as_deref().is_some_and(|traffic| {
-            let refuses = traffic.fixed_response.as_ref().is_some_and(|it| !it.status.is_success());
-            refuses || traffic.authenticates() || traffic.edits.may_refuse()
-        })
 }
 
 impl PathMatch {

@@ -19,6 +19,8 @@ pub(crate) enum Name {
     Common(Variable),
     /// Has a value only on a route with a snippet.
     OfSnippet(String),
+    /// `$client_identity`: the SPIFFE id of a client in the mesh.
+    Identity,
 }
 
 /// A property of a request.
@@ -70,7 +72,8 @@ impl Template {
     pub(super) fn with(text: &str, is_known: &dyn Fn(&str) -> bool) -> Result<Self, String> {
         let (parts, tail) = split(text, |name| {
             let other = Some(name.to_ascii_lowercase()).filter(|name| is_known(name));
-            variable(name).map(Name::Common).or(other.map(Name::OfSnippet))
+            let identity = (name == "client_identity").then_some(Name::Identity);
+            variable(name).map(Name::Common).or(other.map(Name::OfSnippet)).or(identity)
         })?;
         if parts.len() > MAX_VARIABLES {
             return Err(format!("a template may have at most {MAX_VARIABLES} variables"));
@@ -112,7 +115,7 @@ impl Name {
     fn common(&self) -> Option<&Variable> {
         match self {
             Self::Common(variable) => Some(variable),
-            Self::OfSnippet(_) => None,
+            Self::OfSnippet(_) | Self::Identity => None,
         }
     }
 }

@@ -105,7 +105,7 @@ impl Explanation {
             self.step("Filter", describe_filter(filter));
             edit::request(filter, matched, request)?;
         }
-        let policies = Policies { gateway: &listener.policies, route: &route.policies };
+        let policies = Policies::new(&listener.policies, &route.policies);
         if let Some((policy, fixed)) = policies.closest(|traffic| traffic.fixed_response.as_ref()) {
             return Ok(format!("{}: the fixed response of {}", fixed.status, policy.name));
         }

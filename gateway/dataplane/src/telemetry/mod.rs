@@ -4,6 +4,7 @@ pub(crate) mod access_log;
 pub(crate) mod consumers;
 mod explain;
 pub(crate) mod metrics;
+pub mod observer;
 pub(crate) mod tunnels;
 
 pub use consumers::ConsumerStats;

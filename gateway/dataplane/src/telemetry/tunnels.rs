@@ -18,9 +18,11 @@ pub(crate) struct Tunnels(Mutex<BTreeMap<Source, Arc<Totals>>>);
 
 /// Bytes from and to clients.
 #[derive(Default)]
-pub(crate) struct Totals {
-    pub(crate) received: AtomicU64,
-    pub(crate) sent: AtomicU64,
+pub struct Totals {
+    /// From clients.
+    pub received: AtomicU64,
+    /// To clients.
+    pub sent: AtomicU64,
 }
 
 impl Tunnels {

@@ -6,6 +6,7 @@ use std::pin::pin;
 use futures::future::Either;
 use http::header::UPGRADE;
 use http::{Response, StatusCode};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::pool::{self, Connection, Key};
@@ -22,10 +23,11 @@ impl Call<'_> {
         body: Body,
         reuse: &mut bool,
         deadline: Option<Instant>,
+        pending: Option<OwnedSemaphorePermit>,
     ) -> Result<Response<Body>, Failure> {
         let deadline = earliest(deadline, self.timeouts.backend_request);
         let key = Key::new(self.upstream, address, self.dialler, self.wants_http2());
-        let connection = match reuse.then(|| pool::take(&key)).flatten() {
+        let mut connection = match reuse.then(|| pool::take(&key)).flatten() {
             Some(connection) => connection,
             None => match until(deadline, Box::pin(self.open(key, std::mem::take(reuse)))).await {
                 Some(Ok(Some(connection))) => connection,
@@ -36,6 +38,13 @@ impl Call<'_> {
                 Some(Ok(None)) | None => return Err(Failure::TimedOut),
             },
         };
+        drop(pending);
+        if let (Connection::Http1(own), Some(limits)) = (&mut connection, self.pool) {
+            own.requests_left = own
+                .requests_left
+                .or(limits.max_requests_per_connection)
+                .map(|left| left.saturating_sub(1));
+        }
         let limits =
             Limits { idle: self.timeouts.idle, deadline, defers_error: true, ..Limits::default() };
         let sending = pin!(match connection {

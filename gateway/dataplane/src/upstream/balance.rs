@@ -10,9 +10,11 @@ use http::request::Parts;
 
 use super::pool;
 use crate::message;
-use crate::table::traffic::Ejection;
+use crate::table::load::Ticket;
+use crate::table::traffic::{Balance, Ejection};
 use crate::table::{
     Address, Affinity, Backend, Dialler, Endpoint, EndpointState, Endpoints, Members, Route,
+    Template,
 };
 
 /// The way in which a request picks its endpoint.
@@ -28,6 +30,7 @@ pub(crate) enum Algorithm {
     #[default]
     RoundRobin,
     LeastRequest,
+    Random,
     /// Rendezvous hashing: an endpoint that joins or leaves moves only its own keys.
     Hash {
         key: u64,
@@ -36,7 +39,7 @@ pub(crate) enum Algorithm {
 }
 
 /// An endpoint within its list. It counts as an open request until it is dropped.
-pub(crate) struct Chosen(Arc<Members>, usize);
+pub(crate) struct Chosen(Arc<Members>, usize, Option<Box<Ticket>>);
 
 /// Returns the backend of a request.
 pub(crate) fn backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> {
@@ -83,6 +86,19 @@ pub(crate) fn next(endpoints: &Endpoints) -> Option<Chosen> {
     Choice::default().pick(endpoints, Dialler::PROCESS, &[])
 }
 
+impl Algorithm {
+    pub(crate) fn of(balance: Option<&Balance>, render: &dyn Fn(&Template) -> String) -> Self {
+        match balance {
+            None | Some(Balance::RoundRobin) => Self::RoundRobin,
+            Some(Balance::LeastRequest) => Self::LeastRequest,
+            Some(Balance::Random) => Self::Random,
+            Some(Balance::Hash(key, subset)) => {
+                Self::Hash { key: message::digest(render(key).as_bytes()) as u64, subset: *subset }
+            }
+        }
+    }
+}
+
 impl Choice<'_> {
     /// Picks an endpoint. Those that are down, have `failed` this request, or are ejected
     /// are the last resort.
@@ -111,15 +127,23 @@ impl Choice<'_> {
         let turn =
             if sticky.is_some() { 0 } else { endpoints.next_turn().checked_rem(pods.len())? };
         let mut index = sticky.unwrap_or_else(|| address_of(&pods[turn]));
-        let is_first_choice = sticky.is_some() || self.algorithm == Algorithm::RoundRobin;
+        let is_first_choice = sticky.is_some()
+            || match self.algorithm {
+                Algorithm::RoundRobin => true,
+                Algorithm::LeastRequest => states[index].open_requests.load(Relaxed) == 0,
+                Algorithm::Random | Algorithm::Hash { .. } => false,
+            };
         if !is_first_choice || flaws(index).contains(&true) {
             // Starting at the turn spreads ties.
             let all = pods[turn..].iter().chain(&pods[..turn]).map(address_of);
             let mut best = Vec::from_iter(all.map(|i| (flaws(i), i)));
+            if self.ejection.is_some_and(|ejection| ejection.max_percent == 100) {
+                best.retain(|([.., is_ejected], _)| !is_ejected);
+            }
             let fewest = best.iter().min()?.0;
             best.retain(|(flaws, _)| *flaws == fewest);
             match self.algorithm {
-                Algorithm::RoundRobin => {}
+                Algorithm::RoundRobin | Algorithm::Random => {}
                 Algorithm::LeastRequest => {
                     best.sort_by_cached_key(|&(_, i)| states[i].open_requests.load(Relaxed));
                     best.truncate(1);
@@ -133,7 +157,7 @@ impl Choice<'_> {
             index = best[rand::random_range(0..best.len())].1;
         }
         states[index].open_requests.fetch_add(1, Relaxed);
-        Some(Chosen(members, index))
+        Some(Chosen(members, index, None))
     }
 
     pub(super) fn is_sticky(&self) -> bool {
@@ -142,14 +166,20 @@ impl Choice<'_> {
 }
 
 impl Chosen {
+    /// Keeps a place in the connection pool for as long as the endpoint is in use.
+    pub(crate) fn hold(&mut self, ticket: Option<Box<Ticket>>) {
+        self.2 = ticket;
+    }
+
     /// Counts the result of an attempt, and ejects the endpoint if it keeps failing.
     pub(super) fn record(&self, ejection: &Ejection, has_failed: bool, now: Instant) {
         let (all, own) = (&self.0.states, &self.0.states[self.1]);
         if has_failed {
             let failures = own.consecutive_failures.fetch_add(1, Relaxed).saturating_add(1);
+            let pods = self.0.pods.len();
+            let most = (pods * ejection.max_percent as usize / 100).max(usize::from(pods > 1));
             if failures < ejection.consecutive_failures
-                || all.iter().filter(|state| is_ejected(state, now)).count()
-                    >= self.0.pods.len() / 2
+                || all.iter().filter(|state| is_ejected(state, now)).count() >= most
             {
                 return;
             }
@@ -271,10 +301,16 @@ mod tests {
     }
 
     #[test]
-    fn failures_in_a_row_eject_up_to_half_of_the_endpoints() {
-        for (seconds, expected) in [(3600, "ad"), (0, "abcd")] {
-            let ejection =
-                Ejection { consecutive_failures: 2, duration: Duration::from_secs(seconds) };
+    fn failures_in_a_row_eject_a_share_of_the_endpoints() {
+        for (seconds, max_percent, expected) in
+            [(3600, 50, "ad"), (3600, 10, "acd"), (3600, 100, "a"), (0, 50, "abcd")]
+        {
+            let ejection = Ejection {
+                consecutive_failures: 2,
+                duration: Duration::from_secs(seconds),
+                max_percent,
+                ..Ejection::default()
+            };
             let endpoints = Endpoints::new(list("a b c d"));
             for results in ["x.x", "xx", ".xx", "xxx"] {
                 let chosen = next(&endpoints).unwrap();

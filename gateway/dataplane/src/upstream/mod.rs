@@ -12,9 +12,11 @@ mod http2;
 pub(crate) mod pool;
 pub(crate) mod resolve;
 pub(crate) mod retry;
+pub(crate) mod stream;
 mod wire;
 
 use std::io;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use balance::{Choice, Chosen};
@@ -31,6 +33,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::message::Interim;
 use crate::message::body::{Body, BodyError, Progress, earliest};
 use crate::message::{self, Refusal};
+use crate::table::load::Ticket;
+use crate::table::traffic::ConnectionPool;
 use crate::table::{Dialler, Timeouts, Upstream};
 
 /// A route with retries keeps request bodies up to this size.
@@ -40,7 +44,8 @@ const MAX_REPLAY_BYTES: u64 = 64 << 10;
 pub(crate) struct Call<'a> {
     pub(crate) upstream: &'a Upstream,
     pub(crate) head: &'a Parts,
-    pub(crate) timeouts: &'a Timeouts,
+    pub(crate) timeouts: Timeouts,
+    pub(crate) pool: Option<&'a ConnectionPool>,
     pub(crate) send_timeout: Option<Duration>,
     pub(crate) dialler: &'a Dialler,
     pub(crate) choice: Choice<'a>,
@@ -99,11 +104,12 @@ pub(crate) fn get(upstream: &Upstream, target: &str) -> Result<Parts, Refusal> {
 }
 
 impl<'a> Call<'a> {
-    pub(crate) fn new(upstream: &'a Upstream, head: &'a Parts, timeouts: &'a Timeouts) -> Self {
+    pub(crate) fn new(upstream: &'a Upstream, head: &'a Parts, timeouts: &Timeouts) -> Self {
         Self {
             upstream,
             head,
-            timeouts,
+            timeouts: *timeouts,
+            pool: None,
             send_timeout: None,
             dialler: Dialler::PROCESS,
             choice: Choice::default(),
@@ -126,6 +132,11 @@ impl<'a> Call<'a> {
             let collected = until(deadline, Box::pin(body.buffered(is_patient))).await;
             body = collected.ok_or(Failure::TimedOut)??;
         }
+        let recording = self.record(&mut body);
+        let mut ticket = match self.pool {
+            Some(limits) => Some(Box::pin(self.queue(limits, deadline)).await?),
+            None => None,
+        };
         if let Some(budget) = self.rules.budget {
             budget.deposit();
         }
@@ -139,19 +150,23 @@ impl<'a> Call<'a> {
             let chosen = self.choice.pick(endpoints, self.dialler, &failed).ok_or_else(|| {
                 Refusal::unavailable(format!("{} has no ready endpoint", self.upstream.name))
             })?;
-            let (chosen, mut reused) = (&*endpoint.insert(chosen), attempts.may_reuse());
+            let (chosen, mut reused) = (endpoint.insert(chosen), attempts.may_reuse());
             // A stream that was refused may have come back whole.
             let copy = if let Body::Full(bytes) = &body { Some(bytes.clone()) } else { None };
-            let mut result = self.attempt(&chosen.address, body, &mut reused, deadline).await;
+            let pending = ticket.as_mut().and_then(|ticket| ticket.pending.take());
+            let mut result =
+                self.attempt(&chosen.address, body, &mut reused, deadline, pending).await;
             let outcome = self.judge(chosen, &result, reused)?;
 
             // Another attempt needs the whole body, and a rule that allows it.
             let unsent = result.as_mut().err().and_then(Failure::take_body);
+            let copy = copy.or_else(|| recording.as_ref()?.get().cloned());
             let again = unsent.or_else(|| copy.map(Body::Full)).and_then(|body| {
                 let (rules, is_idempotent) = (&self.rules, self.head.method.is_idempotent());
                 Some((body, attempts.plan(rules, outcome, is_idempotent, || started.elapsed())?))
             });
             let Some((again, pause)) = again else {
+                chosen.hold(ticket);
                 return result.or_else(|err| self.give_up(err));
             };
             drop(result);
@@ -170,6 +185,14 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Returns the status that counts for retries and ejection. A gRPC call that fails before
+    /// its first message has the status 200, and its code in the head.
+    pub(crate) fn status(&self, response: &Response<Body>) -> StatusCode {
+        let code = message::text(response.headers(), message::GRPC_STATUS)
+            .filter(|_| self.rules.failover.is_none() || self.rules.retry.is_some());
+        code.and_then(|code| message::grpc_failure(code.parse().ok()?)).unwrap_or(response.status())
+    }
+
     /// Tells from the status of a response, or of a refusal, whether the backend has failed.
     /// Returns `None` for an error that any client can bring about with a healthy backend.
     pub(crate) fn has_failed(&self, status: Result<StatusCode, StatusCode>) -> Option<bool> {
@@ -180,6 +203,30 @@ impl<'a> Call<'a> {
             Err(_) if self.upstream.http2 && self.head.headers.contains_key(UPGRADE) => None,
             Err(status) => status.is_server_error().then_some(true),
         }
+    }
+
+    /// Waits for a place in the connection pool.
+    async fn queue(
+        &self,
+        limits: &ConnectionPool,
+        deadline: Option<Instant>,
+    ) -> Result<Box<Ticket>, Refusal> {
+        let load = self.upstream.endpoints.loads.of(self.dialler, limits);
+        let ticket = until(deadline, load.request(self.wants_http2())).await;
+        ticket.ok_or(Failure::TimedOut)?.map(Box::new).map_err(|excess| {
+            Refusal::unavailable(format!("too many {excess} for {}", self.upstream.name))
+        })
+    }
+
+    /// Copies a gRPC request for retries while it passes. It cannot be collected first, since a
+    /// streaming client may wait for an answer before it ends the request.
+    fn record(&self, body: &mut Body) -> Option<Arc<OnceLock<Bytes>>> {
+        self.rules.retry.filter(|_| message::is_grpc(&self.head.headers))?;
+        let recording = Arc::new(OnceLock::new());
+        let shared = recording.clone();
+        let done = Box::new(move |bytes| _ = shared.set(bytes));
+        *body = std::mem::replace(body, Body::empty()).tee_up_to(MAX_REPLAY_BYTES as usize, done);
+        Some(recording)
     }
 
     /// Decides whether a body is collected, and if so, whether for as long as that takes.
@@ -209,7 +256,7 @@ impl<'a> Call<'a> {
             return Err((*err).into());
         }
         let outcome = match result {
-            Ok(response) => Outcome::Status(response.status().as_u16()),
+            Ok(response) => Outcome::Status(self.status(response).as_u16()),
             Err(Failure::Unreachable(_, err)) => {
                 Outcome::Unreachable { timed_out: err.kind() == io::ErrorKind::TimedOut }
             }
@@ -222,9 +269,11 @@ impl<'a> Call<'a> {
         };
         if let Some(ejection) = self.choice.ejection
             && let Some(has_failed) =
-                self.has_failed(result.as_ref().map(Response::status).map_err(Failure::status))
+                self.has_failed(result.as_ref().map(|it| self.status(it)).map_err(Failure::status))
         {
-            endpoint.record(ejection, has_failed, std::time::Instant::now());
+            let is_excused =
+                ejection.only_gateway_errors && matches!(outcome, Outcome::Status(..502 | 505..));
+            endpoint.record(ejection, has_failed && !is_excused, std::time::Instant::now());
         }
         Ok(outcome)
     }

@@ -15,4 +15,5 @@ mod policies;
 mod protocols;
 mod routing;
 mod snippets;
+mod traffic;
 mod transformations;

@@ -23,6 +23,7 @@ use crate::message::Refusal;
 use crate::server::{Peer, Shared};
 use crate::socket::Io;
 use crate::table::{ClientValidation, Dialler, Port};
+use crate::telemetry::observer::Observer;
 
 /// Closing an idle HTTP/1 connection races with the client's next request. A
 /// draining connection first waits this long for a response to announce the close in.
@@ -113,6 +114,10 @@ impl Connection {
             Role::Traffic(_, Profile::Transparent(passthrough)) => Some(&**passthrough),
             _ => None,
         }
+    }
+
+    pub(crate) fn observer(&self) -> Option<&dyn Observer> {
+        self.passthrough()?.observer()
     }
 
     pub(crate) fn dialler(&self) -> Dialler {

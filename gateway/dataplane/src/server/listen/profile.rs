@@ -13,6 +13,7 @@ use crate::message::MAX_HEAD_BYTES;
 use crate::request::Peer;
 use crate::socket::Io;
 use crate::table::{Dialler, StreamRoute};
+use crate::telemetry::observer::Observer;
 
 /// The rules of a socket that no route states.
 #[derive(Clone, Default)]
@@ -36,6 +37,11 @@ pub trait Passthrough: Send + Sync {
     /// Returns the origin of all connections to backends for this peer, with a route or without.
     fn dialler(&self, _peer: &Peer) -> Dialler {
         Dialler::default()
+    }
+
+    /// Returns the observer that takes the place of the metrics by route.
+    fn observer(&self) -> Option<&dyn Observer> {
+        None
     }
 
     /// Returns the time to wait for a request line; zero for a server that speaks first.

@@ -1,6 +1,7 @@
 //! A new TCP connection: PROXY header, SNI, TLS termination, and forwarding for TCP and TLS routes.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -131,7 +132,7 @@ fn stream_route(connection: &Connection) -> Option<Arc<StreamRoute>> {
 async fn forward(connection: &Connection, client: End) -> Option<()> {
     let (route, mut port_rx) = (stream_route(connection)?, connection.port_rx()?);
     let started = Instant::now();
-    let backend = Box::pin(connect(&route, &connection.dialler())).await;
+    let backend = Box::pin(connect(&route, connection.client(), &connection.dialler())).await;
     let status = if backend.is_some() { StatusCode::OK } else { StatusCode::BAD_GATEWAY };
     connection.shared.metrics.record(&route.source, status, started.elapsed());
     let stands = |new: Arc<StreamRoute>| {
@@ -167,14 +168,10 @@ async fn read_hello(stream: &mut Socket) -> io::Result<(Accepted, Vec<u8>)> {
     Err(io::ErrorKind::InvalidData.into())
 }
 
-async fn connect(route: &StreamRoute, dialler: &Dialler) -> Option<Box<dyn Io>> {
+async fn connect(route: &StreamRoute, client: IpAddr, dialler: &Dialler) -> Option<Box<dyn Io>> {
     let upstream = balance::by_weight(&route.backends)?.upstream.as_ref().ok()?;
-    for _ in 0..3 {
-        let endpoint = balance::Choice::default().pick(&upstream.endpoints, dialler, &[])?;
-        match upstream::connect(upstream, &endpoint.address, dialler, None, None).await {
-            Ok(io) => return Some(io),
-            Err(err) => tracing::debug!(route = %route.source, error = %err, "cannot connect"),
-        }
-    }
-    None
+    let opened = upstream::stream::connect(upstream, &[], client, dialler, &mut None).await;
+    opened
+        .inspect_err(|error| tracing::debug!(route = %route.source, %error, "cannot connect"))
+        .ok()
 }

@@ -4,6 +4,7 @@ mod authorities;
 mod client;
 mod identity;
 mod issuers;
+mod mesh;
 mod nistp521;
 mod server;
 
@@ -15,6 +16,7 @@ pub use authorities::Authorities;
 pub use client::{AltName, ClientTls, Trust};
 pub use identity::Identity;
 pub(super) use issuers::Issuers;
+pub use mesh::{MESH_HTTP, MESH_TCP, MeshIdentity, spiffe_id};
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use http::{HeaderName, Method, StatusCode};
 use ipnet::IpNet;
 
-use super::Traffic;
+use super::{Authorization, MutualTls, Traffic};
 use crate::table::snippet::Text;
-use crate::table::{Authorities, ExternalAuth, Pattern, Route, Template, Upstream};
+use crate::table::{Authorities, Dialler, ExternalAuth, Pattern, Route, Template, Upstream};
 
 /// Authentication beyond the fields of a policy.
 #[derive(Clone, Default)]
@@ -21,6 +21,10 @@ pub struct Access {
     pub external: Option<Box<Subrequest>>,
     /// Admits a request that has one of these addresses, or the password, or the service's consent.
     pub satisfy_any: Option<Addresses>,
+    /// The mode of a pod's port in the mesh. The first policy with one decides.
+    pub mutual_tls: Option<MutualTls>,
+    /// Rules for the clients of a pod's port in the mesh.
+    pub authorization: Option<Authorization>,
 }
 
 /// Client addresses that need no credentials.
@@ -77,6 +81,8 @@ pub struct SubrequestOptions {
     pub drops_cookies_on_errors: bool,
     /// Reuses the service's responses.
     pub cache: Option<AuthCache>,
+    /// Replaces the dialler of the request.
+    pub dialler: Option<Dialler>,
 }
 
 /// The reuse of an authentication service's responses.

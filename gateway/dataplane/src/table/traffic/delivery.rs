@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use serde_json::Value;
+
+use super::translate::{duration, field, number, text};
 use crate::table::{Dialler, Template};
 
 /// Balancing, buffering and failover. For each field, the closest policy that sets it counts.
@@ -23,6 +26,28 @@ pub struct Delivery {
     pub send_timeout: Option<Duration>,
     /// The origin of connections.
     pub dialler: Option<Dialler>,
+    /// For the whole exchange, unless the route has a limit.
+    pub timeout: Option<Duration>,
+    /// For connecting, unless the route has a limit.
+    pub connect_timeout: Option<Duration>,
+    /// Refuses load beyond these limits.
+    pub pool: Option<ConnectionPool>,
+    /// Appends `-shadow` to the host of mirrored requests, as Envoy does. For a route's policies.
+    pub shadows_host: bool,
+}
+
+/// Limits for the load of one client, a pod or a gateway, on one backend.
+#[derive(Clone, Debug, Default, Hash)]
+#[non_exhaustive]
+pub struct ConnectionPool {
+    /// TCP streams, and HTTP/1 connections in use.
+    pub max_connections: Option<u32>,
+    /// Requests that have no connection yet.
+    pub max_pending: Option<u32>,
+    /// Requests in progress.
+    pub max_requests: Option<u32>,
+    /// An HTTP/1 connection closes after this many requests.
+    pub max_requests_per_connection: Option<u32>,
 }
 
 /// A load-balancing algorithm. Session affinity overrides it.
@@ -33,11 +58,13 @@ pub enum Balance {
     RoundRobin,
     /// The endpoint with the fewest open requests of this gateway.
     LeastRequest,
+    /// Any endpoint.
+    Random,
     /// Consistent hashing: each value of the key has this many endpoints.
     Hash(Template, usize),
 }
 
-/// Outlier detection. At most half of a backend's endpoints are ejected.
+/// Outlier detection.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Ejection {
@@ -45,6 +72,11 @@ pub struct Ejection {
     pub consecutive_failures: u32,
     /// 30 s by default.
     pub duration: Duration,
+    /// The share of endpoints that may be ejected, but at least one of several; 50 by default.
+    /// With 100, a backend whose endpoints are all ejected refuses requests.
+    pub max_percent: u32,
+    /// Of the 5xx answers, counts only 502, 503 and 504.
+    pub only_gateway_errors: bool,
 }
 
 /// Conditions for trying the next endpoint, as in nginx's `proxy_next_upstream`.
@@ -70,6 +102,57 @@ pub struct Failover {
 
 impl Default for Ejection {
     fn default() -> Self {
-        Self { consecutive_failures: 5, duration: Duration::from_secs(30) }
+        Self {
+            consecutive_failures: 5,
+            duration: Duration::from_secs(30),
+            max_percent: 50,
+            only_gateway_errors: false,
+        }
+    }
+}
+
+impl Delivery {
+    /// Takes the whole spec of a TrafficPolicy.
+    pub(super) fn read(spec: &Value) -> Result<Self, String> {
+        Ok(Self {
+            balance: field(spec, "loadBalancer", balance)?,
+            ejection: field(spec, "outlierDetection", ejection)?,
+            retry_budget_percent: number(&spec["retry"]["budgetPercent"]),
+            timeout: field(spec, "timeout", duration)?,
+            pool: spec.get("connectionPool").map(pool),
+            ..Self::default()
+        })
+    }
+}
+
+fn balance(spec: &Value) -> Result<Balance, String> {
+    match (text(&spec["type"]), spec["key"].as_str()) {
+        ("RoundRobin", None) => Ok(Balance::RoundRobin),
+        ("LeastRequest", None) => Ok(Balance::LeastRequest),
+        ("Random", None) => Ok(Balance::Random),
+        ("ConsistentHash", Some(key)) => Template::parse(key).map(|key| Balance::Hash(key, 1)),
+        _ => Err("the type must be RoundRobin, LeastRequest, Random, or ConsistentHash with a key"
+            .into()),
+    }
+}
+
+fn ejection(spec: &Value) -> Result<Ejection, String> {
+    let default = Ejection::default();
+    Ok(Ejection {
+        consecutive_failures: number(&spec["consecutiveFailures"])
+            .unwrap_or(default.consecutive_failures),
+        duration: field(spec, "ejectFor", duration)?.unwrap_or(default.duration),
+        max_percent: number(&spec["maxPercent"]).unwrap_or(default.max_percent).min(100),
+        only_gateway_errors: spec["onlyGatewayErrors"] == true,
+    })
+}
+
+fn pool(spec: &Value) -> ConnectionPool {
+    let limit = |name: &str| number(&spec[name]).filter(|&limit| limit > 0);
+    ConnectionPool {
+        max_connections: limit("maxConnections"),
+        max_pending: limit("maxPending"),
+        max_requests: limit("maxRequests"),
+        max_requests_per_connection: limit("maxRequestsPerConnection"),
     }
 }

@@ -3,8 +3,10 @@
 mod translate;
 
 mod access;
+mod authorization;
 mod delivery;
 mod edits;
+mod fault;
 
 mod body_template;
 mod compression;
@@ -18,17 +20,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use access::*;
+pub use authorization::*;
 pub(crate) use body_template::BodyTemplate;
 pub use compression::Compression;
 pub use delivery::*;
 pub use edits::*;
+pub(crate) use fault::Fault;
 use grpc_binding::Transcoder;
 use http::HeaderName;
 use jwt_keys::Key;
 pub(crate) use transform::{FixedResponse, Transform};
 pub use translate::{Read, translate};
 
-use super::{Retry, Template, Upstream};
+use super::{Policy, Retry, Template, Upstream};
 
 /// The further settings of a policy. Annotations fill only the public parts.
 ///
@@ -55,6 +59,9 @@ pub struct Traffic {
     pub(crate) circuit_breaker: Option<CircuitBreaker>,
     pub(crate) retry: Option<Retry>,
     pub(crate) wait_for_backend: Option<Duration>,
+    pub(crate) fault: Option<Fault>,
+    /// See [`Policy::for_upstream`].
+    pub(crate) of_upstream: Option<(String, Vec<Arc<Policy>>)>,
 }
 
 pub(crate) struct ApiKeys {

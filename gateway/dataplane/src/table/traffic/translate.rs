@@ -16,8 +16,8 @@ use super::access::{Access, KeySource, Subrequest};
 use super::grpc_binding::Transcoder;
 use super::jwt_keys::Key;
 use super::{
-    ApiKeys, Balance, Caching, CircuitBreaker, Compression, Delivery, Ejection, FixedResponse, Jwt,
-    Keys, Requirement, ScaleToZero, Traffic, Transform,
+    ApiKeys, Authorization, Caching, CircuitBreaker, Compression, Delivery, Fault, FixedResponse,
+    Jwt, Keys, MutualTls, Requirement, ScaleToZero, Traffic, Transform,
 };
 use crate::message::digest;
 use crate::message::headers::is_hop_by_hop;
@@ -50,6 +50,8 @@ fn policy(namespace: &str, spec: &Value, read: Read<'_>) -> Result<Policy, Strin
         jwt: field(spec, "jwt", |spec| jwt(namespace, spec, read))?,
         access: Access {
             external: field(spec, "externalAuth", |spec| external_auth(spec, read))?,
+            mutual_tls: field(spec, "mutualTLS", mutual_tls)?,
+            authorization: field(spec, "authorization", |it| Authorization::read(namespace, it))?,
             ..Access::default()
         },
         cache: field(spec, "cache", |spec| {
@@ -63,7 +65,8 @@ fn policy(namespace: &str, spec: &Value, read: Read<'_>) -> Result<Policy, Strin
         wait_for_backend: wait.or(spec.get("scaleToZero").map(|_| wake_timeout)),
         circuit_breaker: field(spec, "circuitBreaker", circuit_breaker)?,
         retry: field(spec, "retry", retry)?,
-        delivery: delivery(spec)?,
+        delivery: Delivery::read(spec)?,
+        fault: field(spec, "fault", Fault::read)?,
         ..Traffic::default()
     };
     Ok(Policy {
@@ -77,6 +80,14 @@ fn policy(namespace: &str, spec: &Value, read: Read<'_>) -> Result<Policy, Strin
         traffic: Some(Arc::new(traffic)),
         ..Policy::default()
     })
+}
+
+fn mutual_tls(mode: &Value) -> Result<MutualTls, String> {
+    match text(mode) {
+        "Strict" => Ok(MutualTls::Strict),
+        "Permissive" => Ok(MutualTls::Permissive),
+        _ => Err(format!("{mode} is neither Strict nor Permissive")),
+    }
 }
 
 fn rate_limit(spec: &Value) -> Result<RateLimit, String> {
@@ -113,15 +124,16 @@ fn api_keys(spec: &Value, read: Read<'_>) -> Result<ApiKeys, String> {
 }
 
 fn jwt(namespace: &str, spec: &Value, read: Read<'_>) -> Result<Jwt, String> {
-    let keys = match (spec["jwksURL"].as_str(), spec.get("secretRef")) {
-        (Some(url), None) => {
+    let keys = match (spec["jwksURL"].as_str(), spec.get("secretRef"), spec.get("configMapRef")) {
+        (Some(url), None, None) => {
             let (upstream, target) = Upstream::trusting(url, authorities(spec, read)?)?;
             let trust = upstream.tls.as_ref().map(|tls| tls.fingerprint);
             let id = digest(format!("{namespace} {url} {trust:?}").as_bytes());
             Keys::Url(KeySource { url: url.to_owned(), upstream, target, id })
         }
-        (None, Some(reference)) => Keys::Fixed(jwt_keys(data(read, "Secret", reference)?)?),
-        _ => return Err("set either jwksURL or secretRef".into()),
+        (None, Some(reference), None) => Keys::Fixed(jwt_keys(read, "Secret", reference)?),
+        (None, None, Some(reference)) => Keys::Fixed(jwt_keys(read, "ConfigMap", reference)?),
+        _ => return Err("set one of jwksURL, secretRef and configMapRef".into()),
     };
     let requirement = |spec: &Value| Requirement {
         claim: text(&spec["claim"]).to_owned(),
@@ -138,14 +150,15 @@ fn jwt(namespace: &str, spec: &Value, read: Read<'_>) -> Result<Jwt, String> {
 }
 
 /// The name decides the type, so that a malformed public key never becomes an HMAC secret.
-fn jwt_keys(secret: BTreeMap<String, Vec<u8>>) -> Result<Vec<Key>, String> {
+fn jwt_keys(read: Read<'_>, kind: &str, reference: &Value) -> Result<Vec<Key>, String> {
     let mut keys = Vec::new();
-    for (name, content) in secret {
+    for (name, content) in data(read, kind, reference)? {
         match name.rsplit('.').next() {
             Some("jwks" | "json") => keys.extend(Key::from_jwks(&content)?),
             Some("pem") => keys.push(
                 Key::from_pem(&content).ok_or_else(|| format!("{name} is not a PEM PUBLIC KEY"))?,
             ),
+            Some("hmac") if kind != "Secret" => return Err(format!("{name} belongs in a Secret")),
             Some("hmac") if content.len() < 32 => {
                 return Err(format!("{name} is shorter than 32 bytes"));
             }
@@ -154,7 +167,7 @@ fn jwt_keys(secret: BTreeMap<String, Vec<u8>>) -> Result<Vec<Key>, String> {
         }
     }
     if keys.is_empty() {
-        Err("the Secret has no usable key in jwks.json, *.pem or hmac".into())
+        Err(format!("the {kind} has no usable key in jwks.json, *.pem or hmac"))
     } else {
         Ok(keys)
     }
@@ -225,31 +238,6 @@ fn retry(spec: &Value) -> Result<Retry, String> {
     })
 }
 
-fn delivery(spec: &Value) -> Result<Delivery, String> {
-    let balance =
-        |spec: &Value| match (text(&spec["type"]), spec["key"].as_str()) {
-            ("RoundRobin", None) => Ok(Balance::RoundRobin),
-            ("LeastRequest", None) => Ok(Balance::LeastRequest),
-            ("ConsistentHash", Some(key)) => Template::parse(key).map(|key| Balance::Hash(key, 1)),
-            _ => Err("the type must be RoundRobin, LeastRequest, or ConsistentHash with a key"
-                .to_owned()),
-        };
-    let ejection = |spec: &Value| -> Result<Ejection, String> {
-        let default = Ejection::default();
-        Ok(Ejection {
-            consecutive_failures: number(&spec["consecutiveFailures"])
-                .unwrap_or(default.consecutive_failures),
-            duration: field(spec, "ejectFor", duration)?.unwrap_or(default.duration),
-        })
-    };
-    Ok(Delivery {
-        balance: field(spec, "loadBalancer", balance)?,
-        ejection: field(spec, "outlierDetection", ejection)?,
-        retry_budget_percent: number(&spec["retry"]["budgetPercent"]),
-        ..Delivery::default()
-    })
-}
-
 /// Parses an optional field, and names it in the error.
 pub(super) fn field<T>(
     spec: &Value,
@@ -278,7 +266,7 @@ fn ranges(list: &Value) -> Result<Vec<IpNet>, String> {
         .collect()
 }
 
-fn duration(value: &Value) -> Result<Duration, String> {
+pub(super) fn duration(value: &Value) -> Result<Duration, String> {
     let parsed = text(value)
         .parse::<jiff::SignedDuration>()
         .ok()
@@ -296,7 +284,7 @@ pub(super) fn header(name: &str) -> Result<HeaderName, String> {
     parsed.ok_or_else(|| format!("{name:?} is not a header that a policy may use"))
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
@@ -308,6 +296,6 @@ pub(super) fn texts(list: &Value) -> Vec<String> {
     items(list).map(|item| text(item).to_owned()).collect()
 }
 
-fn number(value: &Value) -> Option<u32> {
+pub(super) fn number(value: &Value) -> Option<u32> {
     value.as_u64().map(|number| number.try_into().unwrap_or(u32::MAX))
 }

@@ -54,6 +54,8 @@ pub(super) struct Connection {
     read_bytes: usize,
     /// The backend will accept another request.
     keeps_alive: bool,
+    /// The further requests that a policy allows.
+    pub(super) requests_left: Option<u32>,
     /// Dropping it tells a detached upload that the response is over.
     over_tx: Option<oneshot::Sender<()>>,
 }
@@ -81,6 +83,7 @@ impl Connection {
             input,
             read_bytes: MIN_READ_BYTES,
             keeps_alive: true,
+            requests_left: None,
             over_tx,
         })
     }
@@ -210,7 +213,7 @@ impl Connection {
 
     /// Returns the connection to the pool after a complete response.
     fn release(mut self: Box<Self>) {
-        if !self.keeps_alive || !self.input.is_empty() {
+        if !self.keeps_alive || self.requests_left == Some(0) || !self.input.is_empty() {
             return;
         }
         if self.read_bytes > MIN_READ_BYTES {

@@ -1,10 +1,15 @@
 //! Attaches TrafficPolicies and BackendTLSPolicies to their targets.
 
+mod mesh;
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_gateway::table::{AltName, Certificate, ClientTls, Policy, Trust};
 
+pub(crate) use self::mesh::MeshGuards;
 use crate::isolation::Isolation;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
@@ -30,6 +35,8 @@ pub(crate) struct Traffic {
     pub(crate) lists_addresses: bool,
     /// Whether it has a guard that needs HTTP.
     pub(crate) guards_requests: bool,
+    /// Present if a target is a Service or a namespace. The mesh then writes the status.
+    pub(crate) mesh: Option<mesh::Attachment>,
 }
 
 pub(crate) struct BackendTls {
@@ -121,17 +128,6 @@ impl BackendTls {
 }
 
 fn plan_traffic(reader: &Reader<'_>, isolation: &Isolation, key: &Key, object: &Value) -> Traffic {
-    let read = |kind: &str, name: &str| {
-        let kind = if kind == "Secret" { Kind::Secret } else { Kind::ConfigMap };
-        reader.data(&Key::new(kind, &key.namespace, name)).ok()
-    };
-    let mut policy =
-        skiff_gateway::table::traffic::translate(&key.namespace, &key.name, &object["spec"], &read);
-    for server in policy.traffic.iter().flat_map(|traffic| traffic.servers()) {
-        if let Err(error) = isolation.restrict(reader, server, None) {
-            policy.invalid = Some(error);
-        }
-    }
     // The kind alone decides: a wrong group must not leave a route unprotected.
     let targets = object["spec"]["targetRefs"].list().iter().filter_map(|target| {
         let kind = Kind::ALL.iter().find(|kind| target["kind"] == kind.name())?;
@@ -144,13 +140,35 @@ fn plan_traffic(reader: &Reader<'_>, isolation: &Isolation, key: &Key, object: &
     let lists_addresses = has("allow") || has("deny");
     let guards_requests = ["basicAuth", "apiKey", "jwt", "externalAuth"].into_iter().any(has)
         || matches!(object["spec"]["fixedResponse"]["status"].as_u64(), Some(401 | 403));
+    let (targets, spec) = (Vec::from_iter(targets), &object["spec"]);
+    let mut policy = translate(reader, isolation, spec);
+    if has("mutualTLS") || has("authorization") {
+        policy.invalid = Some("mutualTLS and authorization need a Service or Namespace".into());
+    }
     Traffic {
-        targets: targets.collect(),
+        mesh: mesh::attach(reader, &targets, spec, &|half| translate(reader, isolation, half)),
+        targets,
         policy: Arc::new(policy),
         is_guard: lists_addresses || guards_requests,
         lists_addresses,
         guards_requests,
     }
+}
+
+fn translate(reader: &Reader<'_>, isolation: &Isolation, spec: &Value) -> Policy {
+    let key = reader.subject;
+    let read = |kind: &str, name: &str| {
+        let kind = if kind == "Secret" { Kind::Secret } else { Kind::ConfigMap };
+        reader.data(&Key::new(kind, &key.namespace, name)).ok()
+    };
+    let mut policy =
+        skiff_gateway::table::traffic::translate(&key.namespace, &key.name, spec, &read);
+    for server in policy.traffic.iter().flat_map(|traffic| traffic.servers()) {
+        if let Err(error) = isolation.restrict(reader, server, None) {
+            policy.invalid = Some(error);
+        }
+    }
+    policy
 }
 
 fn plan_backend_tls(reader: &Reader<'_>, key: &Key, object: &Value) -> BackendTls {

@@ -8,7 +8,7 @@ use percent_encoding::percent_decode_str;
 const MAX_READINGS: usize = 48;
 
 /// Decodes unreserved characters, resolves dot segments and merges slashes.
-pub(super) fn normalize(path: &str) -> Result<Cow<'_, str>, &'static str> {
+pub(crate) fn normalize(path: &str) -> Result<Cow<'_, str>, &'static str> {
     if !path.starts_with('/') {
         return Err("the path does not start with a slash");
     }
@@ -20,14 +20,14 @@ pub(super) fn normalize(path: &str) -> Result<Cow<'_, str>, &'static str> {
 }
 
 /// Tests that all servers agree about a path.
-pub(super) fn is_plain(path: &str) -> bool {
+pub(crate) fn is_plain(path: &str) -> bool {
     let is_odd = |pair: &[u8]| matches!(pair, [b'/', b'/' | b'.'] | [_, b'%' | b'\\' | b';']);
     !path.as_bytes().windows(2).any(is_odd)
 }
 
 /// Lists the path, and the results of every choice among the steps that servers take.
 /// Returns `None` if one leaves the root, or if they are too many.
-pub(super) fn readings(path: &str) -> Option<Vec<String>> {
+pub(crate) fn readings(path: &str) -> Option<Vec<String>> {
     type Step = fn(&str) -> Option<String>;
     // Each with the text that it acts on.
     const STEPS: [(&str, Step); 11] = [
@@ -59,7 +59,7 @@ pub(super) fn readings(path: &str) -> Option<Vec<String>> {
 }
 
 /// Tests whether any reading of the path has a `..` segment.
-pub(super) fn climbs(path: &str) -> bool {
+pub(crate) fn climbs(path: &str) -> bool {
     let decoded = percent_decode_str(path).decode_utf8_lossy();
     decoded.split(['/', '\\']).any(|segment| segment.split(';').next() == Some(".."))
 }

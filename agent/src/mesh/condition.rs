@@ -1,0 +1,86 @@
+//! Computes the mesh's condition of a pod, by which clients choose mutual TLS. Pure.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
+use skiff_api::conditions;
+use skiff_api::mesh::{CONDITION, JOINING, LEAVING, is_member};
+use skiff_api::pod::{condition, is_terminal_phase};
+use skiff_mesh_capture::Phase;
+
+use crate::time::seconds;
+
+/// A worker's knowledge of its pod's membership.
+#[derive(Default)]
+pub(crate) struct View {
+    /// `None` while the pod has no sandbox, or it has not been looked at.
+    pub(crate) phase: Option<Phase>,
+    /// Whether the sandbox's first container waits for the mesh.
+    pub(crate) is_held: bool,
+}
+
+/// Completes the next `status` of a pod.
+pub(crate) fn set_condition(status: &mut PodStatus, pod: &Pod, view: &View, now: Timestamp) {
+    if status.phase.as_deref().is_some_and(is_terminal_phase) {
+        return;
+    }
+    let old = condition(pod, CONDITION).cloned();
+    let new = |reason: Option<&str>, message: Option<&String>| {
+        let new = PodCondition {
+            type_: CONDITION.into(),
+            status: conditions::status(reason.is_none()).into(),
+            reason: reason.map(str::to_owned),
+            message: message.cloned(),
+            last_transition_time: Some(seconds(now)),
+            ..PodCondition::default()
+        };
+        Some(conditions::keeping_time(old.as_slice(), new))
+    };
+    status.conditions.get_or_insert_default().extend(match &view.phase {
+        None => old.clone(),
+        // A member stays one in a new sandbox, where nothing listens yet.
+        Some(_) if view.is_held && is_member(pod) => old.clone(),
+        Some(Phase::Outside) => None,
+        Some(Phase::Joining(obstacle)) => new(Some(JOINING), Some(obstacle)),
+        Some(Phase::Member) => new(None, None),
+        Some(Phase::Leaving) => new(Some(LEAVING), None),
+    });
+    // No client may learn a new member's address before its membership.
+    let is_published = pod.status.as_ref().is_some_and(|old| old.pod_ip == status.pod_ip);
+    if view.is_held && !is_member(pod) && !is_published {
+        (status.pod_ip, status.pod_ips) = (None, None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::pod::testing::typed;
+
+    #[test]
+    fn clients_never_take_a_member_for_an_outsider() {
+        let (new, member) = (json!([]), json!([{"type": CONDITION, "status": "True"}]));
+        let joining = || Some(Phase::Joining(String::new()));
+        for (name, old, phase, is_held, expected, has_address) in [
+            ("new, not looked at", &new, None, true, None, false),
+            ("new, waiting", &new, joining(), true, Some(JOINING), false),
+            ("running, waiting", &new, joining(), false, Some(JOINING), true),
+            ("served", &new, Some(Phase::Member), false, Some("True"), true),
+            ("new agent", &member, None, false, Some("True"), true),
+            ("new sandbox", &member, joining(), true, Some("True"), true),
+            ("leaving", &member, Some(Phase::Leaving), false, Some(LEAVING), true),
+            ("left", &member, Some(Phase::Outside), false, None, true),
+        ] {
+            let pod = typed(json!({"status": {"conditions": old}}));
+            let mut status = typed(json!({"podIP": "10.244.0.2"}));
+            set_condition(&mut status, &pod, &View { phase, is_held }, Timestamp::UNIX_EPOCH);
+            let said = status.conditions.unwrap().pop().map(|one| one.reason.unwrap_or(one.status));
+            assert_eq!(
+                (said.as_deref(), status.pod_ip.is_some()),
+                (expected, has_address),
+                "{name}"
+            );
+        }
+    }
+}

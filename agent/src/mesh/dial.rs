@@ -1,0 +1,81 @@
+//! Connects probes, hooks and the API server's calls to a pod.
+//!
+//! For a member the socket is made inside its namespace, where the rules let it pass. No packet
+//! from outside can imitate that, and it works while the mesh's process is down.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use skiff_ip::Family;
+use skiff_mesh_capture::{Namespace, Phase};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+
+/// The members, oldest first. Global like the routing table, for which it stands in.
+static MEMBERS: Mutex<Vec<Arc<Entry>>> = Mutex::new(Vec::new());
+
+struct Entry {
+    addresses: Vec<IpAddr>,
+    namespace: Namespace,
+    phase_rx: watch::Receiver<Option<Phase>>,
+}
+
+/// Connects to a pod of this node on its own behalf. It sees the node's address either way.
+pub(crate) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
+    let found = members().iter().rfind(|one| one.addresses.contains(&to.ip())).cloned();
+    let Some(member) = found else { return TcpStream::connect(to).await };
+    let mut phase_rx = member.phase_rx.clone();
+    let has_rules = (phase_rx.wait_for(Option::is_some).await)
+        .is_ok_and(|phase| matches!(*phase, Some(Phase::Member | Phase::Leaving)));
+    if !has_rules {
+        return TcpStream::connect(to).await;
+    }
+    // Not on the main thread, whose namespace Docker takes for the node's.
+    let socket = tokio::task::spawn_blocking(move || member.namespace.inbound(source_for(to)?));
+    socket.await??.connect(to).await
+}
+
+/// Connects for the pod at `own`. A probe that names another pod must pass that one's guards.
+pub(crate) async fn connect_to_host(
+    host: &str,
+    port: u16,
+    own: Option<IpAddr>,
+) -> io::Result<TcpStream> {
+    match own.filter(|own| host.parse() == Ok(*own)) {
+        Some(own) => connect((own, port).into()).await,
+        None => TcpStream::connect((host, port)).await,
+    }
+}
+
+/// Makes a sandbox known to [`connect`] until dropped.
+pub(super) struct Registration(Arc<Entry>);
+
+impl Registration {
+    pub(super) fn new(
+        addresses: &[IpAddr],
+        namespace: Namespace,
+        phase_rx: watch::Receiver<Option<Phase>>,
+    ) -> Self {
+        let entry = Arc::new(Entry { addresses: addresses.to_vec(), namespace, phase_rx });
+        members().push(entry.clone());
+        Self(entry)
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        members().retain(|one| !Arc::ptr_eq(one, &self.0));
+    }
+}
+
+fn members() -> MutexGuard<'static, Vec<Arc<Entry>>> {
+    MEMBERS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The node's address on the route to a pod. Sends nothing.
+fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
+    let socket = UdpSocket::bind((Family::of(to.ip()).unspecified(), 0))?;
+    socket.connect(to)?;
+    Ok(socket.local_addr()?.ip())
+}

@@ -1,0 +1,74 @@
+//! Caches the mesh's label of namespaces, from a watch and from single reads. The newer wins.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::Namespace;
+use skiff_api::mesh::{ENABLED, LABEL};
+use skiff_client::Change;
+
+use crate::revision::{Revision, revision_of};
+
+#[derive(Default)]
+pub(super) struct Labels {
+    known: BTreeMap<String, (Option<Revision>, bool)>,
+    is_watched: bool,
+}
+
+impl Labels {
+    pub(super) fn is_enabled(&self, namespace: &str) -> Option<bool> {
+        self.known.get(namespace).map(|(_, is_enabled)| *is_enabled)
+    }
+
+    pub(super) fn put(&mut self, namespace: &Namespace) {
+        let meta = &namespace.metadata;
+        let label = meta.labels.as_ref().and_then(|labels| labels.get(LABEL));
+        let new = (revision_of(meta), label.is_some_and(|label| label == ENABLED));
+        // Only the watch removes entries, and a member starts it.
+        if self.is_watched || new.1 {
+            let known = self.known.entry(meta.name.clone().unwrap_or_default()).or_default();
+            *known = new.max(*known);
+        }
+    }
+
+    /// Returns whether pods should look again.
+    pub(super) fn apply<Id>(&mut self, change: Change<Namespace, Id>) -> bool {
+        self.is_watched = true;
+        match change {
+            // A restored store has lower revisions.
+            Change::Listing => self.known.values_mut().for_each(|known| known.0 = None),
+            Change::Listed(_) => self.known.retain(|_, known| known.0.is_some()),
+            Change::Delete(gone) => _ = self.known.remove(&gone.metadata.name.unwrap_or_default()),
+            // Also without a change: one pod's read may have been first, and woke no other.
+            Change::Put(namespace) => {
+                self.put(&namespace);
+                return true;
+            }
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::pod::testing::typed;
+
+    #[test]
+    fn only_a_new_list_takes_back_a_newer_read() {
+        let shop = |revision: &str, label: &str| -> Namespace {
+            let labels = json!({LABEL: label});
+            typed(
+                json!({"metadata": {"name": "shop", "resourceVersion": revision, "labels": labels}}),
+            )
+        };
+        let mut labels = Labels::default();
+        labels.put(&shop("9", ENABLED));
+        labels.apply::<()>(Change::Put(shop("8", "")));
+        assert_eq!(labels.is_enabled("shop"), Some(true));
+        labels.apply::<()>(Change::Listing);
+        labels.apply::<()>(Change::Put(shop("8", "")));
+        assert_eq!(labels.is_enabled("shop"), Some(false));
+    }
+}

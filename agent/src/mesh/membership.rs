@@ -1,0 +1,88 @@
+//! Runs the capture of one sandbox for the pod's worker.
+
+use std::io;
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::Pod;
+use skiff_api::mesh::is_member;
+use skiff_api::pod::{all_containers, spec, uid};
+use skiff_mesh_capture::{Desired, Member, Namespace, Phase, PodInfo};
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Mesh;
+use super::dial::Registration;
+
+/// Exists from the time when a sandbox is first wanted. Dropping it leaves the rules in place.
+pub(crate) struct Membership {
+    pid: i32,
+    desired_tx: watch::Sender<Desired>,
+    phase_rx: watch::Receiver<Option<Phase>>,
+    _dialled: Registration,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Membership {
+    /// Follows the sandbox with the process `pid`, and calls `wake` when its phase changes.
+    pub(crate) fn start(
+        mesh: &Mesh,
+        pod: &Pod,
+        pid: i32,
+        addresses: &[IpAddr],
+        wake: impl Fn() + Send + Sync + 'static,
+    ) -> io::Result<Self> {
+        mesh.need();
+        let namespace = Namespace::open(format!("/proc/{pid}/ns/net").as_ref())?;
+        let (desired_tx, desired_rx) = watch::channel(desired(mesh, pod, addresses.to_vec()));
+        let (phase_tx, phase_rx) = watch::channel(None);
+        let tell = move |phase| {
+            if phase_tx.send_if_modified(|known| known.replace(phase) != *known) {
+                wake();
+            }
+        };
+        let member = Member::new(mesh.hub.clone(), namespace.clone());
+        let task = tokio::spawn(async move { member.run(desired_rx, &tell).await });
+        let _dialled = Registration::new(addresses, namespace, phase_rx.clone());
+        Ok(Self { pid, desired_tx, phase_rx, _dialled, _task: AbortOnDropHandle::new(task) })
+    }
+
+    pub(crate) fn is_of(&self, pid: i32, addresses: &[IpAddr]) -> bool {
+        self.pid == pid && self.desired_tx.borrow().info.addresses == addresses
+    }
+
+    pub(crate) fn update(&self, mesh: &Mesh, pod: &Pod) {
+        self.desired_tx.send_if_modified(|known| {
+            let new = desired(mesh, pod, known.info.addresses.clone());
+            std::mem::replace(known, new) != *known
+        });
+    }
+
+    /// `None` until the sandbox has been looked at.
+    pub(crate) fn phase(&self) -> Option<Phase> {
+        self.phase_rx.borrow().clone()
+    }
+}
+
+fn desired(mesh: &Mesh, pod: &Pod, addresses: Vec<IpAddr>) -> Desired {
+    let (meta, containers) = (&pod.metadata, all_containers(pod));
+    let owner = meta.owner_references.iter().flatten().find(|one| one.controller == Some(true));
+    let ports = containers
+        .iter()
+        .flat_map(|container| container.ports.iter().flatten())
+        .filter(|port| matches!(port.protocol.as_deref(), None | Some("TCP")))
+        .filter_map(|port| {
+            Some((port.name.clone().unwrap_or_default(), port.container_port.try_into().ok()?))
+        });
+    let info = PodInfo {
+        uid: uid(pod).to_owned(),
+        namespace: super::namespace(pod).to_owned(),
+        name: meta.name.clone().unwrap_or_default(),
+        account: spec(pod).service_account_name.clone().unwrap_or_default(),
+        labels: meta.labels.clone().unwrap_or_default(),
+        owner: owner.map(|owner| (owner.kind.clone(), owner.name.clone())),
+        ports: ports.collect(),
+        addresses,
+        is_leaving: false,
+    };
+    Desired { info, is_wanted: mesh.wants(pod), is_announced: is_member(pod) }
+}

@@ -1,0 +1,174 @@
+//! The agent's part of the mesh: decides which pods are members, and links the mesh's pod.
+//!
+//! Reads the label of Namespaces (`labels`). A pod's worker keeps a `membership`, which runs
+//! [`skiff_mesh_capture`] and yields the pod's `condition`. `dial` takes probes past the mesh.
+//!
+//! Nothing is watched or bound until the node has a member or the mesh's pod, which every node
+//! gets as soon as any pod is wanted.
+
+mod labels;
+
+mod membership;
+
+mod condition;
+mod dial;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Container, Namespace, Pod};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use skiff_api::mesh::{self, CONDITION, ENABLED, LEAVING};
+use skiff_api::pod::{condition, is_static, spec};
+use skiff_client::{Api, Delays, Reflector, chain, watch_with};
+use skiff_mesh_capture::{DIRECTORY, Hub, Scope};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+pub(crate) use condition::{View, set_condition};
+pub(crate) use dial::{connect, connect_to_host};
+pub(crate) use membership::Membership;
+
+use crate::config::Config;
+use crate::runtime::{Mount, Propagation};
+use labels::Labels;
+
+/// Time-out for reading a Namespace, and for the link to be bound.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The mesh on this node.
+pub(crate) struct Mesh {
+    pub(crate) hub: Arc<Hub>,
+    client: kube::Client,
+    directory: PathBuf,
+    labels_tx: watch::Sender<Labels>,
+    needed: Notify,
+    listening_tx: watch::Sender<bool>,
+}
+
+impl Mesh {
+    pub(crate) fn new(config: &Config, client: kube::Client) -> Arc<Self> {
+        let ranges = config.cluster_cidr.iter().collect();
+        let scope = Scope { ranges, exempt: [config.cluster_dns].into(), ..Scope::default() };
+        Arc::new(Self {
+            hub: Hub::new(config.data_dir.join("pods"), scope),
+            client,
+            directory: link_directory(&config.data_dir),
+            labels_tx: watch::Sender::default(),
+            needed: Notify::new(),
+            listening_tx: watch::Sender::default(),
+        })
+    }
+
+    /// Serves the link once it is needed, and calls `wake` when a namespace's label changes.
+    pub(crate) async fn run(self: Arc<Self>, wake: impl Fn()) {
+        self.needed.notified().await;
+        // A member takes up to nine descriptors, and a shell's default limit is 1,024.
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+        let follow = async {
+            let events =
+                watch_with(Api::all(self.client.clone()), Default::default(), Delays::ONE_SECOND);
+            let mut namespaces = Reflector::over("namespaces", events);
+            loop {
+                let change = namespaces.next().await;
+                if self.labels_tx.send_if_modified(|labels| labels.apply(change)) {
+                    wake();
+                }
+            }
+        };
+        tokio::join!(self.serve(), follow);
+    }
+
+    /// Lets [`Self::run`] begin.
+    pub(crate) fn need(&self) {
+        self.needed.notify_one();
+    }
+
+    /// Reads the label of a starting pod's namespace. A watch could be behind the pod, whose
+    /// first connections would then be plain.
+    pub(crate) async fn read_label(&self, pod: &Pod) -> Result<(), String> {
+        if is_static(pod) || mesh::is_wanted(pod, None) == mesh::is_wanted(pod, Some(ENABLED)) {
+            return Ok(());
+        }
+        let (name, namespaces) = (namespace(pod), Api::<Namespace>::all(self.client.clone()));
+        let cause = match timeout(ANSWER_TIMEOUT, namespaces.get(name)).await {
+            Ok(Ok(found)) => {
+                self.labels_tx.send_modify(|labels| labels.put(&found));
+                return Ok(());
+            }
+            // A server that hides namespaces from nodes is older than the mesh.
+            Ok(Err(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => return Ok(()),
+            Ok(Err(error)) => chain(&error),
+            Err(_) => "no answer from the API".to_owned(),
+        };
+        // Pods must come back after a restart of Docker while the masters are down.
+        let has_run =
+            pod.status.as_ref().is_some_and(|one| one.phase.as_deref() == Some("Running"));
+        if has_run || self.labels_tx.borrow().is_enabled(name).is_some() {
+            return Ok(());
+        }
+        Err(format!("cannot tell whether namespace {name} is in the mesh: {cause}"))
+    }
+
+    /// Whether the pod should be a member. While its namespace is unknown, it stays what it was.
+    pub(crate) fn wants(&self, pod: &Pod) -> bool {
+        let was =
+            || condition(pod, CONDITION).is_some_and(|c| c.reason.as_deref() != Some(LEAVING));
+        let is_enabled = self.labels_tx.borrow().is_enabled(namespace(pod)).unwrap_or_else(was);
+        !is_static(pod) && mesh::is_wanted(pod, is_enabled.then_some(ENABLED))
+    }
+
+    /// The mount of the link's directory, if this is the mesh's container.
+    pub(crate) async fn mount(
+        &self,
+        pod: &Pod,
+        container: &Container,
+    ) -> Result<Option<Mount>, String> {
+        if !is_process(pod) || container.image.as_deref() != Some(skiff_api::gateway::IMAGE) {
+            return Ok(None);
+        }
+        let source = self.directory.display().to_string();
+        let mut listening_rx = self.listening_tx.subscribe();
+        if timeout(ANSWER_TIMEOUT, listening_rx.wait_for(|listens| *listens)).await.is_err() {
+            return Err(format!("the agent cannot listen in {source}; see its log"));
+        }
+        let (target, propagation) = (DIRECTORY.into(), Propagation::Private);
+        Ok(Some(Mount { source, target, read_only: true, propagation }))
+    }
+
+    async fn serve(&self) {
+        let serving = loop {
+            match self.hub.clone().listen(&self.directory) {
+                Ok(serving) => break serving,
+                Err(error) => warn!(%error, "cannot listen for the mesh, will be tried again"),
+            }
+            sleep(ANSWER_TIMEOUT).await;
+        };
+        self.listening_tx.send_replace(true);
+        serving.await;
+    }
+}
+
+/// Whether the pod runs the mesh's process.
+pub(crate) fn is_process(pod: &Pod) -> bool {
+    namespace(pod) == mesh::NAMESPACE
+        && spec(pod).service_account_name.as_deref() == Some(mesh::NAME)
+}
+
+/// Removes the link. Everything else ends with the sandboxes.
+pub(crate) fn teardown(data_dir: &Path) -> io::Result<()> {
+    let directory = link_directory(data_dir);
+    if directory.exists() { skiff_files::remove_tree(&directory) } else { Ok(()) }
+}
+
+fn link_directory(data_dir: &Path) -> PathBuf {
+    data_dir.join("agent/mesh")
+}
+
+fn namespace(pod: &Pod) -> &str {
+    pod.metadata.namespace.as_deref().unwrap_or_default()
+}

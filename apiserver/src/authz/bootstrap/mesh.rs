@@ -1,0 +1,38 @@
+//! Role of the mesh's pods. Every node can get their token, so it is narrowed like the gateway's.
+
+use skiff_api::gateway::{GROUP, POLICY_GROUP};
+use skiff_api::mesh::NAME;
+
+use super::spec::{BindingSpec, READ, RoleSpec, Subject, bind, events, named, role, rule};
+use crate::pod_identity;
+
+pub(super) const ROLE: &str = "skiff:mesh";
+
+pub(super) fn cluster_role() -> RoleSpec {
+    let rules = vec![
+        events(),
+        rule("create", "core", "serviceaccounts/meshcertificate"),
+        rule("list watch", pod_identity::GROUP, pod_identity::RESOURCE),
+        rule("list watch", "core", "configmaps/gateway pods/gateway"),
+        rule(READ, "core", "namespaces nodes services"),
+        rule(READ, "discovery.k8s.io", "endpointslices"),
+        rule(READ, "networking.k8s.io", "servicecidrs"),
+        rule(READ, &format!("{GROUP} {POLICY_GROUP}"), "*"),
+        rule("patch", GROUP, "grpcroutes/status httproutes/status tcproutes/status"),
+        rule("patch", POLICY_GROUP, "trafficpolicies/status"),
+        // A label on the definitions tells Skiff's from those of a real Istio.
+        rule(READ, "apiextensions.k8s.io", "customresourcedefinitions"),
+        rule(READ, "networking.istio.io", "destinationrules virtualservices"),
+        rule(READ, "security.istio.io", "authorizationpolicies peerauthentications"),
+    ];
+    role(ROLE, rules)
+}
+
+/// The Role in the mesh's namespace.
+pub(super) fn settings_role() -> RoleSpec {
+    role(ROLE, vec![named(READ, "core", "configmaps", NAME)])
+}
+
+pub(super) fn binding() -> BindingSpec {
+    bind(ROLE, &[Subject::Account(NAME)])
+}

@@ -1,0 +1,66 @@
+//! The mesh's authority, which signs SPIFFE certificates (X.509-SVIDs).
+//!
+//! Its key is derived from the cluster authority's. So all masters have it, and no API object
+//! does. The API server and the agents do not trust it: a mesh certificate names no user.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use jiff::Timestamp;
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{CertificateParams, DistinguishedName, IsCa, KeyPair, PublicKeyData, SanType};
+use rustls::{ClientConfig, RootCertStore};
+use skiff_api::mesh;
+use skiff_http::Trust;
+use x509_parser::extensions::GeneralName;
+
+use super::tls::CurrentCertificate;
+use super::{CertificateAuthority, Issued, Leaf, Pki, PkiError, ca};
+
+/// SPIFFE id of the API server. It names no ServiceAccount, so no node can get it.
+const MASTER: &str = "spiffe://cluster.local/master";
+
+/// The mesh's authority of a cluster. Like the cluster's key, it has no practical expiry.
+pub(crate) fn authority(cluster: &CertificateAuthority) -> Result<CertificateAuthority, PkiError> {
+    super::derived::authority(cluster, "mesh", CertificateParams::default())
+}
+
+/// Issues a certificate for both ends of a connection.
+pub(crate) fn sign(
+    authority: &CertificateAuthority,
+    key: &impl PublicKeyData,
+    spiffe_id: &str,
+    lifetime: Duration,
+    now: Timestamp,
+) -> Result<String, PkiError> {
+    // Backdated by a day like a long-lived certificate, for nodes whose clocks lag.
+    let mut params = ca::params(&Leaf::client("", &[]), now)?;
+    params.not_after = SystemTime::from(skiff_clock::later(now, lifetime)).into();
+    params.distinguished_name = DistinguishedName::new();
+    params.subject_alt_names = vec![SanType::URI(spiffe_id.try_into()?)];
+    params.extended_key_usages = vec![ServerAuth, ClientAuth];
+    params.is_ca = IsCa::ExplicitNoCa;
+    Ok(params.signed_by(key, &authority.issuer)?.pem())
+}
+
+impl Pki {
+    /// TLS configuration for the admin ports of the mesh's processes. It is valid for a day.
+    pub fn mesh_client_config(&self) -> Result<Arc<ClientConfig>, PkiError> {
+        let (authority, key) = (authority(self.ca())?, KeyPair::generate()?);
+        let certificate_pem = sign(&authority, &key, MASTER, ca::DAY, skiff_clock::now())?;
+        let own =
+            CurrentCertificate::new(&Issued { certificate_pem, key_pem: key.serialize_pem() })?;
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.certificate().clone())?;
+        let trust = Trust::RootsAndNames(Arc::new(roots), Box::new(is_of_process));
+        Ok(Arc::new(skiff_http::client_config(trust, Some(Arc::new(own)), &[b"http/1.1"])))
+    }
+}
+
+fn is_of_process(der: &[u8]) -> bool {
+    let id = mesh::spiffe_id(mesh::NAMESPACE, mesh::NAME);
+    x509_parser::parse_x509_certificate(der).is_ok_and(|(_, leaf)| {
+        let names = leaf.subject_alternative_name().ok().flatten();
+        names.is_some_and(|names| names.value.general_names == [GeneralName::URI(&id)])
+    })
+}

@@ -1,0 +1,59 @@
+//! The lab's pods and Services, and the processes of its mesh.
+
+use std::net::IpAddr;
+
+use anyhow::{Context, Result};
+use serde_json::json;
+use skiff_bench::{IMAGE, WAIT};
+use skiff_tests::{Lab, Sandbox, docker, words};
+
+use crate::traffic::{self, HTTP_PORT, STREAM_PORT};
+
+/// Creates a pod with a ServiceAccount and a Service of its own. `mesh` is its label's value.
+pub(crate) fn create(lab: &Lab, name: &str, node: &str, mesh: &str) {
+    let metadata = json!({"name": name, "labels": {"run": name, "skiff.dev/mesh": mesh}});
+    let container =
+        json!({"name": "c", "image": IMAGE, "imagePullPolicy": "Never", "command": WAIT});
+    let pod = json!({"nodeName": node, "serviceAccountName": name, "containers": [container]});
+    let ports = json!([{"name": "http", "port": HTTP_PORT}, {"name": "tcp", "port": STREAM_PORT}]);
+    let service = json!({"selector": {"run": name}, "ports": ports});
+    lab.apply(&[
+        json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata}),
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod}),
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": service}),
+    ]);
+}
+
+/// Starts a client on the first node and a server on the second. Returns them, and the
+/// address of the server's Service.
+pub(crate) fn pair(lab: &Lab, mesh: &str) -> Result<([Sandbox; 2], IpAddr)> {
+    let pods = [("client", "node-1"), ("server", "node-2")].map(|(role, node)| {
+        let name = format!("{role}-{mesh}");
+        create(lab, &name, node, mesh);
+        Sandbox::of(lab, &name)
+    });
+    traffic::serve(&pods[1])?;
+    let query = format!("get service server-{mesh} -o jsonpath={{.spec.clusterIP}}");
+    Ok((pods, lab.kubectl_line(&query).ok().parse()?))
+}
+
+/// Makes members refuse plain connections, so that only mutual TLS is measured.
+pub(crate) fn require_mutual_tls(lab: &Lab) {
+    let target = json!({"group": "", "kind": "Namespace", "name": "default"});
+    lab.apply(&[json!({
+        "apiVersion": "gateway.skiff.dev/v1alpha1", "kind": "TrafficPolicy",
+        "metadata": {"name": "strict"},
+        "spec": {"targetRefs": [target], "mutualTLS": "Strict"},
+    })]);
+}
+
+/// The id of a node's mesh process.
+pub(crate) fn mesh_process(lab: &Lab, node: &str) -> Result<u32> {
+    let query = format!(
+        "-n kube-system get pods -l app.kubernetes.io/name=skiff-mesh --field-selector \
+         spec.nodeName={node} -o jsonpath={{.items[0].status.containerStatuses[0].containerID}}"
+    );
+    let url = lab.kubectl_line(&query).ok();
+    let id = url.strip_prefix("docker://").context("the mesh has no container")?;
+    Ok(docker(&words(&format!("inspect -f {{{{.State.Pid}}}} {id}"))).ok().parse()?)
+}

@@ -1,0 +1,78 @@
+//! A pair of Envoys with mutual TLS, in the networks of two pods.
+//!
+//! The client dials its Envoy directly, so the pair pays for no redirection and no protocol
+//! detection. Its metrics are Envoy's own counters and histograms, without labels for peers.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+
+use anyhow::Result;
+use serde_json::{Value, json};
+use skiff_bench::envoy::{self, extension};
+use skiff_bench::process::Process;
+use skiff_tests::Sandbox;
+
+use crate::traffic::{HTTP_PORT, STREAM_PORT};
+
+/// The client's Envoy listens here, on the application's ports.
+pub(crate) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+/// The server's Envoy listens this far above the application's ports.
+const OFFSET: u16 = 10_000;
+
+pub(crate) fn start(program: &Path, dir: &Path, pods: &[Sandbox; 2]) -> Result<Vec<Process>> {
+    let made = rcgen::generate_simple_self_signed(["bench.test".to_owned()])?;
+    let certificate = json!({"inline_string": made.cert.pem()});
+    let key = json!({"inline_string": made.signing_key.serialize_pem()});
+    let version = "TLSv1_3";
+    let tls = json!({
+        "tls_params": {"tls_minimum_protocol_version": version, "tls_maximum_protocol_version": version},
+        "tls_certificates": [{"certificate_chain": certificate, "private_key": key}],
+        "validation_context": {"trusted_ca": certificate},
+    });
+    let start = |pod: &Sandbox, file, is_client| {
+        let (listeners, clusters): (Vec<_>, Vec<_>) = [HTTP_PORT, STREAM_PORT]
+            .into_iter()
+            .map(|port| hop(port, pods[1].addresses[0], &tls, is_client))
+            .unzip();
+        let config = json!({"static_resources": {"listeners": listeners, "clusters": clusters}});
+        pod.run(|| envoy::start(program, dir, file, &config))
+    };
+    Ok(vec![start(&pods[0], "client.json", true)?, start(&pods[1], "server.json", false)?])
+}
+
+/// The listener and the cluster for one of the application's ports.
+fn hop(port: u16, server: IpAddr, tls: &Value, is_client: bool) -> (Value, Value) {
+    let address = |ip, port| json!({"socket_address": {"address": ip, "port_value": port}});
+    let (near, far) = (address(ADDRESS, port), address(server, port + OFFSET));
+    let (from, to) = if is_client { (near, far) } else { (far, near) };
+    let name = port.to_string();
+    let endpoints = json!([{"lb_endpoints": [{"endpoint": {"address": to}}]}]);
+    let mut cluster =
+        json!({"name": name, "load_assignment": {"cluster_name": name, "endpoints": endpoints}});
+    let mut chain = json!({"filters": [filter(port, &name)]});
+    if is_client {
+        let config = json!({"common_tls_context": tls});
+        cluster["transport_socket"] =
+            extension("transport_sockets.tls.v3.UpstreamTlsContext", config);
+    } else {
+        let config = json!({"common_tls_context": tls, "require_client_certificate": true});
+        chain["transport_socket"] =
+            extension("transport_sockets.tls.v3.DownstreamTlsContext", config);
+    }
+    (json!({"address": from, "filter_chains": [chain]}), cluster)
+}
+
+fn filter(port: u16, cluster: &str) -> Value {
+    if port == STREAM_PORT {
+        let config = json!({"stat_prefix": "stream", "cluster": cluster});
+        return extension("filters.network.tcp_proxy.v3.TcpProxy", config);
+    }
+    let routes = json!([{"match": {"prefix": "/"}, "route": {"cluster": cluster}}]);
+    let config = json!({
+        "stat_prefix": "web",
+        "generate_request_id": false,
+        "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": routes}]},
+        "http_filters": [extension("filters.http.router.v3.Router", json!({}))],
+    });
+    extension("filters.network.http_connection_manager.v3.HttpConnectionManager", config)
+}

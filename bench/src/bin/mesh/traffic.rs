@@ -1,0 +1,90 @@
+//! A server and a client on blocking sockets, which add little to the measured times.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use skiff_tests::Sandbox;
+
+pub(crate) const HTTP_PORT: u16 = 8080;
+pub(crate) const STREAM_PORT: u16 = 9000;
+const PAGE: [u8; 1024] = [b'x'; 1024];
+const CHUNK_BYTES: usize = 250_000;
+const STREAM_BYTES: usize = 1_000_000_000;
+
+/// Serves the page and the stream in a pod's network, until the program ends.
+pub(crate) fn serve(pod: &Sandbox) -> Result<()> {
+    for (port, answer) in [(HTTP_PORT, send_pages as fn(_) -> _), (STREAM_PORT, send_stream)] {
+        let listener = pod.run(|| TcpListener::bind(("0.0.0.0", port)))?;
+        thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                thread::spawn(move || answer(stream));
+            }
+        });
+    }
+    Ok(())
+}
+
+/// A connection that is kept alive.
+pub(crate) struct Client(BufReader<TcpStream>);
+
+impl Client {
+    /// Connects, and fetches the page once.
+    pub(crate) fn connect(pod: &Sandbox, server: IpAddr) -> Result<Self> {
+        let mut client = Self(BufReader::new(connect(pod, server, HTTP_PORT)?));
+        client.get().map(|_| client)
+    }
+
+    /// Fetches the page. Returns the microseconds that it took.
+    pub(crate) fn get(&mut self) -> Result<f64> {
+        let request =
+            b"GET /page HTTP/1.1\r\nHost: server\r\nUser-Agent: bench\r\nAccept: */*\r\n\r\n";
+        let (mut page, sent) = ([0; PAGE.len()], Instant::now());
+        self.0.get_mut().write_all(request)?;
+        let head = read_head(&mut self.0)?;
+        ensure!(head.starts_with("HTTP/1.1 200"), "the answer is {head:?}");
+        self.0.read_exact(&mut page)?;
+        ensure!(page == PAGE, "the page is damaged");
+        Ok(sent.elapsed().as_secs_f64() * 1e6)
+    }
+}
+
+/// Receives the stream. Returns megabytes a second.
+pub(crate) fn download(pod: &Sandbox, server: IpAddr) -> Result<f64> {
+    let mut stream = connect(pod, server, STREAM_PORT)?;
+    let (mut chunk, began) = (vec![0; CHUNK_BYTES], Instant::now());
+    (0..STREAM_BYTES / CHUNK_BYTES).try_for_each(|_| stream.read_exact(&mut chunk))?;
+    Ok(STREAM_BYTES as f64 / 1e6 / began.elapsed().as_secs_f64())
+}
+
+fn connect(pod: &Sandbox, server: IpAddr, port: u16) -> io::Result<TcpStream> {
+    let stream = pod.run(|| TcpStream::connect((server, port)))?;
+    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+    Ok(stream)
+}
+
+fn send_pages(stream: TcpStream) -> io::Result<()> {
+    let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", PAGE.len());
+    let (response, mut stream) = ([head.as_bytes(), &PAGE].concat(), BufReader::new(stream));
+    loop {
+        read_head(&mut stream)?;
+        stream.get_mut().write_all(&response)?;
+    }
+}
+
+fn send_stream(mut stream: TcpStream) -> io::Result<()> {
+    let chunk = vec![b'x'; CHUNK_BYTES];
+    (0..STREAM_BYTES / CHUNK_BYTES).try_for_each(|_| stream.write_all(&chunk))
+}
+
+fn read_head(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if stream.read_line(&mut head)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(head)
+}

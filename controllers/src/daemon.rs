@@ -1,0 +1,232 @@
+//! Runs the `skiff` program as a DaemonSet while something uses it: the gateway and the mesh.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::Node;
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use serde_json::{Value, json};
+use skiff_api::gateway::{IMAGE, NAMESPACE, POD_LABEL};
+use skiff_api::untyped::Place as _;
+use skiff_client::Api;
+use tokio::time::Instant;
+
+use crate::context::Context;
+use crate::error::{Doing, Error, ignore_not_found, is_already_exists};
+use crate::meta::{self, Key};
+use crate::queue::Queue;
+use crate::runner::Next;
+
+/// Time that the pods stay after their last use: they remove their entries from
+/// statuses, and an object that is deleted and created again finds them running.
+const LINGER: Duration = Duration::from_secs(5);
+
+/// Annotation of the pod template with the releases in the cluster. A pod runs the program
+/// of its node's agent, so the pods are replaced when the last node has been upgraded.
+const VERSIONS: &str = "skiff.dev/versions";
+
+/// One DaemonSet and the ServiceAccount of its name, to which the API server binds a role.
+pub(crate) struct Daemon {
+    name: &'static str,
+    objects: fn() -> Objects,
+    context: Context,
+    unused_since: Mutex<Option<Instant>>,
+}
+
+/// The objects in which the daemons differ.
+pub(crate) struct Objects {
+    pub(crate) template: Value,
+    /// Created once, before the pods.
+    pub(crate) secret: Option<Value>,
+}
+
+impl Daemon {
+    /// Queues `name` whenever [`Self::ensure`] may have work.
+    pub(crate) fn new(
+        name: &'static str,
+        objects: fn() -> Objects,
+        context: &Context,
+        queue: &Queue<&'static str>,
+    ) -> Self {
+        queue.watches(&context.caches.daemon_sets, move |old, new| {
+            (meta::name(&new.or(old)?.metadata) == name).then_some(name)
+        });
+        queue.watches(&context.caches.accounts, move |old, _| {
+            (meta::name(&old?.metadata) == name).then_some(name)
+        });
+        queue.watches(&context.caches.nodes, move |old, new| {
+            let [old, new] = [old, new].map(|node| version(node?));
+            (old != new).then_some(name)
+        });
+        Self { name, objects, context: context.clone(), unused_since: Mutex::default() }
+    }
+
+    pub(crate) fn observed(&self) -> Option<Arc<DaemonSet>> {
+        self.context.caches.daemon_sets.get(&Key::new(NAMESPACE, self.name))
+    }
+
+    /// Creates, upgrades or deletes the DaemonSet.
+    pub(crate) async fn ensure(&self, is_used: bool) -> Result<Next, Error> {
+        let unused_for = {
+            let mut since = self.unused_since.lock().unwrap_or_else(PoisonError::into_inner);
+            *since = (!is_used).then(|| since.unwrap_or_else(Instant::now));
+            since.map(|since| since.elapsed())
+        };
+        let (name, caches, observed) = (self.name, &self.context.caches, self.observed());
+        match unused_for {
+            None => {
+                let versions = versions(&caches.nodes.all());
+                if observed.is_none_or(|set| is_outdated(&set, &versions)) {
+                    self.apply(&versions).await?;
+                } else if caches.accounts.get(&Key::new(NAMESPACE, name)).is_none() {
+                    self.ensure_account().await?;
+                }
+            }
+            Some(_) if observed.is_none() => {}
+            Some(time) if time < LINGER => return Ok(Some(LINGER.saturating_sub(time)).into()),
+            Some(_) => {
+                let sets = self.api("apps", "daemonsets");
+                ignore_not_found(sets.delete(name, &DeleteParams::background()).await)
+                    .doing(|| format!("delete daemon set {NAMESPACE}/{name}"))?;
+            }
+        }
+        Ok(Next::OnChange)
+    }
+
+    async fn apply(&self, versions: &str) -> Result<(), Error> {
+        let (name, Objects { template, secret }) = (self.name, (self.objects)());
+        self.ensure_account().await?;
+        if let Some(secret) = secret {
+            self.ensure_exists("secrets", secret).await?;
+        }
+        // Apply keeps what users have added, such as limits.
+        let (params, set) =
+            (PatchParams::apply(name).force(), daemon_set(name, template, versions));
+        let applied =
+            self.api("apps", "daemonsets").patch(name, &params, &Patch::Apply(&set)).await;
+        applied.map(drop).doing(|| format!("apply daemon set {NAMESPACE}/{name}"))
+    }
+
+    async fn ensure_account(&self) -> Result<(), Error> {
+        self.ensure_exists("serviceaccounts", json!({"metadata": {"name": self.name}})).await
+    }
+
+    async fn ensure_exists(&self, plural: &str, object: Value) -> Result<(), Error> {
+        match self.api("", plural).create(&PostParams::default(), &object).await {
+            Err(err) if is_already_exists(&err) => Ok(()),
+            made => made.map(drop).doing(|| format!("create {plural} {NAMESPACE}/{}", self.name)),
+        }
+    }
+
+    fn api(&self, group: &str, plural: &str) -> Api<Value> {
+        Api::of_resource(self.context.client.clone(), group, "v1", plural, NAMESPACE)
+    }
+}
+
+/// An environment variable with a field of the pod.
+pub(crate) fn from_field(name: &str, path: &str) -> Value {
+    json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}})
+}
+
+/// A container that runs `skiff COMMAND`. It declares no port, since the scheduler would then
+/// keep its successor off the node.
+pub(crate) fn container(command: &str, env: Value, capabilities: &[&str]) -> Value {
+    json!({
+        "name": command,
+        "image": IMAGE,
+        "imagePullPolicy": "Never",
+        "args": [command],
+        "env": env,
+        "resources": {"requests": {"cpu": "100m", "memory": "32Mi"}},
+        "securityContext": {
+            "allowPrivilegeEscalation": false,
+            "readOnlyRootFilesystem": true,
+            "capabilities": {"drop": ["ALL"], "add": capabilities},
+        },
+    })
+}
+
+/// A pod in the host's network, for all real nodes that meet `requirement`.
+pub(crate) fn template(name: &str, container: Value, requirement: Option<Value>) -> Value {
+    let mut required = vec![json!({"key": "skiff.dev/hollow", "operator": "DoesNotExist"})];
+    required.extend(requirement);
+    let nodes = json!({"nodeSelectorTerms": [{"matchExpressions": required}]});
+    json!({
+        "metadata": {"labels": {POD_LABEL: name}},
+        "spec": {
+            "serviceAccountName": name,
+            "priorityClassName": "system-cluster-critical",
+            "hostNetwork": true,
+            "dnsPolicy": "ClusterFirstWithHostNet",
+            // The variables of Services named skiff-… would be read as flags.
+            "enableServiceLinks": false,
+            "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": nodes}},
+            "containers": [container],
+        },
+    })
+}
+
+/// A new pod starts beside the old one, and takes its sockets over.
+fn daemon_set(name: &str, mut template: Value, versions: &str) -> Value {
+    template.put(&["metadata", "annotations", VERSIONS], versions);
+    json!({
+        "apiVersion": "apps/v1",
+        "kind": "DaemonSet",
+        "metadata": {"name": name, "labels": {POD_LABEL: name}},
+        "spec": {
+            "selector": {"matchLabels": {POD_LABEL: name}},
+            // Time for a new pod to read the routes and take the sockets.
+            "minReadySeconds": 5,
+            "updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
+            "template": template,
+        },
+    })
+}
+
+/// The release of a node's agent. Hollow nodes run no program.
+fn version(node: &Node) -> Option<&str> {
+    if node.metadata.labels.as_ref().is_some_and(|all| all.contains_key("skiff.dev/hollow")) {
+        return None;
+    }
+    Some(&node.status.as_ref()?.node_info.as_ref()?.kubelet_version)
+}
+
+/// The distinct releases of the nodes.
+fn versions(nodes: &[Arc<Node>]) -> String {
+    let versions = nodes.iter().filter_map(|node| version(node));
+    let versions: BTreeSet<&str> = versions.filter(|version| version.contains("skiff")).collect();
+    Vec::from_iter(versions).join(",")
+}
+
+/// Whether a release for which the DaemonSet was written has left the cluster.
+fn is_outdated(set: &DaemonSet, versions: &str) -> bool {
+    let is_gone = |written: &str| versions.split(',').all(|version| version != written);
+    versions_of(set).is_none_or(|written| written.split(',').any(is_gone))
+}
+
+fn versions_of(set: &DaemonSet) -> Option<&String> {
+    set.spec.as_ref()?.template.metadata.as_ref()?.annotations.as_ref()?.get(VERSIONS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pods_are_replaced_after_the_last_node_of_a_release() {
+        for (written, versions, expected) in [
+            ("", "", false),
+            ("", "1", true),
+            ("1", "1", false),
+            ("1", "1,1.a", false),
+            ("1", "1.a", true),
+            ("1.a,1.b", "1.b,1.c", true),
+        ] {
+            let set: DaemonSet =
+                serde_json::from_value(daemon_set("d", json!({}), written)).unwrap();
+            assert_eq!(is_outdated(&set, versions), expected, "{written} to {versions}");
+        }
+    }
+}

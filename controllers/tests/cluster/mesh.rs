@@ -1,0 +1,51 @@
+//! The mesh's DaemonSet from the first pod that needs it to the last.
+
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use serde_json::{Value, json};
+use skiff_api::mesh::{CONDITION, ENABLED, LABEL, NAME, NAMESPACE};
+use skiff_client::Api;
+
+use crate::{Cluster, eventually};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_mesh_runs_until_its_last_member_has_left() {
+    let mut cluster = Cluster::start().await;
+    let [namespaces, pods, accounts, sets] = [
+        ("", "namespaces", ""),
+        ("", "pods", "default"),
+        ("", "serviceaccounts", NAMESPACE),
+        ("apps", "daemonsets", NAMESPACE),
+    ]
+    .map(|(group, plural, of)| {
+        Api::<Value>::of_resource(cluster.client.clone(), group, "v1", plural, of)
+    });
+    let params = PatchParams::default();
+    let label = |value: Option<&str>| Patch::Merge(json!({"metadata": {"labels": {LABEL: value}}}));
+    let conditions = |all: Value| Patch::Merge(json!({"status": {"conditions": all}}));
+    let is_announced = async || {
+        let namespace = namespaces.get(NAMESPACE).await.unwrap();
+        skiff_api::meta::annotation(&namespace, "skiff.dev/mesh-running").is_some()
+    };
+    let pod =
+        json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    eventually("a pod", || async { pods.create(&PostParams::default(), &pod).await.ok() }).await;
+
+    namespaces.patch("default", &params, &label(Some(ENABLED))).await.unwrap();
+    eventually("the DaemonSet", || async { sets.get(NAME).await.ok() }).await;
+    assert!(is_announced().await);
+    accounts.delete(NAME, &DeleteParams::default()).await.unwrap();
+    eventually("a new account", || async { accounts.get(NAME).await.ok() }).await;
+
+    cluster.stop_controllers().await;
+    let leaving = conditions(json!([{"type": CONDITION, "status": "False"}]));
+    pods.patch_status("p", &params, &leaving).await.unwrap();
+    namespaces.patch("default", &params, &label(None)).await.unwrap();
+    sets.delete(NAME, &DeleteParams::background()).await.unwrap();
+    cluster.start_controllers();
+    eventually("a DaemonSet for the leaving pod", || async { sets.get(NAME).await.ok() }).await;
+
+    pods.patch_status("p", &params, &conditions(json!([]))).await.unwrap();
+    eventually("the mesh's end", || async { (!is_announced().await).then_some(()) }).await;
+    assert_eq!(sets.get_opt(NAME).await.unwrap(), None);
+    cluster.stop().await;
+}

@@ -1,0 +1,78 @@
+//! The addresses that lead to pods: the nodes' ranges, and cluster IPs. Pure.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
+use serde_json::Value;
+use skiff_gateway::table::{Address, Endpoints};
+
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::objects::Objects;
+use crate::services::fill;
+
+#[derive(Default)]
+pub(super) struct Addresses {
+    pod_ranges: BTreeMap<Key, Vec<IpNet>>,
+    /// The Service and its endpoints, by cluster IP and TCP port.
+    services: BTreeMap<SocketAddr, (Key, Vec<SocketAddr>)>,
+}
+
+impl Addresses {
+    pub(super) fn new(objects: &Objects) -> Self {
+        let mut all = Self::default();
+        for key in objects.keys(Kind::Node).chain(objects.keys(Kind::Service)) {
+            all.add(objects, &key);
+        }
+        all
+    }
+
+    pub(super) fn update(&mut self, objects: &Objects, key: &Key) {
+        match key.kind {
+            Kind::Node => _ = self.pod_ranges.remove(key),
+            Kind::Service => self.services.retain(|_, (of, _)| of != key),
+            _ => return,
+        }
+        self.add(objects, key);
+    }
+
+    pub(super) fn is_of_pod(&self, ip: IpAddr) -> bool {
+        self.pod_ranges.values().flatten().any(|range| range.contains(&ip.to_canonical()))
+    }
+
+    /// The endpoints behind a port of a cluster IP.
+    pub(super) fn behind(&self, to: SocketAddr) -> Vec<SocketAddr> {
+        let service = self.services.get(&SocketAddr::new(to.ip().to_canonical(), to.port()));
+        service.map(|(_, endpoints)| endpoints.clone()).unwrap_or_default()
+    }
+
+    fn add(&mut self, objects: &Objects, key: &Key) {
+        let Some(object) = objects.get(key) else { return };
+        let spec = &object.value()["spec"];
+        if key.kind == Kind::Node {
+            let ranges = spec["podCIDRs"].list().iter().filter_map(|it| it.text().parse().ok());
+            self.pod_ranges.insert(key.clone(), ranges.collect());
+            return;
+        }
+        let slices = objects.slices_of(key);
+        for ip in spec["clusterIPs"].list().iter().filter_map(|it| it.text().parse().ok()) {
+            for port in spec["ports"].list() {
+                if let ("" | "TCP", Some(number)) = (port["protocol"].text(), port["port"].number()) {
+                    let endpoints = endpoints(&slices, port["name"].text(), ip);
+                    self.services.insert(SocketAddr::new(ip, number), (key.clone(), endpoints));
+                }
+            }
+        }
+    }
+}
+
+/// The endpoints of a port in the family of the cluster IP.
+fn endpoints(slices: &[Value], port_name: &str, cluster_ip: IpAddr) -> Vec<SocketAddr> {
+    let list = Endpoints::default();
+    fill(&list, slices, port_name);
+    Vec::from_iter(list.get().iter().filter_map(|endpoint| match endpoint.address {
+        Address::Ip(at) if at.is_ipv4() == cluster_ip.is_ipv4() => Some(at),
+        _ => None,
+    }))
+}

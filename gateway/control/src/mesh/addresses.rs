@@ -1,0 +1,154 @@
+//! Finds the Service behind a cluster IP, a node port, or an external address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use serde_json::Value;
+use skiff_gateway::table::{Address, Endpoint};
+use skiff_mesh_identity::directory::{Directory, Workload};
+
+use super::front::Front;
+use super::service::{Service, Way};
+use crate::json::Json as _;
+use crate::objects::Object;
+
+/// The older form of `loadBalancerSourceRanges`.
+const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
+#[derive(Default)]
+pub(super) struct Addresses {
+    cluster_ips: BTreeMap<IpAddr, Vec<Arc<Front>>>,
+    nodes: BTreeSet<IpAddr>,
+    pub(super) tunnel_ends: BTreeSet<IpAddr>,
+    node_ports: BTreeMap<u16, Arc<Front>>,
+    external: BTreeMap<SocketAddr, External>,
+}
+
+struct External {
+    front: Arc<Front>,
+    /// The clients that a load balancer admits; `None` for all.
+    sources: Option<Vec<IpNet>>,
+}
+
+#[derive(Clone, PartialEq)]
+pub(super) struct Node {
+    addresses: Vec<IpAddr>,
+    pod_ranges: Vec<IpNet>,
+}
+
+impl Node {
+    pub(super) fn new(stored: &Object) -> Self {
+        let (node, status) = (stored.value(), stored.status());
+        let (addresses, ranges) = (status["addresses"].list(), node["spec"]["podCIDRs"].list());
+        Self {
+            addresses: addresses
+                .iter()
+                .filter_map(|it| it["address"].text().parse().ok())
+                .collect(),
+            pod_ranges: ranges.iter().filter_map(|it| it.text().parse().ok()).collect(),
+        }
+    }
+}
+
+impl Addresses {
+    /// Adds the ports of a Service. The first that names an external address keeps it.
+    pub(super) fn add_service(
+        &mut self,
+        service: &Service,
+        stored: &Object,
+        fronts: &[Arc<Front>],
+    ) {
+        self.cluster_ips.extend(service.cluster_ips.iter().map(|ip| (*ip, fronts.to_vec())));
+        if !service.is_exposed {
+            return;
+        }
+        let (object, status) = (stored.value(), stored.status());
+        for front in fronts {
+            self.node_ports.extend(front.port.node_port.map(|port| (port, front.clone())));
+            let port = front.port.number;
+            let balancers =
+                status["loadBalancer"]["ingress"].list().iter().filter(|it| is_direct(it, port));
+            let own = object["spec"]["externalIPs"].list().iter().map(|ip| (ip, None));
+            for (ip, sources) in own.chain(balancers.map(|it| (&it["ip"], source_ranges(&object))))
+            {
+                let Ok(ip) = ip.text().parse() else { continue };
+                let entry = self.external.entry(SocketAddr::new(ip, port));
+                entry.or_insert_with(|| External { front: front.clone(), sources });
+            }
+        }
+    }
+
+    /// Adds a node, after all Services: anybody can name a pod's address among `externalIPs`.
+    pub(super) fn add_node(&mut self, node: &Node) {
+        self.nodes.extend(&node.addresses);
+        self.tunnel_ends.extend(node.pod_ranges.iter().map(IpNet::network));
+        self.external.retain(|at, _| !node.pod_ranges.iter().any(|range| range.contains(&at.ip())));
+    }
+
+    pub(super) fn is_cluster_ip(&self, ip: IpAddr) -> bool {
+        self.cluster_ips.contains_key(&ip)
+    }
+
+    pub(super) fn find(&self, client: &Workload, to: SocketAddr) -> Option<(&Front, Way)> {
+        if let Some(fronts) = self.cluster_ips.get(&to.ip()) {
+            return Some((fronts.iter().find(|it| it.port.number == to.port())?, way(to, false)));
+        }
+        if let Some(front) =
+            self.node_ports.get(&to.port()).filter(|_| self.nodes.contains(&to.ip()))
+        {
+            return Some((front, way(to, true)));
+        }
+        let External { front, sources } = self.external.get(&to)?;
+        let admits = |range: &IpNet| {
+            client.addresses.iter().any(|ip| ip.is_ipv6() == to.is_ipv6() && range.contains(ip))
+        };
+        sources.as_ref().is_none_or(|all| all.iter().any(admits)).then_some((front, way(to, true)))
+    }
+
+    /// The addresses besides cluster IPs that lead to members or have routes.
+    pub(super) fn extra(&self, directory: &Directory) -> Vec<SocketAddr> {
+        let is_member = |endpoint: &Endpoint| matches!(endpoint.address, Address::Ip(at) if directory.get(at.ip()).is_some_and(|pod| pod.is_member));
+        let is_meshed = |front: &Front| {
+            front.has_routes()
+                || front.port.endpoints.iter().any(|(_, list)| list.get().iter().any(is_member))
+        };
+        let ports = self.node_ports.iter().filter(|(_, front)| is_meshed(front));
+        let on_nodes = ports.flat_map(|(port, front)| {
+            self.nodes.iter().map(move |ip| (SocketAddr::new(*ip, *port), front))
+        });
+        let external = self.external.iter().map(|(at, it)| (*at, &it.front));
+        let all = on_nodes.chain(external.filter(|(_, front)| is_meshed(front)));
+        let served = all.filter(|(at, front)| front.endpoints(way(*at, true)).is_some());
+        BTreeSet::from_iter(served.map(|(at, _)| at)).into_iter().collect()
+    }
+
+    /// The ports of cluster IPs that lead nowhere.
+    pub(super) fn refused(&self) -> Vec<SocketAddr> {
+        let all = self.cluster_ips.iter().flat_map(|(ip, fronts)| {
+            fronts.iter().map(|front| (SocketAddr::new(*ip, front.port.number), front))
+        });
+        all.filter(|(at, front)| front.is_dead_end(way(*at, false))).map(|(at, _)| at).collect()
+    }
+}
+
+fn way(to: SocketAddr, is_external: bool) -> Way {
+    Way { is_ipv6: to.is_ipv6(), is_external }
+}
+
+/// Whether a load balancer's address is granted for a port, and pods may skip the balancer.
+fn is_direct(ingress: &Value, port: u16) -> bool {
+    let granted = ingress["ports"].list();
+    ingress["ipMode"] != "Proxy"
+        && (granted.is_empty()
+            || granted.iter().any(|it| it["port"] == port && it["protocol"] == "TCP"))
+}
+
+/// An invalid range admits nobody.
+fn source_ranges(service: &Value) -> Option<Vec<IpNet>> {
+    let listed = service["spec"]["loadBalancerSourceRanges"].texts().join(",");
+    let annotated = service["metadata"]["annotations"][SOURCE_RANGES].text();
+    let text = [&listed, annotated].into_iter().find(|text| !text.trim().is_empty())?;
+    Some(text.split(',').filter_map(|range| range.trim().parse().ok()).collect())
+}

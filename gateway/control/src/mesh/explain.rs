@@ -1,0 +1,180 @@
+//! Explains a call with the mesh's own translation and guards, and sends no packet.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use http::request::Parts;
+use serde_json::Value;
+use skiff_client::Change;
+use skiff_gateway::table::traffic::{Caller, Guards};
+use skiff_gateway::table::{Address, Backend, Filter, Route, Speaks};
+use skiff_mesh_identity::directory::Directory;
+
+use super::istio::LABEL;
+use super::model::Model;
+use super::run::KINDS;
+use super::table::Table;
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::objects::Objects;
+
+/// The mesh as one node sees it now.
+pub struct Explainer {
+    pub(super) directory: Directory,
+    pub(super) table: Arc<Table>,
+}
+
+/// The routes that a client's call may take.
+#[derive(Debug, Default)]
+pub struct Routing {
+    /// A sentence for each rule.
+    pub rules: Vec<String>,
+    /// The servers that they lead to.
+    pub endpoints: BTreeSet<SocketAddr>,
+}
+
+impl Explainer {
+    /// Reads the objects besides `pods`. `get` answers a path of the API, with null for a 404.
+    pub async fn read<E, F: Future<Output = Result<Value, E>>>(
+        node: &str,
+        pods: &[Value],
+        get: impl Fn(String) -> F,
+    ) -> Result<Self, E> {
+        let (directory, mut objects) = (Directory::default(), Objects::default());
+        pods.iter().for_each(|pod| directory.apply(Change::Put(pod.clone())));
+        for &kind in KINDS.iter().chain(Kind::ISTIO) {
+            let Some(path) = list_path(&objects, kind) else { continue };
+            for object in get(path).await?["items"].list() {
+                objects.apply(kind, Change::Put(object.clone()));
+            }
+        }
+        let mut model = Model::new(node, directory.clone());
+        let changes = std::mem::take(&mut objects.changes);
+        model.update(&objects, changes, true);
+        for key in model.missing.values().flatten().filter(|key| key.kind == Kind::ConfigMap) {
+            let path = format!("/api/v1/namespaces/{}/configmaps/{}", key.namespace, key.name);
+            objects.apply(key.kind, Change::Put(get(path).await?));
+        }
+        let changes = std::mem::take(&mut objects.changes);
+        model.update(&objects, changes, false);
+        Ok(Self { directory, table: model.table })
+    }
+
+    /// The rules for a request to a Service, or without one for any. `None` if no route applies.
+    pub fn route(
+        &self,
+        client: IpAddr,
+        to: SocketAddr,
+        request: Option<&Parts>,
+    ) -> Option<Routing> {
+        let client = self.directory.get(client).filter(|client| client.is_member)?;
+        let destination = self.table.outbound(&client, to)?;
+        let routes = destination.routes.as_ref().filter(|_| destination.speaks != Speaks::Opaque);
+        let mut routing = Routing::default();
+        match (routes, request) {
+            (Some(routes), Some(head)) => match routes.find("", head.uri.path(), head) {
+                Some(found) => routing.add_route(found.route),
+                None => routing.rules.push("no rule matches, so the answer is 404".into()),
+            },
+            (Some(routes), None) => routes.iter().for_each(|route| routing.add_route(route)),
+            (None, _) => {
+                let stream = destination.stream.as_ref()?;
+                let shares = routing.shares(&stream.backends);
+                routing.rules.push(format!("{}: {shares}", stream.source));
+            }
+        }
+        routing.rules.sort();
+        routing.rules.dedup();
+        Some(routing)
+    }
+
+    /// Whether a server admits a client, and the reason. `None` if neither is a member.
+    pub fn admit(
+        &self,
+        address: IpAddr,
+        to: SocketAddr,
+        request: Option<&Parts>,
+    ) -> Option<(bool, String)> {
+        let [client, server] =
+            [address, to.ip()].map(|ip| self.directory.get(ip).filter(|pod| pod.is_member));
+        let Some(server) = server else {
+            return client.map(|_| (true, "plain: the server is no member".into()));
+        };
+        let identity = client.map(|client| client.spiffe_id());
+        let caller = Caller { identity: identity.as_deref(), address, destination: Some(to) };
+        let policies = self.table.guards(&server, to.port());
+        let (guards, speaks) = (Guards(&policies), self.table.declared(&server, to.port()));
+        let names = Vec::from_iter(policies.iter().map(|policy| &*policy.name)).join(", ");
+        let passes = format!("passes {names}");
+        let verdict = match (guards.admit_stream(&caller), request) {
+            _ if policies.is_empty() => Ok("no policy guards the port".to_owned()),
+            (Ok(()), _) => Ok(passes),
+            (Err(denial), _) if speaks == Speaks::Opaque => Err(denial),
+            (_, Some(head)) if !guards.asks_for_credentials() => {
+                guards.admit_request(&caller, head, &Value::Null).map(|()| passes)
+            }
+            _ => guards.may_admit(&caller).map(|()| match request {
+                Some(_) => format!("it depends on credentials, which only {names} can verify"),
+                None => format!("only some HTTP requests pass {names}; name a URL to check one"),
+            }),
+        };
+        let wire = identity
+            .map_or("plain: the client is no member".into(), |id| format!("mutual TLS as {id}"));
+        let (is_allowed, reason) = (verdict.is_ok(), verdict.unwrap_or_else(|it| it.to_string()));
+        let mode = if guards.is_strict() { "strict" } else { "permissive" };
+        Some((is_allowed, format!("{wire}; {mode} mode; {reason}")))
+    }
+}
+
+impl Routing {
+    fn add_route(&mut self, route: &Route) {
+        let action = answer(&route.filters).unwrap_or_else(|| self.shares(&route.backends));
+        self.rules.push(format!("{}, rule {}: {action}", route.source, route.rule));
+    }
+
+    /// Describes the backends, and notes their endpoints.
+    fn shares(&mut self, backends: &[Backend]) -> String {
+        let total: f64 = backends.iter().map(|backend| f64::from(backend.weight)).sum();
+        let mut shares = Vec::new();
+        for backend in backends.iter().filter(|backend| backend.weight > 0) {
+            let action = answer(&backend.filters).unwrap_or_else(|| match &backend.upstream {
+                Ok(upstream) => {
+                    let all = upstream.endpoints.get();
+                    self.endpoints.extend(all.iter().filter_map(|it| match it.address {
+                        Address::Ip(address) => Some(address),
+                        Address::Name(..) => None,
+                    }));
+                    let remark = if all.is_empty() { " (no endpoints)" } else { "" };
+                    format!("to {}{remark}", upstream.name)
+                }
+                Err(error) => format!("refused ({error})"),
+            });
+            shares.push(format!("{:.0}% {action}", 100. * f64::from(backend.weight) / total));
+        }
+        if shares.is_empty() { "answered by the mesh".into() } else { shares.join(", ") }
+    }
+}
+
+fn answer(filters: &[Filter]) -> Option<String> {
+    filters.iter().find_map(|filter| match filter {
+        Filter::Refuse(status, why) => Some(format!("refused with {} ({why})", status.as_u16())),
+        Filter::Redirect(_) | Filter::RedirectTo(..) => Some("redirected".into()),
+        _ => None,
+    })
+}
+
+/// `None` for a kind that needs no list.
+fn list_path(objects: &Objects, kind: Kind) -> Option<String> {
+    let [_, group, _, plural] = kind.names();
+    let root = if group.is_empty() { "api" } else { "apis" };
+    let path = format!("/{root}/{}/{plural}", kind.api_version());
+    match kind {
+        Kind::Node | Kind::ConfigMap => None,
+        Kind::Definition => Some(format!("{path}?labelSelector={}%3D{}", LABEL.0, LABEL.1)),
+        _ if Kind::ISTIO.contains(&kind) => objects
+            .get(&Key::new(Kind::Definition, "", &format!("{plural}.{group}")))
+            .and(Some(path)),
+        _ => Some(path),
+    }
+}

@@ -1,0 +1,103 @@
+//! The frontend of a Service's port: chooses the routes of a client.
+//!
+//! A node's pods call few of the cluster's Services, so routes are indexed on first use.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use skiff_gateway::table::{Backend, Destination, Endpoints, Match, Route, Routes, Speaks};
+use skiff_mesh_identity::directory::Workload;
+
+use super::attachment::Attachment;
+use super::endpoints::upstream;
+use super::service::{ServicePort, Way};
+use crate::kind::Key;
+
+pub(super) struct Front {
+    service: Key,
+    pub(super) port: Arc<ServicePort>,
+    /// Oldest first.
+    attachments: Vec<Arc<Attachment>>,
+    built: Mutex<Vec<(Variant, Arc<Destination>)>>,
+}
+
+/// A way, and the positions of the attachments that count.
+type Variant = (Way, Vec<usize>);
+
+impl Front {
+    /// Returns the `previous` front if it has the same parts.
+    pub(super) fn new(
+        service: &Key,
+        port: &Arc<ServicePort>,
+        attachments: Vec<Arc<Attachment>>,
+        previous: Option<Arc<Self>>,
+    ) -> Arc<Self> {
+        let same = previous.filter(|old| {
+            Arc::ptr_eq(&old.port, port)
+                && old.attachments.iter().map(Arc::as_ptr).eq(attachments.iter().map(Arc::as_ptr))
+        });
+        same.unwrap_or_else(|| {
+            Arc::new(Self {
+                service: service.clone(),
+                port: port.clone(),
+                attachments,
+                built: Mutex::default(),
+            })
+        })
+    }
+
+    /// `None` if the Service lacks that address family.
+    pub(super) fn destination(&self, client: &Workload, way: Way) -> Option<Arc<Destination>> {
+        let all = self.attachments.iter().enumerate().filter(|(_, it)| it.applies_to(client));
+        let best = all.clone().map(|(_, it)| it.rank).min();
+        let variant =
+            (way, all.filter(|(_, it)| Some(it.rank) == best).map(|(at, _)| at).collect());
+        let mut built = self.built.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, known)) = built.iter().find(|(of, _)| *of == variant) {
+            return Some(known.clone());
+        }
+        let destination = Arc::new(self.build(self.endpoints(way)?, &variant.1));
+        built.push((variant, destination.clone()));
+        Some(destination)
+    }
+
+    pub(super) fn endpoints(&self, way: Way) -> Option<&Arc<Endpoints>> {
+        self.port.endpoints.iter().find(|(of, _)| *of == way).map(|(_, list)| list)
+    }
+
+    pub(super) fn has_routes(&self) -> bool {
+        !self.attachments.is_empty()
+    }
+
+    /// Whether a connection has nowhere to go.
+    pub(super) fn is_dead_end(&self, way: Way) -> bool {
+        !self.has_routes() && self.endpoints(way).is_none_or(|list| list.get().is_empty())
+    }
+
+    fn build(&self, endpoints: &Arc<Endpoints>, chosen: &[usize]) -> Destination {
+        let mut policies = Vec::from_iter(self.port.unrouted.clone().filter(|_| chosen.is_empty()));
+        let mut chosen = chosen.iter().map(|at| &self.attachments[*at]);
+        let http = Vec::from_iter(chosen.clone().flat_map(|it| &it.http).map(|route| ("", route)));
+        policies
+            .extend(chosen.clone().flat_map(|it| &it.policies).chain(&self.port.policies).cloned());
+        // Nothing tells the connections of two routes apart, so the oldest gets them all.
+        let stream = chosen.find_map(|it| it.stream.clone());
+        let upstream = Ok(upstream(&self.service, self.port.number, endpoints.clone()));
+        Destination {
+            speaks: if http.is_empty() && stream.is_some() {
+                Speaks::Opaque
+            } else {
+                self.port.speaks
+            },
+            routes: (!http.is_empty()).then(|| Arc::new(Routes::new(http))),
+            route: Arc::new(Route {
+                source: self.service.source(),
+                rule: self.port.number.to_string(),
+                matches: vec![Match::default()],
+                backends: vec![Backend { weight: 1, upstream, filters: Vec::new() }],
+                ..Route::default()
+            }),
+            stream,
+            policies,
+        }
+    }
+}

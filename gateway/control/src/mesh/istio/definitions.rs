@@ -1,0 +1,121 @@
+//! The definitions of Istio's kinds, and the search for fields that the mesh does not obey.
+//!
+//! Both come from the shapes in `definitions/istio.yaml`. The API server keeps unknown fields:
+//! pruning a misspelt `principals` would leave a rule that admits everybody.
+
+use std::sync::LazyLock;
+
+use serde_json::{Value, json};
+
+use super::fields::entries;
+use crate::json::Json as _;
+use crate::kind::Kind;
+
+/// Key and value of the label of a definition whose objects the mesh obeys.
+pub const LABEL: (&str, &str) = ("skiff.dev/istio", "translated");
+
+/// Ends each kind's description. An Istio that replaces a definition keeps its labels, but not this.
+const SIGNATURE: &str = "Skiff obeys the fields listed here, and names others in an Event.";
+
+static SHAPES: LazyLock<Value> = LazyLock::new(|| {
+    skiff_yaml::read(include_str!("../../../definitions/istio.yaml")).unwrap_or_default()
+});
+
+/// Returns the four CustomResourceDefinitions.
+pub fn definitions() -> Vec<Value> {
+    let kinds = [
+        Kind::VirtualService,
+        Kind::DestinationRule,
+        Kind::PeerAuthentication,
+        Kind::AuthorizationPolicy,
+    ];
+    kinds.map(definition).into()
+}
+
+/// Tests whether a definition comes from [`definitions`], of any version of Skiff.
+pub fn is_own(definition: &Value) -> bool {
+    let schema = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
+    schema["description"].text().ends_with(SIGNATURE)
+}
+
+/// Lists the paths of the fields that the mesh does not obey, such as `spec.http[0].delegate`.
+pub(super) fn unknown_fields(kind: Kind, object: &Value) -> Vec<String> {
+    let mut found = Vec::new();
+    collect_unknown(&SHAPES[kind.name()]["spec"], &object["spec"], "spec", &mut found);
+    found
+}
+
+fn collect_unknown(shape: &Value, value: &Value, path: &str, found: &mut Vec<String>) {
+    for (index, item) in value.list().iter().enumerate() {
+        collect_unknown(&shape[0], item, &format!("{path}[{index}]"), found);
+    }
+    for (name, field) in entries(value) {
+        let path = format!("{path}.{name}");
+        match shape.get(name).or(shape.get("*")) {
+            Some(shape) => collect_unknown(shape, field, &path, found),
+            None => found.push(path),
+        }
+    }
+}
+
+fn definition(kind: Kind) -> Value {
+    let [name, group, stored, plural] = kind.names();
+    let shape = &SHAPES[name];
+    let age = json!({"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"});
+    let columns: Value = entries(&shape["columns"])
+        .map(|(name, path)| json!({"name": name, "type": "string", "jsonPath": path}))
+        .chain([age])
+        .collect();
+    let root = json!({
+        "description": format!("{} {SIGNATURE}", shape["summary"].text()),
+        "type": "object",
+        "properties": {"spec": schema(&shape["spec"]), "status": schema(&json!({}))},
+    });
+    let versions = shape["versions"].list().iter().map(|version| {
+        json!({
+            "name": version,
+            "served": true,
+            "storage": version == stored,
+            "subresources": {"status": {}},
+            "additionalPrinterColumns": columns,
+            "schema": {"openAPIV3Schema": root},
+        })
+    });
+    let names = json!({
+        "kind": name,
+        "plural": plural,
+        "shortNames": [shape["shortName"]],
+        "categories": ["istio-io", group.replace('.', "-")],
+    });
+    let versions = Value::from_iter(versions);
+    json!({
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": format!("{plural}.{group}"), "labels": {LABEL.0: LABEL.1}},
+        "spec": {"group": group, "scope": "Namespaced", "names": names, "versions": versions},
+    })
+}
+
+fn schema(shape: &Value) -> Value {
+    if let Some(item) = shape.get(0) {
+        return json!({"type": "array", "items": schema(item)});
+    }
+    if let Some(entry) = shape.get("*") {
+        return json!({"type": "object", "additionalProperties": schema(entry)});
+    }
+    let up_to = |kind: &str, maximum: i32| json!({"type": kind, "minimum": 0, "maximum": maximum});
+    match shape.as_str() {
+        Some(simple @ ("string" | "boolean")) => json!({"type": simple}),
+        Some("count") => up_to("integer", i32::MAX),
+        Some("port") => up_to("integer", 65535),
+        Some("percent") => up_to("number", 100),
+        Some("duration") => {
+            json!({"type": "string", "pattern": r"^([0-9]*\.?[0-9]+(h|m|s|ms|us|ns))+$"})
+        }
+        Some(values) => json!({"type": "string", "enum": Value::from_iter(values.split('|'))}),
+        None => {
+            let fields: Value = entries(shape).map(|(name, it)| (name, schema(it))).collect();
+            json!({"type": "object", "properties": fields, "x-kubernetes-preserve-unknown-fields": true})
+        }
+    }
+}

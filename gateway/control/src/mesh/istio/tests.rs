@@ -1,0 +1,278 @@
+//! The steps of Istio's tasks, from watch events to routes, verdicts and Events.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::request::Parts;
+use serde_json::json;
+use skiff_gateway::table::traffic::Balance;
+use skiff_gateway::table::{Filter, Route};
+
+use super::{definitions, fields, is_own};
+use crate::kind::Kind::{
+    self, AuthorizationPolicy, DestinationRule, PeerAuthentication, VirtualService,
+};
+use crate::mesh::tests::Mesh;
+
+/// Clients: members in the namespaces `a` and `b`, and a stranger.
+const A: &str = "10.0.1.1";
+const B: &str = "10.0.1.2";
+const PLAIN: &str = "10.0.1.3";
+
+const V1: &str = "route: [{destination: {host: web, subset: v1}}]";
+const V2: &str = "route: [{destination: {host: web.a.svc.cluster.local, subset: v2}}]";
+const SUBSETS: &str = "subsets: [{name: v1, labels: {v: '1'}}, {name: v2, labels: {v: '2'}}]";
+
+/// The Service `a/web` with the pods 10.0.0.1 in `v1` and 10.0.0.2 in `v2`.
+struct Lesson(Mesh);
+
+impl Lesson {
+    fn new() -> Self {
+        let mut mesh = Mesh::new();
+        mesh.pod("a/client", A, "app: front");
+        mesh.pod("b/client", B, "");
+        mesh.service("a/web", "clusterIPs: [10.96.0.1], selector: {app: web}");
+        let endpoints = [1, 2].map(|n| {
+            mesh.pod(&format!("a/v{n}"), &format!("10.0.0.{n}"), &format!("app: web, v: '{n}'"));
+            format!("{{addresses: [10.0.0.{n}], targetRef: {{name: v{n}}}}}")
+        });
+        mesh.endpoints("a/web", "IPv4", &endpoints.join(", "));
+        let mut lesson = Self(mesh);
+        assert_eq!(lesson.put(DestinationRule, "a/web", &format!("host: web, {SUBSETS}")), "");
+        lesson
+    }
+
+    /// Returns the object's Events.
+    fn put(&mut self, kind: Kind, path: &str, spec: &str) -> String {
+        self.0.put(kind, path, &format!("spec: {{{spec}}}"));
+        self.0
+            .writes(kind, path)
+            .iter()
+            .map(|write| format!("{write:?}"))
+            .collect::<Vec<_>>()
+            .concat()
+    }
+
+    fn http(&mut self, rules: &str) -> String {
+        self.put(VirtualService, "a/web", &format!("hosts: [web], http: [{rules}]"))
+    }
+
+    fn routed(&self, client: &str, port: u16, call: &str) -> String {
+        let to = ([10, 96, 0, 1], port).into();
+        let routing = self.0.explainer().route(client.parse().unwrap(), to, Some(&request(call)));
+        routing.map_or("unrouted".into(), |it| format!("{} {:?}", it.rules[0], it.endpoints))
+    }
+
+    fn first_route(&mut self) -> Arc<Route> {
+        let client = self.0.pod("a/client", A, "");
+        let destination = self.0.table().outbound(&client, ([10, 96, 0, 1], 80).into()).unwrap();
+        destination.routes.as_ref().unwrap().iter().next().unwrap().clone()
+    }
+
+    /// The verdicts of `v1` for [`A`], [`B`] and [`PLAIN`].
+    fn verdicts(&self, port: u16, call: &str) -> String {
+        let request = (!call.is_empty()).then(|| request(call));
+        String::from_iter([A, B, PLAIN].map(|client| {
+            let (from, to) = (client.parse().unwrap(), ([10, 0, 0, 1], port).into());
+            if self.0.explainer().admit(from, to, request.as_ref()).unwrap().0 { '+' } else { '-' }
+        }))
+    }
+}
+
+/// Parses `METHOD TARGET NAME=VALUE…`.
+fn request(call: &str) -> Parts {
+    let mut words = call.split(' ');
+    let start = http::Request::builder().method(words.next().unwrap()).uri(words.next().unwrap());
+    let headers = words.filter_map(|word| word.split_once('='));
+    headers.fold(start, |it, (name, value)| it.header(name, value)).body(()).unwrap().into_parts().0
+}
+
+#[track_caller]
+fn has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in {text:?}");
+}
+
+#[test]
+fn the_api_server_takes_the_definitions() {
+    let [_, group, version, plural] = Kind::Definition.names();
+    let behaviour = &skiff_api::catalogue::find(group, version, plural).unwrap().behaviour;
+    for mut definition in definitions() {
+        behaviour.default(&mut definition);
+        let errors = behaviour.validate_create(&definition);
+        assert!(errors.is_empty() && is_own(&definition), "{errors:?}");
+    }
+}
+
+#[test]
+fn the_first_matching_rule_takes_a_request() {
+    let mut lesson = Lesson::new();
+    for (matched, taken, left) in [
+        ("headers: {end-user: {exact: jason}}", "GET /long end-user=jason", "GET / end-user=jo"),
+        ("headers: {x: {}}", "GET / x=1", "GET /"),
+        ("withoutHeaders: {x: {prefix: a}}", "GET /", "GET / x=ab"),
+        ("uri: {prefix: /l}", "GET /long", "GET /Long"),
+        ("uri: {exact: /a.b}, ignoreUriCase: true", "GET /A.B", "GET /axb"),
+        ("uri: {regex: '/[0-9]+'}", "GET /12", "GET /12/x"),
+        ("method: {regex: PUT|POST}, scheme: {exact: http}", "POST /", "GET /"),
+        ("queryParams: {v: {exact: '2'}}", "GET /?v=2", "GET /?v=3"),
+        ("authority: {prefix: web}", "GET / host=web:80", "GET / host=x"),
+    ] {
+        let later = format!("{{match: [{{uri: {{exact: /long}}}}], {V1}}}, {{{V1}}}");
+        assert_eq!(lesson.http(&format!("{{match: [{{{matched}}}], {V2}}}, {later}")), "");
+        has(&lesson.routed(A, 80, taken), "rule 0: 100% to a/web:80/v2 {10.0.0.2:8080}");
+        has(&lesson.routed(A, 80, left), "v1 {10.0.0.1:8080}");
+    }
+    for source in ["sourceLabels: {app: front}", "sourceNamespace: a"] {
+        lesson.http(&format!("{{match: [{{{source}, method: {{exact: GET}}}}], {V2}}}"));
+        has(&lesson.routed(A, 80, "GET /"), "v2");
+        has(&lesson.routed(A, 80, "PUT /"), "404");
+        assert_eq!(lesson.routed(B, 80, "GET /"), "unrouted");
+    }
+}
+
+#[test]
+fn weights_shift_requests_and_connections() {
+    let mut lesson = Lesson::new();
+    let to = |subset, weight| {
+        format!("{{destination: {{host: web, subset: {subset}}}, weight: {weight}}}")
+    };
+    let route = format!("route: [{}, {}]", to("v1", 80), to("v3", 20));
+    let spec =
+        format!("hosts: [web], http: [{{{route}}}], tcp: [{{match: [{{port: 82}}], {route}}}]");
+    has(&lesson.put(VirtualService, "a/web", &spec), "a subset v3");
+    has(&lesson.routed(B, 80, "GET /"), "80% to a/web:80/v1, 20% refused with 503");
+    lesson.put(DestinationRule, "a/more", "host: web, subsets: [{name: v3, labels: {v: '3'}}]");
+    has(&lesson.routed(B, 82, "GET /"), "20% to a/web:82/v3 (no endpoints)");
+    lesson.0.pod("a/v2", "10.0.0.2", "v: '3'");
+    has(&lesson.routed(B, 82, "GET /"), "v3 {10.0.0.1:82, 10.0.0.2:82}");
+}
+
+#[test]
+fn a_rule_has_faults_limits_and_mirrors() {
+    let mut lesson = Lesson::new();
+    let rule = "timeout: 0.5s, retries: {attempts: 3, retryOn: 'gateway-error,429'}, \
+        fault: {delay: {percent: 100, fixedDelay: 7s}, abort: {grpcStatus: UNAVAILABLE}}, \
+        mirror: {host: web, subset: v2}, mirrorPercentage: {value: 25.0}";
+    assert_eq!(lesson.http(&format!("{{{rule}, {V1}}}")), "");
+    let route = lesson.first_route();
+    assert_eq!(route.timeouts.request, Some(Duration::from_millis(500)));
+    assert_eq!(route.retry.as_ref().unwrap().codes, [502, 503, 504, 429]);
+    assert!(matches!(&route.filters[..], [Filter::Mirror(to, 0.25)] if to.name == "a/web:80/v2"));
+    for (text, millis) in [("1m30s", Some(90_000)), ("180.000s", Some(180_000)), ("0s", None)] {
+        assert_eq!(fields::duration(&json!(text)), millis.map(Duration::from_millis));
+    }
+}
+
+#[test]
+fn a_subset_and_a_port_override_the_general_policy() {
+    let spec = skiff_yaml::read(
+        "{trafficPolicy: {loadBalancer: {simple: RANDOM}, outlierDetection: {consecutive5xxErrors: 1},
+            portLevelSettings: [{port: {number: 81}, loadBalancer: {simple: LEAST_CONN}}]},
+          subsets: [{name: v1, trafficPolicy: {loadBalancer: {simple: ROUND_ROBIN}}}]}",
+    );
+    let host = fields::Host::parse("web", "a").unwrap();
+    let rule = super::DestinationRule { host, spec: spec.unwrap() };
+    let key = crate::tests::key(DestinationRule, "a/web");
+    for (port, subset, balance, failures) in [
+        (80, "", Balance::Random, Some(1)),
+        (80, "v1", Balance::RoundRobin, Some(1)),
+        (81, "", Balance::LeastRequest, None),
+    ] {
+        let policy = super::Rules(vec![(&key, &rule)]).policy(port, subset).unwrap();
+        let delivery = &policy.traffic.as_ref().unwrap().delivery;
+        assert_eq!(delivery.balance, Some(balance));
+        assert_eq!(delivery.ejection.as_ref().map(|it| it.consecutive_failures), failures);
+    }
+}
+
+#[test]
+fn a_part_that_is_not_obeyed_is_named() {
+    let mut lesson = Lesson::new();
+    for (rule, event, result) in [
+        (format!("match: [{{urn: {{}}}}], {V2}"), "spec.http[0].match[0].urn", "rule 1"),
+        (format!("match: [{{statPrefix: x}}], {V2}"), "statPrefix", "rule 0"),
+        ("match: [{uri: {regex: (}}], directResponse: {status: 403}".into(), "always", "rule 0"),
+        ("delegate: {name: x}".into(), "spec.http[0].delegate", "refused with 500"),
+    ] {
+        has(&lesson.http(&format!("{{{rule}}}, {{{V1}}}")), event);
+        [80, 81].iter().for_each(|port| has(&lesson.routed(A, *port, "GET /"), result));
+    }
+    let spec = format!("hosts: [web], gateways: [edge], http: [{{{V1}}}]");
+    has(&lesson.put(VirtualService, "a/web", &spec), "spec.gateways edge");
+    assert_eq!(lesson.routed(A, 80, "GET /"), "unrouted");
+    has(&lesson.put(DestinationRule, "a/x", "host: shop.test"), "is no Service");
+    lesson.http(&format!("{{{V1}}}"));
+    let spec = format!("host: web, {SUBSETS}, trafficPolicy: {{tls: {{mode: SIMPLE}}}}");
+    has(&lesson.put(DestinationRule, "a/web", &spec), "tls.mode SIMPLE");
+    has(&lesson.routed(A, 80, "GET /"), "refused");
+}
+
+#[test]
+fn neither_a_newer_object_nor_another_namespace_takes_over_a_service() {
+    let mut lesson = Lesson::new();
+    lesson.http(&format!("{{{V1}}}"));
+    let spec = format!("hosts: [web.a.svc.cluster.local], http: [{{{V2}}}]");
+    has(&lesson.put(VirtualService, "a/younger", &spec), "the older VirtualService a/web");
+    has(&lesson.put(VirtualService, "b/web", &spec), "only clients in b");
+    has(&lesson.routed(A, 80, "GET /"), "v1");
+    has(&lesson.routed(B, 80, "GET /"), "v2");
+}
+
+#[test]
+fn the_closest_mode_counts() {
+    let mut lesson = Lesson::new();
+    let own = "selector: {matchLabels: {app: web}}";
+    for (path, spec, expected) in [
+        ("b/default", "mtls: {mode: STRICT}", "+++ +++"),
+        ("istio-system/default", "mtls: {mode: STRICT}", "++- ++-"),
+        ("a/web", &format!("{own}, portLevelMtls: {{'82': {{mode: DISABLE}}}}"), "++- +++"),
+        ("a/default", "mtls: {mode: PERMISSIVE}", "+++ +++"),
+        ("a/web", &format!("{own}, mTLS: {{mode: STRICT}}"), "++- ++-"),
+    ] {
+        lesson.put(PeerAuthentication, path, spec);
+        assert_eq!([8080, 82].map(|port| lesson.verdicts(port, "")).join(" "), expected, "{spec}");
+    }
+}
+
+#[test]
+fn authorization_follows_the_tasks_and_fails_closed() {
+    // Verdicts for `GET /`, a POST with a token, some request and TCP | Event | spec.
+    let cases = "\
+--- --- --- ---||
++++ +++ +++ +++||rules: [{}]
++++ +++ +++ +++||selector: {matchLabels: {app: other}}
++++ --- +++ ---||rules: [{to: [{operation: {methods: [GET]}}]}]
++-- +-- +-- +--||rules: [{from: [{source: {principals: [cluster.local/ns/a/*]}}]}]
+-+- -+- -+- -+-||targetRefs: [{kind: Service, name: web}], rules: [{from: [{source: {namespaces: [b]}}]}]
+--- --- --- +++||rules: [{to: [{operation: {ports: ['82']}}]}]
+--- +++ +++ ---||action: DENY, rules: [{to: [{operation: {methods: [GET]}}]}]
+--- +++ +++ +++||action: DENY, rules: [{to: [{operation: {methods: [GET], ports: ['8080']}}]}]
+--- +++ +++ ---||action: DENY, rules: [{when: [{key: 'request.headers[x-token]', notValues: [admin]}]}]
+++- ++- ++- ++-||action: DENY, rules: [{from: [{source: {notPrincipals: ['*']}}]}]
++++ +++ +++ +++||action: DENY
+--- --- --- ---|source.principal is|rules: [{from: [{source: {principal: [x]}}]}]
+--- --- --- ---|empty|rules: [{from: [{source: {principals: []}}]}, {to: []}]
+--- --- --- ---|rules[0].form|rules: [{form: []}]
+--- --- --- ---|CIDR|rules: [{from: [{source: {notIpBlocks: [x]}}]}]
++-+ +-+ +-+ +-+|remoteIpBlocks|action: DENY, rules: [{from: [{source: {namespaces: [b], remoteIpBlocks: [x]}}]}]
+--- --- --- ---|connection.sni|action: DENY, rules: [{when: [{key: connection.sni, values: [x]}]}]
+--- --- --- ---|spec.rule is|action: DENY, rule: [{}]
+--- --- --- ---|Gateway edge|targetRefs: [{kind: Gateway, name: edge}], rules: [{}]
++++ --- +++ ---|CUSTOM|action: CUSTOM, rules: [{to: [{operation: {paths: [/ip]}}]}]
++++ +++ +++ +++|AUDIT|action: AUDIT";
+    let mut lesson = Lesson::new();
+    for case in cases.lines() {
+        let [expected, event, spec] = Vec::from_iter(case.split('|'))[..] else { panic!("{case}") };
+        let events = lesson.put(AuthorizationPolicy, "a/p", spec);
+        assert!(
+            events.contains(event) && events.is_empty() == event.is_empty(),
+            "{spec}: {events}"
+        );
+        let calls = [(8080, "GET /"), (8080, "POST /ip x-token=admin"), (8080, ""), (82, "")];
+        assert_eq!(calls.map(|(port, it)| lesson.verdicts(port, it)).join(" "), expected, "{spec}");
+    }
+    for (path, expected) in [("b/p", "+++"), ("istio-system/p", "---")] {
+        lesson.put(AuthorizationPolicy, path, "");
+        assert_eq!(lesson.verdicts(8080, ""), expected);
+    }
+}

@@ -1,0 +1,267 @@
+//! Translates a VirtualService into routes for each port of its Services.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use http::StatusCode;
+use serde_json::{Value, json};
+use skiff_gateway::table::{
+    Backend, Filter, Match, Policy, Route, StreamRoute, Timeouts, Upstream,
+};
+
+use super::destination_rule::{DestinationRule, Rules};
+use super::fields::{Host, ROOT_NAMESPACE, Report, audience, duration, ports, positive};
+use super::{Plan, actions, matches};
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::memo::{Memos, Reader};
+use crate::mesh::attachment::{Attachment, selector};
+use crate::mesh::endpoints::Lists;
+use crate::policies::Policies;
+
+/// The routes for one Service.
+pub(super) struct Claim {
+    pub(super) service: Key,
+    /// See `Host::width`.
+    pub(super) width: usize,
+    pub(super) attachments: Vec<Arc<Attachment>>,
+}
+
+/// The inputs of one VirtualService's translation.
+pub(super) struct Translator<'a> {
+    pub(super) reader: &'a Reader<'a>,
+    pub(super) lists: &'a Lists,
+    pub(super) policies: &'a Policies,
+    pub(super) rules: &'a Memos<Plan<DestinationRule>>,
+    pub(super) spec: &'a Value,
+    pub(super) report: &'a mut Report,
+}
+
+impl Translator<'_> {
+    pub(super) fn plan(mut self) -> Option<Vec<Claim>> {
+        let spec = self.spec;
+        let rules = ["http", "tcp"].into_iter().flat_map(|section| spec[section].list());
+        let parts = rules.flat_map(|rule| rule["match"].list()).chain([spec]);
+        let gateways = Vec::from_iter(parts.flat_map(|part| part["gateways"].texts()));
+        for name in gateways.iter().filter(|name| *name != "mesh") {
+            let advice = "route the requests from outside with an HTTPRoute or an Ingress";
+            self.report.unsupported(&format!("spec.gateways {name}"), advice);
+        }
+        if !self.is_for_mesh(spec) && gateways.iter().all(|name| name != "mesh") {
+            return None;
+        }
+        if spec["hosts"].list().is_empty() {
+            self.report.invalid("spec.hosts", "it is empty", "the routes apply to nothing");
+        }
+        let claims = self.services().into_iter().map(|(service, (width, ports))| {
+            let attachments = ports.iter().flat_map(|port| self.port(&service, *port)).collect();
+            Claim { service, width, attachments }
+        });
+        Some(claims.collect())
+    }
+
+    /// The Services of `hosts`, each with the width of its narrowest host and its ports.
+    fn services(&mut self) -> BTreeMap<Key, (usize, Vec<u16>)> {
+        let (reader, own) = (self.reader, &self.reader.subject.namespace);
+        let mut found = BTreeMap::new();
+        for name in self.spec["hosts"].list().iter().map(Value::text) {
+            if name == "*" {
+                self.report.unsupported("spec.hosts *", "name the Services");
+                continue;
+            }
+            let Some(host) = Host::existing(reader, "spec.hosts", name, self.report) else {
+                continue;
+            };
+            let [granted, wanted] =
+                [&*host.namespace, own].map(|of| audience(reader.subject, self.spec, of));
+            if granted != wanted {
+                let field = format!("spec.exportTo for the foreign host {name}");
+                let advice = format!("only clients in {own} take the routes; set it to [\".\"]");
+                self.report.unsupported(&field, &advice);
+            }
+            for service in host.services(reader) {
+                let entry = found.entry(Key::of(Kind::Service, &service));
+                let (width, _) = entry.or_insert((host.width(), ports(&service)));
+                *width = host.width().min(*width);
+            }
+        }
+        found
+    }
+
+    /// One attachment for each match, in their order.
+    fn port(&mut self, service: &Key, port: u16) -> Vec<Arc<Attachment>> {
+        let mut all = Vec::new();
+        for section in ["http", "tcp"] {
+            for (index, rule) in self.spec[section].list().iter().enumerate() {
+                let path = format!("spec.{section}[{index}]");
+                let specs = Some(rule["match"].list()).filter(|specs| !specs.is_empty());
+                for (nth, spec) in specs.unwrap_or(&[Value::Null]).iter().enumerate() {
+                    let Some(mut attachment) = self.clients(spec, service, port) else { continue };
+                    let at = format!("{path}.match[{nth}]");
+                    let Some(matches) = self.matches(rule, spec, &at, all.len()) else { continue };
+                    let name = rule["name"].as_str().map_or(index.to_string(), str::to_owned);
+                    let route =
+                        Route { rule: name, matches, ..self.route(rule, spec, &path, port) };
+                    if section == "http" {
+                        attachment.http.push(Arc::new(route));
+                    } else {
+                        let Route { source, backends, policies, .. } = route;
+                        attachment.stream = Some(Arc::new(StreamRoute { source, backends }));
+                        attachment.policies = policies;
+                    }
+                    all.push(Arc::new(attachment));
+                }
+            }
+        }
+        all
+    }
+
+    /// An empty attachment for the clients of a port that a match selects, if there can be any.
+    fn clients(&self, matched: &Value, service: &Key, port: u16) -> Option<Attachment> {
+        let key = self.reader.subject;
+        let mut namespaces = audience(key, self.spec, &service.namespace);
+        if let Some(only) = matched["sourceNamespace"].as_str().filter(|it| !it.is_empty()) {
+            namespaces.get_or_insert_with(|| vec![only.to_owned()]).retain(|name| name == only);
+        }
+        let applies = self.is_for_mesh(matched)
+            && positive(&matched["port"]).is_none_or(|only| only == u32::from(port))
+            && !namespaces.as_ref().is_some_and(Vec::is_empty);
+        applies.then(|| Attachment {
+            service: service.clone(),
+            port,
+            // After the Gateway API's routes: the client's namespace, the Service's, the root.
+            rank: match &*key.namespace {
+                own if *own == *service.namespace => 3,
+                ROOT_NAMESPACE => 4,
+                _ => 2,
+            },
+            namespaces: namespaces.unwrap_or_default(),
+            labels: selector(&matched["sourceLabels"]),
+            http: Vec::new(),
+            stream: None,
+            policies: Vec::new(),
+        })
+    }
+
+    fn is_for_mesh(&self, matched: &Value) -> bool {
+        let lists = [matched, self.spec].map(|it| it["gateways"].list());
+        lists.iter().find(|it| !it.is_empty()).is_none_or(|it| it.contains(&json!("mesh")))
+    }
+
+    /// A match that cannot be checked takes nothing. But if its rule refuses requests, it may
+    /// guard them, and takes all.
+    fn matches(
+        &mut self,
+        rule: &Value,
+        spec: &Value,
+        path: &str,
+        position: usize,
+    ) -> Option<Vec<Match>> {
+        let refuses = rule["directResponse"]["status"].as_u64() >= Some(400)
+            || rule["fault"]["abort"].is_object();
+        let consequence = if refuses { "the match holds always" } else { "the match never holds" };
+        self.report.ignore(&format!("{path}.statPrefix"));
+        let mut spec = spec.clone();
+        if spec["uri"].is_null() && rule["rewrite"]["uri"].is_string() {
+            spec["uri"] = json!({"prefix": "/"});
+        }
+        match matches::plan(&spec, position) {
+            _ if self.report.has_unknown(path, consequence) => {}
+            Ok(matches) => return Some(matches),
+            Err(error) => self.report.invalid(path, &error, consequence),
+        }
+        matches::plan(&Value::Null, position).ok().filter(|_| refuses)
+    }
+
+    /// The actions of a rule. An invalid one refuses its requests.
+    fn route(&mut self, rule: &Value, matched: &Value, path: &str, port: u16) -> Route {
+        let route = self.try_route(rule, matched, path, port).unwrap_or_else(|error| {
+            self.report.invalid(path, &error, "the rule answers 500");
+            let filters = vec![Filter::Refuse(StatusCode::INTERNAL_SERVER_ERROR, error)];
+            Route { filters, ..Route::default() }
+        });
+        Route { source: self.reader.subject.source(), ..route }
+    }
+
+    fn try_route(
+        &mut self,
+        rule: &Value,
+        matched: &Value,
+        path: &str,
+        port: u16,
+    ) -> Result<Route, String> {
+        let own = actions::policy(self.reader.subject.to_string(), rule)?;
+        let mut route = Route {
+            filters: actions::filters(rule, matched)?,
+            policies: own.into_iter().map(Arc::new).collect(),
+            retry: rule.get("retries").and_then(|spec| actions::retry(spec, path, self.report)),
+            timeouts: Timeouts {
+                request: duration(&rule["timeout"]),
+                backend_request: duration(&rule["retries"]["perTryTimeout"]),
+                ..Timeouts::default()
+            },
+            ..Route::default()
+        };
+        for (destination, percent) in actions::mirrors(rule) {
+            match self.destination(destination, port) {
+                Ok((upstream, _)) => route.filters.push(Filter::Mirror(upstream, percent / 100.)),
+                Err(error) => self.report.invalid(path, &error, "it gets no mirrored requests"),
+            }
+        }
+        let specs = rule["route"].list();
+        for spec in specs {
+            let mut filters = actions::header_edits(&spec["headers"])?;
+            let found = self.destination(&spec["destination"], port);
+            let (upstream, policies) = found.unwrap_or_else(|error| {
+                self.report.invalid(path, &error, "its share of the calls fails with 503");
+                filters.push(Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error));
+                Default::default()
+            });
+            let weight = positive(&spec["weight"]).unwrap_or((specs.len() == 1).into());
+            route.backends.push(Backend { weight, upstream: Ok(upstream), filters });
+            route.policies.extend(policies);
+        }
+        let answers = rule["redirect"].is_object() || rule["directResponse"].is_object();
+        if !answers && route.backends.iter().all(|backend| backend.weight == 0) {
+            return Err("it has no destination with a weight, redirect or directResponse".into());
+        }
+        Ok(route)
+    }
+
+    /// Without a port, a destination takes its Service's only one, or else the `dialled` one.
+    fn destination(
+        &self,
+        spec: &Value,
+        dialled: u16,
+    ) -> Result<(Upstream, Option<Arc<Policy>>), String> {
+        let (reader, name, subset) = (self.reader, spec["host"].text(), spec["subset"].text());
+        let host = Host::parse(name, &reader.subject.namespace).filter(|host| host.width() == 0);
+        let service = host.and_then(|host| host.services(reader).pop());
+        let service = service.ok_or_else(|| format!("the destination {name:?} is no Service"))?;
+        let port = match (spec["port"]["number"].number(), &ports(&service)[..]) {
+            (Some(port), _) | (None, &[port]) => port,
+            _ => dialled,
+        };
+        let key = Key::of(Kind::Service, &service);
+        let rules = Rules::of(self.rules, reader, &key);
+        let selector = rules.selector(subset);
+        let selector =
+            selector.ok_or_else(|| format!("no DestinationRule gives {key} a subset {subset}"))?;
+        let mut upstream = self.lists.resolve(reader, &key, &port.into(), &selector)?;
+        if !subset.is_empty() {
+            upstream.name = format!("{}/{}:{port}/{subset}", key.namespace, key.name);
+        }
+        let of_rule = rules.policy(port, subset);
+        if let Some(policy) = &of_rule
+            && let Some(error) = &policy.invalid
+        {
+            return Err(format!("{}: {error}", policy.name));
+        }
+        let entry = service["spec"]["ports"].list().iter().find(|it| it["port"] == port);
+        let port_name = entry.map_or("", |entry| entry["name"].text());
+        let mut all = Vec::from_iter(of_rule);
+        all.extend(self.policies.at_clients(reader, &key, port_name));
+        let policy = (!all.is_empty()).then(|| Policy::for_upstream(&upstream.name, all));
+        Ok((upstream, policy))
+    }
+}

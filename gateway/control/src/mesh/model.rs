@@ -1,0 +1,152 @@
+//! Translates the changed objects, and joins the results into a table. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skiff_mesh_identity::directory::Directory;
+
+use super::addresses::{Addresses, Node};
+use super::endpoints::{Lists, Locality};
+use super::front::Front;
+use super::istio::Istio;
+use super::route::{self, Parent};
+use super::service::{self, Service};
+use super::table::Table;
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::memo::{Dirty, Memos, Missing, Pass};
+use crate::objects::{Changes, Objects, ZONE_LABEL};
+use crate::policies::Policies;
+use crate::services::Services;
+use crate::translation::Scope;
+
+/// The results of all translations for one node.
+#[derive(Default)]
+pub(super) struct Model {
+    here: Locality,
+    directory: Directory,
+    nodes: BTreeMap<Key, Node>,
+    /// Fences the servers that policies call.
+    fenced: Services,
+    lists: Lists,
+    pub(super) policies: Policies,
+    services: Memos<Arc<Service>>,
+    pub(super) routes: Memos<Vec<Parent>>,
+    pub(super) istio: Istio,
+    fronts: BTreeMap<(Key, u16), Arc<Front>>,
+    /// A new `Arc` after each change.
+    pub(super) table: Arc<Table>,
+    /// Filled by translations, and emptied by the caller when it stops waiting.
+    pub(super) missing: Missing,
+}
+
+impl Model {
+    pub(super) fn new(node: &str, directory: Directory) -> Self {
+        let here = Locality { node: node.to_owned(), zone: String::new() };
+        Self { here, directory, ..Self::default() }
+    }
+
+    /// Applies the changes of objects and of the directory. Returns the objects whose status may
+    /// be out of date.
+    pub(super) fn update(
+        &mut self,
+        objects: &Objects,
+        mut changes: Changes,
+        has_new_pods: bool,
+    ) -> Vec<Key> {
+        let mut translated = self.translate(objects, &changes);
+        // The addresses of a load balancer are in the status of its Service.
+        let has_moved = self.update_nodes(objects, &mut changes)
+            || changes.touched.iter().any(|key| key.kind == Kind::Service);
+        if has_new_pods {
+            changes.endpoints.extend(self.lists.with_subsets());
+        }
+        self.lists.update(objects, &changes.endpoints, &self.here, &self.directory);
+        if has_moved || !translated.is_empty() {
+            self.table = Arc::new(self.assemble(objects));
+        }
+        let addresses = &self.table.addresses;
+        let (extra, refused) = (addresses.extra(&self.directory), addresses.refused());
+        if extra != self.table.extra || refused != self.table.refused {
+            self.table = Arc::new(Table { extra, refused, ..Table::clone(&self.table) });
+        }
+        // A policy's status names missing routes, which its translation does not read.
+        if translated.iter().any(|key| Kind::MESH_ROUTES.contains(&key.kind)) {
+            translated.extend(objects.keys(Kind::TrafficPolicy));
+        }
+        translated.extend(changes.touched);
+        translated
+    }
+
+    fn translate(&mut self, objects: &Objects, changes: &Changes) -> Vec<Key> {
+        self.fenced.isolation.update(objects, changes);
+        if changes.edited.is_empty() {
+            return Vec::new();
+        }
+        let (edited, missing) = (&changes.edited, &mut self.missing);
+        let mut pass =
+            Pass { objects, edited, dirty: Dirty::default(), translated: Vec::new(), missing };
+        edited.iter().for_each(|key| pass.dirty.add(key));
+        self.policies.update(&mut pass, &self.fenced.isolation);
+        let (services, policies, lists) = (&self.fenced, &self.policies, &self.lists);
+        let settings = &objects.settings;
+        self.routes.update(&mut pass, Kind::MESH_ROUTES, &|reader, key, object| {
+            Some(route::plan(Scope { key, reader, services, policies, settings }, lists, object))
+        });
+        self.istio.update(&mut pass, lists, policies);
+        self.services.update(&mut pass, &[Kind::Service], &|reader, key, object| {
+            let scope = Scope { key, reader, services, policies, settings };
+            Some(Arc::new(service::plan(scope, lists, &self.istio, object)))
+        });
+        pass.translated
+    }
+
+    /// Returns whether the addresses of nodes have changed.
+    fn update_nodes(&mut self, objects: &Objects, changes: &mut Changes) -> bool {
+        let mut has_moved = false;
+        for key in changes.touched.iter().filter(|key| key.kind == Kind::Node) {
+            let node = objects.get(key).map(Node::new);
+            has_moved |= self.nodes.remove(key) != node;
+            self.nodes.extend(node.map(|node| (key.clone(), node)));
+        }
+        let own = changes.edited.get(&Key::new(Kind::Node, "", &self.here.node));
+        if let Some(own) = own.and_then(|key| objects.get(key)) {
+            self.here.zone = own.value()["metadata"]["labels"][ZONE_LABEL].text().to_owned();
+            changes.endpoints.extend(objects.keys(Kind::Service));
+        }
+        has_moved
+    }
+
+    fn assemble(&mut self, objects: &Objects) -> Table {
+        let mut by_port: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let parents = self.routes.oldest_first().into_iter().flat_map(|(_, parents)| parents);
+        for attachment in
+            parents.flat_map(|parent| &parent.attachments).chain(self.istio.attachments())
+        {
+            by_port
+                .entry((&attachment.service, attachment.port))
+                .or_default()
+                .push(attachment.clone());
+        }
+        let mut previous = std::mem::take(&mut self.fronts);
+        let (mut addresses, mut services) = (Addresses::default(), BTreeMap::<_, Vec<_>>::new());
+        for (key, service) in self.services.oldest_first() {
+            let Some(stored) = objects.get(key) else { continue };
+            let fronts = Vec::from_iter(service.ports.iter().map(|port| {
+                let attachments = by_port.remove(&(key, port.number)).unwrap_or_default();
+                Front::new(key, port, attachments, previous.remove(&(key.clone(), port.number)))
+            }));
+            addresses.add_service(service, stored, &fronts);
+            self.fronts.extend(fronts.into_iter().map(|it| ((key.clone(), it.port.number), it)));
+            services.entry(key.namespace.clone()).or_default().push(service.clone());
+        }
+        self.nodes.values().for_each(|node| addresses.add_node(node));
+        Table {
+            addresses: Arc::new(addresses),
+            services: Arc::new(services),
+            guards: self.policies.mesh_guards(),
+            istio: self.istio.guards(),
+            ..Table::default()
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Attaches a Gateway API route to the Services among its parents.
+//!
+//! A route in the Service's namespace, a producer route, applies to all clients. A route in
+//! another one, a consumer route, replaces those for the clients of its own namespace only.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use skiff_gateway::table::Speaks;
+
+use super::attachment::{Attachment, Selector};
+use super::endpoints::Lists;
+use super::service::{cluster_ips, speaks, tcp_ports};
+use crate::gateway_api::backends::Caller;
+use crate::gateway_api::route::Rules;
+use crate::gateway_api::rules;
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::references::Problem;
+use crate::services::find_port;
+use crate::translation::Scope;
+
+/// A route under one of its Services.
+pub(super) struct Parent {
+    /// The position in `parentRefs`.
+    pub(super) index: usize,
+    pub(super) refused: Option<Problem>,
+    /// For the status.
+    pub(super) rules: Rules,
+    pub(super) attachments: Vec<Arc<Attachment>>,
+}
+
+pub(super) fn plan(scope: Scope<'_>, lists: &Lists, route: &Value) -> Vec<Parent> {
+    let spec = &route["spec"];
+    let references = spec["parentRefs"].list().iter().enumerate();
+    let parents = references.filter(|(_, to)| to["kind"] == "Service").map(|(index, reference)| {
+        let namespace = reference["namespace"].as_str().unwrap_or(&scope.key.namespace);
+        let service = Key::new(Kind::Service, namespace, reference["name"].text());
+        let ports = select_ports(scope, &service, reference);
+        let attachments = ports
+            .iter()
+            .flatten()
+            .map(|port| Arc::new(attach(scope, lists, spec, &service, *port)));
+        let (attachments, rules) = (attachments.collect(), plan_rules(scope, lists, spec));
+        Parent {
+            index,
+            refused: ports.err().or_else(|| rules.refusal().cloned()),
+            rules,
+            attachments,
+        }
+    });
+    parents.collect()
+}
+
+fn select_ports(scope: Scope<'_>, key: &Key, reference: &Value) -> Result<Vec<u16>, Problem> {
+    let missing = |message| Problem::new("NoMatchingParent", message);
+    let unsupported = |message| Problem::new("UnsupportedValue", message);
+    // Linkerd's guides write `core`. Without a group, the API server fills in that of Gateways.
+    if !matches!(reference["group"].text(), "" | "core") {
+        return Err(missing(format!(
+            "{key} is not of group {}; set group: \"\"",
+            reference["group"]
+        )));
+    }
+    let service = scope.reader.get(key).ok_or_else(|| missing(format!("{key} does not exist")))?;
+    if cluster_ips(&service).is_empty() {
+        return Err(unsupported(format!(
+            "{key} has no cluster IP that tells its requests from others; use it as a backend of a Service with one"
+        )));
+    }
+    let mut ports = Vec::from_iter(tcp_ports(&service["spec"]).filter(|(number, port)| {
+        reference.get("port").is_none_or(|wanted| wanted == number)
+            && reference.get("sectionName").is_none_or(|name| *name == port["name"])
+    }));
+    if ports.is_empty() {
+        return Err(missing(format!("{key} has no such TCP port; check sectionName and port")));
+    }
+    ports.retain(|(_, port)| scope.key.kind == Kind::TcpRoute || speaks(port) != Speaks::Opaque);
+    if ports.is_empty() {
+        return Err(unsupported(format!(
+            "the port of {key} is not HTTP by its name or appProtocol; set appProtocol: http"
+        )));
+    }
+    Ok(ports.into_iter().map(|(number, _)| number).collect())
+}
+
+fn attach(scope: Scope<'_>, lists: &Lists, spec: &Value, service: &Key, port: u16) -> Attachment {
+    // A rule without backends leads to the port that the client has dialled.
+    let mut spec = spec.clone();
+    for rule in spec["rules"].as_array_mut().into_iter().flatten() {
+        if rule.is_object() && rule["backendRefs"].list().is_empty() {
+            rule["backendRefs"] =
+                json!([{"namespace": service.namespace, "name": service.name, "port": port}]);
+        }
+    }
+    let Rules { http, stream, .. } = plan_rules(scope, lists, &spec);
+    let (rank, namespaces) = if scope.key.namespace == service.namespace {
+        (Attachment::PRODUCER, Vec::new())
+    } else {
+        (Attachment::CONSUMER, vec![scope.key.namespace.to_string()])
+    };
+    Attachment {
+        service: service.clone(),
+        port,
+        rank,
+        namespaces,
+        labels: Selector::new(),
+        http,
+        stream,
+        policies: Vec::new(),
+    }
+}
+
+/// Translates the rules as the gateway does, and adds the policies of their backends.
+fn plan_rules(scope: Scope<'_>, lists: &Lists, spec: &Value) -> Rules {
+    let Scope { reader, policies, .. } = scope;
+    let by_upstream = RefCell::new(BTreeMap::new());
+    let resolve = |key: &Key, port: &Value| {
+        let upstream = lists.resolve(reader, key, port, &Selector::new())?;
+        let service = reader.get(key).unwrap_or_default();
+        let (port, _) = find_port(key, &service["spec"], port, "TCP")?;
+        let policy = policies.of_backend(reader, key, port["name"].text(), &upstream);
+        by_upstream.borrow_mut().extend(policy.map(|policy| (upstream.name.clone(), policy)));
+        Ok(upstream)
+    };
+    let mut rules = rules::plan(scope, Caller::Member(&resolve), spec);
+    for (name, policy) in by_upstream.into_inner() {
+        for route in &mut rules.http {
+            if route.backends.iter().flat_map(|it| &it.upstream).any(|it| it.name == name) {
+                Arc::make_mut(route).policies.push(Arc::clone(&policy));
+            }
+        }
+    }
+    rules
+}

@@ -1,0 +1,130 @@
+//! Translates a Service: its TCP ports, their protocols and their default routes.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde_json::Value;
+use skiff_gateway::table::traffic::Balance;
+use skiff_gateway::table::{Endpoints, Policy, Speaks, Template};
+use skiff_mesh_identity::directory::Workload;
+
+use super::attachment::{Selector, selector, selects};
+use super::endpoints::{Lists, Selection};
+use super::istio::Istio;
+use crate::json::Json as _;
+use crate::translation::Scope;
+
+pub(super) struct Service {
+    /// Empty for a headless Service.
+    pub(super) cluster_ips: Vec<IpAddr>,
+    /// Whether it has node ports or external addresses.
+    pub(super) is_exposed: bool,
+    pub(super) ports: Vec<Arc<ServicePort>>,
+    selector: Selector,
+}
+
+pub(super) struct ServicePort {
+    pub(super) number: u16,
+    pub(super) node_port: Option<u16>,
+    pub(super) speaks: Speaks,
+    /// The settings of clients, closest first.
+    pub(super) policies: Vec<Arc<Policy>>,
+    /// A DestinationRule's settings for the clients without routes.
+    pub(super) unrouted: Option<Arc<Policy>>,
+    /// The endpoints of connections that no route takes.
+    pub(super) endpoints: Vec<(Way, Arc<Endpoints>)>,
+    /// The number or name of the pods' port.
+    target: Value,
+}
+
+/// The kind of address that a client has dialled.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Way {
+    pub(super) is_ipv6: bool,
+    /// It is not a cluster IP, so `internalTrafficPolicy` does not apply.
+    pub(super) is_external: bool,
+}
+
+pub(super) fn plan(scope: Scope<'_>, lists: &Lists, istio: &Istio, service: &Value) -> Service {
+    let Scope { key, reader, policies, .. } = scope;
+    let (spec, cluster_ips) = (&service["spec"], cluster_ips(service));
+    let is_exposed = matches!(spec["type"].text(), "NodePort" | "LoadBalancer")
+        || !spec["externalIPs"].list().is_empty();
+    let ways = cluster_ips
+        .iter()
+        .flat_map(|ip| [false, true].map(|is_external| Way { is_ipv6: ip.is_ipv6(), is_external }));
+    let ways = ways.filter(|way| is_exposed || !way.is_external);
+    let ports = tcp_ports(spec).map(|(number, port)| {
+        let endpoints = ways.clone().map(|way| {
+            let mut selection = Selection::of(spec, port);
+            selection.is_local &= !way.is_external;
+            // With one family, routes share the list, and so its loads and failures.
+            selection.family =
+                (cluster_ips.len() > 1).then_some(if way.is_ipv6 { "IPv6" } else { "IPv4" });
+            (way, lists.list(key, selection))
+        });
+        let mut settings = Vec::from_iter(affinity(scope, spec));
+        settings.extend(policies.of_service(reader, key, port["name"].text()));
+        Arc::new(ServicePort {
+            number,
+            node_port: port["nodePort"].number().filter(|number| *number != 0),
+            speaks: speaks(port),
+            policies: settings,
+            unrouted: istio.policy_of(reader, key, number),
+            endpoints: endpoints.collect(),
+            target: port.get("targetPort").unwrap_or(&port["port"]).clone(),
+        })
+    });
+    Service {
+        ports: ports.collect(),
+        cluster_ips,
+        is_exposed,
+        selector: selector(&spec["selector"]),
+    }
+}
+
+impl Service {
+    /// The protocols of its ports that lead to this port of a pod in its namespace.
+    pub(super) fn declares(&self, pod: &Workload, port: u16) -> impl Iterator<Item = Speaks> {
+        let is_selected = !self.selector.is_empty() && selects(&self.selector, pod);
+        let is_meant = move |target: &Value| {
+            *target == port || pod.ports.iter().any(|(name, own)| *own == port && target == name)
+        };
+        self.ports.iter().filter(move |it| is_selected && is_meant(&it.target)).map(|it| it.speaks)
+    }
+}
+
+pub(super) fn cluster_ips(service: &Value) -> Vec<IpAddr> {
+    service["spec"]["clusterIPs"].list().iter().filter_map(|ip| ip.text().parse().ok()).collect()
+}
+
+pub(super) fn tcp_ports(spec: &Value) -> impl Iterator<Item = (u16, &Value)> {
+    let all = spec["ports"].list().iter().filter(|it| matches!(it["protocol"].text(), "" | "TCP"));
+    all.filter_map(|port| Some((port["port"].number()?, port)))
+}
+
+/// The protocol that a Service's port declares.
+pub(super) fn speaks(port: &Value) -> Speaks {
+    protocol(port["appProtocol"].as_str().unwrap_or(port["name"].text()))
+}
+
+/// Reads an `appProtocol`, or a port's name of the form `PROTOCOL[-SUFFIX]`.
+pub(super) fn protocol(name: &str) -> Speaks {
+    let name = name.trim_start_matches("kubernetes.io/").to_ascii_lowercase();
+    match name.split('-').next().unwrap_or_default() {
+        "http" | "http2" | "h2c" | "grpc" | "ws" => Speaks::Http,
+        "tcp" | "tls" | "https" | "wss" | "mysql" | "mongo" | "redis" | "smtp" => Speaks::Opaque,
+        _ => Speaks::Unknown,
+    }
+}
+
+/// `sessionAffinity: ClientIP`. A hash needs no state, so it outlasts a restart of the process.
+fn affinity(scope: Scope<'_>, spec: &Value) -> Option<Arc<Policy>> {
+    if spec["sessionAffinity"] != "ClientIP" {
+        return None;
+    }
+    let mut policy = Policy { name: scope.key.to_string(), ..Policy::default() };
+    policy.traffic_mut().delivery.balance =
+        Some(Balance::Hash(Template::parse("$remote_addr").ok()?, 1));
+    Some(Arc::new(policy))
+}

@@ -1,0 +1,56 @@
+//! Plans the mesh's statuses and Events. Pure.
+//!
+//! The mesh has a controller name of its own, so it and the gateway keep each other's entries.
+
+use serde_json::json;
+use skiff_api::mesh::{CONTROLLER, NAME};
+
+use super::model::Model;
+use crate::kind::Key;
+use crate::objects::Objects;
+use crate::policies::Traffic;
+use crate::publish::conditions::Conditions;
+use crate::publish::route::{is_of_mesh, merge_entries, route_conditions, traffic_status};
+use crate::publish::{Write, events, status_write};
+use crate::references::Problem;
+
+/// The writes that one object needs.
+pub(super) fn plan_writes(objects: &Objects, model: &Model, key: &Key, now: &str) -> Vec<Write> {
+    let Some(stored) = objects.get(key) else { return Vec::new() };
+    let (object, observed) = (stored.value(), stored.status());
+    let conditions = Conditions { generation: &object["metadata"]["generation"], now };
+    let (mut desired, mut warnings) = (None, model.istio.warnings(key));
+    if let Some(parents) = model.routes.get(key) {
+        let own = parents.iter().map(|parent| {
+            let reference = object["spec"]["parentRefs"][parent.index].clone();
+            (reference, route_conditions(parent.refused.as_ref(), &parent.rules))
+        });
+        let entries =
+            merge_entries(CONTROLLER, &observed["parents"], "parentRef", own.collect(), conditions);
+        desired = Some(json!({"parents": entries}));
+    } else if let Some(plan) = model.policies.traffic.get(key) {
+        desired =
+            is_of_mesh(objects, plan).then(|| traffic_status(objects, plan, &observed, conditions));
+        warnings.extend(plan.mesh.iter().filter_map(|it| it.problem.clone()));
+        warnings.extend(on_routes(model, plan));
+    }
+    let status = status_write(key, stored, desired);
+    status.into_iter().chain(events(NAME, key, &object, &warnings, now)).collect()
+}
+
+/// The problem of a policy on a route of the mesh. Its status may be the gateway's.
+fn on_routes(model: &Model, plan: &Traffic) -> Option<Problem> {
+    let is_attached = |key: &&Key| model.routes.get(key).is_some_and(|parents| !parents.is_empty());
+    let route = plan.targets.iter().map(|(key, _)| key).find(is_attached)?;
+    if let Some(cause) = &plan.policy.invalid {
+        let hint = if cause.contains("Secret") { "; the mesh reads no Secrets" } else { "" };
+        return Some(Problem::new(
+            "Invalid",
+            format!("{route} answers members with 500: {cause}{hint}"),
+        ));
+    }
+    let message = format!(
+        "the mesh runs {route} at its clients, which can avoid it; target the Service to guard its pods"
+    );
+    plan.is_guard.then(|| Problem::new("GuardAtClient", message))
+}

@@ -1,0 +1,370 @@
+//! Tests of the mesh's table and statuses, from watch events on.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use skiff_client::Change;
+use skiff_gateway::table::{Backend, Destination, Speaks};
+use skiff_mesh_identity::directory::{Directory, Workload};
+
+use super::Table;
+use super::model::Model;
+use super::status::plan_writes;
+use crate::kind::{Key, Kind};
+use crate::objects::Objects;
+use crate::publish::Write;
+use crate::tests::{Cluster, key, named_object, reasons};
+
+const WEB: &str = "10.96.0.1:80";
+const PARENT: &str = "group: '', kind: Service, namespace: a, name: web";
+
+/// The mesh as the node `here` sees it.
+pub(crate) struct Mesh {
+    objects: Objects,
+    directory: Directory,
+    model: Model,
+}
+
+impl Mesh {
+    /// Has the Services `a/web` at 10.96.0.1, `a/next` at .2 and `b/own` at .3, with one endpoint each.
+    pub(crate) fn new() -> Self {
+        let directory = Directory::default();
+        directory.apply(Change::Listing);
+        directory.apply(Change::Listed([].into()));
+        let mut mesh = Self {
+            objects: Objects::default(),
+            model: Model::new("here", directory.clone()),
+            directory,
+        };
+        let node = "{metadata: {labels: {topology.kubernetes.io/zone: z}}, spec: {podCIDRs: [10.0.0.0/24]}, status: {addresses: [{address: 192.0.2.1}]}}";
+        mesh.put(Kind::Node, "/here", node);
+        for (last, path) in (1..).zip(["a/web", "a/next", "b/own"]) {
+            mesh.service(path, &format!("clusterIPs: [10.96.0.{last}]"));
+            mesh.endpoints(path, "IPv4", &format!("{{addresses: [10.0.0.{last}]}}"));
+        }
+        mesh
+    }
+
+    pub(crate) fn put(&mut self, kind: Kind, path: &str, yaml: &str) {
+        self.event(kind, Change::Put(named_object(path, yaml)));
+    }
+
+    pub(crate) fn event(&mut self, kind: Kind, change: Change<Value, Key>) {
+        self.objects.apply(kind, change);
+        let changes = std::mem::take(&mut self.objects.changes);
+        self.model.update(&self.objects, changes, false);
+    }
+
+    /// Adds a member to the directory.
+    pub(crate) fn pod(&mut self, path: &str, ip: &str, labels: &str) -> Workload {
+        let status = format!(
+            "podIPs: [{{ip: {ip}}}], conditions: [{{type: skiff.dev/Mesh, status: 'True'}}]"
+        );
+        let pod = named_object(
+            path,
+            &format!("{{metadata: {{uid: {path}, labels: {{{labels}}}}}, status: {{{status}}}}}"),
+        );
+        self.directory.apply(Change::Put(pod.clone()));
+        self.model.update(&self.objects, Default::default(), true);
+        Workload::of(&pod).unwrap()
+    }
+
+    pub(crate) fn service(&mut self, path: &str, spec: &str) {
+        let ports = "{name: http, port: 80, targetPort: 8080}, {name: other, port: 81}, {name: tcp-db, port: 82}";
+        self.put(Kind::Service, path, &format!("spec: {{{spec}, ports: [{ports}]}}"));
+    }
+
+    pub(crate) fn endpoints(&mut self, service: &str, family: &str, endpoints: &str) {
+        let labels = format!("kubernetes.io/service-name: {}", key(Kind::Service, service).name);
+        let ports = "{name: http, port: 8080}, {name: other, port: 81}, {name: tcp-db, port: 82}";
+        let slice = format!(
+            "{{metadata: {{labels: {{{labels}}}}}, addressType: {family}, ports: [{ports}], endpoints: [{endpoints}]}}"
+        );
+        self.put(Kind::EndpointSlice, &format!("{service}-{family}"), &slice);
+    }
+
+    pub(crate) fn table(&self) -> Arc<Table> {
+        self.model.table.clone()
+    }
+
+    pub(crate) fn explainer(&self) -> super::Explainer {
+        super::Explainer { directory: self.directory.clone(), table: self.table() }
+    }
+
+    pub(crate) fn writes(&self, kind: Kind, path: &str) -> Vec<Write> {
+        plan_writes(&self.objects, &self.model, &key(kind, path), "2026-01-01T00:00:00Z")
+    }
+
+    fn status(&self, kind: Kind, path: &str) -> Value {
+        match self.writes(kind, path).first() {
+            Some(Write::Status(_, patch)) => patch["status"].clone(),
+            _ => Value::Null,
+        }
+    }
+
+    fn route(&mut self, path: &str, parent: &str, rule: &str) -> String {
+        self.put(
+            Kind::HttpRoute,
+            path,
+            &format!("spec: {{parentRefs: [{{{parent}}}], rules: [{{{rule}}}]}}"),
+        );
+        reasons(&self.status(Kind::HttpRoute, path)["parents"][0])
+    }
+
+    fn destination(&self, namespace: &str, to: &str) -> Option<Arc<Destination>> {
+        let addresses = vec!["10.0.0.99".parse().unwrap()];
+        let client = Workload { namespace: namespace.into(), addresses, ..Workload::default() };
+        self.table().outbound(&client, to.parse().unwrap())
+    }
+
+    /// The endpoints that a request from a namespace may reach.
+    fn reach(&self, namespace: &str, to: &str, path: &str) -> String {
+        let Some(destination) = self.destination(namespace, to) else { return "no Service".into() };
+        let Some(routes) = &destination.routes else {
+            return addresses(&destination.route.backends);
+        };
+        let found = routes.find("any", path, &http::Request::new(()).into_parts().0);
+        found.map_or("404".into(), |found| addresses(&found.route.backends))
+    }
+}
+
+fn addresses(backends: &[Backend]) -> String {
+    let all =
+        backends.iter().flat_map(|it| &it.upstream).flat_map(|it| it.endpoints.get().to_vec());
+    Vec::from_iter(all.map(|endpoint| endpoint.address.to_string())).join(" ")
+}
+
+#[test]
+fn a_consumer_route_replaces_producer_routes_in_its_namespace_only() {
+    let mut mesh = Mesh::new();
+    mesh.route(
+        "a/r",
+        PARENT,
+        "matches: [{path: {value: /new}}], backendRefs: [{name: next, port: 80}]",
+    );
+    mesh.route("b/r", PARENT, "backendRefs: [{name: own, port: 80}]");
+    let reached = ["a", "b", "c"].map(|from| mesh.reach(from, WEB, "/new"));
+    assert_eq!(reached, ["10.0.0.2:8080", "10.0.0.3:8080", "10.0.0.2:8080"]);
+    assert_eq!(mesh.reach("a", WEB, "/"), "404");
+    mesh.event(Kind::HttpRoute, Change::Listed([].into()));
+    assert_eq!(mesh.reach("b", WEB, "/new"), "10.0.0.1:8080");
+}
+
+#[test]
+fn a_route_takes_the_ports_that_it_names_and_that_may_speak_http() {
+    let next = "backendRefs: [{name: next, port: 80}]";
+    for (only, rule, expected) in [
+        ("", next, ["2:8080", "2:8080", "1:82"]),
+        (", port: 81", next, ["1:8080", "2:8080", "1:82"]),
+        (", sectionName: http", next, ["2:8080", "1:81", "1:82"]),
+        ("", "timeouts: {request: 1s}", ["1:8080", "1:81", "1:82"]),
+    ] {
+        let mut mesh = Mesh::new();
+        mesh.route("a/r", &format!("{PARENT}{only}"), rule);
+        let reached = [80, 81, 82].map(|port| mesh.reach("a", &format!("10.96.0.1:{port}"), "/"));
+        assert_eq!(reached, expected.map(|end| format!("10.0.0.{end}")), "{only} {rule}");
+    }
+}
+
+#[test]
+fn a_tcp_route_makes_its_port_opaque() {
+    let mut mesh = Mesh::new();
+    let route = format!(
+        "spec: {{parentRefs: [{{{PARENT}}}], rules: [{{backendRefs: [{{name: next, port: 82}}]}}]}}"
+    );
+    mesh.put(Kind::TcpRoute, "a/r", &route);
+    let destination = mesh.destination("a", WEB).unwrap();
+    assert_eq!(destination.speaks, Speaks::Opaque);
+    assert_eq!(addresses(&destination.stream.as_ref().unwrap().backends), "10.0.0.2:82");
+}
+
+#[test]
+fn the_status_of_a_route_names_its_problem() {
+    let mut mesh = Mesh::new();
+    mesh.service("a/headless", "clusterIPs: [None]");
+    for (parent, backend, expected) in [
+        ("name: web", "namespace: b, name: own", "Accepted ResolvedRefs"),
+        ("name: web, group: core", "name: headless", "Accepted ResolvedRefs"),
+        ("name: web", "name: none", "Accepted BackendNotFound"),
+        ("name: web", "name: web, kind: Pod", "Accepted InvalidKind"),
+        ("name: none", "name: web", "NoMatchingParent ResolvedRefs"),
+        ("name: web, port: 1", "name: web", "NoMatchingParent ResolvedRefs"),
+        (
+            "name: web, group: gateway.networking.k8s.io",
+            "name: web",
+            "NoMatchingParent ResolvedRefs",
+        ),
+        ("name: web, port: 82", "name: web", "UnsupportedValue ResolvedRefs"),
+        ("name: headless", "name: web", "UnsupportedValue ResolvedRefs"),
+    ] {
+        let rule = format!("backendRefs: [{{{backend}, port: 80}}]");
+        assert_eq!(
+            mesh.route("a/r", &format!("kind: Service, {parent}"), &rule),
+            expected,
+            "{parent} {backend}"
+        );
+    }
+}
+
+#[test]
+fn gateway_and_mesh_settle_on_one_status() {
+    let (mut mesh, mut gateway) = (Mesh::new(), Cluster::new());
+    let mut route =
+        named_object("a/r", &format!("spec: {{parentRefs: [{{name: gw}}, {{{PARENT}}}]}}"));
+    let mut wanted = |route: &Value| {
+        mesh.put(Kind::HttpRoute, "a/r", &route.to_string());
+        gateway.put(Kind::HttpRoute, "a/r", &route.to_string());
+        [mesh.status(Kind::HttpRoute, "a/r"), gateway.status(Kind::HttpRoute, "a/r")]
+    };
+    for writer in [0, 1] {
+        route["status"] = wanted(&route)[writer].take();
+    }
+    let writers = [0, 1].map(|at| &route["status"]["parents"][at]["controllerName"]);
+    assert_eq!(writers, ["skiff.dev/mesh", "skiff.dev/gateway"]);
+    assert_eq!(wanted(&route), [Value::Null, Value::Null]);
+
+    route["spec"]["parentRefs"] = json!([{"kind": "Service", "name": "web"}]);
+    wanted(&route);
+    for (kind, name, is_of_mesh) in
+        [("HTTPRoute", "r", true), ("Service", "web", true), ("Gateway", "gw", false)]
+    {
+        let policy = format!("spec: {{targetRefs: [{{kind: {kind}, name: {name}}}]}}");
+        mesh.put(Kind::TrafficPolicy, "a/p", &policy);
+        gateway.put(Kind::TrafficPolicy, "a/p", &policy);
+        let both =
+            [mesh.status(Kind::TrafficPolicy, "a/p"), gateway.status(Kind::TrafficPolicy, "a/p")];
+        assert_eq!(
+            both.map(|it| reasons(&it)),
+            if is_of_mesh { ["Accepted", ""] } else { ["", "Accepted"] },
+            "{kind}"
+        );
+    }
+}
+
+#[test]
+fn endpoints_are_those_that_the_node_would_choose() {
+    let (cluster, local) = ("Cluster", "Local");
+    let (near, far) = ("hints: {forZones: [{name: z}]}", "hints: {forZones: [{name: y}]}");
+    let leaving = "nodeName: here, conditions: {ready: false, serving: true}";
+    for (policy, first, second, expected) in [
+        (cluster, "nodeName: here", "nodeName: there", "1 2"),
+        (local, "nodeName: here", "nodeName: there", "1"),
+        (local, near, far, ""),
+        (local, leaving, far, "1"),
+        (cluster, leaving, far, "2"),
+        (cluster, near, far, "1"),
+        (cluster, far, far, "1 2"),
+        (cluster, near, "nodeName: there", "1 2"),
+    ] {
+        let mut mesh = Mesh::new();
+        mesh.service("a/web", &format!("clusterIPs: [10.96.0.1], internalTrafficPolicy: {policy}"));
+        mesh.endpoints(
+            "a/web",
+            "IPv4",
+            &format!("{{addresses: [10.0.0.1], {first}}}, {{addresses: [10.0.0.2], {second}}}"),
+        );
+        let reached = mesh.reach("a", WEB, "/").replace("10.0.0.", "").replace(":8080", "");
+        assert_eq!(reached, expected, "{policy} {first} {second}");
+    }
+}
+
+#[test]
+fn a_connection_keeps_its_address_family() {
+    let mut mesh = Mesh::new();
+    mesh.service("a/web", "clusterIPs: [10.96.0.1, 'fd96::1']");
+    mesh.endpoints("a/web", "IPv6", "{addresses: ['fd00::1']}");
+    assert_eq!(
+        [WEB, "[fd96::1]:80"].map(|to| mesh.reach("a", to, "/")),
+        ["10.0.0.1:8080", "[fd00::1]:8080"]
+    );
+}
+
+#[test]
+fn a_rollout_keeps_the_table_and_another_services_route_keeps_the_destination() {
+    let mut mesh = Mesh::new();
+    let (table, destination) = (mesh.table(), mesh.destination("a", WEB).unwrap());
+    mesh.endpoints("a/web", "IPv4", "{addresses: [10.0.0.7]}");
+    assert!(Arc::ptr_eq(&table, &mesh.table()));
+    assert_eq!(addresses(&destination.route.backends), "10.0.0.7:8080");
+    mesh.route("a/r", "kind: Service, name: next", "");
+    assert!(Arc::ptr_eq(&destination, &mesh.destination("b", WEB).unwrap()));
+}
+
+#[test]
+fn a_port_without_endpoints_and_routes_is_refused() {
+    let mut mesh = Mesh::new();
+    assert_eq!(mesh.table().refused_addresses(), []);
+    mesh.route("a/r", PARENT, "backendRefs: [{name: next, port: 80}]");
+    mesh.endpoints("a/web", "IPv4", "");
+    assert_eq!(mesh.table().refused_addresses(), ["10.96.0.1:82".parse().unwrap()]);
+}
+
+#[test]
+fn external_addresses_of_members_are_captured_but_take_no_pod_or_service() {
+    let mut mesh = Mesh::new();
+    let spec = "type: LoadBalancer, clusterIPs: [10.96.0.1], externalIPs: [192.0.2.7, 10.0.0.3, 10.96.0.2], ports: [{name: http, port: 80, nodePort: 30080}]";
+    let status = "loadBalancer: {ingress: [{ip: 192.0.2.8}, {ip: 192.0.2.9, ipMode: Proxy}]}";
+    mesh.put(Kind::Service, "a/web", &format!("spec: {{{spec}}}"));
+    mesh.put(Kind::Service, "a/web", &format!("{{spec: {{{spec}}}, status: {{{status}}}}}"));
+    assert_eq!(mesh.table().extra_addresses(), []);
+    mesh.pod("a/p", "10.0.0.1", "");
+    for to in ["192.0.2.1:30080", "192.0.2.7:80", "192.0.2.8:80"] {
+        assert!(mesh.table().extra_addresses().contains(&to.parse().unwrap()), "{to}");
+        assert_eq!(mesh.reach("b", to, "/"), "10.0.0.1:8080", "{to}");
+    }
+    assert_eq!(mesh.reach("b", "10.96.0.2:80", "/"), "10.0.0.2:8080");
+    let closed = format!(
+        "{{spec: {{{spec}, loadBalancerSourceRanges: [192.0.2.0/24]}}, status: {{{status}}}}}"
+    );
+    mesh.put(Kind::Service, "a/web", &closed);
+    for to in ["10.0.0.3:80", "192.0.2.2:30080", "192.0.2.8:80", "192.0.2.9:80"] {
+        assert_eq!(mesh.reach("b", to, "/"), "no Service", "{to}");
+    }
+}
+
+#[test]
+fn an_alias_of_a_service_leads_to_its_pods() {
+    for (name, expected) in
+        [("own.b.svc.cluster.local", "10.0.0.3:8080"), ("x.test", "x.test:80"), ("alias.a.svc", "")]
+    {
+        let mut mesh = Mesh::new();
+        mesh.put(
+            Kind::Service,
+            "a/alias",
+            &format!("spec: {{type: ExternalName, externalName: {name}}}"),
+        );
+        mesh.route("a/r", PARENT, "backendRefs: [{name: alias, port: 80}]");
+        assert_eq!(mesh.reach("a", WEB, "/"), expected);
+    }
+}
+
+#[test]
+fn a_pods_port_has_the_protocol_on_which_its_services_agree() {
+    let mut mesh = Mesh::new();
+    let mut pod = mesh.pod("a/p", "10.0.0.1", "app: web");
+    pod.ports = vec![("web".into(), 8080), ("grpc-admin".into(), 90)];
+    mesh.service("a/web", "clusterIPs: [None], selector: {app: web}");
+    let declared = [8080, 81, 82, 90].map(|port| mesh.table().declared(&pod, port));
+    assert_eq!(declared, [Speaks::Http, Speaks::Unknown, Speaks::Opaque, Speaks::Http]);
+    let other = "spec: {selector: {app: web}, ports: [{name: http, appProtocol: tcp, port: 1, targetPort: web}]}";
+    for (path, expected) in [("b/other", Speaks::Http), ("a/other", Speaks::Unknown)] {
+        mesh.put(Kind::Service, path, other);
+        assert_eq!(mesh.table().declared(&pod, 8080), expected, "{path}");
+    }
+}
+
+#[test]
+fn a_guard_on_a_route_is_warned_and_one_on_a_service_reaches_its_pods() {
+    let mut mesh = Mesh::new();
+    let pod = mesh.pod("a/p", "10.0.0.1", "app: web");
+    mesh.service("a/web", "clusterIPs: [10.96.0.1], selector: {app: web}");
+    mesh.route("a/web", PARENT, "");
+    for (kind, expected) in [("HTTPRoute", (true, 0)), ("Service", (false, 1))] {
+        let policy =
+            format!("spec: {{targetRefs: [{{kind: {kind}, name: web}}], deny: [10.0.0.0/8]}}");
+        mesh.put(Kind::TrafficPolicy, "a/p", &policy);
+        let last = mesh.writes(Kind::TrafficPolicy, "a/p").pop();
+        let is_warned = matches!(last, Some(Write::Event(it)) if it["reason"] == "GuardAtClient");
+        assert_eq!((is_warned, mesh.table().guards(&pod, 8080).len()), expected, "{kind}");
+    }
+}

@@ -1,0 +1,242 @@
+//! Attaches TrafficPolicies to Services and namespaces, for the mesh.
+//!
+//! Such a policy has two halves. Clients obey the one that shapes their calls. The other is
+//! enforced at the pods, so a client that dials a pod's address passes no guard.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use serde_json::{Map, Value};
+use skiff_gateway::table::traffic::{Balance, MutualTls};
+use skiff_gateway::table::{Dialler, Policy, Upstream};
+
+use super::{Policies, Target};
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::memo::Reader;
+use crate::references::Problem;
+
+const AT_CLIENT: [&str; 8] = [
+    "retry",
+    "timeout",
+    "fault",
+    "loadBalancer",
+    "outlierDetection",
+    "circuitBreaker",
+    "connectionPool",
+    "waitForBackend",
+];
+const GATEWAY_ONLY: [&str; 3] = ["cache", "consumer", "scaleToZero"];
+
+/// A policy with a Service or a namespace as its target.
+pub(crate) struct Attachment {
+    /// The reason against the condition `Accepted`.
+    pub(crate) problem: Option<Problem>,
+    at_client: Option<Arc<Policy>>,
+    guards: Vec<Arc<Guard>>,
+}
+
+/// The server halves of all policies by namespace: the closest first, then the oldest.
+#[derive(Clone, Default)]
+pub(crate) struct MeshGuards(Arc<BTreeMap<Arc<str>, Vec<Arc<Guard>>>>);
+
+struct Guard {
+    pods: Pods,
+    policy: Arc<Policy>,
+}
+
+/// The default stands for all ports of a namespace's pods.
+#[derive(Default)]
+struct Pods {
+    selector: Map<String, Value>,
+    /// A number or a name.
+    port: Option<Value>,
+}
+
+/// Returns `None` for a policy of the gateway or of routes. `translate` takes a part of `spec`.
+pub(super) fn attach(
+    reader: &Reader<'_>,
+    targets: &[Target],
+    spec: &Value,
+    translate: &dyn Fn(&Value) -> Policy,
+) -> Option<Attachment> {
+    let is_own = |(key, _): &&Target| matches!(key.kind, Kind::Service | Kind::Namespace);
+    targets.iter().find(is_own)?;
+    let half = |is_client| {
+        let mut half = spec.as_object()?.clone();
+        half.retain(|name, _| name != "targetRefs" && !GATEWAY_ONLY.contains(&&**name));
+        half.retain(|name, _| AT_CLIENT.contains(&&**name) == is_client);
+        (!half.is_empty()).then(|| translate(&half.into()))
+    };
+    let server_half = || half(false).map(|policy| adapted(policy, spec));
+    let (at_client, at_server) = (half(true), server_half());
+    let mistakes = at_server.iter().chain(&at_client).flat_map(|half| &half.invalid);
+    let mut problems = Vec::from_iter(mistakes.map(|cause| Problem::new("Invalid", cause)));
+    let (at_server, mut guards) = (at_server.map(Arc::new), Vec::new());
+    for target in targets.iter().filter(is_own) {
+        let (pods, problem) = find_pods(reader, target, at_server.is_some());
+        let policy = match problem {
+            Some(_) => server_half().map(without_exemptions),
+            None => at_server.clone(),
+        };
+        problems.extend(problem.map(|message| Problem::new("TargetNotFound", message)));
+        let guard = pods.zip(policy).map(|(pods, policy)| Guard { pods, policy });
+        guards.extend(guard.map(Arc::new));
+    }
+    problems.extend(GATEWAY_ONLY.iter().filter(|name| spec.get(name).is_some()).map(|name| {
+        let message = format!("the mesh ignores {name}; set it on a route of the gateway");
+        Problem::new("UnsupportedValue", message)
+    }));
+    // This half guards nothing, so a mistake in it need not close the Service.
+    let at_client = at_client.filter(|policy| policy.invalid.is_none()).map(Arc::new);
+    Some(Attachment { problem: problems.into_iter().next(), at_client, guards })
+}
+
+impl Policies {
+    pub(crate) fn mesh_guards(&self) -> MeshGuards {
+        let mut all: BTreeMap<_, Vec<Arc<Guard>>> = BTreeMap::new();
+        for (key, plan) in self.traffic.oldest_first() {
+            for guard in plan.mesh.iter().flat_map(|attachment| &attachment.guards) {
+                all.entry(key.namespace.clone()).or_default().push(guard.clone());
+            }
+        }
+        for guards in all.values_mut() {
+            guards.sort_by_key(|it| (it.pods.selector.is_empty(), it.pods.port.is_none()));
+        }
+        MeshGuards(Arc::new(all))
+    }
+
+    /// The settings for the clients of a Service's port, from the closest to the mesh's defaults.
+    pub(crate) fn of_service(
+        &self,
+        reader: &Reader<'_>,
+        service: &Key,
+        port: &str,
+    ) -> Vec<Arc<Policy>> {
+        static DEFAULTS: LazyLock<Arc<Policy>> = LazyLock::new(|| {
+            let mut policy = Policy { name: "the mesh's defaults".into(), ..Policy::default() };
+            policy.traffic_mut().delivery.balance = Some(Balance::LeastRequest);
+            Arc::new(policy)
+        });
+        let namespace = Key::new(Kind::Namespace, &service.namespace, &service.namespace);
+        let mut all = self.at_clients(reader, service, port);
+        all.extend(self.at_clients(reader, &namespace, ""));
+        all.push(DEFAULTS.clone());
+        all
+    }
+
+    /// The settings of a Service's port, for a route that has it as one of its backends.
+    pub(crate) fn of_backend(
+        &self,
+        reader: &Reader<'_>,
+        service: &Key,
+        port: &str,
+        upstream: &Upstream,
+    ) -> Option<Arc<Policy>> {
+        let own = self.at_clients(reader, service, port);
+        (!own.is_empty()).then(|| Policy::for_upstream(&upstream.name, own))
+    }
+
+    /// The client halves of a target's policies. Those that name the port go first.
+    pub(crate) fn at_clients(
+        &self,
+        reader: &Reader<'_>,
+        target: &Key,
+        port: &str,
+    ) -> Vec<Arc<Policy>> {
+        let mut all = self.traffic.read_all(reader, Kind::TrafficPolicy, &target.namespace);
+        all.retain(|(_, plan)| super::covers(&plan.targets, target, port));
+        all.sort_by_key(|(_, plan)| super::covers(&plan.targets, target, ""));
+        all.iter().filter_map(|(_, plan)| plan.mesh.as_ref()?.at_client.clone()).collect()
+    }
+}
+
+impl MeshGuards {
+    /// The ports that a namespace's policies name by number.
+    pub(crate) fn ports(&self, namespace: &str) -> impl Iterator<Item = u16> {
+        let guards = self.0.get(namespace).into_iter().flatten();
+        guards.filter_map(|guard| guard.pods.port.as_ref()?.number())
+    }
+
+    /// The guards of a pod's port, the closest first.
+    pub(crate) fn of(
+        &self,
+        namespace: &str,
+        labels: &BTreeMap<String, String>,
+        named_ports: &[(String, u16)],
+        port: u16,
+    ) -> Vec<Arc<Policy>> {
+        let names = || named_ports.iter().filter(|(_, number)| *number == port);
+        let mut found = Vec::new();
+        for Guard { pods, policy } in self.0.get(namespace).into_iter().flatten().map(Arc::as_ref) {
+            if pods.selector.iter().all(|(key, it)| labels.get(key).is_some_and(|own| it == own))
+                && pods.port.iter().all(|it| *it == port || names().any(|(name, _)| it == name))
+                // A policy with two targets must not count a request twice.
+                && !found.iter().any(|other| Arc::ptr_eq(other, policy))
+            {
+                found.push(policy.clone());
+            }
+        }
+        found
+    }
+}
+
+/// Fits a server half to the mesh's process.
+fn adapted(mut policy: Policy, spec: &Value) -> Policy {
+    // The request's own dialler leads only into its pod.
+    if let Some(external) = &mut policy.traffic_mut().access.external {
+        external.options.dialler = Some(Dialler::default());
+    }
+    for (name, part) in spec.as_object().into_iter().flatten() {
+        let mut authorities = part["caCertificateRefs"].list().iter();
+        if part.get("secretRef").is_some() || authorities.any(|it| it["kind"] == "Secret") {
+            policy.invalid = Some(format!(
+                "{name}: the mesh reads no Secrets; put public keys in a ConfigMap, or check passwords and API keys at the gateway"
+            ));
+        }
+    }
+    policy
+}
+
+/// A policy that has lost its port covers all ports, where it must not undo other policies.
+fn without_exemptions(mut policy: Policy) -> Arc<Policy> {
+    let access = &mut policy.traffic_mut().access;
+    access.mutual_tls.take_if(|mode| *mode == MutualTls::Permissive);
+    access.authorization.iter_mut().flat_map(|it| &mut it.allow).for_each(Vec::clear);
+    Arc::new(policy)
+}
+
+/// The pods of a target, and what is wrong with it.
+fn find_pods(
+    reader: &Reader<'_>,
+    (target, section): &Target,
+    needs_pods: bool,
+) -> (Option<Pods>, Option<String>) {
+    if target.kind == Kind::Namespace {
+        let name = &target.name;
+        if *name != target.namespace {
+            return (
+                None,
+                Some(format!("create the policy for Namespace {name} in that namespace")),
+            );
+        }
+        return (Some(Pods::default()), None);
+    }
+    let Some(service) = reader.get(target) else {
+        return (None, Some(format!("{target} does not exist")));
+    };
+    let selector = service["spec"]["selector"].as_object().cloned().unwrap_or_default();
+    if selector.is_empty() && needs_pods {
+        return (
+            None,
+            Some(format!("{target} has no selector; guard its pods by their Namespace")),
+        );
+    }
+    let mut ports = service["spec"]["ports"].list().iter();
+    let named = ports.find(|port| !section.is_empty() && port["name"] == *section);
+    let port = named.map(|port| port.get("targetPort").unwrap_or(&port["port"]).clone());
+    let problem = (port.is_none() && !section.is_empty()).then(|| {
+        format!("{target} has no port {section}; the policy guards all ports, and allows nothing, until you correct sectionName")
+    });
+    (Some(Pods { selector, port }), problem)
+}

@@ -1,0 +1,71 @@
+//! Policies on Services and namespaces.
+
+use skiff_gateway::table::traffic::{Caller, Guards};
+
+use super::*;
+use crate::tests::{Cluster, key};
+
+const NAMESPACE: &str = "{kind: Namespace, name: a}";
+const SERVICE: &str = "{kind: Service, name: web}";
+const PORT: &str = "{kind: Service, name: web, sectionName: stats}";
+const LOST_PORT: &str = "{kind: Service, name: web, sectionName: old}";
+
+/// The Service comes after its policies.
+fn cluster(policies: &[(&str, &str)]) -> Cluster {
+    let mut cluster = Cluster::new();
+    for (index, (targets, rest)) in policies.iter().enumerate() {
+        let spec = format!("spec: {{targetRefs: [{targets}], {rest}}}");
+        cluster.put(Kind::TrafficPolicy, &format!("a/{index}"), &spec);
+    }
+    let spec = "spec: {selector: {app: web}, ports: [{name: stats, port: 80, targetPort: own}]}";
+    cluster.put(Kind::Service, "a/web", spec);
+    cluster
+}
+
+fn guards(cluster: &Cluster, (namespace, app, port): (&str, &str, u16)) -> Vec<Arc<Policy>> {
+    let labels = [("app".into(), app.into())].into();
+    cluster.model.policies.mesh_guards().of(namespace, &labels, &[("own".into(), 9090)], port)
+}
+
+/// Marks with `x` where a plain client is refused: the named port, another port, another pod,
+/// another namespace.
+fn refusals(cluster: &Cluster) -> String {
+    let caller = Caller { identity: None, address: [10, 0, 0, 1].into(), destination: None };
+    let places = [("a", "web", 9090), ("a", "web", 80), ("a", "db", 9090), ("b", "web", 9090)];
+    let admits = |place| Guards(&guards(cluster, place)).admit_stream(&caller).is_ok();
+    places.into_iter().map(|place| if admits(place) { '.' } else { 'x' }).collect()
+}
+
+#[test]
+fn guards_follow_their_targets_and_mistakes_open_nothing() {
+    let (strict, permissive) = ("mutualTLS: Strict", "mutualTLS: Permissive");
+    let (nobody, all) = ("authorization: {allow: []}", "authorization: {allow: [{}]}");
+    for (policies, expected, problem) in [
+        (&[(SERVICE, strict)][..], "xx..", None),
+        (&[(NAMESPACE, strict), (SERVICE, permissive), (PORT, strict)], "x.x.", None),
+        (&[(PORT, all), (NAMESPACE, nobody)], ".xx.", None),
+        (&[(LOST_PORT, strict)], "xx..", Some("has no port old")),
+        (&[(LOST_PORT, permissive), (NAMESPACE, strict)], "xxx.", Some("has no port old")),
+        (&[(LOST_PORT, all), (NAMESPACE, nobody)], "xxx.", Some("has no port old")),
+        (&[("{kind: Namespace, name: b}", strict)], "....", Some("in that namespace")),
+        (&[(PORT, "apiKey: {secretRef: {name: s}}")], "x...", Some("reads no Secrets")),
+        (&[(SERVICE, "timeout: 0s")], "....", Some("not a duration")),
+        (&[(PORT, "cache: {}, mutualTLS: Strict")], "x...", Some("ignores cache")),
+    ] {
+        let cluster = cluster(policies);
+        assert_eq!(refusals(&cluster), expected, "{policies:?}");
+        let plan = cluster.model.policies.traffic.get(&key(Kind::TrafficPolicy, "a/0")).unwrap();
+        let found = plan.mesh.as_ref().unwrap().problem.as_ref();
+        assert_eq!(found.is_some(), problem.is_some(), "{policies:?}");
+        assert!(found.zip(problem).is_none_or(|(it, text)| it.message.contains(text)), "{found:?}");
+    }
+}
+
+#[test]
+fn a_pod_gets_the_server_half_once() {
+    let targets = [NAMESPACE, SERVICE].join(",");
+    let cluster = cluster(&[(&targets, "maxBodyBytes: 1, timeout: 1s")]);
+    let [only] = &guards(&cluster, ("a", "web", 80))[..] else { panic!("not one policy") };
+    assert_eq!(only.max_body_bytes, Some(1));
+    assert_eq!(only.traffic.as_ref().unwrap().delivery.timeout, None);
+}

@@ -1,0 +1,47 @@
+//! The configuration of one original destination of a transparent hop.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::{
+    Address, Backend, Endpoint, Endpoints, Match, Policy, Route, Routes, StreamRoute, Upstream,
+};
+
+/// A port of a Service or of a pod.
+#[derive(Clone, Default)]
+pub struct Destination {
+    /// The declared protocol.
+    pub speaks: Speaks,
+    /// Routes for the empty host. Without them, all requests take `route`.
+    pub routes: Option<Arc<Routes>>,
+    /// The default route, with one match. Its backends also take opaque TCP.
+    pub route: Arc<Route>,
+    /// Takes opaque TCP instead of `route`.
+    pub stream: Option<Arc<StreamRoute>>,
+    /// The guards of a pod, or the settings of a Service's clients.
+    pub policies: Vec<Arc<Policy>>,
+}
+
+/// The protocol of a port.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Speaks {
+    /// It is detected for each connection.
+    #[default]
+    Unknown,
+    /// HTTP/1 or HTTP/2.
+    Http,
+    /// Bytes that the hop does not read.
+    Opaque,
+}
+
+impl Destination {
+    /// Forwards everything to one address.
+    pub fn direct(to: SocketAddr) -> Self {
+        let endpoints =
+            Endpoints::new(vec![Endpoint { address: Address::Ip(to), pod: String::new() }]);
+        let upstream = Ok(Upstream { name: to.to_string(), endpoints, ..Upstream::default() });
+        let backends = vec![Backend { weight: 1, upstream, filters: Vec::new() }];
+        let route = Route { matches: vec![Match::default()], backends, ..Route::default() };
+        Self { route: Arc::new(route), ..Self::default() }
+    }
+}

@@ -1,0 +1,103 @@
+//! Connection-pool limits: the load that one client may put on a backend.
+//!
+//! As in Envoy, a request is pending until it has a connection, whether it waits for a busy
+//! one or for a new one. Each dialler counts alone, so one pod cannot use up another's share.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::Dialler;
+use super::traffic::ConnectionPool;
+
+/// The loads of one backend. The key is a hash, since a dialler keeps its pod's namespace open.
+#[derive(Default)]
+pub(crate) struct Loads(Mutex<HashMap<u64, Weak<Load>>>);
+
+pub(crate) struct Load {
+    connections: Arc<Semaphore>,
+    pending: Arc<Semaphore>,
+    requests: Arc<Semaphore>,
+}
+
+/// A part of a load, until it is dropped.
+pub(crate) struct Ticket {
+    _load: Arc<Load>,
+    _connection: Option<OwnedSemaphorePermit>,
+    _request: Option<OwnedSemaphorePermit>,
+    /// To be dropped when the request has its connection.
+    pub(crate) pending: Option<OwnedSemaphorePermit>,
+}
+
+impl Loads {
+    pub(crate) fn of(&self, client: &Dialler, limits: &ConnectionPool) -> Arc<Load> {
+        let key = BuildHasherDefault::<DefaultHasher>::new().hash_one((client, limits));
+        let mut loads = self.0.lock();
+        loads.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let [connections, pending, requests] =
+                [limits.max_connections, limits.max_pending, limits.max_requests].map(|limit| {
+                    let limit = limit.map_or(usize::MAX, |limit| limit as usize);
+                    Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS)))
+                });
+            let load = Arc::new(Load { connections, pending, requests });
+            loads.retain(|_, load| load.strong_count() > 0);
+            loads.insert(key, Arc::downgrade(&load));
+            load
+        })
+    }
+}
+
+impl Load {
+    /// Admits a connection without HTTP, if there is room.
+    pub(crate) fn stream(self: Arc<Self>) -> Option<Ticket> {
+        let _connection = Some(take(&self.connections)?);
+        Some(Ticket { _load: self, _connection, _request: None, pending: None })
+    }
+
+    /// Admits a request, or names the limit. With HTTP/1 it waits for a connection's turn.
+    pub(crate) async fn request(self: Arc<Self>, is_http2: bool) -> Result<Ticket, &'static str> {
+        let pending = Some(take(&self.pending).ok_or("pending requests")?);
+        let _connection =
+            if is_http2 { None } else { self.connections.clone().acquire_owned().await.ok() };
+        let _request = Some(take(&self.requests).ok_or("open requests")?);
+        Ok(Ticket { _load: self, _connection, _request, pending })
+    }
+}
+
+fn take(semaphore: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+    semaphore.clone().try_acquire_owned().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn requests_queue_for_a_connection_and_then_overflow() {
+        let limits = ConnectionPool {
+            max_connections: Some(1),
+            max_pending: Some(1),
+            max_requests: Some(2),
+            max_requests_per_connection: None,
+        };
+        let (loads, own, other) =
+            (Loads::default(), Dialler::PROCESS, Dialler::new(Dialler::default()));
+        let connect = |client, is_http2| {
+            let ticket = loads.of(client, &limits).request(is_http2).now_or_never().unwrap();
+            ticket.map(|ticket| Ticket { pending: None, ..ticket })
+        };
+        let (first, _stream) = (connect(own, false).unwrap(), connect(own, true).unwrap());
+        assert_eq!(connect(own, true).err(), Some("open requests"));
+        let mut second = Box::pin(loads.of(own, &limits).request(false));
+        assert!(second.as_mut().now_or_never().is_none());
+        assert_eq!(connect(own, false).err(), Some("pending requests"));
+        assert!(connect(&other, false).is_ok());
+        drop(first);
+        assert!(second.now_or_never().unwrap().is_ok());
+    }
+}

@@ -1,0 +1,285 @@
+//! Mutual TLS between members of the mesh.
+//!
+//! Both ends are Skiff, so there is one version, one cipher suite and no intermediate authority.
+//! Sessions are not resumed: a resumed session would outlive its certificates.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::{Arc, LazyLock};
+
+use parking_lot::RwLock;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor};
+use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::version::TLS13;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error,
+    PeerIncompatible, RootCertStore, ServerConfig, SignatureScheme,
+};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+
+use super::{AltName, Certificate, ClientTls, alt_names, roots};
+
+/// Application protocol of a mesh connection that carries HTTP.
+pub const MESH_HTTP: &str = "skiff-mesh-http";
+/// Application protocol of a mesh connection that carries anything else.
+pub const MESH_TCP: &str = "skiff-mesh-tcp";
+
+static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
+    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+});
+
+/// The TLS settings of one SPIFFE identity. They stay valid when its certificate is renewed.
+#[derive(Debug)]
+pub struct MeshIdentity {
+    id: Arc<str>,
+    keys: Arc<Keys>,
+    client: ClientConfig,
+    server: Arc<ServerConfig>,
+    /// Keyed for each identity, so that two of them never share a connection.
+    hasher: RandomState,
+}
+
+impl MeshIdentity {
+    /// Starts without a certificate. Handshakes fail until one is installed.
+    pub fn new(id: &str) -> Arc<Self> {
+        let keys = Arc::<Keys>::default();
+        let any_member = Arc::new(Verifier { keys: keys.clone(), expected: None });
+        let mut client = ClientConfig::builder_with_provider(PROVIDER.clone())
+            .with_protocol_versions(&[&TLS13])
+            .expect("the cipher suite is of TLS 1.3")
+            .dangerous()
+            .with_custom_certificate_verifier(any_member.clone())
+            .with_client_cert_resolver(keys.clone());
+        (client.resumption, client.enable_sni) = (Resumption::disabled(), false);
+        let mut server = ServerConfig::builder_with_provider(PROVIDER.clone())
+            .with_protocol_versions(&[&TLS13])
+            .expect("the cipher suite is of TLS 1.3")
+            .with_client_cert_verifier(any_member)
+            .with_cert_resolver(keys.clone());
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        // The last two are for the admin port.
+        server.alpn_protocols = [MESH_HTTP, MESH_TCP, "h2", "http/1.1"].map(Vec::from).into();
+        let (server, hasher) = (Arc::new(server), RandomState::new());
+        Arc::new(Self { id: id.into(), keys, client, server, hasher })
+    }
+
+    /// The SPIFFE id.
+    pub fn id(&self) -> &Arc<str> {
+        &self.id
+    }
+
+    /// Sets the certificate and the trusted authorities of later handshakes.
+    pub fn install(&self, certificate: Certificate, roots_pem: &[u8]) -> Result<(), String> {
+        if only_spiffe_id(&certificate.names) != Some(&self.id) {
+            return Err(format!("the certificate is not issued for {}", self.id));
+        }
+        *self.keys.0.write() = Some((certificate.key, roots(roots_pem)?));
+        Ok(())
+    }
+
+    /// Settings of a client that accepts only the server `peer_id`.
+    pub fn client(&self, peer_id: &str) -> Arc<ClientTls> {
+        let verifier = Verifier { keys: self.keys.clone(), expected: Some(peer_id.to_owned()) };
+        let (mut config, fingerprint) = (self.client.clone(), self.hasher.hash_one(peer_id));
+        config.dangerous().set_certificate_verifier(Arc::new(verifier));
+        Arc::new(ClientTls { server_name: None, config, fingerprint })
+    }
+
+    /// Settings of a server that accepts every member. [`spiffe_id`] names the client.
+    pub fn server(&self) -> Arc<ServerConfig> {
+        self.server.clone()
+    }
+
+    /// For tests: makes identities that trust only each other.
+    pub fn with_own_authority<const N: usize>(ids: [&str; N]) -> Result<[Arc<Self>; N], String> {
+        let all = ids.map(Self::new);
+        let issue = || -> Result<(), Box<dyn std::error::Error>> {
+            let mut params = CertificateParams::default();
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+            for identity in &all {
+                let (mut params, key) = (CertificateParams::default(), KeyPair::generate()?);
+                params.subject_alt_names = vec![SanType::URI((*identity.id).try_into()?)];
+                let (chain, key) = (params.signed_by(&key, &authority)?.pem(), key.serialize_pem());
+                let certificate = Certificate::from_pem(chain.as_bytes(), key.as_bytes())?;
+                identity.install(certificate, authority.pem().as_bytes())?;
+            }
+            Ok(())
+        };
+        issue().map_err(|err| err.to_string())?;
+        Ok(all)
+    }
+}
+
+/// The SPIFFE id in a certificate. It proves nothing unless a handshake has verified it.
+pub fn spiffe_id(leaf_der: &[u8]) -> Option<String> {
+    only_spiffe_id(&alt_names(leaf_der)).map(str::to_owned)
+}
+
+fn only_spiffe_id(names: &[AltName]) -> Option<&str> {
+    match names {
+        [AltName::Uri(id)] if id.starts_with("spiffe://") => Some(id),
+        _ => None,
+    }
+}
+
+/// The current certificate and authorities.
+#[derive(Debug, Default)]
+struct Keys(RwLock<Option<(Arc<CertifiedKey>, Arc<RootCertStore>)>>);
+
+impl ResolvesClientCert for Keys {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.0.read().as_ref()?.0.clone())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+impl ResolvesServerCert for Keys {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.0.read().as_ref()?.0.clone())
+    }
+}
+
+#[derive(Debug)]
+struct Verifier {
+    keys: Arc<Keys>,
+    /// `None` accepts every member.
+    expected: Option<String>,
+}
+
+impl Verifier {
+    /// The mesh's certificates serve both ends, so both get a server's check.
+    fn verify(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
+        let (_, roots) = self.keys.0.read().clone().ok_or(CertificateError::UnknownIssuer)?;
+        let (parsed, algorithms) =
+            (ParsedCertificate::try_from(leaf)?, PROVIDER.signature_verification_algorithms.all);
+        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms)?;
+        match (spiffe_id(leaf), &self.expected) {
+            (None, _) => Err(CertificateError::NotValidForName.into()),
+            (Some(id), Some(expected)) if id != *expected => {
+                Err(Error::General(format!("the peer is {id}, not {expected}")))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The methods that both of rustls' verifier traits have.
+macro_rules! verify_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            Err(PeerIncompatible::Tls12NotOfferedOrEnabled.into())
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            text: &[u8],
+            leaf: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls13_signature(text, leaf, signed, &PROVIDER.signature_verification_algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            PROVIDER.signature_verification_algorithms.supported_schemes()
+        }
+    };
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.verify(leaf, now).map(|()| ServerCertVerified::assertion())
+    }
+
+    verify_signatures!();
+}
+
+impl ClientCertVerifier for Verifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.verify(leaf, now).map(|()| ClientCertVerified::assertion())
+    }
+
+    verify_signatures!();
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use skiff_http::{Trust, client_config, connect_tls};
+    use tokio_rustls::TlsAcceptor;
+
+    use super::*;
+
+    const WEB: &str = "spiffe://cluster.local/ns/shop/sa/web";
+    const DB: &str = "spiffe://cluster.local/ns/shop/sa/db";
+
+    /// Returns the client's id as the server sees it.
+    async fn handshake(client: ClientConfig, server: &MeshIdentity) -> Option<String> {
+        let (near, far) = tokio::io::duplex(16 << 10);
+        let connecting = connect_tls(Arc::new(client), "pod".try_into().unwrap(), near);
+        let (_near, far) = tokio::join!(connecting, TlsAcceptor::from(server.server()).accept(far));
+        Some(spiffe_id(&far.ok()?.get_ref().1.peer_certificates().unwrap()[0]).unwrap())
+    }
+
+    #[tokio::test]
+    async fn both_ends_prove_their_identities() {
+        let [web, db] = MeshIdentity::with_own_authority([WEB, DB]).unwrap();
+        let [foreign] = MeshIdentity::with_own_authority([DB]).unwrap();
+        let empty = MeshIdentity::new(DB);
+        let key = |of: &MeshIdentity| of.keys.0.read().clone().unwrap().0;
+        let copied = CertifiedKey::new(key(&web).cert.clone(), key(&foreign).key.clone());
+        let copied = Arc::new(rustls::sign::SingleCertAndKey::from(copied));
+        let careless = |own| client_config(Trust::Unchecked, own, &[]);
+        let to_db = || web.client(DB).config.clone();
+        for (name, client, server, expected) in [
+            ("members", to_db(), &db, Some(WEB)),
+            ("another client library", careless(Some(web.keys.clone())), &db, Some(WEB)),
+            ("another server", to_db(), &web, None),
+            ("a foreign server", to_db(), &foreign, None),
+            ("a server without a certificate", to_db(), &empty, None),
+            ("a foreign client", careless(Some(foreign.keys.clone())), &db, None),
+            ("a client without the key", careless(Some(copied)), &db, None),
+            ("a client without a certificate", careless(None), &db, None),
+        ] {
+            assert_eq!(handshake(client, server).await.as_deref(), expected, "{name}");
+        }
+
+        let verifier = Verifier { keys: db.keys.clone(), expected: None };
+        let late = UnixTime::since_unix_epoch(Duration::from_secs(1 << 37));
+        let refusal = verifier.verify(&key(&web).cert[0], late).unwrap_err();
+        assert!(refusal.to_string().contains("expired"), "{refusal}");
+        assert_eq!(web.client(DB).fingerprint, web.client(DB).fingerprint);
+        assert_ne!(web.client(DB).fingerprint, db.client(DB).fingerprint);
+    }
+}

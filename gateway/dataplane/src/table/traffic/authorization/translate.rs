@@ -1,0 +1,86 @@
+//! Translates the field `authorization` of a TrafficPolicy.
+//!
+//! A value that could never match is a mistake, since it would leave a deny rule without effect.
+
+use serde_json::Value;
+
+use super::{Attribute, Authorization, Rule};
+use crate::message::json_text;
+use crate::table::traffic::translate::{field, header, items};
+
+impl Authorization {
+    pub(crate) fn read(namespace: &str, spec: &Value) -> Result<Self, String> {
+        let rules = |list: &Value| items(list).map(|spec| rule(namespace, spec)).collect();
+        let (deny, allow) = (field(spec, "deny", rules)?, field(spec, "allow", rules)?);
+        if deny.is_none() && allow.is_none() {
+            return Err("set allow or deny".into());
+        }
+        Ok(Self { deny: deny.unwrap_or_default(), allow })
+    }
+}
+
+fn rule(namespace: &str, spec: &Value) -> Result<Rule, String> {
+    all(spec, &|name, value| {
+        let attribute = match name {
+            "serviceAccounts" => Attribute::ServiceAccount,
+            "namespaces" => Attribute::Namespace,
+            "addresses" => Attribute::SourceAddress,
+            "ports" => Attribute::Port,
+            "methods" => Attribute::Method,
+            "paths" => Attribute::Path,
+            "hosts" => Attribute::Host,
+            "headers" => {
+                return all(value, &|key, it| {
+                    one_of(namespace, Attribute::Header(header(key)?), it)
+                });
+            }
+            "claims" => {
+                let claim = |key: &str| Attribute::Claim(vec![key.to_owned()]);
+                return all(value, &|key, list| one_of(namespace, claim(key), list));
+            }
+            "except" => return Ok(Rule::Not(Box::new(rule(namespace, value)?))),
+            _ => return Err("a rule has no such field".into()),
+        };
+        one_of(namespace, attribute, value)
+    })
+}
+
+/// Joins the rules for the fields of an object.
+fn all(
+    object: &Value,
+    part: &dyn Fn(&str, &Value) -> Result<Rule, String>,
+) -> Result<Rule, String> {
+    let fields = object.as_object().ok_or("expected an object")?.iter();
+    let parts = fields.map(|(name, it)| part(name, it).map_err(|cause| format!("{name}: {cause}")));
+    parts.collect::<Result<_, _>>().map(Rule::All)
+}
+
+fn one_of(namespace: &str, attribute: Attribute, list: &Value) -> Result<Rule, String> {
+    let mut values = Vec::from_iter(items(list).map(json_text));
+    if values.is_empty() {
+        return Err("list at least one value".into());
+    }
+    for value in &mut values {
+        if attribute == Attribute::ServiceAccount && !value.contains('/') {
+            *value = format!("{namespace}/{value}");
+        }
+        if let Some(expected) = mistake(&attribute, value) {
+            return Err(format!("{value:?} must {expected}"));
+        }
+    }
+    Rule::one_of(attribute, &values)
+}
+
+fn mistake(attribute: &Attribute, value: &str) -> Option<&'static str> {
+    let literal = value.strip_prefix('*').or(value.strip_suffix('*')).unwrap_or(value);
+    match attribute {
+        Attribute::ServiceAccount if value.matches(['/', ':']).count() > 1 => {
+            Some("be NAME or NAMESPACE/NAME")
+        }
+        Attribute::Path if !value.starts_with(['/', '*']) || value.contains('?') => {
+            Some("start with / or *, and have no query")
+        }
+        Attribute::Path if value.contains("{*}") || value.contains("{**}") => None,
+        _ => literal.contains('*').then_some("have at most one *, at its start or end"),
+    }
+}

@@ -1,0 +1,96 @@
+//! Wildcards in the values of authorization rules.
+
+use percent_encoding::percent_decode_str;
+
+const ONE: &str = "{*}";
+const MANY: &str = "{**}";
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Wildcard {
+    Exact(String),
+    Prefix(String),
+    Suffix(String),
+    /// Any text but the empty one.
+    Present,
+    /// A path with the segments `{*}` for one segment, and `{**}` for any number.
+    Template(String),
+}
+
+impl Wildcard {
+    pub(super) fn new(text: &str) -> Self {
+        match (text.strip_prefix('*'), text.strip_suffix('*')) {
+            (Some(""), _) => Self::Present,
+            (Some(suffix), _) => Self::Suffix(suffix.to_owned()),
+            (_, Some(prefix)) => Self::Prefix(prefix.to_owned()),
+            _ => Self::Exact(text.to_owned()),
+        }
+    }
+
+    /// Parses a path. One with percent escapes also matches in its decoded form.
+    pub(super) fn paths(text: &str) -> Result<Vec<Self>, String> {
+        let is_template = text.contains(ONE) || text.contains(MANY);
+        let is_valid = |it: &str| [ONE, MANY].contains(&it) || !it.contains(['*', '{', '}']);
+        let goes_on = text.split_once(MANY).is_some_and(|(_, rest)| rest.contains('*'));
+        if is_template && (goes_on || !text.split('/').all(is_valid)) {
+            return Err(format!(
+                "in {text:?}, each wildcard must be a whole segment, and none may follow {MANY}"
+            ));
+        }
+        let written = if is_template { Self::Template(text.to_owned()) } else { Self::new(text) };
+        let mut decoded = written.clone();
+        if let Self::Exact(text) | Self::Prefix(text) | Self::Suffix(text) | Self::Template(text) =
+            &mut decoded
+        {
+            *text = percent_decode_str(text).decode_utf8_lossy().into_owned();
+        }
+        Ok(if decoded == written { vec![written] } else { vec![written, decoded] })
+    }
+
+    pub(super) fn matches(&self, text: &str) -> bool {
+        match self {
+            Self::Exact(whole) => text == whole,
+            Self::Prefix(prefix) => text.starts_with(prefix),
+            Self::Suffix(suffix) => text.ends_with(suffix),
+            Self::Present => !text.is_empty(),
+            Self::Template(template) => match template.split_once(MANY) {
+                Some((start, end)) => after(start, text).is_some_and(|rest| rest.ends_with(end)),
+                None => after(template, text) == Some(""),
+            },
+        }
+    }
+}
+
+/// Returns the rest of a path that starts with a template without `{**}`.
+fn after<'a>(template: &str, path: &'a str) -> Option<&'a str> {
+    let mut literals = template.split(ONE);
+    let rest = path.strip_prefix(literals.next()?)?;
+    literals.try_fold(rest, |rest, literal| {
+        let (segment, rest) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        rest.strip_prefix(literal).filter(|_| !segment.is_empty())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_match_by_their_form() {
+        for (text, matching, others) in [
+            ("/a", "/a", "/a/ /ab /A"),
+            ("/a*", "/a /ab /a/b", "/b/a"),
+            ("*.css", "/a.css", "/a.css/b"),
+            ("/a%2A", "/a%2A /a*", "/ab"),
+            ("/a/{*}", "/a/b", "/a/ /a/b/ /a/b/c"),
+            ("/a/{**}/", "/a/b/ /a// /a/b/c/", "/a/ /a/b"),
+            ("/{*}/b/{**}", "/a/b/ /a/b/c/d", "/a/b /a/a/b/"),
+        ] {
+            let all = Wildcard::paths(text).unwrap();
+            let matches = |path| all.iter().any(|one| one.matches(path));
+            assert!(matching.split(' ').all(matches) && !others.split(' ').any(matches), "{text}");
+        }
+        for text in ["/{**}/{*}", "/*/{*}", "/{*}.txt"] {
+            assert!(Wildcard::paths(text).is_err(), "{text}");
+        }
+    }
+}

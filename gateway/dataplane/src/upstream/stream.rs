@@ -1,0 +1,85 @@
+//! Connections without HTTP: balancing, ejection and the limit of the connection pool.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::balance::{Algorithm, Choice, Chosen};
+use crate::socket::Io;
+use crate::table::{Dialler, Policy, Template, Upstream};
+
+/// The number of endpoints that one connection tries.
+const TRIES: usize = 3;
+
+/// Connects to an endpoint. For each setting the first policy counts. `endpoint` is the last one
+/// that was tried; the stream counts as load until that is dropped.
+pub(crate) async fn connect(
+    upstream: &Upstream,
+    policies: &[Arc<Policy>],
+    client: IpAddr,
+    dialler: &Dialler,
+    endpoint: &mut Option<Chosen>,
+) -> io::Result<Box<dyn Io>> {
+    let Upstream { name, endpoints, .. } = upstream;
+    let all = || policies.iter().flat_map(|policy| &policy.traffic);
+    let own = all().flat_map(|it| &it.of_upstream).filter(|(of, _)| of == name);
+    let own = own.flat_map(|(_, policies)| policies).flat_map(|policy| &policy.traffic);
+    let settings = Vec::from_iter(own.chain(all()).map(|traffic| &traffic.delivery));
+    let load = settings.iter().find_map(|it| Some(endpoints.loads.of(dialler, it.pool.as_ref()?)));
+    let full = || io::Error::other(format!("too many connections to {name}"));
+    let ticket = load.map(|load| load.stream().map(Box::new).ok_or_else(full)).transpose()?;
+    let balance = settings.iter().find_map(|it| it.balance.as_ref());
+    let choice = Choice {
+        session: None,
+        // The client's address is the only key that a stream has.
+        algorithm: Algorithm::of(balance, &|_: &Template| client.to_string()),
+        ejection: settings.iter().find_map(|it| it.ejection.as_ref()),
+    };
+    let limit = settings.iter().find_map(|it| it.connect_timeout);
+    let (mut failed, mut error) = (Vec::new(), None);
+    while failed.len() < TRIES
+        && let Some(chosen) = choice.pick(endpoints, dialler, &failed)
+        && !failed.contains(&chosen.address)
+    {
+        let chosen = endpoint.insert(chosen);
+        let opened = super::connect(upstream, &chosen.address, dialler, None, limit).await;
+        if let Some(ejection) = choice.ejection {
+            chosen.record(ejection, opened.is_err(), Instant::now());
+        }
+        if opened.is_ok() {
+            chosen.hold(ticket);
+            return opened;
+        }
+        error = opened.err();
+        failed.push(chosen.address.clone());
+    }
+    Err(error.unwrap_or_else(|| io::Error::other(format!("{name} has no ready endpoint"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::table::traffic::translate;
+    use crate::table::{Address, Endpoint, Endpoints};
+
+    #[tokio::test]
+    async fn a_stream_holds_its_place_in_the_pool() {
+        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = server.local_addr().unwrap();
+        let list = vec![Endpoint { address: Address::Ip(address), pod: String::new() }];
+        let upstream = Upstream { endpoints: Endpoints::new(list), ..Upstream::default() };
+        let spec = json!({"connectionPool": {"maxConnections": 1}});
+        let policies =
+            [Policy::for_upstream("", vec![translate("a", "p", &spec, &|_, _| None).into()])];
+        let opens = async |held: &mut Option<Chosen>| {
+            connect(&upstream, &policies, address.ip(), Dialler::PROCESS, held).await.is_ok()
+        };
+        let mut first = None;
+        assert!(opens(&mut first).await && !opens(&mut None).await);
+        drop(first);
+        assert!(opens(&mut None).await);
+    }
+}

@@ -1,0 +1,115 @@
+//! Authorization, faults, and the protection of backends.
+
+use tokio::sync::mpsc;
+
+use crate::harness::*;
+
+const GRPC: &str = "POST http://shop.test/a.B/C\ncontent-type: application/grpc";
+
+/// The policy is the listener's, like the guards of a pod.
+fn serve(spec: &str, data: &[(&str, &[u8])], backends: &[SocketAddr]) -> Gateway {
+    let policies = with_policy(Route::default(), spec, data).policies;
+    let listener = Listener { policies, ..listener("", vec![route("/", backends)]) };
+    Gateway::with(options(), Protocol::Http(vec![listener]))
+}
+
+async fn statuses<const N: usize>(gateway: &Gateway, requests: [&str; N]) -> Vec<u16> {
+    let mut all = Vec::new();
+    for request in requests {
+        all.push(gateway.ask(request).await.status);
+    }
+    all
+}
+
+#[tokio::test]
+async fn a_refused_request_uses_up_no_limit() {
+    let spec = "authorization: {deny: [{paths: [/a]}]}\nrateLimits: [{requests: 1, per: 1h}]";
+    let gateway = serve(spec, &[], &[echo().await]);
+    let requests = ["GET /a", "GET /b/../a", "GET /b", "GET /b"];
+    assert_eq!(statuses(&gateway, requests).await, [403, 403, 200, 429]);
+}
+
+#[tokio::test]
+async fn rules_see_the_claims_of_a_verified_token() {
+    let case = &serde_json::from_str::<Value>(include_str!("data/tokens.json")).unwrap()[0];
+    let [pem, token] = ["pem", "token"].map(|field| case[field].as_str().unwrap());
+    let spec = "jwt: {configMapRef: {name: data}}
+authorization: {deny: [{methods: [PUT], claims: {sub: [ann]}}]}";
+    let gateway = serve(spec, &[("key.pem", pem.as_bytes())], &[echo().await]);
+    let [get, put] = ["GET", "PUT"].map(|verb| format!("{verb} /\nauthorization: Bearer {token}"));
+    assert_eq!(statuses(&gateway, ["GET /", &get, &put]).await, [401, 200, 403]);
+}
+
+#[tokio::test]
+async fn a_fault_precedes_the_time_out() {
+    let spec =
+        "timeout: 1ms\nfault: {delay: {duration: 200ms}, abort: {status: 418, grpcStatus: 5}}";
+    let (gateway, started) = (serve(spec, &[], &[]), std::time::Instant::now());
+    assert_eq!(gateway.ask("GET /").await.status, 418);
+    assert!(started.elapsed() >= BRIEF);
+    assert_eq!(gateway.ask(GRPC).await.header("grpc-status"), "5");
+
+    let deaf = TcpListener::bind(ANY_PORT).await.unwrap();
+    let spec = "timeout: 1ms\nfault: {abort: {percent: 50}}";
+    let gateway = serve(spec, &[], &[deaf.local_addr().unwrap()]);
+    let seen = std::collections::BTreeSet::from_iter(statuses(&gateway, ["GET /"; 40]).await);
+    assert_eq!(seen, [503, 504].into());
+}
+
+#[tokio::test]
+async fn a_backends_policy_applies_only_to_that_backend() {
+    let (echo, fault) = (echo().await, with_policy(Route::default(), "fault: {abort: {}}", &[]));
+    for (name, status) in [("default/shop:80", 503), ("default/other:80", 200)] {
+        let policies = vec![Policy::for_upstream(name, fault.policies.clone())];
+        let gateway = Gateway::new([Route { policies, ..route("/", &[echo]) }]);
+        assert_eq!(gateway.ask("GET /").await.status, status);
+    }
+}
+
+#[tokio::test]
+async fn a_full_pool_queues_one_request_and_refuses_the_next() {
+    let (stream_tx, mut stream_rx) = mpsc::unbounded_channel();
+    let backend = server(move |stream| std::future::ready(stream_tx.send(stream))).await;
+    let spec = "connectionPool: {maxConnections: 1, maxPending: 1, maxRequestsPerConnection: 1}";
+    let gateway = serve(spec, &[], &[backend]);
+    let mut answers = tokio::task::JoinSet::new();
+    answers.spawn(ask(gateway.address, "GET /"));
+    for is_first in [true, false] {
+        let mut stream = soon(stream_rx.recv()).await.unwrap();
+        read_until(&mut stream, "\r\n\r\n").await;
+        if is_first {
+            answers.spawn(ask(gateway.address, "GET /"));
+            answers.spawn(ask(gateway.address, "GET /"));
+            assert_eq!(answers.join_next().await.unwrap().unwrap().status, 503);
+        }
+        stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+        assert_eq!(answers.join_next().await.unwrap().unwrap().status, 204);
+        assert!(soon(stream.read_u8()).await.is_err(), "the connection stays open");
+    }
+}
+
+#[tokio::test]
+async fn the_last_endpoint_is_ejected_if_the_policy_says_so() {
+    let spec = "outlierDetection:
+  {consecutiveFailures: 1, ejectFor: 1h, maxPercent: 100, onlyGatewayErrors: true}";
+    let gateway = serve(spec, &[], &[echo().await]);
+    assert_eq!(statuses(&gateway, ["GET /\nstatuses: 500 502 200"; 3]).await, [500, 502, 503]);
+}
+
+#[tokio::test]
+async fn a_grpc_call_without_a_length_is_retried_by_its_code() {
+    for (code, size, attempts) in [("14", 5, "3"), ("5", 5, "1"), ("14", 100_000, "1")] {
+        let gateway = serve("retry: {codes: [503], backoff: 1ms}", &[], &[echo().await]);
+        let (mut client, driver) =
+            h2::client::handshake(connect(gateway.address).await).await.unwrap();
+        tokio::spawn(driver);
+        let request = http::Request::post("http://shop.test/a.B/C")
+            .header("content-type", "application/grpc")
+            .header("reply-grpc-status", code);
+        let (response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
+        body.send_data(vec![7; size].into(), true).unwrap();
+        let mut response = soon(response).await.unwrap();
+        assert_eq!(response.headers()["count"], attempts, "code {code}, {size} bytes");
+        assert_eq!(soon(response.body_mut().data()).await.unwrap().unwrap()[0], 7);
+    }
+}

@@ -1,0 +1,117 @@
+//! The process's end of the link.
+
+use std::convert::Infallible;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+use tracing::warn;
+
+use super::wire::{Message, ProcessState, Reader, send, send_pod, socket_in};
+use crate::{Pod, Pods, Report};
+
+/// Delay between attempts to reach an agent that is down.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// A process's connection to its node's agent.
+#[derive(Clone, Default)]
+pub struct Link {
+    pods_tx: watch::Sender<Pods>,
+    pod_ranges_tx: watch::Sender<Vec<IpNet>>,
+    state_tx: watch::Sender<ProcessState>,
+    relieved_tx: watch::Sender<bool>,
+}
+
+impl Link {
+    /// Returns the link, and the task that keeps it connected. The task must last as long as
+    /// any connection: without a process, the agent removes the tables of former members.
+    pub fn open(directory: &Path) -> (Self, impl Future<Output = ()> + Send + use<>) {
+        let link = Self::default();
+        (link.clone(), link.run(directory.to_owned()))
+    }
+
+    /// The pods to serve. They stay while the agent is down.
+    pub fn pods(&self) -> watch::Receiver<Pods> {
+        self.pods_tx.subscribe()
+    }
+
+    /// The ranges of all pods in the cluster. They are known before the first pod.
+    pub fn pod_ranges(&self) -> Vec<IpNet> {
+        self.pod_ranges_tx.borrow().clone()
+    }
+
+    /// Replaces the last report.
+    pub fn report(&self, report: Report) {
+        self.state_tx.send_if_modified(|state| {
+            std::mem::replace(&mut state.report, Arc::new(report)) != state.report
+        });
+    }
+
+    /// Waits until no pod depends on this process for new connections.
+    pub async fn retire(&self) {
+        self.state_tx.send_modify(|state| state.is_retiring = true);
+        if !self.pods_tx.borrow().is_empty() {
+            // The sender is our own.
+            let _ = self.relieved_tx.subscribe().wait_for(|is_relieved| *is_relieved).await;
+        }
+    }
+
+    async fn run(self, directory: PathBuf) {
+        let mut last = None;
+        loop {
+            let Err(error) = self.converse(&directory).await;
+            if last.replace(error.kind()) != Some(error.kind()) {
+                warn!(%error, "no link to the agent; the known pods are still served");
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn converse(&self, directory: &Path) -> io::Result<Infallible> {
+        let directory = File::open(directory)?;
+        let stream = UnixStream::connect(socket_in(&directory)).await?;
+        let held = self.pods_tx.borrow().clone();
+        for pod in held.into_values() {
+            send_pod(&stream, &pod).await?;
+        }
+        send(&stream, Message::Hello).await?;
+        tokio::select! {
+            ended = self.write(&stream) => ended,
+            ended = self.read(&stream) => ended,
+        }
+    }
+
+    async fn write(&self, stream: &UnixStream) -> io::Result<Infallible> {
+        let mut state_rx = self.state_tx.subscribe();
+        loop {
+            let state = state_rx.borrow_and_update().clone();
+            send(stream, Message::State(state)).await?;
+            state_rx.changed().await.map_err(io::Error::other)?;
+        }
+    }
+
+    async fn read(&self, stream: &UnixStream) -> io::Result<Infallible> {
+        let mut reader = Reader::default();
+        loop {
+            match reader.next(stream).await? {
+                Message::Put(parcel) => self.put(reader.unpack(parcel)?),
+                Message::Remove(uid) => self.pods_tx.send_modify(|pods| drop(pods.remove(&uid))),
+                Message::PodRanges(ranges) => _ = self.pod_ranges_tx.send_replace(ranges),
+                Message::Relieved => _ = self.relieved_tx.send_replace(true),
+                Message::Hello | Message::State(_) => return Err(io::ErrorKind::InvalidData.into()),
+            }
+        }
+    }
+
+    fn put(&self, pod: Pod) {
+        self.pods_tx.send_modify(|pods| match pods.get_mut(&pod.info.uid) {
+            Some(known) if known.sockets == pod.sockets => known.info = pod.info,
+            _ => _ = pods.insert(pod.info.uid.clone(), pod),
+        });
+    }
+}

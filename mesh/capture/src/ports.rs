@@ -1,0 +1,45 @@
+//! Reads the TCP ports in use in the namespace of the calling thread.
+
+use std::collections::BTreeSet;
+use std::{fs, io};
+
+const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
+/// Most reserved ports, of about 28,000. Their list must fit one page.
+const MOST_RESERVED: usize = 512;
+
+/// The ports on which the pod listens.
+pub(crate) fn listening() -> io::Result<BTreeSet<u16>> {
+    Ok(sockets()?.into_iter().filter(|(_, remote)| *remote == 0).map(|(own, _)| own).collect())
+}
+
+/// Keeps deliveries off the source ports of the pod's present clients. Conntrack does not know
+/// these connections, and a delivery with the same addresses and ports would reset one.
+pub(crate) fn reserve_those_of_clients() -> io::Result<()> {
+    let listening = listening()?;
+    let inbound =
+        sockets()?.into_iter().filter(|(own, remote)| *remote != 0 && listening.contains(own));
+    let before = fs::read_to_string(RESERVED)?;
+    let mut ports = Vec::from_iter(before.trim().split_terminator(',').map(str::to_owned));
+    let room = MOST_RESERVED.saturating_sub(ports.len());
+    ports.extend(inbound.take(room).map(|(_, remote)| remote.to_string()));
+    fs::write(RESERVED, ports.join(","))
+}
+
+/// The local and remote port of each listening or established socket.
+fn sockets() -> io::Result<Vec<(u16, u16)>> {
+    let read = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
+    // An IPv6 socket also takes IPv4, but a kernel may lack the family.
+    let v6 = match read("tcp6") {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        other => other?,
+    };
+    Ok(read("tcp")?.lines().chain(v6.lines()).filter_map(parse).collect())
+}
+
+/// Reads a line such as `0: 00000000:1F90 00000000:0000 0A …`. The fourth field is the state.
+fn parse(line: &str) -> Option<(u16, u16)> {
+    let mut fields = line.split_whitespace().skip(1);
+    let mut port = || u16::from_str_radix(fields.next()?.split_once(':')?.1, 16).ok();
+    let ports = (port()?, port()?);
+    matches!(fields.next()?, "01" | "0A").then_some(ports)
+}

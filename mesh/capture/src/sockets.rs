@@ -1,0 +1,100 @@
+//! Listeners in a pod's network namespace, to which the rules redirect.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::ops::Range;
+use std::os::fd::AsFd;
+
+use serde::{Deserialize, Serialize};
+use skiff_ip::Family;
+use socket2::SockRef;
+
+use crate::{Namespace, PodInfo};
+
+/// Candidates for listeners. The kernel would choose from 32768 to 60999, where applications
+/// listen too, as gRPC does on 50051.
+const PORTS: Range<u16> = 61_871..62_000;
+/// Connections that wait while no process accepts. Further clients repeat their SYN.
+const BACKLOG: i32 = 4096;
+
+/// The namespace and listeners of one member.
+#[derive(Debug)]
+pub struct Sockets {
+    /// Identifies these listeners on the node.
+    pub id: u64,
+    /// The pod's network namespace.
+    pub namespace: Namespace,
+    /// One for each role and IP family.
+    pub listeners: Vec<Listener>,
+}
+
+/// A non-blocking listener that several processes share.
+#[derive(Debug)]
+pub struct Listener {
+    /// The connections that it gets.
+    pub role: Role,
+    /// The socket.
+    pub socket: TcpListener,
+}
+
+/// The connections that a listener gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    /// Those that the pod opens.
+    Outbound,
+    /// Inbound ones whose time to live suggests a member. It proves nothing.
+    Mesh,
+    /// All other inbound ones.
+    Plain,
+}
+
+/// The address that the client of a redirected connection dialled.
+pub fn original_destination(accepted: &impl AsFd) -> io::Result<SocketAddr> {
+    let socket = SockRef::from(accepted);
+    let is_v4 = socket.local_addr()?.is_ipv4();
+    let address = if is_v4 { socket.original_dst_v4()? } else { socket.original_dst_v6()? };
+    let address = address.as_socket().ok_or(io::ErrorKind::InvalidData)?;
+    // Without the flow label, which would make equal addresses differ.
+    Ok(SocketAddr::new(address.ip(), address.port()))
+}
+
+impl Sockets {
+    /// Binds ports that the pod neither uses nor declares.
+    pub(crate) fn bind(namespace: Namespace, pod: &PodInfo) -> io::Result<Self> {
+        let mut listeners = Vec::new();
+        for &own in &pod.addresses {
+            let loopback =
+                Family::of(own).pick(Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into());
+            for (role, ip) in [(Role::Outbound, loopback), (Role::Mesh, own), (Role::Plain, own)] {
+                listeners.push(Listener { role, socket: listen(&namespace, ip, pod)? });
+            }
+        }
+        let first = listeners.first().ok_or_else(|| io::Error::other("the pod has no address"))?;
+        Ok(Self { id: rustix::fs::fstat(&first.socket)?.st_ino, namespace, listeners })
+    }
+
+    pub(crate) fn addresses(&self) -> io::Result<Vec<(Role, SocketAddr)>> {
+        self.listeners.iter().map(|one| Ok((one.role, one.socket.local_addr()?))).collect()
+    }
+}
+
+impl PartialEq for Sockets {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id
+    }
+}
+
+fn listen(namespace: &Namespace, ip: IpAddr, pod: &PodInfo) -> io::Result<TcpListener> {
+    for port in PORTS.filter(|port| pod.ports.iter().all(|(_, declared)| declared != port)) {
+        let address = SocketAddr::new(ip, port);
+        let socket = namespace.socket(address)?;
+        socket.set_reuse_address(true)?;
+        // Accepted sockets inherit it. Conntrack forgets a redirection after five silent days.
+        socket.set_keepalive(true)?;
+        match socket.bind(&address.into()).and_then(|()| socket.listen(BACKLOG)) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            bound => return bound.map(|()| socket.into()),
+        }
+    }
+    Err(io::Error::other(format!("the pod leaves none of the ports {PORTS:?} to the mesh")))
+}

@@ -1,0 +1,188 @@
+//! Real connections through the rules, the link and a member's steps.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod world;
+
+use std::io::{self, ErrorKind, Write};
+use std::net::TcpStream;
+
+use skiff_mesh_capture::{Guarded, Phase, Report, Role, Scope, original_destination};
+
+use world::{V4, V6, World, at, talk, until};
+
+#[track_caller]
+fn assert_refused(dialled: io::Result<TcpStream>) {
+    assert_eq!(dialled.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+}
+
+#[test]
+fn outbound_connections_are_captured_within_the_scope() {
+    let Some(world) = World::new() else { return };
+    let captured = [V4, V6].map(|ip| at(ip.outside, 30080)).into();
+    let refused = [V4, V6].map(|ip| at(ip.peer, 5432)).into();
+    let (_agent, process) = world.join(Scope { captured, refused, ..Scope::default() });
+    let inside = &process.pod().sockets.namespace;
+    for ip in [V4, V6] {
+        let (peer, own) = (at(ip.peer, 80), at(ip.pod, 80));
+        for to in [peer, at(ip.outside, 30080)] {
+            let (client, hop) = (world.pod.dial(to).unwrap(), process.accept(Role::Outbound));
+            assert_eq!(original_destination(&hop).unwrap(), to);
+            talk(&client, &hop);
+        }
+        assert_refused(world.pod.dial(at(ip.peer, 5432)));
+        talk(&world.pod.dial(at(ip.outside, 80)).unwrap(), &world.peer.accept());
+        talk(&world.pod.dial(own).unwrap(), &world.pod.accept());
+        talk(&process.dial(inside.outbound(peer, true), peer).unwrap(), &world.peer.accept());
+        talk(&process.dial(inside.outbound(own, true), own).unwrap(), &process.accept(Role::Mesh));
+    }
+}
+
+#[test]
+fn inbound_connections_reach_the_application_with_the_clients_address() {
+    let Some(world) = World::new() else { return };
+    let (_agent, process) = world.join(Scope::default());
+    let sockets = process.pod().sockets;
+    for listener in &sockets.listeners {
+        let address = listener.socket.local_addr().unwrap();
+        assert_refused(world.pod.dial(address));
+        assert_refused(world.peer.dial(address));
+    }
+    for ip in [V4, V6] {
+        let (to, closed) = (at(ip.pod, 80), at(ip.pod, 81));
+        for role in [Role::Mesh, Role::Plain] {
+            let socket = world.peer.namespace().outbound(to, role == Role::Mesh);
+            let (client, hop) = (process.dial(socket, to).unwrap(), process.accept(role));
+            assert_eq!(original_destination(&hop).unwrap(), to);
+            // The worst case: the delivery gets the client's port too.
+            let from = hop.peer_addr().unwrap();
+            world.pod.dial_from(from.port(), from.port());
+            let delivery = process.dial(sockets.namespace.inbound(from.ip()), to).unwrap();
+            let served = world.pod.accept();
+            assert_eq!(served.peer_addr().unwrap().ip().to_canonical(), from.ip());
+            talk(&delivery, &served);
+            talk(&client, &hop);
+            assert_refused(process.dial(sockets.namespace.inbound(from.ip()), closed));
+        }
+        assert_refused(world.peer.dial(closed));
+    }
+}
+
+#[test]
+fn earlier_connections_go_on_until_their_port_is_guarded() {
+    let Some(world) = World::new() else { return };
+    let (mut client, served) = (world.peer.dial(at(V4.pod, 80)).unwrap(), world.pod.accept());
+    let outbound = (world.pod.dial(at(V4.peer, 80)).unwrap(), world.peer.accept());
+    let (_agent, process) = world.join(Scope::default());
+    talk(&served, &client);
+    let captured = (world.peer.dial(at(V4.pod, 80)).unwrap(), process.accept(Role::Plain));
+
+    process.serve(Scope::default(), Guarded { by_default: true, ..Guarded::default() });
+    until(|| world.rules().contains("tcp dport 80 ") || world.rules().contains("{ 80 }"));
+    client.write_all(b"x").unwrap();
+    until(|| client.take_error().unwrap().is_some());
+    talk(&outbound.1, &outbound.0);
+    talk(&captured.0, &captured.1);
+}
+
+#[test]
+fn the_port_of_an_earlier_connection_collides_with_nothing() {
+    let Some(world) = World::new() else { return };
+    let to = at(V4.pod, 80);
+    world.peer.dial_from(40_000, 40_000);
+    let (client, served) = (world.peer.dial(to).unwrap(), world.pod.accept());
+    let (_agent, process) = world.join(Scope::default());
+
+    // The kernel prefers the even port.
+    world.pod.dial_from(40_000, 40_001);
+    let delivery = process.pod().sockets.namespace.inbound(client.local_addr().unwrap().ip());
+    assert_eq!(process.dial(delivery, to).unwrap().local_addr().unwrap().port(), 40_001);
+
+    drop(served);
+    assert_eq!(client.peek(&mut [0]).unwrap(), 0);
+    drop(client);
+    until(|| !world.peer.net.exec("ss -tan").contains(":40000"));
+    talk(&world.peer.dial(to).unwrap(), &process.accept(Role::Plain));
+}
+
+#[test]
+fn agent_and_process_restart_without_a_plain_connection() {
+    let Some(world) = World::new() else { return };
+    let (agent, process) = world.join(Scope::default());
+    let (id, to) = (process.pod().sockets.id, at(V4.peer, 80));
+
+    // A connection waits for the next process.
+    drop(process);
+    let (client, process) = (world.pod.dial(to).unwrap(), world.process());
+    talk(&client, &process.accept(Role::Outbound));
+
+    // The next agent gets the same listeners.
+    drop(agent);
+    talk(&world.pod.dial(to).unwrap(), &process.accept(Role::Outbound));
+    let agent = world.agent();
+    agent.desired_tx.send_modify(|desired| desired.info.name = "adopted".into());
+    until(|| process.pod().info.name == "adopted");
+    assert_eq!(process.pod().sockets.id, id);
+
+    // Without both the pod is closed, and still a member.
+    drop((agent, process));
+    until(|| world.pod.dial(to).is_err() && world.peer.dial(at(V4.pod, 80)).is_err());
+    world.agent().reaches(Phase::Member);
+    let (_agent, process) = world.join(Scope::default());
+    talk(&world.pod.dial(to).unwrap(), &process.accept(Role::Outbound));
+}
+
+#[test]
+fn a_process_retires_when_its_successor_serves() {
+    let Some(world) = World::new() else { return };
+    let (_agent, old) = world.join(Scope::default());
+    let link = old.link.clone();
+    let retired = old.runtime.spawn(async move { link.retire().await });
+    let new = world.process();
+    assert_eq!(new.pod(), old.pod());
+    assert!(!retired.is_finished());
+    new.serve(Scope::default(), Guarded::default());
+    until(|| retired.is_finished());
+}
+
+#[test]
+fn rules_wait_for_the_process_and_return_after_a_flush() {
+    let Some(world) = World::new() else { return };
+    let (agent, process) = (world.agent(), world.process());
+    let failures = [(process.pod().sockets.id, "no certificate".into())].into();
+    process.link.report(Report { failures, ..Report::default() });
+    agent.reaches(Phase::Joining("no certificate".into()));
+    assert_eq!(world.rules(), "");
+
+    // A report of many reads.
+    let refused = (1..2000).map(|port| at("10.9.0.9", port)).collect();
+    process.serve(Scope { refused, ..Scope::default() }, Guarded::default());
+    agent.reaches(Phase::Member);
+    world.pod.net.nft("flush ruleset");
+    until(|| world.rules().contains("dnat"));
+}
+
+#[test]
+fn open_connections_outlast_the_membership_and_nothing_remains() {
+    let Some(world) = World::new() else { return };
+    let routing = || world.pod.net.ip("rule") + &world.pod.net.ip("-6 rule");
+    let (before, to) = (routing(), at(V4.pod, 80));
+    let (agent, process) = world.join(Scope::default());
+    agent.desired_tx.send_modify(|desired| desired.is_wanted = false);
+    agent.reaches(Phase::Leaving);
+    until(|| process.pod().info.is_leaving);
+    let (client, hop) = (world.peer.dial(to).unwrap(), process.accept(Role::Plain));
+    let inside = process.pod().sockets.namespace.clone();
+
+    agent.desired_tx.send_modify(|desired| desired.is_announced = false);
+    agent.reaches(Phase::Outside);
+    until(|| process.link.pods().borrow().is_empty());
+    talk(&client, &hop);
+    talk(&world.peer.dial(to).unwrap(), &world.pod.accept());
+    let delivery = inside.inbound(V4.peer.parse().unwrap());
+    talk(&process.dial(delivery, to).unwrap(), &world.pod.accept());
+
+    drop(process);
+    until(|| routing() == before);
+    assert_eq!(world.rules(), "");
+}

@@ -1,0 +1,211 @@
+//! Gets and renews the certificates of ServiceAccounts.
+//!
+//! Keys are made here and never leave memory; the API server only signs. A certificate is renewed
+//! before half of its lifetime is over, and when the clock jumps. The request authenticates with
+//! the pod's token, so it also works after the certificate has expired.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use jiff::Timestamp;
+use kube::Client;
+use kube::api::PostParams;
+use parking_lot::Mutex;
+use rcgen::{CertificateParams, KeyPair};
+use serde_json::{Value, json};
+use skiff_api::untyped::text;
+use skiff_client::{Api, chain};
+use skiff_clock::WallTimer;
+use skiff_gateway::table::{Certificate, MeshIdentity};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
+
+/// Requests at a time. The others wait, so that a start does not flood the masters.
+const AT_ONCE: usize = 4;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_RETRY: Duration = Duration::from_millis(50);
+const LAST_RETRY: Duration = Duration::from_secs(3);
+/// The API server's certificates are valid from this long before their issue.
+const BACKDATE: Duration = Duration::from_secs(24 * 3600);
+
+/// The certificates of one process. Clones share them.
+#[derive(Clone, Default)]
+pub struct Certificates(Arc<Store>);
+
+#[derive(Default)]
+struct Store {
+    /// By SPIFFE id.
+    held: Mutex<HashMap<String, Weak<Entry>>>,
+    unstarted: Mutex<Vec<Renewal>>,
+    wake: Notify,
+}
+
+/// An identity whose certificate is renewed until the last clone is dropped.
+#[derive(Clone)]
+pub struct Held(Arc<Entry>);
+
+struct Entry {
+    identity: Arc<MeshIdentity>,
+    status_rx: watch::Receiver<Status>,
+}
+
+#[derive(Default)]
+struct Status {
+    not_after: Option<Timestamp>,
+    error: Option<String>,
+}
+
+impl Certificates {
+    /// An empty store, which [`Self::run`] fills.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Asks for the identity of a ServiceAccount. Its pods share one key.
+    pub fn hold(&self, namespace: &str, account: &str) -> Held {
+        let (id, mut held) = (skiff_api::mesh::spiffe_id(namespace, account), self.0.held.lock());
+        if let Some(entry) = held.get(&id).and_then(Weak::upgrade) {
+            return Held(entry);
+        }
+        let (status_tx, status_rx) = watch::channel(Status::default());
+        let identity = MeshIdentity::new(&id);
+        let entry = Arc::new(Entry { identity: identity.clone(), status_rx });
+        held.retain(|_, entry| entry.strong_count() > 0);
+        held.insert(id, Arc::downgrade(&entry));
+        let (namespace, account) = (namespace.to_owned(), account.to_owned());
+        self.0.unstarted.lock().push(Renewal { namespace, account, identity, status_tx });
+        self.0.wake.notify_one();
+        Held(entry)
+    }
+
+    /// Keeps the held certificates valid, forever.
+    pub async fn run(self, client: Client) {
+        let turns = Semaphore::new(AT_ONCE);
+        let mut renewals = FuturesUnordered::new();
+        loop {
+            renewals.extend(self.0.unstarted.lock().drain(..).map(|it| it.run(&client, &turns)));
+            tokio::select! {
+                () = self.0.wake.notified() => {}
+                Some(()) = renewals.next() => {}
+            }
+        }
+    }
+}
+
+impl Held {
+    /// The TLS settings. They stay the same through renewals.
+    pub fn identity(&self) -> &Arc<MeshIdentity> {
+        &self.0.identity
+    }
+
+    /// Whether the first certificate has come.
+    pub fn is_issued(&self) -> bool {
+        self.not_after().is_some()
+    }
+
+    /// Waits for the first certificate.
+    pub async fn issued(&self) {
+        let mut status_rx = self.0.status_rx.clone();
+        if status_rx.wait_for(|status| status.not_after.is_some()).await.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    /// The expiry of the current certificate.
+    pub fn not_after(&self) -> Option<Timestamp> {
+        self.0.status_rx.borrow().not_after
+    }
+
+    /// The reason why the last request failed, if it did.
+    pub fn error(&self) -> Option<String> {
+        self.0.status_rx.borrow().error.clone()
+    }
+}
+
+struct Renewal {
+    namespace: String,
+    account: String,
+    identity: Arc<MeshIdentity>,
+    status_tx: watch::Sender<Status>,
+}
+
+impl Renewal {
+    async fn run(self, client: &Client, turns: &Semaphore) {
+        let forever = async {
+            loop {
+                let timer = WallTimer::start();
+                timer.wait_until(self.renew(client, turns).await).await;
+            }
+        };
+        tokio::select! {
+            () = self.status_tx.closed() => {}
+            () = forever => {}
+        }
+    }
+
+    /// Tries until a new certificate is installed. Returns the time of the next renewal.
+    async fn renew(&self, client: &Client, turns: &Semaphore) -> Timestamp {
+        let (identity, mut pause) = (self.identity.id(), FIRST_RETRY);
+        loop {
+            let turn = turns.acquire().await;
+            // Boxed, so that a waiting renewal is small.
+            let error = match timeout(REQUEST_TIMEOUT, Box::pin(self.request(client))).await {
+                Ok(Ok(due)) => return due,
+                Ok(Err(error)) => chain(&*error),
+                Err(_) => "the API server does not answer".to_owned(),
+            };
+            drop(turn);
+            if self.status_tx.borrow().error.as_ref() != Some(&error) {
+                warn!(%identity, error, "cannot get a certificate, will try again");
+                self.status_tx.send_modify(|status| status.error = Some(error));
+            }
+            sleep(pause).await;
+            pause = LAST_RETRY.min(pause * 2);
+        }
+    }
+
+    async fn request(&self, client: &Client) -> Result<Timestamp, Box<dyn std::error::Error>> {
+        let key = KeyPair::generate()?;
+        let asked =
+            json!({"request": CertificateParams::default().serialize_request(&key)?.pem()?});
+        let answer: Value =
+            Api::<Value>::of_resource(client.clone(), "", "v1", "serviceaccounts", &self.namespace)
+                .create_subresource(
+                    "meshcertificate",
+                    &self.account,
+                    &PostParams::default(),
+                    &asked,
+                )
+                .await?;
+        let [leaf, roots] = ["certificate", "roots"].map(|field| text(&answer[field]).as_bytes());
+        let certificate = Certificate::from_pem(leaf, key.serialize_pem().as_bytes())?;
+        let not_after = Timestamp::from_second(certificate.not_after)?;
+        let lifetime = answer["lifetimeSeconds"].as_u64().ok_or("the answer has no lifetime")?;
+        let due = plan_renewal(not_after, Duration::from_secs(lifetime), skiff_clock::now())?;
+        self.identity.install(certificate, roots)?;
+        self.status_tx.send_replace(Status { not_after: Some(not_after), error: None });
+        debug!(identity = %self.identity.id(), %not_after, "new certificate");
+        Ok(due)
+    }
+}
+
+/// The time to renew a new certificate: early enough for the master's clock and for this node's,
+/// and spread so that those of one start drift apart.
+fn plan_renewal(
+    not_after: Timestamp,
+    lifetime: Duration,
+    now: Timestamp,
+) -> Result<Timestamp, &'static str> {
+    let left = skiff_clock::left(not_after, now);
+    if left.as_secs() == 0 || left > lifetime.saturating_add(BACKDATE) {
+        return Err("the new certificate is not valid now; compare the clocks of node and master");
+    }
+    Ok(skiff_clock::later(now, left.min(lifetime).mul_f64(rand::random_range(0.4..0.5))))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,86 @@
+//! The process's knowledge of the cluster, and the choice between mutual TLS and plain text.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use skiff_gateway_control::mesh::Table;
+use skiff_mesh_capture::{Link, Scope};
+use skiff_mesh_identity::Certificates;
+use skiff_mesh_identity::directory::{Directory, PATIENCE};
+use skiff_mesh_telemetry::Telemetry;
+use tokio::sync::watch;
+
+use crate::ranges::ServiceRanges;
+
+/// The state that all pods share.
+pub(crate) struct Cluster {
+    pub(crate) link: Link,
+    pub(crate) directory: Directory,
+    pub(crate) certificates: Certificates,
+    pub(crate) telemetry: Arc<Telemetry>,
+    pub(crate) table_rx: watch::Receiver<Option<Arc<Table>>>,
+    pub(crate) ranges_rx: watch::Receiver<Option<ServiceRanges>>,
+}
+
+impl Cluster {
+    /// The newest routes and guards.
+    pub(crate) fn table(&self) -> Result<Arc<Table>, String> {
+        self.table_rx.borrow().clone().ok_or_else(|| "the policies are not listed yet".to_owned())
+    }
+
+    /// The destinations that the agent has to capture; `None` until everything is listed.
+    pub(crate) fn scope(&self) -> Option<Scope> {
+        let (table, ranges) = (self.table().ok()?, self.ranges_rx.borrow().clone()?);
+        let pods = self.directory.all();
+        let members = pods.iter().filter(|pod| pod.is_member);
+        let host_ports = members.flat_map(|pod| &pod.host_ports).map(|(outer, _)| outer);
+        Some(Scope {
+            ranges: ranges.iter().collect(),
+            exempt: ranges.api_server().into_iter().collect(),
+            captured: table.extra_addresses().iter().chain(host_ports).copied().collect(),
+            refused: table.refused_addresses().iter().copied().collect(),
+        })
+    }
+
+    /// The identity to demand of an address; `None` for plain text. Fails for an address that
+    /// could lead to a member unnoticed: that of an unknown pod, or one that the node translates.
+    pub(crate) fn identity_at(&self, ip: IpAddr) -> io::Result<Option<String>> {
+        let reason = match self.directory.get(ip) {
+            Some(pod) => return Ok(pod.is_member.then(|| pod.spiffe_id())),
+            None if self.is_for_pods(ip) => format!("no pod has the address {ip}"),
+            None if self.is_for_services(ip) => format!("no Service has this port on {ip}"),
+            None => return Ok(None),
+        };
+        Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))
+    }
+
+    /// Gives the watch a moment to bring the pod at an address, if it is one for pods.
+    pub(crate) async fn wait_for_pod(&self, ip: IpAddr) -> io::Result<()> {
+        if self.is_for_pods(ip) {
+            self.directory.wait_for(ip).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives the watch a moment to bring the Service at an address, if it is one for Services.
+    pub(crate) async fn wait_for_service(&self, ip: IpAddr) {
+        if self.is_for_services(ip) {
+            let mut table_rx = self.table_rx.clone();
+            let known = table_rx.wait_for(|it| it.as_ref().is_some_and(|it| it.is_cluster_ip(ip)));
+            // `identity_at` refuses an address that stays unknown.
+            let _ = tokio::time::timeout(PATIENCE, known).await;
+        }
+    }
+
+    /// A node's end of the tunnel is in the pods' range too.
+    fn is_for_pods(&self, ip: IpAddr) -> bool {
+        self.link.pod_ranges().iter().any(|range| range.contains(&ip.to_canonical()))
+            && !self.table().is_ok_and(|table| table.is_tunnel_end(ip))
+    }
+
+    fn is_for_services(&self, ip: IpAddr) -> bool {
+        let ranges = self.ranges_rx.borrow();
+        ranges.iter().flat_map(ServiceRanges::iter).any(|range| range.contains(&ip.to_canonical()))
+    }
+}

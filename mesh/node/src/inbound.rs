@@ -1,0 +1,79 @@
+//! Connections that enter a pod: checked by its guards, then delivered from the client's address.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use futures::future::{BoxFuture, ready};
+use rustls::ServerConfig;
+use skiff_gateway::server::{Hop, Peer};
+use skiff_gateway::table::{ClientTls, Destination, Dial, Dialler};
+use skiff_gateway::telemetry::observer::Observer;
+use skiff_mesh_capture::Namespace;
+use tokio::net::TcpSocket;
+
+use crate::cluster::Cluster;
+use crate::pod::LocalPod;
+
+/// The hop behind a pod's inbound listeners.
+pub(crate) struct Inbound {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) pod: Arc<LocalPod>,
+    pub(crate) observer: Arc<dyn Observer>,
+    pub(crate) namespace: Namespace,
+    pub(crate) tls: Arc<ServerConfig>,
+    /// The pod's outbound dialler.
+    pub(crate) outward: Dialler,
+}
+
+impl Hop for Inbound {
+    fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
+        let (table, pod) = (self.cluster.table()?, self.pod.workload());
+        let to = peer.destination.filter(|to| pod.addresses.contains(&to.ip()));
+        let to = to.ok_or("the original destination is not this pod")?;
+        Ok(Arc::new(Destination {
+            speaks: table.declared(&pod, to.port()),
+            policies: self.pod.guards(&table, to.port()),
+            ..Destination::direct(to)
+        }))
+    }
+
+    fn observer(&self) -> Option<&dyn Observer> {
+        Some(&*self.observer)
+    }
+
+    fn dialler(&self, peer: &Peer) -> Dialler {
+        Dialler::new(Delivery {
+            namespace: self.namespace.clone(),
+            client: peer.address,
+            application: peer.destination,
+            outward: self.outward.clone(),
+        })
+    }
+
+    fn tls(&self) -> BoxFuture<'_, io::Result<Arc<ServerConfig>>> {
+        Box::pin(ready(Ok(self.tls.clone())))
+    }
+}
+
+/// Dials the application for one client. A guard's own calls leave like those of the pod.
+struct Delivery {
+    namespace: Namespace,
+    client: IpAddr,
+    application: Option<SocketAddr>,
+    outward: Dialler,
+}
+
+impl Dial for Delivery {
+    fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
+        if self.application == Some(to) {
+            self.namespace.inbound(self.client)
+        } else {
+            self.outward.socket(to)
+        }
+    }
+
+    fn identity(&self, to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
+        if self.application == Some(to) { Ok(None) } else { self.outward.identity(to) }
+    }
+}

@@ -1,0 +1,169 @@
+//! Serves the pods that the agent offers.
+//!
+//! A pod's listeners are served only once its certificate and the policies are there. The agent
+//! loads the pod's rules after that report, so no connection meets a half-ready hop.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use skiff_gateway::server::{Hop, Proxy, Serving, Side};
+use skiff_gateway::table::Dialler;
+use skiff_mesh_capture::{Listener, Pod, Pods, Report, Role, Sockets};
+use skiff_mesh_identity::Held;
+use skiff_mesh_telemetry::Side::{Destination, Source};
+use tokio::sync::watch;
+use tracing::info;
+
+use crate::cluster::Cluster;
+use crate::inbound::Inbound;
+use crate::outbound::{FromPod, Outbound};
+use crate::pod::LocalPod;
+
+/// Pause before another look at a pod that cannot be served.
+const RETRY: Duration = Duration::from_secs(2);
+
+pub(crate) struct Members {
+    cluster: Arc<Cluster>,
+    proxy: Arc<Proxy>,
+    /// By the id of their sockets.
+    members: BTreeMap<u64, Member>,
+    /// By uid. Connections outlast a membership, and the guards of the next one must reach them.
+    pods: BTreeMap<String, Weak<LocalPod>>,
+    review_tx: watch::Sender<()>,
+    is_accepting: bool,
+}
+
+struct Member {
+    pod: Arc<LocalPod>,
+    sockets: Arc<Sockets>,
+    certificate: Held,
+    /// As of the last update, so that `retry` cannot miss a certificate.
+    is_issued: bool,
+    serving: Vec<Serving>,
+}
+
+impl Members {
+    pub(crate) fn new(cluster: Arc<Cluster>, proxy: Arc<Proxy>) -> Self {
+        let (members, pods, review_tx) = Default::default();
+        Self { cluster, proxy, members, pods, review_tx, is_accepting: true }
+    }
+
+    /// Takes the agent's list. The open connections of a pod that it lacks may finish.
+    pub(crate) fn update(&mut self, desired: Pods) {
+        let mut observed = std::mem::take(&mut self.members);
+        for (uid, Pod { info, sockets }) in desired {
+            let known = self.pods.get(&uid).and_then(Weak::upgrade);
+            let pod = known.clone().unwrap_or_default();
+            if pod.update(&info) && known.is_some() {
+                self.review_connections();
+            }
+            self.pods.insert(uid, Arc::downgrade(&pod));
+            if self.is_accepting {
+                let mut member = observed.remove(&sockets.id).unwrap_or_else(|| {
+                    let certificate =
+                        self.cluster.certificates.hold(&info.namespace, &info.account);
+                    Member { pod, sockets, certificate, is_issued: false, serving: Vec::new() }
+                });
+                member.is_issued = member.certificate.is_issued();
+                self.members.insert(member.sockets.id, member);
+            }
+        }
+        self.pods.retain(|_, pod| pod.strong_count() > 0);
+    }
+
+    /// Serves every pod that can be served, and returns the outcome for each.
+    pub(crate) fn ensure_served(&mut self) -> Report {
+        let mut report = Report::default();
+        let Ok(table) = self.cluster.table() else { return report };
+        for (id, member) in &mut self.members {
+            if !member.is_issued {
+                let error = member.certificate.error();
+                report.failures.extend(error.map(|it| (*id, format!("no certificate: {it}"))));
+            } else if let Err(error) = member.serve(&self.cluster, &self.proxy, &self.review_tx) {
+                report.failures.insert(*id, format!("cannot accept connections: {error}"));
+            } else {
+                report.served.insert(*id, member.pod.guarded(&table));
+            }
+        }
+        report
+    }
+
+    /// Waits until another pass may serve more pods, or report a newer reason.
+    pub(crate) async fn retry(&self) {
+        let waiting = self.members.values().filter(|member| !member.is_issued);
+        let mut issued = FuturesUnordered::from_iter(waiting.map(|it| it.certificate.issued()));
+        let has_unserved = self.members.values().any(|member| member.serving.is_empty());
+        tokio::select! {
+            Some(()) = issued.next() => {}
+            () = tokio::time::sleep(RETRY), if has_unserved => {}
+            else => std::future::pending().await,
+        }
+    }
+
+    /// Makes open connections look up their routes and guards again.
+    pub(crate) fn review_connections(&self) {
+        self.review_tx.send_replace(());
+    }
+
+    /// Leaves all further connections to other processes.
+    pub(crate) fn stop_accepting(&mut self) {
+        self.is_accepting = false;
+        self.members.clear();
+    }
+}
+
+impl Member {
+    /// Safe to repeat.
+    fn serve(
+        &mut self,
+        cluster: &Arc<Cluster>,
+        proxy: &Proxy,
+        review_tx: &watch::Sender<()>,
+    ) -> io::Result<()> {
+        if !self.serving.is_empty() {
+            return Ok(());
+        }
+        let (outbound, inbound) = self.hops(cluster);
+        let serve = |Listener { role, socket }: &Listener| {
+            let (side, hop) = match role {
+                Role::Outbound => (Side::Outbound, &outbound),
+                Role::Mesh => (Side::Inbound { expects_mesh: true }, &inbound),
+                Role::Plain => (Side::Inbound { expects_mesh: false }, &inbound),
+            };
+            proxy.serve(socket.try_clone()?, side, hop.clone(), review_tx.subscribe())
+        };
+        self.serving = self.sockets.listeners.iter().map(serve).collect::<io::Result<_>>()?;
+        let pod = self.pod.workload();
+        info!(namespace = pod.namespace, pod = pod.name, account = pod.account, "serving");
+        Ok(())
+    }
+
+    fn hops(&self, cluster: &Arc<Cluster>) -> (Arc<dyn Hop>, Arc<dyn Hop>) {
+        let dialler = Dialler::new(FromPod {
+            cluster: cluster.clone(),
+            namespace: self.sockets.namespace.clone(),
+            certificate: self.certificate.clone(),
+        });
+        let pod = self.pod.workload();
+        let observer = |side| cluster.telemetry.observer(&pod.namespace, &pod.name, side);
+        let inbound = Inbound {
+            observer: observer(Destination),
+            cluster: cluster.clone(),
+            pod: self.pod.clone(),
+            namespace: self.sockets.namespace.clone(),
+            tls: self.certificate.identity().server(),
+            outward: dialler.clone(),
+        };
+        let outbound = Outbound {
+            observer: observer(Source),
+            cluster: cluster.clone(),
+            pod: self.pod.clone(),
+            dialler,
+        };
+        (Arc::new(outbound), Arc::new(inbound))
+    }
+}

@@ -1,0 +1,77 @@
+//! Connections that leave a pod: routed by their original destination, sent with its identity.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use skiff_gateway::server::{Hop, Peer};
+use skiff_gateway::table::{ClientTls, Destination, Dial, Dialler};
+use skiff_gateway::telemetry::observer::Observer;
+use skiff_mesh_capture::Namespace;
+use skiff_mesh_identity::Held;
+use tokio::net::TcpSocket;
+
+use crate::cluster::Cluster;
+use crate::pod::LocalPod;
+
+/// The hop behind a pod's outbound listeners. The listener tells the pod, never the packet.
+pub(crate) struct Outbound {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) pod: Arc<LocalPod>,
+    pub(crate) observer: Arc<dyn Observer>,
+    /// A [`FromPod`].
+    pub(crate) dialler: Dialler,
+}
+
+impl Hop for Outbound {
+    fn ready<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if let Some(to) = peer.destination {
+                self.cluster.wait_for_service(to.ip()).await;
+            }
+        })
+    }
+
+    /// An unknown address fails only when it is dialled, so open streams outlive their Service.
+    fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
+        let to = peer.destination.ok_or("the original destination is unknown")?;
+        let (table, directory) = (self.cluster.table()?, &self.cluster.directory);
+        if let Some(service) = table.outbound(&self.pod.workload(), to) {
+            return Ok(service);
+        }
+        let to = directory.behind_host_port(to).unwrap_or(to);
+        let speaks = directory.get(to.ip()).map(|pod| table.declared(&pod, to.port()));
+        Ok(Arc::new(Destination { speaks: speaks.unwrap_or_default(), ..Destination::direct(to) }))
+    }
+
+    fn observer(&self) -> Option<&dyn Observer> {
+        Some(&*self.observer)
+    }
+
+    fn dialler(&self, _peer: &Peer) -> Dialler {
+        self.dialler.clone()
+    }
+}
+
+/// Dials from a pod's network namespace, so that NetworkPolicies see the pod and the real port.
+pub(crate) struct FromPod {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) namespace: Namespace,
+    pub(crate) certificate: Held,
+}
+
+impl Dial for FromPod {
+    fn ready(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(self.cluster.wait_for_pod(to.ip()))
+    }
+
+    fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
+        self.namespace.outbound(to, self.cluster.identity_at(to.ip())?.is_some())
+    }
+
+    fn identity(&self, to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
+        let server = self.cluster.identity_at(to.ip())?;
+        Ok(server.map(|server| self.certificate.identity().client(&server)))
+    }
+}

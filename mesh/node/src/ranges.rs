@@ -1,0 +1,84 @@
+//! Follows the ranges of cluster IPs.
+//!
+//! Whole ranges are captured, so the first connection to a new Service cannot overtake the rules.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use kube::runtime::watcher::Config;
+use serde_json::Value;
+use skiff_client::{Api, Change, Delays, Reflector, warnings, watch_with};
+use tokio::sync::watch;
+
+/// The ranges of all ServiceCIDRs.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct ServiceRanges {
+    /// Each with the name of its ServiceCIDR.
+    all: Vec<(String, IpNet)>,
+}
+
+impl ServiceRanges {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = IpNet> {
+        self.all.iter().map(|(_, range)| *range)
+    }
+
+    /// The address of the Service `kubernetes`: the first of the primary range.
+    pub(crate) fn api_server(&self) -> Option<IpAddr> {
+        let (_, range) = self.all.iter().find(|(name, _)| name == "kubernetes")?;
+        range.hosts().find(|ip| *ip != range.network())
+    }
+
+    pub(crate) fn apply(&mut self, change: Change<Value>) {
+        match change {
+            Change::Listing => self.all.clear(),
+            Change::Listed(_) => {}
+            Change::Delete(object) => self.all.retain(|it| object["metadata"]["name"] != it.0),
+            Change::Put(object) => {
+                let name = object["metadata"]["name"].as_str().unwrap_or_default();
+                self.all.retain(|it| it.0 != name);
+                let ranges = object["spec"]["cidrs"].as_array().into_iter().flatten();
+                let ranges = ranges.filter_map(|range| range.as_str()?.parse().ok());
+                self.all.extend(ranges.map(|range| (name.to_owned(), range)));
+            }
+        }
+    }
+}
+
+/// Sends the ranges forever, but never without the primary one, which the masters create again.
+pub(crate) async fn run(client: kube::Client, ranges_tx: watch::Sender<Option<ServiceRanges>>) {
+    let api = Api::of_resource(client, "networking.k8s.io", "v1", "servicecidrs", "");
+    let events = watch_with(api, Config::default(), Delays::ONE_SECOND);
+    let mut changes = Reflector::over("servicecidrs", events).logging(warnings!());
+    let mut ranges = ServiceRanges::default();
+    loop {
+        ranges.apply(changes.next().await);
+        if !changes.is_listing() && ranges.api_server().is_some() {
+            ranges_tx.send_replace(Some(ranges.clone()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_api_server_has_the_first_address_of_the_primary_range() {
+        let object = |name, cidrs| json!({"metadata": {"name": name}, "spec": {"cidrs": cidrs}});
+        let mut ranges = ServiceRanges::default();
+        ranges.apply(Change::Put(object("extra", vec!["10.1.0.0/24"])));
+        assert_eq!(ranges.api_server(), None);
+        for (cidrs, expected) in [
+            (vec!["10.96.0.0/12", "fd00::/112"], "10.96.0.1"),
+            (vec!["fd00::/112", "10.96.0.0/12"], "fd00::1"),
+        ] {
+            ranges.apply(Change::Put(object("kubernetes", cidrs)));
+            assert_eq!(ranges.api_server(), expected.parse().ok());
+            assert_eq!(ranges.iter().count(), 3);
+        }
+        ranges.apply(Change::Delete(object("extra", vec![])));
+        assert_eq!(ranges.iter().count(), 2);
+    }
+}

@@ -1,0 +1,71 @@
+//! The series in Prometheus' text format.
+
+use std::time::Instant;
+
+use skiff_metrics::Family;
+use skiff_observe::mesh::{Labels, Side};
+
+use crate::series::{BOUNDS, Table};
+
+pub(crate) fn render(series: &Table, dropped_spans: u64) -> String {
+    let mut requests = Family::counter("skiff_mesh_requests_total", "Requests by status.");
+    let mut failures = Family::counter("skiff_mesh_failures_total", "Requests that failed.");
+    let mut refusals =
+        Family::counter("skiff_mesh_refusals_total", "Requests and connections turned away.");
+    let mut latencies =
+        Family::histogram("skiff_mesh_latency_seconds", "Time until the head of the response.");
+    let mut opened =
+        Family::counter("skiff_mesh_tcp_connections_total", "Connections that are not HTTP.");
+    let mut open = Family::gauge("skiff_mesh_tcp_open_connections", "Those that are open.");
+    let mut bytes =
+        Family::counter("skiff_mesh_tcp_bytes_total", "Bytes from and to their clients.");
+    for (labels, counters, totals) in series.counters(Instant::now()) {
+        let labels = pairs(&labels);
+        refusals.add(&labels, counters.refusals);
+        for ((status, grpc), count) in counters.statuses {
+            let (status, grpc) = (status.to_string(), grpc.map(|grpc| grpc.to_string()));
+            let mut labels = [&labels[..], &[("code", &status)]].concat();
+            labels.extend(grpc.as_deref().map(|grpc| ("grpc_status", grpc)));
+            requests.add(&labels, count);
+        }
+        if totals.requests > 0 {
+            failures.add(&labels, counters.failures);
+            latencies.add_buckets(&labels, &BOUNDS, &counters.buckets, counters.seconds);
+        }
+        if totals.connections > 0 {
+            opened.add(&labels, totals.connections);
+            open.add(&labels, totals.open_connections);
+            for (way, count) in [("received", totals.received_bytes), ("sent", totals.sent_bytes)] {
+                bytes.add(&[&labels[..], &[("direction", way)]].concat(), count);
+            }
+        }
+    }
+    let dropped =
+        Family::counter("skiff_mesh_spans_dropped_total", "Spans that no collector took.");
+    let process = [dropped.with(&[], dropped_spans), skiff_panics::metric()];
+    let traffic = [latencies, requests, failures, refusals, opened, open, bytes];
+    skiff_metrics::page(traffic.into_iter().chain(process).chain(skiff_metrics::process()))
+}
+
+/// Prometheus takes a missing label for an empty one.
+fn pairs(labels: &Labels) -> Vec<(&'static str, &str)> {
+    let side = if labels.reporter == Side::Source { "source" } else { "destination" };
+    let mut pairs = vec![("reporter", side)];
+    for (keys, name) in [
+        (["source_namespace", "source_kind", "source"], Some(&labels.source)),
+        (["destination_namespace", "destination_kind", "destination"], Some(&labels.destination)),
+        (["route_namespace", "route_kind", "route"], labels.route.as_ref()),
+    ] {
+        let values = name.into_iter().flat_map(|it| [&*it.namespace, &it.kind, &it.name]);
+        pairs.extend(keys.into_iter().zip(values));
+    }
+    for (key, id) in [
+        ("source_account", &labels.source_identity),
+        ("destination_account", &labels.destination_identity),
+    ] {
+        pairs.push((key, id.rsplit('/').next().unwrap_or_default()));
+    }
+    pairs.push(("security", labels.security.as_str()));
+    pairs.retain(|(_, value)| !value.is_empty());
+    pairs
+}

@@ -1,0 +1,146 @@
+//! The two ends of a request or connection. Pure, and without allocations.
+//!
+//! All names come from objects and certificates, so no request can make up a series.
+
+use std::net::{IpAddr, SocketAddr};
+
+use skiff_api::{gateway, mesh};
+use skiff_gateway::table::Address;
+use skiff_gateway::telemetry::observer::{Outcome, Way};
+use skiff_mesh_identity::directory::Workload;
+use skiff_observe::mesh::{Labels, Name, Security, Side};
+
+/// UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and DATA_LOSS.
+const GRPC_SERVER_ERRORS: [u8; 6] = [2, 4, 12, 13, 14, 15];
+const OUTSIDE: End<'_> = End { name: ["", "", "outside"], account: "" };
+
+pub(crate) struct Sighting<'a> {
+    pub(crate) key: Key<'a>,
+    /// Source and destination; empty for an end that is no pod.
+    pub(crate) pods: [&'a str; 2],
+    pub(crate) from: IpAddr,
+    pub(crate) to: Option<SocketAddr>,
+}
+
+/// The borrowed form of [`Labels`].
+#[derive(Clone, Copy, Hash)]
+pub(crate) struct Key<'a> {
+    pub(crate) reporter: Side,
+    /// Source and destination.
+    ends: [End<'a>; 2],
+    route: Option<[&'a str; 3]>,
+    security: Security,
+}
+
+#[derive(Clone, Copy, Hash)]
+struct End<'a> {
+    /// Namespace, kind and name.
+    name: [&'a str; 3],
+    account: &'a str,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Verdict {
+    Success,
+    /// A server's error, or a client that gave up waiting.
+    Failure,
+    /// A guard of the mesh has answered.
+    Refusal,
+}
+
+impl<'a> Sighting<'a> {
+    /// Describes a call of `own`. `server` is the pod at the endpoint.
+    pub(crate) fn outbound(own: &'a Workload, server: Option<&'a Workload>, way: Way<'a>) -> Self {
+        let route = way.route.filter(|route| !route.name.is_empty());
+        let route = route.map(|route| [&*route.namespace, route.kind, &*route.name]);
+        let unnamed = route.map_or(OUTSIDE, |name| End { name, account: "" });
+        let security = match (way.endpoint, server) {
+            (None, _) => Security::Unsent,
+            (_, Some(server)) if server.is_member => Security::Mutual,
+            _ => Security::Plain,
+        };
+        let ends = [End::of(own), server.map_or(unnamed, End::of)];
+        let key = Key { reporter: Side::Source, ends, route, security };
+        let pods = [&*own.name, server.map_or("", |pod| &pod.name)];
+        Self { key, pods, from: way.peer.address, to: destination(way) }
+    }
+
+    /// Describes a call to `own`. `client` is the pod at the source address; a certificate
+    /// overrules it.
+    pub(crate) fn inbound(own: &'a Workload, client: Option<&'a Workload>, way: Way<'a>) -> Self {
+        let proven = way.peer.identity.as_deref();
+        let proven = proven.and_then(|id| id.split_once("/ns/")?.1.split_once("/sa/"));
+        let client =
+            client.filter(|pod| proven.is_none_or(|id| id == (&*pod.namespace, &*pod.account)));
+        let source = match (client, proven) {
+            (Some(client), _) => End::of(client),
+            (None, Some(id @ (namespace, account))) => {
+                let is_gateway = id == (gateway::NAMESPACE, gateway::NAME);
+                let kind = if is_gateway { "DaemonSet" } else { "ServiceAccount" };
+                End { name: [namespace, kind, account], account }
+            }
+            (None, None) => OUTSIDE,
+        };
+        let security = if proven.is_some() { Security::Mutual } else { Security::Plain };
+        let ends = [source, End::of(own)];
+        let key = Key { reporter: Side::Destination, ends, route: None, security };
+        let pods = [client.map_or("", |pod| &pod.name), &*own.name];
+        Self { key, pods, from: way.peer.address, to: way.peer.destination }
+    }
+}
+
+/// The endpoint, or else the address that the client dialled.
+pub(crate) fn destination(way: Way<'_>) -> Option<SocketAddr> {
+    if let Some(Address::Ip(address)) = way.endpoint {
+        Some(*address)
+    } else {
+        way.peer.destination
+    }
+}
+
+impl<'a> Key<'a> {
+    pub(crate) fn labels(&self) -> Labels {
+        let name = |[namespace, kind, name]: [&str; 3]| Name::new(namespace, kind, name);
+        let [source_identity, destination_identity] = self.ends.map(|end| {
+            let has_one = self.security == Security::Mutual && !end.account.is_empty();
+            if has_one { mesh::spiffe_id(end.name[0], end.account) } else { String::new() }
+        });
+        Labels {
+            reporter: self.reporter,
+            source: name(self.ends[0].name),
+            destination: name(self.ends[1].name),
+            route: self.route.map(name),
+            security: self.security,
+            source_identity,
+            destination_identity,
+        }
+    }
+
+    /// The namespace of the reporting pod.
+    pub(crate) fn namespace(&self) -> &'a str {
+        self.ends[usize::from(self.reporter == Side::Destination)].name[0]
+    }
+
+    /// The key under which a namespace's traffic counts once there are too many series.
+    pub(crate) fn overflow(&self) -> Self {
+        let other = End { name: [self.namespace(), "", "other"], account: "" };
+        Self { ends: [other; 2], route: None, ..*self }
+    }
+}
+
+impl<'a> End<'a> {
+    fn of(pod: &'a Workload) -> Self {
+        Self { name: [&pod.namespace, &pod.owner_kind, &pod.owner], account: &pod.account }
+    }
+}
+
+impl Verdict {
+    pub(crate) fn of(outcome: &Outcome<'_>) -> Self {
+        match (outcome.status.as_u16(), outcome.notes.grpc_status) {
+            (401 | 403 | 429, _) if outcome.reason.is_some() => Self::Refusal,
+            (499.., _) => Self::Failure,
+            (_, Some(status)) if GRPC_SERVER_ERRORS.contains(&status) => Self::Failure,
+            _ => Self::Success,
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Trace context in headers: W3C's `traceparent`, and Zipkin's `b3` and `x-b3-…`.
+
+use http::{HeaderMap, HeaderValue};
+
+const W3C: &str = "traceparent";
+const B3: &str = "b3";
+const B3_TRACE: &str = "x-b3-traceid";
+const B3_SPAN: &str = "x-b3-spanid";
+const B3_SAMPLED: &str = "x-b3-sampled";
+
+/// The place of a span in its trace.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Ids {
+    pub(super) trace: u128,
+    pub(super) parent: Option<u64>,
+    pub(super) span: u64,
+}
+
+pub(super) fn is_present(headers: &HeaderMap) -> bool {
+    [W3C, B3, B3_TRACE, B3_SAMPLED].into_iter().any(|name| headers.contains_key(name))
+}
+
+/// Begins a trace. One that is not sampled gets the header too, so that no later hop decides again.
+pub(super) fn start(headers: &mut HeaderMap, is_sampled: bool) -> Option<Ids> {
+    let (trace, span) = (rand::random::<u128>().max(1), new_span());
+    set(headers, W3C, format!("00-{trace:032x}-{span:016x}-0{}", u8::from(is_sampled)));
+    is_sampled.then_some(Ids { trace, parent: None, span })
+}
+
+pub(super) fn new_span() -> u64 {
+    rand::random::<u64>().max(1)
+}
+
+/// Makes `span` the parent in each context that is valid and sampled, and leaves the others alone.
+pub(super) fn join(headers: &mut HeaderMap, span: u64) -> Option<Ids> {
+    [w3c, b3, b3_headers].map(|join| join(headers, span)).into_iter().flatten().next()
+}
+
+fn w3c(headers: &mut HeaderMap, span: u64) -> Option<Ids> {
+    let ["00", trace, parent, flags] = fields(headers, W3C)[..] else { return None };
+    let is_sampled = trace.len() == 32 && hex(flags, &[2])? & 1 == 1;
+    let ids = ids(trace, parent, span).filter(|_| is_sampled)?;
+    let value = format!("00-{trace}-{span:016x}-{flags}");
+    set(headers, W3C, value);
+    Some(ids)
+}
+
+fn b3(headers: &mut HeaderMap, span: u64) -> Option<Ids> {
+    let [trace, parent, state @ ("1" | "d"), ..] = fields(headers, B3)[..] else { return None };
+    let (ids, value) = (ids(trace, parent, span)?, format!("{trace}-{span:016x}-{state}-{parent}"));
+    set(headers, B3, value);
+    Some(ids)
+}
+
+fn b3_headers(headers: &mut HeaderMap, span: u64) -> Option<Ids> {
+    let mut states = [B3_SAMPLED, "x-b3-flags"].into_iter().filter_map(|name| only(headers, name));
+    states.find(|state| matches!(*state, "1" | "true"))?;
+    let parent = only(headers, B3_SPAN)?.to_owned();
+    let ids = ids(only(headers, B3_TRACE)?, &parent, span)?;
+    set(headers, B3_SPAN, format!("{span:016x}"));
+    set(headers, "x-b3-parentspanid", parent);
+    Some(ids)
+}
+
+fn ids(trace: &str, parent: &str, span: u64) -> Option<Ids> {
+    let (trace, parent) = (hex(trace, &[16, 32])?, hex(parent, &[16])? as u64);
+    (trace != 0 && parent != 0).then_some(Ids { trace, parent: Some(parent), span })
+}
+
+fn hex(text: &str, lengths: &[usize]) -> Option<u128> {
+    let is_plain = text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    u128::from_str_radix(text, 16).ok().filter(|_| is_plain && lengths.contains(&text.len()))
+}
+
+fn fields<'a>(headers: &'a HeaderMap, name: &str) -> Vec<&'a str> {
+    only(headers, name).into_iter().flat_map(|value| value.splitn(5, '-')).collect()
+}
+
+fn only<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    let mut values = headers.get_all(name).into_iter();
+    values.next().filter(|_| values.next().is_none())?.to_str().ok()
+}
+
+fn set(headers: &mut HeaderMap, name: &'static str, value: String) {
+    if let Ok(value) = HeaderValue::try_from(value) {
+        headers.insert(name, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reads `name=value …`, where capitals stand for trace, parent, span and zero.
+    fn headers(text: &str) -> HeaderMap {
+        let ids = [('T', 0xa, 32), ('P', 0xb, 16), ('S', 0xc, 16), ('Z', 0, 16)];
+        let text = ids.iter().fold(text.to_owned(), |text, &(letter, id, width)| {
+            text.replace(letter, &format!("{id:0width$x}"))
+        });
+        let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
+        pairs.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn only_valid_sampled_contexts_change() {
+        for (before, after) in [
+            ("traceparent=00-T-P-03 b3=T-P-1", Some("traceparent=00-T-S-03 b3=T-S-1-P")),
+            (
+                "x-b3-traceid=T x-b3-spanid=P x-b3-sampled=1",
+                Some("x-b3-traceid=T x-b3-spanid=S x-b3-sampled=1 x-b3-parentspanid=P"),
+            ),
+            ("traceparent=00-T-P-00 b3=0 x-b3-traceid=T x-b3-spanid=P", None),
+            ("traceparent=00-T-Z-01", None),
+            ("traceparent=00-P-P-01", None),
+            ("traceparent=00-T-P-+1", None),
+            ("traceparent=00-T-P-01-x", None),
+            ("traceparent=00-T-P-01 traceparent=00-T-P-01", None),
+        ] {
+            let mut edited = headers(before);
+            let expected = after.map(|_| Ids { trace: 0xa, parent: Some(0xb), span: 0xc });
+            assert_eq!(join(&mut edited, 0xc), expected, "{before}");
+            assert_eq!(edited, headers(after.unwrap_or(before)), "{before}");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Distributed tracing: a client span and a server span for each sampled request.
+//!
+//! Reads the ConfigMap `kube-system/skiff-mesh`. Without a collector there, no header changes.
+
+mod context;
+mod otlp;
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+pub(crate) use context::Ids;
+use http::{HeaderMap, Uri};
+use kube::runtime::watcher::Config;
+use parking_lot::{Mutex, RwLock};
+use serde_json::Value;
+use skiff_api::mesh::{NAME, NAMESPACE};
+use skiff_client::{Api, Change, Delays, Reflector, chain, warnings, watch_with};
+use skiff_observe::mesh::tap::Event;
+use tokio::sync::Notify;
+use tracing::warn;
+
+/// Further spans are dropped until the next export takes these.
+const MAX_QUEUED: usize = 1024;
+/// Time in which spans gather for one export.
+const PAUSE: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct Spans {
+    settings: RwLock<Option<Settings>>,
+    queue: Mutex<Vec<otlp::Span>>,
+    filled: Notify,
+    pub(crate) dropped: AtomicU64,
+}
+
+#[derive(Clone)]
+struct Settings {
+    collector: Uri,
+    /// Of the requests without a trace context.
+    sampled_share: f64,
+}
+
+impl Spans {
+    /// Enters a new span in the headers if the request is sampled.
+    pub(crate) fn begin(&self, headers: &mut HeaderMap) -> Option<Ids> {
+        let share = self.settings.read().as_ref()?.sampled_share;
+        if share > 0.0 && !context::is_present(headers) {
+            return context::start(headers, rand::random_bool(share));
+        }
+        context::join(headers, context::new_span())
+    }
+
+    pub(crate) fn finish(&self, ids: Ids, mut event: Event, elapsed: Duration) {
+        if let Some(http) = &mut event.http {
+            (http.request_headers, http.response_headers) = Default::default();
+        }
+        let mut queue = self.queue.lock();
+        if queue.is_empty() {
+            self.filled.notify_one();
+        }
+        if queue.len() < MAX_QUEUED {
+            queue.push(otlp::Span { ids, event, elapsed });
+        } else {
+            self.dropped.fetch_add(1, Relaxed);
+        }
+    }
+
+    pub(crate) async fn export(&self) {
+        let mut is_failing = false;
+        loop {
+            self.filled.notified().await;
+            tokio::time::sleep(PAUSE).await;
+            let spans = std::mem::take(&mut *self.queue.lock());
+            let Some(Settings { collector, .. }) = self.settings.read().clone() else { continue };
+            let count = spans.len() as u64;
+            let sent = tokio::time::timeout(TIMEOUT, otlp::post(&collector, spans)).await;
+            let error = sent.unwrap_or_else(|_| Err("no answer in time".into())).err();
+            if let Some(error) = &error {
+                self.dropped.fetch_add(count, Relaxed);
+                if !is_failing {
+                    warn!(%collector, error = chain(&**error), "spans are dropped; check otlp-endpoint");
+                }
+            }
+            is_failing = error.is_some();
+        }
+    }
+
+    /// The API server shows the mesh only the few ConfigMaps that concern it, and takes no selector.
+    pub(crate) async fn follow_settings(&self, client: kube::Client) {
+        let is_own = |map: &Value| {
+            map["metadata"]["namespace"] == NAMESPACE && map["metadata"]["name"] == NAME
+        };
+        let api = Api::of_resource(client, "", "v1", "configmaps", "");
+        let events = watch_with(api, Config::default(), Delays::ONE_SECOND);
+        let mut maps = Reflector::over("configmaps", events).keyed(is_own).logging(warnings!());
+        loop {
+            match maps.next().await {
+                Change::Put(map) if is_own(&map) => self.configure(&map["data"]),
+                Change::Delete(map) if is_own(&map) => self.configure(&Value::Null),
+                Change::Listed(own) if !own.contains(&true) => self.configure(&Value::Null),
+                _ => {}
+            }
+        }
+    }
+
+    pub(crate) fn configure(&self, data: &Value) {
+        *self.settings.write() = Settings::read(data).unwrap_or_else(|error| {
+            warn!(error, "no spans are exported; correct the ConfigMap {NAMESPACE}/{NAME}");
+            None
+        });
+    }
+}
+
+impl Settings {
+    fn read(data: &Value) -> Result<Option<Self>, &'static str> {
+        let text = |key: &str| data[key].as_str().map(str::trim).filter(|text| !text.is_empty());
+        let Some(url) = text("otlp-endpoint") else { return Ok(None) };
+        let collector = (url.parse::<Uri>().ok())
+            .filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")) && !url.contains('@'))
+            .ok_or("otlp-endpoint must be a URL such as http://collector.tracing:4318")?;
+        let percent = (text("trace-sample-percent").unwrap_or("0").parse::<f64>().ok())
+            .filter(|percent| (0.0..=100.0).contains(percent))
+            .ok_or("trace-sample-percent must be a number from 0 to 100")?;
+        Ok(Some(Self { collector, sampled_share: percent / 100.0 }))
+    }
+}

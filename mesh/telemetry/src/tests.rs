@@ -1,0 +1,201 @@
+//! Drives observers as the proxy does, and reads the results as users do.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use http::Request;
+use serde_json::{Value, json};
+use skiff_api::mesh;
+use skiff_client::Change;
+use skiff_gateway::server::{Options, Peer, Proxy};
+use skiff_gateway::table::Address;
+use skiff_gateway::telemetry::observer::{Notes, Outcome, Way};
+use skiff_mesh_identity::directory::{Directory, Workload};
+use skiff_observe::mesh::summary::Summary;
+use skiff_observe::mesh::tap::Filter;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::series::{MAX_SERIES, RETENTION, Table};
+use crate::sighting::{Sighting, Verdict};
+use crate::{Side, Telemetry, ports, prometheus, tap};
+
+const WEB: [u8; 4] = [10, 244, 0, 1];
+const DB: [u8; 4] = [10, 244, 0, 2];
+const SECOND: Duration = Duration::from_secs(1);
+
+fn shop() -> Arc<Telemetry> {
+    let directory = Directory::default();
+    directory.apply(Change::Listed([].into()));
+    for (name, ip) in [("web", WEB), ("db", DB)] {
+        directory.apply(Change::Put(json!({
+            "metadata": {"namespace": "shop", "name": name},
+            "spec": {"serviceAccountName": name},
+            "status": {
+                "podIPs": [{"ip": std::net::IpAddr::from(ip)}],
+                "conditions": [{"type": mesh::CONDITION, "status": "True"}],
+            },
+        })));
+    }
+    Telemetry::new(directory)
+}
+
+/// A call from `web` to `db`, as both ends see it. Returns the headers that arrive.
+fn call(
+    telemetry: &Arc<Telemetry>,
+    request: http::request::Builder,
+    (status, grpc_status): (u16, Option<u8>),
+) -> http::HeaderMap {
+    let (mut head, ()) = request.body(()).unwrap().into_parts();
+    let (mut peer, endpoint) = (Peer::new(WEB.into()), Address::Ip((DB, 80).into()));
+    peer.identity = Some(mesh::spiffe_id("shop", "web").into());
+    for (pod, side) in [("web", Side::Source), ("db", Side::Destination)] {
+        let observer = telemetry.observer("shop", pod, side);
+        let (memo, response_headers) =
+            (observer.begin(&mut head), Some(head.headers.clone().into()));
+        let notes = Notes { memo, grpc_status, response_headers, latency: None };
+        let outcome = Outcome { status: status.try_into().unwrap(), notes, ..Outcome::default() };
+        observer.request(Way { peer: &peer, route: None, endpoint: Some(&endpoint) }, outcome);
+    }
+    head.headers
+}
+
+fn summary(series: &Table, now: Instant) -> Summary {
+    Summary::of(&series.recent("", 30 * SECOND, now), "")
+}
+
+fn record(series: &Table, namespace: &str, owner: usize, now: Instant) {
+    let pod =
+        Workload { namespace: namespace.into(), owner: owner.to_string(), ..Workload::default() };
+    let way = Way { peer: &Peer::new(WEB.into()), route: None, endpoint: None };
+    let key = Sighting::inbound(&pod, None, way).key;
+    series.request(&key, (200, None), Verdict::Success, SECOND, now);
+}
+
+#[test]
+fn server_errors_of_http_and_grpc_are_failures() {
+    let telemetry = shop();
+    for status in [(404, None), (200, Some(5)), (503, None), (200, Some(14))] {
+        call(&telemetry, Request::get("/"), status);
+    }
+    let edges = summary(&telemetry.series, Instant::now() + SECOND).edges;
+    assert_eq!((edges.len(), edges[0].totals.requests, edges[0].success_rate), (1, 4, Some(0.5)));
+    let page = prometheus::render(&telemetry.series, 0);
+    assert_eq!(page.matches(r#"security="mTLS",code="200",grpc_status="14"} 1"#).count(), 2);
+}
+
+#[test]
+fn a_certificate_overrules_the_address() {
+    for (identity, expected) in [
+        (None, "pod/web plain"),
+        (Some(("shop", "web")), "pod/web mTLS"),
+        (Some(("shop", "cart")), "serviceaccount/cart mTLS"),
+        (Some(("kube-system", "skiff-gateway")), "daemonset/skiff-gateway mTLS"),
+    ] {
+        let (telemetry, mut peer) = (shop(), Peer::new(WEB.into()));
+        peer.identity = identity.map(|(space, account)| mesh::spiffe_id(space, account).into());
+        let way = Way { peer: &peer, route: None, endpoint: None };
+        let open = telemetry.observer("shop", "db", Side::Destination).stream(way, None);
+        open.sent.store(7, Relaxed);
+        let edge = summary(&telemetry.series, Instant::now() + 2 * RETENTION).edges.remove(0);
+        assert_eq!(format!("{} {}", edge.source.unwrap(), edge.security.as_str()), expected);
+        assert_eq!((edge.totals.open_connections, edge.totals.sent_bytes), (1, 7));
+    }
+}
+
+#[test]
+fn a_rate_is_right_from_the_start_and_fades() {
+    let (series, start) = (Table::default(), Instant::now());
+    let rate = |at| summary(&series, start + at).edges.pop().map(|it| it.requests_per_second);
+    for second in 0..100 {
+        (0..3).for_each(|_| record(&series, "shop", 0, start + second * SECOND));
+        assert_eq!(rate((second + 1) * SECOND), Some(3.0), "{second}");
+    }
+    assert_eq!([115 * SECOND, 130 * SECOND, 2 * RETENTION].map(rate), [Some(1.5), Some(0.0), None]);
+}
+
+#[test]
+fn a_namespace_with_too_many_series_leaves_room_for_others() {
+    let (series, now) = (Table::default(), Instant::now());
+    (0..MAX_SERIES).for_each(|owner| record(&series, "a", owner, now));
+    record(&series, "b", 0, now);
+    let rows = summary(&series, now).workloads.split_off(MAX_SERIES / 2);
+    let rows = Vec::from_iter(rows.iter().map(|it| (&*it.destination.name, it.totals.requests)));
+    assert_eq!(rows, [("other", MAX_SERIES as u64 / 2), ("0", 1)]);
+}
+
+#[tokio::test]
+async fn a_tap_hides_credentials_and_counts_what_it_leaves_out() {
+    let telemetry = shop();
+    let tap = telemetry.taps.open(Filter::new(&|_| String::new()));
+    for _ in 0..=tap::BATCH / 2 {
+        let request = Request::get("http://me:SECRET@db/a;id=SECRET/b?key=SECRET&SECRET==&SECRET");
+        let names = ["authorization", "cookie", "set-cookie", "location", "referer", "x-own"];
+        let request = names.iter().fold(request, |request, name| request.header(*name, "SECRET"));
+        call(&telemetry, request.header("user-agent", "curl"), (200, None));
+    }
+    let lines = tap.next().await.unwrap();
+    assert!(!lines.contains("SECRET"), "{lines}");
+    for part in ["/a;***/b?key=***&***&***", "cookie: ***", "user-agent: curl", "\"2 events"] {
+        assert!(lines.contains(part), "{part}");
+    }
+    drop(tap);
+    assert!(!telemetry.taps.cover("shop"));
+}
+
+#[tokio::test]
+async fn spans_of_both_ends_form_a_chain() {
+    let (telemetry, (listener, address)) = (shop(), listen().await);
+    for (percent, is_traced) in [("0", false), ("NaN", false), ("101", false), ("1e-30", true)] {
+        let url = format!("http://{address}");
+        telemetry.spans.configure(&json!({"otlp-endpoint": url, "trace-sample-percent": percent}));
+        assert_eq!(call(&telemetry, Request::get("/"), (200, None)).len(), usize::from(is_traced));
+    }
+    let request = Request::get("/").header("traceparent", format!("00-{:032}-{:016}-01", 1, 2));
+    let arrived = call(&telemetry, request, (500, None));
+    tokio::spawn(async move { telemetry.spans.export().await });
+
+    let (mut stream, mut read) = (listener.accept().await.unwrap().0, Vec::new());
+    let sent: Value = loop {
+        assert!(stream.read_buf(&mut read).await.unwrap() > 0);
+        let body = read.rsplit(|byte| *byte == b'\n').next().unwrap();
+        if let Ok(sent) = serde_json::from_slice(body) {
+            break sent;
+        }
+    };
+    assert!(read.starts_with(b"POST /v1/traces "));
+    let [client, server] = [0, 1].map(|at| &sent["resourceSpans"][at]["scopeSpans"][0]["spans"][0]);
+    assert_eq!(client["parentSpanId"], format!("{:016}", 2));
+    assert_eq!(
+        (&server["parentSpanId"], &server["status"]["code"]),
+        (&client["spanId"], &json!(2))
+    );
+    let parent = server["spanId"].as_str().unwrap();
+    assert_eq!(arrived["traceparent"], format!("00-{:032}-{parent}-01", 1));
+}
+
+#[tokio::test]
+async fn the_metrics_port_serves_no_tap_and_outlasts_idle_clients() {
+    let (listener, address) = listen().await;
+    let proxy = Arc::new(Proxy::start(Options::default()).unwrap());
+    tokio::spawn(ports::Port { telemetry: shop(), proxy, tls: None }.accept(listener));
+    let mut idle = Vec::new();
+    for _ in 0..150 {
+        idle.push(TcpStream::connect(address).await.unwrap());
+    }
+    for (path, status) in [("\0", 400), ("/tap", 404), ("/stats?window=9", 404), ("/metrics", 200)]
+    {
+        let (mut stream, mut answer) = (TcpStream::connect(address).await.unwrap(), String::new());
+        stream.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
+        stream.read_to_string(&mut answer).await.unwrap();
+        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {answer}");
+    }
+}
+
+async fn listen() -> (TcpListener, SocketAddr) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    (listener, address)
+}

@@ -1,0 +1,117 @@
+// Lays out a directed graph in layers from left to right.
+//
+// Nodes take the even layers. An edge gets a place of its own in each layer that it crosses, so
+// that it passes through no node and its label covers no other.
+
+const NODE = { width: 156, height: 58 };
+const ROW = { node: 76, edge: 44 };
+const GAP = { least: 124, most: 240 };
+const LABEL_WIDTH = 52;
+const SWEEPS = 5;
+
+const mean = (numbers) => numbers.reduce((sum, one) => sum + one, 0) / numbers.length;
+
+/** Returns a box for each id in `pairs`, and a path with the place of its label for each pair. */
+export function layOut(pairs, room) {
+  const layers = [];
+  const place = (layer, id) => {
+    const item = { layer, id, size: id ? ROW.node : ROW.edge, y: 0, before: [], after: [] };
+    (layers[layer] ??= []).push(item);
+    return item;
+  };
+  const nodes = new Map([...depths(pairs)].map(([id, depth]) => [id, place(2 * depth, id)]));
+  const chains = pairs.map((pair) => {
+    const [left, right] = pair.map((id) => nodes.get(id)).sort((a, b) => a.layer - b.layer);
+    const chain = [left, place(left.layer + 1)];
+    for (let layer = left.layer + 2; layer <= right.layer; layer++)
+      chain.push(layer < right.layer ? place(layer) : right);
+    chain.slice(1).forEach((item, index) => {
+      item.before.push(chain[index]);
+      chain[index].after.push(item);
+    });
+    return left.id === pair[0] ? chain : chain.reverse();
+  });
+  for (let sweep = 0; sweep < SWEEPS; sweep++)
+    for (const layer of sweep % 2 ? layers.toReversed() : layers) arrange(layer, sweep % 2 ? "after" : "before");
+  for (const layer of layers.filter((_, index) => index % 2)) arrange(layer, "before", "after");
+
+  const [all, columns, gaps] = [layers.flat(), Math.ceil(layers.length / 2), layers.length >> 1];
+  const gap = Math.min(Math.max((room - 4 - columns * NODE.width) / (gaps || 1), GAP.least), GAP.most);
+  const top = Math.min(...all.map((item) => item.y - item.size / 2));
+  for (const item of all) {
+    item.x = 2 + (NODE.width + item.layer * (NODE.width + gap)) / 2;
+    item.y -= top;
+  }
+  const box = ({ id, x, y }) => ({ id, left: x - NODE.width / 2, top: y - NODE.height / 2, ...NODE });
+  return {
+    boxes: [...nodes.values()].map(box),
+    paths: chains.map(path),
+    width: columns * NODE.width + gaps * gap,
+    height: Math.max(0, ...all.map((item) => item.y + item.size / 2)),
+  };
+}
+
+/** The longest way to each node. An edge that closes a circle does not count. */
+function depths(pairs) {
+  const [seen, order, depths] = [new Set(), [], new Map()];
+  const callers = (id) => pairs.filter(([, to]) => to === id).map(([from]) => from);
+  const visit = (id) => {
+    if (seen.has(id)) return;
+    seen.add(id);
+    for (const [from, to] of pairs.toReversed()) if (from === id) visit(to);
+    order.unshift(id);
+  };
+  for (const id of pairs.flat().sort((a, b) => callers(a).length - callers(b).length)) visit(id);
+  for (const id of order) depths.set(id, Math.max(0, ...callers(id).map((from) => (depths.get(from) ?? -1) + 1)));
+  return depths;
+}
+
+/** Moves each item level with its neighbours. Items that would overlap form a block around their mean. */
+function arrange(layer, ...sides) {
+  for (const item of layer) {
+    const neighbours = sides.flatMap((side) => item[side]);
+    if (neighbours.length) item.y = mean(neighbours.map(({ y }) => y));
+  }
+  const blocks = [];
+  const size = (block) => mean(block.map((item) => item.size)) * block.length;
+  const top = (block) => mean(block.map(({ y }) => y)) - size(block) / 2;
+  for (const item of layer.sort((a, b) => a.y - b.y)) {
+    const block = [item];
+    while (blocks.length && top(blocks.at(-1)) + size(blocks.at(-1)) > top(block)) block.unshift(...blocks.pop());
+    blocks.push(block);
+  }
+  for (const block of blocks) {
+    let end = top(block);
+    for (const item of block) item.y = (end += item.size) - item.size / 2;
+  }
+}
+
+function path(chain) {
+  const [first, label, last] = [chain[0], chain[1], chain.at(-1)];
+  const way = Math.sign(label.x - first.x);
+  const half = (item) => (way * (item.layer % 2 ? LABEL_WIDTH : NODE.width)) / 2;
+  // Edges meet a node side by side, in the order of their other ends.
+  const level = (item, other) => {
+    const side = (other.x < item.x ? item.before : item.after).toSorted((a, b) => a.y - b.y);
+    return item.y + ((side.indexOf(other) + 0.5) / side.length - 0.5) * (NODE.height - 14);
+  };
+  let [x, y] = [first.x + half(first), level(first, label)];
+  let d = `M${x} ${y}`;
+  const curve = (toX, toY) => {
+    d += `H${x}C${(x + toX) / 2} ${y} ${(x + toX) / 2} ${toY} ${toX} ${toY}`;
+    [x, y] = [toX, toY];
+  };
+  for (const item of chain.slice(1, last.id ? -1 : undefined)) {
+    curve(item.x - half(item), item.y);
+    x = item.x + half(item);
+  }
+  const arrival = last.id ? way : -way;
+  if (last.id) curve(last.x - half(last) - way * 8, level(last, chain.at(-2)));
+  else {
+    // A call within one workload turns round.
+    d += `H${x}a10 10 0 0 1 0 20`;
+    [x, y] = [x - LABEL_WIDTH, y + 20];
+    curve(first.x + half(first) + 8, level(first, label) + 10);
+  }
+  return { d, head: `M${x} ${y - 4}l${arrival * 7} 4l${arrival * -7} 4z`, x: label.x, y: label.y };
+}

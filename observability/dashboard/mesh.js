@@ -1,0 +1,119 @@
+// The mesh: a live graph of the calls between workloads, and a table of its edges.
+
+import { follow, json } from "./api.js";
+import { alertLine, compare, count, h, show } from "./dom.js";
+import { layOut } from "./layers.js";
+
+/** Trouble comes first, then the busiest; the filter finds the rest. */
+const MAX_EDGES = 60;
+/** From best to worst. */
+const STATES = ["Idle", "Done", "Warning", "Failed"];
+const LOCK = "M0 -6h8v6h-8zM2 -6v-2a2 2 0 0 1 4 0v2";
+const COLUMNS = ["Source", "Destination", "Security", "Traffic", "Success", "Refused", "P50", "P99"];
+const LEGEND = `The last 30 seconds. Solid with a lock: mutual TLS. Dashed: not all encrypted.
+  Amber: failures or refusals. Red: over 5% fail. Grey: idle.`;
+
+const idOf = ({ kind, namespace, name }) => `${kind}/${namespace}/${name}`;
+const endsOf = (edge) => [edge.source, edge.destination].map(idOf);
+const short = (number) => +number.toFixed(number < 1 ? 2 : number < 10 ? 1 : 0);
+const time = (millis) =>
+  millis == null ? "–" : millis < 1000 ? `${short(millis)} ms` : `${short(millis / 1000)} s`;
+const failed = ({ successRate }) => Math.ceil((1 - (successRate ?? 1)) * 1000 - 1e-6) / 10;
+
+export function showMesh(parent, { namespace, filter, signal }) {
+  const [error, warnings, note, rows] = [alertLine(), alertLine(), h("p.note"), h("tbody")];
+  const [lines, cards] = [h("svg", { "aria-hidden": "true" }), h("div")];
+  const graph = h("div.graph", {}, lines, cards);
+  const head = h("tr", {}, ...COLUMNS.map((title) => h("th.label", {}, title)));
+  const table = h("div.table", {}, h("table", {}, h("thead", {}, head), rows));
+  const content = h("div", { hidden: true }, graph, h("p.note", {}, LEGEND), h("h2.label", {}, "Edges"), table);
+  parent.append(h("h1", {}, "Mesh"), error, warnings, content, note);
+  let summary;
+
+  const render = () => {
+    if (!summary) return;
+    const word = filter.value.toLowerCase();
+    const matching = summary.edges.filter((edge) => endsOf(edge).join(" ").toLowerCase().includes(word));
+    const rank = (edge) => STATES.indexOf(stateOf(edge));
+    const edges = matching
+      .toSorted((a, b) => rank(b) - rank(a) || b.requestsPerSecond - a.requestsPerSecond)
+      .slice(0, MAX_EDGES)
+      .sort((a, b) => compare(endsOf(a).join(), endsOf(b).join()));
+    const { boxes, paths, width, height } = layOut(edges.map(endsOf), parent.clientWidth);
+    const served = new Map(summary.workloads.map((row) => [idOf(row.destination), row]));
+    const nodes = boxes.map((box) => ({ ...box, state: stateOf(served.get(box.id)) }));
+    const arrows = edges.map((edge, index) => ({ ...edge, ...paths[index] }));
+    Object.assign(lines.style, { width: `${width}px`, height: `${height}px` });
+    show(cards, nodes, (node) => drawNode(node, namespace));
+    show(lines, arrows, drawEdge);
+    show(rows, edges, (edge) => drawRow(edge, namespace));
+    content.hidden = !edges.length;
+    warnings.textContent = summary.warnings.join("; ");
+    const more = matching.length - edges.length;
+    if (more) note.textContent = `${count(more, "more edge")}; use the filter to find them.`;
+    else note.textContent = edges.length ? "" : (summary.absence ?? "No traffic to show.");
+  };
+  filter.addEventListener("input", render, { signal });
+  addEventListener("resize", render, { signal });
+  follow(signal, error, async (signal) => {
+    try {
+      summary = await json(`/skiff/mesh/stats?${new URLSearchParams({ namespace })}`, { signal });
+    } catch (error) {
+      if (error.code !== 404) throw error;
+      summary = { edges: [], workloads: [], warnings: [], absence: `No traffic: ${error.message}` };
+    }
+    render();
+  });
+}
+
+function stateOf(row) {
+  if (!row || row.idle) return "Idle";
+  if (failed(row) > 5) return "Failed";
+  return failed(row) || row.refusals ? "Warning" : "Done";
+}
+
+function traffic({ idle, successRate, requestsPerSecond, totals }) {
+  if (successRate != null) return `${short(requestsPerSecond)}/s`;
+  if (totals.openConnections) return `${totals.openConnections} TCP`;
+  return idle ? "idle" : "TCP";
+}
+
+function drawNode({ id, state, ...box }, asked) {
+  const [kind, namespace, name] = id.split("/");
+  const place = [kind, namespace !== asked && namespace].filter(Boolean).join(" in ") || "not a pod";
+  const attributes = { "data-id": kind ? id : null, title: `${name}: ${place}` };
+  const title = h(kind ? "button.title" : "div.title", attributes, h("b", {}, name), h("small", {}, place));
+  const card = h("div.card", { "data-state": state }, title);
+  for (const [side, pixels] of Object.entries(box)) card.style[side] = `${pixels}px`;
+  return card;
+}
+
+function drawEdge(edge) {
+  const { d, head, x, y, security, refusals, requestsPerSecond } = edge;
+  const text = ["plain", "mixed"].includes(security) ? `${security} ${traffic(edge)}` : traffic(edge);
+  const trouble = failed(edge) ? `${failed(edge)}% fail` : refusals ? `${refusals} refused` : "";
+  const isLocked = security === "mTLS";
+  return h(
+    "g",
+    { "data-state": stateOf(edge), "data-security": security },
+    h("path.line", { d, "stroke-width": 1.3 + Math.log10(1 + requestsPerSecond) * 0.7 }),
+    h("path.head", { d: head }),
+    isLocked && h("path", { d: LOCK, transform: `translate(${x - 7 - text.length * 3.4} ${y - 7})` }),
+    h("text", { x: x + (isLocked ? 7 : 0), y: y - 7 }, text),
+    h("text.trouble", { x, y: y + 16 }, trouble),
+  );
+}
+
+function drawRow(edge, asked) {
+  const end = ({ name, namespace }, identities) =>
+    h("td", { title: identities.join("\n") }, ["", asked].includes(namespace) ? name : `${name}.${namespace}`);
+  const success = edge.successRate == null ? "–" : `${+(100 - failed(edge)).toFixed(1)}%`;
+  const cells = [edge.security, traffic(edge), success, edge.refusals, time(edge.p50Millis), time(edge.p99Millis)];
+  return h(
+    "tr",
+    { "data-state": stateOf(edge) !== "Done" && stateOf(edge) },
+    end(edge.source, edge.sourceIdentities),
+    end(edge.destination, edge.destinationIdentities),
+    cells.map((cell) => h("td", {}, cell)),
+  );
+}

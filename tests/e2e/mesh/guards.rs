@@ -1,0 +1,107 @@
+//! Only a certificate gives an identity, and bad input ends only its own connection.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+
+use serde_json::json;
+use skiff_api::mesh::{ADMIN_PORT, METRICS_PORT, spiffe_id};
+use skiff_tests::{Sandbox, eventually, fetch, step};
+use socket2::{Domain, Socket, Type};
+
+use super::world::{LIMIT, WEB, World, accept, connect, pass, wait_for_refusal};
+
+/// The packet mark and the time to live of the mesh's own sockets.
+const MARK: u32 = 0x751;
+const TTL: u32 = 192;
+
+#[test]
+fn marks_addresses_and_headers_give_no_identity() {
+    let world = World::get();
+    let [client, server, outsider] = ["client", "server", "outsider"].map(|name| world.pod(name));
+    let (direct, service) = ((server.addresses[0], WEB).into(), world.service("server", WEB)[0]);
+    world.guard(json!({"authorization": {"allow": [{"serviceAccounts": ["client"]}]}}));
+    wait_for_refusal(&outsider, direct, "403");
+    let untouched: fn(&Socket) = |_| {};
+    let marked: fn(&Socket) = |socket| {
+        socket.set_mark(MARK).unwrap();
+        socket.set_ttl_v4(TTL).unwrap();
+    };
+    for (case, from, to, prepare, status) in [
+        ("the account itself", &client, direct, untouched, "200"),
+        ("its address without its certificate", &client, direct, marked, "403"),
+        ("an outsider's headers", &outsider, direct, untouched, "403"),
+        ("an outsider's marks", &outsider, direct, marked, "403"),
+        ("another member's headers", &server, service, untouched, "403"),
+    ] {
+        let answer = claim_to_be_client(from, to, prepare);
+        assert_eq!(answer.split(' ').nth(1), Some(status), "{case}: {answer}");
+    }
+}
+
+fn claim_to_be_client(from: &Sandbox, to: SocketAddr, prepare: fn(&Socket)) -> String {
+    let mut socket = from.run(|| Socket::new(Domain::IPV4, Type::STREAM, None).unwrap());
+    prepare(&socket);
+    socket.connect_timeout(&to.into(), LIMIT).unwrap();
+    socket.set_read_timeout(Some(LIMIT)).unwrap();
+    let id = spiffe_id("default", "client");
+    let claims = format!("X-Forwarded-Client-Cert: URI={id}\r\nl5d-client-id: {id}");
+    socket.write_all(format!("GET / HTTP/1.0\r\n{claims}\r\n\r\n").as_bytes()).unwrap();
+    std::io::read_to_string(socket).unwrap()
+}
+
+#[test]
+fn strict_mode_ends_open_plain_connections() {
+    let world = World::get();
+    let [client, server, outsider] = ["client", "server", "outsider"].map(|name| world.pod(name));
+    let (listener, to) = world.expose("early");
+    let open = |from| {
+        let near = connect(from, (server.addresses[0], to[0].port()).into()).unwrap();
+        let far = accept(&listener);
+        pass(&far, &near, "hello");
+        (near, far)
+    };
+    world.switch("disable");
+    let from_before = open(&client);
+    world.switch("enable");
+    world.wait_for_encryption();
+    let (plain, mutual) = (open(&outsider), open(&client));
+    world.guard(json!({"mutualTLS": "Strict"}));
+    for (case, (mut near, _far)) in [("from before", from_before), ("an outsider's", plain)] {
+        eventually(case, LIMIT, || near.write_all(b"x").err().ok_or_else(|| "open".to_owned()));
+    }
+    pass(&mutual.0, &mutual.1, "still there");
+}
+
+#[test]
+fn garbage_ends_one_connection() {
+    let world = World::get();
+    let [client, server, outsider] = ["client", "server", "outsider"].map(|name| world.pod(name));
+    let (listener, to) = world.expose("bystander");
+    let (near, far) = (connect(&client, to[0]).unwrap(), accept(&listener));
+    pass(&far, &near, "hello");
+    let (web, node) = (SocketAddr::new(server.addresses[0], WEB), world.machine("node-2").1);
+    let noise = Vec::from_iter((0..20_000_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 9) as u8));
+    let beginnings: [&[u8]; 5] = [
+        b"",
+        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc",
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+        b"GET / HTTP/1.1\r\n",
+        b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n",
+    ];
+    let [admin, metrics] = [ADMIN_PORT, METRICS_PORT].map(|port| SocketAddr::new(node, port));
+    for (from, to) in [(&client, web), (&outsider, web), (&client, admin), (&client, metrics)] {
+        step(&to.to_string());
+        for beginning in beginnings {
+            assert_ends(connect(from, to).unwrap(), &[beginning, &noise].concat());
+        }
+    }
+    pass(&near, &far, "still there");
+    assert_eq!(client.run(|| fetch(web, "/")).unwrap(), "server\n");
+}
+
+fn assert_ends(mut stream: TcpStream, garbage: &[u8]) {
+    // The other end may reset it at any point.
+    let _ = stream.write_all(garbage).and_then(|()| stream.shutdown(Shutdown::Write));
+    let ended = stream.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+    assert!(matches!(ended, Ok(_) | Err(ErrorKind::ConnectionReset)), "{ended:?}");
+}

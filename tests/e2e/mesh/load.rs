@@ -1,0 +1,127 @@
+//! 1,000 requests a second from `client` to `server`, mostly on reused connections.
+//!
+//! The clients never repeat a request, so a connection that closes unannounced is a failure.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use skiff_tests::{Sandbox, eventually};
+
+use super::world::{LIMIT, World, connect};
+
+/// The number of requests on each connection, for each client.
+const REUSE: [u64; 10] = [1, 7, 20, 23, 26, 29, 32, 35, 38, 41];
+const PERIOD: Duration = Duration::from_millis(10);
+const BODY: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct Load {
+    is_over: AtomicBool,
+    finished_connections: [AtomicU64; REUSE.len()],
+    answers: AtomicU64,
+    failures: Mutex<Vec<String>>,
+}
+
+impl Load {
+    /// Runs `work` under load on a new Service, and asserts that no request failed.
+    pub(super) fn during(world: &World, service: &str, work: impl FnOnce(&Self)) {
+        let ((listener, addresses), client) = (&world.expose(service), &world.pod("client"));
+        let (load, began) = (&Self::default(), Instant::now());
+        let outcome = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while let Ok((stream, _)) = listener.accept() {
+                    std::thread::spawn(move || answer(stream));
+                }
+            });
+            let clients: [_; REUSE.len()] = std::array::from_fn(|number| {
+                scope.spawn(move || load.send(number, client, addresses[number % 2]))
+            });
+            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(load)));
+            load.is_over.store(true, Relaxed);
+            clients.into_iter().for_each(|client| client.join().unwrap());
+            socket2::SockRef::from(listener).shutdown(Shutdown::Both).unwrap();
+            outcome
+        });
+        println!("{:?} answers in {:?}", load.answers, began.elapsed());
+        outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        load.assert_no_failure();
+    }
+
+    /// Waits until each client has replaced its present connection.
+    #[track_caller]
+    pub(super) fn wait_for_new_connections(&self) {
+        let counts = || self.finished_connections.each_ref().map(|count| count.load(Relaxed));
+        let before = counts();
+        eventually("new connections", LIMIT, || {
+            let are_new = counts().iter().zip(&before).all(|(now, before)| now > before);
+            if are_new { Ok(()) } else { Err(format!("{before:?} to {:?}", counts())) }
+        });
+        self.assert_no_failure();
+    }
+
+    #[track_caller]
+    fn assert_no_failure(&self) {
+        let failures = self.failures.lock().unwrap().clone();
+        let first = &failures[..failures.len().min(10)];
+        assert!(failures.is_empty(), "{} requests failed: {first:#?}", failures.len());
+    }
+
+    fn send(&self, number: usize, from: &Sandbox, to: SocketAddr) {
+        let mut due = Instant::now();
+        while !self.is_over.load(Relaxed) {
+            if let Err(error) = self.converse(from, to, REUSE[number], &mut due) {
+                self.failures.lock().unwrap().push(format!("client {number}, {to}: {error}"));
+                std::thread::sleep(PERIOD);
+            }
+            self.finished_connections[number].fetch_add(1, Relaxed);
+        }
+    }
+
+    fn converse(
+        &self,
+        from: &Sandbox,
+        to: SocketAddr,
+        requests: u64,
+        due: &mut Instant,
+    ) -> io::Result<()> {
+        let mut stream = BufReader::new(connect(from, to)?);
+        for number in 0..requests {
+            // A client that falls behind catches up.
+            *due += PERIOD;
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            stream.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: server\r\n\r\n")?;
+            let head = match read_head(&mut stream) {
+                Ok(head) if head.starts_with("HTTP/1.1 200") => head,
+                other => return Err(io::Error::other(format!("request {number}: {other:?}"))),
+            };
+            stream.read_exact(&mut [0; BODY])?;
+            self.answers.fetch_add(1, Relaxed);
+            if head.to_lowercase().contains("connection: close") {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn answer(stream: TcpStream) -> io::Result<()> {
+    let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {BODY}\r\n\r\n{}", "x".repeat(BODY));
+    let mut stream = BufReader::new(stream);
+    loop {
+        read_head(&mut stream)?;
+        stream.get_mut().write_all(response.as_bytes())?;
+    }
+}
+
+fn read_head(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if stream.read_line(&mut head)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(head)
+}

@@ -1,0 +1,139 @@
+//! Applications and tools work as they did without the mesh.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, UdpSocket};
+
+use serde_json::json;
+use skiff_tests::{Background, eventually, fetch, kubectl_in, step, words};
+
+use super::world::{
+    LIMIT, WEB, World, accept, account, connect, expect, pass, pod, service, wait_for_refusal,
+};
+
+#[test]
+fn bytes_arrive_as_they_were_sent() {
+    let world = World::get();
+    let (before, client) = (world.plain_packets(), world.pod("client"));
+    let (listener, addresses) = world.expose("verbatim");
+    for (to, own) in addresses.iter().zip(&client.addresses) {
+        step(&format!("HTTP to {to}"));
+        let request = "POST /a//b/../%7e?x=%zz HTTP/1.1\r\nx-lower: 1\r\nHOST: Any:1\r\n\
+                       X-Forwarded-For: 192.0.2.1\r\nX_Under: 2\r\nContent-Length: 2\r\n\r\nhi";
+        let mut near = connect(&client, *to).unwrap();
+        near.write_all(request.as_bytes()).unwrap();
+        let far = accept(&listener);
+        assert_eq!(far.peer_addr().unwrap().ip().to_canonical(), *own);
+        expect(&far, request);
+        pass(&far, &near, "HTTP/1.1 299 Fine\r\nETAG: x\r\nContent-Length: 2\r\n\r\nho");
+    }
+    let (listener, addresses) = world.expose("mail");
+    for from in [&client, &world.pod("outsider")] {
+        step("the server speaks first, and answers a client that has closed its half");
+        let near = eventually("the Service", LIMIT, || {
+            connect(from, addresses[0]).map_err(|error| error.to_string())
+        });
+        let mut far = accept(&listener);
+        pass(&far, &near, "220 ready\r\n");
+        pass(&near, &far, "QUIT\r\n");
+        near.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(far.read(&mut [0]).unwrap(), 0);
+        pass(&far, &near, "221 bye\r\n");
+    }
+    assert_eq!(world.plain_packets(), before);
+}
+
+#[test]
+fn every_kind_of_address_works_in_strict_mode() {
+    let world = World::get();
+    let [client, server, outsider] = ["client", "server", "outsider"].map(|name| world.pod(name));
+    let [mut headless, mut exposed] = ["headless", "exposed"].map(|it| service(it, "server", WEB));
+    headless["spec"]["clusterIP"] = json!("None");
+    exposed["spec"]["type"] = json!("NodePort");
+    exposed["spec"]["ports"][0]["nodePort"] = json!(30080);
+    world.lab.apply(&[headless, exposed, service("empty", "nobody", WEB)]);
+    world.guard(json!({"mutualTLS": "Strict"}));
+    let mut addresses = world.service("server", WEB);
+    wait_for_refusal(&outsider, addresses[0], "");
+
+    let node = world.machine("node-2").1;
+    addresses.extend(server.addresses.iter().map(|ip| SocketAddr::new(*ip, WEB)));
+    addresses.extend([30080, 8888].map(|port| SocketAddr::new(node, port)));
+    for (name, from) in [("client", &client), ("server", &server)] {
+        for to in &addresses {
+            let page =
+                eventually(&format!("{name} to {to}"), LIMIT, || from.run(|| fetch(*to, "/")));
+            assert_eq!(page, "server\n");
+        }
+    }
+    assert_eq!(world.kubectl("exec client -- wget -qO- headless:8080"), "server");
+
+    step("a pod outside the mesh, a machine outside the cluster, and the API server");
+    let to = world.service("outsider", WEB)[0];
+    assert_eq!(client.run(|| fetch(to, "/")).unwrap(), "outsider\n");
+    let (machine, address) = world.machine("master-1");
+    let listener = machine.run(|| TcpListener::bind((address, 0)).unwrap());
+    let near = connect(&client, listener.local_addr().unwrap()).unwrap();
+    pass(&accept(&listener), &near, "hello");
+    connect(&client, world.service("kubernetes", 443)[0]).unwrap();
+
+    step("UDP, and a Service without endpoints");
+    let receiver = server.run(|| UdpSocket::bind((server.addresses[0], 0)).unwrap());
+    receiver.set_read_timeout(Some(LIMIT)).unwrap();
+    let sender = client.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    sender.send_to(b"x", receiver.local_addr().unwrap()).unwrap();
+    assert_eq!(receiver.recv_from(&mut [0]).unwrap().1.ip(), client.addresses[0]);
+    wait_for_refusal(&client, world.service("empty", WEB)[0], "connect: Connection refused");
+
+    a_new_pod_is_a_member_from_its_first_packet(&world);
+}
+
+fn a_new_pod_is_a_member_from_its_first_packet(world: &World) {
+    step("init containers and probes");
+    let before = world.plain_packets();
+    let mut late = pod("late", "node-2");
+    let spec = &mut late["spec"];
+    spec["restartPolicy"] = json!("Never");
+    spec["initContainers"] = json!([{
+        "name": "first", "image": spec["containers"][0]["image"], "imagePullPolicy": "Never",
+        "command": words("wget -qO- server:8080"),
+    }]);
+    spec["containers"][0]["startupProbe"] =
+        json!({"tcpSocket": {"port": WEB}, "periodSeconds": 1, "failureThreshold": 60});
+    world.lab.apply(&[account("late"), late]);
+    world.kubectl("wait --for=condition=Ready --timeout=60s pod late");
+    assert_eq!(world.kubectl("logs late -c first"), "server");
+    assert_eq!(world.plain_packets(), before);
+
+    step("the API server's calls, and port-forward");
+    for (path, page) in [("pods/late:8080", "late"), ("services/server:8080", "server")] {
+        let line = format!("get --raw /api/v1/namespaces/default/{path}/proxy/");
+        assert_eq!(world.kubectl(&line), page);
+    }
+    let forward = kubectl_in(&world.lab.kubeconfig(), &words("port-forward late :8080"));
+    let forward = Background::start(forward, b'\n');
+    let local = words(&forward.read())[2].parse().unwrap();
+    assert_eq!(fetch(local, "/").unwrap(), "late\n");
+    world.kubectl("delete pod late");
+}
+
+#[test]
+fn network_policies_keep_their_peers_and_ports() {
+    let world = World::get();
+    let [client, outsider] = ["client", "outsider"].map(|name| world.pod(name));
+    let ((listener, closed), open) = (world.expose("closed"), world.service("server", WEB));
+    let rule = json!({
+        "from": [{"podSelector": {"matchLabels": {"app": "client"}}}], "ports": [{"port": WEB}],
+    });
+    world.lab.apply(&[json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "only"},
+        "spec": {"podSelector": {"matchLabels": {"app": "server"}}, "ingress": [rule]},
+    })]);
+    wait_for_refusal(&outsider, open[0], "connect");
+    let mut denied = connect(&client, closed[0]).unwrap();
+    denied.write_all(b"\0").unwrap();
+    for to in open.iter().cycle().take(10) {
+        assert_eq!(client.run(|| fetch(*to, "/")).unwrap(), "server\n");
+    }
+    listener.set_nonblocking(true).unwrap();
+    assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+}

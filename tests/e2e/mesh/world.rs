@@ -1,0 +1,228 @@
+//! The lab: the members `client` on node-1 and `server` on node-2, and `outsider` beside `server`.
+
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use skiff_tests::{Dockers, InUse, Sandbox, Shared, eventually, fetch, run, skiffctl, words};
+
+pub(super) const LIMIT: Duration = Duration::from_secs(60);
+/// The port on which every pod serves its name.
+pub(super) const WEB: u16 = 8080;
+const IMAGE: &str = "skiff-example/busybox:latest";
+
+static WORLD: Shared<World> = Shared::new(World::start);
+
+pub(super) struct World {
+    pub(super) lab: Dockers,
+}
+
+impl World {
+    /// The lab with the mesh on and without policies.
+    pub(super) fn get() -> InUse<Self> {
+        let world = WORLD.get();
+        world.kubectl("delete trafficpolicies,networkpolicies --all");
+        world.switch("enable");
+        let (outsider, server) = (world.pod("outsider"), world.service("server", WEB)[0]);
+        eventually("the policies end", LIMIT, || outsider.run(|| fetch(server, "/")));
+        world.wait_for_encryption();
+        world
+    }
+
+    fn start() -> Self {
+        let mut lab = Dockers::planned(&[false, false], None);
+        (1..=2).for_each(|number| lab.docker(number).give(IMAGE));
+        lab.set("SKIFF_CLUSTER_CIDR", "10.244.0.0/16,fd00:10:244::/56");
+        lab.begin(1, 2);
+        let [client, mut server, mut outsider] =
+            [pod("client", "node-1"), pod("server", "node-2"), pod("outsider", "node-2")];
+        server["spec"]["containers"][0]["ports"] =
+            json!([{"containerPort": WEB, "hostPort": 8888}]);
+        outsider["metadata"]["labels"]["skiff.dev/mesh"] = json!("disabled");
+        for (name, pod) in [("server", server), ("client", client), ("outsider", outsider)] {
+            lab.apply(&[account(name), service(name, name, WEB), pod]);
+        }
+        let world = Self { lab };
+        world.kubectl("wait --for=condition=Ready --timeout=90s pods --all");
+        assert_eq!(world.processes(), "", "nothing runs while nobody uses it");
+        world.count_plain_packets();
+        world
+    }
+
+    /// Counts on node-2, which no fault hits, the packets that begin with `GET ` or `HTTP`.
+    fn count_plain_packets(&self) {
+        let [v4, v6] = self.pod("outsider").addresses[..] else { panic!("two addresses") };
+        let table = format!(
+            "table inet test {{ counter plain {{ }}; chain forwarded {{
+                type filter hook forward priority -10
+                ip saddr {v4} accept; ip daddr {v4} accept
+                ip6 saddr {v6} accept; ip6 daddr {v6} accept
+                meta l4proto tcp @ih,0,32 0x47455420 counter name plain
+                meta l4proto tcp @ih,0,32 0x48545450 counter name plain
+            }}; }}"
+        );
+        self.lab.exec("node-2", &["nft", &format!("add {table}")]).ok();
+    }
+
+    pub(super) fn plain_packets(&self) -> u64 {
+        let said = self.lab.exec("node-2", &words("nft -j list counter inet test plain")).ok();
+        said.parse::<Value>().unwrap()["nftables"][1]["counter"]["packets"].as_u64().unwrap()
+    }
+
+    #[track_caller]
+    pub(super) fn kubectl(&self, line: &str) -> String {
+        self.lab.kubectl_line(line).ok()
+    }
+
+    /// Runs `skiffctl mesh enable` or `disable`.
+    #[track_caller]
+    pub(super) fn switch(&self, verb: &str) {
+        run(skiffctl(&self.lab.kubeconfig(), &["mesh", verb, "default"]), None).ok();
+    }
+
+    /// Waits until the members reach each other in both families without a plain packet.
+    #[track_caller]
+    pub(super) fn wait_for_encryption(&self) {
+        eventually("members reach each other", LIMIT, || {
+            let before = self.plain_packets();
+            for (from, to) in [("client", "server"), ("server", "client")] {
+                let from = self.try_pod(from)?;
+                for address in self.service(to, WEB) {
+                    from.run(|| fetch(address, "/")).map_err(|err| format!("{address}: {err}"))?;
+                }
+            }
+            if self.plain_packets() == before { Ok(()) } else { Err("in plain".to_owned()) }
+        });
+    }
+
+    /// The names of the mesh's pods.
+    pub(super) fn processes(&self) -> String {
+        self.kubectl("-n kube-system get pods -l app.kubernetes.io/name=skiff-mesh -o name")
+    }
+
+    /// A port on both cluster IPs of a Service.
+    pub(super) fn service(&self, name: &str, port: u16) -> Vec<SocketAddr> {
+        let said = self.kubectl(&format!("get service {name} -o jsonpath={{.spec.clusterIPs[*]}}"));
+        said.split(' ').map(|ip| SocketAddr::new(ip.parse().unwrap(), port)).collect()
+    }
+
+    /// Listens in `server` behind a new Service, and returns the Service's addresses.
+    pub(super) fn expose(&self, name: &str) -> (TcpListener, Vec<SocketAddr>) {
+        let listener = self.pod("server").run(|| TcpListener::bind("[::]:0").unwrap());
+        let port = listener.local_addr().unwrap().port();
+        // A second port tells when the Service works, without a connection to the listener.
+        let mut object = service(name, "server", WEB);
+        object["spec"]["ports"].as_array_mut().unwrap().push(json!({"name": "test", "port": port}));
+        self.lab.apply(&[object]);
+        let client = self.pod("client");
+        for web in self.service(name, WEB) {
+            eventually("the new Service", LIMIT, || client.run(|| fetch(web, "/")));
+        }
+        (listener, self.service(name, port))
+    }
+
+    #[track_caller]
+    pub(super) fn pod(&self, name: &str) -> Sandbox {
+        eventually(name, LIMIT, || self.try_pod(name))
+    }
+
+    fn try_pod(&self, name: &str) -> Result<Sandbox, String> {
+        let said = self.lab.kubectl_line(&format!("get pod {name} -o json")).result()?;
+        let pod: Value = said.parse().unwrap();
+        let addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
+        let addresses = addresses.map(|entry| entry["ip"].as_str().unwrap().parse().unwrap());
+        let path = format!("/proc/{}/ns/net", self.pid(&pod)?);
+        Sandbox::at(path, addresses.collect()).map_err(|error| error.to_string())
+    }
+
+    /// The process of a pod's first container.
+    pub(super) fn pid(&self, pod: &Value) -> Result<i32, String> {
+        let id = pod["status"]["containerStatuses"][0]["containerID"].as_str();
+        let id = id.and_then(|id| id.strip_prefix("docker://")).ok_or("no container")?;
+        let node = if pod["spec"]["nodeName"] == "node-1" { 1 } else { 2 };
+        let said = self.lab.docker_on(node, &["inspect", "-f", "{{.State.Pid}}", id]).result()?;
+        said.parse().ok().filter(|pid| *pid > 0).ok_or_else(|| "it does not run".to_owned())
+    }
+
+    /// The network and the first address of a machine.
+    pub(super) fn machine(&self, name: &str) -> (Sandbox, IpAddr) {
+        let machine = self.lab.machines().into_iter().find(|it| it["name"] == name).unwrap();
+        let path = skiff_lab::netns::path(machine["namespace"].as_str().unwrap());
+        let address = machine["address"].as_str().unwrap().parse().unwrap();
+        (Sandbox::at(path, Vec::new()).unwrap(), address)
+    }
+
+    /// Replaces the TrafficPolicy of the namespace.
+    pub(super) fn guard(&self, mut spec: Value) {
+        spec["targetRefs"] = json!([{"kind": "Namespace", "name": "default"}]);
+        self.lab.apply(&[json!({
+            "apiVersion": "gateway.skiff.dev/v1alpha1", "kind": "TrafficPolicy",
+            "metadata": {"name": "guard"}, "spec": spec,
+        })]);
+    }
+}
+
+/// A pod with an account of its name. Its first act is a request to `server`.
+pub(super) fn pod(name: &str, node: &str) -> Value {
+    let script = "trap 'exit 0' TERM; wget -qO- server:8080 &
+        mkdir /www; hostname > /www/index.html; httpd -f -p 8080 -h /www & wait";
+    json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
+        "spec": {"nodeName": node, "serviceAccountName": name, "containers": [{
+            "name": "main", "image": IMAGE, "imagePullPolicy": "Never",
+            "command": ["sh", "-c", script],
+            "readinessProbe": {"httpGet": {"port": WEB}, "periodSeconds": 1, "timeoutSeconds": 10},
+        }]},
+    })
+}
+
+pub(super) fn account(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}})
+}
+
+pub(super) fn service(name: &str, app: &str, port: u16) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
+        "spec": {
+            "ipFamilyPolicy": "RequireDualStack", "selector": {"app": app},
+            "ports": [{"name": "main", "port": port}],
+        },
+    })
+}
+
+pub(super) fn connect(from: &Sandbox, to: SocketAddr) -> io::Result<TcpStream> {
+    let stream = from.run(|| TcpStream::connect_timeout(&to, LIMIT))?;
+    stream.set_read_timeout(Some(LIMIT))?;
+    Ok(stream)
+}
+
+#[track_caller]
+pub(super) fn accept(listener: &TcpListener) -> TcpStream {
+    // The accepted socket inherits the time-out.
+    socket2::SockRef::from(listener).set_read_timeout(Some(LIMIT)).unwrap();
+    listener.accept().unwrap().0
+}
+
+/// Asserts that a text arrives unchanged.
+#[track_caller]
+pub(super) fn pass(mut from: &TcpStream, to: &TcpStream, text: &str) {
+    from.write_all(text.as_bytes()).unwrap();
+    expect(to, text);
+}
+
+#[track_caller]
+pub(super) fn expect(stream: &TcpStream, text: &str) {
+    let mut arrived = String::new();
+    let result = stream.take(text.len() as u64).read_to_string(&mut arrived);
+    assert_eq!(arrived, text, "{result:?}");
+}
+
+/// Waits until a request fails with an error that contains `reason`.
+#[track_caller]
+pub(super) fn wait_for_refusal(from: &Sandbox, to: SocketAddr, reason: &str) {
+    eventually("a refusal", LIMIT, || match from.run(|| fetch(to, "/")) {
+        Err(error) if error.contains(reason) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+}
