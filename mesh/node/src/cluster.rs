@@ -1,13 +1,15 @@
 //! The process's knowledge of the cluster, and the choice between mutual TLS and plain text.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use rand::seq::IndexedRandom as _;
+use skiff_gateway::table::Address;
 use skiff_gateway_control::mesh::Table;
 use skiff_mesh_capture::{Link, Scope};
 use skiff_mesh_identity::Certificates;
-use skiff_mesh_identity::directory::{Directory, PATIENCE};
+use skiff_mesh_identity::directory::{Directory, PATIENCE, Workload};
 use skiff_mesh_telemetry::Telemetry;
 use tokio::sync::watch;
 
@@ -43,13 +45,32 @@ impl Cluster {
         })
     }
 
-    /// The identity to demand of an address; `None` for plain text. Fails for an address that
-    /// could lead to a member unnoticed: that of an unknown pod, or one that the node translates.
-    pub(crate) fn identity_at(&self, ip: IpAddr) -> io::Result<Option<String>> {
+    /// The pod behind a host port or a Service's address, or else `to` itself. Hand-made endpoints
+    /// and the URLs in policies name such addresses, and a node would translate them unseen.
+    pub(crate) fn translate(&self, client: &Workload, to: SocketAddr) -> SocketAddr {
+        let endpoint = || {
+            let is_captured = |table: &Arc<Table>| {
+                table.is_cluster_ip(to.ip()) || table.extra_addresses().contains(&to)
+            };
+            let service = self.table().ok().filter(is_captured)?.outbound(client, to)?;
+            let endpoints = service.route.backends.first()?.upstream.as_ref().ok()?.endpoints.get();
+            match endpoints.choose(&mut rand::rng())?.address {
+                Address::Ip(at) => Some(at),
+                _ => None,
+            }
+        };
+        let to = endpoint().unwrap_or(to);
+        let is_member = |at: &SocketAddr| matches!(self.member_at(at.ip()), Ok(Some(_)));
+        self.directory.behind_host_port(to).filter(is_member).unwrap_or(to)
+    }
+
+    /// The member at an address; `None` for plain text. Fails for an address that could lead
+    /// to a member unnoticed: that of an unknown pod, or one that the node translates.
+    pub(crate) fn member_at(&self, ip: IpAddr) -> io::Result<Option<Arc<Workload>>> {
         let reason = match self.directory.get(ip) {
-            Some(pod) => return Ok(pod.is_member.then(|| pod.spiffe_id())),
+            Some(pod) => return Ok(pod.is_member.then_some(pod)),
             None if self.is_for_pods(ip) => format!("no pod has the address {ip}"),
-            None if self.is_for_services(ip) => format!("no Service has this port on {ip}"),
+            None if self.is_for_services(ip) => format!("no endpoint serves this port of {ip}"),
             None => return Ok(None),
         };
         Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))
@@ -57,7 +78,7 @@ impl Cluster {
 
     /// Gives the watch a moment to bring the pod at an address, if it is one for pods.
     pub(crate) async fn wait_for_pod(&self, ip: IpAddr) -> io::Result<()> {
-        if self.is_for_pods(ip) {
+        if self.directory.get(ip).is_none() && self.is_for_pods(ip) {
             self.directory.wait_for(ip).await?;
         }
         Ok(())
@@ -68,7 +89,7 @@ impl Cluster {
         if self.is_for_services(ip) {
             let mut table_rx = self.table_rx.clone();
             let known = table_rx.wait_for(|it| it.as_ref().is_some_and(|it| it.is_cluster_ip(ip)));
-            // `identity_at` refuses an address that stays unknown.
+            // `member_at` refuses an address that stays unknown.
             let _ = tokio::time::timeout(PATIENCE, known).await;
         }
     }

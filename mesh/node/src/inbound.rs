@@ -28,7 +28,7 @@ pub(crate) struct Inbound {
 
 impl Hop for Inbound {
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
-        let (table, pod) = (self.cluster.table()?, self.pod.workload());
+        let (table, pod) = (self.cluster.table()?, self.pod.living()?);
         let to = peer.destination.filter(|to| pod.addresses.contains(&to.ip()));
         let to = to.ok_or("the original destination is not this pod")?;
         Ok(Arc::new(Destination {
@@ -65,6 +65,14 @@ struct Delivery {
 }
 
 impl Dial for Delivery {
+    fn redirect(&self, to: SocketAddr) -> SocketAddr {
+        if self.application == Some(to) { to } else { self.outward.redirect(to) }
+    }
+
+    fn ready(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
+        if self.application == Some(to) { Box::pin(ready(Ok(()))) } else { self.outward.ready(to) }
+    }
+
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
         if self.application == Some(to) {
             self.namespace.inbound(self.client)

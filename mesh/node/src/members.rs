@@ -54,6 +54,12 @@ impl Members {
 
     /// Takes the agent's list. The open connections of a pod that it lacks may finish.
     pub(crate) fn update(&mut self, desired: Pods) {
+        let withdrawn = self.pods.iter().filter(|(uid, _)| !desired.contains_key(*uid));
+        for pod in withdrawn.filter_map(|(_, pod)| pod.upgrade()) {
+            if pod.withdraw(&self.cluster.directory) {
+                self.review_connections();
+            }
+        }
         let mut observed = std::mem::take(&mut self.members);
         for (uid, Pod { info, sockets }) in desired {
             let known = self.pods.get(&uid).and_then(Weak::upgrade);
@@ -146,7 +152,9 @@ impl Member {
         let dialler = Dialler::new(FromPod {
             cluster: cluster.clone(),
             namespace: self.sockets.namespace.clone(),
+            pod: self.pod.clone(),
             certificate: self.certificate.clone(),
+            recent: Default::default(),
         });
         let pod = self.pod.workload();
         let observer = |side| cluster.telemetry.observer(&pod.namespace, &pod.name, side);

@@ -5,15 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use skiff_gateway::server::{Hop, Peer};
 use skiff_gateway::table::{ClientTls, Destination, Dial, Dialler};
 use skiff_gateway::telemetry::observer::Observer;
 use skiff_mesh_capture::Namespace;
 use skiff_mesh_identity::Held;
+use skiff_mesh_identity::directory::Workload;
 use tokio::net::TcpSocket;
 
 use crate::cluster::Cluster;
 use crate::pod::LocalPod;
+
+/// Accounts whose TLS settings a pod keeps. A further one displaces the oldest.
+const RECENT: usize = 8;
 
 /// The hop behind a pod's outbound listeners. The listener tells the pod, never the packet.
 pub(crate) struct Outbound {
@@ -37,7 +42,7 @@ impl Hop for Outbound {
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
         let to = peer.destination.ok_or("the original destination is unknown")?;
         let (table, directory) = (self.cluster.table()?, &self.cluster.directory);
-        if let Some(service) = table.outbound(&self.pod.workload(), to) {
+        if let Some(service) = table.outbound(&*self.pod.living()?, to) {
             return Ok(service);
         }
         let to = directory.behind_host_port(to).unwrap_or(to);
@@ -58,20 +63,36 @@ impl Hop for Outbound {
 pub(crate) struct FromPod {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) namespace: Namespace,
+    pub(crate) pod: Arc<LocalPod>,
     pub(crate) certificate: Held,
+    /// Settings for the accounts that the pod has called, because each request asks for them.
+    pub(crate) recent: Mutex<Vec<(Arc<Workload>, Arc<ClientTls>)>>,
 }
 
 impl Dial for FromPod {
+    fn redirect(&self, to: SocketAddr) -> SocketAddr {
+        self.cluster.translate(&self.pod.workload(), to)
+    }
+
     fn ready(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(self.cluster.wait_for_pod(to.ip()))
     }
 
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
-        self.namespace.outbound(to, self.cluster.identity_at(to.ip())?.is_some())
+        self.namespace.outbound(to, self.cluster.member_at(to.ip())?.is_some())
     }
 
     fn identity(&self, to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
-        let server = self.cluster.identity_at(to.ip())?;
-        Ok(server.map(|server| self.certificate.identity().client(&server)))
+        let Some(server) = self.cluster.member_at(to.ip())? else { return Ok(None) };
+        let is_same =
+            |it: &Workload| it.account == server.account && it.namespace == server.namespace;
+        let mut recent = self.recent.lock();
+        if let Some((_, tls)) = recent.iter().find(|(known, _)| is_same(known)) {
+            return Ok(Some(tls.clone()));
+        }
+        let tls = self.certificate.identity().client(&server.spiffe_id());
+        recent.truncate(RECENT - 1);
+        recent.insert(0, (server, tls.clone()));
+        Ok(Some(tls))
     }
 }

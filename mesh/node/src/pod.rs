@@ -7,24 +7,57 @@ use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::Guards;
 use skiff_gateway_control::mesh::Table;
 use skiff_mesh_capture::{Guarded, PodInfo};
-use skiff_mesh_identity::directory::Workload;
+use skiff_mesh_identity::directory::{Directory, Workload};
 
 /// The newest description of a pod, shared by all of its connections.
 #[derive(Default)]
-pub(crate) struct LocalPod(RwLock<(Arc<PodInfo>, Arc<Workload>)>);
+pub(crate) struct LocalPod(RwLock<State>);
+
+#[derive(Default)]
+struct State {
+    /// `None` once the agent no longer offers the pod.
+    info: Option<Arc<PodInfo>>,
+    workload: Arc<Workload>,
+    has_ended: bool,
+}
 
 impl LocalPod {
-    /// Returns whether the description differs.
+    /// Takes the agent's description. Returns whether it differs.
     pub(crate) fn update(&self, info: &Arc<PodInfo>) -> bool {
-        let differs = self.0.read().0 != *info;
+        let differs = self.0.read().info.as_ref() != Some(info);
         if differs {
-            *self.0.write() = (info.clone(), Arc::new(workload(info)));
+            let workload = Arc::new(workload(info));
+            *self.0.write() = State { info: Some(info.clone()), workload, has_ended: false };
         }
         differs
     }
 
+    /// Follows a pod that the agent no longer offers: it has left the mesh, or has ended.
+    /// Returns whether that is news.
+    pub(crate) fn withdraw(&self, directory: &Directory) -> bool {
+        let state = &mut *self.0.write();
+        let own = &state.workload;
+        let listed = directory.pod(&own.namespace, &own.name).filter(|it| it.uid == own.uid);
+        let (has_ended, is_member) = (listed.is_none(), listed.is_some_and(|it| it.is_member));
+        let differs = (state.has_ended, own.is_member) != (has_ended, is_member);
+        (state.info, state.has_ended) = (None, has_ended);
+        Arc::make_mut(&mut state.workload).is_member = is_member;
+        differs
+    }
+
     pub(crate) fn workload(&self) -> Arc<Workload> {
-        self.0.read().1.clone()
+        self.0.read().workload.clone()
+    }
+
+    /// Fails once the pod has ended. No packet tells its connections so, and they would keep its
+    /// network namespace and its key.
+    pub(crate) fn living(&self) -> Result<Arc<Workload>, String> {
+        let state = self.0.read();
+        if state.has_ended {
+            Err("the pod has ended".to_owned())
+        } else {
+            Ok(state.workload.clone())
+        }
     }
 
     /// The policies of a port. A leaving pod has none, because its clients turn to plain text.
@@ -58,5 +91,30 @@ fn workload(info: &PodInfo) -> Workload {
         ports,
         is_member: !info.is_leaving,
         ..Workload::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use skiff_client::Change;
+
+    use super::*;
+
+    #[test]
+    fn connections_outlast_a_membership_but_not_their_pod() {
+        let (pod, directory) = (LocalPod::default(), Directory::default());
+        let info = Arc::new(PodInfo { uid: "1".into(), name: "db".into(), ..PodInfo::default() });
+        let listed = |uid| Change::Put(json!({"metadata": {"name": "db", "uid": uid}}));
+        directory.apply(Change::Listed([].into()));
+        directory.apply(listed("1"));
+        for _round in 0..2 {
+            assert!(pod.update(&info) && !pod.update(&info));
+            assert!(pod.living().unwrap().is_member);
+            assert!(pod.withdraw(&directory) && !pod.withdraw(&directory));
+            assert!(!pod.living().unwrap().is_member);
+        }
+        directory.apply(listed("a namesake"));
+        assert!(pod.withdraw(&directory) && pod.living().is_err());
     }
 }

@@ -53,8 +53,7 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
     let mut tasks = JoinSet::new();
     let cluster = start_watches(&client, &config, &mut tasks);
     let own = cluster.certificates.hold(mesh::NAMESPACE, mesh::NAME);
-    let (addresses, tls) = (config.addresses.clone(), own.identity().server());
-    let ports = cluster.telemetry.clone().serve(addresses, tls, proxy.clone());
+    let ports = serve_ports(&cluster, &proxy, &config, own.clone());
     proxy.set_peer_dialler(Dialler::new(ToProcesses(own)));
     let mut members = Members::new(cluster.clone(), proxy.clone());
 
@@ -101,6 +100,29 @@ fn start_watches(client: &Client, config: &Config, tasks: &mut JoinSet<()>) -> A
     Arc::new(Cluster { link, directory, certificates, telemetry, table_rx, ranges_rx })
 }
 
+/// Serves the metrics and admin ports forever, and moves them with the node's addresses.
+async fn serve_ports(cluster: &Cluster, proxy: &Arc<Proxy>, config: &Config, own: Held) {
+    let (mut addresses, mut directory_rx) = (config.addresses.clone(), cluster.directory.changes());
+    loop {
+        let tls = own.identity().server();
+        let serving = cluster.telemetry.clone().serve(addresses.clone(), tls, proxy.clone());
+        let moved = async {
+            while directory_rx.changed().await.is_ok() {
+                let mut all = cluster.directory.processes().into_iter();
+                if let Some(it) = all.find(|it| it.name == config.pod && it.addresses != addresses)
+                {
+                    addresses = it.addresses;
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            () = serving => {}
+            () = moved => info!("the node has other addresses"),
+        }
+    }
+}
+
 /// Makes a pass after every change, until `end`.
 async fn follow(
     cluster: &Cluster,
@@ -141,7 +163,7 @@ async fn trim_heap() {
 
 /// Names the processes that share the counters of rate limits.
 fn set_peers(proxy: &Proxy, all: &[Process], node: &str) {
-    let admin = |process: &Process| SocketAddr::new(process.address, mesh::ADMIN_PORT);
+    let admin = |process: &Process| SocketAddr::new(process.addresses[0], mesh::ADMIN_PORT);
     if let Some(own) = all.iter().find(|process| process.node == node) {
         proxy.set_peers(admin(own), all.iter().map(admin).collect());
     }

@@ -47,8 +47,8 @@ pub struct Process {
     pub name: String,
     /// Name of its node.
     pub node: String,
-    /// The node's first address.
-    pub address: IpAddr,
+    /// The node's addresses; at least one.
+    pub addresses: Vec<IpAddr>,
 }
 
 impl Workload {
@@ -94,12 +94,12 @@ impl Process {
             && metadata["deletionTimestamp"].is_null()
             && status["phase"] == "Running"
             && condition(status, "Ready").is_none_or(|status| status == "True");
-        let address = *addresses(&status["podIPs"]).first().filter(|_| is_ready)?;
-        Some(Self {
+        let addresses = addresses(&status["podIPs"]);
+        (is_ready && !addresses.is_empty()).then(|| Self {
             created: text(&metadata["creationTimestamp"]),
             name: text(&metadata["name"]),
             node: text(&spec["nodeName"]),
-            address,
+            addresses,
         })
     }
 }
