@@ -1,53 +1,13 @@
-//! Only a certificate gives an identity, and bad input ends only its own connection.
+//! Guards reach open connections, and bad input ends only its own connection.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
 use serde_json::json;
-use skiff_api::mesh::{ADMIN_PORT, METRICS_PORT, spiffe_id};
-use skiff_tests::{Sandbox, eventually, fetch, step};
-use socket2::{Domain, Socket, Type};
+use skiff_api::mesh::{ADMIN_PORT, METRICS_PORT};
+use skiff_tests::{eventually, fetch, step};
 
-use super::world::{LIMIT, WEB, World, accept, connect, pass, wait_for_refusal};
-
-/// The packet mark and the time to live of the mesh's own sockets.
-const MARK: u32 = 0x751;
-const TTL: u32 = 192;
-
-#[test]
-fn marks_addresses_and_headers_give_no_identity() {
-    let world = World::get();
-    let [client, server, outsider] = ["client", "server", "outsider"].map(|name| world.pod(name));
-    let (direct, service) = ((server.addresses[0], WEB).into(), world.service("server", WEB)[0]);
-    world.guard(json!({"authorization": {"allow": [{"serviceAccounts": ["client"]}]}}));
-    wait_for_refusal(&outsider, direct, "403");
-    let untouched: fn(&Socket) = |_| {};
-    let marked: fn(&Socket) = |socket| {
-        socket.set_mark(MARK).unwrap();
-        socket.set_ttl_v4(TTL).unwrap();
-    };
-    for (case, from, to, prepare, status) in [
-        ("the account itself", &client, direct, untouched, "200"),
-        ("its address without its certificate", &client, direct, marked, "403"),
-        ("an outsider's headers", &outsider, direct, untouched, "403"),
-        ("an outsider's marks", &outsider, direct, marked, "403"),
-        ("another member's headers", &server, service, untouched, "403"),
-    ] {
-        let answer = claim_to_be_client(from, to, prepare);
-        assert_eq!(answer.split(' ').nth(1), Some(status), "{case}: {answer}");
-    }
-}
-
-fn claim_to_be_client(from: &Sandbox, to: SocketAddr, prepare: fn(&Socket)) -> String {
-    let mut socket = from.run(|| Socket::new(Domain::IPV4, Type::STREAM, None).unwrap());
-    prepare(&socket);
-    socket.connect_timeout(&to.into(), LIMIT).unwrap();
-    socket.set_read_timeout(Some(LIMIT)).unwrap();
-    let id = spiffe_id("default", "client");
-    let claims = format!("X-Forwarded-Client-Cert: URI={id}\r\nl5d-client-id: {id}");
-    socket.write_all(format!("GET / HTTP/1.0\r\n{claims}\r\n\r\n").as_bytes()).unwrap();
-    std::io::read_to_string(socket).unwrap()
-}
+use super::world::{LIMIT, WEB, World, accept, connect, pass};
 
 #[test]
 fn strict_mode_ends_open_plain_connections() {

@@ -56,12 +56,15 @@ fn new_processes_take_over_under_load() {
     let before = world.plain_packets();
     let (listener, to) = world.expose("outliving");
     Load::during(&world, "restarted", |load| {
-        step("a roll-out, which an open stream outlives");
+        step("an upgrade, which an open stream outlives: a new agent, then a roll-out");
         let old = world.processes();
         let (near, far) = (connect(&world.pod("client"), to[0]).unwrap(), accept(&listener));
         pass(&far, &near, "220 hello\r\n");
+        world.lab.lab(&["stop", "node-1"]).ok();
+        world.lab.lab(&["start", "node-1"]).ok();
         world.kubectl("-n kube-system rollout restart daemonset skiff-mesh");
-        let ending = "-n kube-system get pods -o jsonpath={..deletionTimestamp}";
+        let ending = "-n kube-system get pods -l app.kubernetes.io/name=skiff-mesh \
+                      -o jsonpath={..deletionTimestamp}";
         let ending = skiff_tests::words(ending);
         world.lab.wait("both old pods drain", LIMIT, &ending, |said| said.contains(' '));
         load.wait_for_new_connections();

@@ -58,6 +58,20 @@ fn every_kind_of_address_works_in_strict_mode() {
     let node = world.machine("node-2").1;
     addresses.extend(server.addresses.iter().map(|ip| SocketAddr::new(*ip, WEB)));
     addresses.extend([30080, 8888].map(|port| SocketAddr::new(node, port)));
+    for port in [30080, 8888] {
+        let name = format!("by-hand-{port}");
+        let mut bare = service(&name, "", WEB);
+        bare["spec"]["selector"].take();
+        world.lab.apply(&[
+            bare,
+            json!({
+                "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+                "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
+                "ports": [{"name": "main", "port": port}], "endpoints": [{"addresses": [node]}],
+            }),
+        ]);
+        addresses.push(world.service(&name, WEB)[0]);
+    }
     for (name, from) in [("client", &client), ("server", &server)] {
         for to in &addresses {
             let page =

@@ -50,16 +50,24 @@ impl World {
         world
     }
 
-    /// Counts on node-2, which no fault hits, the packets that begin with `GET ` or `HTTP`.
+    /// Counts the packets with data on connections that have no TLS handshake. Every pair of
+    /// members has an end on node-2, which no fault hits.
     fn count_plain_packets(&self) {
+        // These count also on ports that an encrypted connection has used before.
+        let [get, http] = [*b"GET ", *b"HTTP"].map(u32::from_be_bytes);
         let [v4, v6] = self.pod("outsider").addresses[..] else { panic!("two addresses") };
         let table = format!(
-            "table inet test {{ counter plain {{ }}; chain forwarded {{
+            "table inet test {{ counter plain {{ }}
+            set tls {{ type inet_service . inet_service; flags dynamic; size 1000000; }}
+            chain forwarded {{
                 type filter hook forward priority -10
                 ip saddr {v4} accept; ip daddr {v4} accept
                 ip6 saddr {v6} accept; ip6 daddr {v6} accept
-                meta l4proto tcp @ih,0,32 0x47455420 counter name plain
-                meta l4proto tcp @ih,0,32 0x48545450 counter name plain
+                meta l4proto != tcp accept
+                @ih,0,16 0x1603 add @tls {{ tcp sport . tcp dport }}
+                @ih,0,16 0x1603 add @tls {{ tcp dport . tcp sport }}
+                @ih,0,32 {{ {get}, {http} }} counter name plain accept
+                tcp sport . tcp dport != @tls @ih,0,8 >= 0 counter name plain
             }}; }}"
         );
         self.lab.exec("node-2", &["nft", &format!("add {table}")]).ok();
