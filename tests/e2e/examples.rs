@@ -37,7 +37,7 @@ examples! {
 }
 
 /// The directories that need more than `kubectl apply`, and have tests in other files.
-const TESTED_ELSEWHERE: [&str; 12] = [
+const TESTED_ELSEWHERE: [&str; 13] = [
     "database",
     "extension",
     "gateway-api",
@@ -45,6 +45,7 @@ const TESTED_ELSEWHERE: [&str; 12] = [
     "images",
     "ingress",
     "logs",
+    "mesh",
     "monitoring",
     "operator",
     "registry",

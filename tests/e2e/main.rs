@@ -26,6 +26,7 @@ mod kubectl_streams;
 mod lab;
 mod libraries;
 mod mesh;
+mod mesh_example;
 mod network_repair;
 mod node_pressure;
 mod observe;
