@@ -163,6 +163,7 @@ fn site(
         may_be_master: masters.is_empty(),
         may_be_node: is_node || !flags.is_server(),
         has_gateway: gather::is_taken(skiff_api::gateway::ADMIN_PORT),
+        has_mesh: gather::is_taken(skiff_api::mesh::ADMIN_PORT),
         exports_volumes: !gather::read(skiff_api::shared_volume::EXPORTS_FILE).is_empty(),
     }
 }

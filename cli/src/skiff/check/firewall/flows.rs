@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use skiff_api::gateway::ADMIN_PORT;
+use skiff_api::mesh;
 use skiff_api::shared_volume::NFS_PORT;
 use skiff_hostnet::local;
 use skiff_ip::{Cidrs, Family};
@@ -25,6 +26,7 @@ pub(in super::super) struct Site {
     pub(in super::super) may_be_master: bool,
     pub(in super::super) may_be_node: bool,
     pub(in super::super) has_gateway: bool,
+    pub(in super::super) has_mesh: bool,
     pub(in super::super) exports_volumes: bool,
 }
 
@@ -102,11 +104,13 @@ fn of_machines(site: &Site, own: End<'_>, peer: End<'_>) -> Vec<Flow> {
         (gateway, peer, own, 80, "tcp"),
         (gateway, peer, own, 443, "tcp"),
         (gateway, peer, own, ADMIN_PORT, "tcp"),
+        (site.has_mesh, peer, own, mesh::ADMIN_PORT, "tcp"),
         (true, own, peer, site.api_port, "tcp"),
         (true, own, peer, site.agent_port, "tcp"),
         (node, own, peer, TUNNEL_PORT, "udp"),
         (node, own, peer, PROBE_PORT, "udp"),
         (gateway, own, peer, ADMIN_PORT, "tcp"),
+        (site.has_mesh, own, peer, mesh::ADMIN_PORT, "tcp"),
     ];
     let needed = ports.into_iter().filter(|row| row.0).map(|(_, from, to, port, protocol)| Flow {
         name: format!("{}{port}/{protocol}", if from == own { "outgoing " } else { "" }),

@@ -86,6 +86,7 @@ mod tests {
             may_be_master: true,
             may_be_node: true,
             has_gateway: false,
+            has_mesh: false,
             exports_volumes: true,
         });
         let (port, zone) = ("10250/tcp", "filter_IN_home_allow");
