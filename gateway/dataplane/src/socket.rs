@@ -3,9 +3,13 @@
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
@@ -17,7 +21,44 @@ pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// A TCP stream that joins the parts of a small write.
-pub(crate) struct Socket(pub(crate) TcpStream);
+pub(crate) struct Socket(pub(crate) TcpStream, Option<Reset>);
+
+/// A switch that lets a socket end with a reset, from beneath any number of layers.
+#[derive(Clone, Default)]
+pub(crate) struct Reset(Arc<AtomicBool>);
+
+impl Reset {
+    /// Dropping the socket resets the connection, unless a shutdown comes between.
+    pub(crate) fn arm(&self) {
+        self.0.store(true, Relaxed);
+    }
+}
+
+impl Socket {
+    pub(crate) fn new(stream: TcpStream) -> Self {
+        Self(stream, None)
+    }
+
+    /// The death of the process resets it too, so that no cut stream looks complete.
+    pub(crate) fn resettable(stream: TcpStream, reset: &Reset) -> io::Result<Self> {
+        SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
+        Ok(Self(stream, Some(reset.clone())))
+    }
+
+    fn disarm(&mut self) {
+        if self.1.take().is_some() {
+            let _ = SockRef::from(&self.0).set_linger(None);
+        }
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        if self.1.as_ref().is_some_and(|reset| !reset.0.load(Relaxed)) {
+            self.disarm();
+        }
+    }
+}
 
 /// Sends small writes at once, and detects peers that vanish.
 pub(crate) fn tune(socket: &socket2::Socket) -> io::Result<()> {
@@ -67,6 +108,7 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.disarm();
         Pin::new(&mut self.0).poll_shutdown(cx)
     }
 }

@@ -113,13 +113,18 @@ fn has_any(claim: &Value, wanted: &[String]) -> bool {
 }
 
 impl KeySets {
-    async fn verify(&self, source: &KeySource, dialler: &Dialler, token: &str) -> Result<Option<Value>, Refusal> {
+    async fn verify(
+        &self,
+        source: &KeySource,
+        dialler: &Dialler,
+        token: &str,
+    ) -> Result<Option<Value>, Refusal> {
         let fence_id = source.upstream.endpoints.fence().map_or(0, |fence| fence.id());
         let set = self.0.lock().entry(source.id ^ fence_id).or_default().clone();
         let known = set.current().ok();
         let claims = known.as_ref().and_then(|keys| jwt_keys::verify(keys, token));
         let period = if claims.is_some() { REFRESH_PERIOD } else { MIN_REFRESH_PERIOD };
-set.refresh(source, dialler, period);
+        set.refresh(source, dialler, period);
         if claims.is_some() {
             return Ok(claims);
         }
@@ -159,17 +164,15 @@ impl KeySet {
     }
 }
 
-async fn download(KeySource { upstream, target, .. }: &KeySource, dialler: &Dialler) -> Result<Arc<[Key]>, String> {
+async fn download(
+    KeySource { upstream, target, .. }: &KeySource,
+    dialler: &Dialler,
+) -> Result<Arc<[Key]>, String> {
     let head = upstream::get(upstream, target).map_err(|err| err.reason)?;
-    let response = upstream::fetch(
-        upstream,
-        dialler,
-        &head,
-        Default::default(),
-        Duration::from_secs(5),
-    )
-    .await
-    .map_err(|err| err.reason)?;
+    let response =
+        upstream::fetch(upstream, dialler, &head, Default::default(), Duration::from_secs(5))
+            .await
+            .map_err(|err| err.reason)?;
     if !response.status().is_success() {
         return Err(format!("the server answered {}", response.status()));
     }

@@ -11,13 +11,20 @@ const MAX_WAITING: usize = 8;
 
 /// A queue without a waker: the task of the request fills it, and empties it before it sleeps.
 #[derive(Default)]
-pub(crate) struct Interim(Mutex<Vec<Response<()>>>);
+pub(crate) struct Interim {
+    waiting: Mutex<Vec<Response<()>>>,
+    passes_continue: bool,
+}
 
 impl Interim {
-    /// Queues a response, except for 100 Continue: the gateway sends its own.
+    /// A queue that also takes 100 Continue, for a server that does not send its own.
+    pub(crate) fn with_continue() -> Self {
+        Self { passes_continue: true, ..Self::default() }
+    }
+
     pub(crate) fn push(&self, status: StatusCode, mut headers: HeaderMap) {
-        let mut waiting = self.0.lock();
-        if (102..200).contains(&status.as_u16())
+        let mut waiting = self.waiting.lock();
+        if ((102..200).contains(&status.as_u16()) || (status == 100 && self.passes_continue))
             && waiting.len() < MAX_WAITING
             && remove_hop_by_hop(&mut headers).is_ok()
         {
@@ -29,10 +36,10 @@ impl Interim {
     }
 
     pub(crate) fn take(&self) -> Vec<Response<()>> {
-        std::mem::take(&mut *self.0.lock())
+        std::mem::take(&mut *self.waiting.lock())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
+        self.waiting.lock().is_empty()
     }
 }

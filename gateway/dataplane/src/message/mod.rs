@@ -3,6 +3,7 @@
 pub(crate) mod body;
 pub(crate) mod buffer;
 pub(crate) mod headers;
+pub(crate) mod http1;
 pub(crate) mod http2;
 mod interim;
 pub(crate) mod path;
@@ -15,7 +16,7 @@ use std::borrow::Cow;
 use http::header::{AsHeaderName, CONTENT_TYPE, COOKIE, TRANSFER_ENCODING};
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 pub(crate) use interim::Interim;
-pub(crate) use refusal::Refusal;
+pub(crate) use refusal::{CLIENT_CLOSED, Refusal};
 use sha2::{Digest, Sha256};
 
 /// Limits the head of a request.

@@ -9,6 +9,12 @@ use http::{HeaderName, HeaderValue, Response, StatusCode};
 use crate::message;
 use crate::message::body::{Body, BodyError};
 
+/// nginx's status for a client that left before the response.
+pub(crate) const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
+    Ok(status) => status,
+    Err(_) => unreachable!(),
+};
+
 /// Ends a request without a backend's response.
 #[derive(Clone, Debug)]
 pub(crate) struct Refusal {

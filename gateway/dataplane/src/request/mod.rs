@@ -1,6 +1,7 @@
 //! A request's validated head, its route, and its template variables.
 
 pub(crate) mod certificate;
+mod hop;
 mod peer;
 mod remembered;
 mod routing;
@@ -21,6 +22,7 @@ pub(crate) use variables::Variables;
 
 use crate::message::{self, Interim, Refusal, headers, path};
 use crate::table::Dialler;
+use crate::upstream::Origin;
 
 const MAX_TARGET_BYTES: usize = 16 << 10;
 
@@ -43,6 +45,8 @@ pub(crate) struct Request {
     pub(crate) dialler: Dialler,
     /// Present if the client can take interim responses.
     pub(crate) interim: Option<Arc<Interim>>,
+    /// Present in a hop.
+    pub(crate) origin: Option<Arc<Origin>>,
     /// Address, scheme and port are those of the connection, or those that a trusted proxy names.
     pub(crate) client: IpAddr,
     pub(crate) tls: bool,
@@ -75,6 +79,7 @@ impl Request {
             peer,
             dialler: Dialler::default(),
             interim: None,
+            origin: None,
             port,
             id,
             user: None,
@@ -96,6 +101,10 @@ impl Request {
         }
         self.normalize_host().map_err(Refusal::bad_request)?;
         headers::sanitize(&mut self.head.headers).map_err(Refusal::bad_request)?;
+        self.strip_authority()
+    }
+
+    fn strip_authority(&mut self) -> Result<(), Refusal> {
         if self.sent.authority().is_some() {
             // Only path and query go on. The path of `http://a?b` is implied.
             self.sent = match self.sent.path_and_query() {

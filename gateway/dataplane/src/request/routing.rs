@@ -9,12 +9,17 @@ use http::{Method, StatusCode};
 
 use super::{Request, path};
 use crate::message::Refusal;
-use crate::table::{Filter, Found, Listener, Pattern, Policy, Route, Serves};
+use crate::table::{Filter, Found, Listener, Pattern, Policy, Route, Routes, Serves};
 
 impl Request {
     pub(super) fn find_route<'a>(&mut self, listener: &'a Listener) -> Result<Found<'a>, Refusal> {
-        let unrouted = || Refusal::new(StatusCode::NOT_FOUND, "no route matches");
         let Serves::Http(routes) = &listener.serves else { return Err(unrouted()) };
+        let found = self.find_among(routes)?;
+        self.choose_path(listener, found.route, found.pattern)?;
+        Ok(found)
+    }
+
+    pub(super) fn find_among<'a>(&mut self, routes: &'a Routes) -> Result<Found<'a>, Refusal> {
         let path = self.target.path();
         let found = routes.find(&self.host, path, &self.head).ok_or_else(unrouted)?;
         if self.head.method == Method::TRACE && found.route.edits().any(|it| it.refuses_trace) {
@@ -25,7 +30,6 @@ impl Request {
         {
             self.captures = pattern.groups(path);
         }
-        self.choose_path(listener, found.route, found.pattern)?;
         Ok(found)
     }
 
@@ -41,7 +45,7 @@ impl Request {
     }
 
     /// Takes the request's route, and the expression that its path matched.
-    pub(crate) fn choose_path(
+    fn choose_path(
         &mut self,
         listener: &Listener,
         route: &Route,
@@ -84,6 +88,10 @@ impl Request {
             None => !climbs,
         })
     }
+}
+
+fn unrouted() -> Refusal {
+    Refusal::new(StatusCode::NOT_FOUND, "no route matches")
 }
 
 fn filters(route: &Route) -> impl Iterator<Item = &Filter> {

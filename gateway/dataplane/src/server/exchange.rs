@@ -13,7 +13,7 @@ use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode, Version};
 use skiff_panics::{Work, catch, guard};
 
-use super::listen::{Busy, Connection};
+use super::listen::{Busy, Config, Connection};
 use super::upgrade::{self, Upgrade};
 use super::{admin, forward};
 use crate::filters::compress::Compressor;
@@ -21,7 +21,7 @@ use crate::filters::{Grant, edit, error_page};
 use crate::message::body::{Body, BodyError, Polled};
 use crate::message::{self, Interim, Refusal, headers};
 use crate::request::Request;
-use crate::table::{Listener, Match, Port, Protocol, Route, Source};
+use crate::table::{Listener, Port, Protocol, Route, Source};
 use crate::telemetry::access_log::Entry;
 use crate::telemetry::consumers::Naming;
 use crate::telemetry::observer::{Notes, Outcome, Way};
@@ -52,12 +52,6 @@ pub(super) struct Reply {
     exchange: Option<Box<Exchange>>,
 }
 
-/// nginx's status for a client that left before the response.
-const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
-    Ok(status) => status,
-    Err(_) => unreachable!(),
-};
-
 pub(super) async fn serve(
     busy: Busy,
     mut head: Parts,
@@ -66,7 +60,7 @@ pub(super) async fn serve(
 ) -> Response<Reply> {
     let connection = busy.connection.clone();
     connection.uploading.store(!http_body::Body::is_end_stream(&body), Relaxed);
-    let Some(port) = connection.port() else {
+    let Some(config) = connection.config() else {
         return Box::pin(admin::serve(&busy, head, body))
             .await
             .map(|body| Reply { body, exchange: None });
@@ -75,12 +69,16 @@ pub(super) async fn serve(
     let mut exchange = Box::new(Exchange {
         method: head.method.clone(),
         notes: connection.observer().map(|observer| Notes::begin(observer, &mut head)),
-        request: Request::of_peer(head, connection.peer.clone(), port.number),
+        request: Request::of_peer(
+            head,
+            connection.peer.clone(),
+            config.port_number(&connection.peer),
+        ),
         route: None,
         endpoint: None,
         compressor: None,
         naming: Naming::default(),
-        status: CLIENT_CLOSED,
+        status: message::CLIENT_CLOSED,
         reason: None,
         sent_bytes: 0,
         upgrade: None,
@@ -89,7 +87,8 @@ pub(super) async fn serve(
         busy,
     });
     (exchange.request.interim, exchange.request.dialler) = (interim, connection.dialler());
-    let outcome = exchange.route_and_forward(&connection, port, body).await;
+    exchange.request.origin = connection.passage().map(|passage| passage.origin.clone());
+    let outcome = exchange.route_and_forward(&connection, config, body).await;
     let mut response = exchange.respond(outcome, grpc);
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         connection.uploading.store(false, Relaxed);
@@ -101,7 +100,8 @@ pub(super) async fn serve(
     let malformed = exchange.status == StatusCode::BAD_REQUEST && exchange.reason.is_some();
     // The bytes after a declined upgrade may belong to the other protocol.
     let declined = exchange.request.head.headers.contains_key(UPGRADE);
-    if version < Version::HTTP_2 && (malformed || declined || connection.is_closing()) {
+    let is_hypers = version < Version::HTTP_2 && connection.passage().is_none();
+    if is_hypers && (malformed || declined || connection.is_closing()) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     exchange.busy.set(false);
@@ -113,11 +113,11 @@ impl Exchange {
     async fn route_and_forward(
         &mut self,
         connection: &Connection,
-        port: Arc<Port>,
+        config: Config,
         body: Body,
     ) -> Result<Response<Body>, Refusal> {
         let client = || format!("request of {}", connection.client());
-        let routed = catch(Work::Connection, client, || self.find_route(connection, port));
+        let routed = catch(Work::Connection, client, || self.find_route(connection, config));
         let routed = routed.map_err(Refusal::internal)??;
         let route = || routed.route.source.to_string();
         let outcome = guard(
@@ -131,14 +131,14 @@ impl Exchange {
         Err(Box::pin(error_page::replace(edits, &routed.route, &self.request, outcome)).await)
     }
 
-    /// Consumes the port, so that a slow request does not keep an old table in memory.
+    /// Consumes the configuration, so that a slow request does not keep an old table in memory.
     fn find_route(
         &mut self,
         connection: &Connection,
-        port: Arc<Port>,
+        config: Config,
     ) -> Result<forward::Routed, Refusal> {
         let request = &mut self.request;
-        let edge = connection.passthrough().is_none().then(|| connection.shared.edge.read());
+        let edge = connection.passage().is_none().then(|| connection.shared.edge.read());
         if let Some(port) = connection.proxied_port {
             // As in ingress-nginx, a proxy that was dialled on 443 has terminated TLS.
             (request.port, request.tls) = (port, request.tls || port == 443);
@@ -147,9 +147,12 @@ impl Exchange {
             edge.identify(request);
         }
         self.busy.check_admitted()?;
-        request.normalize_head()?;
+        match &config {
+            Config::Port(_) => request.normalize_head()?,
+            Config::Destination(to) => request.normalize_for(to)?,
+        }
         let offer = request.head.headers.contains_key(UPGRADE).then(|| request.clone());
-        let routed = route(connection, &port, request)?;
+        let routed = route(connection, &config, request)?;
         self.route = Some(routed.route.clone());
         if let Some(edge) = &edge {
             edge.add_headers(request, connection);
@@ -174,7 +177,7 @@ impl Exchange {
         if self.method == http::Method::HEAD || matches!(response.status().as_u16(), 204 | 304) {
             *response.body_mut() = Body::empty();
         }
-        if self.busy.connection.passthrough().is_none() {
+        if self.busy.connection.passage().is_none() {
             response.headers_mut().insert(headers::REQUEST_ID, self.request.id.clone());
         }
         self.grant.add_headers(self.status, response.headers_mut());
@@ -191,44 +194,22 @@ impl Exchange {
     }
 }
 
-/// Finds the route in the table, or else the one of a transparent socket.
+/// Finds the route of a request with a normalized head.
 pub(super) fn route(
     connection: &Connection,
-    port: &Port,
+    config: &Config,
     request: &mut Request,
 ) -> Result<forward::Routed, Refusal> {
-    let listener = match listener(connection, port, &request.host) {
-        Ok(listener) => listener,
-        Err(refusal) => {
-            let route = pass_on(connection, request, refusal)?;
-            return Ok(forward::Routed { route, position: 0, gateway_policies: Vec::new() });
+    let (found, policies) = match config {
+        Config::Port(port) => {
+            let listener = listener(connection, port, &request.host)?;
+            request.normalize_path()?;
+            (request.route(listener)?, &listener.policies)
         }
+        Config::Destination(to) => (request.route_to(to)?, &to.policies),
     };
-    request.normalize_path()?;
-    let (route, position) = match request.route(listener) {
-        Ok(found) => (found.route.clone(), found.position),
-        Err(refusal) => {
-            let route = pass_on(connection, request, refusal)?;
-            request.choose_path(listener, &route, None)?;
-            (route, 0)
-        }
-    };
-    Ok(forward::Routed { route, position, gateway_policies: listener.policies.clone() })
-}
-
-/// Makes a route in place of a 404 on a transparent socket. It keeps the client's HTTP version.
-fn pass_on(
-    connection: &Connection,
-    request: &Request,
-    refusal: Refusal,
-) -> Result<Arc<Route>, Refusal> {
-    let passthrough = connection.passthrough().filter(|_| refusal.status == StatusCode::NOT_FOUND);
-    let way = passthrough.and_then(|it| it.route(&request.peer, true)).ok_or(refusal)?;
-    let (source, mut backends) = (way.source.clone(), way.backends.clone());
-    for upstream in backends.iter_mut().flat_map(|backend| &mut backend.upstream) {
-        upstream.http2 |= request.head.version == Version::HTTP_2;
-    }
-    Ok(Arc::new(Route { source, backends, matches: vec![Match::default()], ..Route::default() }))
+    let (route, position) = (found.route.clone(), found.position);
+    Ok(forward::Routed { route, position, gateway_policies: policies.clone() })
 }
 
 /// Finds the host's listener, and checks that the connection was made for it.
@@ -278,8 +259,7 @@ impl Drop for Exchange {
         }
         if let Some(log) = &shared.access_log {
             let connection = &self.busy.connection;
-            let is_relayed =
-                connection.proxied_port.is_some() || connection.passthrough().is_some();
+            let is_relayed = connection.proxied_port.is_some() || connection.passage().is_some();
             log.record(&Entry {
                 destination: connection.peer.destination.filter(|_| is_relayed),
                 request: &self.request,

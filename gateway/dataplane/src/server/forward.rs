@@ -173,7 +173,9 @@ impl Leg<'_> {
             state.enter_circuit(circuit, settings, &mut exchange.grant)?;
         }
         let mut call = self.call(&exchange.request);
-        call.passes_resets &= !is_converted;
+        if is_converted {
+            (call.passes_resets, call.origin) = (false, None);
+        }
         let sending = std::pin::pin!(call.send(body, &mut exchange.endpoint));
         let outcome = match sleeps {
             Some((_, settings)) => {
@@ -212,9 +214,12 @@ fn limit(
     if max_bytes.is_some_and(|max| body.size_hint().lower() > max) {
         return Err(BodyError::TooLarge.into());
     }
+    if matches!(body, Body::Full(_)) {
+        return Ok((body, None));
+    }
     let is_http2 = request.head.version == http::Version::HTTP_2;
-    // A gRPC stream may be silent for as long as it likes.
-    let streams = is_http2 && message::is_grpc(&request.head.headers);
+    // A gRPC stream may be silent for as long as it likes, and a hop sets no limits.
+    let streams = request.origin.is_some() || (is_http2 && message::is_grpc(&request.head.headers));
     let (idle, progress) =
         ((!streams).then_some(shared.options.client_timeout), Some(Arc::default()));
     Ok((

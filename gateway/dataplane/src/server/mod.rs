@@ -24,10 +24,10 @@ use std::time::Duration;
 pub use forwarding::Edge;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use listen::fuzzing;
-pub use listen::{Passthrough, Profile, Serving};
+pub use listen::{Hop, Serving, Side};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
@@ -35,7 +35,7 @@ use crate::filters;
 pub use crate::filters::Scale;
 pub use crate::peers::TOKEN_HEADER;
 pub use crate::request::Peer;
-use crate::table::{Port, Table};
+use crate::table::{Dialler, Table};
 use crate::telemetry::access_log::AccessLog;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::tunnels::Tunnels;
@@ -76,6 +76,7 @@ pub(crate) struct Shared {
     table: Mutex<Table>,
     admission: Arc<listen::Admission>,
     edge: RwLock<Edge>,
+    dialler: RwLock<Dialler>,
     tunnels: Tunnels,
     metrics: Metrics,
     access_log: Option<AccessLog>,
@@ -112,6 +113,7 @@ impl Proxy {
             table: Default::default(),
             admission: listen::Admission::new(options.max_connections),
             edge: Default::default(),
+            dialler: Default::default(),
             tunnels: Default::default(),
             metrics: Default::default(),
             access_log: options.access_log.then(AccessLog::start).transpose()?,
@@ -138,14 +140,24 @@ impl Proxy {
         *self.shared.edge.write() = edge;
     }
 
-    /// Serves a socket beside those of the table, such as one from another network namespace.
+    /// Sets the origin of further connections to the backends of the table.
+    pub fn set_dialler(&self, dialler: Dialler) {
+        *self.shared.dialler.write() = dialler;
+    }
+
+    /// Serves a socket of redirected connections. They ask `hop` again after each of `changes`.
     pub fn serve(
         &self,
         socket: std::net::TcpListener,
-        port: Arc<Port>,
-        profile: Profile,
+        side: Side,
+        hop: Arc<dyn Hop>,
+        changes: watch::Receiver<()>,
     ) -> io::Result<Serving> {
-        self.sockets.lock().adopt(&self.shared, socket.into(), port, profile)
+        self.sockets.lock().adopt(
+            &self.shared,
+            socket.into(),
+            listen::Entrance { side, hop, changes },
+        )
     }
 
     /// Serves metrics to everyone, and explanations and shared counters to holders of the token.
@@ -160,7 +172,7 @@ impl Proxy {
     }
 
     /// Sets the origin of calls to peers. Its identity takes the place of the token.
-    pub fn set_peer_dialler(&self, dialler: crate::table::Dialler) {
+    pub fn set_peer_dialler(&self, dialler: Dialler) {
         self.shared.filters.peers.set_dialler(dialler);
     }
 

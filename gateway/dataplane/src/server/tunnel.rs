@@ -8,15 +8,18 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 
-use super::listen::Connection;
+use super::listen::{Changes, Connection};
 use crate::socket::Io;
 use crate::table::{Backend, Fence, Source, Upstream};
+use crate::telemetry::tunnels::Totals;
 
 /// The size of a read grows between these limits, so that an idle tunnel holds little memory.
 const MIN_READ_BYTES: usize = 4 << 10;
 const MAX_READ_BYTES: usize = 128 << 10;
 /// The rest of a tunnel's life after its socket has left the table: no policy reaches it then.
 const ORPHAN_GRACE: Duration = Duration::from_secs(30);
+/// Time for the other direction to deliver what a peer sent before it closed.
+const LAST_WORDS: Duration = Duration::from_millis(100);
 
 /// A stream, and the bytes that were already read from it.
 pub(super) type End = (Box<dyn Io>, Vec<u8>);
@@ -24,13 +27,12 @@ pub(super) type End = (Box<dyn Io>, Vec<u8>);
 /// Copies both ways until both have ended, or `revoked` returns. Adds to `sent_bytes` what the
 /// client gets. Returns `true` if it was revoked.
 pub(super) async fn relay(
-    connection: &Connection,
-    source: &Source,
+    totals: &Totals,
     [client, backend]: [End; 2],
     sent_bytes: &mut u64,
     revoked: impl Future<Output = ()>,
 ) -> bool {
-    let (totals, mut received_bytes) = (connection.shared.tunnels.of(source), 0);
+    let mut received_bytes = 0;
     let ((from_client, to_client), (from_backend, to_backend)) =
         (split(client.0), split(backend.0));
     let up = copy(from_client, to_backend, client.1, &totals.received, &mut received_bytes);
@@ -42,11 +44,8 @@ pub(super) async fn relay(
 }
 
 /// Waits for the next table. Returns `false` when the tunnel has to end without one.
-pub(super) async fn next_table(
-    connection: &Connection,
-    port_rx: &mut super::listen::PortRx,
-) -> bool {
-    if port_rx.changed().await.is_ok() {
+pub(super) async fn next_table(connection: &Connection, changes: &mut Changes) -> bool {
+    if changes.next().await {
         return true;
     }
     tokio::time::sleep(ORPHAN_GRACE).await;
@@ -79,8 +78,15 @@ async fn copy(
     loop {
         total_bytes.fetch_add(buffer.len() as u64, Relaxed);
         *own_bytes += buffer.len() as u64;
-        to.write_all(&buffer).await?;
-        to.flush().await?;
+        if let Err(error) = async {
+            to.write_all(&buffer).await?;
+            to.flush().await
+        }
+        .await
+        {
+            tokio::time::sleep(LAST_WORDS).await;
+            return Err(error);
+        }
         let wanted = (2 * buffer.len()).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
         if !(wanted..16 * wanted).contains(&buffer.capacity()) {
             buffer = Vec::with_capacity(wanted);

@@ -28,20 +28,26 @@ pub(super) async fn serve(
     mut exchange: Box<Exchange>,
     backend: Option<Upgraded>,
 ) -> Option<()> {
-    let (mut upgrade, mut port_rx) = (exchange.upgrade.take()?, connection.port_rx()?);
-    let client = exchange.request.head.extensions.remove::<OnUpgrade>()?.await.ok()?;
+    let (mut upgrade, mut changes) = (exchange.upgrade.take()?, connection.changes()?);
+    let client: End = match connection.passage() {
+        Some(passage) => passage.upgraded().await?,
+        None => {
+            let client = exchange.request.head.extensions.remove::<OnUpgrade>()?.await.ok()?;
+            (Box::new(TokioIo::new(client)), Vec::new())
+        }
+    };
     let (backend, early) = backend?.take()?;
-    let ends: [End; 2] = [(Box::new(TokioIo::new(client)), Vec::new()), (backend, early.into())];
+    let ends = [client, (backend, early.into())];
     upgrade.request.dialler = exchange.request.dialler.clone();
     upgrade.request.claims = exchange.request.claims.clone();
-    let source = upgrade.routed.route.source.clone();
+    let totals = connection.shared.tunnels.of(&upgrade.routed.route.source);
     let mut reason = None;
     let revoked = async {
-        while reason.is_none() && tunnel::next_table(&connection, &mut port_rx).await {
+        while reason.is_none() && tunnel::next_table(&connection, &mut changes).await {
             reason = Box::pin(upgrade.check(&connection)).await.err().map(|it| it.reason);
         }
     };
-    if tunnel::relay(&connection, &source, ends, &mut exchange.sent_bytes, revoked).await {
+    if tunnel::relay(&totals, ends, &mut exchange.sent_bytes, revoked).await {
         let reason = reason.as_deref().unwrap_or("the port is gone");
         exchange.reason = Some(format!("tunnel closed: {reason}"));
     }
@@ -51,17 +57,16 @@ pub(super) async fn serve(
 impl Upgrade {
     async fn check(&mut self, connection: &Connection) -> Result<(), Refusal> {
         let (request, grant) = (&mut self.request.clone(), &mut Grant::default());
-        let routed = match connection.port() {
-            Some(port) => exchange::route(connection, &port, request)?,
-            None => return Ok(()),
-        };
-        if connection.passthrough().is_none() {
+        let Some(config) = connection.config() else { return Ok(()) };
+        let routed = exchange::route(connection, &config, request)?;
+        if connection.passage().is_none() {
             connection.shared.edge.read().add_headers(request, connection);
         }
         request.check_answer()?;
         filters::snippet::input(request);
         let (old, new) = (&self.routed.route, &routed.route);
-        if !tunnel::succeeds((&old.source, &old.backends), (&new.source, &new.backends)) {
+        let stands = tunnel::succeeds((&old.source, &old.backends), (&new.source, &new.backends));
+        if !stands && connection.passage().is_none() {
             return Err(Refusal::unavailable("the route has lost its backend"));
         }
         let before = [&self.routed.gateway_policies[..], &old.policies[..]].concat();

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use super::traffic::Guards;
 use super::{
     Address, Backend, Endpoint, Endpoints, Match, Policy, Route, Routes, StreamRoute, Upstream,
 };
@@ -35,6 +36,11 @@ pub enum Speaks {
 }
 
 impl Destination {
+    /// Whether requests may fare differently, so that none may pass unread.
+    pub(crate) fn reads_requests(&self) -> bool {
+        self.routes.is_some() || Guards(&self.policies).judges_requests()
+    }
+
     /// Forwards everything to one address.
     pub fn direct(to: SocketAddr) -> Self {
         let endpoints =

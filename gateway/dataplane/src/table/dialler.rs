@@ -5,19 +5,31 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use socket2::SockRef;
 use tokio::net::TcpSocket;
 
-use super::{Address, ClientTls};
+use super::ClientTls;
 
 /// Chooses the network namespace, the source address and the identity of connections.
 pub trait Dial: Send + Sync {
     /// Creates a socket that is not connected yet.
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket>;
 
-    /// Returns TLS settings with the caller's identity. A route's own TLS runs inside of them.
-    fn identity(&self, _to: &Address) -> Option<Arc<ClientTls>> {
-        None
+    /// Returns the address to dial in place of `to`.
+    fn redirect(&self, to: SocketAddr) -> SocketAddr {
+        to
+    }
+
+    /// Waits before a new connection, until [`Self::identity`] knows its answer.
+    fn ready(&self, _to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Returns TLS settings with the caller's identity, or `None` for plain text. A route's own
+    /// TLS runs inside of them. A pooled connection is used only while the answer stays the same.
+    fn identity(&self, _to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
+        Ok(None)
     }
 }
 
@@ -61,8 +73,19 @@ impl Dial for Dialler {
         Ok(socket)
     }
 
-    fn identity(&self, to: &Address) -> Option<Arc<ClientTls>> {
-        self.0.as_ref()?.identity(to)
+    fn redirect(&self, to: SocketAddr) -> SocketAddr {
+        self.0.as_ref().map_or(to, |dial| dial.redirect(to))
+    }
+
+    fn ready(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
+        match &self.0 {
+            Some(dial) => dial.ready(to),
+            None => Box::pin(std::future::ready(Ok(()))),
+        }
+    }
+
+    fn identity(&self, to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
+        self.0.as_ref().map_or(Ok(None), |dial| dial.identity(to))
     }
 }
 

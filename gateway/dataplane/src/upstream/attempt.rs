@@ -10,7 +10,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::pool::{self, Connection, Key};
-use super::{Call, Failure, connect, http1, http2, until};
+use super::{Call, Failure, Opened, connect, http1, http2, until};
 use crate::message::body::{Body, Limits, Phase, earliest};
 use crate::message::{self, headers};
 use crate::table::Address;
@@ -27,7 +27,10 @@ impl Call<'_> {
     ) -> Result<Response<Body>, Failure> {
         let deadline = earliest(deadline, self.timeouts.backend_request);
         let key = Key::new(self.upstream, address, self.dialler, self.wants_http2());
-        let mut connection = match reuse.then(|| pool::take(&key)).flatten() {
+        let mut connection = match reuse
+            .then(|| self.spare(&key).or_else(|| pool::take(&key)))
+            .flatten()
+        {
             Some(connection) => connection,
             None => match until(deadline, Box::pin(self.open(key, std::mem::take(reuse)))).await {
                 Some(Ok(Some(connection))) => connection,
@@ -39,11 +42,10 @@ impl Call<'_> {
             },
         };
         drop(pending);
-        if let (Connection::Http1(own), Some(limits)) = (&mut connection, self.pool) {
-            own.requests_left = own
-                .requests_left
-                .or(limits.max_requests_per_connection)
-                .map(|left| left.saturating_sub(1));
+        if let Connection::Http1(own) = &mut connection {
+            own.origin = self.origin.cloned();
+            let most = self.pool.and_then(|limits| limits.max_requests_per_connection);
+            own.requests_left = own.requests_left.or(most).map(|left| left.saturating_sub(1));
         }
         let limits =
             Limits { idle: self.timeouts.idle, deadline, defers_error: true, ..Limits::default() };
@@ -57,13 +59,24 @@ impl Call<'_> {
         if upgraded && !self.head.headers.contains_key(UPGRADE) {
             return Err(Failure::malformed("it switches protocols unasked"));
         }
-        if !upgraded {
+        if !upgraded && self.origin.is_none() {
             headers::remove_hop_by_hop(response.headers_mut()).map_err(Failure::malformed)?;
         }
         Ok(response)
     }
 
+    /// Takes the connection that a hop opened before the request came, if it fits.
+    fn spare(&self, key: &Key) -> Option<Connection> {
+        let Opened { io, link, .. } = self.origin?.spare.lock().take()?;
+        let fits = key.address == Address::Ip(link.to) && !key.http2 && self.upstream.tls.is_none();
+        (fits && link.is_current(self.dialler))
+            .then(|| Connection::Http1(http1::Connection::new(key.clone(), link, io)))
+    }
+
     pub(super) fn wants_http2(&self) -> bool {
+        if self.origin.is_some() {
+            return self.head.version == http::Version::HTTP_2;
+        }
         (self.upstream.http2 || message::is_grpc(&self.head.headers))
             && !self.head.headers.contains_key(UPGRADE)
     }
@@ -71,17 +84,18 @@ impl Call<'_> {
     /// Opens a connection. Returns `None` if an HTTP/2 backend accepts it and stays silent.
     async fn open(&self, mut key: Key, may_share: bool) -> io::Result<Option<Connection>> {
         if key.http2 {
+            let is_guess = !self.upstream.http2 && self.origin.is_none();
             match self.open_http2(&key, may_share).await {
                 // Only the client's content type suggested HTTP/2, and the backend disagrees.
-                Err(err) if err.kind() == io::ErrorKind::InvalidData && !self.upstream.http2 => {}
+                Err(err) if err.kind() == io::ErrorKind::InvalidData && is_guess => {}
                 opened => return opened,
             }
             key.http2 = false;
         }
         let limit = self.timeouts.connect;
-        let io =
+        let Opened { io, link, .. } =
             connect(self.upstream, &key.address, self.dialler, Some("http/1.1"), limit).await?;
-        Ok(Some(Connection::Http1(http1::Connection::new(key, io))))
+        Ok(Some(Connection::Http1(http1::Connection::new(key, link, io))))
     }
 
     async fn open_http2(&self, key: &Key, may_share: bool) -> io::Result<Option<Connection>> {

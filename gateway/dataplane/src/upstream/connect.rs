@@ -5,12 +5,43 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::net::TcpStream;
+
 use super::pool::mark_down;
 use super::wire::Wire;
-use crate::socket::{Io, Socket, tune};
-use crate::table::{Address, ClientTls, Dial, Dialler, Upstream};
+use crate::socket::{Io, Reset, Socket, tune};
+use crate::table::{Address, ClientTls, Dial, Dialler, MESH_HTTP, MESH_TCP, Upstream};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A new stream.
+pub(crate) struct Opened {
+    pub(crate) io: Box<dyn Io>,
+    /// Works on a stream without HTTP.
+    pub(crate) reset: Reset,
+    pub(super) link: Link,
+}
+
+/// The decisions of a dialler about one connection.
+#[derive(Clone, Copy)]
+pub(super) struct Link {
+    pub(super) to: SocketAddr,
+    /// The fingerprint of the mesh's TLS settings.
+    pub(super) identity: Option<u64>,
+}
+
+impl Link {
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub(super) fn unconnected() -> Self {
+        Self { to: ([0; 4], 0).into(), identity: None }
+    }
+
+    /// Tests whether they still hold: the other end may have joined or left the mesh.
+    pub(super) fn is_current(self, dialler: &Dialler) -> bool {
+        let wanted = dialler.identity(self.to).map(|tls| tls.map(|tls| tls.fingerprint));
+        wanted.ok() == Some(self.identity) && dialler.redirect(self.to) == self.to
+    }
+}
 
 /// Opens a stream. An endpoint that cannot be reached is marked as down.
 pub(crate) async fn connect(
@@ -19,21 +50,24 @@ pub(crate) async fn connect(
     dialler: &Dialler,
     alpn: Option<&str>,
     limit: Option<Duration>,
-) -> io::Result<Box<dyn Io>> {
+) -> io::Result<Opened> {
     let opening = async {
         let addresses = super::resolve::resolve(address, upstream.endpoints.fence()).await?;
-        let socket = dial(dialler, &addresses).await?;
+        let ((stream, to), reset) = (dial(dialler, &addresses).await?, Reset::default());
         let mut io: Box<dyn Io> = match alpn {
-            Some(protocol) => Box::new(Wire::new(socket, protocol == "h2")?),
-            None => Box::new(socket),
+            Some(protocol) => Box::new(Wire::new(Socket::new(stream), protocol == "h2")?),
+            None => Box::new(Socket::resettable(stream, &reset)?),
         };
-        if let Some(identity) = dialler.identity(address) {
-            io = encrypt(io, &identity, address, None).await?;
+        let identity = dialler.identity(to)?;
+        if let Some(identity) = &identity {
+            let content =
+                if alpn.is_some() && upstream.tls.is_none() { MESH_HTTP } else { MESH_TCP };
+            io = encrypt(io, identity, address, Some(content)).await?;
         }
-        match &upstream.tls {
-            Some(tls) => encrypt(io, tls, address, alpn).await,
-            None => Ok(io),
+        if let Some(tls) = &upstream.tls {
+            io = encrypt(io, tls, address, alpn).await?;
         }
+        Ok(Opened { io, reset, link: Link { to, identity: identity.map(|tls| tls.fingerprint) } })
     };
     let opened = tokio::time::timeout(limit.unwrap_or(CONNECT_TIMEOUT), opening).await;
     opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|err: &io::Error| {
@@ -45,14 +79,18 @@ pub(crate) async fn connect(
 }
 
 /// Connects to the first address that accepts.
-async fn dial(dialler: &Dialler, addresses: &[SocketAddr]) -> io::Result<Socket> {
+async fn dial(dialler: &Dialler, addresses: &[SocketAddr]) -> io::Result<(TcpStream, SocketAddr)> {
     let mut error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for &address in addresses {
-        let connected = async { dialler.socket(address)?.connect(address).await }.await;
-        match connected {
+        let address = dialler.redirect(address);
+        let connecting = async {
+            dialler.ready(address).await?;
+            dialler.socket(address)?.connect(address).await
+        };
+        match connecting.await {
             Ok(stream) => {
                 tune(&socket2::SockRef::from(&stream))?;
-                return Ok(Socket(stream));
+                return Ok((stream, address));
             }
             Err(err) => error = err,
         }

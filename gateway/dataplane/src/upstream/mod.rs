@@ -9,6 +9,7 @@ pub(crate) mod balance;
 mod connect;
 pub(crate) mod http1;
 mod http2;
+mod origin;
 pub(crate) mod pool;
 pub(crate) mod resolve;
 pub(crate) mod retry;
@@ -16,17 +17,20 @@ pub(crate) mod stream;
 mod wire;
 
 use std::io;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use balance::{Choice, Chosen};
 use bytes::Bytes;
-pub(crate) use connect::connect;
+use connect::Link;
+pub(crate) use connect::{Opened, connect};
 use h2::Reason;
-use http::header::{HOST, TRAILER, UPGRADE};
+use http::header::{EXPECT, HOST, TRAILER, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
+pub(crate) use origin::Origin;
 use retry::{Attempts, Outcome, Rules};
 use tokio::time::{Instant, timeout_at};
 
@@ -53,6 +57,8 @@ pub(crate) struct Call<'a> {
     pub(crate) buffering: Buffering,
     pub(crate) upload: Option<&'a Progress>,
     pub(crate) interim: Option<&'a Interim>,
+    /// Present in a hop, which keeps the HTTP version and the hop-by-hop headers.
+    pub(crate) origin: Option<&'a Arc<Origin>>,
     /// The client speaks HTTP/2, and gets the backend's response without conversion.
     pub(crate) passes_resets: bool,
 }
@@ -117,6 +123,7 @@ impl<'a> Call<'a> {
             buffering: Buffering::Off,
             upload: None,
             interim: None,
+            origin: None,
             passes_resets: false,
         }
     }
@@ -162,8 +169,13 @@ impl<'a> Call<'a> {
             let unsent = result.as_mut().err().and_then(Failure::take_body);
             let copy = copy.or_else(|| recording.as_ref()?.get().cloned());
             let again = unsent.or_else(|| copy.map(Body::Full)).and_then(|body| {
-                let (rules, is_idempotent) = (&self.rules, self.head.method.is_idempotent());
-                Some((body, attempts.plan(rules, outcome, is_idempotent, || started.elapsed())?))
+                // A hop repeats unasked only what its own pooling may have broken.
+                let is_idempotent =
+                    self.head.method.is_idempotent() && (reused || self.origin.is_none());
+                Some((
+                    body,
+                    attempts.plan(&self.rules, outcome, is_idempotent, || started.elapsed())?,
+                ))
             });
             let Some((again, pause)) = again else {
                 chosen.hold(ticket);
@@ -237,6 +249,8 @@ impl<'a> Call<'a> {
             && self.rules.repeat_bodies(self.head.method.is_idempotent());
         match self.buffering {
             Buffering::Off if self.rules.retry.is_none() => None,
+            // The client waits for the word of the backend.
+            _ if self.origin.is_some() && self.head.headers.contains_key(EXPECT) => None,
             _ if is_replayed => Some(true),
             _ if self.wants_http2() || self.head.headers.contains_key(TRAILER) => None,
             Buffering::Off => None,
@@ -262,6 +276,11 @@ impl<'a> Call<'a> {
             }
             Err(Failure::Refused(_)) => return Ok(Outcome::Refused),
             Err(Failure::Reset(_)) => Outcome::Broken { reused: false },
+            Err(Failure::Broken(cause))
+                if self.origin.is_some_and(|it| it.has_ended.load(Relaxed)) =>
+            {
+                return Err(Refusal::new(message::CLIENT_CLOSED, cause));
+            }
             Err(Failure::Broken(_)) => Outcome::Broken { reused },
             Err(Failure::Malformed(_)) => Outcome::Malformed,
             Err(Failure::Invalid(cause)) => return Err(Refusal::bad_request(cause)),
@@ -280,7 +299,13 @@ impl<'a> Call<'a> {
 
     /// Passes a reset on to an HTTP/2 client. All other failures become refusals.
     fn give_up(&self, failure: Failure) -> Result<Response<Body>, Refusal> {
+        let is_unsent = matches!(&failure, Failure::Unreachable(_, err) if err.kind() != io::ErrorKind::InvalidData);
+        let unserved =
+            self.origin.filter(|_| is_unsent).inspect(|it| it.is_unsent.store(true, Relaxed));
         let reason = match failure {
+            _ if self.passes_resets && unserved.is_some_and(|it| it.is_trunk.load(Relaxed)) => {
+                Reason::REFUSED_STREAM
+            }
             Failure::Reset(reason) if self.passes_resets => reason,
             Failure::Refused(_) if self.passes_resets => Reason::REFUSED_STREAM,
             // nginx's conditions come with nginx's status.
@@ -293,7 +318,7 @@ impl<'a> Call<'a> {
         };
         // These codes tell a browser less than a 502 does.
         let is_vague = [Reason::NO_ERROR, Reason::INTERNAL_ERROR].contains(&reason);
-        if is_vague && !message::is_grpc(&self.head.headers) {
+        if is_vague && self.origin.is_none() && !message::is_grpc(&self.head.headers) {
             return Err(failure.into());
         }
         // The body fails at once, so its reset takes the place of the head in the send queue.

@@ -12,12 +12,15 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{http1, http2, until};
-use crate::table::{Address, Dial, Dialler, Upstream};
+use super::{Link, http1, http2, until};
+use crate::table::{Address, Dialler, Upstream};
 
 /// An endpoint that cannot be reached is avoided this long.
 const DOWN_PERIOD: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A hop soon lets go of an application: it may serve one connection at a time, or close idle
+/// ones just as a request arrives.
+const HOP_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A sweep tests all connections, so a pause follows it.
 const SWEEP_PAUSE: Duration = Duration::from_millis(200);
 /// A request waits this long for an HTTP/2 connection that another one is opening.
@@ -30,7 +33,6 @@ pub(super) struct Key {
     pub(super) address: Address,
     pub(super) http2: bool,
     dialler: Dialler,
-    identity_fingerprint: Option<u64>,
     tls_fingerprint: Option<u64>,
     fence_id: Option<u128>,
 }
@@ -75,11 +77,13 @@ pub(crate) fn mark_down(dialler: &Dialler, address: &Address) {
 pub(super) fn take(key: &Key) -> Option<Connection> {
     POOL.with_borrow_mut(|pool| {
         let (list, cx) = (pool.connections.get_mut(key)?, &mut Context::from_waker(Waker::noop()));
+        let mut is_usable =
+            |it: &mut Connection| it.is_open(cx) && it.link().is_current(&key.dialler);
         if !key.http2 {
             return std::iter::from_fn(|| list.pop())
-                .find_map(|mut last| last.connection.is_open(cx).then_some(last.connection));
+                .find_map(|mut last| is_usable(&mut last.connection).then_some(last.connection));
         }
-        list.retain_mut(|pooled| pooled.connection.is_open(cx));
+        list.retain_mut(|pooled| is_usable(&mut pooled.connection));
         list.iter_mut().find_map(|pooled| match &pooled.connection {
             Connection::Http2(shared) if shared.has_room() => {
                 pooled.last_use = Instant::now();
@@ -119,6 +123,11 @@ pub(super) fn put(connection: Box<http1::Connection>) {
 /// Offers a new HTTP/2 connection to other requests.
 pub(super) fn share(key: &Key, connection: &http2::Connection) {
     add(key.clone(), Connection::Http2(connection.clone()));
+}
+
+/// Closes the idle connections of a dialler that is out of use.
+pub(crate) fn forget(dialler: &Dialler) {
+    POOL.with_borrow_mut(|pool| pool.connections.retain(|key, _| key.dialler != *dialler));
 }
 
 /// Sweeps this thread's pool when it changes, a connection closes, or something expires.
@@ -166,14 +175,27 @@ impl Key {
             address: address.clone(),
             http2,
             dialler: dialler.clone(),
-            identity_fingerprint: dialler.identity(address).map(|tls| tls.fingerprint),
             fence_id: upstream.endpoints.fence().map(|fence| fence.id()),
             tls_fingerprint: upstream.tls.as_ref().map(|tls| tls.fingerprint),
         }
     }
 }
 
+impl Pooled {
+    fn expiry(&self) -> Instant {
+        let is_brief = matches!(&self.connection, Connection::Http1(own) if own.origin.is_some() && own.link.identity.is_none());
+        after(self.last_use, if is_brief { HOP_IDLE_TIMEOUT } else { IDLE_TIMEOUT })
+    }
+}
+
 impl Connection {
+    fn link(&self) -> Link {
+        match self {
+            Self::Http1(connection) => connection.link,
+            Self::Http2(connection) => connection.link,
+        }
+    }
+
     /// The end of an idle HTTP/1 connection wakes the task of `cx`. HTTP/2 has a task for that.
     fn is_open(&mut self, cx: &mut Context<'_>) -> bool {
         match self {
@@ -197,7 +219,7 @@ impl Pool {
     /// the pool is out of use.
     fn sweep(&mut self, now: Instant) -> Option<Instant> {
         self.connections.retain(|_, list| {
-            for idle in list.extract_if(.., |pooled| after(pooled.last_use, IDLE_TIMEOUT) <= now) {
+            for idle in list.extract_if(.., |pooled| pooled.expiry() <= now) {
                 if let Connection::Http1(mut connection) = idle.connection {
                     connection.close();
                 }
@@ -206,8 +228,8 @@ impl Pool {
         });
         self.opening.retain(|_, opened| !opened.is_cancelled());
         self.down_since.retain(|_, since| now < after(*since, DOWN_PERIOD));
-        let uses = self.connections.values().flatten().map(|pooled| pooled.last_use);
-        let expiries = uses.chain(self.last_change).map(|time| after(time, IDLE_TIMEOUT));
+        let expiries = self.connections.values().flatten().map(Pooled::expiry);
+        let expiries = expiries.chain(self.last_change.map(|time| after(time, IDLE_TIMEOUT)));
         expiries.filter(|expiry| now < *expiry).min()
     }
 }

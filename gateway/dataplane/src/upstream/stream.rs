@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::Opened;
 use super::balance::{Algorithm, Choice, Chosen};
-use crate::socket::Io;
 use crate::table::{Dialler, Policy, Template, Upstream};
 
 /// The number of endpoints that one connection tries.
@@ -20,7 +20,7 @@ pub(crate) async fn connect(
     client: IpAddr,
     dialler: &Dialler,
     endpoint: &mut Option<Chosen>,
-) -> io::Result<Box<dyn Io>> {
+) -> io::Result<Opened> {
     let Upstream { name, endpoints, .. } = upstream;
     let all = || policies.iter().flat_map(|policy| &policy.traffic);
     let own = all().flat_map(|it| &it.of_upstream).filter(|(of, _)| of == name);

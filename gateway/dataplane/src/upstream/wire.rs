@@ -95,7 +95,7 @@ mod tests {
     async fn an_upload_lifts_the_time_out_and_a_failed_one_keeps_the_answer() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let mut wire = Wire::new(Socket(stream), true).unwrap();
+        let mut wire = Wire::new(Socket::new(stream), true).unwrap();
         let mut backend = listener.accept().await.unwrap().0;
         backend.write_all(b"xxx").await.unwrap();
         drop(backend);

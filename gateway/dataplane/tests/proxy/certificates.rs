@@ -3,7 +3,6 @@
 //! A second gateway in front is the TLS client.
 
 use rcgen::{CertificateParams, CertifiedIssuer, DistinguishedName, DnType, KeyPair};
-use skiff_gateway::server::{Passthrough, Peer, Profile};
 use skiff_gateway::table::snippet::{Compiler, Context};
 use skiff_gateway::table::traffic::ClientCertificate;
 
@@ -92,50 +91,6 @@ async fn renewed_certificates_serve_the_next_handshake() {
     assert_eq!(through(&front, inner.address, tls.clone()).await, "400");
     client.renew(issue("ann", &[&root]));
     assert_eq!(through(&front, inner.address, tls).await, "200 SUCCESS CN=ann,O=Shop");
-}
-
-#[tokio::test]
-async fn two_transparent_hops_carry_any_protocol_within_tls() {
-    /// With the next hops for other protocols and for HTTP.
-    struct Hop([SocketAddr; 2], Dialler);
-    struct Member(Arc<ClientTls>);
-    impl Dial for Member {
-        fn socket(&self, to: SocketAddr) -> std::io::Result<tokio::net::TcpSocket> {
-            Dialler::PROCESS.socket(to)
-        }
-
-        fn identity(&self, _: &Address) -> Option<Arc<ClientTls>> {
-            Some(self.0.clone())
-        }
-    }
-    impl Passthrough for Hop {
-        fn route(&self, _: &Peer, is_http: bool) -> Option<Arc<StreamRoute>> {
-            Some(stream_route(self.0[usize::from(is_http)]))
-        }
-
-        fn dialler(&self, _: &Peer) -> Dialler {
-            self.1.clone()
-        }
-
-        fn detection_timeout(&self, _: &Peer) -> Duration {
-            600 * BRIEF
-        }
-    }
-    let proxy = Proxy::start(options()).unwrap();
-    let serve = |protocol: Protocol, hop: Hop| {
-        let socket = std::net::TcpListener::bind(ANY_PORT).unwrap();
-        let (address, port) = (socket.local_addr().unwrap(), Port { number: 80, protocol });
-        (address, proxy.serve(socket, port.into(), Profile::Transparent(Arc::new(hop))).unwrap())
-    };
-    let (root, servers) = (authority("root", None), [scripted("+PONG", true).await, echo().await]);
-    let secured = https(Identity::new(issue("shop", &[&root])), route("/other", &[]));
-    let (inbound, _inbound) = serve(secured, Hop(servers, Dialler::default()));
-    let tls = ClientTls::new("shop.test", Trust::Pem(root.pem().into()), vec![], None).unwrap();
-    let (outbound, _outbound) = serve(http([]), Hop([inbound; 2], Dialler::new(Member(tls))));
-    assert_eq!(ask(outbound, "GET //a").await.header("got"), "GET //a");
-    let mut client = connect(outbound).await;
-    client.write_all(b"PING\r\n\r\n").await.unwrap();
-    assert_eq!(read_until(&mut client, "+PONG").await, "+PONG");
 }
 
 /// Python's `cryptography` made the key and its certificate.

@@ -1,7 +1,7 @@
-//! The client's side: targets, trusted proxies, interim responses, tunnels and profiles.
+//! The client's side: targets, trusted proxies, interim responses and tunnels.
 
 use bytes::Bytes;
-use skiff_gateway::server::{Edge, Passthrough, Peer, Profile};
+use skiff_gateway::server::Edge;
 
 use crate::harness::*;
 
@@ -212,63 +212,6 @@ async fn a_tunnel_counts_bytes_and_ends_when_its_table_refuses_it() {
         assert!(metrics.contains(&format!("direction=\"received\"}} {bytes}\n")), "{metrics}");
         gateway.swap(refusing);
         assert!(soon(client.read_u8()).await.is_err());
-    }
-}
-
-#[tokio::test]
-async fn a_transparent_socket_changes_nothing_and_passes_other_protocols() {
-    struct Onward {
-        dialled: SocketAddr,
-        servers: [SocketAddr; 2],
-        patience: Duration,
-    }
-    struct Pod;
-    impl Dial for Pod {
-        fn socket(&self, _: SocketAddr) -> std::io::Result<tokio::net::TcpSocket> {
-            let socket = tokio::net::TcpSocket::new_v4()?;
-            socket.bind("127.0.0.2:0".parse().unwrap()).map(|()| socket)
-        }
-    }
-    impl Passthrough for Onward {
-        fn route(&self, peer: &Peer, is_http: bool) -> Option<Arc<StreamRoute>> {
-            let server = self.servers[usize::from(is_http)];
-            (peer.destination == Some(self.dialled)).then(|| stream_route(server))
-        }
-
-        fn dialler(&self, _: &Peer) -> Dialler {
-            Dialler::new(Pod)
-        }
-
-        fn detection_timeout(&self, _: &Peer) -> Duration {
-            self.patience
-        }
-    }
-    let greeter = server(async |mut stream| {
-        stream.write_all(format!("{} ", stream.peer_addr()?.ip()).as_bytes()).await?;
-        let (mut from, mut to) = stream.split();
-        tokio::io::copy(&mut from, &mut to).await
-    });
-    let (proxy, servers) = (Proxy::start(options()).unwrap(), [greeter.await, echo().await]);
-    let port = |protocol| Arc::new(Port { number: 80, protocol });
-    let [(patient, serving), (hasty, _serving)] = [600 * BRIEF, BRIEF].map(|patience| {
-        let socket = std::net::TcpListener::bind(ANY_PORT).unwrap();
-        let dialled = socket.local_addr().unwrap();
-        let profile = Profile::Transparent(Arc::new(Onward { dialled, servers, patience }));
-        (dialled, proxy.serve(socket, port(Protocol::Http(Vec::new())), profile).unwrap())
-    });
-    let answer = ask(patient, "GET /../%\nx-forwarded-for: a\nexpect: b").await;
-    let names = ["got", "got-x-forwarded-for", "got-expect", "got-x-real-ip", "x-request-id"];
-    assert_eq!(names.map(|name| answer.header(name)), ["GET /../%", "a", "b", "", ""]);
-    assert!(answer.header("peer").starts_with("127.0.0.2:"));
-    assert_eq!(ask(patient, "GET http://a/").await.header("got"), "GET http://a/");
-    for (address, first) in [(patient, "GET key\r\n"), (patient, "\x16\x03"), (hasty, "")] {
-        let mut client = connect(address).await;
-        client.write_all(first.as_bytes()).await.unwrap();
-        read_until(&mut client, &format!("127.0.0.2 {first}")).await;
-    }
-    serving.update(port(http([with_policy(route("/admin", &[]), "deny: [127.0.0.1]", &[])])));
-    for (path, status) in [("/a", 200), ("/admin", 403), ("/admin%2Fa", 400)] {
-        assert_eq!(ask(patient, &format!("GET {path}")).await.status, status, "{path}");
     }
 }
 

@@ -17,8 +17,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::admission::Ticket;
+use super::hop::Passage;
 use super::linger::Lingering;
-use super::{Passthrough, PortRx, Profile, Role, http1, http2};
+use super::{Changes, Config, Role, http1, http2};
 use crate::message::Refusal;
 use crate::server::{Peer, Shared};
 use crate::socket::Io;
@@ -39,12 +40,14 @@ pub(crate) struct Connection {
     pub(crate) proxied_port: Option<u16>,
     /// The client may still be sending: a body, or a first head that is too large.
     pub(crate) uploading: AtomicBool,
-    stop: CancellationToken,
+    pub(super) stop: CancellationToken,
     /// Mirrors `stop`, so that a response can test it without taking its lock.
     is_closing: AtomicBool,
     /// Tells the server of either HTTP version to take no further request.
     shutdown: AtomicBool,
-    role: Role,
+    pub(super) role: Role,
+    /// Set in a hop, once the destination is known.
+    pub(super) passage: Option<Arc<Passage>>,
     ticket: Ticket,
     requests: AtomicU32,
     busy: AtomicU32,
@@ -86,6 +89,7 @@ impl Connection {
             stop,
             is_closing,
             role,
+            passage: None,
             ticket,
             uploading: true.into(),
             requests: 0.into(),
@@ -109,24 +113,20 @@ impl Connection {
     }
 
     /// Returns `None` at the edge.
-    pub(crate) fn passthrough(&self) -> Option<&dyn Passthrough> {
-        match &self.role {
-            Role::Traffic(_, Profile::Transparent(passthrough)) => Some(&**passthrough),
-            _ => None,
-        }
+    pub(crate) fn passage(&self) -> Option<&Passage> {
+        self.passage.as_deref()
     }
 
     pub(crate) fn observer(&self) -> Option<&dyn Observer> {
-        self.passthrough()?.observer()
+        self.passage()?.hop.observer()
     }
 
     pub(crate) fn dialler(&self) -> Dialler {
-        self.passthrough().map(|it| it.dialler(&self.peer)).unwrap_or_default()
+        self.passage().map_or_else(|| self.shared.dialler.read().clone(), |it| it.dialler.clone())
     }
 
-    /// Returns a receiver that has yet to see every change since the socket was opened.
-    pub(crate) fn port_rx(&self) -> Option<PortRx> {
-        if let Role::Traffic(port_rx, _) = &self.role { Some(port_rx.clone()) } else { None }
+    pub(crate) fn changes(&self) -> Option<Changes> {
+        self.role.changes()
     }
 
     pub(super) fn take_shutdown(&self) -> bool {
@@ -144,11 +144,16 @@ impl Connection {
     }
 
     /// Returns the newest configuration, or `None` on the admin port.
-    pub(crate) fn port(&self) -> Option<Arc<Port>> {
-        match &self.role {
-            Role::Traffic(port_rx, _) => Some(port_rx.borrow().clone()),
-            Role::Admin => None,
+    pub(crate) fn config(&self) -> Option<Config> {
+        match self.passage() {
+            Some(passage) => Some(Config::Destination(passage.destination(&self.peer))),
+            None => self.port().map(Config::Port),
         }
+    }
+
+    /// As [`Self::config`], at the edge.
+    pub(super) fn port(&self) -> Option<Arc<Port>> {
+        if let Role::Traffic(port_rx) = &self.role { Some(port_rx.borrow().clone()) } else { None }
     }
 
     /// Serves a stream from which `early` was already read.
@@ -197,6 +202,9 @@ impl Connection {
 
     /// Returns when the client has completed no request head and read nothing for too long.
     async fn stalled(&self) {
+        if self.passage.is_some() {
+            return std::future::pending().await;
+        }
         sleep(self.shared.options.first_request_timeout).await;
         while let Some(left) = self.time_left() {
             sleep(left).await;

@@ -104,7 +104,7 @@ impl AsyncWrite for Wire {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_unsent(cx))?;
         if !self.interim.is_empty() {
-            self.unsent = self.interim.take().iter().flat_map(encode).collect();
+            self.unsent = self.interim.take().iter().flat_map(encode_interim).collect();
             cx.waker().wake_by_ref();
             ready!(self.poll_unsent(cx))?;
         }
@@ -137,7 +137,7 @@ impl AsyncWrite for Wire {
     }
 }
 
-fn encode(response: &Response<()>) -> Vec<u8> {
+pub(super) fn encode_interim(response: &Response<()>) -> Vec<u8> {
     let mut head = format!("HTTP/1.1 {}\r\n", response.status()).into_bytes();
     for (name, value) in response.headers() {
         head.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());

@@ -28,6 +28,8 @@ use crate::socket::Io;
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 const MAX_STREAMS: u32 = 128;
+/// gRPC servers set no limit, and their clients would wait at one.
+const MAX_HOP_STREAMS: u32 = 4000;
 /// The connection's window holds those of all streams, so that no unread upload stops another.
 /// Each stream counts as a connection, which bounds the memory.
 const STREAM_WINDOW_BYTES: u32 = 512 << 10;
@@ -40,13 +42,14 @@ pub(super) async fn detect(io: &mut Box<dyn Io>, read: &mut Vec<u8>) -> io::Resu
 }
 
 pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) -> Result<(), h2::Error> {
+    let streams = if connection.passage().is_some() { MAX_HOP_STREAMS } else { MAX_STREAMS };
     let mut server = h2::server::Builder::new()
-        .max_concurrent_streams(MAX_STREAMS)
+        .max_concurrent_streams(streams)
         // A client that cancels all its streams at once keeps its connection.
-        .max_pending_accept_reset_streams(MAX_STREAMS as usize)
-        .max_concurrent_reset_streams(4 * MAX_STREAMS as usize)
+        .max_pending_accept_reset_streams(streams as usize)
+        .max_concurrent_reset_streams(4 * streams as usize)
         .initial_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(streams * STREAM_WINDOW_BYTES)
         // The memory for tiny frames would grow with the connection's window.
         .data_frame_budget(8 << 20)
         .max_frame_size(128 << 10)
@@ -77,6 +80,7 @@ async fn answer(
     let mut expects = !body.is_end_stream()
         && message::text(&head.headers, EXPECT)
             .is_some_and(|it| it.eq_ignore_ascii_case("100-continue"));
+    let is_edge = busy.connection.passage().is_none();
     let mut serving = pin!(exchange::serve(busy, head, body, Some(interim.clone())));
     let response = poll_fn(|cx| {
         // The exchange goes first, so that an upload passes the client's reset code on.
@@ -97,7 +101,9 @@ async fn answer(
     let (mut head, reply) = response.await?.into_parts();
     headers::remove_where(&mut head.headers, headers::is_hop_by_hop);
     let now = || message::value(httpdate::fmt_http_date(SystemTime::now()));
-    head.headers.entry(DATE).or_insert_with(now);
+    if is_edge {
+        head.headers.entry(DATE).or_insert_with(now);
+    }
     if reply.is_end_stream() {
         return client.send_response(Response::from_parts(head, ()), true).map(drop);
     }

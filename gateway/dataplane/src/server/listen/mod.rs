@@ -5,12 +5,13 @@ mod connection;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
 mod handover;
+mod hop;
 mod http1;
 mod http2;
 mod linger;
-mod profile;
 mod proxy_protocol;
 mod request_lines;
+mod role;
 mod stream;
 mod udp;
 
@@ -23,7 +24,10 @@ use std::time::Duration;
 
 pub(super) use admission::Admission;
 pub(super) use connection::{Busy, Connection};
-pub use profile::{Passthrough, Profile};
+pub(super) use hop::Entrance;
+pub use hop::{Hop, Side};
+use role::Role;
+pub(super) use role::{Changes, Config};
 use skiff_panics::{Work, guard};
 use socket2::{Domain, Type};
 use tokio::io::Interest;
@@ -52,7 +56,6 @@ pub(super) struct Sockets {
 
 /// A socket in service. Dropping it stops listening and closes its connections gracefully.
 pub struct Serving {
-    port_tx: watch::Sender<Arc<Port>>,
     _stop: DropGuard,
 }
 
@@ -66,23 +69,10 @@ struct Key {
 
 struct Open {
     address: SocketAddr,
-    serving: Serving,
+    port_tx: watch::Sender<Arc<Port>>,
+    _stop: DropGuard,
     /// Disconnects when the socket is closed.
     closed_rx: mpsc::Receiver<()>,
-}
-
-/// The purpose of a socket.
-#[derive(Clone)]
-pub(super) enum Role {
-    Traffic(PortRx, Profile),
-    Admin,
-}
-
-impl Serving {
-    /// Replaces the configuration, also for open connections and tunnels.
-    pub fn update(&self, port: Arc<Port>) {
-        self.port_tx.send_replace(port);
-    }
 }
 
 impl Drop for Sockets {
@@ -115,7 +105,7 @@ impl Sockets {
                     Ok(entry.insert(open(shared, socket)?).address)
                 }
                 Entry::Occupied(entry) => {
-                    entry.get().serving.update(socket.port.clone());
+                    entry.get().port_tx.send_replace(socket.port.clone());
                     Ok(entry.get().address)
                 }
             }
@@ -127,16 +117,14 @@ impl Sockets {
         &self,
         shared: &Arc<Shared>,
         socket: socket2::Socket,
-        port: Arc<Port>,
-        profile: Profile,
+        entrance: Entrance,
     ) -> io::Result<Serving> {
         let _runtime = shared.workers[0].enter();
         socket.set_nonblocking(true)?;
         crate::socket::tune(&socket)?;
-        let ((port_tx, port_rx), stop) = (watch::channel(port), self.stop.child_token());
-        let role = Role::Traffic(port_rx, profile);
+        let (role, stop) = (Role::Hop(entrance), self.stop.child_token());
         shared.tasks.spawn(accept(shared.clone(), register(socket)?, role, stop.clone()));
-        Ok(Serving { port_tx, _stop: stop.drop_guard() })
+        Ok(Serving { _stop: stop.drop_guard() })
     }
 }
 
@@ -176,15 +164,14 @@ fn open(shared: &Arc<Shared>, socket: &Socket) -> io::Result<Open> {
         let listener = register(socket)?;
         (
             listener.get_ref().local_addr()?,
-            accept(shared.clone(), listener, Role::Traffic(port_rx, Profile::Edge), stop.clone())
-                .boxed(),
+            accept(shared.clone(), listener, Role::Traffic(port_rx), stop.clone()).boxed(),
         )
     };
     shared.tasks.spawn(async move {
         futures::future::select(serve, offering.boxed()).await;
         drop(closed_tx);
     });
-    Ok(Open { address, serving: Serving { port_tx, _stop: stop.drop_guard() }, closed_rx })
+    Ok(Open { address, port_tx, _stop: stop.drop_guard(), closed_rx })
 }
 
 /// Not Tokio's listener, which would register each connection with the accepting thread.
@@ -222,7 +209,7 @@ fn register(socket: socket2::Socket) -> io::Result<Listener> {
 
 async fn accept(shared: Arc<Shared>, listener: Listener, role: Role, stop: CancellationToken) {
     let (admission, tasks) = match role {
-        Role::Traffic(..) => (shared.admission.clone(), shared.tasks.clone()),
+        Role::Traffic(_) | Role::Hop(_) => (shared.admission.clone(), shared.tasks.clone()),
         Role::Admin => (Admission::new(MAX_ADMIN_CONNECTIONS), Default::default()),
     };
     let mut workers = shared.workers.iter().cycle();

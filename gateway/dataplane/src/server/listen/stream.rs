@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_rustls::server::StartHandshake;
 
 use super::connection::{Connection, Handshake};
-use super::{profile, proxy_protocol};
+use super::{Role, hop, proxy_protocol};
 use crate::message::MAX_HEAD_BYTES;
 use crate::server::tunnel::{self, End};
 use crate::socket::{Io, Socket};
@@ -32,13 +32,12 @@ pub(super) async fn serve(
     stream: std::net::TcpStream,
 ) -> io::Result<()> {
     stream.set_nonblocking(true)?;
-    let limit = connection.shared.options.first_request_timeout;
-    let opening = Box::pin(open(&mut connection, Socket(stream.try_into()?)));
-    let Opened { mut io, mut read, mut is_http } = timeout(limit, opening).await??;
-    if is_http && let Some(passthrough) = connection.passthrough() {
-        let limit = passthrough.detection_timeout(&connection.peer);
-        is_http = profile::detect(&mut io, &mut read, limit).await?;
+    if let Role::Hop(entrance) = &connection.role {
+        return Box::pin(hop::serve(entrance.clone(), connection, stream.try_into()?)).await;
     }
+    let limit = connection.shared.options.first_request_timeout;
+    let opening = Box::pin(open(&mut connection, Socket::new(stream.try_into()?)));
+    let Opened { io, read, is_http } = timeout(limit, opening).await??;
     if is_http {
         connection.serve_http(io, read).await;
     } else {
@@ -60,15 +59,13 @@ async fn open(connection: &mut Connection, mut stream: Socket) -> io::Result<Ope
     Ok(Opened { io: Box::new(stream), read: Vec::new(), is_http })
 }
 
-/// Finds the true ends of a connection that was redirected, or that a proxy made.
+/// Finds the true ends of a connection that a proxy made.
 async fn identify(connection: &mut Connection, port: &Port, stream: &mut Socket) -> io::Result<()> {
     let (local, proxy) = (stream.0.local_addr()?, connection.client());
-    let original =
-        connection.passthrough().and_then(|_| profile::original_destination(&stream.0, local));
-    Arc::make_mut(&mut connection.peer).destination = original.or(Some(local));
+    Arc::make_mut(&mut connection.peer).destination = Some(local);
     let has_header = {
         let edge = connection.shared.edge.read();
-        edge.proxy_protocol && edge.trusts(proxy) && connection.passthrough().is_none()
+        edge.proxy_protocol && edge.trusts(proxy)
     };
     if !has_header || matches!(port.protocol, Protocol::Tcp(_)) {
         return Ok(());
@@ -114,7 +111,7 @@ fn stream_route(connection: &Connection) -> Option<Arc<StreamRoute>> {
         Protocol::Tcp(route) | Protocol::Udp(route) => {
             return route.admits(peer.address).then(|| route.clone());
         }
-        Protocol::Http(_) => return connection.passthrough()?.route(peer, false),
+        Protocol::Http(_) => return None,
         Protocol::Tls(_) => port.listener(&peer.server_name)?,
     };
     let passed = connection.tls.as_ref().map(|handshake| &handshake.validation);
@@ -122,7 +119,7 @@ fn stream_route(connection: &Connection) -> Option<Arc<StreamRoute>> {
         && listener.policies.iter().all(|policy| policy.check_client(peer.address).is_ok());
     match &listener.serves {
         _ if !admits => None,
-        Serves::Http(_) => connection.passthrough()?.route(peer, false),
+        Serves::Http(_) => None,
         Serves::Streams(routes) => {
             Some(most_specific(routes, &peer.server_name, |(host, _)| host)?.1.clone())
         }
@@ -130,7 +127,7 @@ fn stream_route(connection: &Connection) -> Option<Arc<StreamRoute>> {
 }
 
 async fn forward(connection: &Connection, client: End) -> Option<()> {
-    let (route, mut port_rx) = (stream_route(connection)?, connection.port_rx()?);
+    let (route, mut changes) = (stream_route(connection)?, connection.changes()?);
     let started = Instant::now();
     let backend = Box::pin(connect(&route, connection.client(), &connection.dialler())).await;
     let status = if backend.is_some() { StatusCode::OK } else { StatusCode::BAD_GATEWAY };
@@ -139,12 +136,12 @@ async fn forward(connection: &Connection, client: End) -> Option<()> {
         tunnel::succeeds((&route.source, &route.backends), (&new.source, &new.backends))
     };
     let revoked = async {
-        while tunnel::next_table(connection, &mut port_rx).await
+        while tunnel::next_table(connection, &mut changes).await
             && stream_route(connection).is_some_and(stands)
         {}
     };
     let ends = [client, (backend?, Vec::new())];
-    if tunnel::relay(connection, &route.source, ends, &mut 0, revoked).await {
+    if tunnel::relay(&connection.shared.tunnels.of(&route.source), ends, &mut 0, revoked).await {
         let client = connection.client();
         tracing::info!(route = %route.source, %client, "closed a connection that its route refuses");
     }
@@ -172,6 +169,7 @@ async fn connect(route: &StreamRoute, client: IpAddr, dialler: &Dialler) -> Opti
     let upstream = balance::by_weight(&route.backends)?.upstream.as_ref().ok()?;
     let opened = upstream::stream::connect(upstream, &[], client, dialler, &mut None).await;
     opened
+        .map(|opened| opened.io)
         .inspect_err(|error| tracing::debug!(route = %route.source, %error, "cannot connect"))
         .ok()
 }

@@ -1,6 +1,6 @@
 //! Compares this client with itself and with hyper's, on arbitrary responses.
 
-use http::{HeaderMap, Request};
+use http::{HeaderMap, Method, Request};
 use tokio_util::io::StreamReader;
 
 use super::*;
@@ -52,8 +52,13 @@ async fn with_own(method: &Method, reply: &[u8], sizes: &[usize]) -> Option<Rece
     let key =
         Key::new(&Upstream::default(), &Address::Name("a".into(), 80), Dialler::PROCESS, false);
     let (head, body) = request(method).into_parts();
-    read(Connection::new(key, Box::new(io)).send(&head, body, Limits::default(), None).await.ok()?)
-        .await
+    read(
+        Connection::new(key, crate::upstream::Link::unconnected(), Box::new(io))
+            .send(&head, body, Limits::default(), None)
+            .await
+            .ok()?,
+    )
+    .await
 }
 
 async fn with_hyper(method: &Method, reply: &[u8]) -> Option<Received> {

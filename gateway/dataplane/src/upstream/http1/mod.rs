@@ -7,12 +7,11 @@
 //! A connection is reused only if both messages ended exactly where their framing said,
 //! and the request ended before the response began.
 //!
-//! Left out: pipelining and `Expect: 100-continue`.
+//! Left out: pipelining, and waiting for `100 Continue`.
 
 mod request;
 mod response;
 
-mod decoder;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
 
@@ -25,20 +24,21 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Bytes, BytesMut};
-use decoder::Decoder;
 use http::request::Parts;
-use http::{Method, Response, StatusCode};
+use http::{Response, StatusCode};
 use http_body::SizeHint;
 use parking_lot::Mutex;
-use request::Upload;
 use skiff_panics::{Work, guard};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::oneshot;
 
 use super::pool::{self, Key};
-use super::{Failure, answered};
+use super::{Failure, Link, Origin, answered};
 use crate::message::Interim;
 use crate::message::body::{Body, BodyError, Limits, Polled};
+use crate::message::http1::{
+    Decoder, Encoder, TRUNK, TRUNK_STAYS, TRUNK_UNSENT, Verbatim, keeps_alive,
+};
 use crate::socket::Io;
 
 /// The size of a read doubles between these limits while the backend fills it.
@@ -47,8 +47,12 @@ const MAX_READ_BYTES: usize = 128 << 10;
 
 pub(super) struct Connection {
     pub(super) key: Key,
+    pub(super) link: Link,
+    /// The client of the last request, in a hop.
+    pub(super) origin: Option<Arc<Origin>>,
+    is_half_closed: bool,
     io: Box<dyn Io>,
-    upload: Upload,
+    upload: Encoder,
     /// Received bytes that are not parsed yet.
     input: BytesMut,
     read_bytes: usize,
@@ -74,10 +78,13 @@ struct Download {
 }
 
 impl Connection {
-    pub(super) fn new(key: Key, io: Box<dyn Io>) -> Box<Self> {
+    pub(super) fn new(key: Key, link: Link, io: Box<dyn Io>) -> Box<Self> {
         let (upload, input, over_tx) = Default::default();
         Box::new(Self {
             key,
+            link,
+            origin: None,
+            is_half_closed: false,
             io,
             upload,
             input,
@@ -96,11 +103,11 @@ impl Connection {
         limits: Limits,
         interim: Option<&'a Interim>,
     ) -> impl Future<Output = Result<Response<Body>, Failure>> + 'a {
-        self.upload.start(head, body);
+        self.upload.start(body, |output, length| request::write_head(output, head, length));
         let mut waiting = Some((self, limits));
         poll_fn(move |cx| {
             let (this, _) = waiting.as_mut().expect("polled after the response");
-            let response = ready!(this.poll_head(cx, &head.method, interim))?;
+            let response = ready!(this.poll_head(cx, head, interim))?;
             let (this, limits) = waiting.take().expect("present above");
             Poll::Ready(this.with_body(response, limits))
         })
@@ -121,16 +128,32 @@ impl Connection {
     fn poll_head(
         &mut self,
         cx: &mut Context<'_>,
-        method: &Method,
+        request: &Parts,
         interim: Option<&Interim>,
     ) -> Poll<Result<Response<Decoder>, Failure>> {
         if let Poll::Ready(Err(err)) = self.upload.poll(cx, &mut *self.io) {
             return Poll::Ready(Err(Failure::Broken(err.to_string())));
         }
+        let form = request.extensions.get::<Verbatim>();
         loop {
-            let parsed = response::parse(&mut self.input, method, interim);
-            if let Some(head) = parsed.map_err(|cause| Failure::malformed(&cause))? {
-                self.keeps_alive = head.keeps_alive;
+            let parsed = response::parse(&mut self.input, &request.method, interim, form.is_some());
+            if let Some(mut head) = parsed.map_err(|cause| Failure::malformed(&cause))? {
+                self.keeps_alive = match self
+                    .link
+                    .identity
+                    .and_then(|_| head.response.headers_mut().remove(TRUNK))
+                {
+                    Some(word) if word == TRUNK_UNSENT => {
+                        return Poll::Ready(Err(Failure::Refused(None)));
+                    }
+                    Some(word) => {
+                        word == TRUNK_STAYS && *head.response.body() != Decoder::UntilClose
+                    }
+                    None => {
+                        head.keeps_alive
+                            && form.is_none_or(|it| keeps_alive(it.version, &request.headers))
+                    }
+                };
                 return Poll::Ready(Ok(head.response));
             }
             let cause = match ready!(self.poll_input(cx)) {
@@ -203,6 +226,12 @@ impl Connection {
     }
 
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if self.upload.is_complete()
+            && self.origin.as_ref().is_some_and(|it| it.has_ended.load(Relaxed))
+        {
+            self.is_half_closed = true;
+            self.origin.take_if(|_| Pin::new(&mut self.io).poll_shutdown(cx).is_ready());
+        }
         self.input.reserve(self.read_bytes);
         let length = ready!(pin!(self.io.read_buf(&mut self.input)).poll(cx))?;
         if length >= self.read_bytes {
@@ -213,7 +242,8 @@ impl Connection {
 
     /// Returns the connection to the pool after a complete response.
     fn release(mut self: Box<Self>) {
-        if !self.keeps_alive || self.requests_left == Some(0) || !self.input.is_empty() {
+        let is_spent = self.is_half_closed || self.requests_left == Some(0);
+        if !self.keeps_alive || is_spent || !self.input.is_empty() {
             return;
         }
         if self.read_bytes > MIN_READ_BYTES {
@@ -264,9 +294,6 @@ impl http_body::Body for Download {
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.decoder {
-            Decoder::Length(length) => SizeHint::with_exact(length),
-            _ => SizeHint::default(),
-        }
+        self.decoder.size_hint()
     }
 }

@@ -1,200 +1,31 @@
-//! Request encoding. The framing follows the body itself, whatever a header declares.
+//! Request heads. The framing follows the body itself, whatever a header declares.
 
-use std::collections::VecDeque;
-use std::io::{self, IoSlice, Write};
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
-
-use bytes::{Buf, Bytes};
-use http::header::*;
+use http::header::{CONNECTION, CONTENT_LENGTH, TE, TRAILER, TRANSFER_ENCODING};
 use http::request::Parts;
-use http_body::{Body as _, Frame};
-use tokio::io::AsyncWrite;
 
 use crate::message;
-use crate::message::body::{Body, BodyError};
-
-/// Frames below this size are copied behind the head. An idle connection keeps no larger buffer.
-const COPY_BYTES: usize = 8 << 10;
-/// Frames that are at hand join in one write, up to this size.
-const BATCH_BYTES: usize = 256 << 10;
-
-type Writer = dyn AsyncWrite + Unpin;
-
-/// The part of a request that is not sent yet.
-#[derive(Default)]
-pub(super) struct Upload {
-    output: Output,
-    body: Option<(Body, Framing)>,
-    state: State,
-}
-
-/// Encoded bytes: large frames as they came, and then a buffer.
-#[derive(Default)]
-struct Output {
-    parts: VecDeque<Bytes>,
-    tail: Vec<u8>,
-}
-
-#[derive(Default, PartialEq)]
-enum State {
-    #[default]
-    Complete,
-    Sending,
-    Abandoned,
-}
-
-enum Framing {
-    /// With the number of remaining bytes.
-    Length(u64),
-    /// With the names of the trailers that may follow.
-    Chunked(Vec<HeaderName>),
-}
-
-impl Upload {
-    pub(super) fn start(&mut self, head: &Parts, body: Body) {
-        let length = body.size_hint().exact();
-        write_head(&mut self.output.tail, head, length);
-        self.state = State::Sending;
-        self.body = match length {
-            Some(0) => None,
-            Some(length) => Some((body, Framing::Length(length))),
-            None => Some((body, Framing::Chunked(declared_trailers(&head.headers)))),
-        };
-    }
-
-    pub(super) fn is_complete(&self) -> bool {
-        self.state == State::Complete
-    }
-
-    pub(super) fn is_abandoned(&self) -> bool {
-        self.state == State::Abandoned
-    }
-
-    /// Sends the request. A failed write is no error: the backend may have answered
-    /// before it closed the connection.
-    pub(super) fn poll(
-        &mut self,
-        cx: &mut Context<'_>,
-        io: &mut Writer,
-    ) -> Poll<Result<(), BodyError>> {
-        while self.state == State::Sending {
-            let filled = self.fill(cx).inspect_err(|_| self.abandon())?;
-            if ready!(self.output.poll_drain(cx, io)).is_err() {
-                self.abandon();
-            } else if self.body.is_none() {
-                self.output.tail.shrink_to(COPY_BYTES);
-                self.state = State::Complete;
-            } else {
-                ready!(filled);
-            }
-        }
-        Poll::Ready(Ok(()))
-    }
-
-    /// Encodes frames until the batch is full or the body ends.
-    fn fill(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, BodyError> {
-        while let Some((body, framing)) = &mut self.body
-            && self.output.has_room()
-        {
-            let Poll::Ready(frame) = Pin::new(body).poll_frame(cx) else {
-                return Ok(Poll::Pending);
-            };
-            if framing.write(&mut self.output, frame.transpose()?)? {
-                self.body = None;
-            }
-        }
-        Ok(Poll::Ready(()))
-    }
-
-    fn abandon(&mut self) {
-        *self = Self { state: State::Abandoned, ..Self::default() };
-    }
-}
-
-impl Output {
-    fn has_room(&self) -> bool {
-        self.tail.len() < COPY_BYTES
-            && self.parts.iter().map(Bytes::len).sum::<usize>() < BATCH_BYTES
-    }
-
-    fn push(&mut self, data: &Bytes) {
-        if data.len() < COPY_BYTES {
-            return self.tail.extend_from_slice(data);
-        }
-        if !self.tail.is_empty() {
-            self.parts.push_back(Bytes::copy_from_slice(&self.tail));
-            self.tail.clear();
-        }
-        self.parts.push_back(data.clone());
-    }
-
-    fn poll_drain(&mut self, cx: &mut Context<'_>, io: &mut Writer) -> Poll<io::Result<()>> {
-        let mut io = Pin::new(io);
-        while !(self.parts.is_empty() && self.tail.is_empty()) {
-            let mut sent = if self.parts.is_empty() {
-                ready!(io.as_mut().poll_write(cx, &self.tail))?
-            } else {
-                let parts = self.parts.iter().map(|part| &part[..]).chain([&self.tail[..]]);
-                let slices = Vec::from_iter(parts.map(IoSlice::new));
-                ready!(io.as_mut().poll_write_vectored(cx, &slices))?
-            };
-            if sent == 0 {
-                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
-            }
-            self.parts.retain_mut(|part| {
-                let length = sent.min(part.len());
-                part.advance(length);
-                sent -= length;
-                !part.is_empty()
-            });
-            self.tail.drain(..sent);
-        }
-        io.poll_flush(cx)
-    }
-}
-
-impl Framing {
-    /// Encodes a frame, or the body's end for `None`. Returns whether the message is complete.
-    fn write(
-        &mut self,
-        output: &mut Output,
-        frame: Option<Frame<Bytes>>,
-    ) -> Result<bool, BodyError> {
-        match (self, frame.as_ref().and_then(Frame::data_ref)) {
-            (Self::Length(left), Some(data)) => {
-                *left = left.checked_sub(data.len() as u64).ok_or(BodyError::Broken)?;
-                output.push(data);
-                Ok(*left == 0)
-            }
-            (Self::Length(_), None) => Err(BodyError::Broken),
-            // An empty chunk would end the body.
-            (Self::Chunked(_), Some(data)) if data.is_empty() => Ok(false),
-            (Self::Chunked(_), Some(data)) => {
-                let _ = write!(output.tail, "{:X}\r\n", data.len());
-                output.push(data);
-                output.tail.extend_from_slice(b"\r\n");
-                Ok(false)
-            }
-            (Self::Chunked(declared), None) => {
-                let output = &mut output.tail;
-                output.extend_from_slice(b"0\r\n");
-                let trailers = frame.as_ref().and_then(Frame::trailers_ref).into_iter().flatten();
-                for (name, value) in trailers.filter(|(name, _)| declared.contains(name)) {
-                    write_field(output, name, value.as_bytes());
-                }
-                output.extend_from_slice(b"\r\n");
-                Ok(true)
-            }
-        }
-    }
-}
+use crate::message::http1::{Framing, MAX_FIELDS, Verbatim, write_field};
 
 /// The types of `http` admit no line break in any part, and no space in the first line.
-fn write_head(output: &mut Vec<u8>, head: &Parts, length: Option<u64>) {
-    let target = message::raw_target::wire_target(head);
-    for part in [head.method.as_str().as_bytes(), b" ", target, b" HTTP/1.1\r\n"] {
+pub(super) fn write_head(output: &mut Vec<u8>, head: &Parts, length: Option<u64>) -> Framing {
+    let (target, form) = (message::raw_target::wire_target(head), head.extensions.get());
+    let protocol = form.filter(|_| length.is_some()).map_or(&b"HTTP/1.1"[..], Verbatim::protocol);
+    for part in [head.method.as_str().as_bytes(), b" ", target, b" ", protocol, b"\r\n"] {
         output.extend_from_slice(part);
+    }
+    let framing = match (length, form) {
+        (Some(0), None) if head.method.is_safe() => Framing::Undeclared,
+        (Some(0), Some(_)) if !head.headers.contains_key(CONTENT_LENGTH) => Framing::Undeclared,
+        (Some(length), _) => Framing::Length(length),
+        (None, Some(_)) => Framing::Chunked(None),
+        (None, None) => {
+            let names = message::items(&head.headers, TRAILER).filter_map(|it| it.parse().ok());
+            Framing::Chunked(Some(names.take(MAX_FIELDS).collect()))
+        }
+    };
+    if let Some(form) = form {
+        form.write(output, &head.headers, Some(&framing));
+        return framing;
     }
     for (name, value) in &head.headers {
         match *name {
@@ -204,44 +35,9 @@ fn write_head(output: &mut Vec<u8>, head: &Parts, length: Option<u64>) {
         }
         write_field(output, name, value.as_bytes());
     }
-    match length {
-        Some(0) if head.method.is_safe() => {}
-        Some(length) => {
-            write_field(output, &CONTENT_LENGTH, itoa::Buffer::new().format(length).as_bytes())
-        }
-        None => write_field(output, &TRANSFER_ENCODING, b"chunked"),
+    if let Some((name, value)) = framing.header(&mut itoa::Buffer::new()) {
+        write_field(output, &name, value);
     }
     output.extend_from_slice(b"\r\n");
-}
-
-/// Writes the name in title case, which some old servers require.
-fn write_field(output: &mut Vec<u8>, name: &HeaderName, value: &[u8]) {
-    let mut previous = b'-';
-    output.extend(name.as_str().bytes().map(|byte| {
-        let starts_word = std::mem::replace(&mut previous, byte) == b'-';
-        if starts_word { byte.to_ascii_uppercase() } else { byte }
-    }));
-    output.extend_from_slice(b": ");
-    output.extend_from_slice(value);
-    output.extend_from_slice(b"\r\n");
-}
-
-/// Lists the names in `Trailer`, except those that RFC 9110 allows only in a head.
-fn declared_trailers(headers: &HeaderMap) -> Vec<HeaderName> {
-    const HEAD_ONLY: [HeaderName; 12] = [
-        AUTHORIZATION,
-        CACHE_CONTROL,
-        CONTENT_ENCODING,
-        CONTENT_LENGTH,
-        CONTENT_RANGE,
-        CONTENT_TYPE,
-        HOST,
-        MAX_FORWARDS,
-        SET_COOKIE,
-        TE,
-        TRAILER,
-        TRANSFER_ENCODING,
-    ];
-    let names = message::items(headers, TRAILER).filter_map(|name| name.parse().ok());
-    names.filter(|name| !HEAD_ONLY.contains(name)).take(super::response::MAX_FIELDS).collect()
+    framing
 }

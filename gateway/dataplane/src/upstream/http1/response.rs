@@ -4,18 +4,16 @@ use std::borrow::Cow;
 use std::mem::MaybeUninit;
 
 use bytes::{Buf, BytesMut};
-use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
+use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
+use http::{Method, Response, StatusCode, Version};
 use httparse::{ParserConfig, Status};
 use hyper::ext::ReasonPhrase;
 
-use super::decoder::Decoder;
-use crate::message;
-use crate::message::Interim;
-
-/// Limits of a head, and of trailers.
-pub(super) const MAX_FIELDS: usize = 100;
-pub(super) const MAX_HEAD_BYTES: usize = 128 << 10;
+use crate::message::http1::{
+    Decoder, MAX_FIELDS, MAX_HEAD_BYTES, MAX_HOP_FIELDS, Verbatim, content_length, header_map,
+    keeps_alive,
+};
+use crate::message::{self, Interim};
 
 pub(super) struct Head {
     /// With the decoder for its body.
@@ -26,17 +24,24 @@ pub(super) struct Head {
 type Cause = Cow<'static, str>;
 
 /// Takes the final response's head from `input`, if that is complete. Queues interim responses.
+/// A hop keeps the head's form, and forgives what clients forgive.
 pub(super) fn parse(
     input: &mut BytesMut,
     method: &Method,
     interim: Option<&Interim>,
+    is_hop: bool,
 ) -> Result<Option<Head>, Cause> {
     while !input.is_empty() {
-        let mut fields = [const { MaybeUninit::uninit() }; MAX_FIELDS];
+        let mut fields = [const { MaybeUninit::uninit() }; MAX_HOP_FIELDS];
+        let fields = &mut fields[..if is_hop { MAX_HOP_FIELDS } else { MAX_FIELDS }];
         let mut parsed = httparse::Response::new(&mut []);
         let allowed = &input[..input.len().min(MAX_HEAD_BYTES)];
         let status = ParserConfig::default()
-            .parse_response_with_uninit_headers(&mut parsed, allowed, &mut fields)
+            .allow_multiple_spaces_in_response_status_delimiters(is_hop)
+            .allow_obsolete_multiline_headers_in_responses(is_hop)
+            .allow_spaces_after_header_name_in_responses(is_hop)
+            .ignore_invalid_headers_in_responses(is_hop)
+            .parse_response_with_uninit_headers(&mut parsed, allowed, fields)
             .map_err(|err| err.to_string())?;
         let length = match status {
             Status::Complete(length) => length,
@@ -44,7 +49,8 @@ pub(super) fn parse(
             Status::Partial => return Err("its head is larger than 128 KiB".into()),
         };
         let is_interim = matches!(parsed.code, Some(100 | 102..200));
-        let head = (!is_interim).then(|| convert(&parsed, method)).transpose()?;
+        let raw = is_hop.then(|| &allowed[..length]);
+        let head = (!is_interim).then(|| convert(&parsed, method, raw)).transpose()?;
         if let Some(interim) = interim.filter(|_| is_interim)
             && let Some(Ok(status)) = parsed.code.map(StatusCode::from_u16)
             && let Some(headers) = header_map(parsed.headers)
@@ -59,32 +65,25 @@ pub(super) fn parse(
     Ok(None)
 }
 
-/// Copies fields, so that none keeps the connection's buffer alive.
-pub(super) fn header_map(fields: &[httparse::Header<'_>]) -> Option<HeaderMap> {
-    // The gateway adds the request's id.
-    let mut headers = HeaderMap::with_capacity(fields.len().saturating_add(1));
-    for field in fields {
-        let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
-        headers.try_append(name, HeaderValue::from_bytes(field.value).ok()?).ok()?;
-    }
-    Some(headers)
-}
-
-fn convert(parsed: &httparse::Response<'_, '_>, method: &Method) -> Result<Head, Cause> {
+fn convert(
+    parsed: &httparse::Response<'_, '_>,
+    method: &Method,
+    raw: Option<&[u8]>,
+) -> Result<Head, Cause> {
     let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok());
     let status = status.ok_or("invalid response status")?;
-    let mut headers = header_map(parsed.headers).ok_or("invalid header")?;
-    let is_http_11 = parsed.version == Some(1);
+    let version = if parsed.version == Some(1) { Version::HTTP_11 } else { Version::HTTP_10 };
+    let (form, headers) = match raw {
+        Some(raw) => Verbatim::read(raw, version, parsed.headers).unzip(),
+        None => (None, header_map(parsed.headers)),
+    };
+    let mut headers = headers.ok_or("invalid header")?;
 
-    let (mut keeps_alive, mut closes) = (is_http_11, false);
-    for option in message::items(&headers, CONNECTION) {
-        keeps_alive |= option.eq_ignore_ascii_case("keep-alive");
-        closes |= option.eq_ignore_ascii_case("close");
-    }
+    let mut closes = !keeps_alive(version, &headers);
     let decoder = if method == Method::HEAD || matches!(status.as_u16(), 101 | 204 | 304) {
         Decoder::Length(0)
     } else if headers.contains_key(TRANSFER_ENCODING) {
-        if !is_http_11 || !message::is_chunked(&headers) {
+        if version == Version::HTTP_10 || !message::is_chunked(&headers) {
             return Err("unsupported Transfer-Encoding".into());
         }
         // The backend itself may have gone by the length.
@@ -103,28 +102,10 @@ fn convert(parsed: &httparse::Response<'_, '_>, method: &Method) -> Result<Head,
     {
         response.extensions_mut().insert(reason);
     }
-    Ok(Head { response, keeps_alive: keeps_alive && !closes })
-}
-
-/// Reads the length. Repetitions of one number become a single header.
-fn content_length(headers: &mut HeaderMap) -> Result<Option<u64>, Cause> {
-    let number = |text: &[u8]| {
-        let append = |number: u64, digit: &u8| {
-            number.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into())
-        };
-        text.trim_ascii().iter().try_fold(0, append).filter(|_| !text.trim_ascii().is_empty())
-    };
-    let (mut length, mut repeats) = (None, false);
-    for value in headers.get_all(CONTENT_LENGTH) {
-        for item in value.as_bytes().split(|&byte| byte == b',') {
-            let item = number(item).filter(|item| length.is_none_or(|first| first == *item));
-            repeats = length.replace(item.ok_or("invalid Content-Length")?).is_some();
-        }
+    if let Some(form) = form {
+        response.extensions_mut().insert(form);
     }
-    if let Some(length) = length.filter(|_| repeats) {
-        headers.insert(CONTENT_LENGTH, length.into());
-    }
-    Ok(length)
+    Ok(Head { response, keeps_alive: !closes })
 }
 
 #[cfg(test)]
@@ -133,7 +114,7 @@ mod tests {
 
     fn framing(method: Method, head: &str) -> Option<(Decoder, bool)> {
         let mut input = BytesMut::from(&*format!("HTTP/{head}\n\nrest").replace('\n', "\r\n"));
-        let head = parse(&mut input, &method, None).ok()?.expect("the head is complete");
+        let head = parse(&mut input, &method, None, false).ok()?.expect("the head is complete");
         assert_eq!(input, "rest");
         Some((head.response.into_body(), head.keeps_alive))
     }

@@ -22,8 +22,8 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::{Link, Opened};
 use crate::message::MAX_HEAD_BYTES;
-use crate::socket::Io;
 
 /// The limit for a backend that allows more.
 const MAX_STREAMS: usize = 256;
@@ -44,6 +44,7 @@ pub(super) struct Connection {
     streams: Arc<()>,
     health: Arc<Health>,
     is_tls: bool,
+    pub(super) link: Link,
 }
 
 #[derive(Default)]
@@ -56,7 +57,10 @@ struct Health {
 
 impl Connection {
     /// Waits for the backend's settings. Fails with `InvalidData` if it sends something else.
-    pub(super) async fn handshake(io: Box<dyn Io>, is_tls: bool) -> io::Result<Self> {
+    pub(super) async fn handshake(
+        Opened { io, link, .. }: Opened,
+        is_tls: bool,
+    ) -> io::Result<Self> {
         let mut builder = h2::client::Builder::new();
         builder
             .initial_max_send_streams(0)
@@ -89,7 +93,7 @@ impl Connection {
             AbortOnDropHandle::new(tokio::spawn(pinging))
         });
         tokio::spawn(guard(Work::Connection, name, connection.map(|_| drop(pinging))));
-        Ok(Self { sender, streams: Arc::default(), health, is_tls })
+        Ok(Self { sender, streams: Arc::default(), health, is_tls, link })
     }
 
     /// Tests that the connection has neither failed nor received a GOAWAY.

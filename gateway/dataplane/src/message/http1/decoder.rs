@@ -1,10 +1,10 @@
-//! Response bodies: turns received bytes into data and trailers.
+//! Bodies: turns received bytes into data and trailers.
 
 use bytes::{Buf, Bytes, BytesMut};
-use http_body::Frame;
+use http_body::{Frame, SizeHint};
 use httparse::Status;
 
-use super::response::{MAX_FIELDS, MAX_HEAD_BYTES, header_map};
+use super::{MAX_FIELDS, MAX_HEAD_BYTES, header_map};
 use crate::message::body::BodyError;
 
 /// Limits the line with a chunk's size and extensions.
@@ -12,7 +12,7 @@ const MAX_LINE_BYTES: usize = 16 << 10;
 
 /// The position in a body. Numbers count the remaining bytes.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Decoder {
+pub(crate) enum Decoder {
     Length(u64),
     UntilClose,
     ChunkSize,
@@ -23,12 +23,19 @@ pub(super) enum Decoder {
 impl Decoder {
     const DONE: Self = Self::Length(0);
 
-    pub(super) fn is_done(self) -> bool {
+    pub(crate) fn is_done(self) -> bool {
         self == Self::DONE
     }
 
+    pub(crate) fn size_hint(self) -> SizeHint {
+        match self {
+            Self::Length(length) => SizeHint::with_exact(length),
+            _ => SizeHint::default(),
+        }
+    }
+
     /// Takes the next frame from `input`. `None` means the end, or a need for more input.
-    pub(super) fn decode(
+    pub(crate) fn decode(
         &mut self,
         input: &mut BytesMut,
     ) -> Result<Option<Frame<Bytes>>, BodyError> {
@@ -64,7 +71,7 @@ impl Decoder {
     }
 
     /// Handles the end of the connection.
-    pub(super) fn close(&mut self) -> Result<(), BodyError> {
+    pub(crate) fn close(&mut self) -> Result<(), BodyError> {
         if *self != Self::UntilClose {
             return Err(BodyError::Broken);
         }

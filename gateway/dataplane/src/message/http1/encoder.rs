@@ -1,0 +1,225 @@
+//! Writes a message: its head, and its body in the framing that the head declares.
+
+use std::collections::VecDeque;
+use std::io::{self, IoSlice, Write};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes};
+use http::header::*;
+use http_body::{Body as _, Frame};
+use tokio::io::AsyncWrite;
+
+use super::write_field;
+use crate::message::body::{Body, BodyError};
+
+/// Frames below this size are copied behind the head. An idle connection keeps no larger buffer.
+const COPY_BYTES: usize = 8 << 10;
+/// Frames that are at hand join in one write, up to this size.
+const BATCH_BYTES: usize = 256 << 10;
+
+/// RFC 9110 allows these only in a head.
+const HEAD_ONLY: [HeaderName; 12] = [
+    AUTHORIZATION,
+    CACHE_CONTROL,
+    CONTENT_ENCODING,
+    CONTENT_LENGTH,
+    CONTENT_RANGE,
+    CONTENT_TYPE,
+    HOST,
+    MAX_FORWARDS,
+    SET_COOKIE,
+    TE,
+    TRAILER,
+    TRANSFER_ENCODING,
+];
+
+type Writer = dyn AsyncWrite + Unpin;
+
+/// The part of a message that is not sent yet.
+#[derive(Default)]
+pub(crate) struct Encoder {
+    output: Output,
+    body: Option<(Body, Framing)>,
+    state: State,
+}
+
+/// Encoded bytes: large frames as they came, and then a buffer.
+#[derive(Default)]
+struct Output {
+    parts: VecDeque<Bytes>,
+    tail: Vec<u8>,
+}
+
+#[derive(Default, PartialEq)]
+enum State {
+    #[default]
+    Complete,
+    Sending,
+    Abandoned,
+}
+
+pub(crate) enum Framing {
+    /// A request without a body, or a response that ends with its connection.
+    Undeclared,
+    /// With the number of remaining bytes.
+    Length(u64),
+    /// With the names of the trailers that may follow, unless all may.
+    Chunked(Option<Vec<HeaderName>>),
+}
+
+impl Encoder {
+    /// `write_head` gets the body's length.
+    pub(crate) fn start(
+        &mut self,
+        body: Body,
+        write_head: impl FnOnce(&mut Vec<u8>, Option<u64>) -> Framing,
+    ) {
+        let length = body.size_hint().exact();
+        let framing = write_head(&mut self.output.tail, length);
+        (self.state, self.body) = (State::Sending, (length != Some(0)).then_some((body, framing)));
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.state == State::Complete
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.state == State::Abandoned
+    }
+
+    /// Sends the message. A failed write is no error: a backend may have answered
+    /// before it closed the connection.
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        io: &mut Writer,
+    ) -> Poll<Result<(), BodyError>> {
+        while self.state == State::Sending {
+            let filled = self.fill(cx).inspect_err(|_| self.abandon())?;
+            if ready!(self.output.poll_drain(cx, io)).is_err() {
+                self.abandon();
+            } else if self.body.is_none() {
+                self.output.tail.shrink_to(COPY_BYTES);
+                self.state = State::Complete;
+            } else {
+                ready!(filled);
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Encodes frames until the batch is full or the body ends.
+    fn fill(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, BodyError> {
+        while let Some((body, framing)) = &mut self.body
+            && self.output.has_room()
+        {
+            let Poll::Ready(frame) = Pin::new(body).poll_frame(cx) else {
+                return Ok(Poll::Pending);
+            };
+            if framing.write(&mut self.output, frame.transpose()?)? {
+                self.body = None;
+            }
+        }
+        Ok(Poll::Ready(()))
+    }
+
+    fn abandon(&mut self) {
+        *self = Self { state: State::Abandoned, ..Self::default() };
+    }
+}
+
+impl Output {
+    fn has_room(&self) -> bool {
+        self.tail.len() < COPY_BYTES
+            && self.parts.iter().map(Bytes::len).sum::<usize>() < BATCH_BYTES
+    }
+
+    fn push(&mut self, data: &Bytes) {
+        if data.len() < COPY_BYTES {
+            return self.tail.extend_from_slice(data);
+        }
+        if !self.tail.is_empty() {
+            self.parts.push_back(Bytes::copy_from_slice(&self.tail));
+            self.tail.clear();
+        }
+        self.parts.push_back(data.clone());
+    }
+
+    fn poll_drain(&mut self, cx: &mut Context<'_>, io: &mut Writer) -> Poll<io::Result<()>> {
+        let mut io = Pin::new(io);
+        while !(self.parts.is_empty() && self.tail.is_empty()) {
+            let mut sent = if self.parts.is_empty() {
+                ready!(io.as_mut().poll_write(cx, &self.tail))?
+            } else {
+                let parts = self.parts.iter().map(|part| &part[..]).chain([&self.tail[..]]);
+                let slices = Vec::from_iter(parts.map(IoSlice::new));
+                ready!(io.as_mut().poll_write_vectored(cx, &slices))?
+            };
+            if sent == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.parts.retain_mut(|part| {
+                let length = sent.min(part.len());
+                part.advance(length);
+                sent -= length;
+                !part.is_empty()
+            });
+            self.tail.drain(..sent);
+        }
+        io.poll_flush(cx)
+    }
+}
+
+impl Framing {
+    /// The header that declares it.
+    pub(crate) fn header<'a>(
+        &self,
+        digits: &'a mut itoa::Buffer,
+    ) -> Option<(HeaderName, &'a [u8])> {
+        match self {
+            Self::Undeclared => None,
+            Self::Length(length) => Some((CONTENT_LENGTH, digits.format(*length).as_bytes())),
+            Self::Chunked(_) => Some((TRANSFER_ENCODING, b"chunked")),
+        }
+    }
+
+    /// Encodes a frame, or the body's end for `None`. Returns whether the message is complete.
+    fn write(
+        &mut self,
+        output: &mut Output,
+        frame: Option<Frame<Bytes>>,
+    ) -> Result<bool, BodyError> {
+        match (self, frame.as_ref().and_then(Frame::data_ref)) {
+            (Self::Undeclared, data) => Ok(data.map(|data| output.push(data)).is_none()),
+            (Self::Length(left), Some(data)) => {
+                *left = left.checked_sub(data.len() as u64).ok_or(BodyError::Broken)?;
+                output.push(data);
+                Ok(*left == 0)
+            }
+            (Self::Length(_), None) => Err(BodyError::Broken),
+            // An empty chunk would end the body.
+            (Self::Chunked(_), Some(data)) if data.is_empty() => Ok(false),
+            (Self::Chunked(_), Some(data)) => {
+                let _ = write!(output.tail, "{:X}\r\n", data.len());
+                output.push(data);
+                output.tail.extend_from_slice(b"\r\n");
+                Ok(false)
+            }
+            (Self::Chunked(declared), None) => {
+                let output = &mut output.tail;
+                output.extend_from_slice(b"0\r\n");
+                let trailers = frame.as_ref().and_then(Frame::trailers_ref).into_iter().flatten();
+                let passes = |name: &HeaderName| {
+                    !HEAD_ONLY.contains(name)
+                        && declared.as_ref().is_none_or(|all| all.contains(name))
+                };
+                for (name, value) in trailers.filter(|(name, _)| passes(name)) {
+                    write_field(output, name, value.as_bytes());
+                }
+                output.extend_from_slice(b"\r\n");
+                Ok(true)
+            }
+        }
+    }
+}

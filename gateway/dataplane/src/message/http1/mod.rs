@@ -1,0 +1,75 @@
+//! HTTP/1 on the wire, for the client of backends and for the server of a hop.
+
+mod decoder;
+mod encoder;
+mod verbatim;
+
+use http::header::{CONNECTION, CONTENT_LENGTH};
+use http::{HeaderMap, HeaderName, HeaderValue, Version};
+
+pub(crate) use self::decoder::Decoder;
+pub(crate) use self::encoder::{Encoder, Framing};
+pub(crate) use self::verbatim::Verbatim;
+
+/// Limits of a response's head, and of trailers.
+pub(crate) const MAX_FIELDS: usize = 100;
+pub(crate) const MAX_HEAD_BYTES: usize = 128 << 10;
+/// The limit of both heads in a hop.
+pub(crate) const MAX_HOP_FIELDS: usize = 256;
+
+/// A response header for the proxy at the other end, since `Connection` is the application's.
+pub(crate) const TRUNK: HeaderName = HeaderName::from_static("skiff-trunk");
+/// The connection stays open, whatever the applications say.
+pub(crate) const TRUNK_STAYS: &str = "stays";
+/// The application has not seen the request.
+pub(crate) const TRUNK_UNSENT: &str = "unsent";
+
+/// Tests whether a message allows another one on its connection.
+pub(crate) fn keeps_alive(version: Version, headers: &HeaderMap) -> bool {
+    let has = |option| super::items(headers, CONNECTION).any(|it| it.eq_ignore_ascii_case(option));
+    (version >= Version::HTTP_11 || has("keep-alive")) && !has("close")
+}
+
+/// Writes the name in title case, which some old servers require.
+pub(crate) fn write_field(output: &mut Vec<u8>, name: &HeaderName, value: &[u8]) {
+    let mut previous = b'-';
+    output.extend(name.as_str().bytes().map(|byte| {
+        let starts_word = std::mem::replace(&mut previous, byte) == b'-';
+        if starts_word { byte.to_ascii_uppercase() } else { byte }
+    }));
+    output.extend_from_slice(b": ");
+    output.extend_from_slice(value);
+    output.extend_from_slice(b"\r\n");
+}
+
+/// Copies fields, so that none keeps the connection's buffer alive.
+pub(crate) fn header_map(fields: &[httparse::Header<'_>]) -> Option<HeaderMap> {
+    // The gateway adds the request's id.
+    let mut headers = HeaderMap::with_capacity(fields.len().saturating_add(1));
+    for field in fields {
+        let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
+        headers.try_append(name, HeaderValue::from_bytes(field.value).ok()?).ok()?;
+    }
+    Some(headers)
+}
+
+/// Reads the length. Repetitions of one number become a single header.
+pub(crate) fn content_length(headers: &mut HeaderMap) -> Result<Option<u64>, &'static str> {
+    let number = |text: &[u8]| {
+        let append = |number: u64, digit: &u8| {
+            number.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into())
+        };
+        text.trim_ascii().iter().try_fold(0, append).filter(|_| !text.trim_ascii().is_empty())
+    };
+    let (mut length, mut repeats) = (None, false);
+    for value in headers.get_all(CONTENT_LENGTH) {
+        for item in value.as_bytes().split(|&byte| byte == b',') {
+            let item = number(item).filter(|item| length.is_none_or(|first| first == *item));
+            repeats = length.replace(item.ok_or("invalid Content-Length")?).is_some();
+        }
+    }
+    if let Some(length) = length.filter(|_| repeats) {
+        headers.insert(CONTENT_LENGTH, length.into());
+    }
+    Ok(length)
+}

@@ -1,0 +1,100 @@
+//! The form of a head that a `HeaderMap` forgets: the order and spelling of its names.
+
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
+use http::{HeaderMap, HeaderName, HeaderValue, Version};
+
+use super::{Framing, write_field};
+
+/// Travels in a message's extensions. Values come from the map, so the edits of filters count.
+#[derive(Clone)]
+pub(crate) struct Verbatim {
+    pub(crate) version: Version,
+    fields: Vec<Field>,
+}
+
+#[derive(Clone)]
+struct Field {
+    name: HeaderName,
+    spelling: Bytes,
+    /// The number of earlier fields with this name.
+    position: usize,
+}
+
+impl Verbatim {
+    /// The form of a message that the proxy has made.
+    pub(crate) fn of(version: Version) -> Self {
+        Self { version, fields: Vec::new() }
+    }
+
+    /// Takes the fields that were parsed from `head`. They share one copy of it.
+    pub(crate) fn read(
+        head: &[u8],
+        version: Version,
+        parsed: &[httparse::Header<'_>],
+    ) -> Option<(Self, HeaderMap)> {
+        // Unfolds the values that span lines.
+        let unfolded = head.iter().map(|&it| if matches!(it, b'\r' | b'\n') { b' ' } else { it });
+        let copy = Bytes::from_iter(unfolded);
+        let share = |part: &[u8]| match part.as_ptr().addr().wrapping_sub(head.as_ptr().addr()) {
+            _ if part.is_empty() => Bytes::new(),
+            start => copy.slice(start..start.saturating_add(part.len())),
+        };
+        let mut headers = HeaderMap::with_capacity(parsed.len());
+        let mut fields = Vec::with_capacity(parsed.len());
+        for field in parsed {
+            let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
+            let value = HeaderValue::from_maybe_shared(share(field.value)).ok()?;
+            let repeats = headers.try_append(&name, value).ok()?;
+            let position = if repeats { count(&fields, &name) } else { 0 };
+            fields.push(Field { name, spelling: share(field.name.as_bytes()), position });
+        }
+        Some((Self { version, fields }, headers))
+    }
+
+    /// The version in a first line.
+    pub(crate) fn protocol(&self) -> &'static [u8] {
+        if self.version == Version::HTTP_10 { b"HTTP/1.0" } else { b"HTTP/1.1" }
+    }
+
+    /// Writes the fields as they came, then the new ones, then the head's end. `framing`
+    /// replaces whatever the headers declare.
+    pub(crate) fn write(
+        &self,
+        output: &mut Vec<u8>,
+        headers: &HeaderMap,
+        framing: Option<&Framing>,
+    ) {
+        let mut digits = itoa::Buffer::new();
+        let mut declared = framing.and_then(|framing| framing.header(&mut digits));
+        let is_replaced = |name: &HeaderName| {
+            framing.is_some() && matches!(*name, CONTENT_LENGTH | TRANSFER_ENCODING)
+        };
+        let mut added = headers.len();
+        for Field { name, spelling, position } in &self.fields {
+            let mut value = headers.get_all(name).iter().nth(*position).map(HeaderValue::as_bytes);
+            added = added.saturating_sub(value.is_some().into());
+            if is_replaced(name) {
+                value = declared.take_if(|(own, _)| own == name).map(|(_, value)| value);
+            }
+            if let Some(value) = value {
+                for part in [&spelling[..], b": ", value, b"\r\n"] {
+                    output.extend_from_slice(part);
+                }
+            }
+        }
+        for name in headers.keys().filter(|name| added > 0 && !is_replaced(name)) {
+            for value in headers.get_all(name).iter().skip(count(&self.fields, name)) {
+                write_field(output, name, value.as_bytes());
+            }
+        }
+        if let Some((name, value)) = declared {
+            write_field(output, &name, value);
+        }
+        output.extend_from_slice(b"\r\n");
+    }
+}
+
+fn count(fields: &[Field], name: &HeaderName) -> usize {
+    fields.iter().filter(|field| field.name == name).count()
+}

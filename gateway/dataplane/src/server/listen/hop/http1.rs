@@ -1,0 +1,267 @@
+//! HTTP/1 for the clients of a hop.
+//!
+//! hyper's server would be noticed: it respells and reorders headers, drops trailers, answers
+//! `Expect` itself, and cannot hand back a request that it does not understand.
+
+use std::future::poll_fn;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::Poll;
+use std::time::Duration;
+
+use http::header::{CONNECTION, EXPECT, TRANSFER_ENCODING};
+use http::request::Parts;
+use http::{HeaderValue, Method, Response, StatusCode, Version};
+use http_body::Body as _;
+use hyper::ext::ReasonPhrase;
+use tokio::io::{AsyncWriteExt, WriteHalf};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::requests::{Requests, Unreadable};
+use super::{Passage, stream};
+use crate::message::body::Body;
+use crate::message::http1::{
+    Encoder, Framing, TRUNK, TRUNK_STAYS, TRUNK_UNSENT, Verbatim, keeps_alive,
+};
+use crate::message::{CLIENT_CLOSED, Interim};
+use crate::server::exchange;
+use crate::server::listen::http1::encode_interim;
+use crate::server::listen::{Busy, Connection};
+use crate::server::tunnel::End;
+use crate::socket::Io;
+
+/// Closing with unread input would reset the connection before the client has the response.
+const LINGER: Duration = Duration::from_secs(5);
+const BAD_REQUEST: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+
+struct Server<'a> {
+    connection: &'a Arc<Connection>,
+    passage: &'a Passage,
+    requests: Requests,
+    writer: WriteHalf<Box<dyn Io>>,
+    encoder: Encoder,
+    interim: Arc<Interim>,
+    is_trunk: bool,
+}
+
+/// The facts about a request that shape its response.
+struct Asked {
+    version: Version,
+    is_head: bool,
+    keeps_alive: bool,
+    /// The client may or may not send the body that it has announced.
+    awaits_continue: bool,
+}
+
+#[derive(PartialEq)]
+enum Next {
+    Request,
+    Close,
+    Upgrade,
+    /// The rest passes unread.
+    Stream,
+}
+
+/// Returns the client if the rest of its bytes are to pass as a stream.
+pub(super) async fn serve(
+    connection: &Arc<Connection>,
+    passage: &Passage,
+    client: End,
+) -> Option<End> {
+    let ((reader, writer), (upgraded_tx, upgraded_rx)) =
+        (tokio::io::split(client.0), oneshot::channel());
+    *passage.upgraded_rx.lock() = Some(upgraded_rx);
+    let mut server = Server {
+        connection,
+        passage,
+        requests: Requests::new(reader, client.1),
+        writer,
+        encoder: Encoder::default(),
+        interim: Arc::new(Interim::with_continue()),
+        is_trunk: passage.origin.is_trunk.load(Relaxed),
+    };
+    let next = server.run().await.inspect_err(|_| passage.reset.arm()).ok()?;
+    if next == Next::Close {
+        let _ = server.writer.shutdown().await;
+        let _ = server.requests.finish_upload().await;
+        let _ = timeout(LINGER, server.requests.watch(&passage.origin)).await;
+        return None;
+    }
+    let client = (server.requests.io.unsplit(server.writer), server.requests.input.into());
+    if next == Next::Stream {
+        return Some(client);
+    }
+    let _ = upgraded_tx.send(client);
+    None
+}
+
+impl Server<'_> {
+    async fn run(&mut self) -> io::Result<Next> {
+        let (connection, passage) = (self.connection, self.passage);
+        let must_read = || passage.destination(&connection.peer).reads_requests();
+        loop {
+            let next = match self.requests.take(must_read) {
+                Ok(Some((head, body))) => self.exchange(head, body).await?,
+                Ok(None) => self.read().await?,
+                Err(Unreadable) if must_read() => {
+                    stream::refuse(connection, passage, "the request is malformed or too large");
+                    send(&mut self.writer, BAD_REQUEST).await?;
+                    Next::Close
+                }
+                Err(Unreadable) => Next::Stream,
+            };
+            if next != Next::Request {
+                return Ok(next);
+            }
+        }
+    }
+
+    /// Waits for input. Closing an idle connection would race with its next request, so a drain
+    /// leaves that to the client for as long as it can.
+    async fn read(&mut self) -> io::Result<Next> {
+        let read = match self.connection.stop.run_until_cancelled(self.requests.read()).await {
+            Some(read) => read,
+            None => {
+                if self.is_trunk && self.requests.input.is_empty() {
+                    // A pool drops a connection that speaks, and a parser skips an empty line.
+                    send(&mut self.writer, b"\r\n").await?;
+                }
+                let limit = self.connection.shared.options.client_timeout;
+                timeout(limit, self.requests.read()).await.unwrap_or(Ok(false))
+            }
+        };
+        Ok(if read? { Next::Request } else { Next::Close })
+    }
+
+    async fn exchange(&mut self, head: Parts, body: Body) -> io::Result<Next> {
+        let mut asked = Asked {
+            version: head.version,
+            is_head: head.method == Method::HEAD,
+            keeps_alive: keeps_alive(head.version, &head.headers),
+            awaits_continue: head.headers.contains_key(EXPECT),
+        };
+        let (mut head, body) = self.answer(&mut asked, head, body).await?.into_parts();
+        let origin = &self.passage.origin;
+        origin.spare.lock().take();
+        let form = head.extensions.remove::<Verbatim>();
+        let is_unsent = origin.is_unsent.swap(false, Relaxed);
+        if form.is_none() && head.status == CLIENT_CLOSED {
+            return Ok(Next::Close);
+        }
+        let has_routes = || self.passage.destination(&self.connection.peer).routes.is_some();
+        if is_unsent && !self.is_trunk && !has_routes() {
+            // The nearest thing to the refused connection that the client would have seen.
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+
+        let is_chunked = asked.version == Version::HTTP_11
+            && (form.is_none() || head.headers.contains_key(TRANSFER_ENCODING));
+        let framing = match body.size_hint().exact() {
+            _ if asked.is_head || matches!(head.status.as_u16(), 101 | 204 | 304) => None,
+            Some(length) => Some(Framing::Length(length)),
+            None if is_chunked => Some(Framing::Chunked(None)),
+            None => Some(Framing::Undeclared),
+        };
+        let form = form.unwrap_or_else(|| Verbatim::of(asked.version));
+        let next = match framing {
+            _ if head.status == StatusCode::SWITCHING_PROTOCOLS => Next::Upgrade,
+            Some(Framing::Undeclared) => Next::Close,
+            _ => self.announce_next(&asked, form.version, is_unsent, &mut head.headers),
+        };
+        self.encoder.start(body, |output, _| {
+            let usual = head.status.canonical_reason().unwrap_or_default().as_bytes();
+            let reason = head.extensions.get().map_or(usual, ReasonPhrase::as_bytes);
+            for part in
+                [form.protocol(), b" ", head.status.as_str().as_bytes(), b" ", reason, b"\r\n"]
+            {
+                output.extend_from_slice(part);
+            }
+            form.write(output, &head.headers, framing.as_ref());
+            framing.unwrap_or(Framing::Undeclared)
+        });
+        tokio::select! {
+            biased;
+            Err(error) = self.requests.watch(origin) => return Err(error),
+            sent = poll_fn(|cx| self.encoder.poll(cx, &mut self.writer)) => sent.map_err(io::Error::other)?,
+        }
+        if self.encoder.is_abandoned() {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        if next == Next::Request && self.requests.finish_upload().await.is_err() {
+            return Ok(Next::Close);
+        }
+        Ok(next)
+    }
+
+    /// Waits for the head of the response, and sends the interim ones.
+    async fn answer(
+        &mut self,
+        asked: &mut Asked,
+        head: Parts,
+        body: Body,
+    ) -> io::Result<Response<Body>> {
+        let Self { connection, passage, requests, writer, interim, .. } = self;
+        let busy = Busy::new(connection.clone());
+        let queue = (asked.version == Version::HTTP_11).then(|| interim.clone());
+        let mut serving = Box::pin(exchange::serve(busy, head, body, queue));
+        let answering = async {
+            loop {
+                let polled = poll_fn(|cx| match serving.as_mut().poll(cx) {
+                    Poll::Pending if interim.is_empty() => Poll::Pending,
+                    polled => Poll::Ready(polled),
+                });
+                let polled = polled.await;
+                for response in interim.take() {
+                    asked.awaits_continue &= response.status() != StatusCode::CONTINUE;
+                    send(writer, &encode_interim(&response)).await?;
+                }
+                if let Poll::Ready(response) = polled {
+                    return Ok(response.map(|reply| Body::Stream(Box::pin(reply))));
+                }
+            }
+        };
+        // A client that has closed its sending side may be waiting, or gone.
+        let leaving = async {
+            requests.watch(&passage.origin).await?;
+            sleep(connection.shared.options.client_timeout).await;
+            Err(io::ErrorKind::TimedOut.into())
+        };
+        tokio::select! {
+            biased;
+            left = leaving => left,
+            response = answering => response,
+        }
+    }
+
+    /// Decides whether the connection stays, and says so where the application's head does not.
+    fn announce_next(
+        &self,
+        asked: &Asked,
+        version: Version,
+        is_unsent: bool,
+        headers: &mut http::HeaderMap,
+    ) -> Next {
+        let is_wanted = asked.keeps_alive && keeps_alive(version, headers);
+        let must_close = (asked.awaits_continue && self.requests.is_uploading())
+            || (self.connection.stop.is_cancelled() && self.requests.input.is_empty());
+        let (name, word, next) = match (self.is_trunk, must_close) {
+            (true, _) if is_unsent => (TRUNK, TRUNK_UNSENT, Next::Close),
+            (true, true) => (TRUNK, "closes", Next::Close),
+            (true, false) if !is_wanted || headers.contains_key(TRUNK) => {
+                (TRUNK, TRUNK_STAYS, Next::Request)
+            }
+            (false, true) => (CONNECTION, "close", Next::Close),
+            _ => return if is_wanted { Next::Request } else { Next::Close },
+        };
+        headers.insert(name, HeaderValue::from_static(word));
+        next
+    }
+}
+
+async fn send(writer: &mut WriteHalf<Box<dyn Io>>, bytes: &[u8]) -> io::Result<()> {
+    writer.write_all(bytes).await?;
+    writer.flush().await
+}

@@ -1,0 +1,175 @@
+//! The receiving half of an HTTP/1 connection. All of its waiting is cancel-safe.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes, BytesMut};
+use http::header::TRANSFER_ENCODING;
+use http::request::Parts;
+use http::{Method, Request, Version};
+use http_body::{Frame, SizeHint};
+use httparse::{ParserConfig, Status};
+use tokio::io::{AsyncReadExt, ReadHalf};
+use tokio::sync::mpsc;
+
+use crate::message::body::{Body, BodyError, Polled};
+use crate::message::http1::{Decoder, MAX_HEAD_BYTES, MAX_HOP_FIELDS, Verbatim, content_length};
+use crate::message::{self, raw_target};
+use crate::socket::Io;
+use crate::upstream::Origin;
+
+const HEAD_READ_BYTES: usize = 4 << 10;
+const BODY_READ_BYTES: usize = 64 << 10;
+
+pub(super) struct Requests {
+    pub(super) io: ReadHalf<Box<dyn Io>>,
+    pub(super) input: BytesMut,
+    /// The rest of the current request's body.
+    upload: Option<(Decoder, mpsc::Sender<Piece>)>,
+}
+
+/// A frame, and the position in the body after it.
+type Piece = (Option<Frame<Bytes>>, Decoder);
+
+/// The input is no request that the hop could forward with the same meaning.
+pub(super) struct Unreadable;
+
+struct Upload(Decoder, mpsc::Receiver<Piece>);
+
+impl Requests {
+    pub(super) fn new(io: ReadHalf<Box<dyn Io>>, early: Vec<u8>) -> Self {
+        Self { io, input: Bytes::from(early).into(), upload: None }
+    }
+
+    /// Takes a request whose head is complete. `must_read` also takes those whose target the hop
+    /// would change: whole URLs, and those with a fragment.
+    pub(super) fn take(
+        &mut self,
+        must_read: impl Fn() -> bool,
+    ) -> Result<Option<(Parts, Body)>, Unreadable> {
+        if self.input.is_empty() {
+            return Ok(None);
+        }
+        let mut fields = [const { MaybeUninit::uninit() }; MAX_HOP_FIELDS];
+        let (mut parsed, input) = (httparse::Request::new(&mut []), &self.input[..]);
+        let status = ParserConfig::default().parse_request_with_uninit_headers(
+            &mut parsed,
+            input,
+            &mut fields,
+        );
+        let length = match status {
+            Ok(Status::Complete(length)) => length,
+            Ok(Status::Partial) if input.len() < MAX_HEAD_BYTES => return Ok(None),
+            _ => return Err(Unreadable),
+        };
+        let is_usual =
+            parsed.path.is_some_and(|it| it.starts_with(['/', '*']) && !it.contains('#'));
+        let request = convert(&input[..length], &parsed).filter(|_| is_usual || must_read());
+        let (head, decoder) = request.ok_or(Unreadable)?;
+        self.input.advance(length);
+        let body = match decoder {
+            Decoder::Length(0) => Body::empty(),
+            Decoder::Length(length) if length <= self.input.len() as u64 => {
+                Body::Full(self.input.split_to(length as usize).freeze())
+            }
+            _ => {
+                let (piece_tx, piece_rx) = mpsc::channel(4);
+                self.upload = Some((decoder, piece_tx));
+                Body::Stream(Box::pin(Upload(decoder, piece_rx)))
+            }
+        };
+        Ok(Some((head, body)))
+    }
+
+    pub(super) fn is_uploading(&self) -> bool {
+        self.upload.is_some()
+    }
+
+    /// Returns `false` at the end of the stream.
+    pub(super) async fn read(&mut self) -> io::Result<bool> {
+        let wanted = match self.upload {
+            Some((Decoder::Length(left) | Decoder::ChunkData(left), _)) => left as usize,
+            _ => 0,
+        };
+        self.input.reserve(wanted.clamp(HEAD_READ_BYTES, BODY_READ_BYTES));
+        Ok(self.io.read_buf(&mut self.input).await? > 0)
+    }
+
+    /// Passes on the rest of the body, or discards it if nobody wants it.
+    pub(super) async fn finish_upload(&mut self) -> io::Result<()> {
+        while let Some((decoder, piece_tx)) = &mut self.upload {
+            let permit = piece_tx.reserve().await.ok();
+            let frame = decoder.decode(&mut self.input).map_err(io::Error::other)?;
+            let (is_done, has_frame) = (decoder.is_done(), frame.is_some());
+            if let Some(permit) = permit.filter(|_| is_done || has_frame) {
+                permit.send((frame, *decoder));
+            }
+            if is_done {
+                // An idle connection keeps no large buffer.
+                (self.upload, self.input) = (None, self.input[..].into());
+            } else if !has_frame && !self.read().await? {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads while a request is served. Returns when the client has nothing more to send.
+    pub(super) async fn watch(&mut self, origin: &Origin) -> io::Result<()> {
+        self.finish_upload().await?;
+        while self.input.len() < MAX_HEAD_BYTES {
+            if !self.read().await? {
+                origin.has_ended.store(self.input.trim_ascii().is_empty(), Relaxed);
+                return Ok(());
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+/// Refuses all framing about which servers disagree (RFC 9112, section 6.3).
+fn convert(raw: &[u8], parsed: &httparse::Request<'_, '_>) -> Option<(Parts, Decoder)> {
+    let (mut head, ()) = Request::new(()).into_parts();
+    head.method = parsed.method?.parse().ok().filter(|method| method != Method::CONNECT)?;
+    head.version = if parsed.version? == 1 { Version::HTTP_11 } else { Version::HTTP_10 };
+    let mut target = Vec::with_capacity(parsed.path?.len());
+    raw_target::mask(parsed.path?.as_bytes(), &mut target);
+    head.uri = http::Uri::from_maybe_shared(Bytes::from(target)).ok()?;
+    raw_target::unmask(&mut head);
+    let (form, mut headers) = Verbatim::read(raw, head.version, parsed.headers)?;
+    let decoder = match content_length(&mut headers).ok()? {
+        length if !headers.contains_key(TRANSFER_ENCODING) => Decoder::Length(length.unwrap_or(0)),
+        None if head.version == Version::HTTP_11 && message::is_chunked(&headers) => {
+            Decoder::ChunkSize
+        }
+        _ => return None,
+    };
+    head.extensions.insert(form);
+    head.headers = headers;
+    Some((head, decoder))
+}
+
+impl http_body::Body for Upload {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        if self.0.is_done() {
+            return Poll::Ready(None);
+        }
+        let (frame, position) = ready!(self.1.poll_recv(cx)).ok_or(BodyError::Broken)?;
+        self.0 = position;
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_done()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
+    }
+}
