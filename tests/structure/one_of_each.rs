@@ -18,10 +18,16 @@ const HOMES: &[(&str, &str)] = &[
     ("apply_script", "network/"),
 ];
 
-/// Texts that may stand in one further file. Only the gateway links the library for P-521, and
-/// wraps the verifiers of `lib/http/` with it.
-const WRAPPERS: &[(&str, &str)] =
-    &[("CertVerifier for", "gateway/dataplane/src/table/tls/nistp521.rs")];
+/// Texts that may stand in a further file.
+const EXCEPTIONS: &[(&str, &str)] = &[
+    // Only the gateway links the library for P-521, and wraps the verifiers of `lib/http/` with it.
+    ("CertVerifier for", "gateway/dataplane/src/table/tls/nistp521.rs"),
+    // The mesh verifies SPIFFE ids against an authority that changes, and has one cipher suite.
+    ("CertVerifier for", "gateway/dataplane/src/table/tls/mesh.rs"),
+    ("ClientConfig::builder", "gateway/dataplane/src/table/tls/mesh.rs"),
+    // The table in a member pod is one template with only addresses and numbers filled in.
+    ("apply_script", "mesh/capture/src/kernel.rs"),
+];
 
 #[test]
 fn nothing_is_written_a_second_time() {
@@ -38,7 +44,7 @@ fn nothing_is_written_a_second_time() {
         {
             match path.starts_with(home) {
                 true => at_home[at] = true,
-                false if WRAPPERS.contains(&(*text, path)) => {}
+                false if EXCEPTIONS.contains(&(*text, path)) => {}
                 false => found.push(format!("{path} has `{text}`; use {home}")),
             }
         }
