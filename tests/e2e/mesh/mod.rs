@@ -6,6 +6,7 @@
 mod faults;
 mod guards;
 mod load;
+mod seen;
 mod switching;
 mod transparency;
 mod world;
