@@ -110,23 +110,31 @@ impl Question {
 
     async fn tap_all(self, lines_tx: mpsc::Sender<String>) -> Option<()> {
         let (mut taps, mut rescan) = (FuturesUnordered::new(), tokio::time::interval(RESCAN));
-        let mut tapped = BTreeSet::new();
+        let (mut tapped, mut failing) = (BTreeSet::new(), BTreeSet::new());
         loop {
             tokio::select! {
                 _ = rescan.tick() => for (node, pod) in processes(&self.state).ok()? {
                     if tapped.insert(node.clone()) {
-                        taps.push(self.tap_node(node, pod, &lines_tx));
+                        let is_reported = failing.remove(&node);
+                        taps.push(self.tap_node(node, pod, is_reported, &lines_tx));
                     }
                 },
-                Some(node) = taps.next() => drop(tapped.take(&node)),
+                Some(node) = taps.next() => failing.extend(tapped.take(&node)),
             }
         }
     }
 
-    /// Relays a process's lines until it stops, and returns its node.
-    async fn tap_node(&self, node: String, pod: String, lines_tx: &mpsc::Sender<String>) -> String {
+    /// Relays a process's lines until it stops, and returns its node. Reports each outage once.
+    async fn tap_node(
+        &self,
+        node: String,
+        pod: String,
+        mut is_reported: bool,
+        lines_tx: &mpsc::Sender<String>,
+    ) -> String {
         let relay = async {
             let chunks = Body::new(self.send(&node, &pod).await?).into_data_stream();
+            is_reported = false;
             let reader = StreamReader::new(chunks.map_err(std::io::Error::other));
             let mut lines =
                 FramedRead::new(reader, LinesCodec::new_with_max_length(MAX_LINE_BYTES));
@@ -135,7 +143,9 @@ impl Question {
             }
             Ok(())
         };
-        if let Err(error) = relay.await {
+        if let Err(error) = relay.await
+            && !is_reported
+        {
             let warning = serde_json::json!(Line::Warning(missing(&node, &error)));
             let _ = lines_tx.send(warning.to_string()).await;
         }

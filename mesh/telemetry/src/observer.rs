@@ -113,6 +113,6 @@ fn event(seen: &Sighting<'_>, reason: Option<&str>) -> Event {
         destination_address: seen.to.map(|to| to.to_string()).unwrap_or_default(),
         http: None,
         error: reason.is_some(),
-        reason: reason.map(redact::cut),
+        reason: reason.map(redact::reason),
     }
 }

@@ -39,7 +39,17 @@ pub(crate) fn headers(headers: &HeaderMap) -> Vec<String> {
     lines.take(MAX_HEADERS).collect()
 }
 
-pub(crate) fn cut(text: &str) -> String {
+/// A parser's error quotes the request, and the URL of a key server may carry a key.
+pub(crate) fn reason(text: &str) -> String {
+    let quote = ["\"", "`", " '"].into_iter().filter_map(|mark| text.find(mark)).min();
+    let words = text[..quote.unwrap_or(text.len())].split_whitespace().map(|word| {
+        let word = word.rsplit('@').next().unwrap_or_default();
+        word.split_once('?').map_or_else(|| word.into(), |(url, query)| target(url, Some(query)))
+    });
+    cut(&Vec::from_iter(words.chain(quote.map(|_| HIDDEN.into()))).join(" "))
+}
+
+fn cut(text: &str) -> String {
     let kept = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
     [kept, if kept.len() < text.len() { "…" } else { "" }].concat()
 }

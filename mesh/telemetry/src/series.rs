@@ -154,7 +154,7 @@ impl Entry {
     fn count(&mut self, verdict: Verdict, now: Instant) -> &mut Counts {
         self.used = now;
         if self.slots.front().is_none_or(|(start, _)| now - *start >= SLOT) {
-            self.slots.retain(|(start, _)| (now - *start).as_secs() < MAX_WINDOW_SECONDS);
+            self.slots.retain(|(start, _)| (now - (*start + SLOT)).as_secs() < MAX_WINDOW_SECONDS);
             self.slots.push_front((now, Counts::default()));
         }
         let (slot, counters) = (&mut self.slots[0].1, &mut self.counters);
@@ -166,13 +166,28 @@ impl Entry {
     }
 
     fn series(&self, window: Duration, now: Instant) -> Series {
-        let (mut recent, mut covered_seconds) = (Counts::default(), 0.0);
-        for (start, counts) in self.slots.iter().take_while(|(start, _)| now - *start <= window) {
-            recent.add(counts);
-            covered_seconds = (now - *start).as_secs_f64();
+        let (mut recent, mut covered_seconds, mut earlier_requests) = (Counts::default(), 0.0, 0.0);
+        for (start, counts) in &self.slots {
+            let age = now - *start;
+            if age <= window {
+                recent.add(counts);
+                covered_seconds = age.as_secs_f64();
+            } else if age < window + SLOT && covered_seconds > 0.0 {
+                // Slots of different series begin at different times, but rates must add up.
+                let share = (window + SLOT - age).div_duration_f64(SLOT);
+                earlier_requests = share * counts.requests() as f64;
+                covered_seconds = window.as_secs_f64();
+            }
         }
         let (labels, idle_seconds) = ((*self.labels).clone(), (now - self.used).as_secs_f64());
-        Series { labels, recent, covered_seconds, idle_seconds, totals: self.totals() }
+        Series {
+            labels,
+            recent,
+            earlier_requests,
+            covered_seconds,
+            idle_seconds,
+            totals: self.totals(),
+        }
     }
 
     fn totals(&self) -> Totals {

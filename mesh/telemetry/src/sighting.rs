@@ -25,7 +25,7 @@ pub(crate) struct Sighting<'a> {
 /// The borrowed form of [`Labels`].
 #[derive(Clone, Copy, Hash)]
 pub(crate) struct Key<'a> {
-    pub(crate) reporter: Side,
+    reporter: Side,
     /// Source and destination.
     ends: [End<'a>; 2],
     route: Option<[&'a str; 3]>,
@@ -60,7 +60,7 @@ impl<'a> Sighting<'a> {
             _ => Security::Plain,
         };
         let ends = [End::of(own), server.map_or(unnamed, End::of)];
-        let key = Key { reporter: Side::Source, ends, route, security };
+        let key = Key::new(Side::Source, ends, route, security);
         let pods = [&*own.name, server.map_or("", |pod| &pod.name)];
         Self { key, pods, from: way.peer.address, to: destination(way) }
     }
@@ -82,8 +82,7 @@ impl<'a> Sighting<'a> {
             (None, None) => OUTSIDE,
         };
         let security = if proven.is_some() { Security::Mutual } else { Security::Plain };
-        let ends = [source, End::of(own)];
-        let key = Key { reporter: Side::Destination, ends, route: None, security };
+        let key = Key::new(Side::Destination, [source, End::of(own)], None, security);
         let pods = [client.map_or("", |pod| &pod.name), &*own.name];
         Self { key, pods, from: way.peer.address, to: way.peer.destination }
     }
@@ -99,11 +98,23 @@ pub(crate) fn destination(way: Way<'_>) -> Option<SocketAddr> {
 }
 
 impl<'a> Key<'a> {
+    /// Only mutual TLS proves accounts. Keys must not differ in anything that their labels lack.
+    fn new(
+        reporter: Side,
+        ends: [End<'a>; 2],
+        route: Option<[&'a str; 3]>,
+        security: Security,
+    ) -> Self {
+        let is_proven = security == Security::Mutual;
+        let ends = if is_proven { ends } else { ends.map(|end| End { account: "", ..end }) };
+        Self { reporter, ends, route, security }
+    }
+
     pub(crate) fn labels(&self) -> Labels {
         let name = |[namespace, kind, name]: [&str; 3]| Name::new(namespace, kind, name);
-        let [source_identity, destination_identity] = self.ends.map(|end| {
-            let has_one = self.security == Security::Mutual && !end.account.is_empty();
-            if has_one { mesh::spiffe_id(end.name[0], end.account) } else { String::new() }
+        let [source_identity, destination_identity] = self.ends.map(|end| match end.account {
+            "" => String::new(),
+            account => mesh::spiffe_id(end.name[0], account),
         });
         Labels {
             reporter: self.reporter,

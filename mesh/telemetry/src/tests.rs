@@ -10,8 +10,9 @@ use serde_json::{Value, json};
 use skiff_api::mesh;
 use skiff_client::Change;
 use skiff_gateway::server::{Options, Peer, Proxy};
-use skiff_gateway::table::Address;
+use skiff_gateway::table::{Address, MeshIdentity};
 use skiff_gateway::telemetry::observer::{Notes, Outcome, Way};
+use skiff_mesh_identity::MASTER;
 use skiff_mesh_identity::directory::{Directory, Workload};
 use skiff_observe::mesh::summary::Summary;
 use skiff_observe::mesh::tap::Filter;
@@ -20,7 +21,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::series::{MAX_SERIES, RETENTION, Table};
 use crate::sighting::{Sighting, Verdict};
-use crate::{Side, Telemetry, ports, prometheus, tap};
+use crate::{Side, Telemetry, ports, prometheus, redact, tap};
 
 const WEB: [u8; 4] = [10, 244, 0, 1];
 const DB: [u8; 4] = [10, 244, 0, 2];
@@ -117,6 +118,43 @@ fn a_rate_is_right_from_the_start_and_fades() {
 }
 
 #[test]
+fn rates_of_nodes_add_up_although_their_slots_differ() {
+    let (nodes, start) = ([Table::default(), Table::default()], Instant::now());
+    for (node, first) in nodes.iter().zip([0, 4]) {
+        (first..100).for_each(|second| record(node, "shop", 0, start + second * SECOND));
+    }
+    for window in [10, 60] {
+        let all = nodes.iter().flat_map(|it| it.recent("", window * SECOND, start + 100 * SECOND));
+        assert_eq!(Summary::of(&Vec::from_iter(all), "").edges[0].requests_per_second, 2.0);
+    }
+}
+
+/// Prometheus drops a sample whose labels it has already read on the page.
+#[test]
+fn a_new_account_repeats_no_series_of_plain_traffic() {
+    let series = Table::default();
+    for account in ["old", "new"] {
+        let pod = Workload { account: account.into(), ..Workload::default() };
+        let way = Way { peer: &Peer::new(WEB.into()), route: None, endpoint: None };
+        series.stream(&Sighting::inbound(&pod, None, way).key, true, Instant::now());
+    }
+    assert_eq!(prometheus::render(&series, 0).matches("refusals_total{").count(), 1);
+}
+
+#[test]
+fn reasons_quote_neither_requests_nor_keys() {
+    for (reason, expected) in [
+        ("a/b excludes the client's address", "a/b excludes the client's address"),
+        ("invalid type: string \"SECRET\", expected u8", "invalid type: string ***"),
+        ("invalid type: integer `1234`", "invalid type: integer ***"),
+        ("unknown entity 'SECRET' at 1:4", "unknown entity ***"),
+        ("no keys from https://me:SECRET@idp/k?key=SECRET: 404", "no keys from idp/k?key=*** 404"),
+    ] {
+        assert_eq!(redact::reason(reason), expected);
+    }
+}
+
+#[test]
 fn a_namespace_with_too_many_series_leaves_room_for_others() {
     let (series, now) = (Table::default(), Instant::now());
     (0..MAX_SERIES).for_each(|owner| record(&series, "a", owner, now));
@@ -191,6 +229,31 @@ async fn the_metrics_port_serves_no_tap_and_outlasts_idle_clients() {
         stream.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
         stream.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {answer}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_master_taps_and_its_tap_ends_with_its_connection() {
+    let (process, web) = (mesh::spiffe_id(mesh::NAMESPACE, mesh::NAME), mesh::spiffe_id("a", "b"));
+    let [process, member, master] =
+        MeshIdentity::with_own_authority([&process, &web, MASTER]).unwrap();
+    let (telemetry, (listener, address)) = (shop(), listen().await);
+    let (proxy, tls) = (Proxy::start(Options::default()).unwrap().into(), Some(process.server()));
+    tokio::spawn(ports::Port { telemetry: telemetry.clone(), proxy, tls }.accept(listener));
+    for (caller, expected) in [(&member, ""), (&process, "HTTP/1.1 404"), (&master, "HTTP/1.1 200")]
+    {
+        let tls = Arc::new(caller.client(process.id()).config.clone());
+        let stream = TcpStream::connect(address).await.unwrap();
+        let mut stream = skiff_http::connect_tls(tls, address.ip().into(), stream).await.unwrap();
+        // The port may already have closed the member's connection.
+        let (_, mut answer) = (stream.write_all(b"GET /tap HTTP/1.1\r\n\r\n").await, String::new());
+        let _ = (&mut stream).take(12).read_to_string(&mut answer).await;
+        assert_eq!((&*answer, telemetry.taps.cover("shop")), (expected, expected.ends_with("200")));
+    }
+    let deadline = Instant::now() + 60 * SECOND;
+    while telemetry.taps.cover("shop") {
+        assert!(Instant::now() < deadline, "the tap outlives its reader");
+        tokio::time::sleep(SECOND / 100).await;
     }
 }
 

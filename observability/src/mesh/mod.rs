@@ -82,6 +82,8 @@ pub struct Series {
     pub labels: Labels,
     /// The traffic in the window.
     pub recent: Counts,
+    /// An estimate of the requests in the window's first seconds, which `recent` lacks.
+    pub earlier_requests: f64,
     /// The age of the oldest traffic in the window.
     pub covered_seconds: f64,
     /// The age of the newest traffic.

@@ -92,13 +92,14 @@ fn row(source: Option<&Name>, destination: &Name, group: &[&Series]) -> Row {
     let newest = group.iter().map(|series| series.idle_seconds).fold(f64::MAX, f64::min);
 
     let mut row = Row::default();
-    let (mut recent, mut seconds) = (Counts::default(), 1f64);
+    let (mut recent, mut earlier, mut seconds) = (Counts::default(), 0.0, 1f64);
     for &series in group {
         if client_reports && is_mutual_at(series, Side::Destination) {
             // Only the server can tell its guards' answers from the application's.
             recent.refusals = recent.refusals.saturating_add(series.recent.refusals);
         } else {
             recent.add(&series.recent);
+            earlier += series.earlier_requests;
             row.totals.add(&series.totals);
             seconds = seconds.max(series.covered_seconds);
         }
@@ -114,7 +115,7 @@ fn row(source: Option<&Name>, destination: &Name, group: &[&Series]) -> Row {
         source: source.cloned(),
         destination: destination.clone(),
         idle,
-        requests_per_second: requests / seconds,
+        requests_per_second: (earlier + requests) / seconds,
         success_rate: (requests > 0.0).then(|| 1.0 - f64::from(recent.failures) / requests),
         p50_millis: recent.quantile_millis(0.5),
         p95_millis: recent.quantile_millis(0.95),

@@ -43,9 +43,13 @@ pub(super) struct TableArgs {
 
 pub(super) async fn stat(session: &Session, args: StatArgs) -> anyhow::Result<()> {
     let summary = ask(session, &args.table).await?;
-    let pattern = pattern(session, args.table.target.as_deref()).await?;
-    let kind = pattern.split('/').next().unwrap_or_default();
-    if args.routes || kind.ends_with("Route") || kind.ends_with("Service") {
+    let mut by_route = args.routes;
+    if let Some(word) = args.table.target.as_ref().and_then(|target| target.split('/').next())
+        && let Ok(found) = session.kinds().await?.find(word)
+    {
+        by_route |= found.kind.ends_with("Route") || found.kind.ends_with("Service");
+    }
+    if by_route {
         print(session, &args.table, "ROUTE DESTINATION", summary.routes).await
     } else {
         print(session, &args.table, "WORKLOAD", summary.workloads).await
