@@ -3,25 +3,37 @@
 // Nodes take the even layers. An edge gets a place of its own in each layer that it crosses, so
 // that it passes through no node and its label covers no other.
 
+/**
+ * A node, or without an id the place of an edge.
+ * @typedef {{id: string, layer: number, size: number, x: number, y: number, before: Item[], after: Item[]}} Item
+ */
+
 const NODE = { width: 156, height: 58 };
 const ROW = { node: 76, edge: 44 };
 const GAP = { least: 124, most: 240 };
 const LABEL_WIDTH = 52;
 const SWEEPS = 5;
 
+/** @param {number[]} numbers */
 const mean = (numbers) => numbers.reduce((sum, one) => sum + one, 0) / numbers.length;
 
-/** Returns a box for each id in `pairs`, and a path with the place of its label for each pair. */
+/**
+ * Returns a box for each id in `pairs`, and a path with the place of its label for each pair.
+ * @param {string[][]} pairs
+ * @param {number} room
+ */
 export function layOut(pairs, room) {
+  /** @type {Item[][]} */
   const layers = [];
-  const place = (layer, id) => {
-    const item = { layer, id, size: id ? ROW.node : ROW.edge, y: 0, before: [], after: [] };
+  /** @type {(layer: number, id?: string) => Item} */
+  const place = (layer, id = "") => {
+    const item = { layer, id, size: id ? ROW.node : ROW.edge, x: 0, y: 0, before: [], after: [] };
     (layers[layer] ??= []).push(item);
     return item;
   };
   const nodes = new Map([...depths(pairs)].map(([id, depth]) => [id, place(2 * depth, id)]));
   const chains = pairs.map((pair) => {
-    const [left, right] = pair.map((id) => nodes.get(id)).sort((a, b) => a.layer - b.layer);
+    const [left, right] = pair.flatMap((id) => nodes.get(id) ?? []).sort((a, b) => a.layer - b.layer);
     const chain = [left, place(left.layer + 1)];
     for (let layer = left.layer + 2; layer <= right.layer; layer++)
       chain.push(layer < right.layer ? place(layer) : right);
@@ -42,6 +54,7 @@ export function layOut(pairs, room) {
     item.x = 2 + (NODE.width + item.layer * (NODE.width + gap)) / 2;
     item.y -= top;
   }
+  /** @param {Item} item */
   const box = ({ id, x, y }) => ({ id, left: x - NODE.width / 2, top: y - NODE.height / 2, ...NODE });
   return {
     boxes: [...nodes.values()].map(box),
@@ -51,10 +64,16 @@ export function layOut(pairs, room) {
   };
 }
 
-/** The longest way to each node. An edge that closes a circle does not count. */
+/**
+ * The longest way to each node. An edge that closes a circle does not count.
+ * @param {string[][]} pairs
+ */
 function depths(pairs) {
+  /** @type {[Set<string>, string[], Map<string, number>]} */
   const [seen, order, depths] = [new Set(), [], new Map()];
+  /** @param {string} id */
   const callers = (id) => pairs.filter(([, to]) => to === id).map(([from]) => from);
+  /** @param {string} id */
   const visit = (id) => {
     if (seen.has(id)) return;
     seen.add(id);
@@ -66,19 +85,26 @@ function depths(pairs) {
   return depths;
 }
 
-/** Moves each item level with its neighbours. Items that would overlap form a block around their mean. */
+/**
+ * Moves each item level with its neighbours. Items that would overlap form a block around their mean.
+ * @param {Item[]} layer
+ * @param {("before" | "after")[]} sides
+ */
 function arrange(layer, ...sides) {
   for (const item of layer) {
     const neighbours = sides.flatMap((side) => item[side]);
     if (neighbours.length) item.y = mean(neighbours.map(({ y }) => y));
   }
+  /** @type {Item[][]} */
   const blocks = [];
+  /** @param {Item[]} block */
   const size = (block) => mean(block.map((item) => item.size)) * block.length;
+  /** @param {Item[]} block */
   const top = (block) => mean(block.map(({ y }) => y)) - size(block) / 2;
   for (const item of layer.sort((a, b) => a.y - b.y)) {
     const block = [item];
-    while (blocks.length && top(blocks.at(-1)) + size(blocks.at(-1)) > top(block)) block.unshift(...blocks.pop());
-    blocks.push(block);
+    while (blocks.length && top(blocks[0]) + size(blocks[0]) > top(block)) block.unshift(...(blocks.shift() ?? []));
+    blocks.unshift(block);
   }
   for (const block of blocks) {
     let end = top(block);
@@ -86,17 +112,21 @@ function arrange(layer, ...sides) {
   }
 }
 
+/** @param {Item[]} chain */
 function path(chain) {
-  const [first, label, last] = [chain[0], chain[1], chain.at(-1)];
+  const [[first, label], [beforeLast, last]] = [chain, chain.slice(-2)];
   const way = Math.sign(label.x - first.x);
+  /** @param {Item} item */
   const half = (item) => (way * (item.layer % 2 ? LABEL_WIDTH : NODE.width)) / 2;
   // Edges meet a node side by side, in the order of their other ends.
+  /** @type {(item: Item, other: Item) => number} */
   const level = (item, other) => {
     const side = (other.x < item.x ? item.before : item.after).toSorted((a, b) => a.y - b.y);
     return item.y + ((side.indexOf(other) + 0.5) / side.length - 0.5) * (NODE.height - 14);
   };
   let [x, y] = [first.x + half(first), level(first, label)];
   let d = `M${x} ${y}`;
+  /** @type {(toX: number, toY: number) => void} */
   const curve = (toX, toY) => {
     d += `H${x}C${(x + toX) / 2} ${y} ${(x + toX) / 2} ${toY} ${toX} ${toY}`;
     [x, y] = [toX, toY];
@@ -106,7 +136,7 @@ function path(chain) {
     x = item.x + half(item);
   }
   const arrival = last.id ? way : -way;
-  if (last.id) curve(last.x - half(last) - way * 8, level(last, chain.at(-2)));
+  if (last.id) curve(last.x - half(last) - way * 8, level(last, beforeLast));
   else {
     // A call within one workload turns round.
     d += `H${x}a10 10 0 0 1 0 20`;

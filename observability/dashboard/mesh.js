@@ -4,6 +4,17 @@ import { follow, json } from "./api.js";
 import { alertLine, compare, count, h, show } from "./dom.js";
 import { layOut } from "./layers.js";
 
+/**
+ * The types of observability/src/mesh/summary.rs.
+ * @typedef {{kind: string, namespace: string, name: string}} Name
+ * @typedef {{
+ *   source: Name, destination: Name, sourceIdentities: string[], destinationIdentities: string[], security: string,
+ *   idle: boolean, requestsPerSecond: number, successRate: ?number, p50Millis: ?number, p99Millis: ?number,
+ *   refusals: number, totals: {openConnections: number},
+ * }} Row
+ * @typedef {{edges: Row[], workloads: Row[], warnings: string[], absence?: string}} Summary
+ */
+
 /** Trouble comes first, then the busiest; the filter finds the rest. */
 const MAX_EDGES = 60;
 /** From best to worst. */
@@ -13,13 +24,21 @@ const COLUMNS = ["Source", "Destination", "Security", "Traffic", "Success", "Ref
 const LEGEND = `The last 30 seconds. Solid with a lock: mutual TLS. Dashed: not all encrypted.
   Amber: failures or refusals. Red: over 5% fail. Grey: idle.`;
 
+/** @param {Name} name */
 const idOf = ({ kind, namespace, name }) => `${kind}/${namespace}/${name}`;
+/** @param {Row} edge */
 const endsOf = (edge) => [edge.source, edge.destination].map(idOf);
+/** @param {number} number */
 const short = (number) => +number.toFixed(number < 1 ? 2 : number < 10 ? 1 : 0);
+/** @param {?number} millis */
 const time = (millis) =>
   millis == null ? "–" : millis < 1000 ? `${short(millis)} ms` : `${short(millis / 1000)} s`;
+/** @param {Row} row */
 const failed = ({ successRate }) => Math.ceil((1 - (successRate ?? 1)) * 1000 - 1e-6) / 10;
+/** @param {Row} edge */
+const rank = (edge) => STATES.indexOf(stateOf(edge));
 
+/** @type {(parent: Element, page: {namespace: string, filter: HTMLInputElement, signal: AbortSignal}) => void} */
 export function showMesh(parent, { namespace, filter, signal }) {
   const [error, warnings, note, rows] = [alertLine(), alertLine(), h("p.note"), h("tbody")];
   const [lines, cards] = [h("svg", { "aria-hidden": "true" }), h("div")];
@@ -28,13 +47,13 @@ export function showMesh(parent, { namespace, filter, signal }) {
   const table = h("div.table", {}, h("table", {}, h("thead", {}, head), rows));
   const content = h("div", { hidden: true }, graph, h("p.note", {}, LEGEND), h("h2.label", {}, "Edges"), table);
   parent.append(h("h1", {}, "Mesh"), error, warnings, content, note);
+  /** @type {Summary | undefined} */
   let summary;
 
   const render = () => {
     if (!summary) return;
     const word = filter.value.toLowerCase();
     const matching = summary.edges.filter((edge) => endsOf(edge).join(" ").toLowerCase().includes(word));
-    const rank = (edge) => STATES.indexOf(stateOf(edge));
     const edges = matching
       .toSorted((a, b) => rank(b) - rank(a) || b.requestsPerSecond - a.requestsPerSecond)
       .slice(0, MAX_EDGES)
@@ -44,9 +63,9 @@ export function showMesh(parent, { namespace, filter, signal }) {
     const nodes = boxes.map((box) => ({ ...box, state: stateOf(served.get(box.id)) }));
     const arrows = edges.map((edge, index) => ({ ...edge, ...paths[index] }));
     Object.assign(lines.style, { width: `${width}px`, height: `${height}px` });
-    show(cards, nodes, (node) => drawNode(node, namespace));
+    show(cards, nodes, (/** @type {typeof nodes[0]} */ node) => drawNode(node, namespace));
     show(lines, arrows, drawEdge);
-    show(rows, edges, (edge) => drawRow(edge, namespace));
+    show(rows, edges, (/** @type {Row} */ edge) => drawRow(edge, namespace));
     content.hidden = !edges.length;
     warnings.textContent = summary.warnings.join("; ");
     const more = matching.length - edges.length;
@@ -55,29 +74,32 @@ export function showMesh(parent, { namespace, filter, signal }) {
   };
   filter.addEventListener("input", render, { signal });
   addEventListener("resize", render, { signal });
-  follow(signal, error, async (signal) => {
+  follow(signal, error, async (/** @type {AbortSignal} */ signal) => {
     try {
       summary = await json(`/skiff/mesh/stats?${new URLSearchParams({ namespace })}`, { signal });
     } catch (error) {
-      if (error.code !== 404) throw error;
+      if (!(error instanceof Error && "code" in error && error.code === 404)) throw error;
       summary = { edges: [], workloads: [], warnings: [], absence: `No traffic: ${error.message}` };
     }
     render();
   });
 }
 
+/** @param {Row} [row] */
 function stateOf(row) {
   if (!row || row.idle) return "Idle";
   if (failed(row) > 5) return "Failed";
   return failed(row) || row.refusals ? "Warning" : "Done";
 }
 
+/** @param {Row} row */
 function traffic({ idle, successRate, requestsPerSecond, totals }) {
   if (successRate != null) return `${short(requestsPerSecond)}/s`;
   if (totals.openConnections) return `${totals.openConnections} TCP`;
   return idle ? "idle" : "TCP";
 }
 
+/** @type {(node: {id: string, state: string}, asked: string) => Element} */
 function drawNode({ id, state, ...box }, asked) {
   const [kind, namespace, name] = id.split("/");
   const place = [kind, namespace !== asked && namespace].filter(Boolean).join(" in ") || "not a pod";
@@ -88,6 +110,7 @@ function drawNode({ id, state, ...box }, asked) {
   return card;
 }
 
+/** @param {Row & {d: string, head: string, x: number, y: number}} edge */
 function drawEdge(edge) {
   const { d, head, x, y, security, refusals, requestsPerSecond } = edge;
   const text = ["plain", "mixed"].includes(security) ? `${security} ${traffic(edge)}` : traffic(edge);
@@ -104,7 +127,9 @@ function drawEdge(edge) {
   );
 }
 
+/** @type {(edge: Row, asked: string) => Element} */
 function drawRow(edge, asked) {
+  /** @type {(name: Name, identities: string[]) => Element} */
   const end = ({ name, namespace }, identities) =>
     h("td", { title: identities.join("\n") }, ["", asked].includes(namespace) ? name : `${name}.${namespace}`);
   const success = edge.successRate == null ? "–" : `${+(100 - failed(edge)).toFixed(1)}%`;
