@@ -29,8 +29,8 @@ mod references;
 mod services;
 mod translation;
 
-mod publish;
 mod member;
+mod publish;
 mod scale;
 mod writer;
 

@@ -58,7 +58,8 @@ impl Addresses {
         let slices = objects.slices_of(key);
         for ip in spec["clusterIPs"].list().iter().filter_map(|it| it.text().parse().ok()) {
             for port in spec["ports"].list() {
-                if let ("" | "TCP", Some(number)) = (port["protocol"].text(), port["port"].number()) {
+                if let ("" | "TCP", Some(number)) = (port["protocol"].text(), port["port"].number())
+                {
                     let endpoints = endpoints(&slices, port["name"].text(), ip);
                     self.services.insert(SocketAddr::new(ip, number), (key.clone(), endpoints));
                 }

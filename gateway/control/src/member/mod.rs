@@ -125,11 +125,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn no_member_and_no_unknown_pod_gets_plain_text() {
         let Cluster { mut objects, .. } = Cluster::new();
-        let mut put = |kind, yaml| objects.apply(kind, Change::Put(skiff_yaml::read(yaml).unwrap()));
+        let mut put =
+            |kind, yaml| objects.apply(kind, Change::Put(skiff_yaml::read(yaml).unwrap()));
         put(Kind::Node, "spec: {podCIDRs: [10.244.0.0/24]}");
-        put(Kind::Service, "{metadata: {name: s}, spec: {clusterIPs: [10.96.0.7], ports: [{port: 80}]}}");
-        put(Kind::EndpointSlice, "{metadata: {labels: {kubernetes.io/service-name: s}},
-              ports: [{port: 8080}], endpoints: [{addresses: [10.244.0.2]}]}");
+        put(
+            Kind::Service,
+            "{metadata: {name: s}, spec: {clusterIPs: [10.96.0.7], ports: [{port: 80}]}}",
+        );
+        put(
+            Kind::EndpointSlice,
+            "{metadata: {labels: {kubernetes.io/service-name: s}},
+              ports: [{port: 8080}], endpoints: [{addresses: [10.244.0.2]}]}",
+        );
         let silent = tower::service_fn(|_| {
             std::future::pending::<io::Result<http::Response<kube::client::Body>>>()
         });

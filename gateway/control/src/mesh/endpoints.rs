@@ -118,10 +118,15 @@ impl Lists {
 }
 
 impl Selection {
-    /// The endpoints behind the cluster IPs of a Service's port.
+    /// The endpoints behind the first cluster IP of a Service's port. Both families would list
+    /// each pod twice, and at an address on which it may not listen.
     pub(super) fn of(spec: &Value, port: &Value) -> Self {
         let is_local = spec["internalTrafficPolicy"] == "Local";
-        Self { port_name: port["name"].text().to_owned(), is_local, ..Self::default() }
+        let family = match spec["clusterIPs"].list() {
+            [first, _] => Some(if first.text().contains(':') { "IPv6" } else { "IPv4" }),
+            _ => None,
+        };
+        Self { port_name: port["name"].text().to_owned(), family, is_local, ..Self::default() }
     }
 
     fn narrow(&self, mut slices: Vec<Value>, here: &Locality, directory: &Directory) -> Vec<Value> {

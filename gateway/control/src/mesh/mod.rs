@@ -18,6 +18,7 @@ mod route;
 mod service;
 
 mod addresses;
+mod conflicts;
 mod front;
 
 mod explain;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use skiff_mesh_identity::directory::Directory;
 
 use super::addresses::{Addresses, Node};
+use super::conflicts::{self, Conflicts};
 use super::endpoints::{Lists, Locality};
 use super::front::Front;
 use super::istio::Istio;
@@ -32,6 +33,7 @@ pub(super) struct Model {
     pub(super) policies: Policies,
     services: Memos<Arc<Service>>,
     pub(super) routes: Memos<Vec<Parent>>,
+    pub(super) conflicts: Conflicts,
     pub(super) istio: Istio,
     fronts: BTreeMap<(Key, u16), Arc<Front>>,
     /// A new `Arc` after each change.
@@ -63,7 +65,9 @@ impl Model {
         }
         self.lists.update(objects, &changes.endpoints, &self.here, &self.directory);
         if has_moved || !translated.is_empty() {
+            let before = std::mem::take(&mut self.conflicts);
             self.table = Arc::new(self.assemble(objects));
+            translated.extend(before.keys().chain(self.conflicts.keys()).map(|it| it.0.clone()));
         }
         let addresses = &self.table.addresses;
         let (extra, refused) = (addresses.extra(&self.directory), addresses.refused());
@@ -119,10 +123,9 @@ impl Model {
 
     fn assemble(&mut self, objects: &Objects) -> Table {
         let mut by_port: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        let parents = self.routes.oldest_first().into_iter().flat_map(|(_, parents)| parents);
-        for attachment in
-            parents.flat_map(|parent| &parent.attachments).chain(self.istio.attachments())
-        {
+        let attachments;
+        (attachments, self.conflicts) = conflicts::settle(&self.routes);
+        for attachment in attachments.into_iter().chain(self.istio.attachments()) {
             by_port
                 .entry((&attachment.service, attachment.port))
                 .or_default()

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use skiff_gateway::table::Speaks;
+use skiff_gateway::table::{Policy, Speaks};
 
 use super::attachment::{Attachment, Selector};
 use super::endpoints::Lists;
@@ -43,7 +43,7 @@ pub(super) fn plan(scope: Scope<'_>, lists: &Lists, route: &Value) -> Vec<Parent
             .iter()
             .flatten()
             .map(|port| Arc::new(attach(scope, lists, spec, &service, *port)));
-        let (attachments, rules) = (attachments.collect(), plan_rules(scope, lists, spec));
+        let (attachments, (rules, _)) = (attachments.collect(), plan_rules(scope, lists, spec));
         Parent {
             index,
             refused: ports.err().or_else(|| rules.refusal().cloned()),
@@ -95,7 +95,7 @@ fn attach(scope: Scope<'_>, lists: &Lists, spec: &Value, service: &Key, port: u1
                 json!([{"namespace": service.namespace, "name": service.name, "port": port}]);
         }
     }
-    let Rules { http, stream, .. } = plan_rules(scope, lists, &spec);
+    let (Rules { http, stream, .. }, policies) = plan_rules(scope, lists, &spec);
     let (rank, namespaces) = if scope.key.namespace == service.namespace {
         (Attachment::PRODUCER, Vec::new())
     } else {
@@ -109,12 +109,13 @@ fn attach(scope: Scope<'_>, lists: &Lists, spec: &Value, service: &Key, port: u1
         labels: Selector::new(),
         http,
         stream,
-        policies: Vec::new(),
+        policies,
     }
 }
 
-/// Translates the rules as the gateway does, and adds the policies of their backends.
-fn plan_rules(scope: Scope<'_>, lists: &Lists, spec: &Value) -> Rules {
+/// Translates the rules as the gateway does, and adds the policies of their backends. Those of a
+/// TCPRoute's backends are returned.
+fn plan_rules(scope: Scope<'_>, lists: &Lists, spec: &Value) -> (Rules, Vec<Arc<Policy>>) {
     let Scope { reader, policies, .. } = scope;
     let by_upstream = RefCell::new(BTreeMap::new());
     let resolve = |key: &Key, port: &Value| {
@@ -126,6 +127,9 @@ fn plan_rules(scope: Scope<'_>, lists: &Lists, spec: &Value) -> Rules {
         Ok(upstream)
     };
     let mut rules = rules::plan(scope, Caller::Member(&resolve), spec);
+    if rules.stream.is_some() {
+        return (rules, by_upstream.into_inner().into_values().collect());
+    }
     for (name, policy) in by_upstream.into_inner() {
         for route in &mut rules.http {
             if route.backends.iter().flat_map(|it| &it.upstream).any(|it| it.name == name) {
@@ -133,5 +137,5 @@ fn plan_rules(scope: Scope<'_>, lists: &Lists, spec: &Value) -> Rules {
             }
         }
     }
-    rules
+    (rules, Vec::new())
 }

@@ -58,7 +58,7 @@ pub(super) fn plan(scope: Scope<'_>, lists: &Lists, istio: &Istio, service: &Val
         let endpoints = ways.clone().map(|way| {
             let mut selection = Selection::of(spec, port);
             selection.is_local &= !way.is_external;
-            // With one family, routes share the list, and so its loads and failures.
+            // Routes share the list of the first family, and so its loads and failures.
             selection.family =
                 (cluster_ips.len() > 1).then_some(if way.is_ipv6 { "IPv6" } else { "IPv4" });
             (way, lists.list(key, selection))

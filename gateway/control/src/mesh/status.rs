@@ -2,11 +2,12 @@
 //!
 //! The mesh has a controller name of its own, so it and the gateway keep each other's entries.
 
-use serde_json::json;
+use serde_json::{Value, json};
+use skiff_api::conditions;
 use skiff_api::mesh::{CONTROLLER, NAME};
 
 use super::model::Model;
-use crate::kind::Key;
+use crate::kind::{Key, Kind};
 use crate::objects::Objects;
 use crate::policies::Traffic;
 use crate::publish::conditions::Conditions;
@@ -23,19 +24,35 @@ pub(super) fn plan_writes(objects: &Objects, model: &Model, key: &Key, now: &str
     if let Some(parents) = model.routes.get(key) {
         let own = parents.iter().map(|parent| {
             let reference = object["spec"]["parentRefs"][parent.index].clone();
-            (reference, route_conditions(parent.refused.as_ref(), &parent.rules))
+            let conflict = model.conflicts.get(&(key.clone(), parent.index)).map(|winner| {
+                let advice = "a port takes one kind of route; set different ports in parentRefs";
+                Problem::new("Conflicted", format!("{winner} has the port, and {advice}"))
+            });
+            (
+                reference,
+                route_conditions(parent.refused.as_ref().or(conflict.as_ref()), &parent.rules),
+            )
         });
         let entries =
             merge_entries(CONTROLLER, &observed["parents"], "parentRef", own.collect(), conditions);
         desired = Some(json!({"parents": entries}));
     } else if let Some(plan) = model.policies.traffic.get(key) {
-        desired =
-            is_of_mesh(objects, plan).then(|| traffic_status(objects, plan, &observed, conditions));
+        let is_own = is_of_mesh(objects, plan) || has_unreported_loss(objects, plan, &observed);
+        desired = is_own.then(|| traffic_status(objects, plan, &observed, conditions));
         warnings.extend(plan.mesh.iter().filter_map(|it| it.problem.clone()));
         warnings.extend(on_routes(model, plan));
     }
     let status = status_write(key, stored, desired);
     status.into_iter().chain(events(NAME, key, &object, &warnings, now)).collect()
+}
+
+/// Whether a policy lacks its route, and its status hides that. There may be no gateway to say
+/// so. If there is one, it has the last word.
+fn has_unreported_loss(objects: &Objects, plan: &Traffic, observed: &Value) -> bool {
+    let mut targets = plan.targets.iter().map(|(key, _)| key);
+    targets.clone().all(|key| Kind::MESH_ROUTES.contains(&key.kind))
+        && targets.any(|key| objects.get(key).is_none())
+        && !conditions::has(conditions::of(observed), "Accepted", "False")
 }
 
 /// The problem of a policy on a route of the mesh. Its status may be the gateway's.

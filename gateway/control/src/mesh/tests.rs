@@ -176,6 +176,63 @@ fn a_tcp_route_makes_its_port_opaque() {
     let destination = mesh.destination("a", WEB).unwrap();
     assert_eq!(destination.speaks, Speaks::Opaque);
     assert_eq!(addresses(&destination.stream.as_ref().unwrap().backends), "10.0.0.2:82");
+    let policy = "spec: {targetRefs: [{kind: Service, name: next}], timeout: 1s}";
+    mesh.put(Kind::TrafficPolicy, "a/p", policy);
+    assert_eq!(mesh.destination("a", WEB).unwrap().policies.len(), destination.policies.len() + 1);
+}
+
+#[test]
+fn a_port_takes_one_kind_of_route_from_each_namespace() {
+    let mut mesh = Mesh::new();
+    let (on_80, next) = (format!("{PARENT}, port: 80"), "backendRefs: [{name: next, port: 81}]");
+    let spec = |parent, rule| format!("spec: {{parentRefs: [{{{parent}}}], rules: [{{{rule}}}]}}");
+    mesh.put(Kind::TcpRoute, "a/tcp", &spec(PARENT, next));
+    assert_eq!(mesh.route("a/r", &on_80, ""), "Accepted ResolvedRefs");
+    let is_tcp = |to| mesh.destination("a", to).unwrap().stream.is_some();
+    assert_eq!([WEB, "10.96.0.1:81"].map(is_tcp), [false, true]);
+    assert_eq!(
+        reasons(&mesh.status(Kind::TcpRoute, "a/tcp")["parents"][0]),
+        "Accepted ResolvedRefs"
+    );
+
+    let rule = format!("matches: [{{method: {{service: shop.Cart}}}}], {next}");
+    mesh.put(Kind::GrpcRoute, "a/grpc", &spec(&on_80, &rule));
+    assert_eq!(["/shop.Cart/Add", "/"].map(|it| mesh.reach("a", WEB, it)), ["10.0.0.2:81", "404"]);
+    assert_eq!(mesh.route("a/r", &on_80, ""), "Conflicted ResolvedRefs");
+    assert_eq!(mesh.route("b/r", &on_80, ""), "Accepted ResolvedRefs");
+
+    mesh.objects.apply(Kind::GrpcRoute, Change::Listed([].into()));
+    let changes = std::mem::take(&mut mesh.objects.changes);
+    let stale = mesh.model.update(&mesh.objects, changes, false);
+    assert!(stale.contains(&key(Kind::HttpRoute, "a/r")));
+    assert_eq!(mesh.reach("a", WEB, "/"), "10.0.0.1:8080");
+}
+
+#[test]
+fn a_policy_without_its_route_is_told_once_and_a_gateways_route_is_left_alone() {
+    let mut mesh = Mesh::new();
+    for (observed, expected) in [("True", "TargetNotFound"), ("False", "")] {
+        let status = format!("status: {{conditions: [{{type: Accepted, status: '{observed}'}}]}}");
+        let policy = format!("{{spec: {{targetRefs: [{{kind: HTTPRoute, name: r}}]}}, {status}}}");
+        mesh.put(Kind::TrafficPolicy, "a/p", &policy);
+        assert_eq!(reasons(&mesh.status(Kind::TrafficPolicy, "a/p")), expected);
+    }
+    mesh.route("a/r", "name: gw", "");
+    assert!(mesh.writes(Kind::HttpRoute, "a/r").is_empty());
+}
+
+#[test]
+fn an_external_name_cannot_lead_into_the_clients_pod() {
+    let mut mesh = Mesh::new();
+    mesh.put(Kind::Service, "a/alias", "spec: {type: ExternalName, externalName: x.test}");
+    mesh.route("a/r", PARENT, "backendRefs: [{name: alias, port: 80}]");
+    let routes = mesh.destination("b", WEB).unwrap().routes.clone().unwrap();
+    let found = routes.find("any", "/", &http::Request::new(()).into_parts().0).unwrap();
+    let fence = found.route.backends[0].upstream.as_ref().unwrap().endpoints.fence().unwrap();
+    for to in ["127.0.0.1:80", "[::ffff:127.0.0.1]:80", "[::]:80", "[fe80::1]:80"] {
+        assert!(fence.check(to.parse().unwrap()).is_err(), "{to}");
+    }
+    assert_eq!(fence.check("192.0.2.5:80".parse().unwrap()), Ok(()));
 }
 
 #[test]
@@ -277,6 +334,8 @@ fn a_connection_keeps_its_address_family() {
         [WEB, "[fd96::1]:80"].map(|to| mesh.reach("a", to, "/")),
         ["10.0.0.1:8080", "[fd00::1]:8080"]
     );
+    mesh.route("a/r", "kind: Service, name: next", "backendRefs: [{name: web, port: 80}]");
+    assert_eq!(mesh.reach("a", "10.96.0.2:80", "/"), "10.0.0.1:8080");
 }
 
 #[test]
