@@ -11,6 +11,7 @@ mod delivery;
 mod edge;
 mod fences;
 mod harness;
+mod hop;
 mod policies;
 mod protocols;
 mod routing;

@@ -25,7 +25,8 @@ pub(super) fn mesh(mut start: &[u8]) -> Option<Start> {
         return Some(Start::Other);
     }
     let mut acceptor = Acceptor::default();
-    while acceptor.read_tls(&mut start).is_ok_and(|length| length > 0) {}
+    // An empty read would count as the end of the stream.
+    while !start.is_empty() && acceptor.read_tls(&mut start).is_ok_and(|length| length > 0) {}
     let Ok(hello) = acceptor.accept().transpose()? else { return Some(Start::Other) };
     let is_ours = |offer| [MESH_HTTP, MESH_TCP].map(str::as_bytes).contains(&offer);
     let is_mesh = hello.client_hello().alpn().is_some_and(|mut offers| offers.any(is_ours));

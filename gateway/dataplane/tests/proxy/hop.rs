@@ -1,0 +1,254 @@
+//! Two hops with mutual TLS between them. The test plays client and server, byte for byte.
+
+use std::io::{self, ErrorKind};
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use skiff_gateway::server::{Hop, Peer, Serving, Side};
+use tokio::sync::watch;
+
+use crate::harness::*;
+
+const IDS: [&str; 2] = ["spiffe://cluster.local/ns/a/sa/web", "spiffe://cluster.local/ns/a/sa/db"];
+const GET: &str = "GET / HTTP/1.1|Host: a||";
+const OK: &str = "HTTP/1.1 200 OK|Content-Length: 0||";
+
+struct Pod {
+    destination: Mutex<Arc<Destination>>,
+    identity: Arc<MeshIdentity>,
+    dialler: Option<Dialler>,
+    handshakes: Mutex<usize>,
+}
+
+impl Hop for Pod {
+    fn destination(&self, _: &Peer) -> Result<Arc<Destination>, String> {
+        Ok(self.destination.lock().clone())
+    }
+
+    fn dialler(&self, _: &Peer) -> Dialler {
+        self.dialler.clone().unwrap_or_else(|| Dialler::new(Dialler::default()))
+    }
+
+    fn tls(&self) -> BoxFuture<'_, io::Result<Arc<rustls::ServerConfig>>> {
+        *self.handshakes.lock() += 1;
+        Box::pin(async { Ok(self.identity.server()) })
+    }
+}
+
+struct Member(Arc<MeshIdentity>);
+
+impl Dial for Member {
+    fn socket(&self, to: SocketAddr) -> io::Result<tokio::net::TcpSocket> {
+        Dialler::PROCESS.socket(to)
+    }
+
+    fn identity(&self, _: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
+        Ok(Some(self.0.client(IDS[1])))
+    }
+}
+
+struct End {
+    pod: Arc<Pod>,
+    side: Side,
+    socket: std::net::TcpListener,
+    changes: watch::Sender<()>,
+    process: Option<(Proxy, Serving)>,
+}
+
+impl End {
+    fn new(side: Side, identity: Arc<MeshIdentity>, to: SocketAddr) -> Self {
+        let dialler = (side == Side::Outbound).then(|| Dialler::new(Member(identity.clone())));
+        let destination = Arc::new(Destination::direct(to)).into();
+        let pod = Arc::new(Pod { destination, identity, dialler, handshakes: 0.into() });
+        let socket = std::net::TcpListener::bind(ANY_PORT).unwrap();
+        let mut end = Self { pod, side, socket, changes: Default::default(), process: None };
+        end.start();
+        end
+    }
+
+    /// Starts a process, and returns the one before.
+    fn start(&mut self) -> Option<Proxy> {
+        let first_request_timeout = 600 * BRIEF;
+        let proxy =
+            Proxy::start(Options { workers: 1, first_request_timeout, ..options() }).unwrap();
+        let socket = self.socket.try_clone().unwrap();
+        let serving = proxy.serve(socket, self.side, self.pod.clone(), self.changes.subscribe());
+        self.process.replace((proxy, serving.unwrap())).map(|(proxy, _)| proxy)
+    }
+
+    fn address(&self) -> SocketAddr {
+        self.socket.local_addr().unwrap()
+    }
+
+    fn guard(&self, spec: &str) {
+        let policies = with_policy(Route::default(), spec, &[]).policies;
+        assert_eq!(policies[0].invalid, None);
+        Arc::make_mut(&mut self.pod.destination.lock()).policies = policies;
+        self.changes.send_replace(());
+    }
+
+    async fn send(&self, text: &str) -> TcpStream {
+        let mut client = TcpStream::connect(self.address()).await.unwrap();
+        say(&mut client, text).await;
+        client
+    }
+}
+
+fn mesh(server: SocketAddr) -> [End; 2] {
+    let [web, db] = MeshIdentity::with_own_authority(IDS).unwrap();
+    let inbound = End::new(Side::Inbound { expects_mesh: true }, db, server);
+    [End::new(Side::Outbound, web, inbound.address()), inbound]
+}
+
+/// Returns client and server of a connection that begins with `first`.
+async fn converse(first: &str) -> ([End; 2], [TcpStream; 2]) {
+    let listener = TcpListener::bind(ANY_PORT).await.unwrap();
+    let ends = mesh(listener.local_addr().unwrap());
+    let client = ends[0].send(first).await;
+    loop {
+        let mut server = soon(listener.accept()).await.unwrap().0;
+        // After a stall, a hop may have opened a connection in vain.
+        if first.is_empty() || soon(server.peek(&mut [0])).await.is_ok_and(|length| length > 0) {
+            hear(&mut server, first).await;
+            return (ends, [client, server]);
+        }
+    }
+}
+
+async fn say(stream: &mut TcpStream, text: &str) {
+    stream.write_all(text.replace('|', "\r\n").as_bytes()).await.unwrap();
+}
+
+async fn hear(stream: &mut TcpStream, text: &str) {
+    for (position, byte) in text.replace('|', "\r\n").bytes().enumerate() {
+        let got = soon(stream.read_u8()).await.expect(text);
+        assert_eq!(char::from(got), char::from(byte), "byte {position} of {text}");
+    }
+}
+
+async fn end_of(stream: &mut TcpStream) -> ErrorKind {
+    soon(stream.read_u8()).await.unwrap_err().kind()
+}
+
+#[tokio::test]
+async fn both_ends_get_the_bytes_that_the_other_has_sent() {
+    // The client and the server take turns, and `.` closes one direction.
+    for turns in [
+        &[
+            "GET /../%?q=\"é\" HTTP/1.1|b: 1|hOST: A_b|X-Forwarded-For: c|B: 2|Connection: close||",
+            "HTTP/1.1 200 Fine|content-length: 2|ETag: a|Keep-Alive: 5||hi",
+        ][..],
+        &["GET / HTTP/1.0||", "HTTP/1.0 200 OK||until", "", "."],
+        &["HEAD / HTTP/1.1|Host: a||", "HTTP/1.1 200 OK|Content-Length: 9||"],
+        &[
+            "POST / HTTP/1.1|transfer-encoding: chunked|Host: a||1|a|0|Sum: 1||",
+            "HTTP/1.1 200 OK|Transfer-Encoding: chunked|A: b||1|a|0|Sum: 2||",
+        ],
+        &[
+            "PUT / HTTP/1.1|Content-Length: 1|Expect: 100-continue||",
+            "HTTP/1.1 100 Continue||",
+            "a",
+            OK,
+        ],
+        &["PUT / HTTP/1.1|Content-Length: 2||a", "HTTP/1.1 200 OK|Content-Length: 2||a", "b", "b"],
+        &[
+            "GET / HTTP/1.1|Connection: Upgrade|Upgrade: h2c||",
+            "HTTP/1.1 101 Go|upgrade: h2c||a",
+            "b",
+            "c",
+        ],
+        &[GET, "", ".", OK, "", "."],
+        &["CONNECT a:1 HTTP/1.1||", "HTTP/1.1 200 OK||", "a", "b"],
+        &["GET http://a/#b HTTP/1.1|A: b| folded||", OK],
+        &["", "220 mail|", "EHLO|", "250|", ".", "bye", "", "."],
+        &["", "", GET, OK],
+        &["ruok", "imok"],
+        &["\x16\x03\x01\0\x04\x01\0\0\0", "a"],
+    ] {
+        let (_ends, [mut to, mut from]) = converse(turns[0]).await;
+        for turn in &turns[1..] {
+            if *turn == "." {
+                from.shutdown().await.unwrap();
+                assert_eq!(end_of(&mut to).await, ErrorKind::UnexpectedEof, "{turns:?}");
+            } else {
+                say(&mut from, turn).await;
+                hear(&mut to, turn).await;
+            }
+            (to, from) = (from, to);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_reset_is_no_clean_end() {
+    for (first, answer) in [("ping", "pong"), (GET, "HTTP/1.0 200 OK||part")] {
+        let (_ends, [mut client, mut server]) = converse(first).await;
+        say(&mut server, answer).await;
+        hear(&mut client, answer).await;
+        socket2::SockRef::from(&server).set_linger(Some(Duration::ZERO)).unwrap();
+        drop(server);
+        assert_eq!(end_of(&mut client).await, ErrorKind::ConnectionReset, "{first}");
+    }
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(ANY_PORT).unwrap();
+    let ends = mesh(closed.local_addr().unwrap());
+    let refused = async { TcpStream::connect(ends[0].address()).await?.read_u8().await };
+    assert_eq!(soon(refused).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn no_form_of_a_request_passes_a_guard() {
+    let [outbound, inbound] = mesh(echo().await);
+    inbound.guard("authorization: {allow: [{paths: [/]}]}");
+    assert_eq!(ask(outbound.address(), "GET http://a/").await.header("got"), "GET http://a/");
+    assert_eq!(ask(outbound.address(), "GET http://a/admin").await.status, 403);
+    assert_eq!(ask(outbound.address(), "GET /\nupgrade: h2c").await.header("got-upgrade"), "");
+    for (first, rest, status) in [
+        ("", GET, 200),
+        ("", "GET /admin HTTP/1.1|Host: a||", 403),
+        ("GE", "T http://a/admin HTTP/1.1|Host: a||", 403),
+        ("", "GET / HTTP/1.1|Content-Length: 1|Transfer-Encoding: chunked||", 400),
+    ] {
+        let mut client = outbound.send(first).await;
+        tokio::time::sleep(BRIEF / 4).await;
+        say(&mut client, rest).await;
+        hear(&mut client, &format!("HTTP/1.1 {status}")).await;
+    }
+    assert_eq!(end_of(&mut outbound.send("GET /admin|").await).await, ErrorKind::ConnectionReset);
+    hear(&mut inbound.send(GET).await, "HTTP/1.1 200").await;
+    inbound.guard("mutualTLS: Strict");
+    assert_eq!(end_of(&mut inbound.send(GET).await).await, ErrorKind::ConnectionReset);
+    hear(&mut outbound.send(GET).await, "HTTP/1.1 200").await;
+}
+
+#[tokio::test]
+async fn a_new_guard_ends_an_open_stream() {
+    let (ends, [mut client, _server]) = converse("ping").await;
+    ends[1].guard("authorization: {allow: []}");
+    assert_eq!(end_of(&mut client).await, ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn trunks_outlive_their_clients_and_end_without_a_failed_request() {
+    let [outbound, mut inbound] = mesh(echo().await);
+    Arc::make_mut(&mut outbound.pod.destination.lock()).speaks = Speaks::Http;
+    let post = async || {
+        let answer = ask(outbound.address(), "POST /\nconnection: close\n\nbody").await;
+        assert_eq!(
+            [&answer.body, answer.header("got-connection"), answer.header("skiff-trunk")],
+            ["body", "close", ""]
+        );
+    };
+    for _ in 0..20 {
+        post().await;
+    }
+    assert!(*inbound.pod.handshakes.lock() < 10);
+    for requests in [0, 20, 20] {
+        let old = inbound.start().unwrap();
+        tokio::join!(soon(old.drain(600 * BRIEF)), async {
+            for _ in 0..requests {
+                post().await;
+            }
+        });
+    }
+}
