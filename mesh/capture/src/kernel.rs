@@ -58,11 +58,12 @@ pub(crate) async fn observe() -> io::Result<Table> {
 pub(crate) async fn prepare(own: Vec<IpAddr>) -> io::Result<()> {
     if !fs::exists("/proc/sys/net/netfilter/nf_conntrack_max")? {
         // The settings appear when a rule has loaded the module.
-        load(own, None).await?;
+        load(own.clone(), None).await?;
     }
     for (name, value) in CONNTRACK {
         fs::write(format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}"), value)?;
     }
+    ports::forget_ended_flows(&own)?;
     ports::reserve_those_of_clients()
 }
 

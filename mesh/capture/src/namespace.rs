@@ -48,6 +48,8 @@ impl Namespace {
         // pod's own connections.
         setsockopt(&socket, sockopt::IpTransparent, &true)?;
         setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
+        // After five silent days conntrack would forget it, and replies would leave in plain.
+        socket.set_keepalive(true)?;
         socket.bind(&from.into())?;
         Ok(TcpSocket::from_std_stream(socket.into()))
     }

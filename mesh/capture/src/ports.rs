@@ -1,7 +1,11 @@
-//! Reads the TCP ports in use in the namespace of the calling thread.
+//! Reads the TCP ports in use in the calling thread's namespace, and prevents collisions with them.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::{fs, io};
+
+use skiff_hostnet::flows;
+use skiff_ip::Family;
 
 const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 /// Most reserved ports, of about 28,000. Their list must fit one page.
@@ -23,6 +27,19 @@ pub(crate) fn reserve_those_of_clients() -> io::Result<()> {
     let room = MOST_RESERVED.saturating_sub(ports.len());
     ports.extend(inbound.take(room).map(|(_, remote)| remote.to_string()));
     fs::write(RESERVED, ports.join(","))
+}
+
+/// Deletes the conntrack entries of connections that ended unseen, between two tables. Such an
+/// entry lasts for days, and would get the next connection from its port refused.
+pub(crate) fn forget_ended_flows(own: &[IpAddr]) -> io::Result<()> {
+    let open = BTreeSet::from_iter(sockets()?);
+    for &own in own {
+        let is_closed = |near: SocketAddr, far: SocketAddr| {
+            near.ip() == own && !open.contains(&(near.port(), far.port()))
+        };
+        flows::forget_tcp(Family::of(own), &|from, to| is_closed(from, to) || is_closed(to, from))?;
+    }
+    Ok(())
 }
 
 /// The local and remote port of each listening or established socket.

@@ -146,6 +146,10 @@ impl Script {
         }
         let reply = format!("ct direction reply ct original zone {ZONE}");
         self.rule("deliver-replies", format!("{reply} meta mark set {REPLY_MARK}"));
+        // IPv4 sends no reset from a foreign address. The application would repeat a late reply
+        // until conntrack forgets the delivery, and the reply would then leave in plain.
+        self.rule("inbound-guard", format!("iif lo meta mark {REPLY_MARK} {HAS_SOCKET} accept"));
+        self.rule("inbound-guard", format!("iif lo meta mark {REPLY_MARK} {RESET}"));
     }
 
     fn rule(&mut self, chain: &str, rule: String) {

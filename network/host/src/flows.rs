@@ -1,4 +1,4 @@
-//! Deletes conntrack entries of UDP flows to outdated endpoints.
+//! Deletes conntrack entries of UDP flows to outdated endpoints, and of ended TCP connections.
 //!
 //! The kernel stores the translation of each flow. For TCP this keeps established
 //! connections working after a change of rules. But a UDP client that keeps sending
@@ -68,8 +68,29 @@ pub async fn forget(family: Family, judged: Judged) -> io::Result<usize> {
         .map_err(io::Error::other)?
 }
 
+/// Deletes the untranslated TCP flows that have ended, judged by source and destination. Blocks,
+/// and works in the namespace of the calling thread.
+pub fn forget_tcp(
+    family: Family,
+    has_ended: &dyn Fn(SocketAddr, SocketAddr) -> bool,
+) -> io::Result<usize> {
+    delete(family, &|asked, answered| {
+        i32::from(asked.protocol) == libc::IPPROTO_TCP
+            && asked.destination == answered.source
+            && has_ended(asked.source, asked.destination)
+    })
+}
+
 fn forget_now(family: Family, judged: &Judged) -> io::Result<usize> {
     let local = crate::local::addresses()?.into_iter().map(|(_, ip)| ip).collect();
+    delete(family, &|asked, answered| {
+        i32::from(asked.protocol) == libc::IPPROTO_UDP
+            && is_stale(asked.destination, answered.source, judged, &local)
+    })
+}
+
+/// Deletes flows, judged by their original and reply tuples.
+fn delete(family: Family, is_stale: &dyn Fn(Tuple, Tuple) -> bool) -> io::Result<usize> {
     let mut socket = Socket::new(libc::NETLINK_NETFILTER as isize)?;
     socket.bind_auto()?;
     socket.connect(&sys::SocketAddr::new(0, 0))?;
@@ -82,7 +103,7 @@ fn forget_now(family: Family, judged: &Judged) -> io::Result<usize> {
             match i32::from(message.kind) {
                 libc::NLMSG_DONE => break 'dump,
                 libc::NLMSG_ERROR => return Err(error_of(message.payload)),
-                _ => stale.extend(stale_flow(message.payload, judged, &local)),
+                _ => stale.extend(stale_flow(message.payload, is_stale)),
             }
         }
     }
@@ -104,15 +125,13 @@ fn forget_now(family: Family, judged: &Judged) -> io::Result<usize> {
 }
 
 /// The attribute with the original tuple, if the flow in `payload` must be deleted.
-fn stale_flow(payload: &[u8], judged: &Judged, local: &BTreeSet<IpAddr>) -> Option<Vec<u8>> {
+fn stale_flow(payload: &[u8], is_stale: &dyn Fn(Tuple, Tuple) -> bool) -> Option<Vec<u8>> {
     // The attributes follow a four-byte header of all netfilter messages.
     let attributes = payload.get(4..)?;
     let original = attribute(attributes, FLOW_ORIGINAL)?;
     let (asked, answered) = (tuple(&original)?, tuple(&attribute(attributes, FLOW_REPLY)?)?);
-    let udp = i32::from(asked.protocol) == libc::IPPROTO_UDP;
     let nested = FLOW_ORIGINAL | libc::NLA_F_NESTED as u16;
-    (udp && is_stale(asked.destination, answered.source, judged, local))
-        .then(|| encode_attribute(nested, &original))
+    is_stale(asked, answered).then(|| encode_attribute(nested, &original))
 }
 
 /// Whether a flow to `asked`, translated to `answered`, has a wrong destination.
@@ -235,12 +254,13 @@ mod tests {
             encode_attribute(FLOW_REPLY, &tuple_of(pod, client)),
         ]
         .concat();
-        let judged = |endpoint| Judged {
-            addresses: HashMap::from([(vip, BTreeSet::from([endpoint]))]),
-            ..Judged::default()
+        let leads_to = |endpoint: SocketAddr| {
+            move |asked: Tuple, answered: Tuple| {
+                (asked.destination, answered.source) == (vip, endpoint)
+            }
         };
-        assert_eq!(stale_flow(&flow, &judged(pod), &BTreeSet::new()), None);
-        let deleted = stale_flow(&flow, &judged(client), &BTreeSet::new()).unwrap();
+        assert_eq!(stale_flow(&flow, &leads_to(client)), None);
+        let deleted = stale_flow(&flow, &leads_to(pod)).unwrap();
         assert_eq!(deleted[4..], original, "the kernel finds it by its original tuple");
     }
 }

@@ -69,6 +69,21 @@ fn inbound_connections_reach_the_application_with_the_clients_address() {
 }
 
 #[test]
+fn a_reply_after_the_end_of_its_delivery_is_reset() {
+    let Some(world) = World::new() else { return };
+    let (_agent, process) = world.join(Scope::default());
+    world.pod.net.exec("sysctl -q -w net.ipv4.tcp_fin_timeout=1");
+    for ip in [V4, V6] {
+        let delivery = process.pod().sockets.namespace.inbound(ip.peer.parse().unwrap());
+        drop(process.dial(delivery, at(ip.pod, 80)).unwrap());
+        let mut served = world.pod.accept();
+        until(|| !world.pod.net.exec("ss -tan").contains("FIN-WAIT"));
+        served.write_all(b"late").unwrap();
+        until(|| served.take_error().unwrap().is_some());
+    }
+}
+
+#[test]
 fn earlier_connections_go_on_until_their_port_is_guarded() {
     let Some(world) = World::new() else { return };
     let (mut client, served) = (world.peer.dial(at(V4.pod, 80)).unwrap(), world.pod.accept());
@@ -182,7 +197,17 @@ fn open_connections_outlast_the_membership_and_nothing_remains() {
     let delivery = inside.inbound(V4.peer.parse().unwrap());
     talk(&process.dial(delivery, to).unwrap(), &world.pod.accept());
 
+    world.peer.dial_from(20_000, 20_000);
+    let (tracked, served) = (world.peer.dial(to).unwrap(), world.pod.accept());
     drop(process);
     until(|| routing() == before);
     assert_eq!(world.rules(), "");
+
+    // Conntrack misses this end. The port must work in the next membership.
+    drop(served);
+    assert_eq!(tracked.peek(&mut [0]).unwrap(), 0);
+    drop((tracked, agent));
+    until(|| !world.peer.net.exec("ss -tan").contains(":20000"));
+    let (_agent, process) = world.join(Scope::default());
+    talk(&world.peer.dial(to).unwrap(), &process.accept(Role::Plain));
 }
