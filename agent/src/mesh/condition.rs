@@ -1,6 +1,6 @@
 //! Computes the mesh's condition of a pod, by which clients choose mutual TLS. Pure.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use skiff_api::conditions;
 use skiff_api::mesh::{CONDITION, JOINING, LEAVING, is_member};
@@ -9,6 +9,10 @@ use skiff_mesh_capture::Phase;
 
 use crate::time::seconds;
 
+/// Delays of the Events of a waiting pod. The first member of a node waits for the process.
+const FIRST_WARNING: SignedDuration = SignedDuration::from_secs(15);
+const NEXT_WARNING: SignedDuration = SignedDuration::from_secs(120);
+
 /// A worker's knowledge of its pod's membership.
 #[derive(Default)]
 pub(crate) struct View {
@@ -16,6 +20,23 @@ pub(crate) struct View {
     pub(crate) phase: Option<Phase>,
     /// Whether the sandbox's first container waits for the mesh.
     pub(crate) is_held: bool,
+    /// The time of the next Event, while the pod waits to join.
+    pub(crate) warn_at: Option<Timestamp>,
+}
+
+impl View {
+    /// Returns the reason of a pod that has long waited to join, when an Event is due.
+    pub(crate) fn take_warning(&mut self, now: Timestamp) -> Option<String> {
+        let Some(Phase::Joining(obstacle)) = &self.phase else {
+            self.warn_at = None;
+            return None;
+        };
+        let due = self.warn_at.get_or_insert(now + FIRST_WARNING);
+        (*due <= now).then(|| {
+            *due = now + NEXT_WARNING;
+            obstacle.clone()
+        })
+    }
 }
 
 /// Completes the next `status` of a pod.
@@ -56,7 +77,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::{at, typed};
+
+    #[test]
+    fn only_a_long_wait_is_warned_of() {
+        let mut view = View { phase: Some(Phase::Joining("why".into())), ..View::default() };
+        let warned = [0, 14, 15, 16, 135].map(|second| view.take_warning(at(second)).is_some());
+        assert_eq!(warned, [false, false, true, false, true]);
+        view.phase = Some(Phase::Member);
+        assert_eq!((view.take_warning(at(999)), view.warn_at), (None, None));
+    }
 
     #[test]
     fn clients_never_take_a_member_for_an_outsider() {
@@ -74,7 +104,12 @@ mod tests {
         ] {
             let pod = typed(json!({"status": {"conditions": old}}));
             let mut status = typed(json!({"podIP": "10.244.0.2"}));
-            set_condition(&mut status, &pod, &View { phase, is_held }, Timestamp::UNIX_EPOCH);
+            set_condition(
+                &mut status,
+                &pod,
+                &View { phase, is_held, warn_at: None },
+                Timestamp::UNIX_EPOCH,
+            );
             let said = status.conditions.unwrap().pop().map(|one| one.reason.unwrap_or(one.status));
             assert_eq!(
                 (said.as_deref(), status.pod_ip.is_some()),

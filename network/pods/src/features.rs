@@ -14,7 +14,7 @@ use super::netlink::connect;
 use super::tunnel::TUNNEL_ID;
 
 /// Modules of nftables, each with a chain's type and hook and a rule that needs it.
-const RULES: [(&str, &str, &str); 8] = [
+const RULES: [(&str, &str, &str); 9] = [
     ("nf_tables", "filter hook input", "counter"),
     ("nft_ct", "filter hook input", "ct status dnat ct mark set 1"),
     ("nft_nat", "nat hook output", "meta l4proto tcp dnat to :1"),
@@ -23,6 +23,7 @@ const RULES: [(&str, &str, &str); 8] = [
     ("nft_fib_inet", "filter hook input", "fib daddr type local"),
     ("nft_reject", "filter hook input", "reject"),
     ("nft_numgen", "filter hook input", "numgen random mod 2 0"),
+    ("nft_socket", "filter hook input", "socket transparent 1"),
 ];
 
 /// The modules that the kernel lacks for a cluster with this pod range. Blocks, and needs root.

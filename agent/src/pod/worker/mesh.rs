@@ -2,15 +2,21 @@
 
 use std::net::IpAddr;
 
+use jiff::Timestamp;
+use skiff_api::mesh::{DISABLED, LABEL};
 use skiff_api::pod::{spec, uid};
 use skiff_mesh_capture::Phase;
 
 use super::Worker;
-use crate::mesh::{Membership, Mesh, View, is_process};
-use crate::runtime::State;
+use crate::events::Severity;
+use crate::mesh::{Membership, Mesh, is_process};
+use crate::runtime::{State, labels};
+
+/// Parts of the handler names of runtimes with a network stack of their own, which has no rules.
+const OWN_STACKS: [&str; 3] = ["runsc", "gvisor", "kata"];
 
 impl Worker {
-    pub(super) fn tend_mesh(&mut self) {
+    pub(super) fn tend_mesh(&mut self, now: Timestamp) {
         let Some(mesh) = self.ctx.pods.mesh.get().cloned() else { return };
         if is_process(&self.pod) {
             mesh.need();
@@ -22,7 +28,10 @@ impl Worker {
             self.observed.containers.keys().any(|one| self.observed.current(one).is_some());
         let phase = self.ensure_membership(&mesh, has_begun);
         let is_held = !has_begun && mesh.wants(&self.pod) && phase != Some(Phase::Member);
-        self.mesh = View { phase, is_held };
+        (self.mesh.phase, self.mesh.is_held) = (phase, is_held);
+        if let Some(obstacle) = self.mesh.take_warning(now) {
+            self.ctx.recorder.pod(&self.pod, None, Severity::Warning, "FailedJoinMesh", obstacle);
+        }
     }
 
     fn ensure_membership(&mut self, mesh: &Mesh, has_begun: bool) -> Option<Phase> {
@@ -40,10 +49,19 @@ impl Worker {
         if !mesh.wants(&self.pod) && !mesh.hub.has_touched(uid(&self.pod)) {
             return Some(Phase::Outside);
         }
+        let handler = self.observed.live_sandbox()?.container.label(labels::HANDLER);
+        if OWN_STACKS.iter().any(|name| handler.contains(name)) {
+            return Some(Phase::Joining(format!(
+                "the runtime {handler} bypasses the mesh; label the pod {LABEL}={DISABLED}"
+            )));
+        }
         let inbox = self.inbox.clone();
         match Membership::start(mesh, &self.pod, pid, &addresses, move || inbox.wake.notify_one()) {
             Ok(membership) => self.membership = Some(membership),
-            // The runtime is about to report the sandbox's end.
+            // Tried again with the Event. A running member keeps its rules and its condition.
+            Err(error) if !has_begun || !mesh.hub.has_touched(uid(&self.pod)) => {
+                return Some(Phase::Joining(format!("cannot open its network namespace: {error}")));
+            }
             Err(error) => {
                 tracing::warn!(%error, pid, "cannot open the sandbox's network namespace")
             }

@@ -179,7 +179,7 @@ impl Worker {
             let now = self.read_clock();
             self.note_deletion(now);
             self.recall_addresses(now);
-            self.tend_mesh();
+            self.tend_mesh(now);
             self.settle_resize();
             self.publish_running();
             self.forget_probes().await;
@@ -236,6 +236,7 @@ impl Worker {
             self.end_retry.waits_until(now),
             self.report_retry.waits_until(now),
             self.report_held,
+            self.mesh.warn_at,
             self.observed.settled_at(now),
             self.mirror_retry.waits_until(now),
         ];

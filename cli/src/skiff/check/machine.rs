@@ -12,8 +12,11 @@ use skiff_pod_network::TUNNEL_PORT;
 use super::finding::{Finding, Level};
 
 /// Modules without which pods run, each with the feature that needs it.
-const OPTIONAL_MODULES: [(&str, &str); 2] =
-    [("vxlan", "nodes in other networks"), ("nft_fib_inet", "NetworkPolicies")];
+const OPTIONAL_MODULES: [(&str, &str); 3] = [
+    ("vxlan", "nodes in other networks"),
+    ("nft_fib_inet", "NetworkPolicies"),
+    ("nft_socket", "members of the mesh"),
+];
 
 /// The first Linux with `openat2`, which keeps paths within their volumes.
 const OLDEST_LINUX: [u32; 2] = [5, 6];
