@@ -1,30 +1,35 @@
 //! After each fault the mesh recovers unaided, and nothing has passed in plain. They hit node-1.
 
-use std::time::{Duration, Instant};
+use std::io::Write;
+use std::path::Path;
+use std::time::Instant;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use skiff_tests::{eventually, fetch, step, words};
+use skiff_tests::{eventually, step, words};
 
 use super::load::Load;
-use super::world::{LIMIT, WEB, World, wait_for_refusal};
+use super::world::{LIMIT, WEB, World, connect, wait_for_refusal};
 
+/// The time depends on Docker and on the tests beside this one, so it is only printed.
 #[test]
-fn a_killed_process_is_replaced_within_a_second() {
+fn connections_wait_for_a_killed_process_which_has_no_back_off() {
     let world = World::get();
     let (before, client) = (world.plain_packets(), world.pod("client"));
     let to = world.service("server", WEB)[0];
-    let mut kills = 0;
-    // Other tests share the machine, so one quick start counts; a back-off would allow none.
-    eventually("a start within a second", LIMIT, || {
+    for _ in 0..3 {
         let killed = kill_process(&world);
-        eventually("a new connection", LIMIT, || client.run(|| fetch(to, "/")));
-        let took = killed.elapsed();
-        println!("served again after {took:?}");
-        kills += 1;
-        if kills > 1 && took < Duration::from_secs(1) { Ok(()) } else { Err(format!("{took:?}")) }
-    });
+        let mut stream = connect(&client, to).unwrap();
+        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+        let answer = std::io::read_to_string(stream).unwrap();
+        assert!(answer.ends_with("\r\n\r\nserver\n"), "{answer}");
+        println!("served again after {:?}", killed.elapsed());
+    }
+    assert_eq!(
+        world.kubectl("-n kube-system get events --field-selector reason=BackOff -o name"),
+        ""
+    );
     world.wait_for_encryption();
     assert_eq!(world.plain_packets(), before);
 }
@@ -65,6 +70,9 @@ fn pods_return_as_members_after_docker_and_the_machine_restart() {
     world.wait_for_encryption();
     step("the machine restarts");
     world.lab.lab(&words("kill node-1")).ok();
+    let running = world.lab.docker_on(1, &words("ps --quiet")).ok();
+    // One container may take another with it.
+    let _ = world.lab.docker_on(1, &Vec::from_iter(["kill"].into_iter().chain(running.lines())));
     world.lab.docker(1).stop();
     world.lab.exec("node-1", &words("nft flush ruleset")).ok();
     world.lab.docker(1).start();
@@ -94,13 +102,20 @@ fn expired_certificates_refuse_until_a_master_returns() {
     kill_process(&world);
 }
 
-/// Sends SIGKILL to the process of node-1, and returns the time of it.
+/// Sends SIGKILL to the process of node-1, waits for its end, and returns the time of the signal.
 fn kill_process(world: &World) -> Instant {
     let query = "-n kube-system get pods -l app.kubernetes.io/name=skiff-mesh \
                  --field-selector spec.nodeName=node-1 -o json";
     let pid = eventually("the process runs", LIMIT, || {
-        world.pid(&world.kubectl(query).parse::<Value>().unwrap()["items"][0])
+        let pods: Value = world.kubectl(query).parse().unwrap();
+        let mut pods = pods["items"].as_array().unwrap().iter();
+        // A process of an earlier test may still drain.
+        world.pid(pods.find(|pod| pod["metadata"]["deletionTimestamp"].is_null()).ok_or("no pod")?)
     });
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
-    Instant::now()
+    let (killed, path) = (Instant::now(), format!("/proc/{pid}"));
+    eventually("its end", LIMIT, || {
+        if Path::new(&path).exists() { Err(path.clone()) } else { Ok(()) }
+    });
+    killed
 }

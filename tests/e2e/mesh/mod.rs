@@ -4,6 +4,7 @@
 //! network namespaces, and nftables counts the plain packets between members.
 
 mod faults;
+mod forgery;
 mod guards;
 mod load;
 mod seen;

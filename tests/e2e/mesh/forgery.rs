@@ -1,0 +1,66 @@
+//! Only a certificate gives an identity.
+
+use std::io::Write;
+use std::net::{SocketAddr, TcpListener};
+
+use serde_json::json;
+use skiff_api::mesh::spiffe_id;
+use skiff_tests::{Sandbox, words};
+use socket2::{Domain, Socket, Type};
+
+use super::world::{LIMIT, WEB, World, accept, connect, wait_for_refusal};
+
+/// The packet marks of the mesh's outbound sockets and of replies to the mesh.
+const OWN: u32 = 0x751;
+const REPLY: u32 = 0x752;
+/// The time to live of the mesh's sockets.
+const TTL: u32 = 192;
+
+#[test]
+fn marks_addresses_and_headers_give_no_identity() {
+    let world = World::get();
+    let [client, server, outsider] = ["client", "server", "outsider"].map(|name| world.pod(name));
+    let (direct, service) = ((server.addresses[0], WEB).into(), world.service("server", WEB)[0]);
+
+    // The node disguises the outsider as the client, so that even the replies arrive.
+    let (real, forged) = (outsider.addresses[0], client.addresses[0]);
+    let table = format!(
+        "add table ip forgery {{ chain sent {{ type nat hook postrouting priority 90; \
+         ip saddr {real} snat to {forged}; }}; }}"
+    );
+    world.lab.exec("node-2", &["nft", &table]).ok();
+    let listener = server.run(|| TcpListener::bind((server.addresses[0], 0)).unwrap());
+    let _open = connect(&outsider, listener.local_addr().unwrap()).unwrap();
+    assert_eq!(accept(&listener).peer_addr().unwrap().ip(), forged);
+
+    world.guard(json!({"authorization": {"allow": [{"serviceAccounts": ["client"]}]}}));
+    wait_for_refusal(&outsider, direct, "403");
+    let node = world.machine("node-2").0;
+    for (case, from, to, mark, status) in [
+        ("the account itself", &client, direct, None, "200"),
+        ("its pod without its certificate", &client, direct, Some(OWN), "403"),
+        ("its address", &outsider, direct, None, "403"),
+        ("its address and the mesh's mark", &outsider, direct, Some(OWN), "403"),
+        ("the mark of replies", &outsider, direct, Some(REPLY), "403"),
+        ("the address of probes", &node, direct, None, "403"),
+        ("another member", &server, service, None, "403"),
+    ] {
+        let answer = claim_to_be_client(from, to, mark);
+        assert_eq!(answer.split(' ').nth(1), Some(status), "{case}: {answer}");
+    }
+    world.lab.exec("node-2", &words("nft delete table ip forgery")).ok();
+}
+
+fn claim_to_be_client(from: &Sandbox, to: SocketAddr, mark: Option<u32>) -> String {
+    let mut socket = from.run(|| Socket::new(Domain::IPV4, Type::STREAM, None).unwrap());
+    if let Some(mark) = mark {
+        socket.set_mark(mark).unwrap();
+        socket.set_ttl_v4(TTL).unwrap();
+    }
+    socket.connect_timeout(&to.into(), LIMIT).unwrap();
+    socket.set_read_timeout(Some(LIMIT)).unwrap();
+    let id = spiffe_id("default", "client");
+    let claims = format!("X-Forwarded-Client-Cert: URI={id}\r\nl5d-client-id: {id}");
+    socket.write_all(format!("GET / HTTP/1.0\r\n{claims}\r\n\r\n").as_bytes()).unwrap();
+    std::io::read_to_string(socket).unwrap()
+}
