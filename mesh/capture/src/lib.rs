@@ -10,6 +10,7 @@
 //!
 //! Left out: the API. The agent says which pods are wanted, the process which addresses.
 
+mod model;
 mod rules;
 
 mod kernel;
@@ -22,7 +23,8 @@ mod namespace;
 mod link;
 mod member;
 
-pub use link::{DIRECTORY, Guarded, Hub, Link, Pod, PodInfo, Pods, Report, Scope};
+pub use link::{DIRECTORY, Hub, Link, Pod, Pods};
 pub use member::{Desired, Member, Phase};
+pub use model::{Guarded, PodInfo, Report, Role, Scope};
 pub use namespace::Namespace;
-pub use sockets::{Listener, Role, Sockets, original_destination};
+pub use sockets::{Listener, Sockets, original_destination};

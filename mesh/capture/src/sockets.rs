@@ -5,11 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::ops::Range;
 use std::os::fd::AsFd;
 
-use serde::{Deserialize, Serialize};
 use skiff_ip::Family;
 use socket2::SockRef;
 
-use crate::{Namespace, PodInfo};
+use crate::{Namespace, PodInfo, Role};
 
 /// Candidates for listeners. The kernel would choose from 32768 to 60999, where applications
 /// listen too, as gRPC does on 50051.
@@ -35,17 +34,6 @@ pub struct Listener {
     pub role: Role,
     /// The socket.
     pub socket: TcpListener,
-}
-
-/// The connections that a listener gets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Role {
-    /// Those that the pod opens.
-    Outbound,
-    /// Inbound ones whose time to live suggests a member. It proves nothing.
-    Mesh,
-    /// All other inbound ones.
-    Plain,
 }
 
 /// The address that the client of a redirected connection dialled.

@@ -32,7 +32,7 @@ pub(super) enum Message {
     /// From the agent: the pod with this UID is no longer captured.
     Remove(String),
     /// From the agent: the range of all pods.
-    PodRanges(#[serde(with = "ranges")] Vec<IpNet>),
+    PodRanges(#[serde(with = "crate::model::ranges")] Vec<IpNet>),
     /// From the agent: a retiring process may stop accepting.
     Relieved,
     /// From a process: it has handed back all its pods.
@@ -139,20 +139,5 @@ impl Reader {
         }
         self.bytes.extend(&chunk[..read.bytes]);
         if read.bytes == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
-    }
-}
-
-/// Address ranges as text.
-pub(super) mod ranges {
-    use ipnet::IpNet;
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
-
-    pub(crate) fn serialize<S: Serializer>(ranges: &[IpNet], to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(ranges.iter().map(IpNet::to_string))
-    }
-
-    pub(crate) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<IpNet>, D::Error> {
-        let texts = Vec::<String>::deserialize(from)?;
-        texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
     }
 }
