@@ -1,14 +1,14 @@
 //! Attaches TrafficPolicies to Services and namespaces, for the mesh.
 //!
 //! Such a policy has two halves. Clients obey the one that shapes their calls. The other is
-//! enforced at the pods, so a client that dials a pod's address passes no guard.
+//! enforced at the pods, so a client that dials a pod's address evades no guard.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use serde_json::{Map, Value};
 use skiff_gateway::table::traffic::{Balance, MutualTls};
-use skiff_gateway::table::{Dialler, Policy, Upstream};
+use skiff_gateway::table::{Policy, Upstream};
 
 use super::{Policies, Target};
 use crate::json::Json as _;
@@ -68,7 +68,7 @@ pub(super) fn attach(
         half.retain(|name, _| AT_CLIENT.contains(&&**name) == is_client);
         (!half.is_empty()).then(|| translate(&half.into()))
     };
-    let server_half = || half(false).map(|policy| adapted(policy, spec));
+    let server_half = || half(false).map(|policy| without_secrets(policy, spec));
     let (at_client, at_server) = (half(true), server_half());
     let mistakes = at_server.iter().chain(&at_client).flat_map(|half| &half.invalid);
     let mut problems = Vec::from_iter(mistakes.map(|cause| Problem::new("Invalid", cause)));
@@ -116,6 +116,7 @@ impl Policies {
         static DEFAULTS: LazyLock<Arc<Policy>> = LazyLock::new(|| {
             let mut policy = Policy { name: "the mesh's defaults".into(), ..Policy::default() };
             policy.traffic_mut().delivery.balance = Some(Balance::LeastRequest);
+            policy.traffic_mut().delivery.serves_pods = true;
             Arc::new(policy)
         });
         let namespace = Key::new(Kind::Namespace, &service.namespace, &service.namespace);
@@ -181,12 +182,8 @@ impl MeshGuards {
     }
 }
 
-/// Fits a server half to the mesh's process.
-fn adapted(mut policy: Policy, spec: &Value) -> Policy {
-    // The request's own dialler leads only into its pod.
-    if let Some(external) = &mut policy.traffic_mut().access.external {
-        external.options.dialler = Some(Dialler::default());
-    }
+/// Closes a server half that needs a Secret.
+fn without_secrets(mut policy: Policy, spec: &Value) -> Policy {
     for (name, part) in spec.as_object().into_iter().flatten() {
         let mut authorities = part["caCertificateRefs"].list().iter();
         if part.get("secretRef").is_some() || authorities.any(|it| it["kind"] == "Secret") {

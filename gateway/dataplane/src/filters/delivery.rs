@@ -29,11 +29,16 @@ pub(crate) fn call<'a>(
         algorithm: Algorithm::of(balance, &|key| request.render(key)),
         ejection: setting(policies, |of| of.delivery.ejection.as_ref()),
     };
+    let retry = route.retry.as_ref().or_else(|| setting(policies, |of| of.retry.as_ref()));
+    let percent = setting(policies, |of| of.delivery.retry_budget_percent.as_ref()).copied();
+    let budget =
+        Budget { percent, debts: &upstream.endpoints.retry_debts, client: &request.dialler };
+    let is_for_pod = policies.serve_pods();
     let rules = Rules {
-        retry: route.retry.as_ref().or_else(|| setting(policies, |of| of.retry.as_ref())),
+        retry,
         failover: setting(policies, |of| of.delivery.failover.as_ref()),
-        budget: setting(policies, |of| of.delivery.retry_budget_percent.as_ref())
-            .map(|&percent| Budget { percent, debt: &upstream.endpoints.retry_debt }),
+        budget: (percent.is_some() || (is_for_pod && retry.is_some())).then_some(budget),
+        knows_grpc: is_for_pod,
         wait: setting(policies, |of| of.wait_for_backend.as_ref()).copied(),
     };
     let limit = |own: Option<Duration>, field| own.or_else(|| setting(policies, field).copied());

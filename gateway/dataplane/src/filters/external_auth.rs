@@ -48,8 +48,7 @@ pub(super) async fn check_with(
     if let Some(known) = cached.and_then(|(_, key)| answers.get(key)) {
         return obey(service, options, &known, request, grant);
     }
-    let response =
-        ask(service, options.dialler.as_ref().unwrap_or(&request.dialler), &head).await?;
+    let response = ask(service, &request.dialler, &head).await?;
     if let Some((cache, key)) = cached
         && let Some(lifetime) = cache.lifetime(&response)
     {

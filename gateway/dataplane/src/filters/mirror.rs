@@ -32,7 +32,12 @@ pub(crate) fn tee(
             if route.policies.iter().flat_map(|it| &it.traffic).any(|it| it.delivery.shadows_host) {
                 shadow_host(&mut head);
             }
-            body = body.tee(sender(request, upstream.clone(), head));
+            let mut upstream = upstream.clone();
+            if request.origin.is_some() {
+                // A hop keeps the client's version.
+                upstream.http2 = head.version == http::Version::HTTP_2;
+            }
+            body = body.tee(sender(request, upstream, head));
         }
     }
     let mirror = route.edits().find_map(|edits| edits.mirror.as_ref());

@@ -221,6 +221,11 @@ impl<'a> Policies<'a> {
         self.iter().filter_map(|policy| policy.traffic.as_deref())
     }
 
+    /// See `Delivery::serves_pods`.
+    pub(crate) fn serve_pods(self) -> bool {
+        self.traffic().any(|traffic| traffic.delivery.serves_pods)
+    }
+
     /// Finds a setting that can apply only once. The route's goes before the Gateway's.
     pub(crate) fn closest<T>(
         self,

@@ -13,6 +13,7 @@ use crate::message::body::Body;
 use crate::message::{self, Refusal, headers, xml};
 use crate::request::Request;
 use crate::table::Variable;
+use crate::table::template::Name;
 use crate::table::traffic::{BodyTemplate, FixedResponse, Transform};
 
 /// Parsed JSON takes many times the memory of its text.
@@ -174,12 +175,18 @@ impl Transform {
         request: &Request,
         original: &Value,
     ) -> Result<Body, String> {
-        let text = template.render(original, &|variable| match variable {
-            Variable::Claim(path) => message::json_field(&request.claims, path).clone(),
-            Variable::Capture(group) if self.keeps_prices && !request.has_group(*group) => {
+        let text = template.render(original, &|name| match name {
+            Name::Common(Variable::Claim(path)) => {
+                message::json_field(&request.claims, path).clone()
+            }
+            Name::Common(Variable::Capture(group))
+                if self.keeps_prices && !request.has_group(*group) =>
+            {
                 format!("${group}").into()
             }
-            _ => request.normalized(variable).into(),
+            Name::Common(variable) => request.normalized(variable).into(),
+            Name::Identity => request.peer.identity.as_deref().unwrap_or_default().into(),
+            Name::OfSnippet(_) => Value::Null,
         })?;
         Ok(Body::Full(text.into()))
     }

@@ -116,7 +116,9 @@ impl Leg<'_> {
     }
 
     async fn cached(&self, exchange: &mut Exchange, body: Body) -> Result<Response<Body>, Refusal> {
-        let Some((_, settings)) = self.policies.closest(|traffic| traffic.cache.as_ref()) else {
+        // A pod would get answers that the server's guards allow only to its neighbour.
+        let cache = self.policies.closest(|traffic| traffic.cache.as_ref());
+        let Some((_, settings)) = cache.filter(|_| !self.policies.serve_pods()) else {
             return self.converted(exchange, body).await;
         };
         let scope = format!("{} {} {}", self.route.source, self.route.rule, self.upstream.name);
@@ -167,7 +169,12 @@ impl Leg<'_> {
         }
         let breaker = self.policies.closest(|traffic| traffic.circuit_breaker.as_ref());
         let breaker = breaker.map(|(policy, settings)| {
-            (format!("{} of {}", self.upstream.name, policy.name), settings)
+            let pod =
+                self.policies.serve_pods().then(|| format!(" for {}", exchange.request.client));
+            (
+                format!("{} of {}{}", self.upstream.name, policy.name, pod.unwrap_or_default()),
+                settings,
+            )
         });
         if let Some((circuit, settings)) = &breaker {
             state.enter_circuit(circuit, settings, &mut exchange.grant)?;

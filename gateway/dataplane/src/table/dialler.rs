@@ -37,7 +37,7 @@ pub trait Dial: Send + Sync {
 ///
 /// Only clones are equal, and only they share connections and the record of failures.
 #[derive(Clone, Default)]
-pub struct Dialler(Option<Arc<dyn Dial>>);
+pub struct Dialler(pub(super) Option<Arc<dyn Dial>>);
 
 impl Dialler {
     /// Connects from the network namespace of the process, without an identity.
@@ -58,7 +58,7 @@ impl Dialler {
         }
     }
 
-    fn id(&self) -> Option<*const ()> {
+    pub(super) fn id(&self) -> Option<*const ()> {
         self.0.as_ref().map(|dial| Arc::as_ptr(dial).cast())
     }
 }

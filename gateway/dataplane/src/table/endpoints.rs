@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::load::Loads;
+use super::per_client::PerClient;
 use super::{Address, Endpoint, Fence, Policy};
 
 /// The endpoints of a Service port, shared by all its routes.
@@ -22,8 +22,7 @@ pub struct Endpoints {
     fence: OnceLock<Fence>,
     /// See `StreamRoute::guarded`.
     pub(super) stream_policies: Vec<Arc<Policy>>,
-    /// Hundredths of retries that later requests have not paid for yet.
-    pub(crate) retry_debt: Mutex<u32>,
+    pub(crate) retry_debts: PerClient<RetryDebt>,
     pub(crate) loads: Loads,
 }
 
@@ -43,8 +42,22 @@ pub(crate) struct Members {
 pub(crate) struct EndpointState {
     pub(crate) token: u64,
     pub(crate) open_requests: AtomicU32,
-    pub(crate) consecutive_failures: AtomicU32,
-    pub(crate) ejected_until: Mutex<Option<Instant>>,
+    pub(crate) health: PerClient<Health>,
+}
+
+#[derive(Default)]
+pub(crate) struct Health {
+    /// Of requests, and of streams. An endpoint that fails all requests still accepts connections.
+    pub(crate) consecutive_failures: [u32; 2],
+    pub(crate) ejected_until: Option<Instant>,
+}
+
+#[derive(Default)]
+pub(crate) struct RetryDebt {
+    /// Hundredths of retries that later requests have not paid for yet.
+    pub(crate) hundredths: u32,
+    /// The time at which the allowance of free retries is whole again.
+    pub(crate) allowance_whole: Option<Instant>,
 }
 
 impl Endpoints {

@@ -1,7 +1,8 @@
 //! Connection-pool limits: the load that one client may put on a backend.
 //!
 //! As in Envoy, a request is pending until it has a connection, whether it waits for a busy
-//! one or for a new one. Each dialler counts alone, so one pod cannot use up another's share.
+//! one or for a new one. One that finds a free connection is never pending. Each dialler counts
+//! alone, so one pod cannot use up another's share.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -25,11 +26,9 @@ pub(crate) struct Load {
 
 /// A part of a load, until it is dropped.
 pub(crate) struct Ticket {
-    _load: Arc<Load>,
+    load: Arc<Load>,
     _connection: Option<OwnedSemaphorePermit>,
     _request: Option<OwnedSemaphorePermit>,
-    /// To be dropped when the request has its connection.
-    pub(crate) pending: Option<OwnedSemaphorePermit>,
 }
 
 impl Loads {
@@ -54,16 +53,25 @@ impl Load {
     /// Admits a connection without HTTP, if there is room.
     pub(crate) fn stream(self: Arc<Self>) -> Option<Ticket> {
         let _connection = Some(take(&self.connections)?);
-        Some(Ticket { _load: self, _connection, _request: None, pending: None })
+        Some(Ticket { load: self, _connection, _request: None })
     }
 
     /// Admits a request, or names the limit. With HTTP/1 it waits for a connection's turn.
     pub(crate) async fn request(self: Arc<Self>, is_http2: bool) -> Result<Ticket, &'static str> {
-        let pending = Some(take(&self.pending).ok_or("pending requests")?);
-        let _connection =
-            if is_http2 { None } else { self.connections.clone().acquire_owned().await.ok() };
+        let mut _connection = (!is_http2).then(|| take(&self.connections)).flatten();
+        if !is_http2 && _connection.is_none() {
+            let _pending = take(&self.pending).ok_or("pending requests")?;
+            _connection = self.connections.clone().acquire_owned().await.ok();
+        }
         let _request = Some(take(&self.requests).ok_or("open requests")?);
-        Ok(Ticket { _load: self, _connection, _request, pending })
+        Ok(Ticket { load: self, _connection, _request })
+    }
+}
+
+impl Ticket {
+    /// Counts the request as pending while its connection opens, if there is room.
+    pub(crate) fn pend(&self) -> Option<OwnedSemaphorePermit> {
+        take(&self.load.pending)
     }
 }
 
@@ -87,15 +95,16 @@ mod tests {
         };
         let (loads, own, other) =
             (Loads::default(), Dialler::PROCESS, Dialler::new(Dialler::default()));
-        let connect = |client, is_http2| {
-            let ticket = loads.of(client, &limits).request(is_http2).now_or_never().unwrap();
-            ticket.map(|ticket| Ticket { pending: None, ..ticket })
-        };
-        let (first, _stream) = (connect(own, false).unwrap(), connect(own, true).unwrap());
+        let connect =
+            |client, is_http2| loads.of(client, &limits).request(is_http2).now_or_never().unwrap();
+        let (first, stream) = (connect(own, false).unwrap(), connect(own, true).unwrap());
         assert_eq!(connect(own, true).err(), Some("open requests"));
         let mut second = Box::pin(loads.of(own, &limits).request(false));
         assert!(second.as_mut().now_or_never().is_none());
         assert_eq!(connect(own, false).err(), Some("pending requests"));
+        drop(stream);
+        // A full queue refuses only those that need a new connection.
+        assert!(connect(own, true).unwrap().pend().is_none());
         assert!(connect(&other, false).is_ok());
         drop(first);
         assert!(second.now_or_never().unwrap().is_ok());

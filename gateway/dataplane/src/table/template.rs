@@ -104,8 +104,12 @@ impl Template {
 
     /// Returns the variable if the template consists of nothing else.
     pub fn only_variable(&self) -> Option<&Variable> {
+        self.only_name()?.common()
+    }
+
+    pub(crate) fn only_name(&self) -> Option<&Name> {
         match self.parts.as_slice() {
-            [(literal, name)] if literal.is_empty() && self.tail.is_empty() => name.common(),
+            [(literal, name)] if literal.is_empty() && self.tail.is_empty() => Some(name),
             _ => None,
         }
     }

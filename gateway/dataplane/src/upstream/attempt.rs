@@ -6,7 +6,6 @@ use std::pin::pin;
 use futures::future::Either;
 use http::header::UPGRADE;
 use http::{Response, StatusCode};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::pool::{self, Connection, Key};
@@ -14,6 +13,7 @@ use super::{Call, Failure, Opened, connect, http1, http2, until};
 use crate::message::body::{Body, Limits, Phase, earliest};
 use crate::message::{self, headers};
 use crate::table::Address;
+use crate::table::load::Ticket;
 
 impl Call<'_> {
     /// Sends the request once. `reuse` allows a pooled connection, and tells whether there was one.
@@ -23,14 +23,14 @@ impl Call<'_> {
         body: Body,
         reuse: &mut bool,
         deadline: Option<Instant>,
-        pending: Option<OwnedSemaphorePermit>,
+        ticket: Option<&Ticket>,
     ) -> Result<Response<Body>, Failure> {
         let deadline = earliest(deadline, self.timeouts.backend_request);
         let key = Key::new(self.upstream, address, self.dialler, self.wants_http2());
-        let mut connection = match reuse
-            .then(|| self.spare(&key).or_else(|| pool::take(&key)))
-            .flatten()
-        {
+        let free = reuse.then(|| self.spare(&key).or_else(|| pool::take(&key))).flatten();
+        let waiting = ticket.filter(|_| free.is_none());
+        let pending = waiting.map(|it| it.pend().ok_or(Failure::QueueFull)).transpose()?;
+        let mut connection = match free {
             Some(connection) => connection,
             None => match until(deadline, Box::pin(self.open(key, std::mem::take(reuse)))).await {
                 Some(Ok(Some(connection))) => connection,

@@ -1,6 +1,7 @@
 //! Load balancing: weights between backends, the choice of an endpoint, ejection and affinity.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -13,8 +14,8 @@ use crate::message;
 use crate::table::load::Ticket;
 use crate::table::traffic::{Balance, Ejection};
 use crate::table::{
-    Address, Affinity, Backend, Dialler, Endpoint, EndpointState, Endpoints, Members, Route,
-    Template,
+    Address, Affinity, Backend, Dialler, Endpoint, EndpointState, Endpoints, Health, Members,
+    Route, Template,
 };
 
 /// The way in which a request picks its endpoint.
@@ -36,6 +37,12 @@ pub(crate) enum Algorithm {
         key: u64,
         subset: usize,
     },
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Usage {
+    Request,
+    Stream,
 }
 
 /// An endpoint within its list. It counts as an open request until it is dropped.
@@ -112,7 +119,8 @@ impl Choice<'_> {
         let Members { list, states, pods, .. } = &*members;
         let flaws = |index: usize| {
             let address = &list[index].address;
-            let is_ejected = self.ejection.is_some() && is_ejected(&states[index], Instant::now());
+            let is_ejected =
+                self.ejection.is_some() && is_ejected(&states[index], dialler, Instant::now());
             [pool::is_down(dialler, address), failed.contains(address), is_ejected]
         };
         // A pod may listen on one address family only.
@@ -160,6 +168,17 @@ impl Choice<'_> {
         Some(Chosen(members, index, None))
     }
 
+    /// Prefers the endpoint that a hop dialled before the request came. With a turn for each,
+    /// one of two endpoints would get all connections and the other all requests.
+    pub(super) fn preferring(self, endpoints: &Endpoints, dialled: Option<SocketAddr>) -> Self {
+        let is_free = !matches!(self.algorithm, Algorithm::Hash { .. });
+        let token = || {
+            let address = Address::Ip(dialled.filter(|_| is_free)?);
+            endpoints.get().iter().find(|it| it.address == address).map(Endpoint::token)
+        };
+        Self { session: self.session.or_else(token), ..self }
+    }
+
     pub(super) fn is_sticky(&self) -> bool {
         self.session.is_some() || matches!(self.algorithm, Algorithm::Hash { subset: 1, .. })
     }
@@ -172,20 +191,28 @@ impl Chosen {
     }
 
     /// Counts the result of an attempt, and ejects the endpoint if it keeps failing.
-    pub(super) fn record(&self, ejection: &Ejection, has_failed: bool, now: Instant) {
-        let (all, own) = (&self.0.states, &self.0.states[self.1]);
-        if has_failed {
-            let failures = own.consecutive_failures.fetch_add(1, Relaxed).saturating_add(1);
-            let pods = self.0.pods.len();
-            let most = (pods * ejection.max_percent as usize / 100).max(usize::from(pods > 1));
-            if failures < ejection.consecutive_failures
-                || all.iter().filter(|state| is_ejected(state, now)).count() >= most
-            {
-                return;
-            }
-            *own.ejected_until.lock() = Some(skiff_clock::after(now, ejection.duration));
+    pub(super) fn record(
+        &self,
+        ejection: &Ejection,
+        client: &Dialler,
+        of: Usage,
+        has_failed: bool,
+    ) {
+        let now = Instant::now();
+        let (all, own) = (&self.0.states, &self.0.states[self.1].health);
+        let failures = {
+            let count = &mut own.of(client).consecutive_failures[of as usize];
+            *count = if has_failed { count.saturating_add(1) } else { 0 };
+            *count
+        };
+        let pods = self.0.pods.len();
+        let most = (pods * ejection.max_percent as usize / 100).max(usize::from(pods > 1));
+        if failures >= ejection.consecutive_failures.max(1)
+            && all.iter().filter(|state| is_ejected(state, client, now)).count() < most
+        {
+            let ejected_until = Some(skiff_clock::after(now, ejection.duration));
+            *own.of(client) = Health { ejected_until, ..Health::default() };
         }
-        own.consecutive_failures.store(0, Relaxed);
     }
 }
 
@@ -222,8 +249,8 @@ fn position(members: &Members, session: u64) -> Option<usize> {
     members.states.iter().position(|state| state.token == session)
 }
 
-fn is_ejected(state: &EndpointState, now: Instant) -> bool {
-    state.ejected_until.lock().is_some_and(|end| now < end)
+fn is_ejected(state: &EndpointState, client: &Dialler, now: Instant) -> bool {
+    state.health.of(client).ejected_until.is_some_and(|end| now < end)
 }
 
 impl std::ops::Deref for Chosen {
@@ -286,6 +313,19 @@ mod tests {
     }
 
     #[test]
+    fn an_early_connection_and_its_request_have_one_turn() {
+        let addresses = [1, 2].map(|last| SocketAddr::from(([10, 0, 1, last], 80)));
+        let list = addresses.map(|it| Endpoint { address: Address::Ip(it), pod: it.to_string() });
+        let endpoints = Endpoints::new(list.into());
+        let requests = [(); 4].map(|()| {
+            let dialled = addresses[next(&endpoints).unwrap().1];
+            let choice = Choice::default().preferring(&endpoints, Some(dialled));
+            choice.pick(&endpoints, Dialler::PROCESS, &[]).unwrap().1
+        });
+        assert_eq!(requests, [0, 1, 0, 1]);
+    }
+
+    #[test]
     fn a_key_moves_only_with_its_endpoint() {
         let (before, after) = (Endpoints::new(list("a b c d")), Endpoints::new(list("d b a")));
         let mut owners = BTreeSet::new();
@@ -314,11 +354,17 @@ mod tests {
             let endpoints = Endpoints::new(list("a b c d"));
             for results in ["x.x", "xx", ".xx", "xxx"] {
                 let chosen = next(&endpoints).unwrap();
-                results.chars().for_each(|is| chosen.record(&ejection, is == 'x', Instant::now()));
+                for result in results.chars() {
+                    chosen.record(&ejection, Dialler::PROCESS, Usage::Stream, false);
+                    chosen.record(&ejection, Dialler::PROCESS, Usage::Request, result == 'x');
+                }
             }
             let choice = Choice { ejection: Some(&ejection), ..Choice::default() };
             assert_eq!(reached(choice, &endpoints), expected);
             assert_eq!(reached(Choice::default(), &endpoints), "abcd");
+            let neighbour = Dialler::new(Dialler::default());
+            let picks = (0..4).map(|_| choice.pick(&endpoints, &neighbour, &[]).unwrap().1);
+            assert_eq!(BTreeSet::from_iter(picks).len(), 4);
         }
     }
 }

@@ -21,7 +21,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use balance::{Choice, Chosen};
+use balance::{Choice, Chosen, Usage};
 use bytes::Bytes;
 use connect::Link;
 pub(crate) use connect::{Opened, connect};
@@ -84,6 +84,8 @@ enum Failure {
     /// HTTP/2 cannot express the request.
     Invalid(String),
     TimedOut,
+    /// Too many other requests wait for a connection.
+    QueueFull,
 }
 
 /// Sends a request of the gateway's own, and reads the whole response.
@@ -140,7 +142,7 @@ impl<'a> Call<'a> {
             body = collected.ok_or(Failure::TimedOut)??;
         }
         let recording = self.record(&mut body);
-        let mut ticket = match self.pool {
+        let ticket = match self.pool {
             Some(limits) => Some(Box::pin(self.queue(limits, deadline)).await?),
             None => None,
         };
@@ -154,15 +156,16 @@ impl<'a> Call<'a> {
             {
                 until(earliest(deadline, Some(left)), Box::pin(endpoints.serving())).await;
             }
-            let chosen = self.choice.pick(endpoints, self.dialler, &failed).ok_or_else(|| {
+            let dialled = self.origin.and_then(|it| Some(it.spare.lock().as_ref()?.link.to));
+            let choice = self.choice.preferring(endpoints, dialled);
+            let chosen = choice.pick(endpoints, self.dialler, &failed).ok_or_else(|| {
                 Refusal::unavailable(format!("{} has no ready endpoint", self.upstream.name))
             })?;
             let (chosen, mut reused) = (endpoint.insert(chosen), attempts.may_reuse());
             // A stream that was refused may have come back whole.
             let copy = if let Body::Full(bytes) = &body { Some(bytes.clone()) } else { None };
-            let pending = ticket.as_mut().and_then(|ticket| ticket.pending.take());
             let mut result =
-                self.attempt(&chosen.address, body, &mut reused, deadline, pending).await;
+                self.attempt(&chosen.address, body, &mut reused, deadline, ticket.as_deref()).await;
             let outcome = self.judge(chosen, &result, reused)?;
 
             // Another attempt needs the whole body, and a rule that allows it.
@@ -201,7 +204,7 @@ impl<'a> Call<'a> {
     /// its first message has the status 200, and its code in the head.
     pub(crate) fn status(&self, response: &Response<Body>) -> StatusCode {
         let code = message::text(response.headers(), message::GRPC_STATUS)
-            .filter(|_| self.rules.failover.is_none() || self.rules.retry.is_some());
+            .filter(|_| self.rules.knows_grpc);
         code.and_then(|code| message::grpc_failure(code.parse().ok()?)).unwrap_or(response.status())
     }
 
@@ -233,7 +236,9 @@ impl<'a> Call<'a> {
     /// Copies a gRPC request for retries while it passes. It cannot be collected first, since a
     /// streaming client may wait for an answer before it ends the request.
     fn record(&self, body: &mut Body) -> Option<Arc<OnceLock<Bytes>>> {
-        self.rules.retry.filter(|_| message::is_grpc(&self.head.headers))?;
+        self.rules
+            .retry
+            .filter(|_| self.rules.knows_grpc && message::is_grpc(&self.head.headers))?;
         let recording = Arc::new(OnceLock::new());
         let shared = recording.clone();
         let done = Box::new(move |bytes| _ = shared.set(bytes));
@@ -274,7 +279,13 @@ impl<'a> Call<'a> {
             Err(Failure::Unreachable(_, err)) => {
                 Outcome::Unreachable { timed_out: err.kind() == io::ErrorKind::TimedOut }
             }
-            Err(Failure::Refused(_)) => return Ok(Outcome::Refused),
+            Err(Failure::Refused(_)) if self.wants_http2() => return Ok(Outcome::Refused),
+            // The endpoint's hop reports that its application does not listen.
+            Err(Failure::Refused(_)) => {
+                pool::mark_down(self.dialler, &endpoint.address);
+                Outcome::Refused
+            }
+            Err(Failure::QueueFull) => return Err(Failure::QueueFull.into()),
             Err(Failure::Reset(_)) => Outcome::Broken { reused: false },
             Err(Failure::Broken(cause))
                 if self.origin.is_some_and(|it| it.has_ended.load(Relaxed)) =>
@@ -292,7 +303,7 @@ impl<'a> Call<'a> {
         {
             let is_excused =
                 ejection.only_gateway_errors && matches!(outcome, Outcome::Status(..502 | 505..));
-            endpoint.record(ejection, has_failed && !is_excused, std::time::Instant::now());
+            endpoint.record(ejection, self.dialler, Usage::Request, has_failed && !is_excused);
         }
         Ok(outcome)
     }
@@ -351,6 +362,7 @@ impl Failure {
     fn status(&self) -> StatusCode {
         match self {
             Self::TimedOut => StatusCode::GATEWAY_TIMEOUT,
+            Self::QueueFull => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_GATEWAY,
         }
     }
@@ -365,6 +377,7 @@ impl From<Failure> for Refusal {
             Failure::Reset(reason) => format!("the backend reset the stream with {reason:?}"),
             Failure::Broken(cause) | Failure::Malformed(cause) | Failure::Invalid(cause) => cause,
             Failure::TimedOut => "the backend did not answer in time".to_owned(),
+            Failure::QueueFull => "too many pending requests".to_owned(),
         };
         Self::new(status, reason)
     }

@@ -1,14 +1,13 @@
-//! Decides whether a request is sent again. Pure.
+//! Decides whether a request is sent again.
 //!
 //! A request that no backend has processed is safe to send again. Any other needs an
 //! idempotent method, or a route that asks for retries.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
-use crate::table::Retry;
+use crate::table::per_client::PerClient;
 use crate::table::traffic::Failover;
+use crate::table::{Dialler, Retry, RetryDebt};
 
 /// Further endpoints that a request tries by default when it cannot connect.
 const FAILOVERS: u32 = 3;
@@ -18,6 +17,10 @@ const MAX_REFUSALS: u32 = 5;
 const RECONNECT_PERIOD: Duration = Duration::from_millis(100);
 /// A budget allows this many retries that no request has paid for.
 const RESERVE: u32 = 10;
+/// The default budget: this share, and ten free retries a second that keep for ten seconds.
+const DEFAULT_PERCENT: u32 = 20;
+const FREE_RETRY_PERIOD: Duration = Duration::from_millis(100);
+const FREE_RETRY_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The end of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -42,6 +45,8 @@ pub(crate) struct Rules<'a> {
     pub(crate) retry: Option<&'a Retry>,
     pub(crate) failover: Option<&'a Failover>,
     pub(crate) budget: Option<Budget<'a>>,
+    /// gRPC codes count like statuses, and a call is repeated even without a declared length.
+    pub(crate) knows_grpc: bool,
     /// Waits this long for an endpoint that accepts connections.
     pub(crate) wait: Option<Duration>,
 }
@@ -49,8 +54,10 @@ pub(crate) struct Rules<'a> {
 /// A retry budget: each request pays for a share of a retry.
 #[derive(Clone, Copy)]
 pub(crate) struct Budget<'a> {
-    pub(crate) percent: u32,
-    pub(crate) debt: &'a Mutex<u32>,
+    /// `None` for the default budget.
+    pub(crate) percent: Option<u32>,
+    pub(crate) debts: &'a PerClient<RetryDebt>,
+    pub(crate) client: &'a Dialler,
 }
 
 /// The attempts that a request has used.
@@ -84,7 +91,7 @@ impl Attempts {
         let is_unsent = matches!(outcome, Outcome::Unreachable { .. });
         let is_first_break = matches!(outcome, Outcome::Broken { .. })
             && !std::mem::replace(&mut self.has_broken, true);
-        let in_budget = || rules.budget.is_none_or(Budget::withdraw);
+        let in_budget = || rules.budget.is_none_or(|it| it.withdraw(Instant::now()));
         let fails_over = match rules.failover.filter(|_| rules.retry.is_none()) {
             _ if outcome == Outcome::Refused => spend(&mut self.refusals, MAX_REFUSALS),
             Some(on) => {
@@ -121,15 +128,23 @@ impl Attempts {
 
 impl Budget<'_> {
     pub(super) fn deposit(self) {
-        let mut debt = self.debt.lock();
-        *debt = debt.saturating_sub(self.percent);
+        let debt = &mut self.debts.of(self.client).hundredths;
+        *debt = debt.saturating_sub(self.percent.unwrap_or(DEFAULT_PERCENT));
     }
 
-    fn withdraw(self) -> bool {
-        let mut debt = self.debt.lock();
-        let is_covered = *debt + 100 <= RESERVE * 100;
-        *debt += if is_covered { 100 } else { 0 };
-        is_covered
+    fn withdraw(self, now: Instant) -> bool {
+        let mut debt = self.debts.of(self.client);
+        if debt.hundredths + 100 <= RESERVE * 100 {
+            debt.hundredths += 100;
+            return true;
+        }
+        let whole =
+            skiff_clock::after(debt.allowance_whole.unwrap_or(now).max(now), FREE_RETRY_PERIOD);
+        let is_free = self.percent.is_none() && whole.duration_since(now) <= FREE_RETRY_LIFETIME;
+        if is_free {
+            debt.allowance_whole = Some(whole);
+        }
+        is_free
     }
 }
 
@@ -202,13 +217,24 @@ mod tests {
 
     #[test]
     fn a_budget_limits_retries_to_a_share_of_the_requests() {
-        let (retry, debt) = (Retry { attempts: 3, ..Retry::default() }, Mutex::new(0));
-        let budget = Budget { percent: 20, debt: &debt };
+        let (retry, debts) = (Retry { attempts: 3, ..Retry::default() }, PerClient::default());
+        let budget = Budget { percent: Some(20), debts: &debts, client: Dialler::PROCESS };
         let rules = Rules { retry: Some(&retry), budget: Some(budget), ..Rules::default() };
         let retries = (0..=1000).map(|_| {
             budget.deposit();
             attempts(&rules, TimedOut, true) - 1
         });
         assert_eq!(retries.sum::<u64>(), 210);
+    }
+
+    #[test]
+    fn the_default_budget_also_grows_with_time() {
+        let (debts, start) = (PerClient::default(), Instant::now());
+        let budget = Budget { percent: None, debts: &debts, client: Dialler::PROCESS };
+        let granted = [(0, 0), (1, 0), (1, 10), (3600, 0)].map(|(seconds, requests)| {
+            (0..requests).for_each(|_| budget.deposit());
+            (0..1000).filter(|_| budget.withdraw(start + Duration::from_secs(seconds))).count()
+        });
+        assert_eq!(granted, [110, 10, 2, 100]);
     }
 }

@@ -3,13 +3,12 @@
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
 
 use super::Opened;
-use super::balance::{Algorithm, Choice, Chosen};
+use super::balance::{Algorithm, Choice, Chosen, Usage};
 use crate::table::{Dialler, Policy, Template, Upstream};
 
-/// The number of endpoints that one connection tries.
+/// The number of attempts for one connection.
 const TRIES: usize = 3;
 
 /// Connects to an endpoint. For each setting the first policy counts. `endpoint` is the last one
@@ -37,15 +36,17 @@ pub(crate) async fn connect(
         ejection: settings.iter().find_map(|it| it.ejection.as_ref()),
     };
     let limit = settings.iter().find_map(|it| it.connect_timeout);
+    // An endpoint with a full backlog may accept later.
+    let is_slow = |error: &io::Error| limit.is_none() && error.kind() == io::ErrorKind::TimedOut;
     let (mut failed, mut error) = (Vec::new(), None);
     while failed.len() < TRIES
         && let Some(chosen) = choice.pick(endpoints, dialler, &failed)
-        && !failed.contains(&chosen.address)
+        && (error.as_ref().is_some_and(is_slow) || !failed.contains(&chosen.address))
     {
         let chosen = endpoint.insert(chosen);
         let opened = super::connect(upstream, &chosen.address, dialler, None, limit).await;
         if let Some(ejection) = choice.ejection {
-            chosen.record(ejection, opened.is_err(), Instant::now());
+            chosen.record(ejection, dialler, Usage::Stream, opened.is_err());
         }
         if opened.is_ok() {
             chosen.hold(ticket);

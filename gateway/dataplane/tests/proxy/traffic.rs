@@ -13,6 +13,15 @@ fn serve(spec: &str, data: &[(&str, &[u8])], backends: &[SocketAddr]) -> Gateway
     Gateway::with(options(), Protocol::Http(vec![listener]))
 }
 
+/// Serves like the gateway, or with the setting that the mesh's defaults add.
+fn serve_as(serves_pods: bool, spec: &str, backend: SocketAddr) -> Gateway {
+    let (mut route, mut defaults) =
+        (with_policy(route("/", &[backend]), spec, &[]), Policy::default());
+    defaults.traffic_mut().delivery.serves_pods = serves_pods;
+    route.policies.push(defaults.into());
+    Gateway::new([route])
+}
+
 async fn statuses<const N: usize>(gateway: &Gateway, requests: [&str; N]) -> Vec<u16> {
     let mut all = Vec::new();
     for request in requests {
@@ -97,9 +106,35 @@ async fn the_last_endpoint_is_ejected_if_the_policy_says_so() {
 }
 
 #[tokio::test]
+async fn a_grpc_code_opens_a_circuit_only_in_the_mesh() {
+    for (in_mesh, second) in [(false, "2"), (true, "")] {
+        let spec = "circuitBreaker: {consecutiveFailures: 1, openFor: 1h}";
+        let gateway = serve_as(in_mesh, spec, echo().await);
+        for calls in ["1", second] {
+            let answer = gateway.ask(&format!("{GRPC}\nreply-grpc-status: 2")).await;
+            assert_eq!(answer.header("count"), calls);
+        }
+    }
+}
+
+#[tokio::test]
+async fn pods_share_no_cache() {
+    for (in_mesh, calls) in [(false, "1"), (true, "2")] {
+        let gateway = serve_as(in_mesh, "cache: {defaultTTL: 1h}", echo().await);
+        gateway.ask("GET /").await;
+        assert_eq!(gateway.ask("GET /").await.header("count"), calls);
+    }
+}
+
+#[tokio::test]
 async fn a_grpc_call_without_a_length_is_retried_by_its_code() {
-    for (code, size, attempts) in [("14", 5, "3"), ("5", 5, "1"), ("14", 100_000, "1")] {
-        let gateway = serve("retry: {codes: [503], backoff: 1ms}", &[], &[echo().await]);
+    for (in_mesh, code, size, attempts) in [
+        (true, "14", 5, "3"),
+        (true, "5", 5, "1"),
+        (true, "14", 100_000, "1"),
+        (false, "14", 5, "1"),
+    ] {
+        let gateway = serve_as(in_mesh, "retry: {codes: [503], backoff: 1ms}", echo().await);
         let (mut client, driver) =
             h2::client::handshake(connect(gateway.address).await).await.unwrap();
         tokio::spawn(driver);

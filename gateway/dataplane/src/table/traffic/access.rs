@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::{Authorization, MutualTls, Traffic};
 use crate::table::snippet::Text;
-use crate::table::{Authorities, Dialler, ExternalAuth, Pattern, Route, Template, Upstream};
+use crate::table::{Authorities, ExternalAuth, Pattern, Route, Template, Upstream};
 
 /// Authentication beyond the fields of a policy.
 #[derive(Clone, Default)]
@@ -81,8 +81,6 @@ pub struct SubrequestOptions {
     pub drops_cookies_on_errors: bool,
     /// Reuses the service's responses.
     pub cache: Option<AuthCache>,
-    /// Replaces the dialler of the request.
-    pub dialler: Option<Dialler>,
 }
 
 /// The reuse of an authentication service's responses.

@@ -8,6 +8,7 @@ use std::cell::Cell;
 use serde_json::Value;
 
 use crate::message::{json_field, json_text, xml};
+use crate::table::template::Name;
 use crate::table::{Template, Variable};
 
 const MAX_RESULT_BYTES: usize = 4 << 20;
@@ -48,7 +49,7 @@ enum Child {
 struct Values<'a> {
     /// The body, and then the current item of each list, by path.
     scopes: Vec<(&'a str, &'a Value)>,
-    others: &'a dyn Fn(&Variable) -> Value,
+    others: &'a dyn Fn(&Name) -> Value,
     /// The bytes left for values, or the reason why there is no result.
     budget: Cell<Result<usize, &'static str>>,
     /// Fails on a field of a body that has none.
@@ -105,7 +106,7 @@ impl BodyTemplate {
     pub(crate) fn render(
         &self,
         body: &Value,
-        others: &dyn Fn(&Variable) -> Value,
+        others: &dyn Fn(&Name) -> Value,
     ) -> Result<String, &'static str> {
         let is_strict =
             !matches!(self, Self::Json(_)) && body.as_str().is_some_and(|text| !text.is_empty());
@@ -114,7 +115,7 @@ impl BodyTemplate {
         let text = match self {
             Self::Json(node) => node.fill(&values).to_string(),
             Self::Text(template, escape) => {
-                template.render(&|one| escape(&json_text(&values.get(one))))
+                template.render_after(&|_, one| escape(&json_text(&values.get(one))))
             }
             Self::Xml(root, _) => {
                 let mut text = r#"<?xml version="1.0" encoding="utf-8"?>"#.to_owned();
@@ -130,10 +131,10 @@ impl BodyTemplate {
 }
 
 impl<'a> Values<'a> {
-    fn get(&self, variable: &Variable) -> Value {
+    fn get(&self, variable: &Name) -> Value {
         let value = match variable {
             _ if self.budget.get().is_err() => return Value::Null,
-            Variable::Body(path) => self.field(path).clone(),
+            Name::Common(Variable::Body(path)) => self.field(path).clone(),
             other => (self.others)(other),
         };
         let spend = |left: usize| left.checked_sub(value.to_string().len()).ok_or(TOO_LARGE);
@@ -142,7 +143,7 @@ impl<'a> Values<'a> {
     }
 
     fn text(&self, template: &Template) -> String {
-        template.render(&|variable| json_text(&self.get(variable)))
+        template.render_after(&|_, variable| json_text(&self.get(variable)))
     }
 
     fn field(&self, path: &str) -> &'a Value {
@@ -179,7 +180,7 @@ impl Node {
     fn fill(&self, values: &Values<'_>) -> Value {
         match self {
             Self::Literal(literal) => literal.clone(),
-            Self::Text(template) => match template.only_variable() {
+            Self::Text(template) => match template.only_name() {
                 Some(variable) => values.get(variable),
                 None => values.text(template).into(),
             },

@@ -34,6 +34,9 @@ pub struct Delivery {
     pub pool: Option<ConnectionPool>,
     /// Appends `-shadow` to the host of mirrored requests, as Envoy does. For a route's policies.
     pub shadows_host: bool,
+    /// The clients are pods of the mesh. They share no circuit and no cache, their retries have
+    /// a budget by default, and gRPC codes count like HTTP statuses.
+    pub serves_pods: bool,
 }
 
 /// Limits for the load of one client, a pod or a gateway, on one backend.

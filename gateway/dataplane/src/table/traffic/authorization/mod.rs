@@ -93,7 +93,10 @@ impl<'a> Guards<'a> {
 
     /// Whether requests of one connection may fare differently, so that none may pass in a tunnel.
     pub fn judges_requests(self) -> bool {
+        // The application trusts the headers that a template sets.
+        let edits = |it: &Arc<Traffic>| !it.request.is_empty() || it.has_fixed_response();
         self.uses(Attribute::needs_http)
+            || self.0.iter().flat_map(|policy| &policy.traffic).any(edits)
             || self.0.iter().any(|it| it.counts_or_authenticates() || it.max_body_bytes.is_some())
     }
 
