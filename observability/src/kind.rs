@@ -52,6 +52,7 @@ kinds! {
     TrafficPolicy "gateway.skiff.dev" "trafficpolicies",
     PeerAuthentication "security.istio.io" "peerauthentications",
     AuthorizationPolicy "security.istio.io" "authorizationpolicies",
+    RequestAuthentication "security.istio.io" "requestauthentications",
     VirtualService "networking.istio.io" "virtualservices",
     EndpointSlice "discovery.k8s.io" "endpointslices",
     Event "" "events",
@@ -74,6 +75,7 @@ impl Kind {
         Self::TrafficPolicy,
         Self::PeerAuthentication,
         Self::AuthorizationPolicy,
+        Self::RequestAuthentication,
         Self::VirtualService,
     ];
 

@@ -106,6 +106,7 @@ fn status(object: &Object) -> (State, String) {
         | Kind::TrafficPolicy
         | Kind::PeerAuthentication
         | Kind::AuthorizationPolicy
+        | Kind::RequestAuthentication
         | Kind::VirtualService => {
             (done_if(object.ready_endpoints().next().is_some()), String::new())
         }

@@ -136,3 +136,13 @@ AuthorizationPolicy:
           paths: [string]
           notPaths: [string]
       when: [{key: string, values: [string], notValues: [string]}]
+
+RequestAuthentication:
+  summary: Verifies the bearer tokens of the requests that members of the mesh receive.
+  shortName: ra
+  versions: [v1, v1beta1]
+  spec:
+    selector: *selector
+    targetRef: *target
+    targetRefs: [*target]
+    jwtRules: [{issuer: string, audiences: [string], jwksUri: string, jwks: string, forwardOriginalToken: boolean}]

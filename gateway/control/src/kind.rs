@@ -58,6 +58,7 @@ kinds! {
     DestinationRule: "DestinationRule", "networking.istio.io", "v1", "destinationrules";
     PeerAuthentication: "PeerAuthentication", "security.istio.io", "v1", "peerauthentications";
     AuthorizationPolicy: "AuthorizationPolicy", "security.istio.io", "v1", "authorizationpolicies";
+    RequestAuthentication: "RequestAuthentication", "security.istio.io", "v1", "requestauthentications";
 }
 
 impl Kind {
@@ -70,6 +71,7 @@ impl Kind {
         Self::DestinationRule,
         Self::PeerAuthentication,
         Self::AuthorizationPolicy,
+        Self::RequestAuthentication,
     ];
 
     pub(crate) fn name(self) -> &'static str {

@@ -60,6 +60,7 @@ fn guard(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<Step> {
     if policy.kind == Kind::AuthorizationPolicy || spec.authorization.is_some() {
         effects.push("authorization".into());
     }
+    effects.extend((policy.kind == Kind::RequestAuthentication).then(|| "token checks".into()));
     let message = format!(
         "It sets {} for pod {}; `skiffctl why connect POD HOST:PORT` checks a client",
         effects.join(" and "),

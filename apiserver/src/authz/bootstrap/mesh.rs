@@ -24,6 +24,7 @@ pub(super) fn cluster_role() -> RoleSpec {
         rule(READ, "apiextensions.k8s.io", "customresourcedefinitions"),
         rule(READ, "networking.istio.io", "destinationrules virtualservices"),
         rule(READ, "security.istio.io", "authorizationpolicies peerauthentications"),
+        rule(READ, "security.istio.io", "requestauthentications"),
     ];
     role(ROLE, rules)
 }

@@ -1,4 +1,4 @@
-//! `mesh istio`: installs or updates the definitions of the four kinds that the mesh translates.
+//! `mesh istio`: installs or updates the definitions of the kinds that the mesh translates.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use http::Method;
 use serde_json::{Value, json};
 use skiff_api::untyped::{items, text};
-use skiff_gateway_control::mesh::istio::{LABEL, definitions, is_own};
+use skiff_gateway_control::mesh::istio::{LABEL, companions, definitions, is_own};
 use tokio::time::timeout;
 
 use crate::skiffctl::connect::Session;
@@ -32,6 +32,9 @@ pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
             Err(error) => return Err(error),
         });
     }
+    for object in companions() {
+        ensure(session, &object).await?;
+    }
     for (definition, revision) in desired.iter().zip(revisions) {
         let name = name_of(definition);
         let done = if let Some(revision) = revision {
@@ -50,6 +53,18 @@ pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
         })??;
         println!("customresourcedefinition.apiextensions.k8s.io/{name} {done}");
     }
+    Ok(())
+}
+
+/// Creates an object, and leaves an existing one as it is.
+async fn ensure(session: &Session, object: &Value) -> anyhow::Result<()> {
+    let path = session.kind_of(object, true).await?.path(None);
+    let done = match session.call(Method::POST, &path, Some(object)).await {
+        Ok(_) => "created",
+        Err(error) if errors::status(&error).is_some_and(|it| it.code == 409) => "unchanged",
+        Err(error) => return Err(error),
+    };
+    println!("{}/{} {done}", text(&object["kind"]).to_lowercase(), name_of(object));
     Ok(())
 }
 

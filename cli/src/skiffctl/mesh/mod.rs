@@ -30,7 +30,7 @@ enum Action {
     Enable(switch::SwitchArgs),
     /// Remove that label, and wait until the pods have left
     Disable(switch::SwitchArgs),
-    /// Define the four kinds of Istio that the mesh translates, unless an Istio has
+    /// Define the kinds of Istio that the mesh translates, unless an Istio has
     Istio,
     /// Show rate, success rate and latency of workloads or routes
     Stat(stat::StatArgs),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use http::header::AUTHORIZATION;
 use http::request::Parts;
 use serde_json::Value;
 use skiff_client::Change;
@@ -84,8 +85,6 @@ impl Explainer {
                 routing.rules.push(format!("{}: {shares}", stream.source));
             }
         }
-        routing.rules.sort();
-        routing.rules.dedup();
         Some(routing)
     }
 
@@ -107,11 +106,15 @@ impl Explainer {
         let (guards, speaks) = (Guards(&policies), self.table.declared(&server, to.port()));
         let names = Vec::from_iter(policies.iter().map(|policy| &*policy.name)).join(", ");
         let passes = format!("passes {names}");
+        let has_token = request.is_some_and(|head| head.headers.contains_key(AUTHORIZATION));
+        let mut settings = policies.iter().flat_map(|policy| &policy.traffic);
+        let verifies = guards.asks_for_credentials()
+            || (has_token && settings.any(|it| !it.access.issuers.is_empty()));
         let verdict = match (guards.admit_stream(&caller), request) {
             _ if policies.is_empty() => Ok("no policy guards the port".to_owned()),
-            (Ok(()), _) => Ok(passes),
-            (Err(denial), _) if speaks == Speaks::Opaque => Err(denial),
-            (_, Some(head)) if !guards.asks_for_credentials() => {
+            (verdict, _) if speaks == Speaks::Opaque => verdict.map(|()| passes),
+            (Ok(()), None) => Ok(passes),
+            (_, Some(head)) if !verifies => {
                 guards.admit_request(&caller, head, &Value::Null).map(|()| passes)
             }
             _ => guards.may_admit(&caller).map(|()| match request {
@@ -130,7 +133,11 @@ impl Explainer {
 impl Routing {
     fn add_route(&mut self, route: &Route) {
         let action = answer(&route.filters).unwrap_or_else(|| self.shares(&route.backends));
-        self.rules.push(format!("{}, rule {}: {action}", route.source, route.rule));
+        let rule = format!("{}, rule {}: {action}{}", route.source, route.rule, extras(route));
+        // A rule is listed once for each of its matches.
+        if !self.rules.contains(&rule) {
+            self.rules.push(rule);
+        }
     }
 
     /// Describes the backends, and notes their endpoints.
@@ -154,6 +161,19 @@ impl Routing {
         }
         if shares.is_empty() { "answered by the mesh".into() } else { shares.join(", ") }
     }
+}
+
+/// The settings that may make a call late, fail or arrive twice.
+fn extras(route: &Route) -> String {
+    let mut settings = route.policies.iter().flat_map(|policy| &policy.traffic);
+    let faults = settings.any(|it| it.injects_faults()).then(|| "; injects faults".to_owned());
+    let limit = route.timeouts.request.map(|limit| format!("; times out after {limit:?}"));
+    let retries = route.retry.as_ref().map(|retry| format!("; retries: {}", retry.attempts));
+    let mirrors = route.filters.iter().filter_map(|filter| match filter {
+        Filter::Mirror(to, share) => Some(format!("; {:.0}% copied to {}", share * 100., to.name)),
+        _ => None,
+    });
+    [faults, limit, retries].into_iter().flatten().chain(mirrors).collect()
 }
 
 fn answer(filters: &[Filter]) -> Option<String> {

@@ -94,10 +94,11 @@ impl Model {
         self.policies.update(&mut pass, &self.fenced.isolation);
         let (services, policies, lists) = (&self.fenced, &self.policies, &self.lists);
         let settings = &objects.settings;
+        self.istio.update(&mut pass, lists, policies, &self.fenced.isolation);
         self.routes.update(&mut pass, Kind::MESH_ROUTES, &|reader, key, object| {
-            Some(route::plan(Scope { key, reader, services, policies, settings }, lists, object))
+            let scope = Scope { key, reader, services, policies, settings };
+            Some(route::plan(scope, lists, &self.istio, object))
         });
-        self.istio.update(&mut pass, lists, policies);
         self.services.update(&mut pass, &[Kind::Service], &|reader, key, object| {
             let scope = Scope { key, reader, services, policies, settings };
             Some(Arc::new(service::plan(scope, lists, &self.istio, object)))

@@ -12,6 +12,7 @@ use skiff_gateway::table::{Policy, Speaks};
 
 use super::attachment::{Attachment, Selector};
 use super::endpoints::Lists;
+use super::istio::Istio;
 use super::service::{cluster_ips, speaks, tcp_ports};
 use crate::gateway_api::backends::Caller;
 use crate::gateway_api::route::Rules;
@@ -32,7 +33,7 @@ pub(super) struct Parent {
     pub(super) attachments: Vec<Arc<Attachment>>,
 }
 
-pub(super) fn plan(scope: Scope<'_>, lists: &Lists, route: &Value) -> Vec<Parent> {
+pub(super) fn plan(scope: Scope<'_>, lists: &Lists, istio: &Istio, route: &Value) -> Vec<Parent> {
     let spec = &route["spec"];
     let references = spec["parentRefs"].list().iter().enumerate();
     let parents = references.filter(|(_, to)| to["kind"] == "Service").map(|(index, reference)| {
@@ -42,8 +43,9 @@ pub(super) fn plan(scope: Scope<'_>, lists: &Lists, route: &Value) -> Vec<Parent
         let attachments = ports
             .iter()
             .flatten()
-            .map(|port| Arc::new(attach(scope, lists, spec, &service, *port)));
-        let (attachments, (rules, _)) = (attachments.collect(), plan_rules(scope, lists, spec));
+            .map(|port| Arc::new(attach(scope, lists, istio, spec, &service, *port)));
+        let (attachments, (rules, _)) =
+            (attachments.collect(), plan_rules(scope, lists, istio, spec));
         Parent {
             index,
             refused: ports.err().or_else(|| rules.refusal().cloned()),
@@ -86,7 +88,14 @@ fn select_ports(scope: Scope<'_>, key: &Key, reference: &Value) -> Result<Vec<u1
     Ok(ports.into_iter().map(|(number, _)| number).collect())
 }
 
-fn attach(scope: Scope<'_>, lists: &Lists, spec: &Value, service: &Key, port: u16) -> Attachment {
+fn attach(
+    scope: Scope<'_>,
+    lists: &Lists,
+    istio: &Istio,
+    spec: &Value,
+    service: &Key,
+    port: u16,
+) -> Attachment {
     // A rule without backends leads to the port that the client has dialled.
     let mut spec = spec.clone();
     for rule in spec["rules"].as_array_mut().into_iter().flatten() {
@@ -95,7 +104,7 @@ fn attach(scope: Scope<'_>, lists: &Lists, spec: &Value, service: &Key, port: u1
                 json!([{"namespace": service.namespace, "name": service.name, "port": port}]);
         }
     }
-    let (Rules { http, stream, .. }, policies) = plan_rules(scope, lists, &spec);
+    let (Rules { http, stream, .. }, policies) = plan_rules(scope, lists, istio, &spec);
     let (rank, namespaces) = if scope.key.namespace == service.namespace {
         (Attachment::PRODUCER, Vec::new())
     } else {
@@ -115,14 +124,21 @@ fn attach(scope: Scope<'_>, lists: &Lists, spec: &Value, service: &Key, port: u1
 
 /// Translates the rules as the gateway does, and adds the policies of their backends. Those of a
 /// TCPRoute's backends are returned.
-fn plan_rules(scope: Scope<'_>, lists: &Lists, spec: &Value) -> (Rules, Vec<Arc<Policy>>) {
+fn plan_rules(
+    scope: Scope<'_>,
+    lists: &Lists,
+    istio: &Istio,
+    spec: &Value,
+) -> (Rules, Vec<Arc<Policy>>) {
     let Scope { reader, policies, .. } = scope;
     let by_upstream = RefCell::new(BTreeMap::new());
     let resolve = |key: &Key, port: &Value| {
         let upstream = lists.resolve(reader, key, port, &Selector::new())?;
         let service = reader.get(key).unwrap_or_default();
         let (port, _) = find_port(key, &service["spec"], port, "TCP")?;
-        let policy = policies.of_backend(reader, key, port["name"].text(), &upstream);
+        let native = policies.at_clients(reader, key, port["name"].text());
+        let number = port["port"].number().unwrap_or_default();
+        let policy = istio.rules(reader, key).towards(&upstream, number, "", native)?;
         by_upstream.borrow_mut().extend(policy.map(|policy| (upstream.name.clone(), policy)));
         Ok(upstream)
     };

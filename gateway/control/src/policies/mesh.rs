@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 
 use serde_json::{Map, Value};
 use skiff_gateway::table::traffic::{Balance, MutualTls};
-use skiff_gateway::table::{Policy, Upstream};
+use skiff_gateway::table::Policy;
 
 use super::{Policies, Target};
 use crate::json::Json as _;
@@ -124,18 +124,6 @@ impl Policies {
         all.extend(self.at_clients(reader, &namespace, ""));
         all.push(DEFAULTS.clone());
         all
-    }
-
-    /// The settings of a Service's port, for a route that has it as one of its backends.
-    pub(crate) fn of_backend(
-        &self,
-        reader: &Reader<'_>,
-        service: &Key,
-        port: &str,
-        upstream: &Upstream,
-    ) -> Option<Arc<Policy>> {
-        let own = self.at_clients(reader, service, port);
-        (!own.is_empty()).then(|| Policy::for_upstream(&upstream.name, own))
     }
 
     /// The client halves of a target's policies. Those that name the port go first.

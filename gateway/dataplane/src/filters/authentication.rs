@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use http::StatusCode;
 
-use super::{Grant, State, external_auth};
+use super::{Grant, State, external_auth, issuers};
 use crate::message::{self, Refusal, digest, headers};
 use crate::request::Request;
 use crate::table::Policy;
@@ -27,6 +27,9 @@ pub(super) async fn authenticate(
     }
     if let Some(keys) = &traffic.api_keys {
         keys.authenticate(request)?;
+    }
+    if !traffic.access.issuers.is_empty() {
+        issuers::authenticate(&traffic.access.issuers, &state.key_sets, request).await?;
     }
     if let Some(jwt) = &traffic.jwt {
         jwt.authenticate(&state.key_sets, request).await?;

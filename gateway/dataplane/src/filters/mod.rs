@@ -17,6 +17,7 @@ pub(crate) mod error_page;
 pub(crate) mod external_auth;
 pub(crate) mod fault;
 pub(crate) mod grpc_web;
+mod issuers;
 mod jwt;
 pub(crate) mod mirror;
 mod rate_limit;
@@ -139,7 +140,7 @@ impl Policy {
         !self.rate_limits.is_empty()
             || self.max_concurrent_per_client.is_some()
             || self.basic_auth.is_some()
-            || self.traffic.as_deref().is_some_and(Traffic::authenticates)
+            || self.traffic.iter().any(|it| it.authenticates() || !it.access.issuers.is_empty())
     }
 
     /// Lists the settings in use, for explanations.

@@ -47,6 +47,16 @@ pub(super) fn header_edits(spec: &Value) -> Result<Vec<Filter>, String> {
     request.into_iter().chain(response).collect()
 }
 
+/// Reports the headers in which Envoy would replace a variable such as `%REQ(x)%`.
+pub(super) fn report_variables(rule: &Value, path: &str, report: &mut Report) {
+    let sides = rule["route"].list().iter().chain([rule]).flat_map(|it| entries(&it["headers"]));
+    let edits = sides.flat_map(|(_, side)| entries(side)).flat_map(|(_, edit)| entries(edit));
+    for (name, _) in edits.filter(|(_, value)| value.text().matches('%').count() > 1) {
+        let field = format!("{path}: a variable in the header {name}");
+        report.unsupported(&field, "the value is sent as it is written");
+    }
+}
+
 /// The destinations that get copies, each with its percentage.
 pub(super) fn mirrors(rule: &Value) -> impl Iterator<Item = (&Value, f64)> {
     let shares =

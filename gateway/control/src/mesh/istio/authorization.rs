@@ -1,20 +1,16 @@
 //! Translates AuthorizationPolicies.
 //!
 //! A condition that cannot be checked counts against the caller: it fails in an ALLOW rule, and
-//! holds in a DENY rule. A mistake outside the rules closes the pods that may have been meant.
-
-use std::sync::Arc;
+//! holds in a DENY rule.
 
 use serde_json::Value;
 use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::{Attribute, Authorization, Rule};
-use skiff_mesh_identity::directory::Workload;
 
-use super::fields::{ROOT_NAMESPACE, Report};
+use super::fields::Report;
+use super::targets::Guard;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
 use crate::memo::Reader;
-use crate::mesh::attachment::{Selector, selector, selects};
 
 /// A field, its negation, and the key of the same condition in `when`.
 type Field = (&'static str, &'static str, &'static str);
@@ -32,21 +28,6 @@ const OPERATION: &[Field] = &[
     ("methods", "notMethods", "request.headers[:method]"),
     ("paths", "notPaths", "request.url_path"),
 ];
-
-/// A policy with the pods that it guards.
-pub(super) struct Guard {
-    /// `None` for the whole mesh.
-    namespace: Option<Arc<str>>,
-    selectors: Vec<Selector>,
-    pub(super) policy: Arc<Policy>,
-}
-
-impl Guard {
-    pub(super) fn covers(&self, pod: &Workload) -> bool {
-        self.namespace.as_deref().is_none_or(|own| own == pod.namespace)
-            && self.selectors.iter().any(|selector| selects(selector, pod))
-    }
-}
 
 pub(super) fn plan(reader: &Reader<'_>, object: &Value, report: &mut Report) -> Option<Guard> {
     let (key, spec) = (reader.subject, &object["spec"]);
@@ -69,57 +50,12 @@ pub(super) fn plan(reader: &Reader<'_>, object: &Value, report: &mut Report) -> 
     let rules =
         all.map(|(index, rule)| rules.rule(rule, &format!("spec.rules[{index}]"))).collect();
 
-    let targets = Vec::from_iter(spec["targetRefs"].list().iter().chain(spec.get("targetRef")));
-    let selectors = selectors(reader, spec, &targets, report);
-    let is_closed =
-        report.has_unknown("spec", "the selected pods refuse everything") || selectors.is_none();
-    let mut policy = Policy { name: key.to_string(), ..Policy::default() };
+    let mut policy = Policy::default();
     policy.traffic_mut().access.authorization = Some(match allows {
-        _ if is_closed => Authorization { deny: vec![Rule::All(Vec::new())], allow: None },
         true => Authorization { deny: Vec::new(), allow: Some(rules) },
         false => Authorization { deny: rules, allow: None },
     });
-    let is_global =
-        &*key.namespace == ROOT_NAMESPACE && targets.iter().all(|it| it["kind"] == "GatewayClass");
-    Some(Guard {
-        namespace: (!is_global).then(|| key.namespace.clone()),
-        selectors: selectors.unwrap_or_else(|| vec![Selector::new()]),
-        policy: Arc::new(policy),
-    })
-}
-
-/// The selectors of the guarded pods; `None` if a target does not tell them.
-fn selectors(
-    reader: &Reader<'_>,
-    spec: &Value,
-    targets: &[&Value],
-    report: &mut Report,
-) -> Option<Vec<Selector>> {
-    let own = selector(&spec["selector"]["matchLabels"]);
-    if own.values().any(|value| value.ends_with("ingressgateway")) {
-        let advice = "it does not guard Skiff's gateway; attach a TrafficPolicy to the Gateway";
-        report.unsupported("spec.selector for an ingress gateway", advice);
-    }
-    let mut all = Vec::from_iter((targets.is_empty() || !own.is_empty()).then_some(own));
-    let namespace = &*reader.subject.namespace;
-    for target in targets {
-        let key = Key::new(Kind::Service, namespace, target["name"].text());
-        let selector = reader.get(&key).map(|service| selector(&service["spec"]["selector"]));
-        let is_local = ["", namespace].contains(&target["namespace"].text());
-        if target["kind"] != "Service" || !is_local || selector == Some(Selector::new()) {
-            report.unsupported(
-                &format!("spec.targetRefs to {} {}", target["kind"].text(), key.name),
-                "all pods in the policy's reach refuse everything; use spec.selector, or a \
-                 Service with a selector in this namespace",
-            );
-            return None;
-        }
-        if selector.is_none() {
-            report.add("TargetNotFound", format!("spec.targetRefs: {key} does not exist"));
-        }
-        all.extend(selector);
-    }
-    Some(all)
+    Some(Guard::new(reader, spec, Some(policy), report))
 }
 
 struct Rules<'a> {

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use serde_json::{Value, json};
 
-use super::fields::entries;
+use super::fields::{ROOT_NAMESPACE, entries};
 use crate::json::Json as _;
 use crate::kind::Kind;
 
@@ -21,15 +21,21 @@ static SHAPES: LazyLock<Value> = LazyLock::new(|| {
     skiff_yaml::read(include_str!("../../../definitions/istio.yaml")).unwrap_or_default()
 });
 
-/// Returns the four CustomResourceDefinitions.
+/// Returns the CustomResourceDefinitions.
 pub fn definitions() -> Vec<Value> {
-    let kinds = [
-        Kind::VirtualService,
-        Kind::DestinationRule,
-        Kind::PeerAuthentication,
-        Kind::AuthorizationPolicy,
-    ];
-    kinds.map(definition).into()
+    Kind::ISTIO.iter().copied().map(definition).collect()
+}
+
+/// Returns the objects that Istio's lessons take for granted. The root namespace must also exist
+/// so that no tenant can create it and write rules for the whole mesh.
+pub fn companions() -> [Value; 2] {
+    let class = json!({
+        "apiVersion": Kind::GatewayClass.api_version(),
+        "kind": "GatewayClass",
+        "metadata": {"name": "istio", "labels": {LABEL.0: LABEL.1}},
+        "spec": {"controllerName": skiff_api::gateway::CONTROLLER},
+    });
+    [json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ROOT_NAMESPACE}}), class]
 }
 
 /// Tests whether a definition comes from [`definitions`], of any version of Skiff.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use skiff_gateway::table::Policy;
+use skiff_gateway::table::{Policy, Upstream};
 
 use super::Plan;
 use super::fields::{
@@ -20,7 +20,7 @@ pub(super) struct DestinationRule {
 }
 
 /// The rules for one Service, oldest first. Their subsets add up, and the first policy counts.
-pub(super) struct Rules<'a>(pub(super) Vec<(&'a Key, &'a DestinationRule)>);
+pub(crate) struct Rules<'a>(pub(super) Vec<(&'a Key, &'a DestinationRule)>);
 
 pub(super) fn plan(
     reader: &Reader<'_>,
@@ -33,7 +33,7 @@ pub(super) fn plan(
     let host = Host::existing(reader, "spec.host", spec["host"].text(), report)?;
     let own = &*reader.subject.namespace;
     if own != host.namespace && own != ROOT_NAMESPACE {
-        let consequence = format!("only the VirtualServices of {own} use the rule");
+        let consequence = format!("only the routes of {own} use the rule");
         report.unsupported("spec.host in another namespace", &consequence);
     } else if audience(reader.subject, spec, own).is_some() {
         report.unsupported("spec.exportTo", "the rule applies to the clients of all namespaces");
@@ -84,6 +84,22 @@ impl<'a> Rules<'a> {
             }
         }
         Some(Arc::new(compile(name?.to_string(), &settings)))
+    }
+
+    /// Wraps the settings for a route's backend, before the `native` ones of TrafficPolicies.
+    pub(crate) fn towards(
+        &self,
+        upstream: &Upstream,
+        port: u16,
+        subset: &str,
+        native: Vec<Arc<Policy>>,
+    ) -> Result<Option<Arc<Policy>>, String> {
+        let own = self.policy(port, subset);
+        if let Some(Policy { name, invalid: Some(error), .. }) = own.as_deref() {
+            return Err(format!("{name}: {error}"));
+        }
+        let all = Vec::from_iter(own.into_iter().chain(native));
+        Ok((!all.is_empty()).then(|| Policy::for_upstream(&upstream.name, all)))
     }
 
     fn subset(&self, name: &str) -> Option<(&'a Key, &'a Value)> {

@@ -137,13 +137,6 @@ pub(super) fn audience(key: &Key, spec: &Value, namespace: &str) -> Option<Vec<S
     Some(Vec::from_iter((is_public || names.iter().any(|name| name == own)).then(|| own.into())))
 }
 
-/// The TCP ports of a Service.
-pub(super) fn ports(service: &Value) -> Vec<u16> {
-    let all = service["spec"]["ports"].list().iter();
-    let tcp = all.filter(|port| matches!(port["protocol"].text(), "" | "TCP"));
-    tcp.filter_map(|port| port["port"].number()).collect()
-}
-
 pub(super) fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
     map.as_object().into_iter().flatten()
 }

@@ -1,7 +1,7 @@
-//! Translates four of Istio's kinds into the mesh's routes and policies. Pure.
+//! Translates five of Istio's kinds into the mesh's routes and policies. Pure.
 //!
-//! VirtualServices and DestinationRules act at the client, PeerAuthentications and
-//! AuthorizationPolicies at the server. Each part that is not obeyed becomes a warning.
+//! VirtualServices and DestinationRules act at the client, the security kinds at the server.
+//! Each part that is not obeyed becomes a warning.
 
 mod definitions;
 mod fields;
@@ -13,6 +13,8 @@ mod virtual_service;
 
 mod authentication;
 mod authorization;
+mod targets;
+mod tokens;
 
 #[cfg(test)]
 mod tests;
@@ -24,10 +26,12 @@ use serde_json::Value;
 use skiff_gateway::table::Policy;
 use skiff_mesh_identity::directory::Workload;
 
-pub use self::definitions::{LABEL, definitions, is_own};
+pub use self::definitions::{LABEL, companions, definitions, is_own};
 use self::destination_rule::{DestinationRule, Rules};
 use self::fields::Report;
+use self::targets::Guard;
 use self::virtual_service::{Claim, Translator};
+use crate::isolation::Isolation;
 use crate::kind::{Key, Kind};
 use crate::memo::{Memos, Pass, Reader};
 use crate::mesh::attachment::Attachment;
@@ -41,14 +45,15 @@ pub(crate) struct Istio {
     rules: Memos<Plan<DestinationRule>>,
     routes: Memos<Plan<Vec<Claim>>>,
     modes: Memos<Plan<authentication::Modes>>,
-    guards: Memos<Plan<authorization::Guard>>,
+    guards: Memos<Plan<Guard>>,
+    tokens: Memos<Plan<Guard>>,
 }
 
 /// A snapshot of the servers' side, oldest first.
 #[derive(Clone, Default)]
 pub(crate) struct IstioGuards {
     modes: Vec<Arc<authentication::Modes>>,
-    guards: Vec<Arc<authorization::Guard>>,
+    guards: Vec<Arc<Guard>>,
 }
 
 struct Plan<T> {
@@ -60,7 +65,13 @@ struct Plan<T> {
 type Translate<'a, T> = &'a dyn Fn(&Reader<'_>, &Value, &mut Report) -> Option<T>;
 
 impl Istio {
-    pub(crate) fn update(&mut self, pass: &mut Pass<'_>, lists: &Lists, policies: &Policies) {
+    pub(crate) fn update(
+        &mut self,
+        pass: &mut Pass<'_>,
+        lists: &Lists,
+        policies: &Policies,
+        isolation: &Isolation,
+    ) {
         self.rules.translate(pass, Kind::DestinationRule, &|reader, object, report| {
             destination_rule::plan(reader, &object["spec"], report)
         });
@@ -72,6 +83,9 @@ impl Istio {
             Some(authentication::plan(reader.subject, &object["spec"], report))
         });
         self.guards.translate(pass, Kind::AuthorizationPolicy, &authorization::plan);
+        self.tokens.translate(pass, Kind::RequestAuthentication, &|reader, object, report| {
+            Some(tokens::plan(reader, isolation, &object["spec"], report))
+        });
     }
 
     /// Of a namespace's VirtualServices for one Service, the narrowest and then the oldest counts.
@@ -95,13 +109,18 @@ impl Istio {
         service: &Key,
         port: u16,
     ) -> Option<Arc<Policy>> {
-        Rules::of(&self.rules, reader, service).policy(port, "")
+        self.rules(reader, service).policy(port, "")
+    }
+
+    pub(crate) fn rules(&self, reader: &Reader<'_>, service: &Key) -> Rules<'_> {
+        Rules::of(&self.rules, reader, service)
     }
 
     pub(crate) fn guards(&self) -> IstioGuards {
+        let guards = self.tokens.results().chain(self.guards.results());
         IstioGuards {
             modes: self.modes.results().map(|(_, it)| it.clone()).collect(),
-            guards: self.guards.results().map(|(_, it)| it.clone()).collect(),
+            guards: guards.map(|(_, it)| it.clone()).collect(),
         }
     }
 
@@ -119,6 +138,7 @@ impl Istio {
             Kind::PeerAuthentication => self.modes.warnings(key, |own, older| {
                 (own.selector == older.selector).then(|| "spec".into())
             }),
+            Kind::RequestAuthentication => self.tokens.warnings(key, |_, _| None),
             _ => self.guards.warnings(key, |_, _| None),
         }
     }
@@ -133,8 +153,8 @@ impl IstioGuards {
     /// The guards of a pod's port. None of them makes it permissive.
     pub(crate) fn of(&self, pod: &Workload, port: u16) -> Vec<Arc<Policy>> {
         let strict = authentication::guard(&self.modes, pod, port);
-        let covering = self.guards.iter().filter(|guard| guard.covers(pod));
-        strict.into_iter().chain(covering.map(|guard| guard.policy.clone())).collect()
+        let covering = self.guards.iter().filter_map(|guard| guard.of(pod));
+        tokens::merge(strict.into_iter().chain(covering).collect())
     }
 }
 

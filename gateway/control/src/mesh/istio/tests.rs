@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use http::request::Parts;
 use serde_json::json;
-use skiff_gateway::table::traffic::Balance;
+use skiff_gateway::table::traffic::{Balance, Caller, Guards};
 use skiff_gateway::table::{Filter, Route};
 
 use super::{definitions, fields, is_own};
 use crate::kind::Kind::{
-    self, AuthorizationPolicy, DestinationRule, PeerAuthentication, VirtualService,
+    self, AuthorizationPolicy, DestinationRule, PeerAuthentication, RequestAuthentication,
+    VirtualService,
 };
 use crate::mesh::tests::Mesh;
 
@@ -154,6 +155,8 @@ fn a_rule_has_faults_limits_and_mirrors() {
         fault: {delay: {percent: 100, fixedDelay: 7s}, abort: {grpcStatus: UNAVAILABLE}}, \
         mirror: {host: web, subset: v2}, mirrorPercentage: {value: 25.0}";
     assert_eq!(lesson.http(&format!("{{{rule}, {V1}}}")), "");
+    let extras = "injects faults; times out after 500ms; retries: 3; 25% copied to a/web:80/v2";
+    has(&lesson.routed(A, 80, "GET /"), extras);
     let route = lesson.first_route();
     assert_eq!(route.timeouts.request, Some(Duration::from_millis(500)));
     assert_eq!(route.retry.as_ref().unwrap().codes, [502, 503, 504, 429]);
@@ -192,6 +195,7 @@ fn a_part_that_is_not_obeyed_is_named() {
         (format!("match: [{{urn: {{}}}}], {V2}"), "spec.http[0].match[0].urn", "rule 1"),
         (format!("match: [{{statPrefix: x}}], {V2}"), "statPrefix", "rule 0"),
         ("match: [{uri: {regex: (}}], directResponse: {status: 403}".into(), "always", "rule 0"),
+        (format!("headers: {{request: {{set: {{x: '%HOSTNAME%'}}}}}}, {V2}"), "variable", "rule 0"),
         ("delegate: {name: x}".into(), "spec.http[0].delegate", "refused with 500"),
     ] {
         has(&lesson.http(&format!("{{{rule}}}, {{{V1}}}")), event);
@@ -205,6 +209,9 @@ fn a_part_that_is_not_obeyed_is_named() {
     let spec = format!("host: web, {SUBSETS}, trafficPolicy: {{tls: {{mode: SIMPLE}}}}");
     has(&lesson.put(DestinationRule, "a/web", &spec), "tls.mode SIMPLE");
     has(&lesson.routed(A, 80, "GET /"), "refused");
+    // The rule also holds under a route of the Gateway API.
+    lesson.put(Kind::HttpRoute, "a/web", "parentRefs: [{kind: Service, name: web}], rules: [{}]");
+    has(&lesson.routed(A, 80, "GET /"), "HTTPRoute a/web, rule 0: 100% refused");
 }
 
 #[test]
@@ -216,6 +223,58 @@ fn neither_a_newer_object_nor_another_namespace_takes_over_a_service() {
     has(&lesson.put(VirtualService, "b/web", &spec), "only clients in b");
     has(&lesson.routed(A, 80, "GET /"), "v1");
     has(&lesson.routed(B, 80, "GET /"), "v2");
+}
+
+#[test]
+fn rules_leave_the_ports_of_the_other_protocol_alone() {
+    let mut lesson = Lesson::new();
+    let spec = format!("hosts: [web], tcp: [{{{V2}}}]");
+    assert_eq!(lesson.put(VirtualService, "a/web", &spec), "");
+    assert_eq!(lesson.routed(A, 80, "GET /"), "unrouted");
+    [81, 82].iter().for_each(|port| has(&lesson.routed(A, *port, "GET /"), "v2"));
+    lesson.put(Kind::Service, "a/web", "clusterIPs: [10.96.0.1], ports: [{name: tcp, port: 80}]");
+    has(&lesson.http(&format!("{{{V1}}}")), "spec.http: no port of Service a/web");
+}
+
+#[test]
+fn a_policy_for_istios_gateway_shuts_out_ours() {
+    let mut lesson = Lesson::new();
+    let spec = "selector: {matchLabels: {app: istio-ingressgateway}}, rules: [{}]";
+    has(&lesson.put(AuthorizationPolicy, "istio-system/edge", spec), "refuse the gateway");
+    assert_eq!(lesson.verdicts(8080, "GET /"), "+++");
+    let server = lesson.0.pod("a/v1", "10.0.0.1", "");
+    let identity = Some("spiffe://cluster.local/ns/kube-system/sa/skiff-gateway");
+    let gateway = Caller { identity, address: PLAIN.parse().unwrap(), destination: None };
+    assert!(Guards(&lesson.0.table().guards(&server, 8080)).may_admit(&gateway).is_err());
+}
+
+#[test]
+fn a_dry_run_ends_with_its_annotation() {
+    let mut lesson = Lesson::new();
+    for (is_dry, expected) in [(true, "+++"), (false, "---")] {
+        let object = format!("metadata: {{annotations: {{istio.io/dry-run: '{is_dry}'}}}}");
+        lesson.0.put(AuthorizationPolicy, "a/p", &object);
+        assert_eq!(lesson.verdicts(8080, ""), expected);
+    }
+}
+
+#[test]
+fn issuers_add_up_and_fail_closed() {
+    let mut lesson = Lesson::new();
+    for (path, rule, event, expected) in [
+        ("a/p", "issuer: x", "set one of", "---"),
+        ("a/p", "jwks: x", "no key set", "---"),
+        ("a/p", "jwksUri: 'http://own.b.svc/'", "ReferenceGrant", "---"),
+        ("a/p", "jwksUri: 'http://x.test/', outputPayloadToHeader: x", "outputPayload", "---"),
+        ("a/p", "jwksUri: 'http://x.test/', timeout: 1s", "timeout", "+++"),
+        ("istio-system/p", "jwksUri: 'http://y.test/'", "", "+++"),
+    ] {
+        has(&lesson.put(RequestAuthentication, path, &format!("jwtRules: [{{{rule}}}]")), event);
+        assert_eq!([8080, 82].map(|port| lesson.verdicts(port, "GET /")), [expected; 2], "{rule}");
+    }
+    let server = lesson.0.pod("a/v1", "10.0.0.1", "");
+    let [joined] = &lesson.0.table().guards(&server, 8080)[..] else { panic!("one guard") };
+    assert_eq!(joined.traffic.as_ref().unwrap().access.issuers.len(), 2);
 }
 
 #[test]

@@ -6,18 +6,22 @@ use std::sync::Arc;
 use http::StatusCode;
 use serde_json::{Value, json};
 use skiff_gateway::table::{
-    Backend, Filter, Match, Policy, Route, StreamRoute, Timeouts, Upstream,
+    Backend, Filter, Match, Policy, Route, Speaks, StreamRoute, Timeouts, Upstream,
 };
 
 use super::destination_rule::{DestinationRule, Rules};
-use super::fields::{Host, ROOT_NAMESPACE, Report, audience, duration, ports, positive};
+use super::fields::{Host, ROOT_NAMESPACE, Report, audience, duration, positive};
 use super::{Plan, actions, matches};
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::{Memos, Reader};
 use crate::mesh::attachment::{Attachment, selector};
 use crate::mesh::endpoints::Lists;
+use crate::mesh::service::{speaks, tcp_ports};
 use crate::policies::Policies;
+
+/// The lists of rules, each with the protocol whose ports it leaves alone.
+const SECTIONS: [(&str, Speaks); 2] = [("http", Speaks::Opaque), ("tcp", Speaks::Http)];
 
 /// The routes for one Service.
 pub(super) struct Claim {
@@ -40,7 +44,7 @@ pub(super) struct Translator<'a> {
 impl Translator<'_> {
     pub(super) fn plan(mut self) -> Option<Vec<Claim>> {
         let spec = self.spec;
-        let rules = ["http", "tcp"].into_iter().flat_map(|section| spec[section].list());
+        let rules = SECTIONS.into_iter().flat_map(|(section, _)| spec[section].list());
         let parts = rules.flat_map(|rule| rule["match"].list()).chain([spec]);
         let gateways = Vec::from_iter(parts.flat_map(|part| part["gateways"].texts()));
         for name in gateways.iter().filter(|name| *name != "mesh") {
@@ -53,15 +57,15 @@ impl Translator<'_> {
         if spec["hosts"].list().is_empty() {
             self.report.invalid("spec.hosts", "it is empty", "the routes apply to nothing");
         }
-        let claims = self.services().into_iter().map(|(service, (width, ports))| {
-            let attachments = ports.iter().flat_map(|port| self.port(&service, *port)).collect();
-            Claim { service, width, attachments }
+        let claims = self.services().into_iter().map(|(service, (width, object))| {
+            let attachments = SECTIONS.map(|section| self.section(&service, &object, section));
+            Claim { service, width, attachments: attachments.concat() }
         });
         Some(claims.collect())
     }
 
-    /// The Services of `hosts`, each with the width of its narrowest host and its ports.
-    fn services(&mut self) -> BTreeMap<Key, (usize, Vec<u16>)> {
+    /// The Services of `hosts`, each with the width of its narrowest host.
+    fn services(&mut self) -> BTreeMap<Key, (usize, Value)> {
         let (reader, own) = (self.reader, &self.reader.subject.namespace);
         let mut found = BTreeMap::new();
         for name in self.spec["hosts"].list().iter().map(Value::text) {
@@ -81,17 +85,29 @@ impl Translator<'_> {
             }
             for service in host.services(reader) {
                 let entry = found.entry(Key::of(Kind::Service, &service));
-                let (width, _) = entry.or_insert((host.width(), ports(&service)));
+                let (width, _) = entry.or_insert((host.width(), service));
                 *width = host.width().min(*width);
             }
         }
         found
     }
 
-    /// One attachment for each match, in their order.
-    fn port(&mut self, service: &Key, port: u16) -> Vec<Arc<Attachment>> {
+    /// One attachment for each port and match, in their order.
+    fn section(
+        &mut self,
+        service: &Key,
+        object: &Value,
+        (section, other): (&str, Speaks),
+    ) -> Vec<Arc<Attachment>> {
+        let ports =
+            Vec::from_iter(tcp_ports(&object["spec"]).filter(|(_, it)| speaks(it) != other));
+        if ports.is_empty() && !self.spec[section].list().is_empty() {
+            let error = format!("no port of {service} has this protocol");
+            let advice = "the rules are ignored; check the ports' names and appProtocol";
+            self.report.invalid(&format!("spec.{section}"), &error, advice);
+        }
         let mut all = Vec::new();
-        for section in ["http", "tcp"] {
+        for (port, _) in ports {
             for (index, rule) in self.spec[section].list().iter().enumerate() {
                 let path = format!("spec.{section}[{index}]");
                 let specs = Some(rule["match"].list()).filter(|specs| !specs.is_empty());
@@ -190,6 +206,7 @@ impl Translator<'_> {
         path: &str,
         port: u16,
     ) -> Result<Route, String> {
+        actions::report_variables(rule, path, self.report);
         let own = actions::policy(self.reader.subject.to_string(), rule)?;
         let mut route = Route {
             filters: actions::filters(rule, matched)?,
@@ -238,8 +255,9 @@ impl Translator<'_> {
         let host = Host::parse(name, &reader.subject.namespace).filter(|host| host.width() == 0);
         let service = host.and_then(|host| host.services(reader).pop());
         let service = service.ok_or_else(|| format!("the destination {name:?} is no Service"))?;
-        let port = match (spec["port"]["number"].number(), &ports(&service)[..]) {
-            (Some(port), _) | (None, &[port]) => port,
+        let ports = Vec::from_iter(tcp_ports(&service["spec"]));
+        let port = match (spec["port"]["number"].number(), &ports[..]) {
+            (Some(port), _) | (None, &[(port, _)]) => port,
             _ => dialled,
         };
         let key = Key::of(Kind::Service, &service);
@@ -251,17 +269,10 @@ impl Translator<'_> {
         if !subset.is_empty() {
             upstream.name = format!("{}/{}:{port}/{subset}", key.namespace, key.name);
         }
-        let of_rule = rules.policy(port, subset);
-        if let Some(policy) = &of_rule
-            && let Some(error) = &policy.invalid
-        {
-            return Err(format!("{}: {error}", policy.name));
-        }
-        let entry = service["spec"]["ports"].list().iter().find(|it| it["port"] == port);
-        let port_name = entry.map_or("", |entry| entry["name"].text());
-        let mut all = Vec::from_iter(of_rule);
-        all.extend(self.policies.at_clients(reader, &key, port_name));
-        let policy = (!all.is_empty()).then(|| Policy::for_upstream(&upstream.name, all));
+        let entry = ports.iter().find(|(number, _)| *number == port);
+        let native =
+            self.policies.at_clients(reader, &key, entry.map_or("", |it| it.1["name"].text()));
+        let policy = rules.towards(&upstream, port, subset, native)?;
         Ok((upstream, policy))
     }
 }

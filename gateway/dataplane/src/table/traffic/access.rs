@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::{Authorization, MutualTls, Traffic};
 use crate::table::snippet::Text;
-use crate::table::{Authorities, ExternalAuth, Pattern, Route, Template, Upstream};
+use crate::table::{Authorities, ExternalAuth, Pattern, Policy, Route, Template, Upstream};
 
 /// Authentication beyond the fields of a policy.
 #[derive(Clone, Default)]
@@ -25,6 +25,8 @@ pub struct Access {
     pub mutual_tls: Option<MutualTls>,
     /// Rules for the clients of a pod's port in the mesh.
     pub authorization: Option<Authorization>,
+    /// A bearer token is optional, but has to pass the `jwt` of one of these.
+    pub issuers: Vec<Policy>,
 }
 
 /// Client addresses that need no credentials.

@@ -117,6 +117,11 @@ impl Traffic {
         self.fixed_response.is_some()
     }
 
+    /// Whether it delays or aborts requests on purpose.
+    pub fn injects_faults(&self) -> bool {
+        self.fault.is_some()
+    }
+
     /// Lists the servers that authentication calls, so that they can get a fence.
     pub fn servers(&self) -> impl Iterator<Item = &Upstream> {
         let keys = self.jwt.as_ref().and_then(|jwt| match &jwt.keys {

@@ -1,0 +1,115 @@
+//! Finds the pods that an AuthorizationPolicy or a RequestAuthentication guards.
+//!
+//! A policy that cannot be enforced closes the pods that may have been meant.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+use skiff_api::gateway;
+use skiff_gateway::table::Policy;
+use skiff_gateway::table::traffic::{Attribute, Authorization, Rule};
+use skiff_mesh_identity::directory::Workload;
+
+use super::fields::{ROOT_NAMESPACE, Report};
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::memo::Reader;
+use crate::mesh::attachment::{Selector, selector, selects};
+
+pub(super) const CLOSED: &str = "the selected pods refuse everything";
+
+/// A policy with the pods that it guards.
+pub(super) struct Guard {
+    /// `None` for the whole mesh.
+    namespace: Option<Arc<str>>,
+    selectors: Vec<Selector>,
+    policy: Arc<Policy>,
+    /// The guard of the other pods, if the policy is meant for a gateway in front of them.
+    behind: Option<Arc<Policy>>,
+}
+
+impl Guard {
+    /// Closes the pods without a `policy`, or if a field that nobody has reported is unknown.
+    pub(super) fn new(
+        reader: &Reader<'_>,
+        spec: &Value,
+        policy: Option<Policy>,
+        report: &mut Report,
+    ) -> Self {
+        let key = reader.subject;
+        let named = |policy| Arc::new(Policy { name: key.to_string(), ..policy });
+        let targets = Vec::from_iter(spec["targetRefs"].list().iter().chain(spec.get("targetRef")));
+        let selectors = selectors(reader, spec, &targets, report);
+        let is_sound = !report.has_unknown("spec", CLOSED) && selectors.is_some();
+        let behind = is_for_gateway(&spec["selector"]["matchLabels"]).then(|| {
+            report.unsupported(
+                "spec.selector for an ingress gateway",
+                "all members in the policy's reach refuse the gateway; replace it with a \
+                 TrafficPolicy for the Gateway",
+            );
+            let account = format!("{}/{}", gateway::NAMESPACE, gateway::NAME);
+            named(denial(Rule::field(Attribute::ServiceAccount, &[account], &[]).ok()))
+        });
+        let is_global = &*key.namespace == ROOT_NAMESPACE
+            && targets.iter().all(|it| it["kind"] == "GatewayClass");
+        Self {
+            namespace: (!is_global).then(|| key.namespace.clone()),
+            selectors: selectors.unwrap_or_else(|| vec![Selector::new()]),
+            policy: named(policy.filter(|_| is_sound).unwrap_or_else(|| denial(None))),
+            behind,
+        }
+    }
+
+    pub(super) fn of(&self, pod: &Workload) -> Option<Arc<Policy>> {
+        if self.namespace.as_deref().is_some_and(|own| own != pod.namespace) {
+            return None;
+        }
+        let is_selected = self.selectors.iter().any(|selector| selects(selector, pod));
+        if is_selected { Some(self.policy.clone()) } else { self.behind.clone() }
+    }
+}
+
+/// Refuses the clients of a rule, or all.
+fn denial(clients: Option<Rule>) -> Policy {
+    let (mut policy, deny) = (Policy::default(), vec![Rule::All(Vec::from_iter(clients))]);
+    policy.traffic_mut().access.authorization = Some(Authorization { deny, allow: None });
+    policy
+}
+
+/// Recognises the labels that Istio gives to the pods of its gateways.
+fn is_for_gateway(labels: &Value) -> bool {
+    let names = ["gateway.networking.k8s.io/gateway-name", "istio.io/gateway-name"];
+    labels["istio"].text().starts_with("ingress")
+        || labels["app"].text().starts_with("istio-ingress")
+        || names.iter().any(|name| labels[name].is_string())
+}
+
+/// The selectors of the guarded pods; `None` if a target does not tell them.
+fn selectors(
+    reader: &Reader<'_>,
+    spec: &Value,
+    targets: &[&Value],
+    report: &mut Report,
+) -> Option<Vec<Selector>> {
+    let own = selector(&spec["selector"]["matchLabels"]);
+    let mut all = Vec::from_iter((targets.is_empty() || !own.is_empty()).then_some(own));
+    let namespace = &*reader.subject.namespace;
+    for target in targets {
+        let key = Key::new(Kind::Service, namespace, target["name"].text());
+        let selector = reader.get(&key).map(|service| selector(&service["spec"]["selector"]));
+        let is_local = ["", namespace].contains(&target["namespace"].text());
+        if target["kind"] != "Service" || !is_local || selector == Some(Selector::new()) {
+            report.unsupported(
+                &format!("spec.targetRefs to {} {}", target["kind"].text(), key.name),
+                "all pods in the policy's reach refuse everything; use spec.selector, or a \
+                 Service with a selector in this namespace",
+            );
+            return None;
+        }
+        if selector.is_none() {
+            report.add("TargetNotFound", format!("spec.targetRefs: {key} does not exist"));
+        }
+        all.extend(selector);
+    }
+    Some(all)
+}

@@ -1,0 +1,33 @@
+//! Optional tokens: a request may come without one, but not with one that no issuer has signed.
+
+use http::StatusCode;
+use http::header::AUTHORIZATION;
+
+use super::jwt::KeySets;
+use crate::message::{self, Refusal};
+use crate::request::Request;
+use crate::table::Policy;
+
+pub(super) async fn authenticate(
+    issuers: &[Policy],
+    key_sets: &KeySets,
+    request: &mut Request,
+) -> Result<(), Refusal> {
+    let mut refusal = Refusal::new(StatusCode::UNAUTHORIZED, "a token would pass unverified");
+    let mut values = request.head.headers.get_all(AUTHORIZATION).iter();
+    let scheme = values.next().and_then(|value| value.as_bytes().get(..6));
+    if values.count() > 0 || message::query_parameter(&request.target, "access_token").is_some() {
+        return Err(refusal);
+    }
+    if !scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer")) {
+        return Ok(());
+    }
+    for issuer in issuers {
+        let Some(jwt) = issuer.traffic.as_ref().and_then(|it| it.jwt.as_ref()) else { continue };
+        match jwt.authenticate(key_sets, request).await {
+            Ok(()) => return Ok(()),
+            Err(cause) => refusal = cause,
+        }
+    }
+    Err(refusal)
+}
