@@ -11,6 +11,10 @@ use super::world::{LIMIT, WEB, World, accept, connect, service, wait_for_refusal
 
 const V1: &str = "route: [{destination: {host: reviews, subset: v1}}]";
 const V2: &str = "route: [{destination: {host: reviews, subset: v2}}]";
+/// An Ed25519 key, and a token that it verifies: issuer `lab`, subject `ann`, no expiry.
+const KEY: &str = "8iymtULPxkHUdOuzD4iZ6684VK7AdyAMQGPVQQgo9Z0";
+const TOKEN: &str = "eyJhbGciOiJFZERTQSJ9.eyJpc3MiOiJsYWIiLCJzdWIiOiJhbm4ifQ.\
+    Px6cOnvTN0Aig-VlE1Erk7YhFPYxWQ7qwh6Bm7MP-0UjFIDYXz9yNfr33QNdLqKLKLCQz10r1tSrN-0mBs3IAA";
 
 /// The Service `reviews`, with the pod `server` as `v1` and `outsider` as `v2`.
 struct Lesson<'a> {
@@ -32,6 +36,7 @@ fn istios_tasks_run() {
     lesson.routing();
     lesson.slow_backends();
     lesson.guards();
+    lesson.tokens();
 }
 
 impl Lesson<'_> {
@@ -50,7 +55,10 @@ impl Lesson<'_> {
         self.wait_for("/moved?a", "http://reviews/new?a");
         self.wait_for("/own", "\r\n$5");
         for (user, pod) in [("jason", "outsider"), ("ann", "server")].repeat(3) {
-            assert!(answer(self.send("/", user)).trim().ends_with(pod), "{user}");
+            assert!(
+                answer(self.send("/", &format!("end-user: {user}"))).trim().ends_with(pod),
+                "{user}"
+            );
         }
         self.shows("why connect client http://reviews:8080 -H end-user:jason", "8080/v2");
         let fault = "fault: {delay: {fixedDelay: 0.3s, percent: 100}, \
@@ -81,9 +89,9 @@ impl Lesson<'_> {
             "DestinationRule",
             &format!("host: silent, trafficPolicy: {{connectionPool: {{{pool}}}}}"),
         );
-        eventually("one of three requests overflows", LIMIT, || {
-            let all = ["a", "b", "c"].map(|user| self.send("/", user)).map(answer).concat();
-            if all.matches(" 503 ").count() == 1 { Ok(()) } else { Err(all) }
+        eventually("some of three requests overflow", LIMIT, || {
+            let all = ["/"; 3].map(|path| self.send(path, "a: b")).map(answer).concat();
+            if all.contains(" 503 ") && all.contains(" 504 ") { Ok(()) } else { Err(all) }
         });
         self.rules(&["route: [{destination: {host: server}}]"]);
         self.wait_for("/", " 200 ");
@@ -107,6 +115,24 @@ impl Lesson<'_> {
         self.shows("trace pod/server", "authorizationpolicy/lesson");
     }
 
+    fn tokens(&self) {
+        step("optional and required tokens");
+        let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": KEY}]});
+        let issuers = ["other", "lab"].map(|name| format!("{{issuer: {name}, jwks: '{keys}'}}"));
+        self.put("RequestAuthentication", &format!("jwtRules: [{}]", issuers.join(", ")));
+        let valid = format!("Authorization: Bearer {TOKEN}");
+        let (forged, twice) = (valid.replace(".eyJ", ".fyJ"), format!("{valid}\r\n{valid}"));
+        let required = "from: [{source: {requestPrincipals: [lab/ann]}}]";
+        for (rule, expected) in [("", "200 200 401 401"), (required, "403 200 401 401")] {
+            self.put("AuthorizationPolicy", &format!("rules: [{{{rule}}}]"));
+            eventually(expected, LIMIT, || {
+                let all = ["a: b", &valid, &forged, &twice].map(|it| answer(self.send("/", it)));
+                let codes = all.iter().filter_map(|text| text.split(' ').nth(1));
+                if codes.eq(expected.split(' ')) { Ok(()) } else { Err(all.concat()) }
+            });
+        }
+    }
+
     fn put(&self, kind: &str, spec: &str) {
         let group = if kind.contains("Auth") { "security" } else { "networking" };
         let spec: Value = serde_yaml::from_str(&format!("{{{spec}}}")).unwrap();
@@ -123,9 +149,9 @@ impl Lesson<'_> {
         );
     }
 
-    fn send(&self, path: &str, user: &str) -> Option<TcpStream> {
+    fn send(&self, path: &str, header: &str) -> Option<TcpStream> {
         let mut stream = connect(&self.client, self.reviews).ok()?;
-        let request = format!("GET {path} HTTP/1.0\r\nHost: reviews\r\nend-user: {user}\r\n\r\n");
+        let request = format!("GET {path} HTTP/1.0\r\nHost: reviews\r\n{header}\r\n\r\n");
         stream.write_all(request.as_bytes()).ok().and(Some(stream))
     }
 
@@ -133,7 +159,7 @@ impl Lesson<'_> {
     #[track_caller]
     fn wait_for(&self, path: &str, part: &str) -> Duration {
         eventually(part, LIMIT, || {
-            let (began, text) = (Instant::now(), answer(self.send(path, "ann")));
+            let (began, text) = (Instant::now(), answer(self.send(path, "end-user: ann")));
             if text.contains(part) { Ok(began.elapsed()) } else { Err(text) }
         })
     }
@@ -150,7 +176,7 @@ impl Lesson<'_> {
 
 impl Drop for Lesson<'_> {
     fn drop(&mut self) {
-        let _ = self.world.lab.kubectl_line("delete crd -l skiff.dev/istio");
+        let _ = self.world.lab.kubectl_line("delete crd,gatewayclass -l skiff.dev/istio");
     }
 }
 

@@ -6,6 +6,7 @@
 mod faults;
 mod forgery;
 mod guards;
+mod istio;
 mod load;
 mod seen;
 mod switching;
