@@ -27,6 +27,10 @@ const LINGER: Duration = Duration::from_secs(5);
 /// of its node's agent, so the pods are replaced when the last node has been upgraded.
 const VERSIONS: &str = "skiff.dev/versions";
 
+/// Annotation of the pod template with the uid of the ServiceAccount. Tokens end with their
+/// account, and agents renew them only after most of an hour, so a new account needs new pods.
+const ACCOUNT: &str = "skiff.dev/account-uid";
+
 /// One DaemonSet and the ServiceAccount of its name, to which the API server binds a role.
 pub(crate) struct Daemon {
     name: &'static str,
@@ -53,8 +57,8 @@ impl Daemon {
         queue.watches(&context.caches.daemon_sets, move |old, new| {
             (meta::name(&new.or(old)?.metadata) == name).then_some(name)
         });
-        queue.watches(&context.caches.accounts, move |old, _| {
-            (meta::name(&old?.metadata) == name).then_some(name)
+        queue.watches(&context.caches.accounts, move |old, new| {
+            (meta::name(&new.or(old)?.metadata) == name).then_some(name)
         });
         queue.watches(&context.caches.nodes, move |old, new| {
             let [old, new] = [old, new].map(|node| version(node?));
@@ -77,11 +81,15 @@ impl Daemon {
         let (name, caches, observed) = (self.name, &self.context.caches, self.observed());
         match unused_for {
             None => {
+                let Some(account) = caches.accounts.get(&Key::new(NAMESPACE, name)) else {
+                    let account = json!({"metadata": {"name": name}});
+                    self.ensure_exists("serviceaccounts", account).await?;
+                    return Ok(Next::OnChange);
+                };
+                let account = meta::uid(&account.metadata);
                 let versions = versions(&caches.nodes.all());
-                if observed.is_none_or(|set| is_outdated(&set, &versions)) {
-                    self.apply(&versions).await?;
-                } else if caches.accounts.get(&Key::new(NAMESPACE, name)).is_none() {
-                    self.ensure_account().await?;
+                if observed.is_none_or(|set| is_outdated(&set, &versions, account)) {
+                    self.apply(&versions, account).await?;
                 }
             }
             Some(_) if observed.is_none() => {}
@@ -95,22 +103,17 @@ impl Daemon {
         Ok(Next::OnChange)
     }
 
-    async fn apply(&self, versions: &str) -> Result<(), Error> {
+    async fn apply(&self, versions: &str, account: &str) -> Result<(), Error> {
         let (name, Objects { template, secret }) = (self.name, (self.objects)());
-        self.ensure_account().await?;
         if let Some(secret) = secret {
             self.ensure_exists("secrets", secret).await?;
         }
         // Apply keeps what users have added, such as limits.
         let (params, set) =
-            (PatchParams::apply(name).force(), daemon_set(name, template, versions));
+            (PatchParams::apply(name).force(), daemon_set(name, template, versions, account));
         let applied =
             self.api("apps", "daemonsets").patch(name, &params, &Patch::Apply(&set)).await;
         applied.map(drop).doing(|| format!("apply daemon set {NAMESPACE}/{name}"))
-    }
-
-    async fn ensure_account(&self) -> Result<(), Error> {
-        self.ensure_exists("serviceaccounts", json!({"metadata": {"name": self.name}})).await
     }
 
     async fn ensure_exists(&self, plural: &str, object: Value) -> Result<(), Error> {
@@ -169,7 +172,8 @@ pub(crate) fn template(name: &str, container: Value, requirement: Option<Value>)
 }
 
 /// A new pod starts beside the old one, and takes its sockets over.
-fn daemon_set(name: &str, mut template: Value, versions: &str) -> Value {
+fn daemon_set(name: &str, mut template: Value, versions: &str, account: &str) -> Value {
+    template.put(&["metadata", "annotations", ACCOUNT], account);
     template.put(&["metadata", "annotations", VERSIONS], versions);
     json!({
         "apiVersion": "apps/v1",
@@ -200,14 +204,15 @@ fn versions(nodes: &[Arc<Node>]) -> String {
     Vec::from_iter(versions).join(",")
 }
 
-/// Whether a release for which the DaemonSet was written has left the cluster.
-fn is_outdated(set: &DaemonSet, versions: &str) -> bool {
+/// Whether a release or the account for which the DaemonSet was written has left the cluster.
+fn is_outdated(set: &DaemonSet, versions: &str, account: &str) -> bool {
     let is_gone = |written: &str| versions.split(',').all(|version| version != written);
-    versions_of(set).is_none_or(|written| written.split(',').any(is_gone))
+    annotation(set, VERSIONS).is_none_or(|written| written.split(',').any(is_gone))
+        || annotation(set, ACCOUNT).is_some_and(|written| written != account)
 }
 
-fn versions_of(set: &DaemonSet) -> Option<&String> {
-    set.spec.as_ref()?.template.metadata.as_ref()?.annotations.as_ref()?.get(VERSIONS)
+fn annotation<'a>(set: &'a DaemonSet, key: &str) -> Option<&'a String> {
+    set.spec.as_ref()?.template.metadata.as_ref()?.annotations.as_ref()?.get(key)
 }
 
 #[cfg(test)]
@@ -225,8 +230,8 @@ mod tests {
             ("1.a,1.b", "1.b,1.c", true),
         ] {
             let set: DaemonSet =
-                serde_json::from_value(daemon_set("d", json!({}), written)).unwrap();
-            assert_eq!(is_outdated(&set, versions), expected, "{written} to {versions}");
+                serde_json::from_value(daemon_set("d", json!({}), written, "a")).unwrap();
+            assert_eq!(is_outdated(&set, versions, "a"), expected, "{written} to {versions}");
         }
     }
 }

@@ -31,10 +31,14 @@ async fn the_mesh_runs_until_its_last_member_has_left() {
     eventually("a pod", || async { pods.create(&PostParams::default(), &pod).await.ok() }).await;
 
     namespaces.patch("default", &params, &label(Some(ENABLED))).await.unwrap();
-    eventually("the DaemonSet", || async { sets.get(NAME).await.ok() }).await;
+    let first = eventually("the DaemonSet", || async { sets.get(NAME).await.ok() }).await;
     assert!(is_announced().await);
     accounts.delete(NAME, &DeleteParams::default()).await.unwrap();
     eventually("a new account", || async { accounts.get(NAME).await.ok() }).await;
+    eventually("a roll-out, which brings valid tokens", || async {
+        sets.get(NAME).await.ok().filter(|set| set["spec"] != first["spec"])
+    })
+    .await;
 
     cluster.stop_controllers().await;
     let leaving = conditions(json!([{"type": CONDITION, "status": "False"}]));
