@@ -105,6 +105,7 @@ async fn a_node_cannot_attract_pods_that_were_kept_off_it() {
         ask(&server, &n1, "POST", "/api/v1/namespaces/kube-system/pods", &pod).await
     };
     mirror("skiff-gateway").await.expect(403);
+    mirror("skiff-mesh").await.expect(403);
     let owner = &mirror("web").await.expect(201)["metadata"]["ownerReferences"][0];
     assert!(owner["name"] == "n1" && owner["controller"] == true, "{owner}");
     for (uid, code) in [(json!("of-a-replica-set"), 403), (owner["uid"].clone(), 201)] {
