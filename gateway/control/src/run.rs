@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use kube::Client;
 use skiff_api::gateway::ADMIN_PORT;
 use skiff_gateway::server::{Options, Proxy};
+use skiff_gateway::table::Dialler;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -100,8 +101,17 @@ pub async fn run(
                     untrimmed += if kind == Kind::Secret { TRIM_EVENTS } else { 1 };
                     state.objects.apply(kind, change);
                 }
+                if state.objects.is_complete()
+                    && let Some(joining) = state.membership.follow(&state.objects)
+                {
+                    tokio::select! {
+                        () = &mut stop => break,
+                        dialler = joining => state.proxy.set_dialler(dialler),
+                    }
+                }
                 state.apply_changes();
             }
+            () = state.membership.leave() => state.proxy.set_dialler(Dialler::default()),
             () = skiff_clock::sleep_until(held_until) => {
                 state.apply_changes();
             }
@@ -212,9 +222,6 @@ impl State {
             return;
         }
         self.proxy.configure(self.objects.settings.edge().0);
-        if let Some(dialler) = self.membership.follow(&self.objects) {
-            self.proxy.set_dialler(dialler);
-        }
         let since = Instant::now();
         let Some(Held { changes, translated, .. }) = self.translate(since) else { return };
         let has_new_pods =

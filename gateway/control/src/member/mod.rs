@@ -19,6 +19,7 @@ use skiff_mesh_identity::{Certificates, Held};
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tracing::info;
 
 use self::addresses::Addresses;
 use crate::kind::{Key, Kind};
@@ -30,40 +31,60 @@ const RUNNING: &str = "skiff.dev/mesh-running";
 /// The gateway's membership.
 pub(crate) struct Membership {
     client: Client,
+    is_announced: bool,
     joined: Option<(Member, JoinSet<()>)>,
 }
 
 impl Membership {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, joined: None }
+        Self { client, is_announced: false, joined: None }
     }
 
-    /// Follows the changes of `objects`. Returns a new dialler when the mesh starts or ends.
-    pub(crate) fn follow(&mut self, objects: &Objects) -> Option<Dialler> {
+    /// Follows the changes of `objects`. When the mesh starts, returns the wait for its dialler.
+    ///
+    /// The old table must serve until then. Without the list of pods, the new dialler would refuse
+    /// all of them, and the old one would send plain text to new members.
+    pub(crate) fn follow(&mut self, objects: &Objects) -> Option<BoxFuture<'static, Dialler>> {
         let (key, changes) = (Key::new(Kind::Namespace, "", NAMESPACE), &objects.changes);
         if let Some((member, _)) = &self.joined {
             let changed = changes.edited.union(&changes.endpoints);
             member.addresses.send_modify(|all| changed.for_each(|key| all.update(objects, key)));
         }
         let namespace = objects.get(changes.edited.get(&key)?)?.value();
-        match (meta::annotation(&namespace, RUNNING), &self.joined) {
-            (Some(_), None) => Some(self.join(objects)),
-            (Some(_), Some(_)) => None,
-            (None, _) => self.joined.take().map(|_| Dialler::default()),
-        }
+        self.is_announced = meta::annotation(&namespace, RUNNING).is_some();
+        (self.is_announced && self.joined.is_none()).then(|| self.join(objects))
     }
 
-    fn join(&mut self, objects: &Objects) -> Dialler {
+    /// Waits for the end of the mesh, and leaves it. Cancel-safe.
+    pub(crate) async fn leave(&mut self) {
+        let Some((member, _)) = &self.joined else { return std::future::pending().await };
+        let mut changes = member.directory.changes();
+        // `kubectl replace` of the namespace removes the annotation for a moment.
+        while self.is_announced || member.directory.all().iter().any(|pod| pod.is_member) {
+            _ = changes.changed().await;
+        }
+        info!("leaving the mesh");
+        self.joined = None;
+    }
+
+    fn join(&mut self, objects: &Objects) -> BoxFuture<'static, Dialler> {
+        info!("joining the mesh; changes of routes wait for the list of pods");
         let (certificates, mut tasks) = (Certificates::new(), JoinSet::new());
         let member = Member {
             certificate: certificates.hold(NAMESPACE, NAME),
             directory: Directory::default(),
             addresses: watch::Sender::new(Addresses::new(objects)),
         };
+        let mut listed = member.directory.changes();
         tasks.spawn(certificates.run(self.client.clone()));
         tasks.spawn(member.directory.clone().run(self.client.clone()));
         self.joined = Some((member.clone(), tasks));
-        Dialler::new(member)
+        Box::pin(async move {
+            while !member.directory.is_synced() {
+                _ = listed.changed().await;
+            }
+            Dialler::new(member)
+        })
     }
 }
 
@@ -81,9 +102,8 @@ impl Dial for Member {
 
     /// The kernel would not tell which endpoint of a Service it has picked, and so which identity.
     fn redirect(&self, to: SocketAddr) -> SocketAddr {
-        let is_plain = |at: &SocketAddr| matches!(self.identity(*at), Ok(None));
         let endpoints = self.addresses.borrow().behind(to);
-        if endpoints.iter().all(is_plain) {
+        if endpoints.iter().all(|at| matches!(self.identity(*at), Ok(None))) {
             return to;
         }
         endpoints[rand::random_range(0..endpoints.len())]
@@ -92,7 +112,10 @@ impl Dial for Member {
     fn ready(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let is_of_pod = self.addresses.borrow().is_of_pod(to.ip());
-            if is_of_pod && self.directory.wait_for(to.ip()).await?.is_member {
+            if is_of_pod {
+                self.directory.wait_for(to.ip()).await?;
+            }
+            if self.directory.get(to.ip()).is_some_and(|pod| pod.is_member) {
                 tokio::time::timeout(PATIENCE, self.certificate.issued()).await.map_err(|_| {
                     let cause = self.certificate.error().unwrap_or("no master answers".into());
                     io::Error::other(format!("the gateway has no mesh certificate: {cause}"))
@@ -115,56 +138,4 @@ impl Dial for Member {
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
-    use skiff_client::Change;
-
-    use super::*;
-    use crate::tests::Cluster;
-
-    #[tokio::test(start_paused = true)]
-    async fn no_member_and_no_unknown_pod_gets_plain_text() {
-        let Cluster { mut objects, .. } = Cluster::new();
-        let mut put =
-            |kind, yaml| objects.apply(kind, Change::Put(skiff_yaml::read(yaml).unwrap()));
-        put(Kind::Node, "spec: {podCIDRs: [10.244.0.0/24]}");
-        put(
-            Kind::Service,
-            "{metadata: {name: s}, spec: {clusterIPs: [10.96.0.7], ports: [{port: 80}]}}",
-        );
-        put(
-            Kind::EndpointSlice,
-            "{metadata: {labels: {kubernetes.io/service-name: s}},
-              ports: [{port: 8080}], endpoints: [{addresses: [10.244.0.2]}]}",
-        );
-        let silent = tower::service_fn(|_| {
-            std::future::pending::<io::Result<http::Response<kube::client::Body>>>()
-        });
-        let mut membership = Membership::new(Client::new(silent, "default"));
-        let mut announce = |annotations| {
-            let namespace = json!({"metadata": {"name": NAMESPACE, "annotations": annotations}});
-            objects.apply(Kind::Namespace, Change::Put(namespace));
-            membership.follow(&objects);
-            membership.joined.as_ref().map(|(member, _)| member.clone())
-        };
-        assert!(announce(json!({})).is_none());
-        let member = announce(json!({RUNNING: "true"})).unwrap();
-
-        let [pod, service, outside] =
-            ["10.244.0.2:8080", "10.96.0.7:80", "192.0.2.9:80"].map(|it| it.parse().unwrap());
-        assert!(member.ready(pod).await.is_err() && member.identity(pod).is_err());
-        assert!(member.ready(outside).await.is_ok() && member.identity(outside).unwrap().is_none());
-        member.directory.apply(Change::Listed([].into()));
-        for (status, is_member, dialled) in [("False", false, service), ("True", true, pod)] {
-            let conditions = json!([{"type": skiff_api::mesh::CONDITION, "status": status}]);
-            member.directory.apply(Change::Put(json!({
-                "spec": {"serviceAccountName": "web"},
-                "status": {"podIPs": [{"ip": "10.244.0.2"}], "conditions": conditions},
-            })));
-            assert_eq!(member.identity(pod).unwrap().is_some(), is_member);
-            assert_eq!(member.ready(pod).await.is_err(), is_member, "no certificate has come");
-            assert_eq!(member.redirect(service), dialled);
-        }
-        assert!(announce(json!({})).is_none());
-    }
-}
+mod tests;
