@@ -5,6 +5,7 @@
 
 mod faults;
 mod forgery;
+mod gateway;
 mod guards;
 mod istio;
 mod load;

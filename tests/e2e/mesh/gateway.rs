@@ -1,0 +1,38 @@
+//! The gateway is a member: it reaches strict pods, under its own identity.
+
+use serde_json::json;
+use skiff_tests::{eventually, fetch, step};
+
+use super::world::{LIMIT, WEB, World, wait_for_refusal};
+
+#[test]
+fn the_gateway_reaches_a_strict_member() {
+    let world = World::get();
+    let (outsider, edge) = (world.pod("outsider"), (world.machine("node-1").1, 80).into());
+    let admit = |account: &str| {
+        let authorization = json!({"allow": [{"serviceAccounts": [account]}]});
+        world.guard(json!({"mutualTLS": "Strict", "authorization": authorization}));
+    };
+    admit("kube-system/skiff-gateway");
+    wait_for_refusal(&outsider, world.service("server", WEB)[0], "");
+
+    step("a member by its endpoint, a member by its cluster IP, and a pod outside the mesh");
+    let before = world.plain_packets();
+    world.kubectl("create ingress direct --rule=test/=server:8080");
+    let url = format!("http://{}/", world.service("server", WEB)[0]);
+    world.kubectl(&format!(
+        "create ingress asking --rule=test/index.html=outsider:8080 \
+         --annotation=nginx.ingress.kubernetes.io/auth-url={url}"
+    ));
+    for (path, name) in [("/", "server\n"), ("/index.html", "outsider\n")] {
+        assert_eq!(eventually(path, LIMIT, || outsider.run(|| fetch(edge, path))), name);
+    }
+    assert_eq!(world.plain_packets(), before);
+
+    step("a policy that does not name the gateway");
+    admit("client");
+    wait_for_refusal(&outsider, edge, "403");
+    let refusal = outsider.run(|| fetch(edge, "/index.html")).unwrap_err();
+    assert!(refusal.contains("403"), "{refusal}");
+    world.kubectl("delete ingresses --all");
+}
