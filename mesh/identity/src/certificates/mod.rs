@@ -4,6 +4,8 @@
 //! before half of its lifetime is over, and when the clock jumps. The request authenticates with
 //! the pod's token, so it also works after the certificate has expired.
 
+mod plan;
+
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -24,13 +26,13 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
+use self::plan::plan_renewal;
+
 /// Requests at a time. The others wait, so that a start does not flood the masters.
 const AT_ONCE: usize = 4;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_secs(3);
-/// The API server's certificates are valid from this long before their issue.
-const BACKDATE: Duration = Duration::from_secs(24 * 3600);
 
 /// The certificates of one process. Clones share them.
 #[derive(Clone, Default)]
@@ -191,20 +193,6 @@ impl Renewal {
         debug!(identity = %self.identity.id(), %not_after, "new certificate");
         Ok(due)
     }
-}
-
-/// The time to renew a new certificate: early enough for the master's clock and for this node's,
-/// and spread so that those of one start drift apart.
-fn plan_renewal(
-    not_after: Timestamp,
-    lifetime: Duration,
-    now: Timestamp,
-) -> Result<Timestamp, &'static str> {
-    let left = skiff_clock::left(not_after, now);
-    if left.as_secs() == 0 || left > lifetime.saturating_add(BACKDATE) {
-        return Err("the new certificate is not valid now; compare the clocks of node and master");
-    }
-    Ok(skiff_clock::later(now, left.min(lifetime).mul_f64(rand::random_range(0.4..0.5))))
 }
 
 #[cfg(test)]
