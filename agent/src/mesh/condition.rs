@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use skiff_api::conditions;
 use skiff_api::mesh::{CONDITION, JOINING, LEAVING, is_member};
 use skiff_api::pod::{condition, is_terminal_phase};
+use skiff_clock::later;
 use skiff_mesh_capture::Phase;
 
 use crate::time::seconds;
@@ -31,9 +32,9 @@ impl View {
             self.warn_at = None;
             return None;
         };
-        let due = self.warn_at.get_or_insert(now + FIRST_WARNING);
+        let due = self.warn_at.get_or_insert(later(now, FIRST_WARNING));
         (*due <= now).then(|| {
-            *due = now + NEXT_WARNING;
+            *due = later(now, NEXT_WARNING);
             obstacle.clone()
         })
     }

@@ -126,9 +126,6 @@ impl Context {
     /// Disconnects the pod, and then releases the rules of its NetworkPolicies.
     pub async fn detach(&self, pod: &Pod) -> Result<(), String> {
         self.network.detach(uid(pod)).await?;
-        if let Some(mesh) = self.pods.mesh.get() {
-            mesh.hub.forget(uid(pod));
-        }
         if let Some(policies) = &self.policies {
             policies.detached(uid(pod)).await;
         }

@@ -36,7 +36,9 @@ impl Worker {
 
     fn ensure_membership(&mut self, mesh: &Mesh, has_begun: bool) -> Option<Phase> {
         let Some((pid, addresses)) = self.connected_sandbox(has_begun) else {
-            if self.membership.take().is_some() && self.observed.live_sandbox().is_none() {
+            // First, or its task would bind new listeners.
+            self.membership = None;
+            if self.observed.cleaned || self.observed.live_sandbox().is_none() {
                 mesh.hub.forget(uid(&self.pod));
             }
             return None;
